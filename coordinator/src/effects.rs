@@ -7,7 +7,7 @@ use crate::event::{ClientRequest, Event};
 use crate::load::{Load, Work};
 use crate::metrics::Metrics;
 use crate::traces::Traces;
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use fulcrum_api::trace::Span;
 use fulcrum_routing::{GroupCall, GroupClient};
 use fulcrum_server::pools::Account;
@@ -39,7 +39,7 @@ pub(crate) struct Effects {
     /// Maximum number of calls in flight. A call to an unresponsive group counts towards this limit until the call's
     /// deadline, even if the core stops waiting earlier.
     calls_max: usize,
-    waiters: HashMap<RequestId, WaitingClient, RandomState>,
+    waiters: HashMap<RequestId, WaitingClient, FixedState>,
     traces: Traces,
 }
 

@@ -45,7 +45,7 @@ mod tests {
     use fulcrum_cluster::limits::MAX_BATCH_OPS;
     use fulcrum_metadata::EmbeddedMetadata;
     use fulcrum_os::SystemClock;
-    use fulcrum_test_support::async_http;
+    use fulcrum_server::tls::Dialer;
     use std::net::SocketAddr;
     use tokio_stream::StreamExt;
     use tonic::Status;
@@ -54,7 +54,11 @@ mod tests {
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::health_client::HealthClient;
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn connect(address: SocketAddr) -> Result<Channel, String> {
+        Dialer::default().now(&Channel::from_shared(format!("http://{address}")).unwrap()).await
+    }
+
+    #[fulcrum_simulator::test]
     async fn the_coordinator_serves_requests_reports_its_health_and_stops() {
         let store = store().await;
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -65,24 +69,25 @@ mod tests {
         let refused = start(taken).await.err().unwrap();
         assert!(matches!(refused, StartError::PortInUse { .. }), "{refused}");
 
-        let url = format!("http://{}", running.address());
-        let channel = Channel::from_shared(url.clone()).unwrap().connect().await.unwrap();
+        let address = running.address();
+        let channel = connect(address).await.unwrap();
         let mut health = HealthClient::new(channel);
         let service = "fulcrum.v1.Transactions".to_owned();
         let checked = health.check(HealthCheckRequest { service }).await.unwrap();
         assert_eq!(checked.into_inner().status(), ServingStatus::Serving);
-        let mut transactions = TransactionsClient::connect(url.clone()).await.unwrap();
+        let mut transactions = TransactionsClient::new(connect(address).await.unwrap());
         let list = transactions.list_in_doubt(v1::ListInDoubtRequest::default()).await;
         assert_eq!(list.unwrap().into_inner(), v1::ListInDoubtResponse::default());
         let nameless = transactions.commit(v1::CommitRequest::default()).await.unwrap_err();
         assert_eq!(error_from_status(&nameless).code(), "INVALID");
 
         let at = running.metrics_address().unwrap();
-        let metrics = async_http::get(at, "/metrics").await.unwrap().text().await.unwrap();
+        let metrics = fulcrum_simulator::http::get(at, "/metrics").await.unwrap().text().await.unwrap();
+        assert!(metrics.contains("\nfulcrum_coordinator_aborts_total{cause=\"abandoned\"} 0\n"));
         assert!(metrics.contains("\nfulcrum_coordinator_calls_in_flight 0\n"));
-        assert_eq!(async_http::get(at, "/readyz").await.unwrap().status, 200);
-        tokio::task::spawn_blocking(move || running.shutdown()).await.unwrap();
-        assert!(TransactionsClient::connect(url).await.is_err(), "the coordinator still accepts connections");
+        assert_eq!(fulcrum_simulator::http::get(at, "/readyz").await.unwrap().status, 200);
+        running.shutdown().await;
+        assert!(connect(address).await.is_err(), "the coordinator still accepts connections");
     }
 
     async fn store() -> ClusterStore {
@@ -98,8 +103,8 @@ mod tests {
             ..ServerConfig::default()
         };
         let running = super::start(config, store().await, Arc::new(SystemClock)).await.unwrap();
-        let url = format!("http://{}", running.address());
-        let transactions = TransactionsClient::connect(url).await.unwrap();
+        let address = running.address();
+        let transactions = TransactionsClient::new(connect(address).await.unwrap());
         (running, transactions)
     }
 
@@ -107,7 +112,7 @@ mod tests {
         v1::TransactionCall { id, call, deadline_ms: 500, ..Default::default() }
     }
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[fulcrum_simulator::test]
     async fn each_call_of_a_pipeline_gets_its_own_response() {
         let (running, mut transactions) = connected().await;
 
@@ -141,10 +146,10 @@ mod tests {
         let refused = answers.message().await.unwrap_err();
         assert_eq!(error_from_status(&refused).code(), "INVALID");
         assert!(refused.message().contains("split the message"), "{refused}");
-        tokio::task::spawn_blocking(move || running.shutdown()).await.unwrap();
+        running.shutdown().await;
     }
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[fulcrum_simulator::test]
     async fn an_open_pipeline_ends_without_an_error_when_the_coordinator_stops() {
         let (running, mut transactions) = connected().await;
         let (asked, waiting) = tokio::sync::mpsc::channel(1);
@@ -154,7 +159,7 @@ mod tests {
         asked.send(message).await.unwrap();
         let answered = answers.message().await.unwrap().unwrap();
         assert_eq!(answered.items().count(), 1);
-        let stopped = tokio::task::spawn_blocking(move || running.shutdown());
+        let stopped = tokio::spawn(running.shutdown());
         let end = answers.message().await;
         assert!(matches!(end, Ok(None)), "the stream ended with {end:?}");
         stopped.await.unwrap();

@@ -5,7 +5,7 @@
 //! calls that are sent after the client's response, such as `Resolve`.
 
 use crate::event::ClientOperation;
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use fulcrum_api::trace::{self, Span, SpanSide};
 use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_two_phase::{Reply, RequestId};
@@ -29,8 +29,8 @@ struct TracedTransaction {
 /// The open spans of one event loop.
 #[derive(Default)]
 pub(crate) struct Traces {
-    spans: HashMap<RequestId, Span, RandomState>,
-    transactions: HashMap<TransactionId, TracedTransaction, RandomState>,
+    spans: HashMap<RequestId, Span, FixedState>,
+    transactions: HashMap<TransactionId, TracedTransaction, FixedState>,
 }
 
 impl Traces {

@@ -25,6 +25,7 @@ use crate::recorded::judge::{self, final_reads};
 use crate::recorded::{ClientRecords, LoadContext};
 use crate::tradeoff::{self, Matrix};
 use anyhow::{Context, Result};
+use fulcrum_api::platform;
 use fulcrum_client::{Client, Config};
 use fulcrum_terminal::ProgressDisplay;
 use fulcrum_types::Mode;
@@ -109,7 +110,7 @@ impl Demo<'_> {
             let name = keyspace_of(mode);
             let history = records.take_history(&name);
             let health = health.clone();
-            let verdict = tokio::task::spawn_blocking(move || judge::keyspace(&name, mode, &history, &values, &health))
+            let verdict = platform::run_blocking(move || judge::keyspace(&name, mode, &history, &values, &health))
                 .await
                 .context("a checker stopped unexpectedly")?;
 

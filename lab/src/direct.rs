@@ -6,6 +6,7 @@ use fulcrum_api::wire::leaderless::siblings_from_wire;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::{Malformed, status, v1};
 use fulcrum_client::{Error, GetResult, Session, SiblingsResult};
+use fulcrum_server::tls::Dialer;
 use fulcrum_types::{Level, NodeId, Receipt};
 use std::time::Duration;
 use tonic::transport::Channel;
@@ -84,7 +85,8 @@ impl Lab {
         let down = || Error::Unreachable { reason: format!("{node} is down") };
         let address = self.cluster().await.ok().and_then(|cluster| cluster.node_address(node));
         let address = address.ok_or_else(down)?;
-        KvClient::connect(format!("http://{address}")).await.map_err(|_| down())
+        let endpoint = Channel::from_shared(format!("http://{address}")).map_err(|_| down())?;
+        Dialer::default().now(&endpoint).await.map(KvClient::new).map_err(|_| down())
     }
 }
 

@@ -4,6 +4,7 @@
 //! - [`traffic`] reads and writes shared keys. Each of its clients records a history with a [`RecordingClient`].
 //! - [`ledger`] knows the exact state of keys that have one writer at a time.
 //! - [`inserts`] writes new keys, and finds the lost ones in any mode. It also checks the events of watches.
+//! - [`leaderless`] replaces siblings and increments counters.
 //! - [`bank`] moves money in transactions.
 //! - [`health`] waits until the cluster is ready for the load, or has recovered from its faults.
 //! - [`judge`] compares the records with the guarantees.
@@ -15,6 +16,7 @@ mod client;
 pub mod health;
 pub mod inserts;
 pub mod judge;
+pub mod leaderless;
 pub mod ledger;
 pub mod traffic;
 

@@ -322,7 +322,7 @@ fn feature_of(write: &WriteOp) -> Option<UsedFeature> {
 /// The records of the keyspaces with recent traffic at this router.
 #[derive(Default)]
 pub(crate) struct Usage {
-    keyspaces: Mutex<HashMap<KeyspaceId, KeyspaceUsage>>,
+    keyspaces: Mutex<BTreeMap<KeyspaceId, KeyspaceUsage>>,
     /// Set while the cluster has fewer than two zones. It gets no advice, so requests skip the lock.
     is_off: AtomicBool,
 }

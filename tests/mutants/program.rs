@@ -39,8 +39,8 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     quiet_panics();
-    // The storage engine and the metadata crate have simulations of their own.
-    let bugs = planted::ALL.iter().filter(|bug| !["storage", "metadata"].contains(&bug.part));
+    // The storage engine, the metadata crate and whole clusters have simulations of their own.
+    let bugs = planted::ALL.iter().filter(|bug| !["storage", "metadata", "cluster"].contains(&bug.part));
     let bugs = bugs.filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name.contains(part)));
 
     // A search can take minutes, so each result is printed at once.

@@ -12,6 +12,7 @@ mod test;
 
 mod dependencies;
 mod mutants;
+mod sim_cluster;
 mod site;
 mod tidy;
 
@@ -91,6 +92,8 @@ enum Command {
         cargo xtask sim --with zones,drains       every seed has these features\n  \
         cargo xtask sim -- --help                 all flags")]
     Sim(PassThrough),
+    /// Simulate whole clusters, with their routers and clients
+    SimCluster(sim_cluster::SimClusterArgs),
     /// Check what each replication mode promises, and show what it does not promise
     #[command(after_help = "Examples:\n  \
         cargo xtask conformance                         the matrix of modes and properties, with 200 seeds\n  \
@@ -206,6 +209,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Workflows => tasks::workflows(),
         Command::Fix => tasks::fix(),
         Command::Sim(args) => tasks::simulate("sim", &args.flags),
+        Command::SimCluster(args) => sim_cluster::run(&args),
         Command::Conformance(args) => tasks::simulate("conformance", &args.flags),
         Command::Mutants(args) => tasks::mutants(&args.flags),
         Command::Bench(args) => bench::run(&args.flags),

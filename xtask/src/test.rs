@@ -11,7 +11,7 @@ use crate::report::Report;
 use crate::tasks::built_simulation;
 use crate::tools::NEXTEST;
 use crate::workspace::{cargo, root, target};
-use crate::{etcd, mutants, process};
+use crate::{etcd, mutants, process, sim_cluster};
 
 /// The benchmarks enable other features of some libraries, so with them Cargo would compile the tests again.
 const WITH_TOOLS: [&str; 3] = ["--workspace", "--exclude", "fulcrum-bench"];
@@ -89,9 +89,11 @@ pub(crate) fn nightly() -> Result<u8> {
     report.step("local reads", || {
         process::run(built_simulation(&mutants::build_folder(), "sim").args(["--kind=local-reads", "--seeds=20000"]))
     })?;
-    for (name, tests) in
-        [("searches of the protocols", &SIMULATIONS[..]), ("searches of checkers and placement", &SEARCHING_UNITS)]
-    {
+    for (name, tests) in [
+        ("searches of the protocols", &SIMULATIONS[..]),
+        ("searches of checkers and placement", &SEARCHING_UNITS),
+        ("seeds, waits and planted bugs of whole clusters", &sim_cluster::PROGRAM),
+    ] {
         report.step(name, || process::run(&mut optimised_tests(tests, &["--", "--include-ignored"])))?;
     }
     report.step("other searches, and the upgrade", || {

@@ -2,6 +2,7 @@
 //!
 //! A timer that depends on no other one is in the module that uses it.
 
+use fulcrum_api::sockets::NEXT_ADDRESS_AFTER;
 use fulcrum_cluster::limits::{LEASE_TTL, MAX_TRANSACTION_AGE};
 use std::time::Duration;
 
@@ -25,8 +26,6 @@ const _: () = {
 
 /// The default time that a request waits for a connection.
 pub(crate) const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time after which the client also tries the next address of a name.
-pub(crate) const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 /// An attempt to connect ends after this time, unless the callers wait longer.
 pub(crate) const CONNECT_ATTEMPT_TIME: Duration = Duration::from_secs(10);
 /// Time for a server to accept a stream on an open connection.

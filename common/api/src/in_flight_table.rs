@@ -4,7 +4,7 @@
 //! a queue, where the id determines the position. This needs no hashing and avoids cache misses. Older requests move to
 //! a map, so that a single slow request does not make the queue grow.
 
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use std::collections::{HashMap, VecDeque};
 
 /// Maximum length of the queue. It is enough for many concurrent requests and uses little memory.
@@ -18,7 +18,7 @@ pub struct InFlightTable<T> {
     /// Id of the first position in the queue.
     first_id: u64,
     /// The items whose ids are below `first_id`.
-    old_items: HashMap<u64, T, RandomState>,
+    old_items: HashMap<u64, T, FixedState>,
     count: usize,
 }
 

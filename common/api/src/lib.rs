@@ -5,12 +5,13 @@
 //! - [`watch_token`] is the state from which a watch resumes.
 //! - [`recipient`] ensures that an internal call reaches the intended node.
 //! - [`in_flight_table`] tracks requests in flight.
-//! - [`sockets`] opens ports. [`trace`] records spans.
+//! - [`sockets`] opens connections and ports on the [`platform`]. [`trace`] records spans.
 //! - [`config`] and [`error`]: the forms of settings, and the text of errors.
 
 pub mod config;
 pub mod error;
 pub mod in_flight_table;
+pub mod platform;
 pub mod recipient;
 pub mod secret;
 pub mod sockets;

@@ -1,17 +1,81 @@
-//! Helpers for TCP sockets.
+//! TCP connections and ports of the current [platform].
 
+use crate::platform;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use std::fmt::Debug;
+use std::io;
 use std::net::SocketAddr;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{ToSocketAddrs, lookup_host};
 
-/// Maximum number of connections that wait to be accepted.
-const BACKLOG: u32 = 1024;
+/// Time after which the next address of a name is tried, while earlier ones are silent. RFC 8305 recommends it.
+pub const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
-/// Disables Nagle's algorithm on an accepted connection, because the algorithm would increase latency by a factor
-/// of 100. The gRPC server does not set `TCP_NODELAY` itself on connections that are accepted elsewhere and passed to
-/// it.
-pub fn without_delay(accepted: &TcpStream) {
-    if let Err(error) = accepted.set_nodelay(true) {
-        tracing::debug!(%error, "cannot set TCP_NODELAY on an accepted connection");
+/// An open connection.
+pub type Socket = Box<dyn ByteStream>;
+
+/// Both directions of a connection.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+/// A platform's part of a [`ReservedPort`].
+pub trait Port: Debug + Send + Sync {
+    /// Returns the bound address.
+    fn address(&self) -> io::Result<SocketAddr>;
+
+    /// Begins to accept connections.
+    fn listen(self: Box<Self>) -> io::Result<Box<dyn Listener>>;
+}
+
+/// A port that accepts connections.
+pub trait Listener: Send + Sync {
+    /// Waits for the next connection. A cancelled wait loses none.
+    fn accept(&self) -> BoxFuture<'_, io::Result<Accepted>>;
+}
+
+/// An accepted connection. No runtime has registered it yet, so any thread can serve it.
+pub struct Accepted {
+    /// The address of the client.
+    pub peer: SocketAddr,
+    /// See [`fulcrum_os::open_files::leaves_reserve`].
+    pub leaves_reserve: bool,
+    /// Registers the connection with the current runtime.
+    pub open: Box<dyn FnOnce() -> io::Result<Socket> + Send>,
+}
+
+/// Connects to the first address of `name` that answers.
+///
+/// # Errors
+/// The name is unknown, or all its addresses have failed.
+pub async fn connect(name: impl ToSocketAddrs) -> io::Result<Socket> {
+    let addresses = lookup_host(name).await?.collect();
+    let mut last_error = io::Error::other("the name has no address");
+    let socket = connect_to_any(addresses, |address| platform::current().connect(address), |error| last_error = error);
+    socket.await.ok_or(last_error)
+}
+
+/// Returns the first connection that `connect` opens. Tries the next address when one fails, or has been silent for
+/// [`NEXT_ADDRESS_AFTER`]. Passes each error to `on_error` when it occurs.
+pub async fn connect_to_any<T, E, F: Future<Output = Result<T, E>>>(
+    addresses: Vec<SocketAddr>,
+    connect: impl Fn(SocketAddr) -> F,
+    mut on_error: impl FnMut(E),
+) -> Option<T> {
+    let mut untried = addresses.into_iter();
+    let mut trying = FuturesUnordered::new();
+    loop {
+        trying.extend(untried.next().map(&connect));
+        tokio::select! {
+            result = trying.next() => match result? {
+                Ok(connection) => return Some(connection),
+                Err(error) => on_error(error),
+            },
+            () = tokio::time::sleep(NEXT_ADDRESS_AFTER), if untried.len() > 0 => {}
+        }
     }
 }
 
@@ -24,28 +88,22 @@ pub fn without_delay(accepted: &TcpStream) {
 /// assigning the port to an outgoing connection in the meantime. On Linux, a server can still listen on the port if it
 /// sets `SO_REUSEADDR`, as servers normally do.
 #[derive(Debug)]
-pub struct ReservedPort(TcpSocket);
+pub struct ReservedPort(Box<dyn Port>);
 
 impl ReservedPort {
     /// Reserves this address. Port 0 selects any free port.
     ///
     /// # Errors
     /// The port is in use, or the address does not belong to this machine.
-    pub fn at(address: SocketAddr) -> std::io::Result<Self> {
-        let socket = match address {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
-        };
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        Ok(Self(socket))
+    pub fn at(address: SocketAddr) -> io::Result<Self> {
+        platform::current().bind(address).map(Self)
     }
 
     /// Reserves any free port on the loopback interface.
     ///
     /// # Errors
     /// The system has no free port.
-    pub fn any() -> std::io::Result<Self> {
+    pub fn any() -> io::Result<Self> {
         Self::at(SocketAddr::from(([127, 0, 0, 1], 0)))
     }
 
@@ -53,16 +111,16 @@ impl ReservedPort {
     ///
     /// # Errors
     /// The system cannot report the address.
-    pub fn address(&self) -> std::io::Result<SocketAddr> {
-        self.0.local_addr()
+    pub fn address(&self) -> io::Result<SocketAddr> {
+        self.0.address()
     }
 
     /// Listens on the reserved address. Call this within a Tokio runtime.
     ///
     /// # Errors
     /// Another process listens on the address.
-    pub fn listen(self) -> std::io::Result<TcpListener> {
-        self.0.listen(BACKLOG)
+    pub fn listen(self) -> io::Result<Box<dyn Listener>> {
+        self.0.listen()
     }
 }
 
@@ -95,7 +153,7 @@ mod tests {
         let listener = reserved.listen().unwrap();
         TcpStream::connect(address).unwrap();
         let in_use = ReservedPort::at(address).unwrap_err();
-        assert_eq!(in_use.kind(), std::io::ErrorKind::AddrInUse);
+        assert_eq!(in_use.kind(), io::ErrorKind::AddrInUse);
         drop(listener);
         ReservedPort::at(address).unwrap();
     }

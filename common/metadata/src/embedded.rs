@@ -16,6 +16,7 @@ use super::{
 };
 use crate::error::StartError;
 use async_trait::async_trait;
+use fulcrum_api::platform;
 use fulcrum_cluster::map::ClusterId;
 use fulcrum_os::clock::Clock;
 use futures::stream::{self, StreamExt};
@@ -171,7 +172,7 @@ impl EmbeddedMetadata {
             return work(&self.inner);
         }
         let inner = Arc::clone(&self.inner);
-        let done = tokio::task::spawn_blocking(move || work(&inner)).await;
+        let done = platform::run_blocking(move || work(&inner)).await;
         done.unwrap_or_else(|error| Err(MetadataError::Unknown(error.to_string())))
     }
 }

@@ -2,6 +2,7 @@
 
 use fulcrum_types::{Mono, Now};
 use rustix::time::{ClockId, clock_gettime};
+use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -12,6 +13,15 @@ const MONOTONIC: ClockId = ClockId::Boottime;
 /// On macOS, `CLOCK_MONOTONIC` continues during suspend, unlike the clock of `std::time::Instant`.
 #[cfg(target_vendor = "apple")]
 const MONOTONIC: ClockId = ClockId::Monotonic;
+
+thread_local! {
+    static SOURCE: Cell<fn() -> Now> = const { Cell::new(read_system) };
+}
+
+/// Replaces the source of [`SystemClock`] on this thread. Only a simulator calls this.
+pub fn replace(source: fn() -> Now) {
+    SOURCE.set(source);
+}
 
 /// The source of time for a service.
 pub trait Clock: Send + Sync + 'static {
@@ -25,15 +35,14 @@ pub struct SystemClock;
 
 impl Clock for SystemClock {
     fn now(&self) -> Now {
-        let mono = mono();
-        let wall = clock_gettime(ClockId::Realtime);
-        Now { mono, wall_ms: nanos(wall.tv_sec, wall.tv_nsec) / 1_000_000 }
+        SOURCE.get()()
     }
 }
 
-fn mono() -> Mono {
+fn read_system() -> Now {
     let mono = clock_gettime(MONOTONIC);
-    Mono(nanos(mono.tv_sec, mono.tv_nsec))
+    let wall = clock_gettime(ClockId::Realtime);
+    Now { mono: Mono(nanos(mono.tv_sec, mono.tv_nsec)), wall_ms: nanos(wall.tv_sec, wall.tv_nsec) / 1_000_000 }
 }
 
 /// Converts a time to nanoseconds. Times before 1970 become 0.

@@ -1,14 +1,24 @@
 //! The only source of randomness. It creates ids that must not repeat, such as boot ids and data ids. Do not use it for
 //! keys or secrets.
 
+use std::cell::Cell;
 use std::hash::{BuildHasher, RandomState};
 use std::io::Read;
+
+thread_local! {
+    static SOURCE: Cell<fn() -> u64> = const { Cell::new(|| from_system().unwrap_or_else(from_hasher)) };
+}
+
+/// Replaces the source of [`random_u64`] on this thread. Only a simulator calls this.
+pub fn replace(source: fn() -> u64) {
+    SOURCE.set(source);
+}
 
 /// Returns a random number other than 0, because most ids use 0 for "none".
 #[must_use]
 pub fn random_u64() -> u64 {
     loop {
-        let value = from_system().unwrap_or_else(from_hasher);
+        let value = SOURCE.get()();
         if value != 0 {
             return value;
         }

@@ -18,7 +18,7 @@ pub use tap::{AttemptEnded, RequestTap};
 use crate::node_table::NodeHealth;
 use crate::{AttemptError, NodeContact, RoutedRequest, RoutingView};
 use attempt::OnSilence;
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use fulcrum_api::recipient::{CallHeaders, ClusterCredentials};
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::shard;
@@ -76,7 +76,7 @@ impl ResponseHandler for AwaitedAttempt {
 #[derive(Clone, Default)]
 pub struct Backends {
     dialer: Dialer,
-    nodes: Arc<PerThread<Mutex<HashMap<NodeId, Backend, RandomState>>>>,
+    nodes: Arc<PerThread<Mutex<HashMap<NodeId, Backend, FixedState>>>>,
     credentials: ClusterCredentials,
     tap: Arc<OnceLock<Arc<dyn RequestTap>>>,
     contact: Arc<NodeContact>,

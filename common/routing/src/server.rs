@@ -218,15 +218,17 @@ impl<T: Send + 'static> Server<T> {
     }
 
     /// Shuts down gracefully: reports not ready, accepts no new requests, answers those in flight for up to 5 s, and
-    /// blocks until the thread has ended.
-    pub fn shutdown(self) {
-        drop(self);
+    /// waits until the thread has ended.
+    pub async fn shutdown(self) {
+        self.lifecycle.stop();
+        // The server logs a failure itself.
+        let _ = self.thread.ended().await;
     }
 
     /// Stops immediately, like a killed process. Calls in flight break. The groups recover the open transactions.
-    pub fn crash(mut self) {
+    pub async fn crash(self) {
         self.crash.cancel();
-        self.thread.join();
+        let _ = self.thread.ended().await;
     }
 }
 

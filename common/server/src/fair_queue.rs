@@ -36,7 +36,7 @@ pub use cost::answer_cost;
 
 use crate::timers::{LOAD_PERIOD, NODE_TARGET_DELAY};
 use cost::{Class, Work};
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use fulcrum_types::window::{TARGET_DELAY, WindowPermit};
 use fulcrum_types::{KeyspaceId, Mono, NodeId, Operation};
 use lane::Lane;
@@ -93,7 +93,7 @@ pub struct Response {
 
 /// The requests that wait for their turn, and the load of each keyspace.
 pub struct FairQueue<T> {
-    lanes: HashMap<LaneId, Lane<T>, RandomState>,
+    lanes: HashMap<LaneId, Lane<T>, FixedState>,
     /// The lanes that have queued requests. It is the turn of the first one.
     turns: VecDeque<LaneId>,
     queued: usize,

@@ -5,7 +5,7 @@
 
 use crate::tls::Acceptor;
 use axum::Router;
-use fulcrum_api::sockets;
+use fulcrum_api::sockets::{Listener, ReservedPort, Socket};
 use fulcrum_metadata::StartError;
 use futures::future::select_all;
 use http::Request;
@@ -18,7 +18,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::either::Either;
@@ -89,15 +88,15 @@ struct Connection {
 ///
 /// # Errors
 /// The port is in use, or the address does not belong to this machine.
-pub async fn bind(what: &str, address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
+pub fn bind(what: &str, address: SocketAddr) -> Result<(Box<dyn Listener>, SocketAddr), StartError> {
     let cannot_bind = |error| StartError::bind(what, address, error);
-    let listener = TcpListener::bind(address).await.map_err(cannot_bind)?;
-    let address = listener.local_addr().map_err(cannot_bind)?;
-    Ok((listener, address))
+    let port = ReservedPort::at(address).map_err(cannot_bind)?;
+    let address = port.address().map_err(cannot_bind)?;
+    Ok((port.listen().map_err(cannot_bind)?, address))
 }
 
 /// Accepts connections forever, and passes their requests to `routes`. Encrypts them if `acceptor` is set.
-pub async fn serve(listener: TcpListener, acceptor: Option<Acceptor>, limits: HttpLimits, routes: Router) {
+pub async fn serve(listener: Box<dyn Listener>, acceptor: Option<Acceptor>, limits: HttpLimits, routes: Router) {
     // Oldest first.
     let mut open: Vec<Connection> = Vec::new();
     loop {
@@ -108,7 +107,8 @@ pub async fn serve(listener: TcpListener, acceptor: Option<Acceptor>, limits: Ht
             open.remove(ended);
         }
 
-        let (stream, peer) = match listener.accept().await {
+        let accepted = listener.accept().await.and_then(|accepted| Ok(((accepted.open)()?, accepted.peer)));
+        let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "cannot accept an HTTP connection");
@@ -128,7 +128,6 @@ pub async fn serve(listener: TcpListener, acceptor: Option<Acceptor>, limits: Ht
             open.remove(oldest).task.abort();
         }
 
-        sockets::without_delay(&stream);
         let client = Arc::new(Client { peer, progress: Notify::new(), is_authenticated: AtomicBool::new(false) });
         let task = tokio::spawn(serve_connection(stream, client.clone(), acceptor.clone(), limits, routes.clone()));
         open.push(Connection { client, task });
@@ -137,7 +136,7 @@ pub async fn serve(listener: TcpListener, acceptor: Option<Acceptor>, limits: Ht
 
 /// Serves the requests of one connection, until it closes or stalls.
 async fn serve_connection(
-    stream: TcpStream,
+    stream: Socket,
     client: Arc<Client>,
     acceptor: Option<Acceptor>,
     limits: HttpLimits,

@@ -9,9 +9,10 @@
 //! [`Lifecycle`] holds the stage. [`ServiceThread`] runs a service on its own thread, and reports how it has ended.
 
 use crate::metrics_server::Readiness;
+use fulcrum_api::platform::{self, Job, Thread};
 use fulcrum_metadata::error::StartError;
+use futures::FutureExt;
 use std::sync::{Arc, OnceLock};
-use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
@@ -86,9 +87,8 @@ impl Lifecycle {
 }
 
 /// The thread that runs a service.
-#[derive(Debug)]
 pub struct ServiceThread {
-    thread: Option<JoinHandle<()>>,
+    join: Option<Job>,
     /// The result of the service. `None` while it runs.
     outcome: watch::Receiver<Option<Result<(), String>>>,
 }
@@ -107,51 +107,35 @@ impl ServiceThread {
     ) -> Result<(T, Self), StartError>
     where
         T: Send + 'static,
-        O: Future<Output = Result<(T, S), StartError>>,
-        S: Future<Output = Result<(), String>>,
+        O: Future<Output = Result<(T, S), StartError>> + 'static,
+        S: Future<Output = Result<(), String>> + 'static,
     {
         let (open_sender, open_result) = oneshot::channel();
         let (outcome_sender, outcome) = watch::channel(None);
-        let target = name.clone();
 
         // A send fails only if the caller has stopped waiting. The service then does not run.
-        let run = move || {
-            let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-                Ok(runtime) => runtime,
-                Err(source) => {
-                    let _ = open_sender.send(Err(StartError::Io { action: "create a runtime for", target, source }));
-                    return;
+        let run = move || async move {
+            let result = match open().await {
+                Ok((value, service)) => match open_sender.send(Ok(value)) {
+                    Ok(()) => Some(service.await),
+                    Err(_) => None,
+                },
+                Err(error) => {
+                    let _ = open_sender.send(Err(error));
+                    None
                 }
             };
-
-            // Report the result of `open` to the caller, and then run the service.
-            let result = runtime.block_on(async {
-                match open().await {
-                    Ok((value, service)) => {
-                        open_sender.send(Ok(value)).ok()?;
-                        Some(service.await)
-                    }
-                    Err(error) => {
-                        let _ = open_sender.send(Err(error));
-                        None
-                    }
-                }
-            });
-
-            runtime.shutdown_timeout(blocking_wait);
-            outcome_sender.send_replace(result);
+            Box::new(move || drop(outcome_sender.send_replace(result))) as Job
         };
 
         // Start the thread, and wait for the result of `open`.
-        let thread = std::thread::Builder::new().name(name.clone()).spawn(run).map_err(|source| StartError::Io {
-            action: "start thread",
-            target: name.clone(),
-            source,
-        })?;
+        let thread = Thread { name: name.clone(), main: Box::new(move || run().boxed_local()), blocking_wait };
+        let cannot_start = |source| StartError::Io { action: "start thread", target: name.clone(), source };
+        let join = platform::current().start_thread(thread).map_err(cannot_start)?;
         let value = open_result
             .await
             .map_err(|_| StartError::Config(format!("{name} failed during startup; see its log")))??;
-        Ok((value, Self { thread: Some(thread), outcome }))
+        Ok((value, Self { join: Some(join), outcome }))
     }
 
     /// Waits until the service has ended.
@@ -168,9 +152,8 @@ impl ServiceThread {
 
     /// Blocks until the thread has ended.
     pub fn join(&mut self) {
-        if let Some(thread) = self.thread.take() {
-            // Ignore the result: if the thread panicked, the panic is already in the log.
-            let _ = thread.join();
+        if let Some(join) = self.join.take() {
+            join();
         }
     }
 }
@@ -178,7 +161,6 @@ impl ServiceThread {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::FutureExt;
 
     #[tokio::test]
     async fn a_service_thread_reports_how_it_ended() {

@@ -22,9 +22,9 @@ pub use preface::PrefaceTimeout;
 pub use stream_messages::{Batches, StreamMessages};
 
 use crate::tls::{Acceptor, accepted, connections};
+use fulcrum_api::sockets::Listener;
 use fulcrum_api::wire::DESCRIPTORS;
 use futures::StreamExt;
-use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -43,7 +43,7 @@ const HEALTH: &str = "grpc.health.v1.Health";
 /// A port that serves gRPC.
 pub struct GrpcPort {
     /// The listening socket.
-    pub listener: TcpListener,
+    pub listener: Box<dyn Listener>,
     /// Encrypts the connections, if it is set.
     pub acceptor: Option<Acceptor>,
     /// Timeouts of the connections.
@@ -174,7 +174,7 @@ mod tests {
     async fn health_watches_report_a_stopping_service_and_end() {
         // Start a real server, because the health service can be called only over a connection.
         let (health, server) = Health::serving(&["fulcrum.v1.Kv"]).await;
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         let serving = tonic::transport::Server::builder().add_service(server);

@@ -46,7 +46,7 @@ impl MetricsServer {
         ready: Readiness,
     ) -> Result<Option<Self>, StartError> {
         let Some(address) = address else { return Ok(None) };
-        let (listener, address) = http_server::bind("metrics", address).await?;
+        let (listener, address) = http_server::bind("metrics", address)?;
 
         let routes = Router::new()
             .route("/metrics", get(metrics).with_state(registry))

@@ -58,7 +58,7 @@ impl ServingThreads {
     pub async fn start(name: &str, count: Option<u32>, blocking_wait: Duration) -> Result<Self, StartError> {
         let count = match count {
             Some(count) => count as usize,
-            None => std::thread::available_parallelism().map_or(1, usize::from),
+            None => fulcrum_api::platform::current().cores(),
         };
 
         // The current thread is number 0. The others only keep their runtimes alive, on which the listener spawns the

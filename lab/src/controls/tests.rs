@@ -4,7 +4,7 @@ use super::access::KEY_HEADER;
 use super::*;
 use axum::body::{Body, to_bytes};
 use axum::http::request::{Builder, Request};
-use fulcrum_test_support::{async_http, eventually};
+use fulcrum_test_support::eventually;
 use fulcrum_types::{Level, NodeId};
 use tokio::time::Instant;
 use tonic::codegen::Service;
@@ -48,7 +48,7 @@ impl Controls {
     }
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_rejected_request_changes_nothing() {
     let controls = start().await;
     let (key, kill) = (controls.key.text(), r#"{"do":"kill"}"#);
@@ -101,7 +101,7 @@ async fn a_rejected_request_changes_nothing() {
     controls.lab.stop().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn the_lab_listens_only_on_loopback() {
     let listen = SocketAddr::from(([0, 0, 0, 0], 0));
     let options = crate::LabOptions { listen, ..Default::default() };
@@ -112,7 +112,7 @@ async fn the_lab_listens_only_on_loopback() {
     lab.stop().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn controls_break_and_heal_the_cluster() {
     let controls = start().await;
     let lab = &controls.lab;
@@ -158,7 +158,7 @@ async fn controls_break_and_heal_the_cluster() {
     lab.stop().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn the_topology_delays_requests_and_a_lost_zone_loses_no_write() {
     let controls = start().await;
@@ -186,7 +186,7 @@ async fn the_topology_delays_requests_and_a_lost_zone_loses_no_write() {
     lab.stop().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
     let controls = start().await;
     let (lab, began) = (&controls.lab, Instant::now());
@@ -209,7 +209,7 @@ async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
     lab.stop().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_write_is_recorded_from_the_router_to_every_replica_in_each_mode() {
     use crate::recorder::{Kind, Party};
     let controls = start().await;
@@ -240,13 +240,13 @@ async fn a_write_is_recorded_from_the_router_to_every_replica_in_each_mode() {
     lab.stop().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn the_console_serves_the_labs_page_and_limits_the_bodies_of_its_controls() {
     let lab = start().await.lab;
     let page = LabPage::start(&lab, SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
     let send = async |request: Builder, body: &str| {
         let request = request.header("host", HOST).header("origin", ORIGIN).header(KEY_HEADER, page.key.text());
-        let response = async_http::send(page.console.address(), request, body).await.unwrap();
+        let response = fulcrum_simulator::http::send(page.console.address(), request, body).await.unwrap();
         assert_ne!(response.header("content-security-policy"), "");
         response
     };

@@ -8,9 +8,12 @@ use crate::local_cluster::options::{LocalClusterOptions, loopback};
 use crate::local_cluster::topology::{LATENCY_GOAL, Zone};
 use crate::local_cluster::zone_network::ZoneNetwork;
 use crate::recorder::{Party, PartyTap, Recorder};
+use fulcrum_api::platform;
+use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::error::StartError;
-use fulcrum_metadata::{ClusterEvent, ClusterStore, EmbeddedMetadata, Metadata, StoreError};
+use fulcrum_metadata::{ClusterEvent, ClusterStore, EmbeddedMetadata, StoreError};
 use fulcrum_os::clock::{Clock, SystemClock};
+use fulcrum_os::entropy::random_u64;
 use fulcrum_router::{Router, RouterConfig, RunningRouter};
 use fulcrum_server::audit::AuditConfig;
 use fulcrum_server::auth::AuthConfig;
@@ -18,7 +21,7 @@ use fulcrum_server::tls::TlsConfig;
 use fulcrum_shard_node::{Network, RunningShardNode, ShardNode, ShardNodeConfig, default_memory};
 use fulcrum_types::NodeId;
 use futures::StreamExt;
-use futures::future::{join_all, select_all};
+use futures::future::{OptionFuture, join_all, select_all};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -110,17 +113,15 @@ impl LocalCluster {
         }
 
         // With a topology, all parts connect through the network that delays traffic between zones.
-        let zone_network = options.topology.map(ZoneNetwork::start).transpose();
-        let zone_network =
-            zone_network.map_err(|error| StartError::Config(format!("cannot start a thread: {error}")))?;
+        let zone_network = OptionFuture::from(options.topology.map(ZoneNetwork::start)).await.transpose()?;
 
         // Open the metadata store. A data directory of an earlier run already contains a cluster.
         let (data_dir, temporary) = data_dir(options.data_dir.as_deref())?;
-        let metadata = open_metadata(data_dir.join("metadata"), Arc::clone(&clock)).await?;
+        let metadata = open_metadata(options.data_dir.as_deref(), Arc::clone(&clock)).await?;
         let metadata = metadata.with_random_ids(options.random_ids);
         metadata.spawn_expiry(EXPIRE_EVERY);
         let cluster_id = metadata.cluster_id().clone();
-        let shared: Arc<dyn Metadata> = Arc::new(metadata.clone());
+        let shared = (options.metadata_link)(metadata.clone());
         let store = ClusterStore::open(shared, cluster_id.clone()).await;
         let store = store.map_err(metadata_error)?;
         check_nodes(&store, &data_dir, options.nodes).await?;
@@ -135,7 +136,7 @@ impl LocalCluster {
                 ..node_config(&options, &data_dir, number)?
             };
             let tap = node_tap(options.recorder.as_ref(), NodeId(number));
-            let faults = Arc::new(NodeFaults::new(metadata.clone(), Arc::clone(&clock), tap));
+            let faults = Arc::new(NodeFaults::new(store.untyped(), Arc::clone(&clock), tap));
             let mut slot = NodeSlot { config, faults, running: None };
             slot.start(&network, zone_network.as_ref()).await?;
             nodes.insert(NodeId(number), slot);
@@ -279,8 +280,7 @@ impl LocalCluster {
         let Some(running) = self.added_routers.remove(&router) else {
             return false;
         };
-        // Ignore the result. `crash` waits until the router's thread has ended, even if it ends with a panic.
-        let _ = tokio::task::spawn_blocking(move || running.crash()).await;
+        running.crash().await;
         if let Some(recorder) = &self.recorder {
             recorder.record_crash(Party::router(router));
         }
@@ -344,6 +344,17 @@ impl LocalCluster {
         true
     }
 
+    /// Shuts a node down cleanly, if it is up. It hands its roles over first.
+    ///
+    /// # Errors
+    /// The failure that prevented a clean shutdown.
+    pub async fn stop_node(&mut self, node: NodeId) -> Result<(), String> {
+        match self.nodes.get_mut(&node).and_then(|slot| slot.running.take()) {
+            Some(running) => running.shutdown().await,
+            None => Ok(()),
+        }
+    }
+
     /// Starts one more node, with the settings of the last one and without a metrics endpoint. Returns once the cluster
     /// map has its address.
     ///
@@ -363,7 +374,7 @@ impl LocalCluster {
         };
 
         let tap = node_tap(self.recorder.as_ref(), node);
-        let faults = Arc::new(NodeFaults::new(self.metadata.clone(), Arc::clone(&self.clock), tap));
+        let faults = Arc::new(NodeFaults::new(self.store.untyped(), Arc::clone(&self.clock), tap));
         self.nodes.insert(node, NodeSlot { config, faults, running: None });
         self.restart_node(node).await?;
         Ok(node)
@@ -411,9 +422,7 @@ impl LocalCluster {
     pub async fn stop(self) -> Vec<(NodeId, String)> {
         let Self { nodes, router, added_routers, .. } = self;
         let routers = std::iter::once(router).chain(added_routers.into_values());
-        let stops = routers.map(|router| tokio::task::spawn_blocking(move || router.shutdown()));
-        // A router's thread has ended or panicked. In both cases, the router no longer runs.
-        join_all(stops).await;
+        join_all(routers.map(RunningRouter::shutdown)).await;
 
         let stops = nodes.into_iter().filter_map(|(node, slot)| {
             let running = slot.running?;
@@ -506,10 +515,15 @@ fn data_dir(wanted: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), StartEr
     }
 }
 
-/// Opens the embedded store on a thread that may block on the disk.
-async fn open_metadata(directory: PathBuf, clock: Arc<dyn Clock>) -> Result<EmbeddedMetadata, StartError> {
+/// Opens the embedded store on a thread that may block on the disk. That of a temporary cluster needs no file.
+async fn open_metadata(data_dir: Option<&Path>, clock: Arc<dyn Clock>) -> Result<EmbeddedMetadata, StartError> {
+    let Some(data_dir) = data_dir else {
+        return Ok(EmbeddedMetadata::in_memory(ClusterId::of_number(random_u64()), clock));
+    };
+
+    let directory = data_dir.join("metadata");
     let shown = directory.clone();
-    let opened = tokio::task::spawn_blocking(move || EmbeddedMetadata::open(&directory, None, clock)).await;
+    let opened = platform::run_blocking(move || EmbeddedMetadata::open(&directory, None, clock)).await;
     opened.map_err(|error| StartError::Config(format!("cannot open {}: {error}", shown.display())))?
 }
 

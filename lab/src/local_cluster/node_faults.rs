@@ -3,8 +3,7 @@
 use crate::recorder::PartyTap;
 use async_trait::async_trait;
 use fulcrum_metadata::{
-    Compare, EmbeddedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome,
-    WatchError, WatchStream,
+    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchStream,
 };
 use fulcrum_os::clock::Clock;
 use fulcrum_shard_node::Network;
@@ -18,7 +17,7 @@ const PARTITIONED: &str = "this node is partitioned from the metadata store";
 
 /// The clock and the metadata store of one node. Both pass every call through until a fault is set.
 pub struct NodeFaults {
-    metadata: EmbeddedMetadata,
+    metadata: Arc<dyn Metadata>,
     partitioned: Arc<AtomicBool>,
     partitions_before_split: AtomicBool,
     clock: Arc<dyn Clock>,
@@ -27,7 +26,7 @@ pub struct NodeFaults {
 }
 
 impl NodeFaults {
-    pub(crate) fn new(metadata: EmbeddedMetadata, clock: Arc<dyn Clock>, tap: Option<Arc<PartyTap>>) -> Self {
+    pub(crate) fn new(metadata: Arc<dyn Metadata>, clock: Arc<dyn Clock>, tap: Option<Arc<PartyTap>>) -> Self {
         Self {
             metadata,
             partitioned: Arc::default(),
@@ -81,8 +80,12 @@ impl NodeFaults {
         Ok(false)
     }
 
-    fn store(&self) -> Result<&EmbeddedMetadata, MetadataError> {
-        if self.is_partitioned() { Err(MetadataError::Unavailable(PARTITIONED.to_owned())) } else { Ok(&self.metadata) }
+    fn store(&self) -> Result<&dyn Metadata, MetadataError> {
+        if self.is_partitioned() {
+            Err(MetadataError::Unavailable(PARTITIONED.to_owned()))
+        } else {
+            Ok(&*self.metadata)
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::local_cluster::topology::Topology;
 use crate::recorder::Recorder;
 use fulcrum_metadata::error::StartError;
+use fulcrum_metadata::{EmbeddedMetadata, Metadata};
 use fulcrum_server::audit::AuditConfig;
 use fulcrum_server::auth::AuthConfig;
 use fulcrum_server::memory::ByteSize;
@@ -10,6 +11,7 @@ use fulcrum_server::tls::TlsConfig;
 use fulcrum_shard_node::config::{SlowReplicasConfig, TimesConfig};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// Addresses of the metrics endpoints.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,6 +60,8 @@ pub struct LocalClusterOptions {
     /// Gives keyspaces and groups random ids, as with etcd. The cluster then recognises the tokens of one that ran at
     /// its address before. By default, the ids count from 1, which makes runs repeatable.
     pub random_ids: bool,
+    /// Returns the way from the services to the metadata store. By default, they call it directly.
+    pub metadata_link: fn(EmbeddedMetadata) -> Arc<dyn Metadata>,
 }
 
 impl Default for LocalClusterOptions {
@@ -78,6 +82,7 @@ impl Default for LocalClusterOptions {
             tls: TlsConfig::default(),
             recorder: None,
             random_ids: false,
+            metadata_link: |store| Arc::new(store),
         }
     }
 }

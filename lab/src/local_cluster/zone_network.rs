@@ -6,17 +6,22 @@
 //! router, and the metadata store has no delay.
 
 use crate::local_cluster::topology::{Topology, Zone};
+use fulcrum_api::sockets;
+use fulcrum_metadata::StartError;
+use fulcrum_server::lifecycle::ServiceThread;
 use fulcrum_server::tls::Detour;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
-use tokio::net::TcpStream;
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Maximum size of one read from a connection.
 const CHUNK_BYTES: usize = 16 * 1024;
@@ -38,7 +43,8 @@ pub enum ZoneFault {
 pub struct ZoneNetwork {
     state: watch::Sender<State>,
     handle: Handle,
-    _thread: Arc<ForwardingThread>,
+    /// Stops the forwarding thread with the last clone.
+    _stop: Arc<DropGuard>,
 }
 
 #[derive(Debug, Default)]
@@ -61,22 +67,15 @@ impl State {
     }
 }
 
-/// Stops the runtime without blocking, so that async code can drop it.
-struct ForwardingThread(Option<Runtime>);
-
-impl Drop for ForwardingThread {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
-    }
-}
-
 impl ZoneNetwork {
-    pub(super) fn start(topology: Topology) -> io::Result<Self> {
-        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("zone-network").enable_all().build()?;
+    pub(super) async fn start(topology: Topology) -> Result<Self, StartError> {
+        let stop = CancellationToken::new();
+        let stopped = stop.clone().cancelled_owned();
+        let open = move || async move { Ok((Handle::current(), stopped.map(Ok))) };
+        let (handle, _thread) = ServiceThread::start("zone-network".to_owned(), Duration::ZERO, open).await?;
+
         let state = watch::Sender::new(State { topology, ..State::default() });
-        Ok(Self { state, handle: runtime.handle().clone(), _thread: Arc::new(ForwardingThread(Some(runtime))) })
+        Ok(Self { state, handle, _stop: Arc::new(stop.drop_guard()) })
     }
 
     /// The current topology.
@@ -134,13 +133,12 @@ impl Caller {
         // The handshake of TCP takes one round trip, and so does a refusal.
         self.travel(to, Instant::now()).await;
         self.travel(to, Instant::now()).await;
-        let node = self.handle.spawn(TcpStream::connect(address)).await??;
-        node.set_nodelay(true)?;
+        let node = self.handle.spawn(sockets::connect(address)).await??;
 
         // The caller gets one end of a pipe in memory. The forwarding thread connects the other end to the node.
         let (caller_end, network_end) = tokio::io::duplex(4 * CHUNK_BYTES);
         let (from_caller, to_caller) = tokio::io::split(network_end);
-        let (from_node, to_node) = node.into_split();
+        let (from_node, to_node) = tokio::io::split(node);
         self.handle.spawn(self.clone().forward(to, from_caller, to_node));
         self.handle.spawn(self.clone().forward(to, from_node, to_caller));
         Ok(caller_end)
@@ -200,22 +198,22 @@ impl Caller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
-    use tokio::net::TcpListener;
+    use fulcrum_api::sockets::{ReservedPort, Socket};
     use tokio::time::timeout;
 
     /// Connects a service in zone a to a node in `zone`.
-    async fn connect(network: &ZoneNetwork, survives: bool, zone: Zone) -> (DuplexStream, TcpStream) {
-        let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = node.local_addr().unwrap();
+    async fn connect(network: &ZoneNetwork, survives: bool, zone: Zone) -> (DuplexStream, Socket) {
+        let port = ReservedPort::any().unwrap();
+        let address = port.address().unwrap();
+        let node = port.listen().unwrap();
         network.register(address, zone);
         let caller = network.detour(Zone::A, survives).connect(&address.to_string()).await.unwrap();
-        (caller, node.accept().await.unwrap().0)
+        (caller, (node.accept().await.unwrap().open)().unwrap())
     }
 
-    #[tokio::test]
+    #[fulcrum_simulator::test]
     async fn bytes_and_the_end_of_a_stream_arrive_in_order_after_half_a_round_trip() {
-        let network = ZoneNetwork::start(Topology::OneRoom).unwrap();
+        let network = ZoneNetwork::start(Topology::OneRoom).await.unwrap();
         let (mut caller, mut node) = connect(&network, false, Zone::C).await;
         network.set_topology(Topology::ThreeRegions);
         let began = Instant::now();
@@ -230,9 +228,9 @@ mod tests {
         assert!(received == sent && began.elapsed() >= Duration::from_millis(80));
     }
 
-    #[tokio::test]
+    #[fulcrum_simulator::test]
     async fn a_fault_holds_bytes_back_until_it_ends() {
-        let network = ZoneNetwork::start(Topology::OneRoom).unwrap();
+        let network = ZoneNetwork::start(Topology::OneRoom).await.unwrap();
         for (fault, survives, zone, passes) in [
             ((Zone::A, ZoneFault::Partitioned), true, Zone::A, true),
             ((Zone::A, ZoneFault::Partitioned), true, Zone::B, false),

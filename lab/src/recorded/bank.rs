@@ -11,6 +11,7 @@ use crate::lock;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use fastrand::Rng;
+use fulcrum_api::platform;
 use fulcrum_checker::bank::{self, BankLog, Ledger};
 use fulcrum_checker::transactions::{TransactionKey, TransactionOutcome as Outcome};
 use fulcrum_client::{Client, Error, TransactionOutcome, TransactionResult, Transactions};
@@ -269,7 +270,7 @@ impl Bank {
         });
         let ledger = Ledger::merge(accounts.collect(), lock(&self.logs).drain(..));
         let wrong_totals = self.records().wrong_totals;
-        Ok(tokio::task::spawn_blocking(move || check(&ledger, wrong_totals)).await?)
+        Ok(platform::run_blocking(move || check(&ledger, wrong_totals)).await?)
     }
 }
 

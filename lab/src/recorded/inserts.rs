@@ -227,7 +227,7 @@ mod tests {
         assert!(!passes(&["a/1", "a/2", "b/3"]));
     }
 
-    #[tokio::test]
+    #[fulcrum_simulator::test]
     async fn a_missing_key_and_a_key_with_another_value_are_lost() {
         let lab = Lab::start(LabOptions { nodes: 3, groups: 1, ..LabOptions::default() }).await.unwrap();
         let keyspace = lab.client().keyspace(KEYSPACES[0].0).within(Duration::from_secs(60));

@@ -55,6 +55,14 @@ impl Check {
         Self { name: name.to_owned(), judged, unit: unit.to_owned(), ..Self::default() }
     }
 
+    /// Adds the verdict on one item.
+    pub fn note(&mut self, verdict: Result<(), String>) {
+        self.judged += 1;
+        if let Err(description) = verdict {
+            self.add_violation(description);
+        }
+    }
+
     /// Adds one violation.
     pub fn add_violation(&mut self, description: String) {
         self.violations += 1;

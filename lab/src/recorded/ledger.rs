@@ -197,10 +197,10 @@ impl Ledger {
         }
     }
 
-    /// Whether the watch has reported fewer changes than there are acknowledged writes.
+    /// Whether the watch has yet to report an acknowledged write.
     #[must_use]
     pub fn is_watch_behind(&self) -> bool {
-        self.checks.changes.judged < self.checks.writes.judged
+        self.keys.iter().any(|state| state.watched_generation < state.generation)
     }
 
     /// Checks that the watch has reported the last write of each key.

@@ -112,7 +112,7 @@ async fn change_keyspaces(lab: &Lab) {
     admin.force_drop_keyspace("carts").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[fulcrum_simulator::test]
 #[ignore = "long search"]
 async fn long_search_plays_each_scenario_in_each_topology_after_changes_and_faults() {
     let labs = Topology::ALL.map(|topology| async move {
@@ -137,7 +137,7 @@ async fn long_search_plays_each_scenario_in_each_topology_after_changes_and_faul
     join_all(labs).await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn each_scenario_shows_its_effect_and_fails_without_its_fault() {
     let cases = Mutex::new(cases());

@@ -55,7 +55,7 @@ impl Console {
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
         let open = move || async move {
-            let (listener, address) = http_server::bind("the console", source.options.listen).await?;
+            let (listener, address) = http_server::bind("the console", source.options.listen)?;
             source.inspector.guard().warn_if_open(address);
             let routes = routes::all(source.inspector.clone(), source.options.clone(), Feed::start(source));
             tokio::spawn(http_server::serve(listener, acceptor, LIMITS, routes.layer(map_request(record_progress))));

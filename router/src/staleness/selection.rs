@@ -3,7 +3,7 @@
 //! The requests of one keyspace and level form a **stratum**, so a busy keyspace cannot displace a quiet one. A stratum
 //! is divided into blocks, and one random request stands for its block. At low rates, each block has one request.
 
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use fulcrum_types::{KeyspaceId, splitmix};
 use std::collections::HashMap;
 
@@ -44,7 +44,7 @@ impl Stratum {
 /// Picks about `TARGET` samples per stratum and round.
 #[derive(Default)]
 pub(super) struct Selection<const TARGET: u64> {
-    strata: HashMap<(KeyspaceId, &'static str), Stratum, RandomState>,
+    strata: HashMap<(KeyspaceId, &'static str), Stratum, FixedState>,
     seed: u64,
 }
 

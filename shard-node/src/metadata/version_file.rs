@@ -6,6 +6,7 @@
 //! A second file has a copy, so that damage to one does not prevent a start. The copy holds the number twice, which
 //! shows its own damage.
 
+use fulcrum_api::platform;
 use fulcrum_metadata::StartError;
 use fulcrum_os::durable_file;
 use fulcrum_types::{ClusterVersion, Release};
@@ -51,7 +52,7 @@ impl VersionFile {
 
         let directory = self.directory.clone();
         let write = move || store_both(&directory, version);
-        let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into()));
+        let written = platform::run_blocking(write).await.flatten();
         written.map_err(|error| {
             format!(
                 "cannot write {}: {error}; check the disk and restart the node",

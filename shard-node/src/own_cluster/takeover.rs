@@ -4,9 +4,9 @@
 //! restarting. A clone that displaced it would lack its writes. A node that has only moved shows none of the signs
 //! below, and does not wait.
 
+use fulcrum_api::sockets;
 use fulcrum_metadata::{Metadata, Occupant};
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Time limit for the process at an address. It allows for a TLS handshake and a call across 80 ms.
@@ -58,5 +58,5 @@ pub(super) async fn occupant_of(metadata: &dyn Metadata, address: &str) -> Occup
 
 /// Whether a process listens at the address. The kernel also accepts connections for a process that is paused.
 pub(super) async fn accepts_connections(address: &str) -> bool {
-    matches!(timeout(ANSWER_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
+    matches!(timeout(ANSWER_TIMEOUT, sockets::connect(address)).await, Ok(Ok(_)))
 }

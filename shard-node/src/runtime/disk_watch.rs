@@ -7,6 +7,7 @@
 //! It also measures the free space, and deletes the files that a salvage has set aside once no group needs them.
 
 use bytes::Bytes;
+use fulcrum_api::platform;
 use fulcrum_os::Clock;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_server::machine::boot_id;
@@ -14,11 +15,11 @@ use fulcrum_storage::{
     Backend, Batch, BatchDone, BatchId, DiskSpace, Fullness, PinId, Reader, RecordIter, Space, Splits, StorageError,
     set_aside_folder,
 };
-use fulcrum_storage::{Generation, IncomingTables, StoredState};
+use fulcrum_storage::{Generation, IncomingTables, StoredState, disks};
 use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -148,7 +149,7 @@ impl DiskWatch {
         drop(activity);
 
         let watch = self.clone();
-        tokio::task::spawn_blocking(move || watch.run_probe());
+        platform::current().spawn_blocking(Box::new(move || watch.run_probe()));
     }
 
     /// Space as last measured, normally at most 5 s ago.
@@ -194,14 +195,14 @@ impl DiskWatch {
         drop(space);
 
         let watch = self.clone();
-        tokio::task::spawn_blocking(move || {
+        platform::current().spawn_blocking(Box::new(move || {
             let folder = set_aside_folder(&watch.data_dir);
             if must_delete {
                 delete_set_aside_files(&folder);
             }
             let has_set_aside_files = folder.exists();
 
-            let latest = DiskSpace::of(&watch.data_dir);
+            let latest = disks::current().space(&watch.data_dir);
             if let Err(error) = &latest {
                 tracing::warn!(path = %watch.data_dir.display(), %error, "cannot measure the free disk space");
             }
@@ -212,19 +213,12 @@ impl DiskWatch {
             space.latest = latest.ok();
             space.has_set_aside_files = has_set_aside_files;
             space.measuring = false;
-        });
-    }
-
-    /// Overwrites the probe file in place, so that the probe also succeeds on a full disk.
-    fn write_probe(&self) -> std::io::Result<()> {
-        let number = self.probes.fetch_add(1, Ordering::Relaxed);
-        let mut file = std::fs::File::options().write(true).create(true).truncate(false).open(&self.probe_file)?;
-        file.write_all(&number.to_be_bytes())?;
-        file.sync_data()
+        }));
     }
 
     fn run_probe(&self) {
-        let result = match self.write_probe() {
+        let number = self.probes.fetch_add(1, Ordering::Relaxed);
+        let result = match disks::current().probe(&self.probe_file, &number.to_be_bytes()) {
             // The first probe needs a block. A disk that refuses it has answered, and the node must serve reads.
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(()),
             other => other,
@@ -250,12 +244,12 @@ fn delete_set_aside_files(folder: &Path) {
 }
 
 /// Storage backend that measures the duration of its writes.
-pub(crate) struct WatchedBackend<B> {
-    pub(crate) backend: B,
+pub(crate) struct WatchedBackend {
+    pub(crate) backend: Box<dyn Backend>,
     pub(crate) watch: Arc<DiskWatch>,
 }
 
-impl<B: Backend> Backend for WatchedBackend<B> {
+impl Backend for WatchedBackend {
     fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool) {
         self.watch.write_begins();
         self.backend.submit(id, batch, sync);
@@ -358,11 +352,11 @@ impl<B: Backend> Backend for WatchedBackend<B> {
     }
 
     fn close(self: Box<Self>) -> Result<(), StorageError> {
-        Box::new(self.backend).close()
+        self.backend.close()
     }
 }
 
-impl<B: Backend> Reader for WatchedBackend<B> {
+impl Reader for WatchedBackend {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.backend.get(space, key)
     }
@@ -409,7 +403,7 @@ mod tests {
         let disk = MemoryDisk::new();
         let report = notifier(watch.clone(), |_| {});
         let (backend, _) = disk.open(report.clone());
-        let mut backend = WatchedBackend { backend, watch: watch.clone() };
+        let mut backend = WatchedBackend { backend: Box::new(backend), watch: watch.clone() };
         backend.submit(BatchId(1), Arc::new(Batch::default()), true);
         clock.advance(Duration::from_millis(400));
         watch.write_is_throttled();

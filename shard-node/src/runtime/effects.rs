@@ -11,7 +11,7 @@ use crate::telemetry::observations;
 use crate::telemetry::staleness::{StalenessHistory, UnansweredWrite};
 use crate::telemetry::traces::Traces;
 use crate::transport::Transport;
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::SplitEnd;
 use fulcrum_node::event::{CallId, Event, Observation, Output, RequestId};
@@ -40,7 +40,7 @@ pub(crate) struct Effects {
     metrics: Arc<NodeMetrics>,
     request_metrics: RequestMetrics,
     /// The requests that the node has received and not yet answered.
-    waiters: HashMap<RequestId, ResponseWaiter, RandomState>,
+    waiters: HashMap<RequestId, ResponseWaiter, FixedState>,
     /// The requests that have ended in this iteration. The inbox still counts them.
     completed: Vec<Completion>,
     group_caller: GroupCaller,

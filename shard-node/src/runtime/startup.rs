@@ -32,7 +32,8 @@ use fulcrum_server::listener::{ConnectionLimits, GrpcPort};
 use fulcrum_server::metrics::{Metrics, register_metadata};
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
 use fulcrum_server::tls::{Dialer, Port, Tls};
-use fulcrum_storage::{DataDirectoryOwner, DiskBackend, DiskOptions, StorageError, Store, salvage, set_aside_folder};
+use fulcrum_storage::disks::{self, Callbacks};
+use fulcrum_storage::{DataDirectoryOwner, DiskOptions, StorageError, Store, salvage, set_aside_folder};
 use fulcrum_types::BootId;
 use prometheus::Registry;
 use std::net::SocketAddr;
@@ -211,11 +212,16 @@ impl SharedParts {
             notifier = failpoints.wrap_notifier(notifier);
         }
         let inbox = self.inbox.clone();
-        let wake = move || inbox.nudge();
+        let watch = disk.clone();
+        let callbacks = Callbacks {
+            notifier,
+            wake: Arc::new(move || inbox.nudge()),
+            on_throttle: Arc::new(move || watch.write_is_throttled()),
+        };
 
         let owner = DataDirectoryOwner { cluster: local.cluster.to_string(), node: local.node };
         let options = DiskOptions { is_temporary: config.is_temporary, ..memory.engine };
-        let open = || DiskBackend::open(&config.data_dir, &owner, options, notifier.clone(), wake.clone());
+        let open = || disks::current().open(&config.data_dir, &owner, options, callbacks.clone());
         let (backend, clean) = match open() {
             Err(StorageError::CorruptStore { file, reason, .. }) => {
                 salvage(&config.data_dir, &owner)?;
@@ -228,8 +234,6 @@ impl SharedParts {
             }
             opened => opened?,
         };
-        let watch = disk.clone();
-        backend.on_throttle(move || watch.write_is_throttled());
         let store = Store::new(Box::new(WatchedBackend { backend, watch: disk.clone() }));
 
         let settings = NodeSettings {

@@ -10,7 +10,7 @@ mod served;
 pub(crate) use requests::UnansweredWrite;
 
 use acknowledged::{AcknowledgedWrites, SampledRead};
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use fulcrum_api::wire::internal::{Freshness, StalenessRequest, StalenessResponse, staleness_request};
 use fulcrum_api::wire::leaderless::{clock_from_wire, clock_to_wire};
 use fulcrum_api::wire::staleness::log_through;
@@ -41,7 +41,7 @@ struct ReplicaHistory {
 /// The histories of all replicas of a node.
 #[derive(Default)]
 pub(crate) struct StalenessHistory {
-    replicas: HashMap<GroupId, ReplicaHistory, RandomState>,
+    replicas: HashMap<GroupId, ReplicaHistory, FixedState>,
     prepared: PreparedWrites,
     /// The groups whose replicas may have advanced in this iteration of the event loop.
     advanced: Vec<GroupId>,

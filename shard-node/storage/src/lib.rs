@@ -55,6 +55,7 @@ mod deleter;
 mod directory;
 mod disk;
 mod disk_version;
+pub mod disks;
 mod engine;
 mod error;
 mod fetch;

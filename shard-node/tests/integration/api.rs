@@ -20,7 +20,7 @@ fn one(mode: Mode) -> KeyspaceOptions {
     KeyspaceOptions::of(mode, 1)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn errors_keep_their_details_over_the_network() {
     let cluster = Cluster::start(1).await;
     cluster.create("fast", one(Mode::Async)).await;
@@ -44,7 +44,7 @@ async fn errors_keep_their_details_over_the_network() {
 
 /// With `min_in_sync` of 2, a partitioned primary cannot acknowledge writes. The client must still get a response (an
 /// unknown outcome) before its deadline.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn an_ordered_write_has_an_unknown_outcome_at_its_deadline() {
     let cluster = Cluster::start(2).await;
     cluster.create("users", KeyspaceOptions { min_in_sync: 2, ..KeyspaceOptions::of(Mode::Sync, 2) }).await;
@@ -59,7 +59,7 @@ async fn an_ordered_write_has_an_unknown_outcome_at_its_deadline() {
     cluster.all_in_sync().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_router_exchanges_batches() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", one(Mode::Sync)).await;
@@ -106,7 +106,7 @@ async fn a_router_exchanges_batches() {
     assert!(matches!(&seen[&7], Err(RequestError::Invalid { reason }) if reason.contains("newer release")));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn an_operator_moves_a_primary() {
     let cluster = Cluster::start(3).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 3)).await;
@@ -124,7 +124,7 @@ async fn an_operator_moves_a_primary() {
     assert!(matches!(error_from_status(&forced), RequestError::Invalid { .. }));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn an_async_failover_records_the_lost_writes() {
     let mut cluster = Cluster::start(3).await;
     cluster.create("events", KeyspaceOptions::of(Mode::Async, 3)).await;
@@ -158,7 +158,7 @@ async fn an_async_failover_records_the_lost_writes() {
     assert!(metrics.contains(line), "{metrics}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn metrics_cover_requests_replicas_and_disks() {
     let cluster = Cluster::start(3).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 3)).await;
@@ -204,7 +204,7 @@ async fn value_at(cluster: &Cluster, node: u64, series: &str) -> Option<f64> {
     metrics.lines().find_map(|line| line.strip_prefix(&format!("fulcrum_shard_node_{series} "))?.parse().ok())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn the_busy_time_of_the_event_loop_grows_with_work_and_not_with_waiting() {
     let cluster = Cluster::start(1).await;
     let busy = async || value_at(&cluster, 1, "event_loop_busy_seconds_total").await.unwrap();

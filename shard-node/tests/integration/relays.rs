@@ -2,6 +2,7 @@
 
 use crate::support::Cluster;
 use crate::transactions::{ask, begun_now, participant, prepare};
+use fulcrum_api::sockets;
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_os::SystemClock;
 use fulcrum_server::tls::Detour;
@@ -12,7 +13,6 @@ use futures::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
 use tokio::io::DuplexStream;
-use tokio::net::TcpStream;
 
 /// Refuses new connections to one address.
 #[derive(Debug)]
@@ -28,8 +28,7 @@ impl Detour for Firewall {
             if is_blocked {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
-            let mut node = TcpStream::connect(&address).await?;
-            node.set_nodelay(true)?;
+            let mut node = sockets::connect(&address).await?;
 
             let (caller_end, mut firewall_end) = tokio::io::duplex(64 * 1024);
             tokio::spawn(async move { tokio::io::copy_bidirectional(&mut firewall_end, &mut node).await });
@@ -38,7 +37,7 @@ impl Detour for Firewall {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_participant_learns_the_decision_of_its_home_group_through_a_third_node() {
     let mut cluster = Cluster::start(3).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;

@@ -8,6 +8,7 @@ use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_cluster::{ClusterId, KeyspaceOptions};
 use fulcrum_metadata::{ClusterStore, EmbeddedMetadata};
 use fulcrum_os::SystemClock;
+use fulcrum_server::tls::Dialer;
 use fulcrum_shard_node::{Network, RunningShardNode, ShardNode, ShardNodeConfig};
 use fulcrum_test_support::eventually;
 use fulcrum_types::{ErrorAction, RequestError};
@@ -16,6 +17,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tempfile::TempDir;
 use tonic::transport::Channel;
+
+pub use fulcrum_simulator::http::scrape;
 
 const CLUSTER: &str = "test";
 
@@ -136,10 +139,5 @@ pub fn get(keyspace: &str, key: &str) -> v1::GetRequest {
 }
 
 pub async fn channel(address: SocketAddr) -> Channel {
-    Channel::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap()
-}
-
-/// Returns the content of `/metrics`.
-pub async fn scrape(address: SocketAddr) -> String {
-    tokio::task::spawn_blocking(move || fulcrum_test_support::http::metrics(address)).await.unwrap().unwrap()
+    Dialer::default().now(&Channel::from_shared(format!("http://{address}")).unwrap()).await.unwrap()
 }

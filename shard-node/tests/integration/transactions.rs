@@ -136,7 +136,7 @@ pub(crate) fn begun_now() -> TransactionId {
     TransactionId::new(SystemClock.now().wall_ms, 1, 1)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_participant_asks_the_home_group_after_a_coordinator_failure() {
     let home = Arc::new(Committed::default());
     let cluster = node(home.clone()).await;
@@ -161,7 +161,7 @@ async fn a_participant_asks_the_home_group_after_a_coordinator_failure() {
     assert!(metrics.contains(line), "{metrics}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_read_that_finds_an_intent_asks_the_home_group() {
     let cluster = node(Arc::new(Committed::default())).await;
     ask(&cluster, prepare(begun_now())).await.unwrap();
@@ -169,7 +169,7 @@ async fn a_read_that_finds_an_intent_asks_the_home_group() {
     assert_eq!(found.value.unwrap().value, "paid", "the read must return the committed intent");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_node_that_cannot_reach_the_home_group_keeps_transactions_prepared() {
     let cluster = node(Arc::new(Unreachable)).await;
     let id = begun_now();

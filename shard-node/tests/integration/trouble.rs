@@ -2,6 +2,7 @@
 
 use crate::support::{Cluster, channel};
 use fulcrum_api::recipient::ClusterCredentials;
+use fulcrum_api::sockets;
 use fulcrum_api::sockets::ReservedPort;
 use fulcrum_api::wire::internal::peer_batch::Hello;
 use fulcrum_api::wire::internal::peer_client::PeerClient;
@@ -18,7 +19,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 fn hello() -> Hello {
     Hello { from: 2, boot: 5, release: Some(Release::current().into()) }
@@ -45,7 +45,8 @@ impl Clock for ConnectionProbe {
 
 /// A node must not accept connections while it opens its data, which can be slow. A client that connected would have to
 /// wait, although another replica could answer.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// The probe needs real sockets.
+#[tokio::test]
 async fn a_node_accepts_no_connections_before_its_data_is_open() {
     let mut cluster = Cluster::start(2).await;
     cluster.nodes.remove(&2).unwrap().shutdown().await.unwrap();
@@ -59,7 +60,8 @@ async fn a_node_accepts_no_connections_before_its_data_is_open() {
     assert_eq!(accepted.first(), Some(&false), "{accepted:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// Only real directories have locks and owners.
+#[tokio::test]
 async fn each_failed_start_has_its_own_error() {
     let mut cluster = Cluster::start(2).await;
     let taken = cluster.nodes[&1].local_addr();
@@ -86,7 +88,7 @@ async fn each_failed_start_has_its_own_error() {
     cluster.start_node(1).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn random_bytes_on_the_port_do_not_stop_the_node() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
@@ -98,7 +100,7 @@ async fn random_bytes_on_the_port_do_not_stop_the_node() {
             noise.extend(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
         }
         noise.extend((0..round * 64).map(|_| random.u8(..)));
-        let mut stream = TcpStream::connect(address).await.unwrap();
+        let mut stream = sockets::connect(address).await.unwrap();
         // The node may close the connection during the write.
         let _ = stream.write_all(&noise).await;
         let _ = stream.shutdown().await;
@@ -107,7 +109,7 @@ async fn random_bytes_on_the_port_do_not_stop_the_node() {
     assert_eq!(cluster.write("users", "k", "v").await, 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn calls_and_links_for_another_cluster_or_node_are_rejected() {
     let cluster = Cluster::start(1).await;
     let channel = channel(cluster.nodes[&1].local_addr()).await;
@@ -128,7 +130,7 @@ async fn calls_and_links_for_another_cluster_or_node_are_rejected() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn invalid_links_are_rejected() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
@@ -146,7 +148,7 @@ async fn invalid_links_are_rejected() {
     assert_eq!(cluster.write("users", "k", "v").await, 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn unknown_messages_are_counted_and_the_link_stays_open() {
     let cluster = Cluster::start(1).await;
     let unknown = |format| vec![PeerMessage { group: 1, body: vec![format, 255].into(), ..Default::default() }];
@@ -162,7 +164,7 @@ async fn unknown_messages_are_counted_and_the_link_stays_open() {
     assert_eq!(counter.unwrap().get_metric()[0].get_counter().get_value(), 2.0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_link_from_a_previous_incarnation_is_closed() {
     let cluster = Cluster::start(1).await;
     let address = cluster.nodes[&1].local_addr();
@@ -191,7 +193,8 @@ async fn a_link_from_a_previous_incarnation_is_closed() {
     assert!(status.message().contains("previous incarnation"), "{status}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// Only real disks have files.
+#[tokio::test]
 async fn a_node_with_a_damaged_manifest_catches_up_and_deletes_the_old_files() {
     let mut cluster = Cluster::start(3).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Raft, 3)).await;

@@ -1,8 +1,7 @@
-//! The checks that only chaos runs need: loss certificates, lists, leaderless keys, local reads and Porcupine. The
+//! The checks that only chaos runs need: loss certificates, lists, local reads and Porcupine. The
 //! others are in [`fulcrum_lab::recorded::judge`].
 
 mod certificates;
-pub mod siblings;
 #[cfg(test)]
 mod tests;
 
@@ -16,12 +15,6 @@ use std::path::Path;
 use std::process::Stdio;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
-
-/// Adds the verdict on one item to a check.
-pub fn note(check: &mut Check, verdict: Result<(), String>) {
-    *check = std::mem::take(check).with_violations(verdict.err().into_iter());
-    check.judged += 1;
-}
 
 /// Checks that the list-append history is strictly serializable.
 #[must_use]

@@ -8,7 +8,8 @@
 //! - *Tellers* transfer money and read all balances ([`fulcrum_lab::recorded::bank`]).
 //! - *Appenders* read lists and append to them ([`lists`]).
 //! - With `--zones`, *readers* in each zone send linearizable gets without a session token.
-//! - With `--mode leaderless`, further clients replace values and increment counters ([`leaderless`]).
+//! - With `--mode leaderless`, further clients replace values and increment counters
+//!   ([`fulcrum_lab::recorded::leaderless`]).
 //!
 //! Each client waits for a response or its deadline before the next request.
 //!
@@ -16,7 +17,6 @@
 //! computed from the timing of these operations.
 
 pub mod changes;
-pub mod leaderless;
 pub mod lists;
 pub mod setup;
 
@@ -27,8 +27,10 @@ use fulcrum_types::{Level, Mode};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The mean time between two requests of a client.
+pub const CLIENT_PAUSE: Duration = Duration::from_millis(12);
 const CLIENT_MIX: OperationMix = OperationMix { reads: 50, puts: 30, compare_and_sets: 15, deletes: 5 };
-const CLIENT_PACE: Pace = Pace::RandomPause { mean: Duration::from_millis(12), after_error: Duration::from_millis(40) };
+const CLIENT_PACE: Pace = Pace::RandomPause { mean: CLIENT_PAUSE, after_error: Duration::from_millis(40) };
 const PROBE_PACE: Pace = Pace::Pause(Duration::from_millis(15));
 const READER_PAUSE: Duration = Duration::from_millis(50);
 

@@ -4,7 +4,6 @@ use crate::cluster::Cluster;
 use crate::faults::{Fault, FaultInjector, InjectedFault, heal};
 use crate::judge;
 use crate::load::changes::{self, Change};
-use crate::load::leaderless::{self, LeaderlessClient};
 use crate::load::lists::{self, ListRecords};
 use crate::load::setup::{LoadSetup, prepare};
 use crate::load::{client, probe, read};
@@ -15,6 +14,7 @@ use fulcrum_checker::History;
 use fulcrum_lab::recorded::bank::{BankRecords, Statement};
 use fulcrum_lab::recorded::health::{ClusterHealth, LossCertificates, TransactionStage, until_decided, until_healthy};
 use fulcrum_lab::recorded::judge::{self as shared_judge, Check, KeyspaceChecks, final_reads};
+use fulcrum_lab::recorded::leaderless::{self, LeaderlessClient};
 use fulcrum_lab::recorded::{ClientRecords, DEADLINE, LoadContext, between, nanos, now, sleep_until};
 use fulcrum_types::{ClientId, GroupId, Mode};
 use serde::{Deserialize, Serialize};
@@ -277,7 +277,7 @@ impl LoadClients {
         // Use two connections. Each prefers a different router.
         let connections = [cluster.connect(1, DEADLINE).await?, cluster.connect(0, DEADLINE).await?];
         for client in leaderless::clients(&connections, &grounds.leaderless) {
-            load.leaderless.spawn(client.run(context.clone()));
+            load.leaderless.spawn(client.run(context.clone(), crate::load::CLIENT_PAUSE));
         }
         let mut number = 0;
         for ground in &grounds.all {

@@ -20,7 +20,6 @@ use fulcrum_client::{Client, Config, KeyspaceSpec, RequestError, Right, Token};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
@@ -82,7 +81,7 @@ async fn streamed(calls: &TokenClients, commit: v1::CommitRequest) -> Option<Str
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn unauthenticated_callers_get_the_same_error_everywhere() {
     let world = World::new().await;
     let good = world.token("app", &["*:admin"]).await;
@@ -119,7 +118,7 @@ async fn unauthenticated_callers_get_the_same_error_everywhere() {
         }
     }
     for at in [world.router(), world.node()] {
-        let connected = Channel::from_shared(format!("http://{at}")).unwrap().connect().await.unwrap();
+        let connected = crate::in_process::support::channel(at);
         let asked = HealthCheckRequest { service: "fulcrum.v1.Kv".into() };
         HealthClient::new(connected).check(asked).await.unwrap();
     }
@@ -164,7 +163,7 @@ async fn internal_service_errors(world: &World, header: Option<&str>) -> Vec<Sta
     vec![status, exchange, force, link]
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn each_right_allows_the_same_operations_at_every_service() {
     let world = World::new().await;
     let read = world.token("reader", &["a:read"]).await;
@@ -264,7 +263,7 @@ async fn at_the_router_only(calls: &TokenClients, read: Option<&str>, write: Opt
     assert_eq!(needs(transactions.commit(checks).await).as_deref(), read);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_keyspace_without_a_right_looks_like_a_missing_one() {
     let world = World::new().await;
     let calls = world.calls(world.router(), &world.token("a", &["a:read", "a:write"]).await);
@@ -294,7 +293,7 @@ async fn a_keyspace_without_a_right_looks_like_a_missing_one() {
     assert_eq!(needs(calls.transactions.clone().commit(alone).await), None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn lists_contain_only_readable_keyspaces() {
     let world = World::new().await;
     let mut reader = world.calls(world.router(), &world.token("reader", &["a:read"]).await);
@@ -321,7 +320,7 @@ async fn lists_contain_only_readable_keyspaces() {
     assert_eq!(needs(reader.transactions.list_in_doubt(of_b).await).unwrap(), "b:read");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn operator_commands_require_admin_and_are_audited() {
     let world = World::new().await;
     let data = world.token("data", &["*:read", "*:write"]).await;
@@ -388,7 +387,7 @@ async fn operator_commands_require_admin_and_are_audited() {
     assert!(of("root", "keyspace.create").starts_with(&["begin".into(), "end".into()]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn the_client_library_sends_its_token_with_every_request() {
     let world = World::new().await;
     let address = world.router().to_string();
@@ -430,7 +429,8 @@ async fn the_client_library_sends_its_token_with_every_request() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// Only real disks have files.
+#[tokio::test]
 #[ignore = "slow"]
 async fn secrets_are_not_stored() {
     let world = World::new().await;

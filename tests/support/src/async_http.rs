@@ -8,7 +8,6 @@ use http_body_util::BodyExt;
 use hyper::HeaderMap;
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
-use hyper::http::request::Builder;
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -17,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 pub use hyper::Request;
+pub use hyper::http::request::Builder;
 
 /// A response whose body has not been read yet. Dropping it closes the connection.
 pub struct Response {

@@ -5,7 +5,7 @@ use fulcrum_client::Error;
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_types::{Conflicts, Mode};
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_put_reads_its_context_only_if_the_client_knows_none() {
     for is_pipelined in [false, true] {
         let (fake, client) = connected().await;
@@ -33,7 +33,7 @@ async fn a_put_reads_its_context_only_if_the_client_knows_none() {
     }
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_put_fails_if_a_leaderless_keyspace_has_replaced_the_ordered_one() {
     for is_pipelined in [false, true] {
         let (fake, client) = connected().await;
@@ -52,7 +52,7 @@ async fn a_put_fails_if_a_leaderless_keyspace_has_replaced_the_ordered_one() {
     }
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_lost_put_without_siblings_is_repeated_only_if_write_quorums_overlap() {
     for is_pipelined in [false, true] {
         let (fake, client) = connected().await;

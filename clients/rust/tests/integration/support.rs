@@ -1,6 +1,7 @@
 //! A fake server for client tests. A test decides whether it answers, returns errors, loses responses or breaks
 //! streams. It records all requests.
 
+use fulcrum_api::sockets::{Listener, ReservedPort};
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::v1::admin_server::{Admin, AdminServer};
 use fulcrum_api::wire::v1::kv_server::{Kv, KvServer};
@@ -15,12 +16,19 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::net::TcpListener;
-use tokio_stream::wrappers::TcpListenerStream;
+use tokio::io::DuplexStream;
 use tonic::{Request, Response, Status, Streaming};
 use transactions::FakeTransactions;
 
 pub mod transactions;
+
+/// Returns the next connection, as a type that tonic accepts.
+async fn accept(listener: Box<dyn Listener>) -> Option<(std::io::Result<DuplexStream>, Box<dyn Listener>)> {
+    let mut socket = (listener.accept().await.unwrap().open)().unwrap();
+    let (server_end, mut socket_end) = tokio::io::duplex(64 * 1024);
+    tokio::spawn(async move { tokio::io::copy_bidirectional(&mut socket, &mut socket_end).await });
+    Some((Ok(server_end), listener))
+}
 
 /// Starts a fake server and connects a client to it.
 pub async fn connected() -> (FakeServer, Client) {
@@ -108,14 +116,14 @@ impl FakeServer {
 
     /// Like [`Self::start`], with this limit of concurrent streams on a connection.
     pub async fn start_with_streams(&self, streams_max: u32) -> SocketAddr {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
+        let port = ReservedPort::any().unwrap();
+        let address = port.address().unwrap();
         let server = tonic::transport::Server::builder()
             .max_concurrent_streams(streams_max)
             .add_service(KvServer::new(self.clone()))
             .add_service(AdminServer::new(self.clone()))
             .add_service(TransactionsServer::new(self.clone()));
-        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        tokio::spawn(server.serve_with_incoming(stream::unfold(port.listen().unwrap(), accept)));
         address
     }
 

@@ -5,6 +5,7 @@
 //! of its first read to a callback.
 
 use super::explain::not_connected;
+use crate::sockets::Socket;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use std::io::{self, IoSlice};
@@ -12,7 +13,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -30,7 +30,7 @@ pub struct ReportingStream<S> {
 }
 
 /// An encrypted connection.
-pub type EncryptedStream = ReportingStream<Box<TlsStream<TcpStream>>>;
+pub type EncryptedStream = ReportingStream<Box<TlsStream<Socket>>>;
 
 /// Encrypts a connection to a server. The server's certificate must contain `name`. Calls `report` with `Ok` when the
 /// first data arrives, or with an error if the first read fails. Does not call `report` if the connection is dropped
@@ -41,7 +41,7 @@ pub type EncryptedStream = ReportingStream<Box<TlsStream<TcpStream>>>;
 pub async fn handshake(
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
-    stream: TcpStream,
+    stream: Socket,
     report: impl FnOnce(Result<(), String>) + Send + 'static,
 ) -> Result<EncryptedStream, String> {
     let connected = TlsConnector::from(config).connect(name, stream).await;

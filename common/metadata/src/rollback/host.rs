@@ -3,6 +3,7 @@
 use super::copy::StoreCopy;
 use super::file;
 use async_trait::async_trait;
+use fulcrum_api::platform;
 use fulcrum_os::entropy::random_u64;
 use std::io;
 use std::path::Path;
@@ -37,7 +38,7 @@ impl Host for SystemHost {
 
     async fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
         // `work` logs its own errors.
-        let _ = tokio::task::spawn_blocking(work).await;
+        let _ = platform::run_blocking(work).await;
     }
 
     fn random(&self) -> u64 {

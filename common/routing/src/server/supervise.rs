@@ -16,12 +16,12 @@ impl<T: Send + 'static> Server<T> {
             () = signals.next() => {}
         }
 
-        // `shutdown` blocks, so run it on another thread. Calls in flight may still need the current thread for their
-        // requests to etcd.
-        let stopping = tokio::task::spawn_blocking(move || {
-            drop(console);
-            self.shutdown();
-        });
+        // Dropping the console blocks. Calls in flight may still need this thread for their requests to etcd.
+        let stopping = async move {
+            let dropped = fulcrum_api::platform::run_blocking(move || drop(console)).await;
+            self.shutdown().await;
+            dropped
+        };
         let (stopped, ()) = signals.while_stopping(async { tokio::join!(stopping, registration.end()) }).await?;
         stopped.map_err(|error| ExitReason::Service(format!("the service did not shut down cleanly: {error}")))
     }

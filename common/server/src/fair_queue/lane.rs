@@ -15,7 +15,7 @@
 use super::cost::{Class, Path, REQUEST};
 use super::target::Target;
 use super::{Response, Ticket};
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use fulcrum_types::window::{Baseline, TARGET_DELAY, WINDOW_MIN, Window};
 use fulcrum_types::{Mono, NodeId};
 use std::collections::{HashMap, VecDeque};
@@ -74,7 +74,7 @@ pub(super) struct Lane<T> {
     /// Whether the window applies.
     is_limited: bool,
     window: Window,
-    baselines: HashMap<BaselineKey, Baseline, RandomState>,
+    baselines: HashMap<BaselineKey, Baseline, FixedState>,
 }
 
 impl<T> Lane<T> {

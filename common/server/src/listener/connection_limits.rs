@@ -9,13 +9,12 @@ use crate::memory::ByteSize;
 use crate::metrics::{Metrics, gauge};
 use crate::pools::{ClientConnection, Pools};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
+use fulcrum_api::sockets::Accepted;
 use fulcrum_os::open_files;
 use prometheus::IntCounter;
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::Server;
 
@@ -127,9 +126,10 @@ impl ConnectionLimits {
     }
 
     /// Takes a permit for a connection. Returns `None` if the port or the process has no room for it.
-    pub(crate) fn try_admit(&self, connection: &TcpStream, peer: SocketAddr) -> Option<ConnectionPermit> {
+    pub(crate) fn try_admit(&self, connection: &Accepted) -> Option<ConnectionPermit> {
+        let peer = connection.peer;
         if let Ok(permit) = self.permits.clone().try_acquire_owned()
-            && open_files::leaves_reserve(connection)
+            && connection.leaves_reserve
         {
             return Some(ConnectionPermit { _permit: permit, client: self.pools.connection(peer) });
         }
@@ -171,6 +171,7 @@ mod tests {
     use crate::listener::Health;
     use crate::tls::{accepted, connections};
     use futures::StreamExt;
+    use std::net::SocketAddr;
     use std::sync::mpsc;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
@@ -184,10 +185,10 @@ mod tests {
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00";
     const TIMEOUT: Duration = Duration::from_secs(20);
 
-    async fn listening() -> (TcpListener, SocketAddr) {
+    async fn listening() -> (Box<TcpListener>, SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        (listener, address)
+        (Box::new(listener), address)
     }
 
     fn one() -> ConnectionsConfig {

@@ -6,7 +6,7 @@
 use super::outcomes::{Cause, FAILED_OUTCOMES, cause, outcome};
 use super::weighted::WeightedHistogram;
 use super::{Metrics, STALENESS_BUCKETS};
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_types::{KeyspaceId, RequestError};
 use parking_lot::Mutex;
@@ -47,7 +47,7 @@ crate::declare_metrics! {
     with(registry) {
         registry: Metrics = registry.clone(),
         // Saves the lookup of each series for every request. Entries are removed with their keyspaces.
-        series_by_kind: Mutex<HashMap<SeriesKey, Series, RandomState>> = Mutex::default(),
+        series_by_kind: Mutex<HashMap<SeriesKey, Series, FixedState>> = Mutex::default(),
     }
 }
 

@@ -11,7 +11,7 @@ use super::charge::Reservation;
 use super::connection::{Call, ClientConnection};
 use super::pool_state::{PoolState, Waiter};
 use super::{Awaits, Charge, Demand, Pool, SMALL_BYTES};
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -37,7 +37,7 @@ pub(super) struct Ledger {
     pools: [PoolState; Pool::ALL.len()],
     /// The bytes that each pool has got back since the last search of its queues.
     freed: [usize; Pool::ALL.len()],
-    holdings: HashMap<HoldingKey, Holding, RandomState>,
+    holdings: HashMap<HoldingKey, Holding, FixedState>,
 }
 
 /// Groups the charges of one connection in one pool that are due at the same tick.

@@ -2,16 +2,16 @@
 
 use super::live::Tls;
 use fulcrum_api::error::chain_of;
+use fulcrum_api::sockets::{self, Socket};
 use fulcrum_api::tls::{EncryptedStream, handshake};
 use futures::future::BoxFuture;
-use http::Uri;
+use http::uri::{Authority, Uri};
 use hyper_util::rt::TokioIo;
 use std::fmt::Debug;
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::DuplexStream;
-use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
@@ -60,30 +60,22 @@ impl Dialer {
     /// Returns a channel that connects on first use and reconnects after failures.
     #[must_use]
     pub fn lazy(&self, endpoint: &Endpoint) -> Channel {
-        match (&self.tls, &self.detour) {
-            (None, None) => endpoint.connect_lazy(),
-            (None, Some(detour)) => endpoint.connect_with_connector_lazy(DetourConnector(detour.clone())),
-            (Some(tls), _) => endpoint.connect_with_connector_lazy(Connector { tls: tls.clone(), first_read: None }),
-        }
+        endpoint.connect_with_connector_lazy(Connector { dialer: self.clone(), first_read: None })
     }
 
-    /// Connects at once and waits until the server has sent its first data.
+    /// Connects at once. With TLS, also waits until the server has sent its first data.
     ///
     /// # Errors
     /// If the connection fails.
     pub async fn now(&self, endpoint: &Endpoint) -> Result<Channel, String> {
         let describe = |error: tonic::transport::Error| chain_of(error.to_string(), &error);
-        let Some(tls) = &self.tls else {
-            let connected = match &self.detour {
-                None => endpoint.connect().await,
-                Some(detour) => endpoint.connect_with_connector(DetourConnector(detour.clone())).await,
-            };
-            return connected.map_err(describe);
-        };
-
         let (first_read, outcome) = oneshot::channel();
-        let connector = Connector { tls: tls.clone(), first_read: Some(first_read) };
+        let connector = Connector { dialer: self.clone(), first_read: Some(first_read) };
         let channel = endpoint.connect_with_connector(connector).await.map_err(describe)?;
+        if self.tls.is_none() {
+            return Ok(channel);
+        }
+
         // This wait ends even if the server stays silent, because HTTP/2 keepalive closes such a connection.
         match outcome.await {
             Ok(outcome) => outcome.map(|()| channel),
@@ -92,45 +84,41 @@ impl Dialer {
     }
 }
 
-/// Opens the connections of a channel through a [`Detour`].
-struct DetourConnector(Arc<dyn Detour>);
-
-impl Service<Uri> for DetourConnector {
-    type Response = TokioIo<DuplexStream>;
-    type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<TokioIo<DuplexStream>>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, address: Uri) -> Self::Future {
-        let connecting = self.0.connect(address.authority().map_or("", |authority| authority.as_str()));
-        Box::pin(async move { connecting.await.map(TokioIo::new) })
-    }
-}
-
-/// Opens the TLS connections of a channel.
+/// Opens the connections of a channel.
 struct Connector {
-    tls: Arc<Tls>,
-    /// Receives the outcome of the first read on the channel's first connection.
+    dialer: Dialer,
+    /// Receives the outcome of the first read on the channel's first connection, if that is encrypted.
     first_read: Option<oneshot::Sender<Result<(), String>>>,
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<EncryptedStream>;
+    type Response = TokioIo<Socket>;
     type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<TokioIo<EncryptedStream>>>;
+    type Future = BoxFuture<'static, io::Result<TokioIo<Socket>>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, address: Uri) -> Self::Future {
-        let tls = self.tls.clone();
+        let Dialer { tls, detour } = self.dialer.clone();
         let waiter = self.first_read.take();
-        Box::pin(async move { dial(&tls, &address, waiter).await.map(TokioIo::new) })
+        Box::pin(async move {
+            let socket: Socket = match (tls, detour) {
+                (Some(tls), _) => Box::new(dial(&tls, &address, waiter).await?),
+                (None, Some(detour)) => {
+                    Box::new(detour.connect(address.authority().map_or("", Authority::as_str)).await?)
+                }
+                (None, None) => sockets::connect((host_of(&address), address.port_u16().unwrap_or(80))).await?,
+            };
+            Ok(TokioIo::new(socket))
+        })
     }
+}
+
+/// The host, without the brackets of an IPv6 address.
+fn host_of(address: &Uri) -> &str {
+    address.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']')
 }
 
 async fn dial(
@@ -138,11 +126,9 @@ async fn dial(
     address: &Uri,
     waiter: Option<oneshot::Sender<Result<(), String>>>,
 ) -> io::Result<EncryptedStream> {
-    let host = address.host().unwrap_or_default();
-    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let host = host_of(address);
     let name = tls.server_name(host).map_err(io::Error::other)?;
-    let stream = TcpStream::connect((host, address.port_u16().unwrap_or(443))).await?;
-    stream.set_nodelay(true)?;
+    let stream = sockets::connect((host, address.port_u16().unwrap_or(443))).await?;
 
     // In TLS 1.3, a client learns only from its first read that the server has rejected its certificate.
     let authority = address.authority().map(ToString::to_string).unwrap_or_default();
@@ -196,7 +182,7 @@ mod tests {
         let config = ConnectionsConfig::default();
         let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new());
         let (_health, service) = Health::serving(&[]).await;
-        let incoming = connections(accepted(listener, limits), Some(tls.acceptor(Port::Clients)), 1);
+        let incoming = connections(accepted(Box::new(listener), limits), Some(tls.acceptor(Port::Clients)), 1);
         let routes = Routes::new(service).prepare();
         tokio::spawn(config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming));
         endpoint

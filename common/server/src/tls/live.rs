@@ -12,6 +12,7 @@ use super::role::RoleName;
 use crate::log_rate_limiter::LogRateLimiters;
 use crate::metrics::Metrics;
 use fulcrum_api::config::{ConfigError, Validate, invalid};
+use fulcrum_api::platform;
 use fulcrum_api::tls::material::{Contents, wall};
 use fulcrum_api::tls::name_of;
 use fulcrum_metadata::secret_files::warn_if_open;
@@ -189,7 +190,7 @@ async fn reload_files(tls: Weak<Tls>, fingerprint: u128) {
             return;
         };
         tokio::time::sleep(config.reload_every).await;
-        let Ok(contents) = tokio::task::spawn_blocking(move || read(&config)).await else {
+        let Ok(contents) = platform::run_blocking(move || read(&config)).await else {
             // The runtime is shutting down.
             return;
         };

@@ -12,7 +12,7 @@ use super::material::Port;
 use super::role::{ConnectionInfo, PeerRole};
 use crate::listener::{ConnectionLimits, ConnectionPermit, PrefaceTimeout};
 use crate::pools::TICK;
-use fulcrum_api::sockets;
+use fulcrum_api::sockets::{Accepted, Listener, Socket};
 use fulcrum_api::tls::explain::{self, CROWDED_OUT, TOO_SLOW};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -24,7 +24,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_rustls::TlsAcceptor;
@@ -65,7 +64,7 @@ impl Tls {
 
 impl Acceptor {
     /// Performs a handshake. If it fails, counts and logs the reason and returns `None`.
-    pub(crate) async fn handshake(&self, stream: TcpStream, peer: SocketAddr) -> Option<Box<TlsStream<TcpStream>>> {
+    pub(crate) async fn handshake(&self, stream: Socket, peer: SocketAddr) -> Option<Box<TlsStream<Socket>>> {
         let acceptor = TlsAcceptor::from(self.tls.server(self.port));
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream).into_fallible()).await {
             Ok(Ok(stream)) => Some(Box::new(stream)),
@@ -86,7 +85,7 @@ impl Acceptor {
 /// Drains the socket of a rejected client, so that the client can read the TLS alert. Clients send data before they
 /// learn of the rejection. Closing a socket with unread data resets the connection, and the client would then lose the
 /// alert.
-async fn await_alert_read(mut stream: TcpStream) -> io::Result<()> {
+async fn await_alert_read(mut stream: Socket) -> io::Result<()> {
     stream.shutdown().await?;
     let mut unread = [0; 1024];
     for _ in 0..ALERT_READS_MAX {
@@ -98,11 +97,12 @@ async fn await_alert_read(mut stream: TcpStream) -> io::Result<()> {
 }
 
 /// A plain or an encrypted socket.
-type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+type Transport = Either<Socket, Box<TlsStream<Socket>>>;
 
 /// A connection to a gRPC port, after its handshake if it is encrypted.
 pub struct Connection {
-    socket: PrefaceTimeout<Socket>,
+    socket: PrefaceTimeout<Transport>,
+    peer: SocketAddr,
     role: PeerRole,
     permit: ConnectionPermit,
 }
@@ -113,34 +113,30 @@ struct Handshake {
     task: AbortHandle,
 }
 
-/// A connection within the limit of its port. No runtime has registered its socket, so any thread can serve it.
+/// A connection within the limit of its port.
 pub(crate) struct AcceptedSocket {
-    stream: std::net::TcpStream,
-    peer: SocketAddr,
+    accepted: Accepted,
     permit: ConnectionPermit,
 }
 
 /// Returns a stream of accepted connections, up to the connection limit. The stream also drives the memory budget.
-pub(crate) fn accepted(listener: TcpListener, limits: ConnectionLimits) -> impl Stream<Item = AcceptedSocket> {
+pub(crate) fn accepted(listener: Box<dyn Listener>, limits: ConnectionLimits) -> impl Stream<Item = AcceptedSocket> {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     futures::stream::unfold((listener, limits, ticks), |(listener, limits, mut ticks)| async {
-        let accepted = accept(&listener, &limits, &mut ticks).await;
+        let accepted = accept(&*listener, &limits, &mut ticks).await;
         Some((accepted, (listener, limits, ticks)))
     })
 }
 
 /// Waits for a connection within the limit. Meanwhile, advances the time of the memory budget on each tick.
-async fn accept(listener: &TcpListener, limits: &ConnectionLimits, ticks: &mut Interval) -> AcceptedSocket {
+async fn accept(listener: &dyn Listener, limits: &ConnectionLimits, ticks: &mut Interval) -> AcceptedSocket {
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, peer)) => {
-                    let Some(permit) = limits.try_admit(&stream, peer) else { continue };
-                    sockets::without_delay(&stream);
-                    let Ok(stream) = stream.into_std() else { continue };
-                    return AcceptedSocket { stream, peer, permit };
-                }
+                Ok(accepted) => if let Some(permit) = limits.try_admit(&accepted) {
+                    return AcceptedSocket { accepted, permit };
+                },
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection; retrying");
                     tokio::time::sleep(PAUSE_AFTER_ACCEPT_ERROR).await;
@@ -188,10 +184,10 @@ impl Handshaker {
         loop {
             tokio::select! {
                 accepted = self.accepted.next() => {
-                    let AcceptedSocket { stream, peer, permit } = accepted?;
-                    let Ok(stream) = TcpStream::from_std(stream) else { continue };
+                    let AcceptedSocket { accepted: Accepted { peer, open, .. }, permit } = accepted?;
+                    let Ok(stream) = open() else { continue };
                     match self.acceptor.clone() {
-                        None => return Some(Connection::new(Either::Left(stream), PeerRole::Unencrypted, permit)),
+                        None => return Some(Connection::new(Either::Left(stream), peer, PeerRole::Unencrypted, permit)),
                         Some(acceptor) => self.spawn_handshake(acceptor, stream, peer, permit),
                     }
                 }
@@ -203,12 +199,12 @@ impl Handshaker {
     }
 
     /// Starts a handshake in a task of its own. The client's certificate determines the role of the connection.
-    fn spawn_handshake(&mut self, acceptor: Acceptor, stream: TcpStream, peer: SocketAddr, permit: ConnectionPermit) {
+    fn spawn_handshake(&mut self, acceptor: Acceptor, stream: Socket, peer: SocketAddr, permit: ConnectionPermit) {
         self.make_room(&acceptor);
         let handshake = async move {
             let stream = acceptor.handshake(stream, peer).await?;
             let role = acceptor.tls.role().role_of_peer(stream.get_ref().1.peer_certificates());
-            Some(Connection::new(Either::Right(stream), role, permit))
+            Some(Connection::new(Either::Right(stream), peer, role, permit))
         };
         let task = self.handshakes.spawn(handshake);
         self.oldest_first.push_back(Handshake { peer, task });
@@ -231,8 +227,8 @@ impl Handshaker {
 }
 
 impl Connection {
-    fn new(socket: Socket, role: PeerRole, permit: ConnectionPermit) -> Self {
-        Self { socket: PrefaceTimeout::new(socket), role, permit }
+    fn new(socket: Transport, peer: SocketAddr, role: PeerRole, permit: ConnectionPermit) -> Self {
+        Self { socket: PrefaceTimeout::new(socket), peer, role, permit }
     }
 
     /// Fails if the memory budget has evicted the connection.
@@ -241,7 +237,7 @@ impl Connection {
     }
 
     /// The socket for a write, unless the connection was evicted.
-    fn writer(self: Pin<&mut Self>, cx: &Context<'_>) -> io::Result<Pin<&mut Socket>> {
+    fn writer(self: Pin<&mut Self>, cx: &Context<'_>) -> io::Result<Pin<&mut Transport>> {
         self.check_eviction(cx)?;
         Ok(Pin::new(&mut self.get_mut().socket.connection))
     }
@@ -251,11 +247,7 @@ impl Connected for Connection {
     type ConnectInfo = ConnectionInfo;
 
     fn connect_info(&self) -> ConnectionInfo {
-        let stream = match &self.socket.connection {
-            Either::Left(stream) => stream,
-            Either::Right(stream) => stream.get_ref().0,
-        };
-        ConnectionInfo { peer: stream.peer_addr().ok(), role: self.role, client: Some(self.permit.client.clone()) }
+        ConnectionInfo { peer: Some(self.peer), role: self.role, client: Some(self.permit.client.clone()) }
     }
 }
 

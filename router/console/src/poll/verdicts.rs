@@ -9,6 +9,7 @@ use super::{Poller, old_transactions};
 use crate::model::{Rejections, Snapshot};
 use crate::problems;
 use crate::view::View;
+use fulcrum_api::platform;
 use fulcrum_api::wire::v1::{self, status_response::Verdict};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::rights::Scope;
@@ -64,7 +65,7 @@ impl Verdicts {
     /// Reads the metrics on another thread. With many keyspaces, that would delay requests.
     async fn read(&self) -> Counters {
         let registry = self.registry.clone();
-        tokio::task::spawn_blocking(move || Counters::read(&registry.gather(), &[])).await.unwrap_or_default()
+        platform::run_blocking(move || Counters::read(&registry.gather(), &[])).await.unwrap_or_default()
     }
 
     /// Returns the verdict on the keyspaces for which `sees` is true.

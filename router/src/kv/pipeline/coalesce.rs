@@ -24,7 +24,7 @@ mod writes;
 use crate::dispatch::RoutedRequest;
 use crate::dispatch::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
 use bytes::Bytes;
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_cluster::Keyspace;
 use fulcrum_routing::ReadConsistency;
@@ -101,7 +101,7 @@ pub(super) struct Coalescer<'a> {
     key_issuer: &'a Arc<KeyIssuer>,
     gets: GetCoalescer,
     /// Each group has only one request under construction, so that its writes are sent in message order.
-    writes: HashMap<GroupId, CoalescedRequest, RandomState>,
+    writes: HashMap<GroupId, CoalescedRequest, FixedState>,
     /// By key, in message order.
     deferred: BTreeMap<(KeyspaceId, Bytes), Vec<DeferredWrite<'a>>>,
 }

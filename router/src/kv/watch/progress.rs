@@ -4,7 +4,6 @@
 //! report costs work for every group of the watch. The interval therefore grows with the groups that the router
 //! watches.
 
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -43,7 +42,7 @@ impl WatchedGroups {
 
 /// Returns a random tick in the last quarter of the interval. This spreads the watches that opened together.
 pub(super) fn next_report(interval: Duration, groups: usize) -> Instant {
-    static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
+    thread_local!(static FIRST_TICK: Instant = Instant::now());
     let spread = (interval - PROGRESS_MIN) / 4;
     let random_permille = (fulcrum_os::entropy::random_u64() % 1_000) as u32;
     let due = Instant::now() + interval - spread / 1_000 * random_permille;
@@ -53,7 +52,7 @@ pub(super) fn next_report(interval: Duration, groups: usize) -> Instant {
 
     // The reports of one tick delay requests, and a report of many groups takes longer.
     let tick = PROGRESS_TICK / (groups / GROUPS_PER_TICK).next_power_of_two() as u32;
-    let nanos_since_tick = due.duration_since(*FIRST_TICK).as_nanos() % tick.as_nanos();
+    let nanos_since_tick = due.duration_since(FIRST_TICK.with(|first| *first)).as_nanos() % tick.as_nanos();
     due - Duration::from_nanos(nanos_since_tick as u64)
 }
 

@@ -1,6 +1,5 @@
 //! Splits groups or alters the keyspaces of a run, one change after another, while the faults are present.
 
-use crate::judge::note;
 use fulcrum_client::{Admin, KeyspaceInfo, KeyspaceSpec, Mode};
 use fulcrum_lab::recorded::LoadContext;
 use fulcrum_lab::recorded::judge::Check;
@@ -95,7 +94,7 @@ async fn await_end(admin: &Admin, names: &[String], check: &mut Check) {
         }
     };
     if tokio::time::timeout(END_WITHIN, ended).await.is_err() {
-        note(check, Err(format!("{changing:?} still change {END_WITHIN:?} after the load")));
+        check.note(Err(format!("{changing:?} still change {END_WITHIN:?} after the load")));
     }
 }
 

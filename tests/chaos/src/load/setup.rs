@@ -3,13 +3,14 @@
 //! The receipt of a read shows which group a key belongs to. The history of each key starts with the first write that
 //! this module makes.
 
+use super::LoadKeyspace;
 use super::lists::ListKeyspace;
-use super::{LoadKeyspace, leaderless};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use fulcrum_client::{Client, Keyspace};
 use fulcrum_lab::recorded::bank::{Account, Bank};
 use fulcrum_lab::recorded::health::create_keyspaces;
+use fulcrum_lab::recorded::leaderless;
 use fulcrum_lab::recorded::{ClientRecords, LoadContext, PlacedKey, RecordingClient, spec};
 use fulcrum_types::{GroupId, Mode};
 use std::collections::BTreeMap;

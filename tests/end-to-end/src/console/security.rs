@@ -2,16 +2,16 @@
 
 use super::support::{self, Page, TIMEOUT, get, json, send};
 use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
+use fulcrum_api::sockets;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_server::auth::AuthConfig;
 use fulcrum_test_support::eventually;
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
 
 const API: [&str; 4] =
     ["/api/events", "/api/keys?keyspace=open", "/api/value?keyspace=open&key=k", "/api/certificates/1"];
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_console_without_an_extension_has_no_lab_and_accepts_only_get() {
     let cluster = support::cluster(1).await;
     let console = support::console(&cluster, |_| {}).await;
@@ -36,7 +36,7 @@ async fn a_console_without_an_extension_has_no_lab_and_accepts_only_get() {
     assert!(state["lab"].is_null());
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_console_with_a_prefix_serves_only_below_it() {
     let cluster = support::cluster(1).await;
     let console = support::console(&cluster, |options| options.prefix = "/db/a".to_owned()).await;
@@ -50,7 +50,7 @@ async fn a_console_with_a_prefix_serves_only_below_it() {
     Page::of(events).until("a state", |_| true).await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn other_hosts_and_sites_are_rejected_and_every_response_has_the_policy() {
     let cluster = support::cluster(1).await;
     let console = support::console(&cluster, |options| options.hosts = vec!["db.example.com".to_owned()]).await;
@@ -75,7 +75,7 @@ async fn other_hosts_and_sites_are_rejected_and_every_response_has_the_policy() 
     }
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_console_can_hide_keys_and_values() {
     let cluster = support::cluster(1).await;
     let console = support::console(&cluster, |options| options.values = false).await;
@@ -105,7 +105,7 @@ async fn cluster_with_tokens(folder: &std::path::Path) -> (LocalCluster, String)
     (LocalCluster::start(options).await.unwrap(), root)
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn data_needs_a_token_and_a_token_sees_only_its_keyspaces_until_it_is_revoked() {
     let folder = tempfile::tempdir().unwrap();
     let (cluster, root) = cluster_with_tokens(folder.path()).await;
@@ -148,7 +148,7 @@ async fn data_needs_a_token_and_a_token_sees_only_its_keyspaces_until_it_is_revo
     assert_eq!(with(&reader, API[0]).await.status, 401);
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn at_the_limit_a_new_connection_replaces_the_oldest_unauthenticated_one() {
     let folder = tempfile::tempdir().unwrap();
     let (cluster, root) = cluster_with_tokens(folder.path()).await;
@@ -162,7 +162,7 @@ async fn at_the_limit_a_new_connection_replaces_the_oldest_unauthenticated_one()
         let began = tokio::time::Instant::now();
         let mut silent = Vec::new();
         for _ in 0..256 {
-            silent.push(TcpStream::connect(console.address()).await.unwrap());
+            silent.push(sockets::connect(console.address()).await.unwrap());
         }
         open_page().await;
         let closed = tokio::time::timeout(TIMEOUT, silent[0].read(&mut [0])).await;
@@ -175,7 +175,7 @@ async fn at_the_limit_a_new_connection_replaces_the_oldest_unauthenticated_one()
     oldest.until("the oldest page still gets events", is_current).await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_console_that_hides_values_lists_no_lost_entries() {
     let mut cluster = support::cluster(3).await;

@@ -3,7 +3,7 @@
 use fulcrum_client::{Client, Config, KeyspaceSpec, Token};
 use fulcrum_console::{Console, ConsoleOptions, RunningConsole};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
-use fulcrum_test_support::async_http::{self, Request, Response};
+use fulcrum_test_support::async_http::{Request, Response};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -51,11 +51,11 @@ pub async fn send(console: &RunningConsole, request: &str, headers: &[&str]) -> 
         let (name, value) = line.split_once(": ").unwrap();
         request = request.header(name, value);
     }
-    async_http::send(console.address(), request, "").await.unwrap()
+    fulcrum_simulator::http::send(console.address(), request, "").await.unwrap()
 }
 
 pub async fn get(console: &RunningConsole, path: &str) -> Response {
-    async_http::get(console.address(), path).await.unwrap()
+    fulcrum_simulator::http::get(console.address(), path).await.unwrap()
 }
 
 pub async fn json(response: Response) -> Value {

@@ -1,6 +1,7 @@
 //! The console of an encrypted router is encrypted, and requires the same client certificates.
 
 use super::support;
+use fulcrum_api::sockets;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_server::tls::TlsConfig;
 use fulcrum_test_support::async_http::{self, Request};
@@ -10,7 +11,6 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::time::error::Elapsed;
 use tokio_rustls::TlsConnector;
 
@@ -25,7 +25,7 @@ async fn serves_page(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'stati
     }
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn an_encrypted_console_serves_only_clients_with_a_certificate() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());
@@ -42,7 +42,7 @@ async fn an_encrypted_console_serves_only_clients_with_a_certificate() {
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap();
     let builder = builder.with_root_certificates(roots);
-    let connect = async || TcpStream::connect(console.address()).await.unwrap();
+    let connect = async || sockets::connect(console.address()).await.unwrap();
     let serves = async |mut config: ClientConfig| {
         // Browsers offer these protocols.
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

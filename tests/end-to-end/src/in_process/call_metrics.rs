@@ -1,6 +1,6 @@
 //! The routers' metrics of calls agree with what the application has seen.
 
-use crate::in_process::router_partitions::{is_ready, router_behind_firewall};
+use crate::in_process::router_partitions::{block_only, is_ready, router_with_metrics};
 use crate::in_process::support::{GROUPS, TIMEOUT, World, connect, create, key, put, start, timed, writes};
 use crate::in_process::zones::sum;
 use fulcrum_api::wire::{call_history, v1};
@@ -53,14 +53,14 @@ fn calls_of_each_kind(config: &Config) -> Vec<LocalBoxFuture<'_, Result<(), Erro
     ]
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_call_counts_once_if_it_is_repeated_at_any_router_or_cancelled() {
     let cluster = start(3).await;
     create(&connect(&cluster).await, "k", "sync", GROUPS).await;
-    let (router, firewall) = router_behind_firewall(&cluster).await;
-    eventually!("the router is ready", is_ready(&router));
-    firewall.block_only(&cluster, &[1, 2, 3]);
-    eventually!("the router is not ready", !is_ready(&router));
+    let router = router_with_metrics(&cluster).await;
+    eventually!("the router is ready", is_ready(&router).await);
+    block_only(&router, &cluster, &[1, 2, 3]);
+    eventually!("the router is not ready", !is_ready(&router).await);
     let cut_off = router.metrics_address().unwrap();
     let healthy = cluster.router_metrics_address().unwrap();
 
@@ -79,11 +79,11 @@ async fn a_call_counts_once_if_it_is_repeated_at_any_router_or_cancelled() {
     }
     assert_eq!(counts(cut_off).await, [20.0, 20.0, 0.0, 0.0]);
 
-    router.crash();
+    router.crash().await;
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_transaction_is_one_call_whose_latency_includes_all_attempts() {
     const WORK: Duration = Duration::from_millis(100);
     let cluster = start(1).await;
@@ -121,7 +121,7 @@ async fn a_transaction_is_one_call_whose_latency_includes_all_attempts() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_lookup_recovers_a_call_only_if_its_transaction_has_committed() {
     let mut world = World::new().await;
     let router = world.cluster.router_metrics_address().unwrap();

@@ -15,7 +15,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::time::Duration;
 
-#[tokio::test(flavor = "multi_thread")]
+#[fulcrum_simulator::test]
 async fn the_rust_package_passes_the_shared_scenarios() {
     let file = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/scenarios.json"));
     let file: Value = serde_json::from_str(&file.unwrap()).unwrap();

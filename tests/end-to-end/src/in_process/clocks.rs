@@ -79,7 +79,7 @@ async fn recovers(client: &Client, keyspaces: &[&str], when: &str) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn clients_can_write_soon_after_all_clocks_were_changed() {
     let clock = ShiftedClock::by(TWO_HOURS_MS);
     let started = LocalCluster::start_with_clock(LocalClusterOptions::default(), clock.clone());
@@ -114,7 +114,7 @@ async fn clients_can_write_soon_after_all_clocks_were_changed() {
     recovers(&after, &["busy", "idle", "new"], "ahead again").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_router_with_a_wrong_clock_accepts_writes() {
     let cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
     let right = client(cluster.router_address()).await;
@@ -130,11 +130,11 @@ async fn a_router_with_a_wrong_clock_accepts_writes() {
         let router = Router::start(config, cluster.store().clone(), clock).await.unwrap();
         let wrong = client(router.address()).await;
         write(&wrong, &["k"]).await.unwrap();
-        tokio::task::spawn_blocking(move || router.shutdown()).await.unwrap();
+        router.shutdown().await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn leases_survive_steps_of_all_clocks_also_during_a_restart() {
     let clock = ShiftedClock::by(0);
     let mut cluster = LocalCluster::start_with_clock(LocalClusterOptions::default(), clock.clone()).await.unwrap();

@@ -1,7 +1,7 @@
 //! Tests the gRPC API of `leaderless` keyspaces and of increments and renewals, at a router and at a shard-node.
 
 use crate::in_process::pipeline::{Kv, error_of, kv, pipelined};
-use crate::in_process::support::{self, Transactions, start, timed};
+use crate::in_process::support::{self, Transactions, channel, start, timed};
 use bytes::Bytes;
 use fulcrum_api::wire::status::{error_from_status, error_from_wire};
 use fulcrum_api::wire::v1::admin_client::AdminClient;
@@ -35,8 +35,7 @@ struct World {
 impl World {
     async fn new(mode: Mode, change: impl FnOnce(&mut v1::KeyspaceSpec)) -> Self {
         let cluster = start(3).await;
-        let endpoint = Channel::from_shared(format!("http://{}", cluster.router_address())).unwrap();
-        let mut admin = AdminClient::new(endpoint.connect_lazy());
+        let mut admin = AdminClient::new(channel(cluster.router_address()));
         let mut spec = v1::KeyspaceSpec { mode: Some(mode.to_string()), groups: Some(1), ..Default::default() };
         change(&mut spec);
         let (name, spec) = (NAME.into(), Some(spec));
@@ -128,7 +127,7 @@ fn counter(outcome: Option<v1::WriteOutcome>) -> i64 {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn every_read_returns_siblings_and_a_context_that_replaces_them() {
     let mut world = World::new(Mode::Leaderless, |_| {}).await;
     let mut node = world.at(world.replicas[2]);
@@ -176,7 +175,7 @@ async fn every_read_returns_siblings_and_a_context_that_replaces_them() {
     assert_eq!(receipt(all.receipt).acknowledged_by.len(), 3);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn errors_name_the_modes_and_limits_that_apply() {
     let mut world = World::new(Mode::Leaderless, |_| {}).await;
     let mode = Mode::Leaderless;
@@ -233,7 +232,7 @@ async fn errors_name_the_modes_and_limits_that_apply() {
     assert_eq!(error(world.kv.get(get("k")).await).code(), "UNKNOWN_KEYSPACE");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn an_ordered_increment_is_exact_and_its_failure_affects_no_other_write() {
     let mut world = World::new(Mode::Raft, |_| {}).await;
     let kv = &mut world.kv;
@@ -314,7 +313,7 @@ async fn only_a_batch_renews(client: &Client, cluster: &LocalCluster) {
     assert!(committed.unwrap_err().to_string().contains("cannot renew"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn the_router_avoids_a_silent_node_and_reports_a_missing_quorum() {
     let mut world = World::new(Mode::Leaderless, |spec| spec.conflicts = Some("counter".into())).await;
     let [preferred, second, third] = world.replicas[..] else { panic!("{:?}", world.replicas) };
@@ -346,7 +345,7 @@ async fn the_router_avoids_a_silent_node_and_reports_a_missing_quorum() {
     assert_eq!(receipt(ok(world.kv.get(timed(eventual)).await).receipt).replica, third);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_session_read_goes_to_the_replica_that_has_the_sessions_write() {
     let mut world =
         World::new(Mode::Leaderless, |spec| (spec.write_quorum, spec.read_quorum) = (Some(1), Some(1))).await;

@@ -1,7 +1,7 @@
 //! Start, node crash, restart, hand-over and shutdown of a cluster.
 
-use crate::in_process::support::{connect, create};
-use fulcrum_client::KeyspaceSpec;
+use crate::in_process::support::{config, connect, create, start};
+use fulcrum_client::{Client, KeyspaceSpec};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
 use fulcrum_metadata::error::StartError;
 use fulcrum_test_support::eventually;
@@ -18,17 +18,25 @@ fn options(nodes: u64, data_dir: &Path) -> LocalClusterOptions {
     }
 }
 
+async fn connect_patiently(cluster: &LocalCluster) -> Client {
+    let patience = Duration::from_secs(600);
+    Client::connect(config(cluster).deadline(patience).connect_timeout(patience)).await.unwrap()
+}
+
+/// This test runs on real sockets and disks. No step has a limit that a busy machine could reach.
 #[tokio::test]
 async fn data_survives_a_node_crash_and_a_cluster_restart() {
     let folder = tempfile::tempdir().unwrap();
     let mut cluster = LocalCluster::start(options(3, folder.path())).await.unwrap();
-    let client_one = connect(&cluster).await;
+    let client_one = connect_patiently(&cluster).await;
     create(&client_one, "users", "sync", 2).await;
     let users = client_one.keyspace("users");
     users.put("before", "1").await.unwrap();
 
-    let status = client_one.admin().status(None).await.unwrap();
-    let victim = NodeId(status.groups[0].primary.unwrap());
+    let victim = eventually!("all replicas are in sync", {
+        let groups = client_one.admin().status(None).await.unwrap().groups;
+        groups[0].primary.filter(|_| groups.iter().all(|group| group.in_sync.len() == 3)).map(NodeId)
+    });
     assert!(cluster.crash_node(victim).await);
     assert!(!cluster.crash_node(victim).await, "the node is already down");
     assert!(cluster.node_address(victim).is_none());
@@ -46,14 +54,14 @@ async fn data_survives_a_node_crash_and_a_cluster_restart() {
     assert!(why.contains("contains a cluster of 3 nodes"), "{why}");
 
     let cluster = LocalCluster::start(options(3, folder.path())).await.unwrap();
-    let users = connect(&cluster).await.keyspace("users");
+    let users = connect_patiently(&cluster).await.keyspace("users");
     for (key, value) in [("before", "1"), ("meanwhile", "2")] {
         assert_eq!(users.get(key).await.unwrap().value.unwrap().value, value);
     }
     assert_eq!(cluster.stop().await, []);
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_temporary_cluster_deletes_its_directory() {
     let cluster =
         LocalCluster::start(LocalClusterOptions { nodes: 1, ..LocalClusterOptions::default() }).await.unwrap();
@@ -67,28 +75,20 @@ async fn a_temporary_cluster_deletes_its_directory() {
 
 /// `promote` must return only after the new primary has taken over. The response names the new primary, and every node
 /// must report the same primary.
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_promotion_returns_after_the_new_primary_has_taken_over() {
-    let folder = tempfile::tempdir().unwrap();
-    let cluster = LocalCluster::start(options(3, folder.path())).await.unwrap();
+    let cluster = start(3).await;
     let client = connect(&cluster).await;
     let spec = KeyspaceSpec { groups: Some(1), ..KeyspaceSpec::default() };
     let keyspace = client.admin().create_keyspace("users", spec).await.unwrap();
     let group = keyspace.groups[0];
     let users = client.keyspace("users");
+    eventually!("all replicas are in sync", client.admin().status(None).await.unwrap().groups[0].in_sync.len() == 3);
     let mut led = None;
     for round in 0..4 {
         users.put("k", round.to_string()).await.unwrap();
         let before = client.admin().status(None).await.unwrap().groups[0].clone();
-        let now = match client.admin().promote(group, None).await {
-            Ok(now) => now,
-            // In the first round, the promotion can fail because the other replicas are still learners.
-            Err(error) if round == 0 => {
-                tokio::time::sleep(Duration::from_secs(2)).await;
-                client.admin().promote(group, None).await.unwrap_or_else(|again| panic!("{error}, then {again}"))
-            }
-            Err(error) => panic!("{error}"),
-        };
+        let now = client.admin().promote(group, None).await.unwrap();
         assert_ne!(Some(now.node), before.primary);
         assert!(now.epoch > before.epoch);
         let after = client.admin().status(None).await.unwrap().groups[0].clone();
@@ -103,10 +103,9 @@ async fn a_promotion_returns_after_the_new_primary_has_taken_over() {
 
 /// A planned hand-over loses no entries and opens no loss certificate. The failover report must stay empty, even after
 /// the old primary has recorded that it lost nothing.
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_planned_hand_over_reports_no_losses() {
-    let folder = tempfile::tempdir().unwrap();
-    let cluster = LocalCluster::start(options(3, folder.path())).await.unwrap();
+    let cluster = start(3).await;
     let client = connect(&cluster).await;
     let spec = KeyspaceSpec { mode: Some("async".to_owned()), groups: Some(1), ..KeyspaceSpec::default() };
     let admin = client.admin();

@@ -34,7 +34,7 @@ async fn is_local(accounts: &Keyspace) -> bool {
     got.receipt.basis == StalenessBasis::ReadLease
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn plain_gets_and_batches_are_local_but_scans_are_not() {
     let (cluster, accounts) = start_with_lease().await;
     accounts.put("large", vec![7_u8; 1 << 20]).await.unwrap();
@@ -61,7 +61,7 @@ async fn plain_gets_and_batches_are_local_but_scans_are_not() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_session_begins_at_the_primary_and_reads_locally_after_its_own_writes() {
     let (cluster, accounts) = start_with_lease().await;
     let session = accounts.in_session(&Session::new());
@@ -75,7 +75,7 @@ async fn a_session_begins_at_the_primary_and_reads_locally_after_its_own_writes(
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_local_read_without_a_token_leaves_the_position_of_a_session_unknown() {
     let (cluster, accounts) = start_with_lease().await;
     let receipt = accounts.get("k").await.unwrap().receipt;
@@ -89,7 +89,7 @@ async fn a_local_read_without_a_token_leaves_the_position_of_a_session_unknown()
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_dirty_key_neither_delays_nor_lowers_the_gets_of_other_keys() {
     let (cluster, accounts) = start_with_lease().await;
     let write = async {
@@ -120,7 +120,7 @@ async fn a_dirty_key_neither_delays_nor_lowers_the_gets_of_other_keys() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn gets_continue_without_the_near_backup_and_return_to_it() {
     let (mut cluster, accounts) = start_with_lease().await;
     assert!(cluster.crash_node(NodeId(1)).await);
@@ -130,7 +130,7 @@ async fn gets_continue_without_the_near_backup_and_return_to_it() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_router_with_the_setting_off_asks_only_the_primary() {
     let (cluster, _) = start_with_lease().await;
     let listen = "127.0.0.1:0".parse().unwrap();
@@ -152,7 +152,7 @@ async fn a_router_with_the_setting_off_asks_only_the_primary() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_cluster_in_one_place_takes_no_read_leases() {
     let cluster = start(3).await;
     let client = connect(&cluster).await;

@@ -1,6 +1,6 @@
 //! Leases, locks and elections, with two routers. `processes/locks.rs` has the faults.
 
-use crate::in_process::support::{TIMEOUT, connect, scrape, start};
+use crate::in_process::support::{TIMEOUT, channel, connect, scrape, start};
 use fulcrum_api::wire::v1::AwaitLockRequest;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Lease, Range, WatchEvent};
@@ -20,7 +20,7 @@ async fn queue_writes(router: SocketAddr) -> u64 {
     metric(router, &["fulcrum_router_requests_total", "\"await_lock\"", "\"write\""]).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn locks_have_one_holder_and_a_queue_that_never_stalls() {
     let mut cluster = start(1).await;
     let client = connect(&cluster).await;
@@ -72,7 +72,7 @@ async fn a_silent_client_loses_its_turn(client: &Client, far: &Keyspace, router:
     eventually!("the holder has left the queue", metric(metrics, &["fulcrum_router_lock_waiters"]).await == 0);
     let writes = queue_writes(metrics).await;
     let request = AwaitLockRequest { keyspace: "sync".into(), key: key.clone().into() };
-    let mut raw = KvClient::connect(format!("http://{router}")).await.unwrap();
+    let mut raw = KvClient::new(channel(router));
     let mut silent = raw.await_lock(request).await.unwrap().into_inner();
     eventually!("the silent client has an entry", queue_writes(metrics).await > writes);
 

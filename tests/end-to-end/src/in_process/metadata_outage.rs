@@ -30,7 +30,7 @@ async fn common_primary(client: &Client) -> (NodeId, BTreeSet<GroupId>) {
     }
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn only_voting_groups_fail_over_without_the_metadata_store() {
     let mut cluster = start(NODES).await;
     let client = connect(&cluster).await;

@@ -1,6 +1,6 @@
 //! Operations in one pipeline message are coalesced. Each must be answered as if it had been sent alone.
 
-use crate::in_process::support::{TIMEOUT, World, scrape};
+use crate::in_process::support::{TIMEOUT, World, channel, scrape};
 use crate::in_process::zones::sum;
 use bytes::Bytes;
 use fulcrum_api::wire::status::error_from_wire;
@@ -19,8 +19,7 @@ use tonic::transport::Channel;
 pub type Kv = KvClient<Channel>;
 
 pub fn kv(address: SocketAddr) -> Kv {
-    let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
-    KvClient::new(endpoint.connect_lazy())
+    KvClient::new(channel(address))
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
@@ -96,7 +95,7 @@ async fn requests_at_nodes(world: &World, operation: &str) -> u64 {
     requests as u64
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn coalesced_gets_keep_their_own_levels_and_sessions() {
     const KEYS: u64 = 150;
     let world = World::new().await;
@@ -165,7 +164,7 @@ async fn coalesced_gets_keep_their_own_levels_and_sessions() {
     assert!(metrics.contains("fulcrum_router_requests_in_flight 0"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn gets_with_large_values_are_sent_separately() {
     const TOO_MANY: usize = MAX_BATCH_BYTES / MAX_VALUE_BYTES + 4;
     let world = World::new().await;
@@ -227,7 +226,7 @@ fn count_writes(metrics: &str, name: &str) -> u64 {
     lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn coalesced_writes_have_separate_outcomes() {
     const KEYS: u64 = 150;
     let world = World::new().await;
@@ -282,7 +281,7 @@ async fn coalesced_writes_have_separate_outcomes() {
     assert!(metrics.contains("fulcrum_router_requests_in_flight 0"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn writes_of_one_key_are_applied_in_the_order_of_the_message() {
     const ROUNDS: u64 = 40;
     let world = World::new().await;
@@ -300,7 +299,7 @@ async fn writes_of_one_key_are_applied_in_the_order_of_the_message() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_retry_of_a_coalesced_write_or_a_batch_is_recognized() {
     let world = World::new().await;
     let mut kv = kv(world.cluster.router_address());

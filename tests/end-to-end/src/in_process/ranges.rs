@@ -41,7 +41,7 @@ async fn place(client: &Client, customer: &str, order: u64, may_close: bool) -> 
     open < MOST_OPEN
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn concurrent_clients_cannot_exceed_three_open_orders_even_during_a_scale() {
     let scene = Scene::new(3, Mode::Raft, 1).await;
     let client = &scene.client;

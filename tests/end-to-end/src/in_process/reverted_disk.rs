@@ -4,9 +4,9 @@
 use crate::in_process::support::connect;
 use fulcrum_client::{Client, Keyspace, KeyspaceSpec};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_simulator::copy_disk;
 use fulcrum_test_support::eventually;
 use fulcrum_types::NodeId;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 const NODES: u64 = 3;
@@ -45,30 +45,16 @@ fn node_dir(data: &Path, node: u64) -> PathBuf {
     data.join(format!("node-{node}"))
 }
 
-fn copy(from: &Path, to: &Path) {
-    if from.is_dir() {
-        fs::create_dir_all(to).unwrap();
-        for entry in fs::read_dir(from).unwrap() {
-            let name = entry.unwrap().file_name();
-            copy(&from.join(&name), &to.join(&name));
-        }
-    } else {
-        fs::copy(from, to).unwrap();
-    }
-}
-
 /// Replaces a node's directory with its copy.
 fn revert(data: &Path, copies: &Path, node: u64) {
-    let directory = node_dir(data, node);
-    fs::remove_dir_all(&directory).unwrap();
-    copy(&node_dir(copies, node), &directory);
+    copy_disk(&node_dir(copies, node), &node_dir(data, node));
 }
 
 async fn until_in_sync(client: &Client) {
     eventually!("all replicas are in sync", client.admin().status(None).await.unwrap().groups[0].in_sync.len() >= 3);
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn one_older_copy_causes_no_loss_when_all_nodes_restart() {
     let (data, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -79,7 +65,7 @@ async fn one_older_copy_causes_no_loss_when_all_nodes_restart() {
     for node in 1..=NODES {
         write(&connect(&cluster).await.keyspace("users"), written).await;
         cluster.stop().await;
-        copy(&node_dir(data, node), &node_dir(copies, node));
+        copy_disk(&node_dir(data, node), &node_dir(copies, node));
         cluster = start(data).await;
         write(&connect(&cluster).await.keyspace("users"), written + KEYS).await;
         written += 2 * KEYS;
@@ -93,7 +79,7 @@ async fn one_older_copy_causes_no_loss_when_all_nodes_restart() {
     cluster.stop().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn an_older_copy_of_a_backup_does_not_become_primary() {
     let (data, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (data, copies) = (data.path(), copies.path());
@@ -107,7 +93,7 @@ async fn an_older_copy_of_a_backup_does_not_become_primary() {
     // Pick the backup that would take over first in a failover.
     let backup = (1..=NODES).map(NodeId).find(|node| *node != primary).unwrap();
     cluster.crash_node(backup).await;
-    copy(&node_dir(data, backup.0), &node_dir(copies, backup.0));
+    copy_disk(&node_dir(data, backup.0), &node_dir(copies, backup.0));
     cluster.restart_node(backup).await.unwrap();
     write(&users, KEYS).await;
     until_in_sync(&client).await;
@@ -123,7 +109,7 @@ async fn an_older_copy_of_a_backup_does_not_become_primary() {
     cluster.stop().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn if_all_disks_are_older_copies_the_group_serves_them_and_reports_a_loss() {
     let (data, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (data, copies) = (data.path(), copies.path());
@@ -131,7 +117,7 @@ async fn if_all_disks_are_older_copies_the_group_serves_them_and_reports_a_loss(
     create(&cluster).await;
     write(&connect(&cluster).await.keyspace("users"), 0).await;
     cluster.stop().await;
-    (1..=NODES).for_each(|node| copy(&node_dir(data, node), &node_dir(copies, node)));
+    (1..=NODES).for_each(|node| copy_disk(&node_dir(data, node), &node_dir(copies, node)));
     let cluster = start(data).await;
     write(&connect(&cluster).await.keyspace("users"), KEYS).await;
     cluster.stop().await;

@@ -1,7 +1,7 @@
 //! The groups of a keyspace split while clients use it.
 
 use crate::in_process::scale_load::{FIXED, NAME, Scene};
-use crate::in_process::support::{Transactions, put, writes};
+use crate::in_process::support::{Transactions, channel, put, writes};
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::kv_client::KvClient;
@@ -43,36 +43,36 @@ async fn scale_under_load(mode: Mode) {
     scene.check_rows().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_sync_keyspace_scales_without_errors() {
     scale_under_load(Mode::Sync).await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn an_async_keyspace_scales_without_errors() {
     scale_under_load(Mode::Async).await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_raft_keyspace_scales_without_errors() {
     scale_under_load(Mode::Raft).await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_paxos_keyspace_scales_without_errors() {
     scale_under_load(Mode::Paxos).await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_leaderless_keyspace_scales_without_errors() {
     scale_under_load(Mode::Leaderless).await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn groups_split_for_their_size_without_a_command() {
     let scene = Scene::new(3, Mode::Sync, 1).await;
@@ -101,8 +101,7 @@ struct RepeatedWrites {
 
 impl RepeatedWrites {
     async fn new(scene: &Scene) -> Self {
-        let address = format!("http://{}", scene.cluster.router_address());
-        let mut kv = KvClient::connect(address).await.unwrap();
+        let mut kv = KvClient::new(channel(scene.cluster.router_address()));
         let session = kv.open_session(v1::OpenSessionRequest {}).await.unwrap().into_inner();
         Self { kv, session }
     }
@@ -146,7 +145,7 @@ impl RepeatedWrites {
     }
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn retried_writes_get_their_first_outcome_from_the_child() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
@@ -169,7 +168,7 @@ async fn retried_writes_get_their_first_outcome_from_the_child() {
     assert!(rows(&scene).await == before, "a retry has changed a row");
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_repeated_commit_gets_its_first_outcome_from_the_child() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
@@ -208,7 +207,7 @@ async fn a_repeated_commit_gets_its_first_outcome_from_the_child() {
     assert!(rows(&scene).await == before, "a repeated commit has changed a row");
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn scans_resume_and_values_expire_after_a_split() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
@@ -227,7 +226,7 @@ async fn scans_resume_and_values_expire_after_a_split() {
     scene.until_key_count(scene.fixed.len()).await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_session_from_before_several_splits_reads_its_writes() {
     let scene = Scene::new(3, Mode::Sync, 1).await;
@@ -245,7 +244,7 @@ async fn a_session_from_before_several_splits_reads_its_writes() {
     }
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn commits_of_increments_succeed_once_during_splits() {
     let scene = Scene::new(3, Mode::Sync, 2).await;

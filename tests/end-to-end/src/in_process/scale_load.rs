@@ -30,7 +30,7 @@ pub const ACCOUNT: &str = "account/";
 const FIXED_ROWS: usize = 300;
 const KEYS_PER_WRITER: usize = 24;
 const ACCOUNTS: usize = 16;
-/// Pause between two rounds of a task. It leaves CPU time for the splits.
+/// Pause between two rounds of a task.
 const PAUSE: Duration = Duration::from_millis(60);
 
 /// A cluster with the keyspace [`NAME`], which contains the fixed rows.
@@ -57,13 +57,7 @@ impl Scene {
         let cluster = start(nodes).await;
         let config = Config::new(cluster.router_address().to_string()).deadline(LIMIT);
         let client = Client::connect(config).await.unwrap();
-        let spec = KeyspaceSpec {
-            groups: Some(groups),
-            mode: Some(mode.to_string()),
-            // An overloaded machine must not cause a failover, which could lose acknowledged writes in `async`.
-            grace: (mode == Mode::Async).then_some(Duration::from_secs(20)),
-            ..KeyspaceSpec::default()
-        };
+        let spec = KeyspaceSpec { groups: Some(groups), mode: Some(mode.to_string()), ..KeyspaceSpec::default() };
         client.admin().create_keyspace(NAME, spec).await.unwrap();
         let orders = client.keyspace(NAME).in_session(&Session::new()).at(Level::Session);
         let puts = (0..FIXED_ROWS).map(|number| {

@@ -54,7 +54,7 @@ fn put(key: &'static str, value: &'static str) -> WriteOp {
     WriteOp::new(key, Mutation::Put { value, ttl: None })
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn concurrent_writes_become_siblings_until_a_write_covers_them() {
     let cluster = start(3).await;
     let carts = create(&cluster, "carts", Mode::Leaderless, None).await.keyspace("carts");
@@ -93,7 +93,7 @@ async fn concurrent_writes_become_siblings_until_a_write_covers_them() {
     cluster.stop().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn batches_scans_and_pipelines_return_and_replace_siblings() {
     let cluster = start(3).await;
     let carts = create(&cluster, "carts", Mode::Leaderless, None).await.keyspace("carts");
@@ -128,7 +128,7 @@ async fn batches_scans_and_pipelines_return_and_replace_siblings() {
     cluster.stop().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn concurrent_updates_and_increments_are_not_lost_in_any_mode() {
     let cluster = start(3).await;
     let ordered = create(&cluster, "ordered", Mode::Raft, None).await.keyspace("ordered");
@@ -152,7 +152,7 @@ async fn concurrent_updates_and_increments_are_not_lost_in_any_mode() {
     cluster.stop().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn requests_use_the_other_replicas_while_one_is_down() {
     let mut cluster = start(3).await;
     create(&cluster, "carts", Mode::Leaderless, None).await;
@@ -165,7 +165,7 @@ async fn requests_use_the_other_replicas_while_one_is_down() {
 }
 
 /// A group returns a row above the router's byte limit only when the router asks for its key.
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_scan_returns_rows_of_the_largest_size_between_small_ones() {
     let cluster = start(3).await;

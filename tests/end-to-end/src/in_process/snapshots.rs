@@ -26,7 +26,7 @@ async fn check_fixed(snapshot: &Snapshot, fixed: &[Row]) {
     assert!(items.into_iter().map(|item| item.unwrap().unwrap()).eq(fixed.iter().map(|row| row.value.clone())));
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn readers_at_two_routers_see_whole_transfers_and_starve_no_split() {
     let mut scene = Scene::new(3, Mode::Sync, 2).await;
@@ -53,7 +53,7 @@ async fn readers_at_two_routers_see_whole_transfers_and_starve_no_split() {
     load.finish().await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_snapshot_survives_splits_a_failover_and_the_loss_of_its_router() {
     let mut scene = Scene::new(3, Mode::Raft, 1).await;
@@ -74,7 +74,7 @@ async fn a_snapshot_survives_splits_a_failover_and_the_loss_of_its_router() {
     check_fixed(&during_seal, &scene.fixed).await;
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_snapshot_ends_alone_and_needs_a_log_but_no_metadata_store() {
     let scene = Scene::new(3, Mode::Async, 2).await;

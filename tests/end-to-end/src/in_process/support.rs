@@ -9,33 +9,36 @@ use fulcrum_client::{Client, Config, KeyspaceSpec};
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
 use fulcrum_os::{Clock, SystemClock};
+use fulcrum_server::tls::Dialer;
 use fulcrum_test_support::eventually;
 use fulcrum_types::{
     ClientId, CommitOutcome, CommitRequest, Committed, Condition, GroupId, InDoubt, InKeyspace, KeyCondition, KeyWrite,
     ListInDoubt, Mutation, NamedKey, Observed, OutcomeRequest, OutcomeResponse, Priority, ReadCheck, RequestError,
     ResolveRequest, Sequence, TransactionId, TransactionRead, TransactionValues,
 };
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-/// The timeout is long because the test machine may be busy.
+pub use fulcrum_simulator::http::scrape;
+
+/// The deadline of calls. It outlasts several failovers.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// Enough groups for the keys of the tests to be in several of them.
 pub const GROUPS: u32 = 4;
 
-static LAST: AtomicU64 = AtomicU64::new(0);
+thread_local!(static LAST: Cell<u64> = const { Cell::new(0) });
 
 /// Returns the id of a transaction that begins now.
 pub fn attempt() -> TransactionId {
     TransactionId {
         begun_at_ms: SystemClock.now().wall_ms,
-        client: ClientId(std::process::id().into()),
-        sequence: Sequence(LAST.fetch_add(1, Ordering::Relaxed) + 1),
+        client: ClientId(1),
+        sequence: Sequence(LAST.replace(LAST.get() + 1) + 1),
     }
 }
 
@@ -94,6 +97,11 @@ pub async fn connect(cluster: &LocalCluster) -> Client {
     Client::connect(config(cluster)).await.unwrap()
 }
 
+/// Returns a channel for plain gRPC calls.
+pub fn channel(address: SocketAddr) -> Channel {
+    Dialer::default().lazy(&Channel::from_shared(format!("http://{address}")).unwrap())
+}
+
 /// Creates a keyspace.
 pub async fn create(client: &Client, name: &str, mode: impl ToString, groups: u32) {
     let spec = KeyspaceSpec { mode: Some(mode.to_string()), groups: Some(groups), ..KeyspaceSpec::default() };
@@ -120,8 +128,7 @@ fn answer<W, T: TryFrom<W, Error: Debug>>(result: Result<Response<W>, Status>) -
 
 impl Transactions {
     pub fn at(address: SocketAddr) -> Self {
-        let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
-        let rpc = TransactionsClient::new(endpoint.connect_lazy())
+        let rpc = TransactionsClient::new(channel(address))
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         Self { rpc }
@@ -246,9 +253,4 @@ impl World {
     pub async fn map(&self) -> std::sync::Arc<fulcrum_cluster::ClusterMap> {
         self.cluster.store().load_map().await.unwrap()
     }
-}
-
-/// Returns the content of `/metrics`.
-pub async fn scrape(address: SocketAddr) -> String {
-    tokio::task::spawn_blocking(move || fulcrum_test_support::http::metrics(address)).await.unwrap().unwrap()
 }

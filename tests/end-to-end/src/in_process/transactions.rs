@@ -19,7 +19,7 @@ fn aborted(result: Result<Committed, RequestError>) -> AbortCause {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_committed_transaction_is_visible_in_all_groups_and_keyspaces() {
     let world = World::new().await;
     let named = [("accounts", "a"), ("accounts", "b"), ("stock", "x"), ("stock", "y")];
@@ -60,7 +60,7 @@ async fn a_committed_transaction_is_visible_in_all_groups_and_keyspaces() {
     assert!(world.settled().await < Duration::from_secs(3));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn conditions_and_reads_are_validated() {
     let world = World::new().await;
     let transactions = &world.transactions;
@@ -119,7 +119,7 @@ async fn conditions_and_reads_are_validated() {
     world.settled().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn invalid_transactions_are_rejected_and_leave_no_locks() {
     let world = World::new().await;
     let transactions = &world.transactions;
@@ -191,7 +191,7 @@ async fn commit_despite_timeouts(world: &World, attempt: impl Fn() -> CommitRequ
 }
 
 /// A transaction of the maximum size must fit the size limit of every queue and message on its path.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_transaction_of_the_maximum_size_succeeds() {
     let world = World::new().await;
     let value = "x".repeat(MAX_VALUE_BYTES);
@@ -213,7 +213,7 @@ async fn a_transaction_of_the_maximum_size_succeeds() {
 
 /// Sends several copies of one commit concurrently, together with different transactions that reuse its id. At most one
 /// transaction takes effect, and only once. All callers of the same transaction receive the same outcome.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn an_id_identifies_at_most_one_transaction() {
     let world = World::new().await;
     for round in 0..12 {
@@ -245,7 +245,7 @@ async fn an_id_identifies_at_most_one_transaction() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_settled_transaction_can_no_longer_commit() {
     let world = World::new().await;
     let request = writes(vec![put("accounts", "a", "1"), put("stock", "x", "1")]);
@@ -279,7 +279,7 @@ async fn a_settled_transaction_can_no_longer_commit() {
 }
 
 /// A call that is dropped at any moment must leave no locks. Its transaction must be applied completely or not at all.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_disconnected_client_leaves_no_locks() {
     let world = World::new().await;
     let mut gone = Vec::new();
@@ -315,7 +315,7 @@ async fn a_disconnected_client_leaves_no_locks() {
     assert!(there > 0, "no call reached its commit before it was dropped");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_commit_after_its_deadline_has_no_effect() {
     let world = World::new().await;
     let request = writes(vec![put("accounts", "a", "1"), put("stock", "x", "1")]);
@@ -329,7 +329,7 @@ async fn a_commit_after_its_deadline_has_no_effect() {
     assert_eq!(reported.await.unwrap().outcome, TransactionOutcome::Aborted(AbortCause::Client));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn metrics_count_transactions() {
     let world = World::new().await;
     let pair = || vec![put("accounts", "a", "1"), put("stock", "x", "1")];

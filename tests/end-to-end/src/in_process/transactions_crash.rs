@@ -198,7 +198,7 @@ async fn die(cluster_view: &ClusterView, request: &CommitRequest, after: usize, 
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn transactions_stay_atomic_if_a_coordinator_crashes_at_any_step() {
     let world = World::new().await;
     let map = world.map().await;
@@ -239,7 +239,7 @@ async fn transactions_stay_atomic_if_a_coordinator_crashes_at_any_step() {
     world.settled().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn transactions_stay_atomic_if_a_primary_crashes() {
     let mut world = World::new().await;
     let map = world.map().await;
@@ -287,7 +287,7 @@ async fn transactions_stay_atomic_if_a_primary_crashes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn transactions_stay_atomic_if_a_coordinator_and_a_primary_crash() {
     let mut world = World::new().await;
@@ -334,7 +334,7 @@ async fn held_before_the_decision(
     (gate, commit)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_client_can_settle_an_undecided_transaction_without_its_first_key() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;
@@ -362,7 +362,7 @@ async fn a_client_can_settle_an_undecided_transaction_without_its_first_key() {
 }
 
 /// A node times out a lock wait after 600 ms. The router must retry until the lock is released.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_plain_write_waits_for_a_lock_until_its_deadline() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;
@@ -386,7 +386,7 @@ async fn a_plain_write_waits_for_a_lock_until_its_deadline() {
 }
 
 /// Writes in one pipeline message are coalesced. Only the write to the locked key may wait.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_lock_does_not_delay_other_writes_of_the_same_message() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;
@@ -423,7 +423,7 @@ async fn a_lock_does_not_delay_other_writes_of_the_same_message() {
     assert_eq!(texts, ["1", "2", "1"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn an_operator_can_abort_a_transaction_in_doubt() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;

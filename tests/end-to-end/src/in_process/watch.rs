@@ -8,6 +8,7 @@ use fulcrum_client::{
     Change, ChangeKind, Client, Condition, GroupId, NodeId, Snapshot, WatchEvent, WatchEvents, WatchState, WatchToken,
 };
 use fulcrum_lab::local_cluster::LocalCluster;
+use fulcrum_server::tls::Dialer;
 use fulcrum_test_support::eventually;
 use fulcrum_types::SnapshotToken;
 use futures::{StreamExt, TryStreamExt};
@@ -64,7 +65,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_watch_reports_only_the_selected_keys() {
     let (_cluster, client) = cluster("sync", 2).await;
@@ -98,13 +99,13 @@ async fn a_watch_reports_only_the_selected_keys() {
     assert_eq!(reported(&mut one).await, "b = 1");
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn one_connection_holds_ten_thousand_watches() {
     let (cluster, client) = cluster("raft", 1).await;
     let endpoint = tonic::transport::Endpoint::new(format!("http://{}", cluster.router_address())).unwrap();
     // The window must hold the unread messages of all watches.
-    let kv = KvClient::new(endpoint.initial_connection_window_size(1 << 30).connect().await.unwrap());
+    let kv = KvClient::new(Dialer::default().lazy(&endpoint.initial_connection_window_size(1 << 30)));
     let open = async |number: usize| {
         let keys = if number < 1_000 { Keys::Prefix("k/".into()) } else { Keys::Key(format!("k/{number}").into()) };
         let request = WatchRequest { keyspace: "k".into(), keys: Some(keys), ..Default::default() };
@@ -122,7 +123,7 @@ async fn one_connection_holds_ten_thousand_watches() {
     tokio::time::timeout(WITHIN, delivery).await.expect("each watch of the key gets the change");
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn the_token_of_an_idle_watch_advances_in_all_groups_beside_many_watches() {
     let (_cluster, client) = cluster("raft", 4).await;
@@ -144,7 +145,7 @@ async fn the_token_of_an_idle_watch_advances_in_all_groups_beside_many_watches()
     tokio::time::timeout(WITHIN, advancing).await.expect("the token must pass the unwatched writes");
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_resumed_watch_has_no_gaps_and_no_repetitions() {
     let (_cluster, client) = cluster("async", 3).await;
@@ -177,7 +178,7 @@ async fn a_resumed_watch_has_no_gaps_and_no_repetitions() {
 }
 
 /// Applying all later changes to the initial rows must give the same result as a scan.
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn current_values_and_changes_add_up_to_the_state() {
     let (_cluster, client) = cluster("sync", 2).await;
@@ -282,7 +283,7 @@ async fn apply_next(events: &mut WatchEvents, copy: &mut BTreeMap<String, String
     false
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_copy_that_resumes_among_the_current_values_misses_no_delete_and_no_expiry() {
     let (_cluster, client) = cluster("sync", 2).await;
@@ -320,7 +321,7 @@ async fn a_copy_that_resumes_among_the_current_values_misses_no_delete_and_no_ex
     assert!(converged.await.is_ok(), "{copy:?}");
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn a_watch_continues_without_gaps_after_failovers() {
     let (mut cluster, client) = cluster("sync", 2).await;
     let keys = client.keyspace("k");
@@ -352,7 +353,7 @@ async fn a_watch_continues_without_gaps_after_failovers() {
     assert_eq!(seen, acknowledged, "every change is reported once");
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
     let (_cluster, client) = cluster("async", 1).await;
@@ -395,7 +396,7 @@ async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
     assert_eq!(ended.code(), "UNKNOWN_KEYSPACE");
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn only_a_watch_with_unsent_changes_has_a_lag() {
     let (cluster, client) = cluster("async", 2).await;
@@ -423,7 +424,7 @@ async fn only_a_watch_with_unsent_changes_has_a_lag() {
 
 /// A watch must not repeat an initial value as a change. This is a risk for cross-group transactions, which become
 /// visible in a group only when that group resolves them, after the client has received the response.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn present_values_are_not_repeated_as_changes_of_transactions() {
     let (_cluster, client) = cluster("sync", 4).await;
@@ -462,7 +463,7 @@ async fn present_values_are_not_repeated_as_changes_of_transactions() {
     writer.abort();
 }
 
-#[tokio::test]
+#[fulcrum_simulator::test]
 async fn changes_name_their_transaction_and_the_end_of_their_entry() {
     let (_cluster, client) = cluster("sync", 2).await;
     let keys = client.keyspace("k");
@@ -487,7 +488,7 @@ async fn changes_name_their_transaction_and_the_end_of_their_entry() {
 }
 
 /// Takes snapshots until three of them include a transaction that some group has not resolved yet.
-#[tokio::test]
+#[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_watch_after_a_snapshot_continues_each_counter() {
     let (_cluster, client) = cluster("sync", 3).await;

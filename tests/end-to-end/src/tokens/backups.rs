@@ -15,7 +15,7 @@ fn begin(keyspaces: &[&str]) -> v1::BeginCutRequest {
     v1::BeginCutRequest { keyspaces: keyspaces.iter().map(ToString::to_string).collect(), id: 0 }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_reader_backs_up_only_what_it_can_read() {
     let world = World::new().await;
     let mut backup = world.calls(world.router(), &world.token("of-a", &["a:read"]).await).backup;
@@ -57,7 +57,7 @@ async fn a_reader_backs_up_only_what_it_can_read() {
     backup.record_verified(v1::RecordVerifiedRequest::default()).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn without_read_every_call_is_rejected_and_audited() {
     let world = World::new().await;
     let mut backup = world.calls(world.router(), &world.token("writer", &["*:write"]).await).backup;
@@ -74,7 +74,7 @@ async fn without_read_every_call_is_rejected_and_audited() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_reader_of_one_keyspace_cannot_prevent_a_backup_of_all() {
     let world = World::new().await;
     let of_a = world.calls(world.router(), &world.token("of-a", &["a:read"]).await).backup;
@@ -91,7 +91,7 @@ async fn a_reader_of_one_keyspace_cannot_prevent_a_backup_of_all() {
     eventually!("the cut is made", of_all.clone().begin(begin(&[])).await.is_ok());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_reader_cannot_use_the_pause_of_a_drop() {
     let world = World::new().await;
     let mut backup = world.calls(world.router(), &world.token("of-all", &["*:read"]).await).backup;
@@ -100,7 +100,7 @@ async fn a_reader_cannot_use_the_pause_of_a_drop() {
     assert!(status.message().contains("cut.id"), "{status}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_snapshot_needs_read_and_its_token_gives_no_right() {
     let world = World::new().await;
     let token = world.token("of-a", &["a:read"]).await;

@@ -9,7 +9,7 @@ async fn status_for(client: &Client) -> ClusterStatus {
     client.admin().status_with_verdict(None).await.unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn hot_keys_need_the_read_right_and_clients_need_an_administrator_of_the_cluster() {
     let mut world = World::new().await;
     let root = world.client(&world.root).await;

@@ -53,7 +53,7 @@ async fn ended(streams: Vec<tokio::task::JoinHandle<Status>>) -> Vec<Code> {
     codes
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn streams_end_with_their_token_at_every_service() {
     let mut world = World::new().await;
     let other_router = world.cluster.add_router().await.unwrap();
@@ -91,7 +91,7 @@ async fn streams_end_with_their_token_at_every_service() {
     assert_eq!(ended(streams).await, unauthenticated);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_watch_and_a_waiting_lock_survive_the_replacement_of_their_token() {
     let world = World::new().await;
     let root = world.client(&world.root).await;

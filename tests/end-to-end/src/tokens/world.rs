@@ -41,8 +41,7 @@ pub type WithToken = InterceptedService<Channel, TokenHeader>;
 
 /// Returns a channel to `address` that sends `shown` as the `authorization` header.
 pub fn channel(address: SocketAddr, shown: Option<&str>) -> WithToken {
-    let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
-    InterceptedService::new(endpoint.connect_lazy(), TokenHeader(shown.map(str::to_owned)))
+    InterceptedService::new(crate::in_process::support::channel(address), TokenHeader(shown.map(str::to_owned)))
 }
 
 /// The gRPC clients for all client services, authenticated with one token.

@@ -6,10 +6,9 @@
 
 use super::BoxError;
 use super::keepalive::KeepaliveTimer;
-use crate::timers::{CONNECT_ATTEMPT_TIME, NEXT_ADDRESS_AFTER, PING_INTERVAL};
+use crate::timers::{CONNECT_ATTEMPT_TIME, PING_INTERVAL};
 use fulcrum_api::tls::{ClientTls, ReportingStream, handshake};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use fulcrum_api::{platform, sockets};
 use http::uri::Authority;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -20,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::lookup_host;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tonic::body::Body;
@@ -78,23 +77,12 @@ impl Endpoint {
     }
 
     async fn connect_to_any(&self, addresses: Vec<SocketAddr>, causes: &Causes) -> Option<Connection> {
-        let mut untried = addresses.into_iter();
-        let mut trying = FuturesUnordered::new();
-        loop {
-            trying.extend(untried.next().map(|address| self.connect_to(address)));
-            tokio::select! {
-                result = trying.next() => match result? {
-                    Ok(connection) => return Some(connection),
-                    Err(error) => causes.add(error.to_string()),
-                },
-                () = tokio::time::sleep(NEXT_ADDRESS_AFTER), if untried.len() > 0 => {}
-            }
-        }
+        sockets::connect_to_any(addresses, |address| self.connect_to(address), |error| causes.add(error.to_string()))
+            .await
     }
 
     async fn connect_to(&self, address: SocketAddr) -> Result<Connection, BoxError> {
-        let socket = TcpStream::connect(address).await?;
-        socket.set_nodelay(true)?;
+        let socket = sockets::connect(address).await?;
 
         // The send fails if this attempt has been cancelled.
         let (report, first_read) = oneshot::channel();
@@ -104,7 +92,7 @@ impl Endpoint {
         };
 
         let name = tls.server_name(self.host())?;
-        let config = tokio::task::spawn_blocking(move || tls.config()).await?;
+        let config = platform::run_blocking(move || tls.config()).await?;
         Connection::start(handshake(config, name, socket, on_first_read).await?, first_read).await
     }
 }

@@ -3,7 +3,7 @@
 use super::{CoalescedRequest, OPERATIONS_MAX, PipelinedCall, Recipient};
 use crate::dispatch::RoutedRequest;
 use bytes::Bytes;
-use foldhash::fast::RandomState;
+use foldhash::fast::FixedState;
 use fulcrum_cluster::Keyspace;
 use fulcrum_routing::{Fallback, ReadConsistency, RequestKind};
 use fulcrum_types::{GroupId, Level, LogPosition, Operation, Query, ReadRequest, VersionVector};
@@ -53,7 +53,7 @@ impl GetBuffer {
 /// The unsent gets of one pipeline message.
 #[derive(Default)]
 pub(super) struct GetCoalescer {
-    buffers: HashMap<GetOptions, GetBuffer, RandomState>,
+    buffers: HashMap<GetOptions, GetBuffer, FixedState>,
 }
 
 impl GetCoalescer {

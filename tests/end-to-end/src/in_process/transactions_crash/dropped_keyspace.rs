@@ -36,7 +36,7 @@ async fn present(world: &World, keys: &[NamedKey]) -> usize {
     present
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn dropping_a_keyspace_first_finishes_its_transactions() {
     let world = World::new().await;
     let map = world.map().await;
@@ -55,7 +55,7 @@ async fn dropping_a_keyspace_first_finishes_its_transactions() {
 }
 
 /// A coordinator with an old map prepares transactions after their home group was removed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_transaction_without_its_home_group_is_aborted() {
     let world = World::new().await;
     let map = world.map().await;
@@ -68,7 +68,7 @@ async fn a_transaction_without_its_home_group_is_aborted() {
     world.settled().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn an_operator_can_end_transactions_after_a_forced_drop_of_their_home_group() {
     let world = World::new().await;
     let map = world.map().await;
@@ -91,7 +91,7 @@ async fn an_operator_can_end_transactions_after_a_forced_drop_of_their_home_grou
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn another_router_finishes_a_drop() {
     let world = World::new().await;
     let store = world.cluster.store();

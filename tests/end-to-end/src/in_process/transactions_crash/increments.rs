@@ -24,7 +24,7 @@ fn is_committed(result: &CommitResult) -> bool {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn increments_do_not_abort_each_other_and_concurrent_duplicates_count_once() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;
@@ -51,7 +51,7 @@ async fn increments_do_not_abort_each_other_and_concurrent_duplicates_count_once
     world.settled().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn increments_have_one_outcome_if_their_coordinator_crashes_at_any_step() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;

@@ -3,7 +3,7 @@
 use super::*;
 use fulcrum_test_support::eventually;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_range_delete_waits_for_a_locked_key_and_keeps_it_if_the_transaction_writes_it() {
     let world = World::new().await;
     let (map, cluster_view) = (world.map().await, ClusterView::of(&world).await);

@@ -36,7 +36,7 @@ impl GroupClient for WritesBeforeValidations {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[fulcrum_simulator::test]
 async fn a_starving_read_locks_its_keys_and_ranges_and_the_groups_release_them() {
     let world = World::new().await;
     let (map, cluster_view) = (world.map().await, ClusterView::of(&world).await);

@@ -1,18 +1,19 @@
 //! Clients of `leaderless` keyspaces, one keyspace for each rule for conflicts. Every client has its own keys, and checks
-//! each read at once ([`crate::judge::siblings`]).
+//! each read at once.
 
-use crate::judge::note;
-use crate::judge::siblings::{INCREMENTS, ValueLedger, WriteFate, check_counter};
+mod siblings;
+
+use super::judge::Check;
+use super::{Failures, LoadContext, sleep_about, spec};
 use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Level, Mode, Session, SiblingsResult, WriteResult};
-use fulcrum_lab::recorded::judge::Check;
-use fulcrum_lab::recorded::{Failures, LoadContext, sleep_about, spec};
+use siblings::{INCREMENTS, ValueLedger, WriteFate, check_counter};
 use std::sync::Arc;
 use std::time::Duration;
 
-const CONFLICTS: [&str; 3] = ["siblings", "last_writer_wins", "counter"];
+/// The rules for conflicts, in the order of [`keyspaces`].
+pub const CONFLICTS: [&str; 3] = ["siblings", "last_writer_wins", "counter"];
 const CLIENTS: u64 = 3;
 const KEYS: usize = 8;
-const PAUSE: Duration = Duration::from_millis(12);
 /// Deadline of the reads after all faults have ended.
 const FINAL_WITHIN: Duration = Duration::from_secs(20);
 
@@ -31,19 +32,7 @@ pub fn clients(connections: &[Client; 2], names: &[String]) -> Vec<LeaderlessCli
     let keyspaces = names.iter().zip(CONFLICTS);
     let all = keyspaces.flat_map(|(name, conflicts)| {
         let numbered = (0..CLIENTS).zip(connections.iter().cycle());
-        numbered.map(move |(number, connection)| LeaderlessClient {
-            keyspace: connection.keyspace(name).at(Level::Session).in_session(&Session::new()),
-            conflicts,
-            number,
-            values: Vec::new(),
-            counters: Vec::new(),
-            check: Check::new(
-                &format!("leaderless, {conflicts}: each write counts once, and none is lost"),
-                0,
-                "reads",
-            ),
-            failures: Failures::default(),
-        })
+        numbered.map(move |(number, connection)| LeaderlessClient::new(connection.keyspace(name), conflicts, number))
     });
     all.collect()
 }
@@ -63,8 +52,23 @@ pub struct LeaderlessClient {
 }
 
 impl LeaderlessClient {
-    /// Sends requests until the load ends.
-    pub async fn run(mut self, context: Arc<LoadContext>) -> Self {
+    /// Creates a client with a new session. Each client of a keyspace needs its own number.
+    #[must_use]
+    pub fn new(keyspace: Keyspace, conflicts: &'static str, number: u64) -> Self {
+        let promise = format!("leaderless, {conflicts}: each write counts once, and none is lost");
+        Self {
+            keyspace: keyspace.at(Level::Session).in_session(&Session::new()),
+            conflicts,
+            number,
+            values: Vec::new(),
+            counters: Vec::new(),
+            check: Check::new(&promise, 0, "reads"),
+            failures: Failures::default(),
+        }
+    }
+
+    /// Sends requests until the load ends. `pause` is the mean time between two writes.
+    pub async fn run(mut self, context: Arc<LoadContext>, pause: Duration) -> Self {
         let mut rng = context.rng(self.number);
         if self.conflicts != "counter" {
             self.values.resize_with(KEYS, || ValueLedger::new(self.conflicts != "siblings"));
@@ -75,7 +79,7 @@ impl LeaderlessClient {
             } else {
                 self.replace(turn as usize % KEYS, (rng.u64(..8) > 0).then_some(turn)).await
             }
-            sleep_about(PAUSE, &mut rng).await;
+            sleep_about(pause, &mut rng).await;
         }
         self
     }
@@ -103,7 +107,7 @@ impl LeaderlessClient {
             Some(ledger) => ledger.check(&seen),
             None => check_counter(seen.first().map_or(0, |sum| sum.cast_signed()), &self.counters[place]),
         };
-        note(&mut self.check, verdict.map_err(|why| format!("{key}: {why}; {:?}", read.receipt)));
+        self.check.note(verdict.map_err(|why| format!("{key}: {why}; {:?}", read.receipt)));
         Some((read, seen))
     }
 

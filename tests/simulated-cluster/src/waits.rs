@@ -1,0 +1,85 @@
+//! How long the application waits beside a fault.
+//!
+//! A **wait** lasts from the start of a call to the next success. It thus includes failed calls.
+
+mod known_faults;
+mod limits;
+mod planned_changes;
+mod table;
+
+use crate::site::{Part, Zone, ms};
+use fulcrum_client::{Client, Config};
+use fulcrum_lab::recorded::inserts::{InsertOptions, Inserter};
+use fulcrum_simulator::elapsed;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const PAUSE: Duration = ms(100);
+
+/// The waits of one caller.
+#[derive(Default)]
+struct Caller {
+    ended: Vec<Duration>,
+    waits_since: Option<Duration>,
+}
+
+/// An application with two callers. One puts new keys, and the other gets a key at the default level.
+struct Application([Arc<Mutex<Caller>>; 2]);
+
+/// The waits of each caller within a period.
+struct Waits([Vec<Duration>; 2]);
+
+impl Application {
+    /// Starts the application in zone a.
+    fn start(config: Config, keyspace: &'static str) -> Self {
+        let callers = [Arc::default(), Arc::default()];
+        let [writer, reader] = callers.clone();
+        Part::Clients(Zone::A).host().spawn(async move {
+            let keyspace = &Client::new(config).unwrap().keyspace(keyspace);
+            let is_blind = keyspace.name() == "leaderless";
+            let inserter = &Inserter::with_options(keyspace.clone(), InsertOptions { value: "1".into(), is_blind });
+            let put = || async { inserter.insert(format!("{:x}", fastrand::u64(..))).await.is_ok() };
+            let get = || async { keyspace.get("key").await.is_ok() };
+            tokio::join!(keep_calling(writer, put), keep_calling(reader, get));
+        });
+        Self(callers)
+    }
+
+    /// Returns the waits since the last call, including those that have not ended.
+    fn take_waits(&self) -> Waits {
+        Waits(self.0.each_ref().map(|caller| {
+            let mut caller = caller.lock();
+            let open = caller.waits_since.map(|since| elapsed() - since);
+            let waits = Vec::from_iter(caller.ended.drain(..).chain(open));
+            assert!(!waits.is_empty(), "the caller has stopped");
+            waits
+        }))
+    }
+}
+
+async fn keep_calling<F: Future<Output = bool>>(caller: Arc<Mutex<Caller>>, call: impl Fn() -> F) {
+    loop {
+        let began = elapsed();
+        caller.lock().waits_since = Some(began);
+        while !call().await {
+            sleep(ms(10)).await;
+        }
+        caller.lock().waits_since = None;
+        caller.lock().ended.push(elapsed() - began);
+        sleep(PAUSE).await;
+    }
+}
+
+impl Waits {
+    fn longest(&self) -> Duration {
+        self.0.iter().flatten().copied().max().unwrap_or_default()
+    }
+
+    /// The sum of the waits that exceed `tolerated`, for the caller that has waited most.
+    fn without_service(&self, tolerated: Duration) -> Duration {
+        let sums = self.0.iter().map(|waits| waits.iter().filter(|wait| **wait > tolerated).sum());
+        sums.max().unwrap_or_default()
+    }
+}
