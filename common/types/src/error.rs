@@ -232,6 +232,10 @@ pub enum RequestError {
         /// The nodes of those members.
         nodes: Vec<NodeId>,
     },
+    /// The idempotency key belongs to another request, probably from a copy of this client. Nothing was applied.
+    IdempotencyKeyReused,
+    /// The router is retiring this connection. Nothing was applied, and a new connection can serve the request at once.
+    Reconnect,
 }
 
 impl RequestError {
@@ -274,6 +278,7 @@ impl RequestError {
             | RequestError::TransactionsPaused
             | RequestError::SlotMoving
             | RequestError::Stopped { .. }
+            | RequestError::Reconnect
             | RequestError::ReceiptViolated { .. }
             | RequestError::Unreachable { .. } => ErrorAction::Retry,
 
@@ -289,6 +294,7 @@ impl RequestError {
             | RequestError::UnknownKeyspace { .. }
             | RequestError::Invalid { .. }
             | RequestError::TransactionIdReused { .. }
+            | RequestError::IdempotencyKeyReused
             | RequestError::NoTransactions { .. }
             | RequestError::Unauthenticated
             | RequestError::Denied { .. }
@@ -338,6 +344,8 @@ impl RequestError {
             RequestError::SnapshotLost { .. } => "SNAPSHOT_LOST",
             RequestError::TooManySnapshots { .. } => "TOO_MANY_SNAPSHOTS",
             RequestError::TransactionIdReused { .. } => "TRANSACTION_ID_REUSED",
+            RequestError::IdempotencyKeyReused => "IDEMPOTENCY_KEY_REUSED",
+            RequestError::Reconnect => "RECONNECT",
             RequestError::NoTransactions { .. } => "NO_TRANSACTIONS",
             RequestError::Unauthenticated => "UNAUTHENTICATED",
             RequestError::Denied { .. } => "PERMISSION_DENIED",
@@ -445,6 +453,8 @@ impl fmt::Display for Cause<'_> {
             }
             RequestError::NotIncremented { overflow: false } => f.write_str("the key's value is not a decimal integer"),
             RequestError::UnknownKeyspace { keyspace } => write!(f, "no keyspace '{keyspace}'"),
+            RequestError::IdempotencyKeyReused => f.write_str("the idempotency key belongs to another request"),
+            RequestError::Reconnect => f.write_str("the router is retiring this connection"),
             RequestError::OutcomeExpired => f.write_str("the idempotency key or transaction id has expired"),
             RequestError::Invalid { reason }
             | RequestError::Unknown { reason }
@@ -547,6 +557,8 @@ impl fmt::Display for RequestError {
                 "the increment was not applied, nor any transaction with it; read the key to see its value"
             }
             RequestError::UnknownKeyspace { .. } => "see `fulcrum keyspace list`",
+            RequestError::IdempotencyKeyReused => "this request was not applied; send it again with a new client id",
+            RequestError::Reconnect => "the request was not applied; continue on a new connection",
             RequestError::OutcomeExpired => {
                 "this attempt was not applied, but an earlier one may have been; read the data before you try again"
             }

@@ -87,7 +87,7 @@ impl v1::kv_server::Kv for KvService {
     ) -> Result<Response<v1::OpenSessionResponse>, Status> {
         self.clock.refreshed().await;
         let (client, issued_at_ms) = self.dispatch.key_issuer.for_client();
-        Ok(Response::new(v1::OpenSessionResponse { client: client.0, issued_at_ms }))
+        Ok(Response::new(v1::OpenSessionResponse { client: client.0, issued_at_ms, ..Default::default() }))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {

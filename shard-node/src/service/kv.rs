@@ -60,7 +60,7 @@ impl v1::kv_server::Kv for KvService {
             Some((_, newest_ms)) => newest_ms,
             None => self.context.clock.now().wall_ms,
         };
-        Ok(Response::new(v1::OpenSessionResponse { client: random_u64(), issued_at_ms }))
+        Ok(Response::new(v1::OpenSessionResponse { client: random_u64(), issued_at_ms, ..Default::default() }))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {

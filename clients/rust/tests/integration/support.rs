@@ -308,7 +308,7 @@ impl Kv for FakeServer {
             state.opened += 1;
             state.opened
         });
-        Ok(Response::new(v1::OpenSessionResponse { client: opened, issued_at_ms: 1_000 }))
+        Ok(Response::new(v1::OpenSessionResponse { client: opened, issued_at_ms: 1_000, ..Default::default() }))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {

@@ -40,6 +40,7 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::TransactionsPaused
         | RequestError::SlotMoving
         | RequestError::Stopped { .. }
+        | RequestError::Reconnect
         | RequestError::NoDataLeft
         | RequestError::ReceiptViolated { .. }
         | RequestError::Unreachable { .. } => Code::Unavailable,
@@ -56,6 +57,7 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::NotInMode { .. }
         | RequestError::Invalid { .. }
         | RequestError::TransactionIdReused { .. }
+        | RequestError::IdempotencyKeyReused
         | RequestError::NoTransactions { .. } => Code::InvalidArgument,
         RequestError::Aborted { .. } | RequestError::Locked { .. } => Code::Aborted,
         RequestError::UnknownKeyspace { .. } => Code::NotFound,
@@ -279,6 +281,8 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
             mode: types::mode(error.mode).unwrap_or(Mode::Async),
         },
         "OUTCOME_EXPIRED" => RequestError::OutcomeExpired,
+        "IDEMPOTENCY_KEY_REUSED" => RequestError::IdempotencyKeyReused,
+        "RECONNECT" => RequestError::Reconnect,
         "NO_DATA_LEFT" => RequestError::NoDataLeft,
 
         // Errors that consist of a reason.
@@ -398,6 +402,8 @@ mod tests {
             RequestError::DiskFull { node: NodeId(2) },
             RequestError::TooManySnapshots { group: GroupId(4), most: 4 },
             RequestError::TransactionIdReused { id },
+            RequestError::IdempotencyKeyReused,
+            RequestError::Reconnect,
             RequestError::NoTransactions { keyspace: "sessions".into(), mode: Mode::Async },
             RequestError::Unauthenticated,
             RequestError::Denied { scope: "orders".into(), right: Right::Write },

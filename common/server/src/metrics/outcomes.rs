@@ -75,6 +75,7 @@ impl Cause {
             RequestError::WrongGroup { .. }
             | RequestError::SlotMoving
             | RequestError::Unreachable { .. }
+            | RequestError::Reconnect
             | RequestError::Stopped { .. } => Self::Routing,
             RequestError::DeadlineExceeded => Self::Deadline,
             RequestError::Unknown { .. } | RequestError::Unfinished { .. } => Self::UnknownOutcome,
@@ -101,6 +102,7 @@ impl Cause {
             | RequestError::UnknownKeyspace { .. }
             | RequestError::Invalid { .. }
             | RequestError::TransactionIdReused { .. }
+            | RequestError::IdempotencyKeyReused
             | RequestError::NoTransactions { .. }
             | RequestError::Unauthenticated
             | RequestError::Denied { .. }
