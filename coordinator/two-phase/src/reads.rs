@@ -37,8 +37,6 @@ pub(crate) struct MultiGroupRead {
     began: Mono,
     /// When the second round began.
     validation_began: Mono,
-    /// The latest reason for a retry. The client receives it if the deadline passes.
-    last_error: Option<RequestError>,
     /// The group whose final error ends the read.
     refused_by: Option<GroupId>,
 }
@@ -89,6 +87,8 @@ pub(crate) struct ReadPart {
     /// Whether the group has completed that round.
     pub(crate) is_done: bool,
     pub(crate) wait: Wait,
+    /// What keeps the group from completing the round. The client receives it if the deadline passes.
+    obstacle: Option<RequestError>,
     /// Size of `values`.
     bytes: usize,
 
@@ -136,13 +136,14 @@ impl MultiGroupRead {
     }
 
     fn new(id: TransactionId, purpose: Purpose, parts: Vec<ReadPart>, now: Mono) -> Self {
-        Self { id, purpose, parts, restarts: 0, began: now, validation_began: now, last_error: None, refused_by: None }
+        Self { id, purpose, parts, restarts: 0, began: now, validation_began: now, refused_by: None }
     }
 
     fn begin_round(&mut self, round: Round) {
         for part in &mut self.parts {
             part.round = round;
             part.is_done = false;
+            part.obstacle = None;
         }
     }
 
@@ -301,7 +302,7 @@ impl TwoPhase {
 
     fn retry_read(&mut self, request: RequestId, index: usize, error: RequestError) {
         let Some(read) = self.reads.get_mut(&request) else { return };
-        record_retry_reason(&mut read.last_error, error);
+        record_retry_reason(&mut read.parts[index].obstacle, error);
         read.parts[index].wait = self.timers.retry_at(self.now + self.options.pause, Timer::Read(request, index));
     }
 
@@ -393,10 +394,10 @@ impl TwoPhase {
     /// Ends a read at its deadline. No locks need to be released.
     pub(crate) fn on_read_deadline(&mut self, request: RequestId) {
         let Some(read) = self.reads.get(&request) else { return };
-        let error = match &read.last_error {
-            None | Some(RequestError::Unknown { .. }) => RequestError::DeadlineExceeded,
-            Some(error) => error.clone(),
-        };
+        let mut obstacles = read.parts.iter().filter(|part| !part.is_done).filter_map(|part| part.obstacle.clone());
+        let is_informative =
+            |error: &RequestError| !matches!(error, RequestError::Unknown { .. } | RequestError::DeadlineExceeded);
+        let error = obstacles.find(is_informative).unwrap_or(RequestError::DeadlineExceeded);
         self.end_read(request, Err(error), Ending::Refused);
     }
 

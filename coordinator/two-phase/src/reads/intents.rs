@@ -35,6 +35,7 @@ impl TwoPhase {
             part.blocker_count += 1;
         }
         part.last_blocker = oldest;
+        part.obstacle.take_if(|error| intents.iter().all(|intent| *error != RequestError::Locked { by: intent.id }));
 
         // An intent can belong to the validating transaction itself. That transaction has locked every key that it
         // read in this group, so these reads are valid. A prepare proves less about a range: a key may have been
@@ -73,13 +74,14 @@ impl TwoPhase {
             _ => None,
         };
         if let Some(verdict) = verdict {
+            part.obstacle.take_if(|error| *error == RequestError::Locked { by: id });
             let operation = TransactionOperation::Resolve(vec![Resolution { id, verdict }]);
             let call =
                 self.outbox.call(part.participant, operation, deadline, PendingCall::ResolveIntent(request, index));
             part.intent_calls.insert(call);
         } else {
             part.has_undecided_intent = true;
-            read.last_error = Some(RequestError::Locked { by: id });
+            part.obstacle = Some(RequestError::Locked { by: id });
         }
         self.validate_again(request, index);
     }
