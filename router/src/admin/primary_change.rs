@@ -242,7 +242,7 @@ impl AdminService {
                 "{}, not the requested node, became primary of group {} in epoch {}; repeat the command to try again",
                 primary.node, change.group, primary.epoch.0
             );
-            return Err(error_to_status(&RequestError::Invalid { reason }));
+            return Err(error_to_status(&RequestError::Unfinished { reason }));
         }
 
         if self.has_taken_over(&view, change.group, primary).await { Ok(Some(primary)) } else { Ok(None) }
