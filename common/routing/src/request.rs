@@ -46,6 +46,8 @@ pub struct RoutedRequest {
     pub may_be_local: bool,
     /// How long a read of removed data waits for silent replicas.
     pub replica_wait: ReplicaWait,
+    /// Whether an attempt may take 20 s, even beyond `until`. A retry would discard the progress of a slow response.
+    pub is_patient: bool,
     /// The client's session. A one-key request takes the child's position from it after a split.
     pub session: Option<Arc<SessionToken>>,
     /// Set if this is a read that accepts weaker levels.
@@ -74,6 +76,7 @@ impl RoutedRequest {
     ) -> Self {
         Self {
             replica_wait: ReplicaWait::of(&operation),
+            is_patient: false,
             keyspace,
             group,
             operation,

@@ -153,7 +153,10 @@ impl StreamedGroupClient {
         allowance: Option<Allowance>,
     ) -> Outcome {
         let view = self.table.view();
-        let attempt = Attempt::new(request, attempts, &view.map, Instant::now());
+        let mut attempt = Attempt::new(request, attempts, &view.map, Instant::now());
+        if request.only_node.is_none() && view.primary(request.group).is_some_and(|primary| primary.node != node) {
+            attempt.leave_on_silence(request);
+        }
         self.backends.call(&view, node, request, attempt, allowance).await
     }
 }

@@ -16,6 +16,8 @@ pub(crate) const FIRST_TRUST_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
 /// The same for a large request. It may be queued behind others of its size, and each retry would lengthen that queue.
 pub(crate) const LARGE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2500);
+/// The same for a patient request. Missed pings and a new primary still end its attempt early.
+pub(crate) const PATIENT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks for timed-out attempts.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
 /// How long attempts at a group's former primary end early. Until the new primary is ready, redirects can still lead

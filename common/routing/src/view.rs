@@ -125,6 +125,10 @@ impl RoutingView {
 }
 
 impl ClusterView for RoutingView {
+    fn is_responsive(&self, node: NodeId) -> bool {
+        self.nodes.get(node).is_some_and(|health| !health.is_suspected())
+    }
+
     fn map(&self) -> &ClusterMap {
         &self.map
     }

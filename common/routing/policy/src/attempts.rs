@@ -7,7 +7,7 @@
 //! | Result of an attempt | Usual next step |
 //! | --- | --- |
 //! | not sent | ask another replica |
-//! | lost, so it may have been applied | ask another replica if the request can be repeated, otherwise fail |
+//! | lost, so it may have been applied | fail, or repeat: once at a responsive primary, then at another replica |
 //! | rejected for a reason of this replica | ask the replica that the error names, or another one |
 //! | rejected for a passing state of the group | pause |
 //! | any other error | fail |
@@ -15,8 +15,9 @@
 //! A write with a lost attempt is **in doubt**. If it fails later, the caller gets [`RequestError::Unknown`]. A
 //! **coalesced** request combines several operations of a client.
 
+mod choice;
+
 use crate::combined::requires_split;
-use crate::distance::{nearest, rotate};
 use crate::replica_wait::ReplicaWait;
 use crate::request_kind::RequestKind;
 use crate::timers::{IN_SYNC_TIMEOUT, QUORUM_TIMEOUT};
@@ -327,6 +328,11 @@ impl Attempts {
         self.history.lost_attempts += 1;
         self.history.in_doubt |= matches!(self.kind, RequestKind::Write { .. });
         self.record_error(unknown);
+
+        // A responsive primary probably waits for a silent backup, at which the request would wait much longer.
+        if self.history.lost_attempts == 1 && self.kind.needs_primary() && self.responsive_primary(view) == Some(node) {
+            return self.send(node);
+        }
         self.try_another(view, node)
     }
 
@@ -570,65 +576,6 @@ impl Attempts {
             return None;
         }
         Some(self.finally(*too_few_replicas))
-    }
-
-    /// Returns the replica to ask next, if one is left in this round.
-    fn choose(&self, view: &impl ClusterView) -> Option<NodeId> {
-        if self.only_node.is_some() {
-            return self.only_node;
-        }
-        if let Some(hint) = self.round.hint
-            && self.may_ask(hint)
-        {
-            return Some(hint);
-        }
-        if view.map().is_leaderless(self.group) {
-            return self.choose_leaderless_replica(view);
-        }
-
-        let preferred = if self.kind.needs_primary() { self.primary_to_ask(view) } else { self.choose_reader(view) };
-        if preferred.is_some() {
-            return preferred;
-        }
-        rotate(view.map().replicas(self.group).iter().copied(), self.rotation).find(|node| self.may_ask(*node))
-    }
-
-    /// Chooses a replica of a `leaderless` group.
-    fn choose_leaderless_replica(&self, view: &impl ClusterView) -> Option<NodeId> {
-        let replicas = view.map().replicas(self.group);
-        let trusts_none = !replicas.iter().any(|node| self.is_trusted(*node));
-
-        // Requests do not rotate among equally near replicas, so that one replica has the writes of a session.
-        let rotation = 0;
-        nearest(view, replicas, rotation, |node| self.may_ask(*node) && (trusts_none || self.is_trusted(*node)))
-    }
-
-    /// Chooses a replica of an ordered group for a read that any replica may serve.
-    fn choose_reader(&self, view: &impl ClusterView) -> Option<NodeId> {
-        let replicas = view.map().replicas(self.group);
-        let is_usable = |node: &NodeId| self.may_ask(*node) && self.is_trusted(*node);
-        let nearest = nearest(view, replicas, self.rotation, is_usable);
-
-        // The primary can prove every level, so it takes over from a replica that has failed.
-        let has_failed =
-            !self.round.failed_nodes.is_empty() || nearest.is_some_and(|node| self.stale_replicas.contains(&node));
-        match self.primary_to_ask(view) {
-            Some(primary) if has_failed && self.is_trusted(primary) => Some(primary),
-            _ => nearest,
-        }
-    }
-
-    fn primary_to_ask(&self, view: &impl ClusterView) -> Option<NodeId> {
-        view.primary(self.group).map(|primary| primary.node).filter(|node| self.may_ask(*node))
-    }
-
-    /// Whether the node has not failed in this round.
-    fn may_ask(&self, node: NodeId) -> bool {
-        !self.round.failed_nodes.contains(&node)
-    }
-
-    fn is_trusted(&self, node: NodeId) -> bool {
-        !self.suspects.contains(&node)
     }
 
     /// Stores the last error. `AwaitsNodes` stays if the new error is only a symptom of that wait.

@@ -34,6 +34,11 @@ pub trait ClusterView {
     /// Returns whether this process has a zone, and the node is not in it.
     fn is_outside_zone(&self, node: NodeId) -> bool;
 
+    /// Returns whether the node is known to respond. A view without probes knows that of no node.
+    fn is_responsive(&self, _node: NodeId) -> bool {
+        false
+    }
+
     /// Returns whether the node has reported a full disk.
     fn is_disk_full(&self, node: NodeId) -> bool;
 }

@@ -1,6 +1,6 @@
 //! The terms of one attempt: how long the sender waits, and what it does if the node falls silent.
 
-use crate::timers::{ATTEMPT_TIMEOUT, LARGE_ATTEMPT_TIMEOUT};
+use crate::timers::{ATTEMPT_TIMEOUT, LARGE_ATTEMPT_TIMEOUT, PATIENT_ATTEMPT_TIMEOUT};
 use crate::{Attempts, RoutedRequest};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::LARGE_BYTES;
@@ -40,7 +40,9 @@ impl Attempt {
         // An attempt may end before the deadline only if another one can follow.
         let is_repeatable = request.kind.may_repeat();
         let mut timeout = request.until.saturating_duration_since(now);
-        if is_repeatable {
+        if request.is_patient {
+            timeout = PATIENT_ATTEMPT_TIMEOUT;
+        } else if is_repeatable {
             let is_large = request.operation.bytes() >= LARGE_BYTES;
             let first_timeout = if is_large { LARGE_ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT };
             timeout = timeout.min(earlier.timeout(first_timeout));
@@ -57,6 +59,13 @@ impl Attempt {
         };
 
         Self { map_version: map.version(), timeout, started: now, give_up: now + timeout, on_silence }
+    }
+
+    /// Call this for a node that is not the known primary. A get or write then only looks for a redirect.
+    pub(crate) fn leave_on_silence(&mut self, request: &RoutedRequest) {
+        if request.kind.needs_primary() && request.kind.may_repeat() && !request.is_patient {
+            self.on_silence = OnSilence::Leave;
+        }
     }
 
     /// Gives a write to a busy primary at least half of its remaining time. A retry would join the same queue and take

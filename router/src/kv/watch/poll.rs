@@ -125,6 +125,7 @@ impl GroupReader<'_> {
             self.check_map(read.slots.as_deref())?;
             let started = Instant::now();
             let mut request = request(self.keyspace, self.group, read.clone(), started + WATCH_ROUND_TIMEOUT);
+            request.is_patient = true;
             if began.elapsed() < WATCH_REPLICA_TIMEOUT {
                 request.replica_wait = ReplicaWait::UNTIL_DEADLINE;
             }
