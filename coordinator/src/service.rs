@@ -15,8 +15,7 @@ use fulcrum_server::audit::Audit;
 use fulcrum_server::auth::needs::Needs;
 use fulcrum_server::auth::{Caller, Verb};
 use fulcrum_server::call::{begin_for, end, respond};
-use fulcrum_server::lifecycle::Lifecycle;
-use fulcrum_server::listener::StreamMessages;
+use fulcrum_server::listener::{Retirement, StreamMessages};
 use fulcrum_server::metrics::{CallMetrics, RequestMetrics};
 use fulcrum_server::pools::Account;
 use fulcrum_types::{
@@ -57,7 +56,6 @@ pub struct TransactionsService {
     requests: Arc<RequestMetrics>,
     audit: Audit,
     default_deadline: Duration,
-    lifecycle: Lifecycle,
     contact: Arc<NodeContact>,
     observer: Option<Arc<dyn TransactionObserver>>,
 }
@@ -87,7 +85,6 @@ impl TransactionsService {
             requests: context.requests.clone(),
             audit: context.audit.clone(),
             default_deadline,
-            lifecycle: context.lifecycle.clone(),
             contact: context.backends.contact().clone(),
             observer: None,
         }
@@ -215,8 +212,9 @@ impl Transactions for TransactionsService {
         let (answers, outbound) = mpsc::channel(MESSAGES_AHEAD);
         let caller = Caller::of(&request)?;
         let messages = StreamMessages::of(&request);
+        let retirement = Retirement::of(&request);
         let requests = messages.requests(request.into_inner());
-        Account::current().spawn(pipeline::serve(self.clone(), caller, requests, answers));
+        Account::current().spawn(pipeline::serve(self.clone(), caller, retirement, requests, answers));
         Ok(Response::new(messages.responses(ReceiverStream::new(outbound))))
     }
 

@@ -44,7 +44,7 @@ pub(crate) struct KvService {
     watches: Arc<Watches>,
     /// The clients that wait for locks.
     locks: Arc<Locks>,
-    /// The router's lifecycle. Open streams end when the router stops.
+    /// The router's lifecycle. Range deletes end when the router stops.
     lifecycle: Lifecycle,
 }
 
@@ -58,7 +58,7 @@ impl KvService {
     ) -> Self {
         Self {
             snapshots: Snapshots::new(cutter),
-            watches: Watches::new(dispatch.clone(), default_deadline, lifecycle.clone()),
+            watches: Watches::new(dispatch.clone(), default_deadline),
             locks: Locks::new(dispatch.clone(), default_deadline, lifecycle.clone()),
             dispatch,
             clock,

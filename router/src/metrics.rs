@@ -35,7 +35,8 @@ fulcrum_server::declare_metrics! {
             "Age of the oldest change that an open watch has yet to send. It grows while a client does not read.",
         watch_changes_total: IntCounterVec[keyspace] = "Changes sent to watches, including initial values.",
         watches_ended_total: IntCounterVec[keyspace, cause] =
-            "Watches that ended, by cause: client (disconnected), stopped (router shutdown), or the error's cause.",
+            "Watches that ended, by cause: client (disconnected), stopped (router shutdown), retired (with their \
+             connection), or the error's cause.",
         pub(crate) lock_waiters: IntGauge = "Clients that wait for a lock.",
         pub(crate) lock_turns_total: IntCounter = "Wake-ups of clients whose lock was free. Each causes one put.",
         pub(crate) lock_turns_expired_total: IntCounter = "Woken clients that did not finish their put within 1 s.",

@@ -6,8 +6,10 @@
 pub(crate) mod backoff;
 pub(crate) mod client_inner;
 pub(crate) mod contexts;
+mod current_id;
 pub(crate) mod history;
 pub(crate) mod pages;
+mod planned_changes;
 pub(crate) mod repeats;
 pub(crate) mod retry;
 pub(crate) mod unary;

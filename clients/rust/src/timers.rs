@@ -52,6 +52,14 @@ pub(crate) const TRIAL_TIME: Duration = Duration::from_millis(250);
 pub(crate) const TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
 /// For this long after a router has failed, the errors of an unavailable group do not lead to it.
 pub(crate) const AVOID_TIME: Duration = Duration::from_secs(30);
+/// After [`AVOID_TIME`], the client tries its first router at this interval.
+pub(crate) const RETURN_INTERVAL: Duration = Duration::from_secs(10);
+/// The client keeps a connection for at least this long. While all routers fail, it also stays at each for this long.
+pub(crate) const CONNECTION_AGE_MIN: Duration = Duration::from_secs(1);
+/// The same if a group is unavailable. Another router behind the same address rarely helps then.
+pub(crate) const UNAVAILABLE_AGE_MIN: Duration = Duration::from_secs(5);
+/// The client replaces a connection this long before its router would retire it.
+pub(crate) const RETIREMENT_LEAD: Duration = Duration::from_secs(2);
 
 const _: () = {
     assert!(ms(LONGEST_PAUSE) + ms(TIMEOUT_MARGIN) <= ms(TRIAL_TIME), "the trial of a router must include a pause");

@@ -20,6 +20,8 @@ pub struct NodeContact {
     is_established: AtomicBool,
     /// Number of rounds that have begun since the last response.
     rounds_begun: AtomicU64,
+    /// Publishes the changes of [`Self::is_cut_off`].
+    cut_off: watch::Sender<bool>,
     light_keyspaces: watch::Sender<KeyspaceLoads>,
 }
 
@@ -28,6 +30,10 @@ impl NodeContact {
     #[must_use]
     pub fn is_cut_off(&self) -> bool {
         self.rounds_begun.load(Ordering::Relaxed) > CUT_OFF_ROUNDS
+    }
+
+    pub(crate) fn follow_cut_off(&self) -> watch::Receiver<bool> {
+        self.cut_off.subscribe()
     }
 
     /// Returns a receiver of the light keyspaces that the nodes have reported in the last round.
@@ -47,19 +53,22 @@ impl NodeContact {
     }
 
     /// Whether a node has answered since the start, and the process is not cut off.
-    pub(crate) fn is_ready(&self) -> bool {
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
         self.is_established.load(Ordering::Relaxed) && !self.is_cut_off()
     }
 
     pub(crate) fn begin_round(&self) {
         let silent_rounds = self.rounds_begun.fetch_add(1, Ordering::Relaxed);
         if silent_rounds == CUT_OFF_ROUNDS {
+            self.cut_off.send_replace(true);
             tracing::warn!("no shard-node responds; this process is not ready; check the nodes and the network");
         }
     }
 
     pub(crate) fn confirm(&self) {
         if self.is_cut_off() {
+            self.cut_off.send_replace(false);
             tracing::info!("a shard-node responds again");
         }
         self.rounds_begun.store(0, Ordering::Relaxed);

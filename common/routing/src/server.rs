@@ -16,7 +16,7 @@ use fulcrum_server::audit::Audit;
 use fulcrum_server::auth::Guard;
 use fulcrum_server::config::ServerConfig;
 use fulcrum_server::lifecycle::{Lifecycle, ServiceThread};
-use fulcrum_server::listener::{CLIENT_WINDOW_BYTES, ConnectionLimits, GrpcPort};
+use fulcrum_server::listener::{CLIENT_WINDOW_BYTES, ConnectionLimits, GrpcPort, RetirementPolicy};
 use fulcrum_server::memory;
 use fulcrum_server::metrics::{CallMetrics, Metrics, RequestMetrics, register_metadata};
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
@@ -142,8 +142,16 @@ impl<T: Send + 'static> Server<T> {
         let open = move || async move {
             let threads = ServingThreads::start(name, config.threads, DRAIN_TIMEOUT).await?;
             let listener = reserved.listen().map_err(cannot_bind)?;
-            let port =
-                GrpcPort { listener, acceptor, config: config.connections, limits, window_bytes: CLIENT_WINDOW_BYTES };
+            let is_cut_off = context.backends.contact().follow_cut_off();
+            let retirement = Some(RetirementPolicy { max_age: config.max_connection_age, is_cut_off });
+            let port = GrpcPort {
+                listener,
+                acceptor,
+                config: config.connections,
+                limits,
+                window_bytes: CLIENT_WINDOW_BYTES,
+                retirement,
+            };
 
             let cluster_clock = context.cluster_clock.clone();
             let lifecycle = context.lifecycle.clone();

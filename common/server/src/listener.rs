@@ -12,6 +12,7 @@ mod connection_limits;
 mod deadline_layer;
 mod memory_layer;
 mod preface;
+mod retirement;
 mod stream_messages;
 mod trace_layer;
 
@@ -19,17 +20,23 @@ pub use connection_limits::{CLIENT_WINDOW_BYTES, ConnectionLimits, ConnectionPer
 pub use deadline_layer::DeadlineLayer;
 pub use memory_layer::MemoryLayer;
 pub use preface::PrefaceTimeout;
+pub use retirement::{Retirement, RetirementPolicy, StreamEnd};
 pub use stream_messages::{Batches, StreamMessages};
 
-use crate::tls::{Acceptor, accepted, connections};
+use crate::tls::{Acceptor, Connection, accepted, connections};
 use fulcrum_api::sockets::Listener;
 use fulcrum_api::wire::DESCRIPTORS;
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
+use std::io;
+use std::pin::pin;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::UnboundedReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
+use tonic::transport::Server;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health as HealthApi, HealthServer};
 use tonic_health::server::HealthReporter;
@@ -52,6 +59,8 @@ pub struct GrpcPort {
     pub limits: ConnectionLimits,
     /// HTTP/2 window of one stream.
     pub window_bytes: u32,
+    /// Without it, connections last until the port stops.
+    pub retirement: Option<RetirementPolicy>,
 }
 
 impl GrpcPort {
@@ -81,18 +90,22 @@ impl GrpcPort {
         let routes = with_reflection(routes.add_service(health_service), names).map_err(|error| error.to_string())?;
         let services = TraceLayer(DeadlineLayer::new(MemoryLayer::new(routes.prepare(), self.window_bytes)));
 
-        // Each runtime gets its own server, which takes connections from a queue.
+        let stopping = CancellationToken::new();
+        let server = ConnectionServer {
+            builder: self.config.server(self.window_bytes),
+            services,
+            policy: self.retirement,
+            stopping: stopping.clone(),
+        };
+
+        // Each runtime takes its connections from a queue.
         let mut servers = JoinSet::new();
         let mut queues = Vec::new();
         for runtime in runtimes {
-            // The limit of connections bounds this queue. When it closes, its server shuts down gracefully.
+            // The limit of connections bounds this queue.
             let (queue, assigned) = mpsc::unbounded_channel();
             let incoming = connections(UnboundedReceiverStream::new(assigned), self.acceptor.clone(), runtimes.len());
-            let server = self.config.server(self.window_bytes);
-            servers.spawn_on(
-                server.serve_with_incoming_shutdown(services.clone(), incoming, std::future::pending()),
-                runtime,
-            );
+            servers.spawn_on(server.clone().serve_all(incoming), runtime);
             queues.push(queue);
         }
 
@@ -110,12 +123,56 @@ impl GrpcPort {
         }
 
         health.report_stopped().await;
-        // Closing the queues starts the graceful shutdown of the servers.
+        stopping.cancel();
         drop(queues);
         while let Some(ended) = servers.join_next().await {
-            ended.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+            ended.map_err(|error| error.to_string())?;
         }
         Ok(())
+    }
+}
+
+/// Serves each connection with a server of its own, because tonic can shut down only a whole server.
+#[derive(Clone)]
+struct ConnectionServer {
+    builder: Server,
+    services: TraceLayer<DeadlineLayer<MemoryLayer<Routes>>>,
+    policy: Option<RetirementPolicy>,
+    stopping: CancellationToken,
+}
+
+impl ConnectionServer {
+    /// Returns when `incoming` has ended, and all its connections have closed.
+    async fn serve_all(self, incoming: impl Stream<Item = io::Result<Connection>>) {
+        let tasks = TaskTracker::new();
+        let mut incoming = pin!(incoming);
+        while let Some(Ok(connection)) = incoming.next().await {
+            tasks.spawn(self.clone().serve(Box::new(connection)));
+        }
+        tasks.close();
+        tasks.wait().await;
+    }
+
+    async fn serve(self, mut connection: Box<Connection>) {
+        let retirement = Retirement::new(self.policy.as_ref());
+        let closed = connection.attach(retirement.clone());
+        let (keep_open, incoming) = futures::channel::mpsc::unbounded();
+        keep_open.unbounded_send(io::Result::Ok(*connection)).expect("the receiver exists");
+
+        // The end of its incoming connections makes the server send the GOAWAY.
+        let retire = async {
+            let end = tokio::select! {
+                () = retirement.until_due(self.policy) => StreamEnd::Retired,
+                () = self.stopping.cancelled() => StreamEnd::Stopped,
+                _ = closed => return drop(keep_open),
+            };
+            drop(keep_open);
+            retirement.end_streams(end).await;
+        };
+        let serving = self.builder.serve_with_incoming_shutdown(self.services, incoming, std::future::pending());
+        if let (Err(error), ()) = tokio::join!(Box::pin(serving), retire) {
+            tracing::warn!(%error, "cannot serve a connection; its client must connect again");
+        }
     }
 }
 

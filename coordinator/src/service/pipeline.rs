@@ -2,8 +2,8 @@
 //!
 //! The task reads the stream only while fewer than 4,096 calls are in flight and the client consumes its responses. If
 //! the client disconnects, its transaction reads are cancelled and its commits continue, as with unary calls. If the
-//! service stops, the task stops reading the stream, answers the calls in flight and ends the stream. The client then
-//! continues at another server.
+//! service stops or retires the connection, the task rejects new calls, answers those in flight and ends the stream.
+//! The client then continues on another connection.
 
 use super::TransactionsService;
 use fulcrum_api::wire::batch::{TransactionPipelineRequest, TransactionPipelineResponse};
@@ -13,7 +13,7 @@ use fulcrum_api::wire::{self, status, v1};
 use fulcrum_cluster::limits;
 use fulcrum_server::auth::Caller;
 use fulcrum_server::call::begin;
-use fulcrum_server::listener::Batches;
+use fulcrum_server::listener::{Batches, Retirement, StreamEnd};
 use fulcrum_server::telemetry::with_trace;
 use fulcrum_types::RequestError;
 use futures::stream::FuturesUnordered;
@@ -30,16 +30,17 @@ const IN_FLIGHT_MAX: usize = 4096;
 pub(crate) async fn serve(
     service: TransactionsService,
     caller: Caller,
+    retirement: Retirement,
     mut requests: Batches<v1::TransactionCall>,
     answers: mpsc::Sender<Result<TransactionPipelineResponse, Status>>,
 ) {
     let mut in_flight = FuturesUnordered::new();
     let mut ready = fulcrum_server::pools::response_batches();
     let mut is_reading = true;
-    let lifecycle = service.lifecycle.clone();
-    let mut stopped = pin!(lifecycle.stopped());
+    let mut stream_end = pin!(retirement.stream_end());
+    let mut end = None;
 
-    while is_reading || !in_flight.is_empty() {
+    while (is_reading && end.is_none()) || !in_flight.is_empty() {
         tokio::select! {
             Some(answer) = in_flight.next() => {
                 // All responses that are ready now share their messages.
@@ -57,7 +58,7 @@ pub(crate) async fn serve(
             message = requests.next(), if is_reading && in_flight.len() < IN_FLIGHT_MAX => match message {
                 Some(Ok((batch, account))) => match decode_calls(batch) {
                     Ok(calls) => for call in calls {
-                        in_flight.push(account.for_nested_call().scope(service.execute(&caller, call)));
+                        in_flight.push(account.for_nested_call().scope(service.execute(&caller, call, end)));
                     },
                     Err(error) => {
                         // The stream ends even if the client has gone and misses the error.
@@ -68,8 +69,15 @@ pub(crate) async fn serve(
                 None => is_reading = false,
                 Some(Err(_)) => return,
             },
-            () = &mut stopped, if is_reading => is_reading = false,
+            reason = &mut stream_end, if end.is_none() => end = Some(reason),
         }
+    }
+
+    // The status tells the client that no unanswered request was applied. The client may have gone.
+    if let Some(end @ StreamEnd::Retired) = end
+        && is_reading
+    {
+        let _ = answers.send(Err(status::error_to_status(&end.error()))).await;
     }
 }
 
@@ -87,7 +95,12 @@ fn decode_calls(batch: TransactionPipelineRequest) -> Result<Vec<v1::Transaction
 
 impl TransactionsService {
     /// Executes one call of a stream. An error becomes the call's answer, so that the stream continues.
-    async fn execute(&self, caller: &Caller, call: v1::TransactionCall) -> v1::TransactionAnswer {
+    async fn execute(
+        &self,
+        caller: &Caller,
+        call: v1::TransactionCall,
+        end: Option<StreamEnd>,
+    ) -> v1::TransactionAnswer {
         // A deadline of 0 selects the default.
         let timeout = if call.deadline_ms > 0 { Some(Duration::from_millis(call.deadline_ms.into())) } else { None };
         let until = self.deadline(timeout);
@@ -96,6 +109,7 @@ impl TransactionsService {
 
         // Each call gets the span of the equivalent unary call.
         let answer = match call.call {
+            _ if let Some(end) = end => Err(end.error()),
             Some(Call::Read(read)) => {
                 let span = begin("fulcrum.v1.Transactions/Read", parent);
                 let trace = span.context();

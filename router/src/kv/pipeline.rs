@@ -7,8 +7,8 @@
 //! The task stops reading the stream while too many operations are in flight, while their memory is spent, or while the
 //! client does not read its responses.
 //!
-//! When the router shuts down, the task rejects new operations, answers those in flight and ends the
-//! stream. The client then continues on another router.
+//! When the router shuts down or retires the connection, the task rejects new operations, answers those in flight and
+//! ends the stream. The client then continues on another connection.
 
 mod coalesce;
 mod outbox;
@@ -20,8 +20,7 @@ use fulcrum_api::wire::{status, trace, v1};
 use fulcrum_cluster::limits;
 use fulcrum_server::auth::Caller;
 use fulcrum_server::auth::needs::Needs;
-use fulcrum_server::lifecycle::Lifecycle;
-use fulcrum_server::listener::Batches;
+use fulcrum_server::listener::{Batches, Retirement, StreamEnd};
 use fulcrum_server::telemetry::in_trace;
 use fulcrum_types::RequestError;
 use futures::StreamExt;
@@ -54,17 +53,17 @@ pub(super) struct Pipeline {
 /// Serves one pipeline until it ends.
 pub(super) async fn serve(
     pipeline: Arc<Pipeline>,
-    lifecycle: Lifecycle,
+    retirement: Retirement,
     mut requests: Batches<v1::PipelineOp>,
     answers: mpsc::Sender<Result<PipelineResponse, Status>>,
 ) {
     let _end_on_return = pipeline.ended.clone().drop_guard();
-    let mut stopped = pin!(lifecycle.stopped());
+    let mut stream_end = pin!(retirement.stream_end());
     let mut in_flight = 0;
     let mut is_open = true;
-    let mut is_stopping = false;
+    let mut end = None;
 
-    while (is_open && !is_stopping) || in_flight > 0 {
+    while (is_open && end.is_none()) || in_flight > 0 {
         tokio::select! {
             () = pipeline.outbox.filled() => {
                 let (messages, count) = pipeline.outbox.take();
@@ -82,7 +81,7 @@ pub(super) async fn serve(
                     continue;
                 };
                 let Ok((message, account)) = received else { return };
-                match account.enter(|| pipeline.receive(message, is_stopping)) {
+                match account.enter(|| pipeline.receive(message, end)) {
                     Ok(count) => in_flight += count,
                     Err(error) => {
                         // The stream ends even if the client has gone and misses the error.
@@ -92,8 +91,15 @@ pub(super) async fn serve(
                 }
             }
 
-            () = &mut stopped, if !is_stopping => is_stopping = true,
+            reason = &mut stream_end, if end.is_none() => end = Some(reason),
         }
+    }
+
+    // The status tells the client that no unanswered request was applied. The client may have gone.
+    if let Some(end @ StreamEnd::Retired) = end
+        && is_open
+    {
+        let _ = answers.send(Err(status::error_to_status(&end.error()))).await;
     }
 }
 
@@ -107,7 +113,7 @@ impl Pipeline {
     }
 
     /// Submits or rejects each operation of a message, and returns their number. Each of them gets one response.
-    fn receive(self: &Arc<Self>, message: PipelineRequest, is_stopping: bool) -> Result<usize, RequestError> {
+    fn receive(self: &Arc<Self>, message: PipelineRequest, end: Option<StreamEnd>) -> Result<usize, RequestError> {
         let count = message.count();
         if count > limits::MAX_BATCH_OPS {
             return Err(too_many(count));
@@ -118,7 +124,7 @@ impl Pipeline {
         for operation in message.items() {
             let operation = operation?;
             let id = operation.id;
-            let submitted = self.check(&operation, is_stopping).and_then(|()| submission.add(operation));
+            let submitted = self.check(&operation, end).and_then(|()| submission.add(operation));
             if let Err(error) = submitted {
                 self.outbox.reject(id, &error);
             }
@@ -128,15 +134,12 @@ impl Pipeline {
         Ok(count)
     }
 
-    /// Fails if the caller lacks a right for the operation, or if the router is stopping.
-    fn check(&self, operation: &v1::PipelineOp, is_stopping: bool) -> Result<(), RequestError> {
+    /// Fails if the caller lacks a right for the operation, or if the stream is ending.
+    fn check(&self, operation: &v1::PipelineOp, end: Option<StreamEnd>) -> Result<(), RequestError> {
         // `Submission::add` rejects an empty operation.
         let Some(op) = &operation.op else { return Ok(()) };
         in_trace(trace::from_wire(&operation.trace), || op.check(&self.caller))?;
-        if is_stopping {
-            return Err(RequestError::Stopped { reason: "the router is shutting down".into() });
-        }
-        Ok(())
+        end.map_or(Ok(()), |end| Err(end.error()))
     }
 }
 

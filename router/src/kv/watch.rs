@@ -37,7 +37,7 @@ use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_key};
 use fulcrum_routing::RequestKind;
-use fulcrum_server::lifecycle::Lifecycle;
+use fulcrum_server::listener::{Retirement, StreamEnd};
 use fulcrum_server::metrics::cause;
 use fulcrum_server::pools::{Account, Charge};
 use fulcrum_types::{Change, Feature, GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext};
@@ -63,7 +63,6 @@ pub(super) struct Watches {
     dispatch: Arc<Dispatch>,
     /// Time limit for finding the start of a watch.
     default_deadline: Duration,
-    lifecycle: Lifecycle,
     subscriptions: Arc<Subscriptions>,
     starts: start::SharedStarts,
     /// Determines how often watches report their progress.
@@ -77,11 +76,10 @@ pub(super) struct Watches {
 }
 
 impl Watches {
-    pub(super) fn new(dispatch: Arc<Dispatch>, default_deadline: Duration, lifecycle: Lifecycle) -> Arc<Self> {
+    pub(super) fn new(dispatch: Arc<Dispatch>, default_deadline: Duration) -> Arc<Self> {
         Arc::new(Self {
             dispatch,
             default_deadline,
-            lifecycle,
             subscriptions: Arc::default(),
             starts: start::SharedStarts::default(),
             watched_groups: progress::WatchedGroups::default(),
@@ -97,6 +95,7 @@ impl Watches {
         self: &Arc<Self>,
         mut request: v1::WatchRequest,
         ends_at: Option<Instant>,
+        retirement: Retirement,
         trace: Option<TraceContext>,
     ) -> Result<impl Stream<Item = Result<v1::WatchResponse, Status>> + use<>, RequestError> {
         let until = Instant::now() + self.default_deadline;
@@ -142,6 +141,7 @@ impl Watches {
             memberships: Memberships::new(&selection, group_count),
             selection,
             is_resumed,
+            retirement,
             output: WatchOutput::new(responses, token),
         };
         Account::current().spawn(Box::pin(Arc::new(watch).run(ends_at, memory, opening)));
@@ -180,6 +180,14 @@ fn request(keyspace: &Arc<Keyspace>, group: GroupId, read: ReadRequest, until: I
     RoutedRequest::new("watch", kind, keyspace.clone(), group, Operation::Read(read), until)
 }
 
+/// After `Reconnect`, a client with a list of routers would resume at this one, and might stay silent.
+fn retirement_error(dispatch: &Dispatch) -> RequestError {
+    if !dispatch.backends.contact().is_cut_off() {
+        return RequestError::Reconnect;
+    }
+    RequestError::Unreachable { reason: "no shard-node responds; resume the watch at another router".to_owned() }
+}
+
 /// What the task of one watch shares with its steps.
 struct Watch {
     watches: Arc<Watches>,
@@ -187,6 +195,7 @@ struct Watch {
     selection: Selection,
     /// Whether the watch continues from a token. Its client can then hold current values that the token does not show.
     is_resumed: bool,
+    retirement: Retirement,
     memberships: Memberships,
     output: WatchOutput,
     lag: Arc<WatchLag>,
@@ -195,11 +204,12 @@ struct Watch {
 impl Watch {
     /// Runs the watch to its end, and reports the cause to the metrics and to the client.
     async fn run(self: Arc<Self>, ends_at: Option<Instant>, memory: Charge, opening: Option<oneshot::Sender<()>>) {
-        let metrics = self.watches.dispatch.metrics.clone();
+        let dispatch = self.watches.dispatch.clone();
+        let metrics = &dispatch.metrics;
         let name = self.keyspace.name.clone();
         let open = metrics.watch_begins(&name);
 
-        // The watch ends with an error, at its deadline, or when the router stops or the client leaves.
+        // The watch ends with an error, at its deadline, with its connection, or when the client leaves.
         let time_up = async {
             match ends_at {
                 Some(ends_at) => tokio::time::sleep_until(ends_at).await,
@@ -210,7 +220,8 @@ impl Watch {
         let mut task = WatchTask::new(self, memory, opening);
         let (cause, error) = tokio::select! {
             result = task.follow() => match result {
-                Ok(()) => ("stopped", None),
+                Ok(StreamEnd::Stopped) => ("stopped", None),
+                Ok(StreamEnd::Retired) => ("retired", Some(retirement_error(&dispatch))),
                 Err(error) => (cause(&error), Some(error)),
             },
             () = time_up => (cause(&RequestError::DeadlineExceeded), Some(RequestError::DeadlineExceeded)),

@@ -312,6 +312,7 @@ impl SharedParts {
             config: self.config.connections.clone(),
             limits: ConnectionLimits::of(&self.config.connections, self.memory.direct_calls, self.metrics.served()),
             window_bytes: self.memory.window_bytes,
+            retirement: None,
         })
     }
 

@@ -39,7 +39,8 @@ impl Outcome {
 async fn simulate(seed: u64) -> Outcome {
     let plan = Plan::new(seed);
     tracing::warn!("{plan:?}");
-    let mut site = Site::start(plan.round_trip).await;
+    // Connections must also be retired beside the faults.
+    let mut site = Site::with_max_age(plan.round_trip, ms(5_000)).await;
     site.start_service(&Zone::ALL);
     let load = Load::start(&site, &plan).await;
 

@@ -14,6 +14,7 @@ pub use routers::{SERVICE, address_of};
 use fulcrum_client::{Client, Config, KeyspaceSpec, Mode, NodeId};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_lab::recorded::{health, spec};
+use fulcrum_router::RouterConfig;
 use fulcrum_server::memory::ByteSize;
 use fulcrum_simulator::{Host, Link};
 use fulcrum_test_support::eventually;
@@ -85,6 +86,7 @@ pub struct Site {
     pub observer: Client,
     routers: BTreeMap<Zone, RouterProcess>,
     round_trip: Duration,
+    max_age: Duration,
     /// The faults that have begun and not ended.
     faults: Vec<Fault>,
 }
@@ -92,6 +94,11 @@ pub struct Site {
 impl Site {
     /// Starts a cluster with this round trip between any two zones. Within a zone, a round trip takes 2 ms.
     pub async fn start(round_trip: Duration) -> Self {
+        Self::with_max_age(round_trip, RouterConfig::default().max_connection_age).await
+    }
+
+    /// Like [`Self::start`], with this `max_connection_age` of the routers.
+    pub async fn with_max_age(round_trip: Duration, max_age: Duration) -> Self {
         for (from, to) in pairs() {
             from.host().set_link_to(to.host(), healthy_link(from, to, round_trip));
         }
@@ -99,11 +106,11 @@ impl Site {
         let cluster = LocalCluster::start(options).await.unwrap();
         let observer = Client::new(Config::new(cluster.router_address().to_string()).deadline(ms(30_000))).unwrap();
 
-        let routers = Zone::ALL.map(|zone| (zone, RouterProcess::start(zone, cluster.store().clone())));
+        let routers = Zone::ALL.map(|zone| (zone, RouterProcess::start(zone, cluster.store().clone(), max_age)));
         for zone in Zone::ALL {
             eventually!("the router is ready", routers::is_ready(zone).await);
         }
-        Self { cluster, observer, routers: routers.into(), round_trip, faults: Vec::new() }
+        Self { cluster, observer, routers: routers.into(), round_trip, max_age, faults: Vec::new() }
     }
 
     /// Puts the routers of these zones behind the address [`SERVICE`].

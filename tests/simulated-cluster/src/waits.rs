@@ -5,6 +5,8 @@
 mod known_faults;
 mod limits;
 mod planned_changes;
+mod routers;
+mod sick_nodes;
 mod table;
 
 use crate::site::{Part, Zone, ms};

@@ -115,6 +115,12 @@ impl Host {
         self.state(|state| state.fsync = duration);
     }
 
+    /// Number of connections that this host has tried to open to another.
+    #[must_use]
+    pub fn connections_to(self, server: Self) -> usize {
+        world::with(|world| world.network.connections(self, server))
+    }
+
     /// Returns the link from this host to another.
     #[must_use]
     pub fn link_to(self, to: Self) -> Link {

@@ -124,6 +124,11 @@ impl Network {
         }
     }
 
+    /// Number of connections that `client` has tried to open to `server`.
+    pub(crate) fn connections(&self, client: Host, server: Host) -> usize {
+        self.pipes.iter().step_by(2).filter(|pipe| pipe.hosts == (client, server)).count()
+    }
+
     pub(crate) fn host_at(&self, address: SocketAddr) -> Option<Host> {
         Some(self.ports.get(&address.port())?.host)
     }

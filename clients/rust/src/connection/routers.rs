@@ -2,11 +2,13 @@
 //!
 //! A router that still answers can be cut off from the shard-nodes, or reach only a minority of them. Its errors then
 //! resemble those of an unavailable group, so these errors cause a switch too.
+//!
+//! An address can belong to a balancer. The client therefore abandons the connection to a router that it leaves.
 
 use crate::connection::config::Config;
 use crate::connection::link::Link;
 use crate::connection::transport::Transport;
-use crate::timers::{AVOID_TIME, TIMEOUT_MARGIN, TRIAL_TIME};
+use crate::timers::{AVOID_TIME, CONNECTION_AGE_MIN, TIMEOUT_MARGIN, TRIAL_TIME, UNAVAILABLE_AGE_MIN};
 use crate::values::error::Error;
 use fulcrum_types::{AttemptError, RequestError};
 use parking_lot::Mutex;
@@ -31,7 +33,13 @@ struct SwitchHistory {
     failed_at: Vec<Option<Instant>>,
 }
 
-/// The router of one attempt. Pass it to [`Routers::switch_from`] if it fails.
+impl SwitchHistory {
+    fn has_failed_recently(&self, index: usize) -> bool {
+        self.failed_at[index].is_some_and(|failed_at| failed_at.elapsed() < AVOID_TIME)
+    }
+}
+
+/// The router of one attempt. Pass it to [`Routers::observe_failure`] if it fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ChosenRouter {
     index: usize,
@@ -84,10 +92,30 @@ impl Routers {
         self.links.iter().map(|link| link.transport.clone())
     }
 
-    /// Switches to the next router, unless another task has already done so.
-    pub(crate) fn switch_from(&self, failed: ChosenRouter) {
+    /// The link to the router that the client prefers.
+    pub(crate) fn first(&self) -> &Link {
+        &self.links[0]
+    }
+
+    pub(crate) fn return_to_first(&self) {
         let mut history = self.history.lock();
+        history.failed_at[0] = None;
+        let from = self.choose();
+        self.advance(&mut history, from, self.count() - from.index);
+    }
+
+    /// Switches to the next router, unless another task has already done so.
+    fn switch_from(&self, failed: ChosenRouter, has_responded: bool) {
+        let mut history = self.history.lock();
+        let is_next_suspected = history.has_failed_recently((failed.index + 1) % self.count());
         history.failed_at[failed.index] = Some(Instant::now());
+
+        // While all routers are cut off, each further switch would open a connection.
+        let is_hasty = history.switched_at.is_some_and(|switched_at| switched_at.elapsed() < CONNECTION_AGE_MIN);
+        if self.choose() != failed || (has_responded && is_next_suspected && is_hasty) {
+            return;
+        }
+        self.link(failed).transport.abandon_older_than(CONNECTION_AGE_MIN);
         self.advance(&mut history, failed, 1);
     }
 
@@ -101,21 +129,23 @@ impl Routers {
         }
 
         if is_router_failure(failure) {
-            self.switch_from(router);
+            self.switch_from(router, matches!(failure, AttemptError::Rejected(_)));
+        } else if *failure == AttemptError::Rejected(RequestError::Reconnect) {
+            self.link(router).transport.abandon_older_than(CONNECTION_AGE_MIN);
         } else if is_group_unavailable(failure) {
             self.switch_to_healthy(router);
         }
     }
 
-    /// Switches to the next router that has not failed recently, if there is one.
+    /// Switches to the next router that has not failed recently. Without one, lets a balancer choose again.
     fn switch_to_healthy(&self, from: ChosenRouter) {
         let mut history = self.history.lock();
         for steps in 1..self.count() {
-            let failed_at = history.failed_at[(from.index + steps) % self.count()];
-            if failed_at.is_none_or(|failed_at| failed_at.elapsed() >= AVOID_TIME) {
+            if !history.has_failed_recently((from.index + steps) % self.count()) {
                 return self.advance(&mut history, from, steps);
             }
         }
+        self.link(from).transport.abandon_older_than(UNAVAILABLE_AGE_MIN);
     }
 
     /// Moves `steps` routers ahead in the list, unless another task has switched since `from` was chosen.
@@ -161,7 +191,7 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn only_a_router_that_had_time_and_may_be_at_fault_is_left() {
         let routers = Routers::new(&Config::new("127.0.0.1:1").or("127.0.0.1:2")).unwrap();
         let router_after = |error, until| {

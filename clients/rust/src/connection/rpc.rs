@@ -84,10 +84,11 @@ pub(crate) async fn wait_until_accepted<T>(
 }
 
 /// Converts the status of a stream that could not be opened. Nothing was sent on it. An authentication error is final,
-/// because every router rejects the same token. After any other error, another router may accept the stream.
+/// because every router rejects the same token. `Reconnect` is no fault. After any other error, another router may
+/// accept the stream.
 fn opening_failure(status: &Status) -> AttemptError {
     match status::error_from_status(status) {
-        error @ RequestError::Unauthenticated => AttemptError::Rejected(error),
+        error @ (RequestError::Unauthenticated | RequestError::Reconnect) => AttemptError::Rejected(error),
         _ => AttemptError::NotSent(status.message().to_owned()),
     }
 }

@@ -3,25 +3,29 @@
 //! tonic's own channel adds a queue, a timer and several layers to each request. For a single-threaded caller, this
 //! overhead is up to 10% of a call's time. This module passes requests directly to hyper instead.
 //!
-//! The connection is opened on first use, and again after it has closed. Callers that arrive during an attempt to
-//! [`connect`] share its result. A further connection is opened only if the others have as many streams as the server
-//! allows. Proxies allow about 100.
+//! The connection is opened on first use, and again after it has closed or was abandoned. Callers that arrive during an
+//! attempt to [`connect`] share its result. A further connection is opened only if the others have as many streams as
+//! the server allows. Proxies allow about 100.
 
 mod connect;
 mod keepalive;
+
+pub(crate) use connect::Connection;
 
 use crate::connection::token::Token;
 use crate::timers::ACCEPT_TIME;
 use crate::values::error::Error;
 use bytes::Bytes;
-use connect::{Causes, Connection, Endpoint, StreamSlot};
+use connect::{Causes, Endpoint, StreamSlot};
 use fulcrum_api::tls::ClientTls;
+use fulcrum_api::wire::status::error_to_status;
+use fulcrum_types::RequestError;
 use futures::future::BoxFuture;
 use http::header::{AUTHORIZATION, SERVER};
 use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, StatusCode, Uri};
 use hyper::body::{Frame, Incoming};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -56,6 +60,8 @@ struct Server {
     connections: Mutex<Vec<Connection>>,
     /// Held by the caller that waits for the attempt. If that caller is cancelled, the next one takes over.
     attempt: tokio::sync::Mutex<Option<ConnectAttempt>>,
+    /// Held during [`Transport::replace`].
+    replacement: tokio::sync::Mutex<()>,
     /// Number of failed attempts to connect.
     failures: AtomicU64,
     /// Why the last attempt failed. `None` after a success.
@@ -101,6 +107,7 @@ impl Transport {
             endpoint: Endpoint { authority, connect_timeout, tls },
             connections: Mutex::default(),
             attempt: tokio::sync::Mutex::default(),
+            replacement: tokio::sync::Mutex::default(),
             failures: AtomicU64::new(0),
             last_error: Mutex::default(),
             is_proxy: AtomicBool::new(false),
@@ -125,6 +132,29 @@ impl Transport {
         let theirs = &other.server.endpoint;
         let same_tls = ours.tls.as_ref().map(Arc::as_ptr) == theirs.tls.as_ref().map(Arc::as_ptr);
         ours.authority == theirs.authority && ours.connect_timeout == theirs.connect_timeout && same_tls && same_token
+    }
+
+    /// The connection that new calls use first, if one is open.
+    pub(crate) fn connection(&self) -> Option<Connection> {
+        self.server.usable_connections().first().cloned()
+    }
+
+    /// Abandons the connections. It spares young ones, which may already replace the connection that has failed.
+    pub(crate) fn abandon_older_than(&self, age: Duration) {
+        let mut connections = self.server.usable_connections();
+        connections.extract_if(.., |connection| connection.age() >= age).for_each(|connection| connection.abandon());
+    }
+
+    /// Abandons `old` once a new connection is open, unless another client of this link has done so.
+    pub(crate) async fn replace(&self, old: &Connection) {
+        let _one_at_a_time = self.server.replacement.lock().await;
+        if old.is_abandoned() || !old.is_open() {
+            return;
+        }
+        if let Some(new) = self.server.endpoint.connect(&Causes::default()).await {
+            self.server.connections.lock().push(new);
+            old.abandon();
+        }
     }
 
     /// Time limit for the server to accept a stream. It exceeds the time to connect, whose error says more.
@@ -167,11 +197,15 @@ fn scheme(encrypted: bool) -> Scheme {
 }
 
 impl Server {
-    /// Returns room for one more stream, if an open connection has any.
-    fn free_slot(&self) -> Option<StreamSlot> {
+    fn usable_connections(&self) -> MutexGuard<'_, Vec<Connection>> {
         let mut connections = self.connections.lock();
-        connections.retain(Connection::is_open);
-        connections.iter().find_map(Connection::free_slot)
+        connections.retain(|connection| connection.is_open() && !connection.is_abandoned());
+        connections
+    }
+
+    /// Returns room for one more stream, if a usable connection has any.
+    fn free_slot(&self) -> Option<StreamSlot> {
+        self.usable_connections().iter().find_map(Connection::free_slot)
     }
 
     /// Connects, or shares the result of the attempt that is in progress.
@@ -246,7 +280,13 @@ impl Transport {
             Some(slot) => slot,
             None => self.server.connect_shared().await.map_err(|reason| ConnectError(reason.into()))?,
         };
-        let response = slot.sender.send_request(request).await?;
+        let response = slot.sender.try_send_request(request).await.map_err(|mut error| -> BoxError {
+            // The connection has received a GOAWAY, or has closed, before the request was sent.
+            match error.take_message() {
+                Some(_) => error_to_status(&RequestError::Reconnect).into(),
+                None => error.into_error().into(),
+            }
+        })?;
 
         // Routers send no header `server`, and allow thousands of streams.
         let is_proxy = response.headers().contains_key(SERVER) || slot.streams_max() <= PROXY_STREAMS;

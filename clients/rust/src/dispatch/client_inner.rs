@@ -8,18 +8,20 @@ use crate::connection::routers::{ChosenRouter, Routers, may_be_router_fault};
 use crate::connection::rpc::Telemetry;
 use crate::dispatch::backoff;
 use crate::dispatch::contexts::KnownKeyspaces;
+use crate::dispatch::current_id::{CurrentId, IdState};
 use crate::dispatch::history::CallHistory;
+use crate::dispatch::planned_changes::PlannedChanges;
 use crate::dispatch::repeats::{RepeatRules, WriteKinds};
 use crate::dispatch::retry::{FinalError, Retries, RetryDecision};
 use crate::dispatch::unary::{ItemErrors, Unary};
 use crate::timers::{TIME_LIMIT_MAX, TRIAL_TIME};
-use crate::values::client_id::{self, CurrentId, IdempotencyKeyGuard, IssuedId};
+use crate::values::client_id::{self, IdempotencyKeyGuard, IssuedId};
 use crate::values::error::Error;
 use fulcrum_api::trace::{self, Span, SpanSide};
 use fulcrum_api::wire::v1;
-use fulcrum_types::{AttemptError, ClientId, RequestError, TransactionId};
+use fulcrum_types::{AttemptError, RequestError, TransactionId};
 use futures::future::BoxFuture;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -29,12 +31,22 @@ pub(crate) struct ClientInner {
     pub(crate) routers: Routers,
     pub(crate) current_id: CurrentId,
     pub(crate) keyspaces: KnownKeyspaces,
+    pub(super) planned: PlannedChanges,
+    /// For the tasks in `planned`.
+    pub(super) this: Weak<Self>,
 }
 
 impl ClientInner {
-    pub(crate) fn new(config: Config) -> Result<Self, Error> {
+    pub(crate) fn new(config: Config) -> Result<Arc<Self>, Error> {
         let routers = Routers::new(&config)?;
-        Ok(Self { config, routers, current_id: CurrentId::default(), keyspaces: KnownKeyspaces::default() })
+        Ok(Arc::new_cyclic(|this| Self {
+            config,
+            routers,
+            current_id: CurrentId::default(),
+            keyspaces: KnownKeyspaces::default(),
+            planned: PlannedChanges::default(),
+            this: this.clone(),
+        }))
     }
 
     /// Sends a request. Retries until it succeeds, fails permanently or runs out of time.
@@ -86,31 +98,25 @@ impl ClientInner {
 
     /// Returns the current client id. Asks a router for a new one if there is none, or if it is due for renewal.
     async fn client_id(&self, until: Instant) -> Result<Arc<IssuedId>, Error> {
-        if let Some(issued) = self.current_id.current() {
-            // While another task requests a new id, the old one is still good.
-            if !issued.needs_renewal(client_id::now()) || self.current_id.is_being_renewed() {
-                return Ok(issued);
+        match self.current_id.state() {
+            IdState::Fresh(issued) => Ok(issued),
+            IdState::Due(issued) => {
+                self.renew_in_background();
+                Ok(issued)
             }
+            // The box keeps the futures of all writes small.
+            IdState::Missing => Box::pin(self.renew_client_id(until)).await,
         }
-
-        // The box keeps the futures of all writes small.
-        Box::pin(self.renew_client_id(until)).await
     }
 
     /// Asks a router for a new client id, unless another task has just done so.
     pub(crate) async fn renew_client_id(&self, until: Instant) -> Result<Arc<IssuedId>, Error> {
         let renewal = tokio::time::timeout_at(until, self.current_id.begin_renewal());
         let _one_at_a_time = renewal.await.map_err(|_| self.timeout_error())?;
-        if let Some(issued) = self.current_id.current()
-            && !issued.needs_renewal(client_id::now())
-        {
+        if let IdState::Fresh(issued) = self.current_id.state() {
             return Ok(issued);
         }
-
-        let answer = self.call(&v1::OpenSessionRequest {}, until).await?;
-        let issued = IssuedId::new(ClientId(answer.client), answer.issued_at_ms);
-        self.current_id.set(issued.clone());
-        Ok(issued)
+        Ok(self.adopt_id(self.call(&v1::OpenSessionRequest {}, until).await?))
     }
 
     /// Returns the time at which a request that starts now must end. `None` selects the default time limit.
@@ -203,7 +209,7 @@ impl ActiveCall {
             let Some(failure) = errors.into_iter().map(AttemptError::Rejected).find(may_be_router_fault) else {
                 return Ok(answer);
             };
-            client.routers.observe_failure(router, &failure, self.until);
+            client.observe_failure(router, &failure, self.until);
 
             // Each other router gets one attempt of a batch that had no effect.
             let has_time = Instant::now() + TRIAL_TIME < self.until;
@@ -229,7 +235,7 @@ impl ActiveCall {
     ) -> Result<(), FinalError> {
         let failed_at = Instant::now();
         self.span.event(|| format!("attempt failed: {failure:?}").into());
-        client.routers.observe_failure(router, &failure, self.until);
+        client.observe_failure(router, &failure, self.until);
 
         // Give up now if the pause would outlast the deadline.
         let pause = backoff::pause_after(self.retries.failures() + 1);

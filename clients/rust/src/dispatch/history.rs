@@ -68,7 +68,9 @@ impl CallHistory {
         match failure {
             None => *state = State::Answered,
             Some(AttemptError::NotSent(_) | AttemptError::Lost(_)) => {}
-            Some(AttemptError::Rejected(RequestError::Stopped { .. } | RequestError::Unauthenticated)) => {}
+            Some(AttemptError::Rejected(
+                RequestError::Stopped { .. } | RequestError::Reconnect | RequestError::Unauthenticated,
+            )) => {}
             Some(AttemptError::Rejected(error)) if error.action() == ErrorAction::FixRequest => {
                 *state = State::Answered
             }

@@ -135,7 +135,7 @@ impl<T> Pages<T> {
     async fn recover(&mut self, inner: &ClientInner, failure: AttemptError) -> Result<(), Error> {
         self.stream = None;
         if let Some(router) = self.router {
-            inner.routers.observe_failure(router, &failure, self.until);
+            inner.observe_failure(router, &failure, self.until);
         }
 
         self.span.event(|| format!("attempt failed: {failure:?}").into());

@@ -330,4 +330,42 @@ mod tests {
         read.record_failure(AttemptError::Rejected(RequestError::Fenced));
         assert_eq!(read.last_error(), FinalError::Rejected(RequestError::Fenced));
     }
+
+    /// All four packages must agree with this table.
+    #[tokio::test(start_paused = true)]
+    async fn each_error_has_the_effects_in_the_shared_table() {
+        use crate::connection::{config::Config, routers::Routers};
+        use fulcrum_api::wire::{status, v1};
+
+        let table: Vec<serde_json::Value> = serde_json::from_str(include_str!("../../../retries.json")).unwrap();
+        for row in table {
+            let action = v1::ErrorAction::from_str_name(&format!("ERROR_ACTION_{}", row["action"].as_str().unwrap()));
+            let error = status::error_from_wire(v1::Error {
+                code: row["code"].as_str().unwrap().into(),
+                action: action.unwrap().into(),
+                abort: Some(fulcrum_types::AbortCause::Abandoned.into()),
+                ..Default::default()
+            });
+            assert_eq!(Some(status::error_to_wire(&error).action()), action, "{row}");
+            let failure = AttemptError::Rejected(error);
+
+            let mut write = Retries::for_write();
+            assert_eq!(row["retried"], write.record_failure(failure.clone()) == RetryDecision::Again, "{row}");
+            assert_eq!(row["in_doubt"], write.is_in_doubt(), "{row}");
+
+            let leaves = async |has_other_failed| {
+                let routers = Routers::new(&Config::new("127.0.0.1:1").or("127.0.0.1:2")).unwrap();
+                let until = tokio::time::Instant::now() + crate::timers::DEFAULT_DEADLINE;
+                if has_other_failed {
+                    routers.observe_failure(routers.choose(), &AttemptError::NotSent("refused".into()), until);
+                    tokio::time::sleep(crate::timers::CONNECTION_AGE_MIN).await;
+                }
+                let router = routers.choose();
+                routers.observe_failure(router, &failure, until);
+                routers.choose() != router
+            };
+            assert_eq!(leaves(false).await, row["leaves"] != "never", "{row}");
+            assert_eq!(leaves(true).await, row["leaves"] == "always", "{row}");
+        }
+    }
 }

@@ -197,8 +197,11 @@ impl LockRequest<'_> {
         });
 
         // A router can also be cut off from the group, or have too many waiting clients.
-        if result.as_ref().is_err_and(|error| error.action() != ErrorAction::FixRequest) {
-            inner.routers.switch_from(router);
+        if let Err(error) = &result
+            && error.action() != ErrorAction::FixRequest
+        {
+            let failure = AttemptError::Rejected(RequestError::Unreachable { reason: error.why() });
+            inner.observe_failure(router, &failure, Instant::now() + OUTAGE_GAP);
         }
         span.end(result.as_ref().err());
         result.map_err(Error::Request)

@@ -7,7 +7,7 @@
 //! - The stream ends with an error if it cannot be resumed. Examples: the log was compacted, or an `async` failover has
 //!   lost changes that were already reported.
 
-use crate::connection::routers::{ChosenRouter, may_be_router_fault};
+use crate::connection::routers::ChosenRouter;
 use crate::connection::rpc;
 use crate::dispatch::backoff;
 use crate::dispatch::retry::{FinalError, Retries, RetryDecision};
@@ -289,6 +289,13 @@ impl ActiveWatch {
 
     /// Reads the next message. Opens a stream first if there is none.
     async fn read(&mut self) -> Result<v1::WatchResponse, AttemptError> {
+        // The watch follows its client back to the first router.
+        let is_elsewhere = self.router.is_some_and(|router| router.index() != 0);
+        if is_elsewhere && self.watch.keyspace.client.inner.routers.choose().index() == 0 {
+            self.stream = None;
+            self.last_progress = None;
+        }
+
         let mut messages = match self.stream.take() {
             Some(messages) => messages,
             None => self.open().await?,
@@ -365,10 +372,8 @@ impl ActiveWatch {
     async fn recover(&mut self, failure: AttemptError, was_open: bool) -> Result<(), Error> {
         self.stream = None;
         self.last_progress = None;
-        if let Some(router) = self.router
-            && may_be_router_fault(&failure)
-        {
-            self.watch.keyspace.client.inner.routers.switch_from(router);
+        if let Some(router) = self.router {
+            self.watch.keyspace.client.inner.observe_failure(router, &failure, Instant::now() + WATCH_QUIET_MAX);
         }
 
         if let RetryDecision::Fail(final_error) = self.retries.record_failure(failure) {

@@ -42,7 +42,7 @@ impl Client {
     /// # Errors
     /// [`Error::Config`] if an address, a time limit or an environment variable is invalid.
     pub fn new(config: Config) -> Result<Self, Error> {
-        Ok(Self { inner: Arc::new(ClientInner::new(config)?) })
+        Ok(Self { inner: ClientInner::new(config)? })
     }
 
     /// Like [`Client::new`], but connects now.

@@ -148,9 +148,11 @@ impl Keyspace {
             match send(key_guard.key.into()).await {
                 Ok(answer) => return Ok((answer, key_guard)),
 
-                // The client id is too old, for example after the cluster's time jumped. Retry with a new id. This is
+                // The client id is too old, or a copy of this process uses it. Retry with a new id. This is
                 // safe, because nothing was applied and no attempt has an unknown outcome.
-                Err(FinalError::Rejected(RequestError::OutcomeExpired)) if !has_renewed_id => {
+                Err(FinalError::Rejected(RequestError::OutcomeExpired | RequestError::IdempotencyKeyReused))
+                    if !has_renewed_id =>
+                {
                     has_renewed_id = true;
                     self.client.inner.current_id.retire(key_guard.key.client);
                 }

@@ -21,7 +21,7 @@ use fulcrum_api::wire::v1;
 use fulcrum_cluster::key::{bytes_of, validate_batch};
 use fulcrum_types::{Condition, RequestError, WriteOp, WriteOutcome};
 use futures::future::BoxFuture;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -112,7 +112,7 @@ impl<'a> BatchWrite<'a> {
     /// Reads the missing contexts, and sends the writes whose context could be read.
     async fn send_with_contexts(&self, ops: &[WriteOp], until: Instant) -> Result<BatchWriteResult, Error> {
         // Each key is read once, however often the batch writes it.
-        let mut last_positions = HashMap::new();
+        let mut last_positions = BTreeMap::new();
         for (position, op) in ops.iter().enumerate() {
             if self.needs_context(op) {
                 last_positions.insert(&op.key, position);
@@ -120,7 +120,7 @@ impl<'a> BatchWrite<'a> {
         }
         let keys: Vec<Bytes> = last_positions.keys().copied().cloned().collect();
         let read = self.read_contexts(&keys, until).await?;
-        let mut reads_by_key: HashMap<&Bytes, _> = keys.iter().zip(read.items).collect();
+        let mut reads_by_key: BTreeMap<&Bytes, _> = keys.iter().zip(read.items).collect();
 
         // The read can reveal that the keyspace was created again as ordered. No write is skipped then, because each
         // has its own result, and a condition can depend on an earlier write.

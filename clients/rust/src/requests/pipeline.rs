@@ -84,11 +84,13 @@ struct CurrentStream {
 
 impl PipelineInner {
     /// Chooses the router for an attempt. The pipeline changes to the client's router only after its own stream has
-    /// failed or was left, because requests on a second stream could overtake those on the first.
+    /// failed or is idle, because requests on a second stream could overtake those on the first.
     fn choose_router(&self) -> ChosenRouter {
         let mut current = self.current.lock();
+        // The pipeline itself holds one clone of the token.
         if let Some(CurrentStream { router, failures }) = *current
             && self.stream(router).failures() == failures
+            && Arc::strong_count(&self.order_token) > 1
         {
             return router;
         }
@@ -96,15 +98,6 @@ impl PipelineInner {
         let router = self.client.routers.choose();
         *current = Some(CurrentStream { router, failures: self.stream(router).failures() });
         router
-    }
-
-    /// Stops using a router that fails requests although its stream works, unless that could reorder requests.
-    fn leave(&self, router: ChosenRouter) {
-        let mut current = self.current.lock();
-        // The pipeline itself holds one clone of the token.
-        if Arc::strong_count(&self.order_token) == 1 {
-            current.take_if(|current| current.router == router);
-        }
     }
 
     fn stream(&self, router: ChosenRouter) -> &CallStream<KeyCalls, Attempt> {

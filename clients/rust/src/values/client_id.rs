@@ -48,6 +48,15 @@ impl IssuedId {
         Arc::new(Self { client, issued_at_ms, received_at: now(), numbers: Mutex::default() })
     }
 
+    pub(crate) fn client(&self) -> ClientId {
+        self.client
+    }
+
+    /// Whether calls must not use the id even while the next one is requested. Its time may have become inexact.
+    pub(crate) fn is_too_old(&self, now: Mono) -> bool {
+        now.since(self.received_at) > 2 * RENEW_AFTER
+    }
+
     pub(crate) fn needs_renewal(&self, now: Mono) -> bool {
         now.since(self.received_at) > RENEW_AFTER
     }
@@ -105,39 +114,6 @@ impl IdempotencyKeyGuard {
     }
 }
 
-/// The current client id. `None` until the client has connected.
-#[derive(Debug, Default)]
-pub(crate) struct CurrentId {
-    current: Mutex<Option<Arc<IssuedId>>>,
-    /// Held while a new id is requested, so that only one request runs at a time.
-    renewal: tokio::sync::Mutex<()>,
-}
-
-impl CurrentId {
-    pub(crate) fn current(&self) -> Option<Arc<IssuedId>> {
-        self.current.lock().clone()
-    }
-
-    /// Waits until no other task requests a new id. Hold the guard during the request.
-    pub(crate) async fn begin_renewal(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.renewal.lock().await
-    }
-
-    pub(crate) fn is_being_renewed(&self) -> bool {
-        self.renewal.try_lock().is_err()
-    }
-
-    pub(crate) fn set(&self, issued: Arc<IssuedId>) {
-        *self.current.lock() = Some(issued);
-    }
-
-    /// Discards a client id that the groups rejected as too old. Does nothing if that id has already been replaced.
-    pub(crate) fn retire(&self, client: ClientId) {
-        let mut current = self.current.lock();
-        current.take_if(|issued| issued.client == client);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -156,18 +132,6 @@ mod tests {
         drop(third);
         let fourth = issued.next_key();
         assert_eq!((fourth.key.sequence, fourth.key.low_water), (Sequence(4), Sequence(4)));
-    }
-
-    #[test]
-    fn retire_discards_only_the_given_id() {
-        let current_id = CurrentId::default();
-        let old = IssuedId::new(ClientId(1), 100);
-        current_id.set(IssuedId::new(ClientId(2), 200));
-        current_id.retire(old.client);
-        assert!(current_id.current().is_some());
-        current_id.set(old.clone());
-        current_id.retire(old.client);
-        assert!(current_id.current().is_none());
     }
 
     #[test]

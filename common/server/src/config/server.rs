@@ -43,6 +43,10 @@ macro_rules! declare_server_config {
             /// Number of serving threads, from 1 to 256. Each connection uses one. Default: the cores of the machine
             /// or container.
             pub threads: Option<u32>,
+            /// Age by which a client's connection is ended gracefully, at least 5 s. Clients behind a balancer then
+            /// spread over new servers.
+            #[serde(with = "fulcrum_api::config::duration")]
+            pub max_connection_age: std::time::Duration,
             /// Limits and timeouts of client connections.
             pub connections: $crate::listener::ConnectionsConfig,
             /// Authentication and authorization. Operators set it in the separate section `auth`.
@@ -71,6 +75,7 @@ macro_rules! declare_server_config {
                     transactions_max: 4_000,
                     memory: None,
                     threads: None,
+                    max_connection_age: std::time::Duration::from_secs(300),
                     connections: Default::default(),
                     auth: Default::default(),
                     audit: Default::default(),
@@ -94,6 +99,7 @@ macro_rules! declare_server_config {
                     transactions_max: self.transactions_max,
                     memory: self.memory,
                     threads: self.threads,
+                    max_connection_age: self.max_connection_age,
                     connections: self.connections.clone(),
                     auth: self.auth.clone(),
                     audit: self.audit.clone(),
@@ -118,6 +124,9 @@ impl Validate for ServerConfig {
         memory::check_setting(self.memory, REQUEST_MEMORY_MIN)?;
         if self.threads.is_some_and(|threads| !(1..=THREADS_MAX).contains(&(threads as usize))) {
             return Err(invalid("threads", format!("use 1 to {THREADS_MAX}")));
+        }
+        if self.max_connection_age.as_secs() < 5 {
+            return Err(invalid("max_connection_age", "use 5s or more"));
         }
         if self.default_deadline.is_zero() {
             return Err(invalid("default_deadline", "with 0, every request expires at once; use 1s or more"));

@@ -104,7 +104,7 @@ impl CallOutcome {
     #[must_use]
     pub fn of(error: Option<&RequestError>) -> Option<Self> {
         match error {
-            Some(RequestError::Stopped { .. }) => None,
+            Some(RequestError::Stopped { .. } | RequestError::Reconnect) => None,
             Some(error) if is_failure(error) => Some(Self::Failed),
             _ => Some(Self::Answered),
         }

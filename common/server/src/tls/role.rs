@@ -5,6 +5,7 @@
 //! no dots, so a wildcard such as `*.example.com` cannot match it. The check is mutual: an internal service checks the
 //! connecting process, and the cluster's own processes check every server that they connect to.
 
+use crate::listener::Retirement;
 use crate::log_rate_limiter::LogRateLimiters;
 use crate::pools::ClientConnection;
 use fulcrum_api::config::{ConfigError, invalid};
@@ -42,6 +43,8 @@ pub struct ConnectionInfo {
     pub role: PeerRole,
     /// The connection's entry in the memory budget, if the port has one.
     pub client: Option<Arc<ClientConnection>>,
+    /// When the connection ends.
+    pub retirement: Retirement,
 }
 
 /// An interceptor that rejects calls unless they come from the cluster's own processes. It protects internal services

@@ -10,7 +10,7 @@
 use super::live::Tls;
 use super::material::Port;
 use super::role::{ConnectionInfo, PeerRole};
-use crate::listener::{ConnectionLimits, ConnectionPermit, PrefaceTimeout};
+use crate::listener::{ConnectionLimits, ConnectionPermit, PrefaceTimeout, Retirement};
 use crate::pools::TICK;
 use fulcrum_api::sockets::{Accepted, Listener, Socket};
 use fulcrum_api::tls::explain::{self, CROWDED_OUT, TOO_SLOW};
@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_rustls::TlsAcceptor;
@@ -105,6 +106,9 @@ pub struct Connection {
     peer: SocketAddr,
     role: PeerRole,
     permit: ConnectionPermit,
+    retirement: Retirement,
+    /// Dropping it reports that the connection has closed.
+    _open: Option<oneshot::Sender<()>>,
 }
 
 /// A handshake in flight.
@@ -228,7 +232,15 @@ impl Handshaker {
 
 impl Connection {
     fn new(socket: Transport, peer: SocketAddr, role: PeerRole, permit: ConnectionPermit) -> Self {
-        Self { socket: PrefaceTimeout::new(socket), peer, role, permit }
+        Self { socket: PrefaceTimeout::new(socket), peer, role, permit, retirement: Retirement::default(), _open: None }
+    }
+
+    /// Shows `retirement` to the calls of this connection. The result completes when the connection has closed.
+    pub(crate) fn attach(&mut self, retirement: Retirement) -> oneshot::Receiver<()> {
+        let (open, closed) = oneshot::channel();
+        self.retirement = retirement;
+        self._open = Some(open);
+        closed
     }
 
     /// Fails if the memory budget has evicted the connection.
@@ -247,7 +259,12 @@ impl Connected for Connection {
     type ConnectInfo = ConnectionInfo;
 
     fn connect_info(&self) -> ConnectionInfo {
-        ConnectionInfo { peer: Some(self.peer), role: self.role, client: Some(self.permit.client.clone()) }
+        ConnectionInfo {
+            peer: Some(self.peer),
+            role: self.role,
+            client: Some(self.permit.client.clone()),
+            retirement: self.retirement.clone(),
+        }
     }
 }
 

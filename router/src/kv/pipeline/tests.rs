@@ -20,7 +20,7 @@ fn get_with_future_map() -> v1::PipelineOp {
 
 fn pipeline_with_waiting_get() -> Arc<Pipeline> {
     let pipeline = pipeline();
-    assert_eq!(pipeline.receive([get_with_future_map()].into_iter().collect(), false), Ok(1));
+    assert_eq!(pipeline.receive([get_with_future_map()].into_iter().collect(), None), Ok(1));
     pipeline
 }
 
@@ -51,7 +51,7 @@ fn close_deadlines_become_equal_and_lose_little_time() {
 async fn a_stopping_router_rejects_new_operations_as_not_applied() {
     let pipeline = pipeline();
     let batch = [get_with_future_map()].into_iter().collect();
-    assert_eq!(pipeline.receive(batch, true), Ok(1));
+    assert_eq!(pipeline.receive(batch, Some(StreamEnd::Stopped)), Ok(1));
     let answer = pipeline.outbox.take().0.remove(0).encoded_answers().next().unwrap().unwrap();
     assert_eq!(status::error_from_wire(*answer.error.unwrap()).code(), "STOPPED");
 }

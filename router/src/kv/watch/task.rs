@@ -24,6 +24,7 @@ use super::poll::{Origin, WATCH_PAGE_BYTES, WatchPage};
 use super::progress::{PROGRESS_MIN, next_report};
 use super::subscription::SubscriptionId;
 use crate::timers::WATCH_STALENESS_MAX;
+use fulcrum_server::listener::StreamEnd;
 use fulcrum_server::pools::{Account, Awaits, Charge};
 use fulcrum_types::{Cursor, GroupId, RequestError};
 use std::collections::{BTreeMap, VecDeque};
@@ -112,11 +113,11 @@ impl WatchTask {
         }
     }
 
-    /// Follows all groups until one of them fails, or until the router stops. Does not return when the client
+    /// Follows all groups until one of them fails, or until the stream must end. Does not return when the client
     /// disconnects: the caller must detect that.
     ///
     /// The futures of all work are boxed, so that an idle watch does not hold their memory.
-    pub(super) async fn follow(&mut self) -> Result<(), RequestError> {
+    pub(super) async fn follow(&mut self) -> Result<StreamEnd, RequestError> {
         // All groups are active at first, and the first message has their positions.
         let groups = self.watch.output.token().groups.len();
         self.memory.renew(memory_for(groups, groups), Awaits::Cluster);
@@ -142,8 +143,8 @@ impl WatchTask {
                     let interval = Box::pin(self.report_progress()).await?;
                     report_at = next_report(interval, self.counted_groups);
                 }
-                // The client resumes on another router. With a new token, that router has little log to search.
-                () = self.watch.watches.lifecycle.stopped() => return Box::pin(self.report_progress()).await.map(drop),
+                // The client resumes on another connection. With a new token, its router has little log to search.
+                end = self.watch.retirement.stream_end() => return Box::pin(self.report_progress()).await.map(|_| end),
             }
         }
     }

@@ -88,7 +88,9 @@ impl Site {
                 assert!(self.cluster.node_address(node_in(zone)).is_some(), "the node has not restarted");
             }
             Fault::Dead(Part::Router(zone)) | Fault::StoppedRouter(zone) => {
-                self.routers.entry(zone).or_insert_with(|| RouterProcess::start(zone, self.cluster.store().clone()));
+                self.routers
+                    .entry(zone)
+                    .or_insert_with(|| RouterProcess::start(zone, self.cluster.store().clone(), self.max_age));
             }
             _ => {}
         }

@@ -40,12 +40,13 @@ pub struct RouterProcess {
 
 impl RouterProcess {
     /// Starts a router, and repeats a failed start, as a supervisor does.
-    pub fn start(zone: Zone, store: ClusterStore) -> Self {
+    pub fn start(zone: Zone, store: ClusterStore, max_connection_age: Duration) -> Self {
         let config = RouterConfig {
             zone: Some(name_of(zone)),
             listen: address_of(zone),
             metrics_listen: Some(metrics_address_of(zone)),
             memory: MEMORY,
+            max_connection_age,
             ..RouterConfig::default()
         };
         let stop = CancellationToken::new();

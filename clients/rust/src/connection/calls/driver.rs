@@ -7,13 +7,14 @@
 //!   [`AttemptError::NotSent`].
 //! - Proxies limit the size of a request, and count a whole stream as one. Behind a proxy, the driver therefore changes
 //!   to a new stream before 1 MiB. The old stream still delivers its responses.
+//! - Unless order matters, it also changes to a new stream after the connection was abandoned.
 //! - One timer covers the deadlines of all calls.
 
 use super::kinds::{Responses, StreamKind};
 use super::responses::{EncodedResponse, LastReceipt};
 use super::{Order, QueuedCall, no_response};
 use crate::connection::rpc;
-use crate::connection::transport::{PROXY_REQUEST_BYTES, Transport};
+use crate::connection::transport::{Connection, PROXY_REQUEST_BYTES, Transport};
 use fulcrum_api::in_flight_table::InFlightTable;
 use fulcrum_api::wire::batch::{Batch, BatchBuilder, item_id, leading_id};
 use fulcrum_api::wire::{Malformed, status};
@@ -56,7 +57,9 @@ pub(super) struct Driver<K, C> {
     order: Order,
     /// Bytes that the current stream has carried. `None` without a proxy.
     proxied_bytes: Option<usize>,
-    /// Whether the next call would exceed the limit of the proxy.
+    /// The connection of the current stream, unless order matters. An ordered stream stays until its router ends it.
+    connection: Option<Connection>,
+    /// Whether the next call needs another stream.
     is_stream_full: bool,
     kind: PhantomData<fn(K)>,
 }
@@ -86,6 +89,7 @@ impl<K: StreamKind, C: QueuedCall<K>> Driver<K, C> {
             failures,
             order,
             proxied_bytes: None,
+            connection: None,
             is_stream_full: false,
             kind: PhantomData,
         }
@@ -103,7 +107,9 @@ impl<K: StreamKind, C: QueuedCall<K>> Driver<K, C> {
                 Ok(mut stream) => {
                     self.proxied_bytes = if transport.is_proxied() { Some(0) } else { None };
                     self.is_stream_full = false;
+                    self.connection = transport.connection().filter(|_| self.order == Order::Any);
                     self.serve(&mut stream).await;
+                    self.connection = None;
                     self.finish_in_background(stream);
                 }
                 Err(failure) => self.on_stream_failure(&failure),
@@ -169,7 +175,13 @@ impl<K: StreamKind, C: QueuedCall<K>> Driver<K, C> {
                 received = responses.message() => match received {
                     Ok(Some(message)) => self.deliver(message).map_err(|malformed| malformed.to_string())?,
                     Ok(None) => return Err("the server closed the stream".into()),
-                    Err(status) => return Err(status::error_from_status(&status).why()),
+                    Err(status) => match status::error_from_status(&status) {
+                        RequestError::Reconnect => {
+                            self.on_retirement();
+                            return Ok(());
+                        }
+                        error => return Err(error.why()),
+                    },
                 },
                 permit = messages.reserve(), if has_unsent => {
                     let permit = permit.map_err(|_| "the stream broke")?;
@@ -216,6 +228,11 @@ impl<K: StreamKind, C: QueuedCall<K>> Driver<K, C> {
 
     /// Encodes waiting calls up to the limits of a message. They count as in flight from then on.
     fn encode_waiting(&mut self, message: &mut BatchBuilder<K::Request>) {
+        if self.connection.as_ref().is_some_and(Connection::is_abandoned) {
+            self.is_stream_full = true;
+            return;
+        }
+
         let now = Instant::now();
         for _ in 0..MAX_BATCH_OPS {
             // Skip the calls that are cancelled or late.
@@ -303,6 +320,15 @@ impl<K: StreamKind, C: QueuedCall<K>> Driver<K, C> {
         if let Some(earliest) = remaining.map(|call| call.until()).min() {
             self.expiry.cover(earliest);
         }
+    }
+
+    /// Returns all unanswered calls for a retry. The router has applied none of them.
+    fn on_retirement(&mut self) {
+        let failure = AttemptError::Rejected(RequestError::Reconnect);
+        for (_, call) in self.in_flight.extract(|_, _| true) {
+            call.complete(Err(failure.clone()));
+        }
+        self.on_stream_failure(&failure);
     }
 
     /// Counts a failure of the stream, and fails all calls that are not sent yet.

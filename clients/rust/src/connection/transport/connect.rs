@@ -16,12 +16,12 @@ use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::lookup_host;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::body::Body;
 
 /// Flow-control window of a connection. It is far larger than the 2 MiB of a stream, so that watches and scans which
@@ -97,12 +97,19 @@ impl Endpoint {
     }
 }
 
-/// An HTTP/2 connection.
-#[derive(Debug)]
-pub(super) struct Connection {
+/// An HTTP/2 connection. It stays open while a clone or one of its streams exists.
+#[derive(Clone, Debug)]
+pub(crate) struct Connection {
     sender: SendRequest<Body>,
     /// The server's limit of concurrent streams.
     streams_max: Arc<AtomicUsize>,
+    usage: Arc<Usage>,
+}
+
+#[derive(Debug)]
+struct Usage {
+    opened_at: Instant,
+    is_abandoned: AtomicBool,
     /// Each open stream holds a clone.
     streams: Arc<()>,
 }
@@ -154,22 +161,36 @@ impl Connection {
                 tracing::debug!(%error, "connection closed with an error");
             }
         });
-        Ok(Self { sender, streams_max, streams: Arc::default() })
+        let usage = Usage { opened_at: Instant::now(), is_abandoned: AtomicBool::new(false), streams: Arc::default() };
+        Ok(Self { sender, streams_max, usage: Arc::new(usage) })
     }
 
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn age(&self) -> Duration {
+        self.usage.opened_at.elapsed()
+    }
+
+    /// Makes new calls use another connection. The calls in flight continue.
+    pub(super) fn abandon(&self) {
+        self.usage.is_abandoned.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.usage.is_abandoned.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
         !self.sender.is_closed()
     }
 
     pub(super) fn free_slot(&self) -> Option<StreamSlot> {
-        let open_streams = Arc::strong_count(&self.streams) - 1;
+        let open_streams = Arc::strong_count(&self.usage.streams) - 1;
         if open_streams >= self.streams_max.load(Ordering::Relaxed).max(1) {
             return None;
         }
         Some(StreamSlot {
             sender: self.sender.clone(),
             streams_max: self.streams_max.clone(),
-            _stream: self.streams.clone(),
+            _stream: self.usage.streams.clone(),
         })
     }
 }

@@ -5,7 +5,6 @@ use super::answers::{KeyAnswer, decode_op};
 use super::block::RequestSlot;
 use super::order::Turn;
 use crate::connection::calls::{EncodedResponse, KeyCalls, QueuedCall};
-use crate::connection::routers::may_be_router_fault;
 use crate::dispatch::client_inner::ActiveCall;
 use crate::dispatch::history::CallHistory;
 use crate::dispatch::repeats::WriteKinds;
@@ -13,7 +12,7 @@ use crate::dispatch::retry::FinalError;
 use crate::values::error::Error;
 use fulcrum_api::wire::batch::BatchBuilder;
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
-use fulcrum_types::AttemptError;
+use fulcrum_types::{AttemptError, ClientId, RequestError};
 use prost::Message;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -46,7 +45,7 @@ impl Attempt {
         self.history.observe(Some(&failure));
 
         // A rejection may concern only one group, so it must not hold back other requests.
-        let turn = if matches!(failure, AttemptError::Rejected(_)) {
+        let turn = if matches!(&failure, AttemptError::Rejected(error) if *error != RequestError::Reconnect) {
             self.slot.with(|request, _| request.order_token = None);
             None
         } else {
@@ -61,15 +60,11 @@ impl Attempt {
         let (router, plan, op) = self.slot.with(|request, op| (request.router, request.sent.plan(), decode_op(op)));
         let op = without_value(op);
 
-        let is_router_suspected = may_be_router_fault(&failure);
         let prepared = self.call().prepare_retry(&pipeline.client, router, failure, WriteKinds::of_op(&op)).await;
 
         // A request that will not be sent again no longer keeps the pipeline at its router.
         if prepared.is_err() {
             self.slot.with(|request, _| request.order_token = None);
-        }
-        if is_router_suspected {
-            pipeline.leave(router);
         }
 
         match prepared {
@@ -85,7 +80,15 @@ impl Attempt {
             }
             // The cached causal context was outdated. Read a new one, and send the write again.
             Err(FinalError::Rejected(error)) if plan.is_outdated_by(&error) => self.write_with_fresh_context().await,
-            Err(error) => self.fail(error),
+            Err(error) => {
+                if matches!(
+                    error,
+                    FinalError::Rejected(RequestError::OutcomeExpired | RequestError::IdempotencyKeyReused)
+                ) {
+                    pipeline.client.current_id.retire(client_of(&op));
+                }
+                self.fail(error);
+            }
         }
     }
 
@@ -111,6 +114,17 @@ impl Attempt {
         self.call().end_span(&result);
         self.slot.answer(result.map_err(Error::from));
     }
+}
+
+/// The client id in the idempotency key of a write.
+fn client_of(op: &Op) -> ClientId {
+    let key = match op {
+        Op::Put(put) => put.idempotency,
+        Op::Delete(delete) => delete.idempotency,
+        Op::Increment(increment) => increment.idempotency,
+        _ => None,
+    };
+    ClientId(key.unwrap_or_default().client)
 }
 
 /// A request that waits for its retry must not hold a second copy of its value.

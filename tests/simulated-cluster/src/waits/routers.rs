@@ -1,0 +1,194 @@
+//! Clients find a good router, behind one address and with a list.
+
+use super::Application;
+use crate::site::{Fault, Part, SERVICE, Site, Zone, address_of, listing_routers, ms, node_in};
+use fulcrum_client::{Client, Config, Keyspace, Mode, WatchEvent, WatchEvents};
+use fulcrum_simulator::{Host, LinkState, elapsed, set_endpoints};
+use fulcrum_test_support::eventually;
+use futures::TryStreamExt;
+use futures::future::try_join_all;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+fn behind_balancer() -> Config {
+    Config::new(SERVICE.to_string())
+}
+
+fn cut_off(router: Zone) -> [Fault; 3] {
+    Zone::ALL.map(|zone| Fault::Cut(Part::Router(router), Part::Node(zone)))
+}
+
+/// Starts a site with the keyspace `k`. New connections to the Service go to the router of zone a.
+async fn start(round_trip: Duration, max_age: Duration) -> Site {
+    let site = Site::with_max_age(round_trip, max_age).await;
+    site.create_in_zone_a("k", Mode::Sync, 1).await;
+    set_endpoints(SERVICE, vec![address_of(Zone::A)]);
+    site
+}
+
+async fn open_watch(keyspace: &Keyspace) -> WatchEvents {
+    let mut events = keyspace.watch().prefix("watched/").events();
+    events.try_next().await.unwrap();
+    events
+}
+
+async fn next_key(events: &mut WatchEvents) -> bytes::Bytes {
+    loop {
+        if let Some(WatchEvent::Change { change, .. }) = events.try_next().await.unwrap() {
+            return change.key;
+        }
+    }
+}
+
+/// The Service needs at least 4 s to remove the router, and its clients then have 10 s.
+async fn assert_clients_leave(faults: &[Fault]) {
+    const LIMIT: Duration = ms(14_000);
+    let mut site = start(ms(0), ms(300_000)).await;
+    let configs = [behind_balancer(), listing_routers(Zone::A)];
+    let applications = configs.clone().map(|config| Application::start(config, "k"));
+    let hold_and_watch = |(config, name): (Config, &'static str)| async move {
+        // Each has its own client, so that no other call shows it the way.
+        let keyspace = || Client::new(config.clone()).unwrap().keyspace("k");
+        let lock = keyspace().lock(name).ttl(ms(30_000)).await.unwrap();
+        let mut events = open_watch(&keyspace()).await;
+        assert_eq!(timeout(LIMIT, next_key(&mut events)).await.unwrap(), "watched/1");
+        assert!(timeout(ms(30_000), lock.lost()).await.is_err(), "the lock is lost");
+    };
+    let holders = configs.into_iter().zip(["one", "two"]).map(hold_and_watch);
+    let holders = Vec::from_iter(holders.map(|holder| Part::Clients(Zone::B).host().spawn(holder)));
+    sleep(ms(1_000)).await;
+
+    site.start_service(&Zone::ALL);
+    for fault in faults {
+        site.begin(*fault).await;
+    }
+    site.observer.keyspace("k").put("watched/1", "v").await.unwrap();
+    try_join_all(holders).await.unwrap();
+    let longest = applications.map(|application| application.take_waits().longest());
+    println!("longest waits behind the balancer and with a list: {longest:?}");
+    assert!(longest[0] < LIMIT && longest[1] < ms(6_000));
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn calls_watches_and_locks_leave_a_cut_off_router() {
+    assert_clients_leave(&cut_off(Zone::A)).await;
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn calls_watches_and_locks_leave_a_frozen_router() {
+    assert_clients_leave(&[Fault::Frozen(Part::Router(Zone::A))]).await;
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn a_client_returns_to_its_first_router_within_a_minute() {
+    let mut site = start(ms(80), ms(300_000)).await;
+    let keyspace = Client::new(listing_routers(Zone::C)).unwrap().keyspace("k");
+    let is_local = async || keyspace.get("k").await.unwrap().receipt.replica == node_in(Zone::C);
+    eventually!("the get is local", is_local().await);
+
+    site.begin(Fault::StoppedRouter(Zone::C)).await;
+    eventually!("the get is not local", !is_local().await);
+    sleep(ms(31_000)).await;
+    site.end(Fault::StoppedRouter(Zone::C)).await;
+    eventually!("the get is local again", is_local().await);
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn the_age_of_a_connection_moves_its_client_without_a_failure_or_a_delay() {
+    const WRITES: usize = 1_200;
+    let _site = start(ms(0), ms(5_000)).await;
+    let application = Application::start(behind_balancer(), "k");
+    let client = Client::new(behind_balancer()).unwrap();
+    let keyspace = client.keyspace("k");
+    let lock = keyspace.lock("lock").ttl(ms(5_000)).await.unwrap();
+    let mut events = open_watch(&keyspace).await;
+    sleep(ms(500)).await;
+    let _warm_up = application.take_waits();
+    set_endpoints(SERVICE, vec![address_of(Zone::B)]);
+
+    let write = async {
+        let pipeline = client.pipeline();
+        for round in Vec::from_iter(0..WRITES).chunks(4) {
+            let began = elapsed();
+            let mut pending = Vec::new();
+            for number in round {
+                pending.push(keyspace.put(format!("watched/{number}"), "v").submit(&pipeline).await.unwrap());
+                sleep(ms(7)).await;
+            }
+            try_join_all(pending).await.unwrap();
+            client.commit().put("k", "in a transaction", "v").await.unwrap();
+            assert!(elapsed() - began < ms(40 + 50), "a round needs 40 ms, and took {:?}", elapsed() - began);
+        }
+        assert!(lock.release().await.unwrap());
+    };
+    let watch = async {
+        for number in 0..WRITES {
+            assert_eq!(next_key(&mut events).await, format!("watched/{number}"));
+        }
+    };
+    let (waiter, ..) = tokio::join!(keyspace.lock("lock").send(), write, watch);
+    assert!(!waiter.unwrap().is_lost());
+    assert!(application.take_waits().longest() < ms(50));
+    assert!(Part::Clients(Zone::A).host().connections_to(Part::Router(Zone::B).host()) >= 2);
+}
+
+async fn assert_few_connections(faults: &[Fault]) {
+    let mut site = start(ms(0), ms(300_000)).await;
+    let hosts = [Zone::A, Zone::B].map(|zone| Part::Clients(zone).host());
+    for (host, config) in hosts.into_iter().zip([behind_balancer(), listing_routers(Zone::A)]) {
+        host.spawn(async move {
+            let keyspace = Client::new(config).unwrap().keyspace("k");
+            loop {
+                let _ = tokio::join!(
+                    keyspace.put("k", "v").send(),
+                    keyspace.get("k").within(ms(300)).send(),
+                    sleep(ms(100))
+                );
+            }
+        });
+    }
+    for fault in faults {
+        site.begin(*fault).await;
+    }
+
+    sleep(ms(20_000)).await;
+    for host in hosts {
+        let connections: usize = Zone::ALL.map(|zone| host.connections_to(Part::Router(zone).host())).iter().sum();
+        assert!(connections <= 20, "{host:?} has opened {connections} connections in 20 s");
+    }
+    Client::new(behind_balancer()).unwrap().admin().status(None).await.unwrap();
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn a_client_connects_at_most_once_per_second_while_all_routers_are_cut_off() {
+    assert_few_connections(&Zone::ALL.map(cut_off).concat()).await;
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn a_client_connects_at_most_once_per_second_while_its_keyspace_is_down() {
+    assert_few_connections(&[Zone::A, Zone::B].map(|zone| Fault::Dead(Part::Node(zone)))).await;
+}
+
+#[fulcrum_simulator::test]
+async fn a_call_keeps_its_key_on_a_new_connection_and_the_next_call_has_a_new_client_id() {
+    let _site = start(ms(0), ms(300_000)).await;
+    let keyspace = Client::new(behind_balancer()).unwrap().keyspace("k");
+    let client_of_increment = async || keyspace.increment("counter", 1).await.unwrap().idempotency.client;
+    let first = client_of_increment().await;
+
+    let reset = async {
+        sleep(ms(3)).await;
+        for state in [LinkState::Rejecting, LinkState::Up] {
+            Host::current().set_link_state(Part::Router(Zone::A).host(), state);
+        }
+    };
+    assert_eq!(tokio::join!(client_of_increment(), reset).0, first);
+    assert_ne!(client_of_increment().await, first);
+    assert_eq!(keyspace.get("counter").await.unwrap().value.unwrap().value, "3");
+}
