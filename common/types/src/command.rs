@@ -161,8 +161,8 @@ pub fn decode_writes(bytes: &Bytes, requests: &mut Vec<WriteRequest>) -> Result<
 
 /// Overwrites a request. The fields follow in the order of their declaration.
 fn decode_request(rest: &mut &[u8], request: &mut WriteRequest) -> Result<(), Malformed> {
-    let WriteRequest { idempotency, seen, ops, quorum } = request;
-    (*idempotency, *seen) = next::<(_, _)>(rest)?;
+    let WriteRequest { idempotency, fingerprint, seen, ops, quorum } = request;
+    (*idempotency, *fingerprint, *seen) = next::<(_, _, _)>(rest)?;
     let count: usize = next(rest)?;
     ops.clear();
     ops.reserve_exact(count.min(RESERVED_MAX));
@@ -184,12 +184,13 @@ fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, Malformed> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{LogPosition, MapVersion, Mutation, SlotSet};
+    use crate::{LogPosition, MapVersion, Mutation, SlotSet, WriteFingerprint};
 
     #[test]
     fn decoded_writes_replace_the_earlier_ones_and_reject_wrong_lengths() {
         let request = |number: u32| WriteRequest {
             idempotency: number.is_multiple_of(2).then(IdempotencyKey::default),
+            fingerprint: WriteFingerprint(number.into()),
             seen: (number > 2).then(LogPosition::default),
             ops: (0..number).map(|key| WriteOp::new(key.to_string(), Mutation::put("value"))).collect(),
             quorum: number,

@@ -65,6 +65,7 @@ pub mod watch;
 mod watch_state;
 pub mod window;
 pub mod write;
+mod write_fingerprint;
 
 pub use attempt::AttemptError;
 pub use causal::{Dot, MAX_SIBLINGS, Sibling, Siblings, VersionVector};
@@ -109,3 +110,4 @@ pub use transaction_request::{
 pub use watch::{Change, ChangeKind, Cursor, KeyFilter, Selection, SelectionHash, SelectionIndex, WatchPosition};
 pub use watch_state::WatchState;
 pub use write::{Condition, Mutation, Version, VersionedValue, WriteOp, WriteOutcome};
+pub use write_fingerprint::WriteFingerprint;

@@ -15,6 +15,7 @@ use crate::time::ReplicatedTime;
 use crate::transaction::{TransactionAnswer, TransactionOperation};
 use crate::watch::{Change, Cursor, Selection};
 use crate::write::{VersionedValue, WriteOp, WriteOutcome};
+use crate::write_fingerprint::WriteFingerprint;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -179,6 +180,8 @@ pub struct WriteRequest {
     /// Makes retries safe, whether or not the request is coalesced. Without this key, the outcome is unknown if the
     /// response is lost.
     pub idempotency: Option<IdempotencyKey>,
+    /// Covers the client's whole request. `ops` can be only this group's part of it.
+    pub fingerprint: WriteFingerprint,
     /// The newest position of this group that the client has seen. A replica whose history lacks this position rejects
     /// the request.
     pub seen: Option<LogPosition>,
@@ -189,10 +192,10 @@ pub struct WriteRequest {
 }
 
 impl WriteRequest {
-    /// Creates a request with no session position (`seen`).
+    /// Creates a whole request with no session position (`seen`).
     #[must_use]
     pub fn new(idempotency: Option<IdempotencyKey>, ops: Vec<WriteOp>) -> Self {
-        Self { idempotency, seen: None, ops, quorum: 0 }
+        Self { idempotency, fingerprint: WriteFingerprint::of(&ops), seen: None, ops, quorum: 0 }
     }
 }
 

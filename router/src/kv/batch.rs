@@ -1,8 +1,8 @@
 //! Serves batches. The router splits a batch by group, sends the parts in parallel and returns the results in the
 //! requested order. If a group fails, only its own items fail.
 //!
-//! If a group splits meanwhile, the router divides its part again. All parts have the same idempotency key, and
-//! groups recognise a retry slot by slot.
+//! If a group splits meanwhile, the router divides its part again. All parts have the same idempotency key and
+//! fingerprint, so that each group recognises a retry.
 
 use crate::calls::{read_map_version, session_map_version};
 use crate::cuts::names_snapshot;
@@ -18,8 +18,8 @@ use fulcrum_cluster::key::{bytes_of, validate_batch};
 use fulcrum_routing::{ReadConsistency, RequestKind};
 use fulcrum_server::batch_get::BatchGetCollector;
 use fulcrum_types::{
-    Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteOp,
-    WriteRequest,
+    Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteFingerprint,
+    WriteOp, WriteRequest,
 };
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
@@ -172,9 +172,11 @@ pub(crate) async fn write(
         }
     };
 
+    let fingerprint = WriteFingerprint::of(&ops);
     let create_request = |newest: &Keyspace, group, positions: &[usize]| {
         let operation = Operation::Write(vec![WriteRequest {
             idempotency: Some(idempotency),
+            fingerprint,
             seen: newest.session_position(group, session.as_deref()),
             ops: positions.iter().map(|position| ops[*position].clone()).collect(),
             quorum: request.write_quorum,

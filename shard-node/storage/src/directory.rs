@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Format version of the data directory. This program reads and writes no other version.
-pub(super) const FORMAT: u64 = 14;
+pub(super) const FORMAT: u64 = 15;
 
 /// The unit in which a read fails.
 const PAGE_BYTES: usize = 4096;

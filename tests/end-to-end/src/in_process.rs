@@ -20,6 +20,7 @@ mod pipeline;
 mod placement;
 mod ranges;
 mod read_levels;
+mod reused_keys;
 mod reverted_disk;
 mod router_partitions;
 mod routers;

@@ -39,7 +39,7 @@ impl SingleKeyWrite {
     #[must_use]
     pub fn into_operation(self, keyspace: &Keyspace, group: GroupId) -> (Operation, Option<SessionToken>) {
         let seen = keyspace.session_position(group, self.session.as_ref());
-        let request = WriteRequest { idempotency: self.idempotency, seen, ops: vec![self.op], quorum: self.quorum };
+        let request = WriteRequest { seen, quorum: self.quorum, ..WriteRequest::new(self.idempotency, vec![self.op]) };
         (Operation::Write(vec![request]), self.session)
     }
 }

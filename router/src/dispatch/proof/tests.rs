@@ -103,7 +103,7 @@ fn read(level: Level, seen: Option<LogPosition>) -> Operation {
 }
 
 fn write(seen: Option<LogPosition>) -> Operation {
-    Operation::Write(vec![WriteRequest { idempotency: None, seen, ops: vec![op("k")], quorum: 0 }])
+    Operation::Write(vec![WriteRequest { seen, ..WriteRequest::new(None, vec![op("k")]) }])
 }
 
 fn op(key: &'static str) -> WriteOp {
@@ -339,7 +339,7 @@ fn writes_and_their_outcomes_must_achieve_the_level_of_the_mode() {
 #[test]
 fn the_receipt_of_coalesced_writes_must_satisfy_each_write_that_was_applied() {
     let keyspace = keyspace(Mode::Sync);
-    let write_request = |seen| WriteRequest { idempotency: None, seen, ops: vec![op("k")], quorum: 0 };
+    let write_request = |seen| WriteRequest { seen, ..WriteRequest::new(None, vec![op("k")]) };
     for (seen, applied, replicas, expected) in [
         (at(5, 50), [true; 3], 2, None),
         (at(5, 50), [false; 3], 0, None),

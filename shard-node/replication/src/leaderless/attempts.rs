@@ -161,7 +161,7 @@ fn changes_of(replica: &Replica, request: WriteRequest) -> Result<Vec<Change>, R
 
         changes.push(Change {
             context: context_of(replica, &op)?,
-            request: request.idempotency.map(|key| Request::new(key, &op.key, earlier)),
+            request: request.idempotency.map(|key| Request::new(key, request.fingerprint, &op.key, earlier)),
             arrival: None,
             follows_own_write: earlier > 0,
             op,

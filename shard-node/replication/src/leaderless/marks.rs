@@ -21,14 +21,17 @@ use super::replica::Replica;
 use super::state::DurableState;
 use super::step::Step;
 use bytes::Bytes;
-use fulcrum_types::{Dot, IdempotencyKey, Mono, VersionVector, codec};
+use fulcrum_types::{Dot, IdempotencyKey, Mono, VersionVector, WriteFingerprint, codec};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 
 /// Names the write of one key in one client request. It is the same in all attempts, however a batch is split.
+///
+/// Another request under the same idempotency key has another name, and is applied. Rejecting it would not be reliable,
+/// because two replicas can each accept one of the requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Request {
-    /// A hash of the client and the key.
+    /// A hash of the client, the request's fingerprint and the key.
     #[serde(with = "codec::fixed")]
     pub hash: u64,
     /// The sequence number of the idempotency key.
@@ -37,8 +40,8 @@ pub(super) struct Request {
 
 impl Request {
     /// `earlier` counts the writes of the same key that precede this one in its batch.
-    pub(super) fn new(idempotency: IdempotencyKey, key: &[u8], earlier: u64) -> Self {
-        let hash = mix_bytes(mix(mix(0, idempotency.client.0), earlier), key);
+    pub(super) fn new(idempotency: IdempotencyKey, fingerprint: WriteFingerprint, key: &[u8], earlier: u64) -> Self {
+        let hash = mix_bytes([idempotency.client.0, fingerprint.0, earlier].into_iter().fold(0, mix), key);
         Self { hash, sequence: idempotency.sequence.0 }
     }
 

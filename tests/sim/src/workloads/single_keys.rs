@@ -372,7 +372,7 @@ impl Session {
         let ticket = self.log.begin(now, op.key.clone(), call);
         let idempotency = process.open();
         let seen = self.seen.get(&group).copied();
-        let operation = Operation::Write(vec![WriteRequest { idempotency, seen, ops: vec![op], quorum: 0 }]);
+        let operation = Operation::Write(vec![WriteRequest { seen, ..WriteRequest::new(idempotency, vec![op]) }]);
         self.in_flight = Some(InFlightOperation::new(ticket, group, operation, idempotency, until));
     }
 

@@ -57,7 +57,7 @@ impl CoalescedRequest {
         self.written_bytes += bytes_of(&op);
         self.written_slots.insert(slot);
         let seen = self.request.keyspace.session_position(self.request.group, session.as_ref());
-        writes.push(WriteRequest { idempotency, seen, ops: vec![op], quorum });
+        writes.push(WriteRequest { seen, quorum, ..WriteRequest::new(idempotency, vec![op]) });
         self.recipients.push(Recipient { call, session });
     }
 }

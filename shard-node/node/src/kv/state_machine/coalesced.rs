@@ -38,21 +38,16 @@ pub(super) fn apply(
         if !matches!(outcome, ApplyOutcome::Written(_)) {
             writer.annotation.unchanged.extend(first_write..end);
         }
-        results.push(result_of(outcome, request.ops.len()));
+        results.push(result_of(outcome));
         first_write = end;
     }
     Ok(ApplyOutcome::Several(results))
 }
 
-/// Converts `outcome` into the result of one write request. `ops` is the number of writes in that request.
-fn result_of(outcome: ApplyOutcome, ops: usize) -> Result<Vec<WriteOutcome>, RequestError> {
+/// Converts `outcome` into the result of one write request.
+fn result_of(outcome: ApplyOutcome) -> Result<Vec<WriteOutcome>, RequestError> {
     match outcome {
-        ApplyOutcome::Written(outcomes) | ApplyOutcome::Repeated(outcomes) if outcomes.len() == ops => Ok(outcomes),
-        ApplyOutcome::Written(_) | ApplyOutcome::Repeated(_) => Err(RequestError::Invalid {
-            reason: "the idempotency key was already used for a batch; nothing was applied; use a new key for each \
-                     request"
-                .into(),
-        }),
+        ApplyOutcome::Written(outcomes) | ApplyOutcome::Repeated(outcomes) => Ok(outcomes),
         ApplyOutcome::Blocked { by } => Err(RequestError::Locked { by }),
         ApplyOutcome::Rejected(error) => Err(error.into()),
         ApplyOutcome::Noop

@@ -52,6 +52,9 @@ pub enum ApplyRejection {
     /// The request's id is too old, or its sequence number is below its client's low-water mark.
     #[error("the idempotency key or transaction id has expired")]
     OutcomeExpired,
+    /// The retry table has another request under the idempotency key.
+    #[error("the idempotency key belongs to another request")]
+    IdempotencyKeyReused,
     /// No low-water mark could pass the sequence number.
     #[error("the sequence number is 2^64 - 1; the request was not applied; number the writes with a counter from 1")]
     SequenceTooHigh,
@@ -90,6 +93,7 @@ impl From<ApplyRejection> for RequestError {
     fn from(error: ApplyRejection) -> Self {
         match error {
             ApplyRejection::OutcomeExpired => RequestError::OutcomeExpired,
+            ApplyRejection::IdempotencyKeyReused => RequestError::IdempotencyKeyReused,
             ApplyRejection::TooManyPrepared => RequestError::Overloaded,
             ApplyRejection::TransactionsPaused => RequestError::TransactionsPaused,
             ApplyRejection::SlotMoving => RequestError::SlotMoving,

@@ -13,7 +13,8 @@ use fulcrum_storage::{
     BYTES_PER_WORK, Reader, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
 };
 use fulcrum_types::{
-    DataSize, Direction, IdempotencyKey, KeyRange, RecordedOutcome, ReplicatedTime, ScanQuery, SlotSet, VersionedValue,
+    DataSize, Direction, IdempotencyKey, KeyRange, RecordedOutcome, ReplicatedTime, ScanQuery, Slot, SlotSet,
+    VersionedValue,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -84,8 +85,8 @@ impl StateMachine {
     }
 
     /// Returns the recorded outcome of a request. It covers the request's writes in this group.
-    pub fn outcome(&self, store: &Store, key: &IdempotencyKey) -> Result<RecordedOutcome, StorageError> {
-        self.retries.outcome(store, &self.ownership, key, self.time)
+    pub fn outcome(&self, store: &Store, key: &IdempotencyKey, slot: Slot) -> Result<RecordedOutcome, StorageError> {
+        self.retries.outcome(store, &self.ownership, key, slot, self.time)
     }
 
     /// Returns the value of a key.

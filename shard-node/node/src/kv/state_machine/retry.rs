@@ -3,7 +3,8 @@
 //!
 //! A client numbers its writes. Its *low-water mark* says that all writes with lower numbers have completed. For a
 //! client with mark 5 and outcomes for 5 and 6, the table rejects write 4, answers 6 from its record, and lets 7 be
-//! applied.
+//! applied. Copies of a client process share its id and its numbers. The table therefore answers 6 only if the request
+//! has the recorded fingerprint, and rejects it otherwise.
 //!
 //! **Guarantees.** The table is in the store and has no size limit, so no client can fill it for others. The times in a
 //! request never decide how long a record stays. Memory and the work per entry do not depend on the number of clients.
@@ -34,7 +35,7 @@ mod sweep;
 
 #[cfg(test)]
 pub(super) use recent::RECENT_MAX;
-pub(super) use record::{Client, RequestOutcomes, without_slots};
+pub(super) use record::{Client, RequestOutcomes};
 
 use super::due::{DueIndex, NEVER};
 use super::limits::{Limits, millis};
@@ -44,7 +45,9 @@ use super::writer::EntryWriter;
 use super::{ApplyRejection, damaged, read_decoded};
 use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
-use fulcrum_types::{ClientId, IdempotencyKey, RecordedOutcome, ReplicatedTime, Sequence, Slot, WriteOutcome, codec};
+use fulcrum_types::{
+    ClientId, IdempotencyKey, RecordedOutcome, ReplicatedTime, Sequence, Slot, WriteFingerprint, WriteOutcome, codec,
+};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -209,6 +212,7 @@ impl RetryTable {
         &self,
         store: &Store,
         key: &IdempotencyKey,
+        fingerprint: WriteFingerprint,
         now: ReplicatedTime,
     ) -> Result<RetryStatus, StorageError> {
         if key.sequence.0 == u64::MAX {
@@ -217,7 +221,12 @@ impl RetryTable {
         if has_mark(key) && self.is_old_id(key, now) {
             return Ok(RetryStatus::Rejected(ApplyRejection::OutcomeExpired));
         }
-        self.find(store, key)
+        Ok(match self.find(store, key)? {
+            RetryStatus::Applied(recorded) if recorded.fingerprint != fingerprint => {
+                RetryStatus::Rejected(ApplyRejection::IdempotencyKeyReused)
+            }
+            status => status,
+        })
     }
 
     /// Looks a request up, whatever the age of its id.
@@ -232,12 +241,13 @@ impl RetryTable {
         Ok(recorded.map_or(RetryStatus::New, RetryStatus::Applied))
     }
 
-    /// Returns the recorded outcome of a request.
+    /// Returns the recorded outcome of a request that has written a key of `slot`.
     pub(super) fn outcome(
         &self,
         store: &Store,
         ownership: &Ownership,
         key: &IdempotencyKey,
+        slot: Slot,
         now: ReplicatedTime,
     ) -> Result<RecordedOutcome, StorageError> {
         // If the client id is old, the group may have applied the request and forgotten it since. Clients without a
@@ -246,17 +256,15 @@ impl RetryTable {
             self.is_old_id(key, now) && (has_mark(key) || self.client(store, key.client)?.is_none());
         let unknown = if may_have_forgotten { RecordedOutcome::Expired } else { RecordedOutcome::NotSeen };
 
-        let mut recorded = match self.find(store, key)? {
-            RetryStatus::Applied(recorded) => recorded,
-            RetryStatus::New => return Ok(unknown),
-            RetryStatus::Rejected(_) => return Ok(RecordedOutcome::Expired),
-        };
-
-        // After a split, the record can include slots of the other half.
-        if let Some(owned) = ownership.owned_slots() {
-            recorded.retain(|(slot, _)| owned.contains(*slot));
-        }
-        Ok(RecordedOutcome::Known(without_slots(recorded)))
+        // A lookup has no fingerprint. Only the slot can show that the record is of another request.
+        let is_owned = |slot: &Slot| ownership.owned_slots().is_none_or(|owned| owned.contains(*slot));
+        Ok(match self.find(store, key)? {
+            RetryStatus::Applied(recorded) if recorded.has_slot(slot) => {
+                RecordedOutcome::Known(recorded.in_slots(is_owned))
+            }
+            RetryStatus::Applied(_) | RetryStatus::New => unknown,
+            RetryStatus::Rejected(_) => RecordedOutcome::Expired,
+        })
     }
 
     /// An id counts as old after half of the idle period. The other half allows for issue times from a group whose
@@ -271,6 +279,7 @@ impl RetryTable {
         &mut self,
         writer: &mut EntryWriter<'_>,
         key: &IdempotencyKey,
+        fingerprint: WriteFingerprint,
         mut outcomes: impl ExactSizeIterator<Item = (Slot, WriteOutcome)>,
     ) -> Result<(), StorageError> {
         // Renew the client's record, and take over the mark from its request.
@@ -287,9 +296,9 @@ impl RetryTable {
         let has_room = client.recent.room() > 0;
         let is_recent = has_room && may_use_client_record(key, outcomes.len());
         if is_recent && let Some((slot, outcome)) = outcomes.next() {
-            client.recent.insert(key.sequence.0, slot, &outcome);
+            client.recent.insert(key.sequence.0, fingerprint, slot, &outcome);
         } else {
-            let record = codec::encode(&RequestOutcomes::from_iter(outcomes));
+            let record = codec::encode(&RequestOutcomes { fingerprint, writes: outcomes.collect() });
             client.note_stored(key.sequence.0);
             writer.store.put_new(Space::State, self.place.outcome(id, key.sequence.0), record);
         }

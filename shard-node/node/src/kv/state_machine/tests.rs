@@ -86,6 +86,11 @@ impl Bench {
         self.apply(time, writes(idempotency, vec![op])).unwrap()
     }
 
+    fn look_up(&self, idempotency: Option<IdempotencyKey>, key: &str) -> RecordedOutcome {
+        let slot = fulcrum_cluster::slot_of(key.as_bytes(), Default::default());
+        self.machine.outcome(&self.store, &idempotency.unwrap(), slot).unwrap()
+    }
+
     fn restart(&mut self) {
         let (generation, limits) = (self.machine.place.generation, self.machine.limits.clone());
         self.machine = StateMachine::open(&self.store, self.machine.place.group, generation, limits, 10_000).unwrap();

@@ -4,16 +4,17 @@
 //! has locked one of its keys. The retry table then records its outcomes.
 
 use super::outcome::{ApplyOutcome, ApplyRejection};
-use super::retry::{RetryStatus, RetryTable, without_slots};
+use super::retry::{RetryStatus, RetryTable};
 use super::transactions::Transactions;
 use super::writer::EntryWriter;
 use fulcrum_cluster::slot_of;
 use fulcrum_storage::StorageError;
-use fulcrum_types::{IdempotencyKey, WriteOp, WriteRequest};
+use fulcrum_types::{IdempotencyKey, WriteFingerprint, WriteOp, WriteRequest};
 
 /// The writes of one request. They share one idempotency key and one lock check.
 pub(super) struct RequestWrites<'a> {
     idempotency: Option<&'a IdempotencyKey>,
+    fingerprint: WriteFingerprint,
     ops: &'a [WriteOp],
     /// Number of writes that precede `ops` in the log entry, which can hold several requests.
     first_number: u32,
@@ -21,7 +22,12 @@ pub(super) struct RequestWrites<'a> {
 
 impl<'a> RequestWrites<'a> {
     pub(super) fn new(request: &'a WriteRequest, first_number: u32) -> Self {
-        Self { idempotency: request.idempotency.as_ref(), ops: &request.ops, first_number }
+        Self {
+            idempotency: request.idempotency.as_ref(),
+            fingerprint: request.fingerprint,
+            ops: &request.ops,
+            first_number,
+        }
     }
 
     /// Applies the request, or returns why it has no effect.
@@ -37,12 +43,12 @@ impl<'a> RequestWrites<'a> {
 
         // A retry gets its recorded outcomes, even if its keys are locked now.
         if let Some(key) = self.idempotency {
-            match retries.check(writer.store, key, writer.moment.time)? {
+            match retries.check(writer.store, key, self.fingerprint, writer.moment.time)? {
                 RetryStatus::New => {}
-                RetryStatus::Applied(mut recorded) => {
+                RetryStatus::Applied(recorded) => {
                     // After a split, the router sends each half its part of the batch.
-                    recorded.retain(|(slot, _)| writer.ownership.serves(*slot));
-                    return Ok(ApplyOutcome::Repeated(without_slots(recorded)));
+                    let outcomes = recorded.in_slots(|slot| writer.ownership.serves(*slot));
+                    return Ok(ApplyOutcome::Repeated(outcomes));
                 }
                 RetryStatus::Rejected(error) => return Ok(ApplyOutcome::Rejected(error)),
             }
@@ -61,7 +67,7 @@ impl<'a> RequestWrites<'a> {
         if let Some(key) = self.idempotency {
             let partitioning = writer.ownership.partitioning();
             let slots = self.ops.iter().map(|op| slot_of(&op.key, partitioning));
-            retries.record(writer, key, slots.zip(outcomes.iter().cloned()))?;
+            retries.record(writer, key, self.fingerprint, slots.zip(outcomes.iter().cloned()))?;
         }
         Ok(ApplyOutcome::Written(outcomes))
     }

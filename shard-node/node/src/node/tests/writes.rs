@@ -235,12 +235,7 @@ fn a_cancelled_write_that_was_not_ordered_is_not_proposed() {
 fn a_write_of_a_session_with_lost_history_is_rejected() {
     let mut bench = two_writes(Fsync::Always);
     let seen = |position| {
-        Operation::Write(vec![WriteRequest {
-            idempotency: None,
-            seen: Some(position),
-            ops: vec![put("a", "2")],
-            quorum: 0,
-        }])
+        Operation::Write(vec![WriteRequest { seen: Some(position), ..WriteRequest::new(None, vec![put("a", "2")]) }])
     };
     bench.script(|_, _| Vec::new());
     bench.ask(1, 20, seen(position(1, 9)));
@@ -254,7 +249,7 @@ fn a_write_of_a_session_with_lost_history_is_rejected() {
 #[test]
 fn an_invalid_coalesced_write_fails_the_whole_request() {
     let mut bench = two_writes(Fsync::Always);
-    let request = |key, seen| WriteRequest { idempotency: None, seen, ops: vec![put(key, "2")], quorum: 0 };
+    let request = |key, seen| WriteRequest { seen, ..WriteRequest::new(None, vec![put(key, "2")]) };
     bench.script(|_, _| Vec::new());
     let lost = position(1, 9);
     bench.ask(1, 20, Operation::Write(vec![request("a", None), request("b", Some(lost))]));
@@ -278,18 +273,13 @@ fn a_session_of_another_history_delays_no_other_request() {
     let mut bench = two_writes(Fsync::Always);
     bench.script(|_, _| Vec::new());
     let seen = position(9, 1);
-    let request = |key, seen| WriteRequest { idempotency: None, seen, ops: vec![put(key, "2")], quorum: 0 };
+    let request = |key, seen| WriteRequest { seen, ..WriteRequest::new(None, vec![put(key, "2")]) };
     let coalesced = Operation::Write(vec![request("a", None), request("b", Some(seen))]);
     bench.ask(1, 20, coalesced);
     bench.ask(
         1,
         21,
-        Operation::Write(vec![WriteRequest {
-            idempotency: None,
-            seen: Some(seen),
-            ops: vec![put("b", "2")],
-            quorum: 0,
-        }]),
+        Operation::Write(vec![WriteRequest { seen: Some(seen), ..WriteRequest::new(None, vec![put("b", "2")]) }]),
     );
     bench.iterate(1);
     let [coalesced, alone] = &bench.replies()[..] else { panic!("both requests must fail at once") };

@@ -230,7 +230,7 @@ fn records_and_hashes_match_the_golden_file() {
         .with_bytes("context", &Context::of(GroupId(1), &object, NO_FLOOR, |_| false).encode(&KEY))
         .with_text("digest", &object.digest().to_string())
         .with_text("checksum", &object.checksum(0, &KEY).to_string())
-        .with_text("request", &Request::new(key, &KEY, 1).hash.to_string());
+        .with_text("request", &Request::new(key, fulcrum_types::WriteFingerprint(9), &KEY, 1).hash.to_string());
     for table in [Table::Objects, Table::Dots, Table::Tasks, Table::Marks] {
         for (key, record) in store.table(table) {
             golden = golden.with_bytes(&format!("{table:?} {key:02x?}"), record);

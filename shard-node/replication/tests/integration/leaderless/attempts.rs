@@ -69,6 +69,23 @@ fn attempts_at_several_replicas_are_one_sibling() {
 }
 
 #[test]
+fn another_request_under_a_used_key_is_a_write_of_its_own() {
+    let puts = [put(1, "one", BLIND), put(1, "two", BLIND)];
+    let cases = [
+        (Conflicts::Siblings, puts.clone(), &["one", "two"][..]),
+        (Conflicts::LastWriterWins, puts, &["two"]),
+        (Conflicts::Counter, [increment(1, 1), increment(1, 2)], &["3"]),
+    ];
+    for (conflicts, [first, other], expected) in cases {
+        let mut world = group(conflicts, MAJORITIES);
+        for (node, request) in [(A, &first), (A, &other), (B, &other), (C, &first)] {
+            world.attempt(node, request);
+        }
+        world.assert_settles_on(expected);
+    }
+}
+
+#[test]
 fn copies_of_retries_do_not_count_against_the_limit_of_a_restore() {
     let mut world = group(Conflicts::Siblings, ONE);
     world.keeps_disks = false;

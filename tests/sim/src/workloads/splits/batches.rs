@@ -3,6 +3,8 @@
 //! A batch has one idempotency key. For each attempt, a router divides the batch by the groups of its own map. The
 //! client repeats the whole batch until every write has an outcome, so that retries have different parts. A slow
 //! router can also repeat a batch long after its end. Some values expire.
+//!
+//! A copy of the client process sends other batches under the keys of completed ones. No group may acknowledge them.
 
 use super::SplitEvent;
 use super::judge::{Served, ServedAs};
@@ -15,9 +17,9 @@ use crate::world::World;
 use crate::world::group_calls::Owner;
 use bytes::Bytes;
 use fulcrum_types::{
-    Answer, Answered, ClientId, Condition, Direction, GroupId, IdempotencyKey, KeyRange, KeyspaceId, Level, MapVersion,
-    Mutation, Operation, Participant, Query, ReadRequest, Receipt, RequestError, ScanQuery, WriteOp, WriteOutcome,
-    WriteRequest,
+    Answer, Answered, ClientId, Condition, Direction, Fsync, GroupId, IdempotencyKey, KeyRange, KeyspaceId, Level,
+    MapVersion, Mutation, Operation, Participant, Query, ReadRequest, Receipt, RequestError, ScanQuery,
+    WriteFingerprint, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,10 +44,19 @@ pub(super) struct Batch {
     pub(super) outcomes: Vec<Vec<(WriteOutcome, Receipt)>>,
 }
 
+/// The process that sends a batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sender {
+    Original,
+    Copy,
+}
+
 /// A call in flight.
 enum Call {
     /// Some writes of a batch, by their indices.
     Write { batch: usize, ops: Vec<usize> },
+    /// Another batch under the key of a completed one.
+    ReusedKey,
     /// A scan that covers these keys.
     Scan(Vec<Bytes>),
 }
@@ -128,7 +139,7 @@ impl World {
     pub(super) fn continue_batch(&mut self, client: usize) {
         let batches = &mut self.splits.batches;
         if let Some(batch) = batches.open.get(&client).copied() {
-            return self.send_batch(client, batch);
+            return self.send_batch(client, batch, Sender::Original);
         }
         if !self.has_load {
             return;
@@ -138,20 +149,28 @@ impl World {
             0..2 => self.send_scan(client),
             2..5 if count > 0 => {
                 let old = count - 1 - batches.rng.skewed(0, count - 1);
-                self.send_batch(client, old as usize);
+                let is_complete = !batches.sent[old as usize].outcomes.iter().any(Vec::is_empty);
+                let keeps_outcomes = !self.plan.mode.may_lose_writes() && self.plan.fsync == Fsync::Always;
+                let is_copy = is_complete && keeps_outcomes && count.is_multiple_of(4);
+                self.send_batch(client, old as usize, if is_copy { Sender::Copy } else { Sender::Original });
             }
             _ => {
                 let Some(batch) = batches.create() else { return };
                 batches.open.insert(client, batch);
-                self.send_batch(client, batch);
+                self.send_batch(client, batch, Sender::Original);
             }
         }
     }
 
-    fn send_batch(&mut self, client: usize, batch: usize) {
+    fn send_batch(&mut self, client: usize, batch: usize, sender: Sender) {
         let map = self.map_for_session(MapVersion::ZERO);
         let Batch { key, ops, .. } = &self.splits.batches.sent[batch];
-        let (key, all) = (*key, ops.clone());
+        let key = *key;
+        let mut all = ops.clone();
+        if sender == Sender::Copy {
+            all[0].mutation = Mutation::put("copy");
+        }
+
         let mut parts: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
         for (place, op) in all.iter().enumerate() {
             let group = map.keyspaces()[&KEYSPACE].group_of(&op.key);
@@ -160,11 +179,13 @@ impl World {
         for (group, ops) in parts {
             let request = WriteRequest {
                 idempotency: Some(key),
+                fingerprint: WriteFingerprint::of(&all),
                 seen: None,
                 ops: ops.iter().map(|place| all[*place].clone()).collect(),
                 quorum: 0,
             };
-            self.call_for_batch(client, Call::Write { batch, ops }, group, Operation::Write(vec![request]));
+            let call = if sender == Sender::Copy { Call::ReusedKey } else { Call::Write { batch, ops } };
+            self.call_for_batch(client, call, group, Operation::Write(vec![request]));
         }
     }
 
@@ -200,6 +221,8 @@ impl World {
         };
         match (call, result) {
             (Call::Write { batch, ops }, Ok(answered)) => self.note_outcomes(batch, &ops, &answered),
+            (Call::ReusedKey, Ok(answered)) => self.fail("batches", format!("a reused key got {answered:?}")),
+            (Call::ReusedKey, Err(_)) => {}
             (Call::Scan(covered), Ok(answered)) => self.note_rows(covered, &answered),
             (Call::Write { batch, .. }, Err(RequestError::OutcomeExpired)) => {
                 if batches.open.get(&client) == Some(&batch) {
@@ -207,7 +230,9 @@ impl World {
                     batches.process.renew(self.now);
                 }
             }
-            (_, Err(error @ RequestError::Invalid { .. })) => self.fail("batches", error.to_string()),
+            (_, Err(error @ (RequestError::Invalid { .. } | RequestError::IdempotencyKeyReused))) => {
+                self.fail("batches", error.to_string())
+            }
             (_, Err(_)) => {}
         }
         let batches = &mut self.splits.batches;

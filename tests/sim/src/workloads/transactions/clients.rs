@@ -518,10 +518,8 @@ impl Client {
             low_water: Sequence(1),
         };
         open.write = Some(Operation::Write(vec![WriteRequest {
-            idempotency: Some(idempotency),
             seen: self.session.groups.get(&item.at.group).copied(),
-            ops: vec![op],
-            quorum: 0,
+            ..WriteRequest::new(Some(idempotency), vec![op])
         }]));
         open.phase = Phase::Committing;
         self.next_call(now)

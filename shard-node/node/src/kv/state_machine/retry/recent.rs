@@ -6,17 +6,17 @@
 use super::record::RequestOutcomes;
 use bytes::{Buf, Bytes, BytesMut};
 use fulcrum_types::codec::{self, Malformed};
-use fulcrum_types::{Slot, WriteOutcome};
+use fulcrum_types::{Slot, WriteFingerprint, WriteOutcome};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of recent outcomes of a client. All replicas must use the same number.
 pub(crate) const RECENT_MAX: usize = 256;
 
 const SEQUENCE_BYTES: usize = 8;
-/// A slot takes at most 2 bytes, and an outcome of an ordered group at most 21.
-const ITEM_BYTES: usize = 32;
+/// A fingerprint takes 8 bytes, a slot at most 2, and an outcome of an ordered group at most 21.
+const ITEM_BYTES: usize = 40;
 
-/// A sequence number, a slot and an outcome, padded with zeros.
+/// A sequence number, a fingerprint, a slot and an outcome, padded with zeros.
 type Item = [u8; ITEM_BYTES];
 
 fn sequence_of(item: &Item) -> u64 {
@@ -57,14 +57,15 @@ impl RecentOutcomes {
             return Ok(None);
         };
         let mut padded = Bytes::copy_from_slice(&self.items()[position][SEQUENCE_BYTES..]);
-        Ok(Some(vec![codec::take(&mut padded)?]))
+        let (fingerprint, write) = codec::take(&mut padded)?;
+        Ok(Some(RequestOutcomes { fingerprint, writes: vec![write] }))
     }
 
     /// Adds the outcome of a new request.
-    pub(super) fn insert(&mut self, sequence: u64, slot: Slot, outcome: &WriteOutcome) {
+    pub(super) fn insert(&mut self, sequence: u64, fingerprint: WriteFingerprint, slot: Slot, outcome: &WriteOutcome) {
         let mut item = [0; ITEM_BYTES];
         item[..SEQUENCE_BYTES].copy_from_slice(&sequence.to_be_bytes());
-        codec::put(&mut &mut item[SEQUENCE_BYTES..], &(slot, outcome));
+        codec::put(&mut &mut item[SEQUENCE_BYTES..], &(fingerprint, slot, outcome));
 
         // Append the item, and rotate it into its position.
         let (Ok(position) | Err(position)) = self.search(sequence);
@@ -87,15 +88,18 @@ mod tests {
     fn the_largest_outcomes_fit_and_stay_in_order() {
         let slot = Slot(SLOTS - 1);
         let outcome = |sequence| WriteOutcome::Incremented { version: Version(u64::MAX - sequence), value: i64::MIN };
+        let fingerprint = WriteFingerprint(u64::MAX);
         let mut recent = RecentOutcomes::default();
         for sequence in [5, 1, 9, 3, 7] {
-            recent.insert(sequence, slot, &outcome(sequence));
+            recent.insert(sequence, fingerprint, slot, &outcome(sequence));
         }
 
         recent.remove_below(3);
 
         for sequence in 0..11 {
-            let expected = [3, 5, 7, 9].contains(&sequence).then(|| vec![(slot, outcome(sequence))]);
+            let expected = [3, 5, 7, 9]
+                .contains(&sequence)
+                .then(|| RequestOutcomes { fingerprint, writes: vec![(slot, outcome(sequence))] });
             assert_eq!(recent.get(sequence), Ok(expected));
         }
     }

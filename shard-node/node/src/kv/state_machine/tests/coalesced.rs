@@ -61,7 +61,7 @@ fn a_retry_is_recognized_alone_and_in_another_coalesced_request() {
     );
     assert_eq!(again, [written(4, false), written(1, false), written(2, false)]);
     assert_eq!(bench.get("b"), Some(("1".into(), 1)), "a retry must not write the key again");
-    let known = bench.machine.outcome(&bench.store, &second.unwrap()).unwrap();
+    let known = bench.look_up(second, "b");
     assert!(matches!(known, RecordedOutcome::Known(outcomes) if outcomes.len() == 1));
 }
 
@@ -83,12 +83,12 @@ fn rejected_and_blocked_writes_do_not_affect_others() {
     );
     assert_eq!(results[0], Err(RequestError::Locked { by: id(1) }));
     assert!(matches!(&results[1], Err(RequestError::Invalid { reason }) if reason.contains("sequence number")));
-    assert!(matches!(&results[2], Err(RequestError::Invalid { reason }) if reason.contains("a batch")));
+    assert_eq!(results[2], Err(RequestError::IdempotencyKeyReused));
     assert_eq!(results[3], written(3, false));
     for key in ["locked", "a", "b"] {
         assert_eq!(bench.get(key), None, "{key}");
     }
-    let known = bench.machine.outcome(&bench.store, &locked.unwrap()).unwrap();
+    let known = bench.look_up(locked, "locked");
     assert_eq!(known, RecordedOutcome::NotSeen, "a blocked write must leave no outcome");
 }
 
@@ -155,9 +155,13 @@ fn coalesced_writes_have_the_same_results_as_separate_ones() {
             bench.prepare(id(1), part().put("locked", "x"));
         }
         let (mut time, mut sequence) = (1, 1);
+        let mut last_writes = std::collections::BTreeMap::<&str, WriteRequest>::new();
         for _ in 0..40 {
             time += random.u64(..30);
             let mut write = |key| {
+                if let Some(retry) = last_writes.remove(key).filter(|_| random.bool()) {
+                    return retry;
+                }
                 sequence += random.u64(..2);
                 let known = 1 + random.u64(..sequence);
                 let low_water = known.min(1 + sequence.saturating_sub(random.u64(..9)));
@@ -168,7 +172,9 @@ fn coalesced_writes_have_the_same_results_as_separate_ones() {
                     3 => put_if(key, "4", Condition::ValueIs("1".into())),
                     _ => delete(key),
                 };
-                single(request(known, 1, low_water).filter(|_| !known.is_multiple_of(7)), op)
+                let write = single(request(known, 1, low_water).filter(|_| !known.is_multiple_of(7)), op);
+                last_writes.insert(key, write.clone());
+                write
             };
             let writes: Vec<WriteRequest> = KEYS.into_iter().map(&mut write).collect();
             let mut writes: Vec<WriteRequest> = writes.into_iter().filter(|_| random.u64(..3) > 0).collect();

@@ -4,6 +4,7 @@ use super::*;
 use std::collections::BTreeMap;
 
 const EXPIRED: ApplyOutcome = ApplyOutcome::Rejected(ApplyRejection::OutcomeExpired);
+const REUSED: ApplyOutcome = ApplyOutcome::Rejected(ApplyRejection::IdempotencyKeyReused);
 const HOUR: u64 = 3_600_000;
 
 /// The key of a program that never renews its id and sends no low-water mark.
@@ -44,6 +45,32 @@ fn is_written(outcome: &ApplyOutcome) -> bool {
 
 fn is_repeated(outcome: &ApplyOutcome) -> bool {
     matches!(outcome, ApplyOutcome::Repeated(_))
+}
+
+#[test]
+fn another_request_under_a_used_key_is_rejected_and_leaves_the_outcome() {
+    for key in [plain(7, 1), request(1, 5, 1)] {
+        let mut bench = Bench::new(Limits::default());
+        assert!(is_written(&bench.write(10, key, put("a", "1"))));
+        bench.restart();
+
+        for other in [put("b", "1"), put("a", "2"), put_if("a", "1", Condition::Absent), delete("a")] {
+            assert_eq!(bench.write(10, key, other), REUSED);
+        }
+        assert_eq!(bench.apply(10, writes(key, vec![put("a", "1"), put("b", "1")])), Ok(REUSED));
+        assert_eq!([bench.get("a"), bench.get("b")], [Some(("1".into(), 1)), None]);
+        assert_eq!(bench.look_up(key, "b"), RecordedOutcome::NotSeen);
+        assert!(is_repeated(&bench.write(10, key, put("a", "1"))));
+    }
+}
+
+#[test]
+fn a_rejected_copy_of_a_client_does_not_raise_its_mark() {
+    let mut bench = Bench::new(Limits::default());
+    bench.add(10, request(1, 5, 1));
+    bench.add(10, request(2, 5, 1));
+    assert_eq!(bench.write(10, request(2, 5, 2), put("a", "1")), REUSED);
+    assert!(is_repeated(&bench.add(10, request(1, 5, 1))));
 }
 
 #[test]
@@ -126,9 +153,8 @@ fn a_mark_outlives_the_outcome_and_an_old_tracked_id_is_rejected_forever() {
     bench.idle_until(30_001);
     assert_eq!((bench.clients(), bench.count(StateKind::ClientDue)), (0, 0));
     assert_eq!(bench.add(30_001, keys[1]), EXPIRED);
-    for key in keys.iter().flatten() {
-        let outcome = bench.machine.outcome(&bench.store, key);
-        assert_eq!(outcome, Ok(RecordedOutcome::Expired));
+    for key in keys {
+        assert_eq!(bench.look_up(key, "n"), RecordedOutcome::Expired);
     }
 }
 

@@ -34,6 +34,12 @@ fn decided() -> SplitStep {
 }
 
 impl Bench {
+    /// Applies one write of a batch, as the part that a router sends to this group.
+    fn write_part(&mut self, key: Option<IdempotencyKey>, batch: &[WriteOp], position: usize) -> ApplyOutcome {
+        let part = WriteRequest { ops: vec![batch[position].clone()], ..WriteRequest::new(key, batch.to_vec()) };
+        self.apply(T, Payload::Command(encode_writes(&[part]))).unwrap()
+    }
+
     fn step(&mut self, step: SplitStep) -> ApplyOutcome {
         self.command(self.machine.time().0.max(T), Command::Split(Box::new(step)))
     }
@@ -104,11 +110,16 @@ fn a_parent_that_has_lost_its_seal_follows_the_map() {
 fn each_half_answers_its_part_of_a_retried_batch() {
     let mut parent = Bench::new(Limits::default());
     let key = request(1, T, 0);
-    parent.apply(T, writes(key, vec![increment("kept", 1), increment("given", 2)])).unwrap();
+    let batch = [increment("kept", 1), increment("given", 2)];
+    parent.apply(T, writes(key, batch.to_vec())).unwrap();
     let mut child = parent.fork();
     let repeated = |value| ApplyOutcome::Repeated(vec![WriteOutcome::Incremented { version: Version(1), value }]);
-    assert_eq!(parent.write(T, key, increment("kept", 1)), repeated(1));
-    assert_eq!(child.write(T, key, increment("given", 2)), repeated(2));
+    assert_eq!(parent.write_part(key, &batch, 0), repeated(1));
+    assert_eq!(child.write_part(key, &batch, 1), repeated(2));
+
+    // This batch differs only in the other half.
+    let other = [increment("kept", 3), increment("given", 2)];
+    assert_eq!(child.write_part(key, &other, 1), ApplyOutcome::Rejected(ApplyRejection::IdempotencyKeyReused));
 }
 
 #[test]

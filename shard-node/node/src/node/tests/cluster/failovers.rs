@@ -84,12 +84,10 @@ fn an_emptied_replica_is_rebuilt_and_a_retry_is_not_applied_twice() {
         issued_at_ms: at(world.ms).wall_ms,
         low_water: Sequence(1),
     };
-    let once = Operation::Write(vec![WriteRequest {
-        idempotency: Some(key),
-        seen: None,
-        ops: vec![WriteOp { condition: Condition::Absent, ..put("a", "1") }],
-        quorum: 0,
-    }]);
+    let once = Operation::Write(vec![WriteRequest::new(
+        Some(key),
+        vec![WriteOp { condition: Condition::Absent, ..put("a", "1") }],
+    )]);
     let first = world.ask(primary, once.clone()).unwrap();
     let backup = (1..=3).map(NodeId).find(|node| *node != primary).unwrap();
     world.crash(backup);
@@ -99,7 +97,8 @@ fn an_emptied_replica_is_rebuilt_and_a_retry_is_not_applied_twice() {
     world.until_in_sync(3);
     let again = world.ask(primary, once).unwrap();
     assert_eq!(again.answer, first.answer);
-    let found = world.ask(primary, Operation::Outcome { key, slot: Default::default() }).unwrap();
+    let slot = fulcrum_cluster::slot_of(b"a", Default::default());
+    let found = world.ask(primary, Operation::Outcome { key, slot }).unwrap();
     let outcomes = first.answer.written().unwrap().to_vec();
     assert_eq!(found.answer, Answer::Outcome(RecordedOutcome::Known(outcomes)));
     let place = |receipt: &Receipt| (receipt.epoch, receipt.index);
@@ -133,12 +132,8 @@ fn an_async_failover_records_what_it_lost() {
     let new = world.primary();
     assert_eq!(world.read(new, "lost", Level::Session).0, None);
     let seen = lost.receipt.position();
-    let follows = Operation::Write(vec![WriteRequest {
-        idempotency: None,
-        seen: Some(seen),
-        ops: vec![put("b", "1")],
-        quorum: 0,
-    }]);
+    let follows =
+        Operation::Write(vec![WriteRequest { seen: Some(seen), ..WriteRequest::new(None, vec![put("b", "1")]) }]);
     assert_eq!(world.ask(new, follows).unwrap_err().code(), "HISTORY_LOST");
     let opened = world.nodes[&new].certificates().unwrap();
     assert!(

@@ -203,7 +203,8 @@ fn a_late_fork_ignores_the_seal_for_a_sibling() {
 fn a_child_finds_a_retry_by_the_partitioning_of_its_keyspace() {
     let mut parent = Bench::new(Limits { partitioning: Partitioning::Delimiter(b':'), ..Limits::default() });
     let key = request(1, T, 0);
-    parent.apply(T, writes(key, vec![increment("kept:1", 1), increment("given:1", 2)])).unwrap();
+    let batch = [increment("kept:1", 1), increment("given:1", 2)];
+    parent.apply(T, writes(key, batch.to_vec())).unwrap();
     let repeated = ApplyOutcome::Repeated(vec![WriteOutcome::Incremented { version: Version(1), value: 2 }]);
-    assert_eq!(parent.fork().write(T, key, increment("given:1", 2)), repeated);
+    assert_eq!(parent.fork().write_part(key, &batch, 1), repeated);
 }
