@@ -376,7 +376,12 @@ type OpenSessionResponse struct {
 	// Id of the client, for idempotency keys and transaction ids.
 	Client uint64 `protobuf:"varint,1,opt,name=client,proto3" json:"client,omitempty"`
 	// When the id was issued, in milliseconds since the Unix epoch.
-	IssuedAtMs    uint64 `protobuf:"varint,2,opt,name=issued_at_ms,json=issuedAtMs,proto3" json:"issued_at_ms,omitempty"`
+	IssuedAtMs uint64 `protobuf:"varint,2,opt,name=issued_at_ms,json=issuedAtMs,proto3" json:"issued_at_ms,omitempty"`
+	// Whether the router reaches no shard-node. A client that has a working router should not move to this one.
+	NotReady bool `protobuf:"varint,3,opt,name=not_ready,json=notReady,proto3" json:"not_ready,omitempty"`
+	// Time until the router retires this connection for its age, in milliseconds. 0 if it never does, or has already.
+	// A client can avoid any delay if it connects anew and gets its next id before that.
+	RetiresInMs   uint64 `protobuf:"varint,4,opt,name=retires_in_ms,json=retiresInMs,proto3" json:"retires_in_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -421,6 +426,20 @@ func (x *OpenSessionResponse) GetClient() uint64 {
 func (x *OpenSessionResponse) GetIssuedAtMs() uint64 {
 	if x != nil {
 		return x.IssuedAtMs
+	}
+	return 0
+}
+
+func (x *OpenSessionResponse) GetNotReady() bool {
+	if x != nil {
+		return x.NotReady
+	}
+	return false
+}
+
+func (x *OpenSessionResponse) GetRetiresInMs() uint64 {
+	if x != nil {
+		return x.RetiresInMs
 	}
 	return 0
 }
@@ -2913,11 +2932,13 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\x12EndSnapshotRequest\x12\x1a\n" +
 	"\bsnapshot\x18\x01 \x01(\fR\bsnapshot\"\x15\n" +
 	"\x13EndSnapshotResponse\"\x14\n" +
-	"\x12OpenSessionRequest\"O\n" +
+	"\x12OpenSessionRequest\"\x90\x01\n" +
 	"\x13OpenSessionResponse\x12\x16\n" +
 	"\x06client\x18\x01 \x01(\x04R\x06client\x12 \n" +
 	"\fissued_at_ms\x18\x02 \x01(\x04R\n" +
-	"issuedAtMs\"\x8f\x02\n" +
+	"issuedAtMs\x12\x1b\n" +
+	"\tnot_ready\x18\x03 \x01(\bR\bnotReady\x12\"\n" +
+	"\rretires_in_ms\x18\x04 \x01(\x04R\vretiresInMs\"\x8f\x02\n" +
 	"\vReadOptions\x129\n" +
 	"\vconsistency\x18\x01 \x01(\v2\x17.fulcrum.v1.ConsistencyR\vconsistency\x127\n" +
 	"\n" +

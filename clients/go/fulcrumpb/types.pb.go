@@ -541,7 +541,8 @@ func (AbortCause_Kind) EnumDescriptor() ([]byte, []int) {
 	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{17, 0}
 }
 
-// The last response of a router to this call. A lost response, `STOPPED` and `UNAUTHENTICATED` change nothing.
+// The last response of a router to this call. A lost response, `STOPPED`, `RECONNECT` and `UNAUTHENTICATED` change
+// nothing.
 type CallHistory_State int32
 
 const (
