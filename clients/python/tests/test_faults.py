@@ -258,11 +258,11 @@ async def test_the_client_id_is_renewed_and_an_expired_one_is_replaced(
     for count in (1, 2, 3):
         assert await done(keyspace.increment(prefix)) == count
         (state,) = core._loops.values()
-        ids.add(state.client_id.client)
+        ids.add(state._current.client_id.client)
     assert len(ids) == 3
     for write in (lambda: keyspace.increment(prefix), lambda: keyspace.put_many({prefix + "batch": ""})):
-        expired = state.client_id
+        expired = state._current.client_id
         expired.renew_at, expired._issued_at_ms = float("inf"), int(time.time() - 86400) * 1000
         await done(write())  # type: ignore[no-untyped-call]
-        assert state.client_id is not expired
+        assert state._current.client_id is not expired
     assert await done(keyspace.increment(prefix)) == 5

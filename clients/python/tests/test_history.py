@@ -1,110 +1,31 @@
 """The history that requests carry. Scripted gRPC servers take the place of the routers."""
 
 import asyncio
-import contextlib
-import socket
 import time
-from collections.abc import AsyncIterator
 from typing import Any
 
-import grpclib.server
 import pytest
-from google.protobuf import any_pb2
-from grpclib.const import Cardinality, Handler
+from scripted import (
+    ABORTED,
+    APPLIED,
+    BUSY,
+    COMMITTED,
+    EXPIRED,
+    GOT,
+    LOST,
+    READ,
+    REJECTED,
+    SILENT,
+    STOPPED,
+    UNKNOWN,
+    WRITTEN,
+    scripted,
+)
 
 import fulcrum
-from fulcrum._connection import STATUS_DETAILS_FIELD, _ErrorDetails
 from fulcrum._history import ANSWERED, CONCURRENT, FAILED, NO_RESPONSE
-from fulcrum.v1 import admin_pb2 as admin, kv_pb2 as kv, transactions_pb2 as txn, types_pb2 as pb
 
 pytestmark = pytest.mark.usefixtures("runner")
-
-BUSY = {"error": {"code": "OVERLOADED", "action": pb.ERROR_ACTION_RETRY}}
-STOPPED = {"error": {"code": "STOPPED", "action": pb.ERROR_ACTION_RETRY}}
-UNKNOWN = {"error": {"code": "UNKNOWN", "action": pb.ERROR_ACTION_CHECK_OUTCOME}}
-EXPIRED = {"error": {"code": "OUTCOME_EXPIRED", "action": pb.ERROR_ACTION_FIX_REQUEST}}
-ABORTED = {"error": {"code": "ABORTED", "action": pb.ERROR_ACTION_RESTART_TRANSACTION}}
-REJECTED = {"error": {"code": "UNAUTHENTICATED", "action": pb.ERROR_ACTION_FIX_REQUEST}}
-GOT = {"get": kv.GetResponse()}
-APPLIED = {"outcome": {"applied": {"version": 1}}}
-WRITTEN = {"write": APPLIED}
-READ = {"read": {"observed": [txn.Observed()]}}
-COMMITTED = {"commit": txn.CommitResponse(committed={})}
-LOST = "ends the stream"
-SILENT = "sends nothing"
-
-
-class ErrorEncoder(_ErrorDetails):
-    def encode(self, status: Any, message: str | None, details: Any) -> bytes:
-        packed = any_pb2.Any()
-        packed.Pack(details)
-        return bytes([STATUS_DETAILS_FIELD << 3 | 2, packed.ByteSize()]) + packed.SerializeToString()
-
-
-class Routers:
-    """Gives each request the next response of a script, and records its history."""
-
-    def __init__(self, script: tuple[Any, ...]) -> None:
-        self._script = iter(script)
-        self.histories: list[Any] = []
-
-    def states(self) -> list[int | None]:
-        return [history and history.state for history in self.histories]
-
-    def __mapping__(self) -> dict[str, Handler]:
-        methods = {
-            "Kv/Pipeline": (self._pipeline, kv.PipelineRequest, kv.PipelineResponse),
-            "Transactions/Pipeline": (self._pipeline, txn.TransactionPipelineRequest, txn.TransactionPipelineResponse),
-            "Transactions/GetOutcome": (self._single, txn.TransactionOutcomeRequest, txn.TransactionOutcomeResponse),
-            "Kv/Scan": (self._single, kv.ScanRequest, kv.ScanPage),
-            "Kv/Put": (self._single, kv.PutRequest, kv.WriteResponse),
-            "Kv/OpenSession": (self._unscripted, kv.OpenSessionRequest, kv.OpenSessionResponse),
-            "Admin/GetKeyspace": (self._unscripted, admin.GetKeyspaceRequest, admin.Keyspace),
-        }
-        return {
-            f"/fulcrum.v1.{name}": Handler(serve, Cardinality.STREAM_STREAM, request, response)
-            for name, (serve, request, response) in methods.items()
-        }
-
-    async def _pipeline(self, stream: Any) -> None:
-        await stream.send_initial_metadata()
-        async for message in stream:
-            for call in message.ops if isinstance(message, kv.PipelineRequest) else message.calls:
-                self.histories.append(call.history if call.HasField("history") else None)
-                answer = next(self._script)
-                if answer == LOST:
-                    return
-                if answer != SILENT:
-                    await stream.send_message(stream._send_type(answers=[{"id": call.id, **answer}]))
-
-    async def _single(self, stream: Any) -> None:
-        await stream.recv_message()
-        header = stream.metadata.get("fulcrum-call-bin")
-        self.histories.append(header and pb.CallHistory.FromString(header))
-        for response in next(self._script):
-            if "error" in response:
-                raise grpclib.GRPCError(grpclib.Status.UNAVAILABLE, "scripted", pb.Error(**response["error"]))
-            await stream.send_message(stream._send_type(**response))
-
-    async def _unscripted(self, stream: Any) -> None:
-        if isinstance(await stream.recv_message(), kv.OpenSessionRequest):
-            await stream.send_message(kv.OpenSessionResponse())
-        else:
-            await stream.send_message(admin.Keyspace(options={"mode": pb.MODE_SYNC}, may_repeat_puts=True))
-
-
-@contextlib.asynccontextmanager
-async def scripted(*script: Any) -> AsyncIterator[tuple[Any, Routers]]:
-    routers = Routers(script)
-    addresses = []
-    async with contextlib.AsyncExitStack() as stack:
-        for _ in range(2):
-            listener = socket.create_server(("127.0.0.1", 0))
-            addresses.append(f"127.0.0.1:{listener.getsockname()[1]}")
-            server = grpclib.server.Server([routers], status_details_codec=ErrorEncoder())
-            await server.start(sock=listener)
-            stack.callback(server.close)
-        yield await stack.enter_async_context(fulcrum.aio.connect(",".join(addresses), timeout=30)), routers
 
 
 async def test_retries_carry_the_last_response_of_any_router() -> None:

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from fulcrum import _wire as wire
 from fulcrum._codecs import BYTES, Codec
-from fulcrum._core import Core, Retries, backoff
+from fulcrum._core import NEW_ID_CODES, Core, Retries, backoff
 from fulcrum._history import History
 from fulcrum._keys import shown
 from fulcrum._results import Batch, Entry, Row, Written, values_of
@@ -232,8 +232,8 @@ class Access:
             retries.is_in_doubt |= len(errors) < len(writes) or not errors[0].nothing_applied
             if retries.is_in_doubt:
                 raise retries.final(errors[0])
-            if errors[0].code == "OUTCOME_EXPIRED":
-                # The cluster's time has jumped. The next attempt has a new client id.
+            if errors[0].code in NEW_ID_CODES:
+                # The next attempt has a new client id.
                 errors[0] = UnavailableError(str(errors[0]), code=errors[0].code)
             await rejections.after(errors[0])
 
@@ -301,7 +301,7 @@ class Access:
                 continue
             error = wire.error_of(item.error)
             self.session.observe_error(error)
-            is_transient = isinstance(error, UnavailableError) or error.code == "OUTCOME_EXPIRED"
+            is_transient = isinstance(error, UnavailableError) or error.code in NEW_ID_CODES
             if is_transient and not retries.is_in_doubt:
                 repeats.append(repeat(index, write))
             else:
@@ -343,8 +343,8 @@ class Access:
         try:
             return await self.core.call(method, request, retries), retries
         except InvalidError as error:
-            # The cluster's time has jumped. No attempt was in doubt, so the write can take a new id.
-            if error.code != "OUTCOME_EXPIRED" or is_new_id:
+            # No attempt was in doubt, so the write can take a new id.
+            if error.code not in NEW_ID_CODES or is_new_id:
                 raise
             return await self.send(method, request, deadline, retries.history, is_new_id=True)
         finally:

@@ -11,6 +11,8 @@ from grpclib.config import Configuration
 from grpclib.const import Status
 from grpclib.encoding.base import StatusDetailsCodecBase
 from grpclib.protocol import H2Protocol
+from h2.events import TrailersReceived
+from hyperframe.frame import GoAwayFrame
 
 from fulcrum._runtime import detach, now, spawn
 from fulcrum._settings import Address, Credentials
@@ -20,12 +22,16 @@ from fulcrum.v1 import types_pb2 as pb
 # Seconds for resolving a name and connecting, and the head start of each address of the name.
 OPEN_TIMEOUT = 10.0
 NEXT_ADDRESS_AFTER = 0.25
+# Seconds for TLS and the peer's first frame. A balancer accepts connections to a frozen router until it removes it.
+HANDSHAKE_TIMEOUT = 4.0
 PING_EVERY = 0.5
 PING_TIMEOUT = 2.0
 # A ping waits behind the bytes that were sent before it. Pings within an upload show that a slow link still works.
 PING_AFTER_BYTES = 16 << 10
-# nginx ends a connection after 1,000 calls. grpclib would then fail the calls in flight.
+# nginx ends a connection after 1,000 calls. The client changes earlier, so that nginx refuses none.
 CALLS_MAX = 900
+# The reason with which a call ends if the peer has not accepted it before its GOAWAY.
+REFUSED = "refused by GOAWAY"
 # The number of the field `details` of `google.rpc.Status`.
 STATUS_DETAILS_FIELD = 3
 
@@ -48,13 +54,15 @@ class _ErrorDetails(StatusDetailsCodecBase):
 
 
 class _Protocol(H2Protocol):
-    """Adds a keepalive for which any received byte counts as an answer."""
+    """Adds the graceful end of a connection, and a keepalive for which any received byte counts as an answer."""
 
     def __init__(self, *settings: Any) -> None:
         super().__init__(*settings)
         self.greeted = asyncio.Event()
         """Set when the peer has sent its first bytes, or the connection has failed."""
         self.failure = ""
+        self.is_retired = False
+        """Whether the peer has sent GOAWAY."""
         self._silent_ticks = 0
         self._sent_at_last_sign = 0
 
@@ -63,6 +71,27 @@ class _Protocol(H2Protocol):
         self._transport = transport
         self.h2 = self.connection._connection
         self.connection.data_send_process = self._after_data_frame  # type: ignore[method-assign]
+        self.h2._frame_dispatch_table[GoAwayFrame] = self._receive_goaway
+        self.processor.processors[TrailersReceived] = self._receive_trailers
+
+    def _receive_goaway(self, frame: GoAwayFrame) -> tuple[list[Any], list[Any]]:
+        """Lets the accepted calls continue. h2 would reject all further frames."""
+        if frame.error_code:
+            return self.h2._receive_goaway_frame(frame)
+
+        self.is_retired = True
+        for stream_id, stream in self.processor.streams.items():
+            if stream_id > frame.last_stream_id:
+                stream.__terminated__(REFUSED)
+                # The end of the connection must not replace that reason.
+                stream.wrapper = None
+        return [], []
+
+    def _receive_trailers(self, event: TrailersReceived) -> None:
+        """Keeps a complete response readable. After a reset, grpclib would skip its messages and report its status."""
+        self.processor.process_trailers_received(event)
+        if stream := self.processor.streams.get(event.stream_id):
+            stream.wrapper = None
 
     def data_received(self, data: bytes) -> None:
         self._silent_ticks = -1
@@ -89,6 +118,8 @@ class _Protocol(H2Protocol):
         self.greeted.set()
         self.processor.close(reason)
         self._transport.abort()
+        # Reading the rest of a complete response must not write to the socket.
+        self.connection.ack = lambda *_: None  # type: ignore[method-assign]
         # grpclib does not wake calls that have not sent their headers yet.
         self.connection.write_ready.set()
         self.connection.stream_close_waiter.set()
@@ -140,6 +171,12 @@ class Connection(grpclib.client.Channel):
             self._socket.close()
             raise
 
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT):
+            await self._handshake()
+        detach(self.protocol.keep_alive())
+        return self
+
+    async def _handshake(self) -> None:
         _, self.protocol = await self._loop.create_connection(
             lambda: _Protocol(grpclib.client.Handler(), self._config, self._h2_config),
             sock=self._socket,
@@ -151,19 +188,21 @@ class Connection(grpclib.client.Channel):
         except asyncio.CancelledError:
             self.close()
             raise
+        if self.protocol.is_retired:
+            self.protocol.fail("the peer accepts no calls")
         if self.protocol.failure:
             raise ConnectionError(self.protocol.failure)
-
-        detach(self.protocol.keep_alive())
-        return self
 
     async def __connect__(self) -> H2Protocol:
         return self.protocol
 
+    def accepts_calls(self) -> bool:
+        return not (self.protocol.failure or self.protocol.is_retired or self._all_calls >= CALLS_MAX)
+
     def reserve_call(self) -> bool:
         """Returns whether the peer accepts another call. If so, the caller must call `end_call`."""
         is_full = self._open_calls >= self.protocol.h2.remote_settings.max_concurrent_streams
-        if is_full or self.protocol.failure or self._all_calls >= CALLS_MAX:
+        if is_full or not self.accepts_calls():
             return False
         self._open_calls += 1
         self._all_calls += 1
@@ -171,7 +210,7 @@ class Connection(grpclib.client.Channel):
 
     def end_call(self) -> None:
         self._open_calls -= 1
-        if self._all_calls >= CALLS_MAX and not self._open_calls:
+        if not self._open_calls and not self.protocol.failure and not self.accepts_calls():
             self.close()
 
     def close(self) -> None:
@@ -198,7 +237,7 @@ async def open_connection(address: Address, credentials: Credentials) -> Connect
         try:
             return await Connection(address, credentials).open(target)
         except OSError as error:
-            reasons.append(f"{type(error).__name__}: {error}")
+            reasons.append(f"{type(error).__name__}: {str(error) or 'timed out'}")
             return None
 
     running: set[asyncio.Future[Connection | None]] = set()

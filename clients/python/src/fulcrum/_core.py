@@ -1,8 +1,7 @@
-"""Retries, the choice of a router, and client ids. Every request goes through this module."""
+"""Retries and client ids. Every request goes through this module."""
 
 import asyncio
 import math
-import os
 import random
 import sys
 from collections import defaultdict
@@ -12,10 +11,12 @@ from google.protobuf.message import Message
 
 from fulcrum._history import ANSWERED, NO_RESPONSE, History, State, state_after
 from fulcrum._pipeline import Router
+from fulcrum._routers import Choice, Routers
 from fulcrum._runtime import Closing, forget_closed_loops, now, spawn
 from fulcrum._session import ClientId, Session
 from fulcrum._settings import Address, Credentials
-from fulcrum._wire import AWAIT_LOCK, OPEN_SESSION, SCAN, Method, R, Seconds, seconds
+from fulcrum._threads import background_loop
+from fulcrum._wire import AWAIT_LOCK, SCAN, WATCH, Method, R, Seconds, seconds
 from fulcrum.errors import FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import kv_pb2 as kv
 
@@ -28,31 +29,11 @@ ID_RENEWAL_GRACE = 5
 FINAL_CODES = ("NOT_ENOUGH_REPLICAS", "NO_MAJORITY", "AWAITS_NODES", "NO_QUORUM", "UNFINISHED")
 # These errors state the outcome of all attempts, even if an earlier response was lost.
 OUTCOME_CODES = ("ABORTED", "NOT_INCREMENTED", "UNFINISHED")
-# The router is silent, is stopping, or gets no response from the nodes.
-ROUTER_FAILURE_CODES = ("UNKNOWN", "UNREACHABLE", "STOPPED")
-# The group is unavailable, at least on this router's side of a partition.
-GROUP_UNAVAILABLE_CODES = (
-    "DEADLINE_EXCEEDED",
-    "WRONG_GROUP",
-    "NOT_PRIMARY",
-    "CANNOT_SERVE",
-    "NOT_READY",
-    "FENCED",
-    "NOT_ENOUGH_REPLICAS",
-    "NO_MAJORITY",
-    "AWAITS_NODES",
-    "NO_QUORUM",
-)
-# A timeout counts against a router only if its deadline was at least this many seconds after the last switch. A retry
-# in the last moments of a call would otherwise lead back to the faulty router.
-TRIAL_TIME = 0.25
-# An error this close to the deadline is a timeout. Routers reserve that time for their response.
-TIMEOUT_MARGIN = 0.05
-# For this long after a router has failed, the errors of an unavailable group do not lead to it.
-AVOID_TIME = 30
-
-# The connections of the parent process. Closing them in a child would unregister the parent's sockets.
-_inherited: list["LoopState"] = []
+# These errors reject an idempotency key. A write that is not in doubt can start again under a new client id.
+NEW_ID_CODES = ("OUTCOME_EXPIRED", "IDEMPOTENCY_KEY_REUSED")
+# Routers report the progress of a watch within 10 s. Behind a proxy that answers pings, only this limit shows a frozen
+# router. It applies once until the next progress, so that a slow message still arrives.
+WATCH_SILENCE_MAX = 12.0
 
 
 def backoff(failures: int) -> float:
@@ -82,18 +63,28 @@ class Retries:
     def restart(self, deadline: float) -> None:
         self.deadline = deadline
         self.is_in_doubt = False
-        self._failures = 0
+        self.failures = 0
         self._first_cause = ""
+        self._has_reconnected = False
+
+    def check_time_left(self) -> None:
+        if now() >= self.deadline:
+            reason = "the timeout passed before the request was sent; nothing was applied; use a longer timeout"
+            raise UnavailableError(reason, code="DEADLINE_EXCEEDED")
 
     async def after(self, error: FulcrumError) -> None:
         """Pauses before the next attempt, or raises the final error."""
-        self._failures += 1
+        if error.code == "RECONNECT" and not self._has_reconnected and now() < self.deadline:
+            self._has_reconnected = True
+            return
+
+        self.failures += 1
         self._first_cause = self._first_cause or str(error)
         if self._session:
             self._session.observe_error(error)
 
         is_lost = isinstance(error, UnknownOutcomeError)
-        pause = backoff(self._failures)
+        pause = backoff(self.failures)
         self.is_in_doubt |= is_lost and self._may_repeat is not None
 
         is_transient = (is_lost or isinstance(error, UnavailableError)) and error.code not in FINAL_CODES
@@ -123,30 +114,6 @@ class Retries:
         return error
 
 
-class LoopState:
-    """The connections and the client id of one event loop. A forked child has other loops than its parent."""
-
-    def __init__(self, addresses: list[Address], credentials: Credentials) -> None:
-        self.routers = {address: Router(address, credentials) for address in addresses}
-        self.client_id: ClientId | None = None
-        self.opening_id: asyncio.Future[None] | None = None
-        """Ends with the request for a client id."""
-        self._loop = asyncio.get_running_loop()
-        self._pid = os.getpid()
-
-    def close(self) -> None:
-        """Closes the connections from any thread, and does not wait."""
-        if self._pid != os.getpid():
-            _inherited.append(self)
-            return
-
-        for router in self.routers.values():
-            try:
-                self._loop.call_soon_threadsafe(router.close)
-            except RuntimeError:
-                router.close()
-
-
 class Core:
     """The state that all calls of a client share, in all threads."""
 
@@ -155,50 +122,27 @@ class Core:
         self._credentials = credentials
         self._timeout = timeout
         self._is_closed = False
-        self._loops: dict[asyncio.AbstractEventLoop, LoopState] = {}
-
-        # The client uses the first router until it fails.
-        self._addresses = addresses
-        self._failed_at = dict.fromkeys(addresses, -math.inf)
-        self._switched_at = -math.inf
+        self._choice = Choice(addresses)
+        self._loops: dict[asyncio.AbstractEventLoop, Routers] = {}
 
     def deadline(self, timeout: Seconds = None) -> float:
         return now() + (self._timeout if timeout is None else seconds("timeout", timeout))
 
-    def _state(self) -> LoopState:
+    def _routers(self) -> Routers:
         if self._is_closed:
             raise InvalidError("the client is closed; the request was not sent; connect again")
-        if state := self._loops.get(asyncio.get_running_loop()):
-            return state
+        if routers := self._loops.get(asyncio.get_running_loop()):
+            return routers
 
         # Some frameworks create a loop for each request.
         for loop in list(self._loops):
             if loop.is_closed() and (ended := self._loops.pop(loop, None)):
                 ended.close()
         forget_closed_loops()
-        return self._loops.setdefault(asyncio.get_running_loop(), LoopState(self._addresses, self._credentials))
-
-    def _router(self) -> Router:
-        return self._state().routers[self._addresses[0]]
-
-    def _switch_if_at_fault(self, router: Router | None, code: str, deadline: float) -> None:
-        addresses = self._addresses
-        lacked_time = deadline <= now() + TIMEOUT_MARGIN and deadline < self._switched_at + TRIAL_TIME
-        # A concurrent call may have switched already.
-        if lacked_time or not router or router.target != addresses[0]:
-            return
-
-        steps = 0
-        if code in ROUTER_FAILURE_CODES:
-            self._failed_at[router.target] = now()
-            steps = 1
-        elif code in GROUP_UNAVAILABLE_CODES:
-            usable = (n for n in range(1, len(addresses)) if now() >= self._failed_at[addresses[n]] + AVOID_TIME)
-            steps = next(usable, 0)
-
-        if steps:
-            self._addresses = addresses[steps:] + addresses[:steps]
-            self._switched_at = now()
+        # Such a loop can end before a planned change does.
+        if self._choice.is_return_due() and (lasting := background_loop()):
+            lasting.call_soon_threadsafe(lambda: self._is_closed or self._routers().current())
+        return self._loops.setdefault(asyncio.get_running_loop(), Routers(self._choice, self._credentials))
 
     def _observe_items(self, response: Message, router: Router, deadline: float) -> State:
         """The response to a batch reports its failures per item. Returns the state of the call."""
@@ -206,36 +150,36 @@ class Core:
         if isinstance(response, (kv.BatchGetResponse, kv.BatchWriteResponse)):
             for item in response.items:
                 if item.HasField("error"):
-                    self._switch_if_at_fault(router, item.error.code, deadline)
+                    self._observe(item.error.code, router, deadline)
                     state = max(state, state_after(item.error))
         return state
 
-    def observe_error(self, error: FulcrumError, router: Router | None, deadline: float) -> FulcrumError:
-        """Stops using the router or the client id that caused the error, and returns it."""
-        self._switch_if_at_fault(router, error.code, deadline)
-        if error.code == "OUTCOME_EXPIRED" and not self._is_closed:
-            self._state().client_id = None
-        return error
+    def _observe(self, code: str, router: Router | None, deadline: float) -> None:
+        """Stops using the router or the client id that caused an error."""
+        routers = self._loops.get(asyncio.get_running_loop())
+        if not (routers and router):
+            return
+        if code in NEW_ID_CODES:
+            router.client_id = None
+        routers.leave_if_at_fault(router, code, deadline)
 
     async def call(self, method: Method[R], request: Message, retries: Retries) -> R:
         """Sends a request until it succeeds, fails permanently or runs out of time."""
-        if now() >= retries.deadline:
-            reason = "the timeout passed before the request was sent; nothing was applied; use a longer timeout"
-            raise UnavailableError(reason, code="DEADLINE_EXCEEDED")
-
+        retries.check_time_left()
         history = retries.history
         while True:
             router = None
             state = NO_RESPONSE
             sent = history.begin_request() if history else None
             try:
-                router = self._router()
-                response = await router.call(method, request, retries.deadline, sent)
+                with self._routers().current() as router:
+                    response = await router.call(method, request, retries.deadline, sent)
                 state = self._observe_items(response, router, retries.deadline)
                 return response
             except FulcrumError as error:
                 state = state_after(error.details)
-                failure = self.observe_error(error, router, retries.deadline)
+                self._observe(error.code, router, retries.deadline)
+                failure = error
             finally:
                 if history:
                     history.end_request(sent, state)
@@ -252,56 +196,71 @@ class Core:
             state = NO_RESPONSE
             sent = history.begin_request() if history else None
             try:
-                router = self._router()
-                # Only scans need a deadline at the router. A scan that outlasts it resumes.
-                responses = router.responses(method, request, retries.deadline if method is SCAN else math.inf, sent)
-                async with Closing(responses):
-                    while True:
-                        async with asyncio.timeout(retries.deadline - now()):
-                            response = await spawn(anext(responses))
-                        state = ANSWERED
-                        yield response
+                with self._routers().current() as router:
+                    # Only scans need a deadline at the router. A scan that outlasts it resumes.
+                    deadline = retries.deadline if method is SCAN else math.inf
+                    patience = math.inf
+                    async with Closing(router.responses(method, request, deadline, sent)) as responses:
+                        while True:
+                            async with asyncio.timeout(min(retries.deadline - now(), patience)):
+                                response = await spawn(anext(responses))
+                            state = ANSWERED
+                            yield response
+
+                            if method is WATCH:
+                                patience = math.inf if retries.failures else WATCH_SILENCE_MAX
+                                if self._routers().has_returned_from(router):
+                                    raise router.retired()
             except TimeoutError:
                 # The wait for a lock can time out at a healthy router.
-                if method is AWAIT_LOCK and router and router.is_connected():
+                if method is AWAIT_LOCK and router and (router.is_connected() or router.is_left):
                     raise UnavailableError("the lock is held", code="LOCK_TIMEOUT") from None
-                self._switch_if_at_fault(router, "UNKNOWN", retries.deadline)
+                self._observe("UNKNOWN", router, retries.deadline)
                 failure: FulcrumError = UnknownOutcomeError("no response from the router (timed out)")
             except FulcrumError as error:
                 # Routers count only the first response of a stream.
                 state = state or state_after(error.details)
-                failure = self.observe_error(error, router, retries.deadline)
+                self._observe(error.code, router, retries.deadline)
+                failure = error
 
             if history:
                 history.end_request(sent, state)
             await retries.after(failure)
 
     async def client_id(self, deadline: float) -> ClientId:
-        state = self._state()
-        if current := state.client_id:
+        """Returns the id for a new call."""
+        routers = self._routers()
+        if current := routers.current().usable_id():
             if now() < current.renew_at:
                 return current
             current.renew_at = min(deadline, now() + ID_RENEWAL_GRACE)
-        elif state.opening_id and not state.opening_id.done():
-            # The first writes of a client share one request. After its failure, each gets its own error.
-            await asyncio.wait([state.opening_id], timeout=(deadline - now()) / 2)
-            if state.client_id:
-                return state.client_id
+        elif routers.opening_id and not routers.opening_id.done():
+            # The first writes on a connection share one request. After its failure, each gets its own error.
+            await asyncio.wait([routers.opening_id], timeout=(deadline - now()) / 2)
+            if current := routers.current().usable_id():
+                return current
 
         opening = asyncio.get_running_loop().create_future()
-        state.opening_id = opening
+        routers.opening_id = opening
+        retries = Retries(deadline)
         try:
-            state.client_id = ClientId(await self.call(OPEN_SESSION, kv.OpenSessionRequest(), Retries(deadline)))
-            return state.client_id
+            retries.check_time_left()
+            while True:
+                with self._routers().current() as router:
+                    try:
+                        return await router.fetch_id(deadline)
+                    except FulcrumError as error:
+                        self._observe(error.code, router, deadline)
+                        await retries.after(error)
         finally:
             opening.cancel()
 
     def close(self) -> None:
         """Never waits, so a finalizer can call it."""
         self._is_closed = True
-        states, self._loops = self._loops, {}
-        for state in list(states.values()):
-            state.close()
+        loops, self._loops = self._loops, {}
+        for routers in list(loops.values()):
+            routers.close()
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         # While the interpreter ends, the modules may be gone. The system then closes the sockets.

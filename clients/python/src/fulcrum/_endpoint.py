@@ -13,7 +13,7 @@ import grpclib.client
 from google.protobuf.message import Message
 from grpclib.const import Cardinality, Status
 
-from fulcrum._connection import Connection, open_connection
+from fulcrum._connection import REFUSED, Connection, open_connection
 from fulcrum._runtime import cancel, current_trace, detach, now
 from fulcrum._settings import Address, Credentials
 from fulcrum._wire import Method, R, error_of
@@ -22,6 +22,8 @@ from fulcrum.v1.types_pb2 import CallHistory
 
 # After this many seconds, a call tries the next router. The connection continues to open, for a later attempt.
 CONNECT_TIMEOUT = 2.0
+# Failures cause at most one new connection in this many seconds.
+CONNECT_EVERY = 1.0
 CALL_TIMEOUT_MIN = 0.001
 CALL_TIMEOUT_MAX = 86400
 NOT_APPLIED = (Status.INVALID_ARGUMENT, Status.UNIMPLEMENTED, Status.PERMISSION_DENIED, Status.UNAUTHENTICATED)
@@ -39,6 +41,9 @@ class Endpoint:
         self.credentials = credentials
         self._connections: list[Connection] = []
         self._opening: asyncio.Future[str] | None = None
+        # Until this time, calls get the failure of `_opening`.
+        self._reopen_at = -math.inf
+        self.connected_at = -math.inf
 
     async def responses(
         self,
@@ -56,6 +61,9 @@ class Endpoint:
         try:
             async with _new_call(connection, method, token, deadline, history) as call:
                 await call.send_request()
+                # GOAWAY can arrive while the headers wait for the socket.
+                if connection.protocol.is_retired:
+                    raise ConnectionError(REFUSED)
                 if connection.protocol.failure:
                     raise ConnectionError(connection.protocol.failure)
 
@@ -66,9 +74,13 @@ class Endpoint:
                     request(call)
                 async for response in call:
                     yield response
+                # grpclib ignores the status if the requests have not ended, or the connection has.
+                call._maybe_raise()
         except grpclib.GRPCError as error:
             raise self.unless_token_changed(self._error_of(error), token) from None
         except Exception as error:
+            if str(error) == REFUSED:
+                raise self.retired() from None
             raise self.lost(str(error) or type(error).__name__) from error
         finally:
             connection.end_call()
@@ -95,6 +107,13 @@ class Endpoint:
     def is_connected(self) -> bool:
         return any(not connection.protocol.failure for connection in self._connections)
 
+    def accepts_calls(self) -> bool:
+        return any(connection.accepts_calls() for connection in self._connections)
+
+    def retired(self) -> UnavailableError:
+        reason = f"the connection to the router {self.address} is retiring; nothing was applied; retry the request"
+        return UnavailableError(reason, code="RECONNECT")
+
     def lost(self, reason: str) -> UnknownOutcomeError:
         return UnknownOutcomeError(f"no response from the router {self.address} ({reason})")
 
@@ -107,7 +126,7 @@ class Endpoint:
                 if connection.reserve_call():
                     return connection
 
-            if not self._opening or self._opening.done():
+            if not self._opening or (self._opening.done() and now() >= self._reopen_at):
                 self._opening = detach(self._open())
             opening = self._opening
             await asyncio.wait([opening], timeout=deadline - now())
@@ -118,9 +137,13 @@ class Endpoint:
 
     async def _open(self) -> str:
         """Adds a connection, or returns why that failed."""
+        begun = now()
         opened = await open_connection(self.target, self.credentials)
         if isinstance(opened, str):
+            self._reopen_at = begun + CONNECT_EVERY
             return opened
+
+        self.connected_at = now()
         self._connections = [opened, *(other for other in self._connections if not other.protocol.failure)]
         return opened.protocol.failure
 

@@ -11,7 +11,7 @@ ANSWERED = pb.CallHistory.STATE_ANSWERED
 FAILED = pb.CallHistory.STATE_FAILED
 CONCURRENT = pb.CallHistory.STATE_CONCURRENT
 # No router's metrics keep a request that ends with these errors.
-UNCOUNTED_CODES = ("STOPPED", "UNAUTHENTICATED")
+UNCOUNTED_CODES = ("STOPPED", "RECONNECT", "UNAUTHENTICATED")
 
 
 def state_after(error: pb.Error | None) -> State:

@@ -3,14 +3,16 @@
 import asyncio
 import contextlib
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, Self, cast
 
 from google.protobuf.message import Message
 
+from fulcrum._connection import Connection
 from fulcrum._endpoint import Call, Endpoint
 from fulcrum._runtime import cancel, current_trace, detach, now, spawn
+from fulcrum._session import ClientId
 from fulcrum._settings import Address, Credentials
-from fulcrum._wire import BATCH_MAX, CALL_BYTES_MAX, KV_PIPELINE, Method, R, error_of
+from fulcrum._wire import BATCH_MAX, CALL_BYTES_MAX, KV_PIPELINE, OPEN_SESSION, Method, R, error_of
 from fulcrum.errors import FulcrumError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import kv_pb2 as kv, transactions_pb2 as txn
 from fulcrum.v1.types_pb2 import CallHistory
@@ -28,11 +30,46 @@ TOKEN_CHECK_EVERY = 1.0
 
 
 class Router(Endpoint):
-    """The connections to one router, with their pipelines."""
+    """The connections to one router, with their pipelines and client id. A `with` block keeps them open."""
 
-    def __init__(self, address: Address, credentials: Credentials) -> None:
+    def __init__(self, index: int, address: Address, credentials: Credentials) -> None:
         super().__init__(address, credentials)
+        self.index = index
+        """The position in the client's list of addresses."""
+        self.users = 1
+        """The running `with` blocks, and 1 until the client leaves these connections."""
+        self.is_left = False
+        self.client_id: ClientId | None = None
+        self._id_connection: Connection | None = None
         self._pipelines: dict[Method[Any], Pipeline] = {}
+
+    def __enter__(self) -> Self:
+        self.users += 1
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.users -= 1
+        if not self.users:
+            self.close()
+
+    def leave(self) -> None:
+        """Closes the connections after their last call."""
+        self.is_left = True
+        self.__exit__()
+
+    def usable_id(self) -> ClientId | None:
+        """An id ends with its connection. Copies of a process would otherwise share it."""
+        return self.client_id if self._id_connection and self._id_connection.accepts_calls() else None
+
+    async def fetch_id(self, deadline: float) -> ClientId:
+        issued = await self.call(OPEN_SESSION, kv.OpenSessionRequest(), deadline, None)
+        self.client_id = ClientId(issued)
+        self._id_connection = next(filter(Connection.accepts_calls, self._connections), None)
+        return self.client_id
+
+    def open_pipelines_of(self, other: "Router") -> None:
+        """Saves the first calls the round trip that opens a pipeline."""
+        self._pipelines = {method: Pipeline(self, method) for method in other._pipelines}
 
     async def call(self, method: Method[R], request: Message, deadline: float, history: CallHistory | None) -> R:
         """Makes one attempt of a call."""
@@ -49,6 +86,8 @@ class Router(Endpoint):
         answer = await pipeline.call(method.field, request, size, deadline, history)
         field = answer.WhichOneof("answer")
         if field in ("error", None):
+            if answer.error.code == "RECONNECT":
+                pipeline.retire()
             raise self.unless_token_changed(error_of(answer.error), pipeline.token)
         return cast(R, getattr(answer, field))
 
@@ -99,9 +138,12 @@ class Pipeline:
             self._is_retired |= self._endpoint.credentials.token() != self.token
 
         if self._is_retired or self._bytes_left <= 0:
-            self._is_retired = True
-            self._has_unsent.set()
+            self.retire()
         return self._is_open and not self._is_retired
+
+    def retire(self) -> None:
+        self._is_retired = True
+        self._has_unsent.set()
 
     async def call(self, field: str, request: Message, size: int, deadline: float, history: CallHistory | None) -> Any:
         if history is not None:
@@ -151,7 +193,9 @@ class Pipeline:
                 if self._is_retired:
                     return await call.end()
         except Exception:
-            self.reader.cancel()
+            # If the router has ended the stream, its last answers and its status are still to be read.
+            if call._stream.trailers is None:
+                self.reader.cancel()
 
     def _take_message(self) -> Message:
         message = kv.PipelineRequest() if self._method is KV_PIPELINE else txn.TransactionPipelineRequest()
@@ -182,8 +226,10 @@ class Pipeline:
             return
         failure = failure or self._endpoint.lost("timed out" if self._is_open else "the stream was closed")
 
-        # The status of a stream does not show which of the calls that were sent have been applied.
-        if call_id not in self._unsent:
+        # Only `RECONNECT` shows that the unanswered calls of a stream were not applied.
+        if failure.code == "RECONNECT":
+            caller.set_exception(self._endpoint.retired())
+        elif call_id not in self._unsent:
             caller.set_exception(UnknownOutcomeError(str(failure)))
         elif failure.nothing_applied and not self._writer:
             # The stream never opened. Each caller gets its own copy of the reason.

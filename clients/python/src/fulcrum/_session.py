@@ -2,6 +2,7 @@
 
 import base64
 import contextlib
+import math
 import re
 from collections.abc import Iterable
 
@@ -13,6 +14,8 @@ from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
 # Groups accept a client id for at least 30 minutes.
 RENEW_ID_AFTER = 60.0
+# The client changes a connection in the last quarter of its time, at most this many seconds before it retires.
+CHANGE_AHEAD = 5.0
 CONTEXT_BYTES_MAX = 8 << 20
 CONTEXT_OVERHEAD_BYTES = 200
 BASE64URL = re.compile(r"[A-Za-z0-9_-]*")
@@ -40,6 +43,12 @@ class ClientId:
         self._issued_at_ms = issued.issued_at_ms
         self._opened = now()
         self.renew_at = self._opened + RENEW_ID_AFTER
+
+        self.is_router_ready = not issued.not_ready
+        retires_in = issued.retires_in_ms / 1000 or math.inf
+        self.change_at = self._opened + retires_in - min(retires_in / 4, CHANGE_AHEAD)
+        """When to replace the connection that fetched this id."""
+
         self._last_sequence = 0
         self._low_water = 0
         self.unfinished: set[int] = set()

@@ -54,7 +54,7 @@ def _start_thread(function: Callable[[], object]) -> bool:
     return True
 
 
-def _background_loop() -> _Loop | None:
+def background_loop() -> _Loop | None:
     """Returns the loop of this process, if it can run. The first call starts its thread."""
     pid = os.getpid()
     if pid in _loops:
@@ -113,7 +113,7 @@ def run(work: Pending[T], undo: Callable[[T], Pending[object]] | None = None) ->
     An interrupt, such as Ctrl-C or `gevent.Timeout`, cancels the coroutine. If it has ended, `undo` gets its result.
     """
     is_blocked = sys.is_finalizing() or isinstance(asyncio._get_running_loop(), _Loop)
-    loop = None if is_blocked else _background_loop()
+    loop = None if is_blocked else background_loop()
     if not loop:
         return _run_here(work)
 
