@@ -3,7 +3,7 @@
 import http2 from 'node:http2';
 import { type FulcrumError, UnknownOutcomeError } from './errors.js';
 import type { Link } from './link.js';
-import { errorOf, invalid, notSent, v1 } from './wire.js';
+import { errorOf, invalid, notSent, retired, v1 } from './wire.js';
 
 /** A message starts with a flag for compression, and its length. */
 export const PREFIX_BYTES = 5;
@@ -144,9 +144,15 @@ export class Call {
   }
 
   private errorAtEnd(reason: string): FulcrumError {
+    // Node drops unread messages when a stream breaks. `RECONNECT` would then deny calls that were answered.
+    const hasLostMessages = this.wasAccepted && this.stream.readableLength > 0;
+    if (hasLostMessages) return new UnknownOutcomeError(`${this.host}: ${this.link.failure ?? reason}`);
+
     const status = this.trailers ?? this.headers;
     if (status?.['grpc-status'] !== undefined) return errorOfStatus(this.host, status);
-    if (this.stream.rstCode === NGHTTP2_REFUSED_STREAM) return notSent(`${this.host} refused the stream`);
+    if (this.stream.rstCode === NGHTTP2_REFUSED_STREAM) {
+      return this.link.acceptsCalls ? notSent(`${this.host} refused the stream`) : retired();
+    }
 
     const code = this.headers?.[':status'] ?? 200;
     if (code === 200) return new UnknownOutcomeError(`${this.host}: ${this.link.failure ?? reason}`);

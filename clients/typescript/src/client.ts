@@ -2,10 +2,11 @@
 
 import * as check from './arguments.js';
 import { type Checks, checkOptions, NO_OPTIONS } from './arguments.js';
-import { type CallOptions, Core, Retries, Router } from './core.js';
+import { type CallOptions, Core, Retries } from './core.js';
 import { Credentials, type SecurityOptions, type TlsOptions, variable } from './credentials.js';
 import { Keyspace } from './keyspace.js';
 import { Requests } from './requests.js';
+import { Router, Routers } from './routers.js';
 import { Snapshot } from './snapshot.js';
 import { transact, type Transaction } from './transaction.js';
 import { bytes, checkCodec, type Codec } from './values.js';
@@ -73,8 +74,8 @@ function urlOf(address: string, { tls, token }: Credentials, { tokenInClear }: C
 }
 
 /**
- * Creates a client without any I/O. Its first call connects. The client uses one router until it fails, and then the
- * next.
+ * Creates a client without any I/O. Its first call connects. The client prefers the first router, and uses the next
+ * while that one fails.
  * @param routers A list or a comma-separated string. Default: `FULCRUM_ROUTER`, or else `127.0.0.1:7400`.
  * @throws {@link InvalidError} if an address is malformed, or lacks the encryption that the options need.
  * @throws `TypeError` or `RangeError` if an option is wrong.
@@ -89,7 +90,7 @@ export function connect(routers?: string | readonly string[], options: ConnectOp
 
   const credentials = new Credentials(options);
   const urls = `${routers}`.split(',').map((address) => urlOf(address.trim(), credentials, options));
-  const connections = urls.map((url) => new Router(url, credentials));
+  const connections = new Routers(urls.length, (index) => new Router(index, urls[index]!, credentials));
   return new Client(new Core(connections, options.timeoutMs ?? DEFAULT_TIMEOUT_MS));
 }
 

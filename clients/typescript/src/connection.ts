@@ -6,7 +6,7 @@
 import type { OutgoingHttpHeaders } from 'node:http2';
 import { Call, PREFIX_BYTES } from './call.js';
 import type { Credentials } from './credentials.js';
-import type { Deadline } from './deadline.js';
+import { type Deadline, now } from './deadline.js';
 import { type FulcrumError, UnavailableError, UnknownOutcomeError } from './errors.js';
 import { dial, type Link } from './link.js';
 import { traceparent } from './trace.js';
@@ -14,6 +14,8 @@ import { hasCode, invalid, type Method, notSent, v1 } from './wire.js';
 
 /** Routers reject requests with more than 8 MiB of keys and values. A message above 16 MiB would end a pipeline. */
 const REQUEST_MAX_BYTES = 12 << 20;
+/** Failures cause at most one new connection in this time. */
+export const CONNECT_EVERY_MS = 1000;
 const CLOSED = 'the client is closed';
 
 /** Routers accept deadlines up to 60 s. The value 0 would select their default. */
@@ -26,7 +28,9 @@ export function encode<Request>(method: Method<Request, unknown>, request: Reque
 }
 
 export class Connection {
-  private links: Link[] = [];
+  connectedAt = -Infinity;
+  protected links: Link[] = [];
+  private failedDial?: { begunAt: number; error: unknown };
   private dialing?: Promise<void>;
   private isClosed = false;
 
@@ -40,9 +44,28 @@ export class Connection {
     return this.links.some((link) => link.hasRoom);
   }
 
+  get isConnected(): boolean {
+    return this.links.some((link) => !link.isDestroyed);
+  }
+
+  get acceptsCalls(): boolean {
+    return this.links.some((link) => link.acceptsCalls);
+  }
+
   /** Adds a connection. Concurrent callers share it, and can use up its streams. */
   connect(): Promise<void> {
-    this.dialing ??= this.addLink().finally(() => (this.dialing = undefined));
+    const begunAt = now();
+    if (this.failedDial && begunAt < this.failedDial.begunAt + CONNECT_EVERY_MS) {
+      return Promise.reject(this.failedDial.error);
+    }
+
+    const remember = (error: unknown) => {
+      this.failedDial = { begunAt, error };
+      throw error;
+    };
+    this.dialing ??= this.addLink()
+      .catch(remember)
+      .finally(() => (this.dialing = undefined));
     return this.dialing;
   }
 
@@ -112,6 +135,7 @@ export class Connection {
   private async addLink(): Promise<void> {
     if (this.isClosed) throw notSent(CLOSED);
     const link = await dial(this.url, this.credentials);
+    this.connectedAt = now();
     this.links = [...this.links.filter((each) => !each.isDestroyed), link];
 
     if (this.isClosed) link.destroy(CLOSED);

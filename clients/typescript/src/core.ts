@@ -1,41 +1,23 @@
-// The state that all calls of a client share: routers, retries and the client id.
+// Retries and client ids. Every request goes through this module.
 
-import { Connection } from './connection.js';
-import { backoffMs, Deadline, now } from './deadline.js';
+import { backoffMs, Deadline } from './deadline.js';
 import * as errors from './errors.js';
 import { type History, stateAfter, stateAfterBatch } from './history.js';
-import { Pipeline } from './pipeline.js';
-import { ClientId, type Session } from './session.js';
-import { hasCode, type Method, notSent, numberOf, type Receipt, rpc, type v1 } from './wire.js';
+import { type Router, type Routers, TIMEOUT_MARGIN_MS } from './routers.js';
+import type { ClientId, Session } from './session.js';
+import { hasCode, type Method, notSent, numberOf, type Receipt, retired, rpc, type v1 } from './wire.js';
 
 /** The routers have already waited for replicas before they return these errors. */
 const FINAL_CODES = ['NOT_ENOUGH_REPLICAS', 'NO_MAJORITY', 'AWAITS_NODES', 'NO_QUORUM'];
 /** Groups store these errors as the outcome of a request, so they also settle its earlier attempts. */
 const OUTCOME_CODES = ['ABORTED', 'NOT_INCREMENTED'];
-/** The router is silent, is stopping, or gets no response from the nodes. */
-const ROUTER_FAILURE_CODES = ['UNKNOWN', 'UNREACHABLE', 'STOPPED'];
-/** The group is unavailable, at least on this router's side of a partition. */
-const GROUP_UNAVAILABLE_CODES = [
-  'DEADLINE_EXCEEDED',
-  'WRONG_GROUP',
-  'NOT_PRIMARY',
-  'CANNOT_SERVE',
-  'NOT_READY',
-  'FENCED',
-  'NOT_ENOUGH_REPLICAS',
-  'NO_MAJORITY',
-  'AWAITS_NODES',
-  'NO_QUORUM',
-];
+/** These errors reject an idempotency key. A write that is not in doubt can start again under a new client id. */
+export const NEW_ID_CODES = ['OUTCOME_EXPIRED', 'IDEMPOTENCY_KEY_REUSED'];
 /**
- * A timeout counts against a router only if its deadline was at least this long after the last switch. A retry in the
- * last moments of a call would otherwise lead back to the faulty router.
+ * Routers report the progress of a watch within 10 s. Behind a proxy that answers pings, only this limit shows a frozen
+ * router. It applies once until the next progress, so that a slow message still arrives.
  */
-const TRIAL_MS = 250;
-/** An error this close to the deadline is a timeout. Routers reserve that time for their response. */
-const TIMEOUT_MARGIN_MS = 50;
-/** For this long after a router has failed, the errors of an unavailable group do not lead to it. */
-const AVOID_MS = 30_000;
+const WATCH_SILENCE_MS = 12_000;
 
 /** Options of every call. */
 export interface CallOptions {
@@ -47,13 +29,6 @@ export interface CallOptions {
   onReceipt?: (receipt: Receipt) => void;
 }
 
-/** The connection to one router, with its two pipelines. */
-export class Router extends Connection {
-  readonly keys = new Pipeline(this, rpc.keyPipeline);
-  readonly transactions = new Pipeline(this, rpc.transactionPipeline);
-  failedAt = -Infinity;
-}
-
 type Attempt<T> = (router: Router, history: v1.ICallHistory | undefined) => Promise<T>;
 
 /** The failed attempts of one request. After an attempt that may have been applied, later errors prove nothing. */
@@ -61,7 +36,12 @@ export class Retries {
   isInDoubt = false;
   /** Whether an attempt has failed for another reason than the deadline. */
   hasFailedEarly = false;
-  private failures = 0;
+  failures = 0;
+  /** The router whose stream the next attempt continues. */
+  router?: Router;
+  /** Whether the request can time out at a healthy router, like the wait for a lock. */
+  expectsTimeout = false;
+  private hasReconnected = false;
   private first?: errors.FulcrumError;
   private previous?: errors.FulcrumError;
   private readonly mayRepeat?: () => boolean | Promise<boolean>;
@@ -90,12 +70,17 @@ export class Retries {
     this.deadline = deadline;
     this.isInDoubt = false;
     this.failures = 0;
+    this.hasReconnected = false;
     this.first = undefined;
     this.previous = undefined;
   }
 
   /** Waits until the next attempt is due, or throws the request's final error. */
   async after(error: unknown): Promise<void> {
+    if (hasCode(error, 'RECONNECT') && !this.hasReconnected && !this.deadline.isOver) {
+      this.hasReconnected = true;
+      return;
+    }
     if (hasCode(error, 'HISTORY_LOST')) this.session?.forget(numberOf(error.details?.group ?? 0));
 
     this.hasFailedEarly ||= this.deadline.leftMs > TIMEOUT_MARGIN_MS;
@@ -171,14 +156,11 @@ class SharedRequest<T> {
 export class Core {
   /** The leases that may have keys, and those of snapshots. */
   readonly leases = new Set<{ release(): Promise<unknown> }>();
-  private id?: ClientId;
   private readonly renewId = this.shared((retries) => this.takeClientId(retries));
   private isClosed = false;
-  private switchedAt = -Infinity;
 
-  /** The client uses the first router until it fails. */
   constructor(
-    private readonly routers: Router[],
+    private readonly routers: Routers,
     private readonly timeoutMs: number,
   ) {}
 
@@ -195,14 +177,14 @@ export class Core {
     };
   }
 
+  /** Returns the id for a new call. */
   clientId(deadline: Deadline): ClientId | Promise<ClientId> {
-    return this.id?.isFresh ? this.id : this.renewId(deadline);
+    const id = this.routers.use().usableId;
+    return id?.isFresh ? id : this.renewId(deadline);
   }
 
-  async takeClientId(retries: Retries): Promise<ClientId> {
-    const issued = await this.unary(rpc.openSession, {}, retries);
-    this.id = new ClientId(issued);
-    return this.id;
+  takeClientId(retries: Retries): Promise<ClientId> {
+    return this.call((router) => router.fetchId(retries.deadline), retries);
   }
 
   /** Repeats `attempt` until it succeeds, fails for good, or the deadline passes. */
@@ -210,7 +192,7 @@ export class Core {
     if (retries.deadline.isOver) throw retries.deadline.error();
 
     for (;;) {
-      const router = this.routers[0]!;
+      const router = (retries.router ?? this.routers.use()).hold();
       const sent = retries.history?.beginRequest();
       try {
         if (this.isClosed) throw new errors.InvalidError('CLOSED', 'the client is closed; connect again');
@@ -219,8 +201,10 @@ export class Core {
         return result;
       } catch (error) {
         retries.history?.endRequest(sent, stateAfter(error instanceof errors.FulcrumError ? error.details : undefined));
-        this.observeError(error, router, retries.deadline);
+        if (error instanceof errors.FulcrumError) this.observe(error.code, router, retries);
         await retries.after(error);
+      } finally {
+        router.release();
       }
     }
   }
@@ -235,36 +219,18 @@ export class Core {
     const attempt: Attempt<v1.PipelineAnswer> = async (router, history) => {
       const answer = await router.keys.send(request, deadline, history);
       for (const { error } of (answer.batchGet ?? answer.batchWrite)!.items) {
-        if (error) this.switchIfAtFault(router, error.code, deadline);
+        if (error) this.observe(error.code, router, retries);
       }
       return answer;
     };
     return this.call(attempt, retries, stateAfterBatch);
   }
 
-  private switchIfAtFault(router: Router, code: string, deadline: Deadline): void {
-    const lackedTime = deadline.leftMs <= TIMEOUT_MARGIN_MS && deadline.at < this.switchedAt + TRIAL_MS;
-    // A concurrent call may have switched already.
-    if (lackedTime || deadline.signal?.aborted || this.routers[0] !== router) return;
-
-    if (ROUTER_FAILURE_CODES.includes(code)) {
-      router.failedAt = now();
-      this.advance(1);
-    } else if (GROUP_UNAVAILABLE_CODES.includes(code)) {
-      const steps = this.routers.findIndex((other) => other !== router && now() >= other.failedAt + AVOID_MS);
-      if (steps > 0) this.advance(steps);
-    }
-  }
-
-  private advance(steps: number): void {
-    this.routers.push(...this.routers.splice(0, steps));
-    this.switchedAt = now();
-  }
-
   /** Stops using the router or the client id that caused an error. */
-  private observeError(error: unknown, router: Router, deadline: Deadline): void {
-    if (error instanceof errors.FulcrumError) this.switchIfAtFault(router, error.code, deadline);
-    if (hasCode(error, 'OUTCOME_EXPIRED')) this.id = undefined;
+  private observe(code: string, router: Router, { deadline, expectsTimeout }: Retries): void {
+    if (NEW_ID_CODES.includes(code)) router.forgetId();
+    if (expectsTimeout && code === 'UNKNOWN' && deadline.leftMs <= TIMEOUT_MARGIN_MS) return;
+    this.routers.leaveIfAtFault(router, code, deadline);
   }
 
   async unary<Q, R>(method: Method<Q, R>, request: NoInfer<Q>, retries: Retries): Promise<R> {
@@ -279,27 +245,44 @@ export class Core {
    */
   async *stream<Q, R>(method: Method<Q, R>, request: NoInfer<Q>, retries: Retries): AsyncGenerator<R, void> {
     let responses: AsyncGenerator<R, void> | undefined;
+    const limit = { deadline: retries.deadline };
+    const end = async () => {
+      await responses?.return();
+      responses = undefined;
+      retries.router?.release();
+      retries.router = undefined;
+    };
+
     const attempt: Attempt<R> = async (router, history) => {
       // Routers count only the first response of a stream.
       if (responses) retries.history?.endRequest(history);
-      const current = responses ?? router.responses(method, request, retries, history);
-      // If the read fails, the next attempt opens a new stream.
-      responses = undefined;
-      const { value } = await current.next();
-      responses = current;
-      return value as R;
+      const isRunningWatch = responses && method.path === rpc.watch.path;
+      const { deadline, failures } = retries;
+      const limitsSilence = isRunningWatch && failures === 0 && deadline.leftMs > WATCH_SILENCE_MS;
+      limit.deadline = limitsSilence ? new Deadline(WATCH_SILENCE_MS, deadline.signal) : deadline;
+
+      retries.router ??= router.hold();
+      responses ??= router.responses(method, request, limit, history);
+      try {
+        if (isRunningWatch && this.routers.hasReturnedFrom(router)) throw retired();
+        return (await responses.next()).value as R;
+      } catch (error) {
+        // The next attempt opens a new stream.
+        await end();
+        throw error;
+      }
     };
 
     try {
       for (;;) yield await this.call(attempt, retries);
     } finally {
-      await responses?.return();
+      await end();
     }
   }
 
   async close(): Promise<void> {
     await Promise.all([...this.leases].map((lease) => lease.release()));
     this.isClosed = true;
-    for (const router of this.routers) router.close();
+    this.routers.close();
   }
 }

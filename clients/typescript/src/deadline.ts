@@ -35,12 +35,20 @@ export function onAbort(signal: AbortSignal, callback: () => void): () => void {
 /** The time limit and the signal of one call, over all its attempts. */
 export class Deadline {
   readonly at: number;
+  private keepsAlive = true;
 
   constructor(
     timeoutMs: number,
     readonly signal?: AbortSignal,
   ) {
     this.at = now() + timeoutMs;
+  }
+
+  /** A deadline whose waits do not keep the process alive. */
+  static inBackground(timeoutMs: number): Deadline {
+    const deadline = new Deadline(timeoutMs);
+    deadline.keepsAlive = false;
+    return deadline;
   }
 
   get leftMs(): number {
@@ -67,6 +75,7 @@ export class Deadline {
 
       const delayMs = Math.min(Math.max(Math.ceil(this.leftMs), 1), TIMER_MAX_MS);
       const timer = setTimeout(end, delayMs);
+      if (!this.keepsAlive) timer.unref();
       const stopListening = this.signal && onAbort(this.signal, end);
       const clear = () => {
         clearTimeout(timer);

@@ -6,7 +6,7 @@ import { v1 } from './wire.js';
 type State = v1.CallHistory.State;
 const { STATE_UNSPECIFIED, STATE_ANSWERED, STATE_FAILED, STATE_CONCURRENT } = v1.CallHistory.State;
 /** No router's metrics keep a request that ends with these errors. */
-const UNCOUNTED_CODES = ['STOPPED', 'UNAUTHENTICATED'];
+const UNCOUNTED_CODES = ['STOPPED', 'RECONNECT', 'UNAUTHENTICATED'];
 
 /** Routers count an error of the caller as an answer. Undefined is an error that no router has sent. */
 export function stateAfter(error: v1.Error | undefined): State {

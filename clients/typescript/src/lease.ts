@@ -302,6 +302,7 @@ export async function acquire<V>(keyspace: Keyspace<V>, key: Buffer, options: Lo
   let firstFailure: Error | undefined;
   for (let failures = 1; !deadline.isOver; failures++) {
     const retries = new Retries(deadline);
+    retries.expectsTimeout = true;
     let hasTurn = false;
     try {
       // A message means that it is this client's turn. The stream stays open during the put, which keeps the turn.

@@ -66,9 +66,14 @@ export class Link {
     return this.session.destroyed;
   }
 
+  /** False after GOAWAY. */
+  get acceptsCalls(): boolean {
+    return !this.session.closed && !this.session.destroyed;
+  }
+
   /** Whether the peer accepts another stream. A proxy limits the concurrent streams, and their total. */
   get hasRoom(): boolean {
-    return this.streams < this.maxStreams && !this.session.closed && !this.session.destroyed;
+    return this.streams < this.maxStreams && this.acceptsCalls;
   }
 
   /**

@@ -22,6 +22,8 @@ const MAX_STREAMS = 16;
 /** Interval between checks of the deadlines. A timer for each call would cost more than the call. */
 const SWEEP_MS = 100;
 const TOKEN_CHECK_MS = 1000;
+/** After these errors, all further calls of the stream would fail too. */
+const STREAM_CODES = ['UNAUTHENTICATED', 'RECONNECT'];
 /** Tag of the list of calls in a request message. With the length of a call, it takes at most 5 bytes. */
 const CALLS_TAG = 10;
 const CALL_OVERHEAD_BYTES = 5;
@@ -169,17 +171,20 @@ export class Pipeline<Request extends AnyRequest, Answer extends Pick<v1.Pipelin
         if (!answer.error) call?.resolve(answer);
         else call?.reject(this.connection.allowNewToken(errorOf(answer.error), stream.call));
 
-        if (answer.error?.code === 'UNAUTHENTICATED' && stream === this.current) this.retire();
+        if (answer.error && STREAM_CODES.includes(answer.error.code) && stream === this.current) {
+          this.retire();
+          this.flushSoon();
+        }
       }
     }
   }
 
-  /** The end of a stream does not show which calls the router executed, unless the stream was rejected. */
+  /** The end of a stream does not show which calls the router executed, unless it was rejected or retired. */
   private onStreamEnd(stream: Stream, end: FulcrumError): void {
     if (!this.streams.has(stream)) return;
     this.close(stream);
 
-    const isRejected = !stream.call.wasAccepted && end.nothingApplied;
+    const isRejected = end.code === 'RECONNECT' || (!stream.call.wasAccepted && end.nothingApplied);
     const error = isRejected ? this.connection.allowNewToken(end, stream.call) : new UnknownOutcomeError(end.message);
     for (const [id, call] of this.inFlight) {
       if (call.stream === stream) this.take(id)?.reject(error);

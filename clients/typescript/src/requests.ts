@@ -1,7 +1,7 @@
 // Reads and writes of keys in the form of the wire. This layer adds the session token, idempotency keys and causal
 // contexts. A method that receives a `history` continues that call. Otherwise it begins a new one.
 
-import { type CallOptions, type Core, Retries } from './core.js';
+import { type CallOptions, type Core, NEW_ID_CODES, Retries } from './core.js';
 import { type Deadline, now } from './deadline.js';
 import { BatchError, type FulcrumError, UnavailableError, UnknownOutcomeError } from './errors.js';
 import { History } from './history.js';
@@ -166,7 +166,7 @@ export class Requests {
       const error = wire.errorOf(item.error);
       if (error.nothingApplied && retries.isInDoubt) return retries.final(error) as FulcrumError;
 
-      const isTransient = error instanceof UnavailableError || error.code === 'OUTCOME_EXPIRED';
+      const isTransient = error instanceof UnavailableError || NEW_ID_CODES.includes(error.code);
       return isTransient ? undefined : error;
     });
     if (failures.some(Boolean)) history.keepFailed();
@@ -289,8 +289,8 @@ export class Requests {
         const answer = await this.core.callKeys(request, retries);
         return { answer, retries };
       } catch (error) {
-        // The cluster's time has jumped. No attempt is in doubt, so the request can start again under a new id.
-        if (isNewId || !hasCode(error, 'OUTCOME_EXPIRED')) throw error;
+        // No attempt is in doubt, so the request can start again under a new id.
+        if (isNewId || !hasCode(error, ...NEW_ID_CODES)) throw error;
       } finally {
         id.unfinished.delete(idempotency.sequence);
       }

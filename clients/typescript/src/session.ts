@@ -7,6 +7,8 @@ import { bigintOf, decodeToken, encodeToken, invalid, numberOf, type Receipt, re
 
 /** Groups accept a client id for at least 30 minutes. */
 const RENEW_ID_AFTER_MS = 60_000;
+/** The client changes a connection in the last quarter of its time, at most this long before it retires. */
+const CHANGE_AHEAD_MS = 5000;
 /** Approximate memory for the contexts of one keyspace. */
 const CONTEXTS_MAX_BYTES = 16 << 20;
 /** Approximate memory for one context, in addition to its bytes. */
@@ -21,7 +23,17 @@ export class ClientId {
   private lastSequence = 0;
   private lowWater = 0;
 
-  constructor(private readonly issued: Pick<v1.OpenSessionResponse, 'client' | 'issuedAtMs'>) {}
+  constructor(private readonly issued: v1.OpenSessionResponse) {}
+
+  get isRouterReady(): boolean {
+    return !this.issued.notReady;
+  }
+
+  /** When to replace the connection that fetched this id. */
+  get changeAt(): number {
+    const retiresInMs = numberOf(this.issued.retiresInMs) || Infinity;
+    return this.receivedAt + retiresInMs - Math.min(retiresInMs / 4, CHANGE_AHEAD_MS);
+  }
 
   get isFresh(): boolean {
     return now() - this.receivedAt < RENEW_ID_AFTER_MS;

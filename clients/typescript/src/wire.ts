@@ -104,6 +104,11 @@ export function notSent(reason: string): errors.FulcrumError {
   return new errors.UnavailableError('UNREACHABLE', `no router responded (${reason}); nothing was applied; ${advice}`);
 }
 
+/** The error of an attempt that must continue on another connection. */
+export function retired(): errors.FulcrumError {
+  return new errors.UnavailableError('RECONNECT', 'the connection is retiring; nothing was applied; retry the request');
+}
+
 export const invalid = (reason: string) => new errors.InvalidError('INVALID', reason);
 
 /** A watch token must keep the fields that a newer router has added. */

@@ -3,8 +3,11 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { AbortError, connect, LeaseLostError, UnknownOutcomeError } from 'fulcrum-client';
-import { Core, Retries, type Router } from '#dist/core.js';
+import { Core, Retries } from '#dist/core.js';
+import { Credentials } from '#dist/credentials.js';
+import { Router, Routers } from '#dist/routers.js';
 import { ClientId } from '#dist/session.js';
+import { v1 } from '#dist/wire.js';
 import { cluster, db, PATIENT, plain, proxied, Proxy, range, skipTime, until } from './support.js';
 
 const read = async (key: string) => (await plain.get(key))?.value.toString();
@@ -124,12 +127,12 @@ describe('a router that is cut off', () => {
   /** Returns a function that sends a batch, and the routers that were asked. Every item fails with `code`. */
   function failingBatches(code: string) {
     const asked: number[] = [];
-    const routers = range(2).map((number) => {
+    const routers = new Routers(2, (number) => {
       const send = async () => {
         asked.push(number);
         return { batchWrite: { items: [{ error: { code } }] } };
       };
-      return { keys: { send }, failedAt: -Infinity } as unknown as Router;
+      return Object.assign(new Router(number, new URL('http://127.0.0.1:1'), new Credentials({})), { keys: { send } });
     });
     const core = new Core(routers, 30_000);
     return {
@@ -160,7 +163,7 @@ describe('a router that is cut off', () => {
 
 describe('the passing of time', () => {
   it('advances the low-water mark only past finished writes', () => {
-    const id = new ClientId({ client: 1, issuedAtMs: 1 });
+    const id = new ClientId(new v1.OpenSessionResponse());
     range(3).forEach(() => id.beginWrite());
     [2, 3].forEach((sequence) => id.unfinished.delete(sequence));
     assert.equal(id.beginWrite().lowWater, 1);

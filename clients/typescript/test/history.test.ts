@@ -1,108 +1,24 @@
 // The history that requests carry. Scripted gRPC servers take the place of the routers.
 
 import assert from 'node:assert/strict';
-import { once } from 'node:events';
-import http2 from 'node:http2';
-import type net from 'node:net';
-import { describe, it, type TestContext } from 'node:test';
+import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { BatchError, connect } from 'fulcrum-client';
+import { BatchError } from 'fulcrum-client';
 import { numberOf, v1 } from '#dist/wire.js';
-
-const BUSY = { error: { code: 'OVERLOADED', action: v1.ErrorAction.ERROR_ACTION_RETRY } };
-const STOPPED = { error: { code: 'STOPPED', action: v1.ErrorAction.ERROR_ACTION_RETRY } };
-const UNKNOWN = { error: { code: 'UNKNOWN', action: v1.ErrorAction.ERROR_ACTION_CHECK_OUTCOME } };
-const EXPIRED = { error: { code: 'OUTCOME_EXPIRED', action: v1.ErrorAction.ERROR_ACTION_FIX_REQUEST } };
-const ABORTED = { error: { code: 'ABORTED', action: v1.ErrorAction.ERROR_ACTION_RESTART_TRANSACTION } };
-const REJECTED = { error: { code: 'UNAUTHENTICATED', action: v1.ErrorAction.ERROR_ACTION_FIX_REQUEST } };
-const GOT = { get: { receipt: {} } };
-const WRITTEN = { write: { outcome: { applied: { version: 1 } }, receipt: {} } };
-const READ = { read: { observed: [{}] } };
-const COMMITTED = { commit: { committed: {} } };
-/** Ends the stream without a response. */
-const LOST = {};
-
-function send(stream: http2.ServerHttp2Stream, message: { finish(): Uint8Array }): void {
-  const bytes = message.finish();
-  const prefix = Buffer.alloc(5);
-  prefix.writeUInt32BE(bytes.length, 1);
-  stream.write(Buffer.concat([prefix, bytes]));
-}
-
-function endAsBusy(stream: http2.ServerHttp2Stream): void {
-  const details = [{ typeUrl: '/fulcrum.v1.Error', value: v1.Error.encode(BUSY.error).finish() }];
-  const status = Buffer.from(v1.RpcStatus.encode({ details }).finish()).toString('base64');
-  stream.on('wantTrailers', () => stream.sendTrailers({ 'grpc-status': 14, 'grpc-status-details-bin': status })).end();
-}
-
-/** Gives each request the next response of a script, and records its history. */
-class Routers {
-  readonly histories: (v1.CallHistory | null)[] = [];
-
-  constructor(private readonly script: object[]) {}
-
-  get states(): string {
-    const names = this.histories.map((history) => (history ? v1.CallHistory.State[history.state] : 'none'));
-    return names.join(' ').replaceAll('STATE_', '');
-  }
-
-  serve(stream: http2.ServerHttp2Stream, headers: http2.IncomingHttpHeaders): void {
-    let unread = Buffer.alloc(0);
-    stream.on('error', () => {}).respond({}, { waitForTrailers: !headers[':path']!.endsWith('/Pipeline') });
-    stream.on('data', (chunk: Buffer) => {
-      unread = Buffer.concat([unread, chunk]);
-      while (unread.length >= 5 && unread.length >= 5 + unread.readUInt32BE(1)) {
-        const end = 5 + unread.readUInt32BE(1);
-        this.respond(stream, headers, unread.subarray(5, end));
-        unread = unread.subarray(end);
-      }
-    });
-  }
-
-  private respond(stream: http2.ServerHttp2Stream, headers: http2.IncomingHttpHeaders, request: Buffer): void {
-    const path = headers[':path']!;
-    if (path.endsWith('/OpenSession')) return send(stream, v1.OpenSessionResponse.encode({}));
-    if (path.endsWith('/GetKeyspace'))
-      return send(stream, v1.Keyspace.encode({ options: { mode: v1.Mode.MODE_SYNC } }));
-    if (path.endsWith('/Scan') || path.endsWith('/GetOutcome')) {
-      const header = headers['fulcrum-call-bin'];
-      const response = this.next(header ? v1.CallHistory.decode(Buffer.from(`${header}`, 'base64')) : null);
-      const type = path.endsWith('/Scan') ? v1.ScanPage : v1.TransactionOutcomeResponse;
-      if (response !== BUSY) send(stream, type.encode(response));
-      return endAsBusy(stream);
-    }
-
-    const isKv = path.endsWith('Kv/Pipeline');
-    const calls = isKv ? v1.PipelineRequest.decode(request).ops : v1.TransactionPipelineRequest.decode(request).calls;
-    for (const { id, history } of calls) {
-      const answer = this.next(history);
-      if (answer === LOST) return void stream.end();
-      send(
-        stream,
-        (isKv ? v1.PipelineResponse : v1.TransactionPipelineResponse).encode({ answers: [{ id, ...answer }] }),
-      );
-    }
-  }
-
-  private next(history: v1.CallHistory | null): object {
-    this.histories.push(history);
-    return this.script.shift()!;
-  }
-}
-
-async function scripted(t: TestContext, ...script: object[]) {
-  const routers = new Routers(script);
-  const addresses = [];
-  for (const server of [http2.createServer(), http2.createServer()]) {
-    server.on('stream', routers.serve.bind(routers));
-    await once(server.listen(0, '127.0.0.1'), 'listening');
-    addresses.push(`127.0.0.1:${(server.address() as net.AddressInfo).port}`);
-    t.after(() => server.close());
-  }
-  const db = connect(addresses.join(), { timeoutMs: 30_000 });
-  t.after(() => db.close());
-  return { db, keyspace: db.keyspace('a'), routers };
-}
+import {
+  ABORTED,
+  BUSY,
+  COMMITTED,
+  EXPIRED,
+  GOT,
+  LOST,
+  READ,
+  REJECTED,
+  scripted,
+  STOPPED,
+  UNKNOWN,
+  WRITTEN,
+} from './scripted.js';
 
 describe('the history of a call', () => {
   it('has the last response of any router', async (t) => {

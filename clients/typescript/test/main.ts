@@ -9,4 +9,5 @@ import './calls.test.js';
 import './values.test.js';
 import './session.test.js';
 import './faults.test.js';
+import './routers.test.js';
 import './programs.test.js';
