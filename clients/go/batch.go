@@ -133,7 +133,7 @@ func (q requests) writeBatch(ctx context.Context, writes []*pb.Write) ([]error, 
 		switch failure := errorOf(item.GetError()); {
 		case r.isInDoubt:
 			failures[index] = r.final(failure)
-		case errors.Is(failure, ErrUnavailable) || failure.Code == "OUTCOME_EXPIRED":
+		case errors.Is(failure, ErrUnavailable) || hasCode(failure, newIDCodes...):
 			repeats = append(repeats, index)
 		default:
 			failures[index] = failure

@@ -56,7 +56,6 @@ type Client struct {
 	transport   credentials.TransportCredentials
 
 	routers routerChoice
-	id      *cached[*clientID]
 	// keyspaces has a *keyspace for each name, and leases is the set of each unreleased releaser.
 	keyspaces, leases sync.Map
 
@@ -74,7 +73,7 @@ func New(config Config) (*Client, error) {
 	if err := config.check(); err != nil {
 		return nil, err
 	}
-	c := &Client{timeout: config.Timeout, traceParent: config.TraceParent, id: newCached[*clientID]()}
+	c := &Client{timeout: config.Timeout, traceParent: config.TraceParent}
 	if c.traceParent == nil {
 		c.traceParent = func(context.Context) string { return "" }
 	}
@@ -92,16 +91,15 @@ func New(config Config) (*Client, error) {
 		c.transport = reloadingTLS{credentials.NewTLS(nil), files, config.ServerName}
 	}
 
-	for _, listed := range config.Routers {
+	c.lifetime, c.end = context.WithCancel(context.Background())
+	for index, listed := range config.Routers {
 		address, err := config.hostPort(listed)
 		if err != nil {
 			return nil, err
 		}
-		c.routers.all = append(c.routers.all, newRouter(c, address))
+		c.routers.listed = append(c.routers.listed, newRouter(&target{client: c, address: address, index: index}))
 	}
-	c.routers.current.Store(c.routers.all[0])
-	c.routers.failedAt = map[*router]time.Time{}
-	c.lifetime, c.end = context.WithCancel(context.Background())
+	c.routers.current.Store(c.routers.listed[0])
 	return c, nil
 }
 

@@ -108,6 +108,12 @@ func unreachable(reason string) *Error {
 	return newError(ErrUnavailable, "UNREACHABLE", "no router responded (%s); nothing was applied; %s", reason, advice)
 }
 
+// retired is the error of an attempt that must continue on another connection.
+func retired(address string) *Error {
+	const format = "the connection to %s is retiring; nothing was applied; retry the request"
+	return newError(ErrUnavailable, "RECONNECT", format, address)
+}
+
 func clientClosed() *Error {
 	return newError(ErrInvalid, "CLOSED", "the client is closed; nothing was applied; create a new client")
 }
@@ -149,6 +155,12 @@ func errorOfStatus(address string, err error) *Error {
 		if details, ok := detail.(*pb.Error); ok {
 			return errorOf(details)
 		}
+	}
+
+	// gRPC repeats a stream that GOAWAY has refused only once, and only if it is small. Only these texts show the rest.
+	switch found.Message() {
+	case "the connection is draining", "the stream is rejected because server is draining the connection":
+		return retired(address)
 	}
 
 	reason := fmt.Sprintf("%s: gRPC status %s: %s", address, found.Code(), found.Message())

@@ -28,3 +28,16 @@ func (k *Keyspace[V]) MarkUnknown(group uint64) { k.session.markUnknown(group) }
 func (k *Keyspace[V]) SendsPosition(group uint64) bool {
 	return k.session.token().GetGroups()[group].GetIndex() > 0
 }
+
+// MakeReturnDue skips the time until the next attempt to return to the first router.
+func (c *Client) MakeReturnDue() {
+	c.routers.mu.Lock()
+	defer c.routers.mu.Unlock()
+	c.routers.returnAt = time.Time{}
+}
+
+// ConnectionLifetime ends when the client has left and closed its current connections.
+func (c *Client) ConnectionLifetime() context.Context { return c.routers.current.Load().lifetime }
+
+// HasClientID reports whether a new write would use an existing client id.
+func (c *Client) HasClientID() bool { return c.routers.current.Load().usableID() != nil }

@@ -90,10 +90,10 @@ func stateAfter(err error) pb.CallHistory_State {
 }
 
 // stateAfterError follows the routers, which count an error of the caller as an answer. No router's metrics keep a
-// request that ends with STOPPED or UNAUTHENTICATED.
+// request that ends with STOPPED, RECONNECT or UNAUTHENTICATED.
 func stateAfterError(details *pb.Error) pb.CallHistory_State {
 	switch {
-	case details == nil || details.Code == "STOPPED" || details.Code == "UNAUTHENTICATED":
+	case details == nil || details.Code == "STOPPED" || details.Code == "RECONNECT" || details.Code == "UNAUTHENTICATED":
 		return stateNoResponse
 	case details.Action == pb.ErrorAction_ERROR_ACTION_FIX_REQUEST:
 		return stateAnswered

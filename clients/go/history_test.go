@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
@@ -35,6 +36,8 @@ const (
 	replyCommitted = `commit {committed {}}`
 	// replyLost ends the stream without a response.
 	replyLost = "lost"
+	// replyRetired ends the stream with the status RECONNECT.
+	replyRetired = "retired"
 	// replyLate delays replyGot until the next request.
 	replyLate = "late"
 )
@@ -44,9 +47,39 @@ type scriptedRouters struct {
 	mu        sync.Mutex
 	script    []string
 	histories []*pb.CallHistory
+
+	addresses []string
+	arrivals  []arrival
+	// idRequests has the router of each OpenSession, and session has further fields of its response.
+	idRequests []int
+	session    string
+}
+
+// arrival is an operation of Kv.Pipeline. A put has an idempotency key.
+type arrival struct {
+	router           int
+	connection       string
+	client, sequence uint64
+}
+
+func (s *scriptedRouters) arrivalOf(stream grpc.ServerStream, key *pb.IdempotencyKey) arrival {
+	from, _ := peer.FromContext(stream.Context())
+	router := slices.Index(s.addresses, from.LocalAddr.String())
+	return arrival{router, fmt.Sprint(router, from.Addr), key.GetClient(), key.GetSequence()}
+}
+
+func (s *scriptedRouters) locked(access func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	access()
 }
 
 func scripted(t *testing.T, script ...string) (*fulcrum.Client, *scriptedRouters) {
+	return scriptedAt(t, "A,B", script...)
+}
+
+// In listed, the letters A and B stand for the addresses of the two servers.
+func scriptedAt(t *testing.T, listed string, script ...string) (*fulcrum.Client, *scriptedRouters) {
 	routers := &scriptedRouters{script: script}
 	server := grpc.NewServer(grpc.UnknownServiceHandler(routers.serve))
 	t.Cleanup(server.Stop)
@@ -57,7 +90,9 @@ func scripted(t *testing.T, script ...string) (*fulcrum.Client, *scriptedRouters
 		addresses = append(addresses, listener.Addr().String())
 		go server.Serve(listener)
 	}
-	return connect(t, fulcrum.Config{Routers: addresses}), routers
+	routers.locked(func() { routers.addresses = addresses })
+	listed = strings.NewReplacer("A", addresses[0], "B", addresses[1]).Replace(listed)
+	return connect(t, fulcrum.Config{Routers: strings.Split(listed, ",")}), routers
 }
 
 func (s *scriptedRouters) next(history *pb.CallHistory) string {
@@ -87,15 +122,18 @@ func reply(stream grpc.ServerStream, message proto.Message, text string) {
 func (s *scriptedRouters) serve(_ any, stream grpc.ServerStream) error {
 	switch method, _ := grpc.MethodFromServerStream(stream); strings.TrimPrefix(method, "/fulcrum.v1.") {
 	case "Kv/OpenSession":
-		reply(stream, &pb.OpenSessionResponse{}, "")
+		s.locked(func() {
+			s.idRequests = append(s.idRequests, s.arrivalOf(stream, nil).router)
+			reply(stream, &pb.OpenSessionResponse{}, fmt.Sprintf("client: %d %s", len(s.idRequests), s.session))
+		})
 	case "Admin/GetKeyspace":
-		reply(stream, &pb.Keyspace{}, "options {mode: MODE_SYNC}")
+		reply(stream, &pb.Keyspace{}, "options {mode: MODE_SYNC} may_repeat_puts: true")
 	case "Kv/Scan":
 		return s.serveSingle(stream, &pb.ScanPage{})
 	case "Transactions/GetOutcome":
 		return s.serveSingle(stream, &pb.TransactionOutcomeResponse{})
 	case "Kv/Pipeline":
-		s.serveKeys(stream)
+		return s.serveKeys(stream)
 	case "Transactions/Pipeline":
 		for request := new(pb.TransactionPipelineRequest); stream.RecvMsg(request) == nil; {
 			for _, call := range request.Calls {
@@ -115,17 +153,25 @@ func (s *scriptedRouters) serveSingle(stream grpc.ServerStream, response proto.M
 	if text := s.next(history); text != replyBusy {
 		reply(stream, response, text)
 	}
-	busy := &pb.Error{Code: "OVERLOADED", Action: pb.ErrorAction_ERROR_ACTION_RETRY}
-	return must(status.New(codes.Unavailable, "scripted").WithDetails(busy)).Err()
+	return transientStatus("OVERLOADED")
 }
 
-func (s *scriptedRouters) serveKeys(stream grpc.ServerStream) {
+func transientStatus(code string) error {
+	details := &pb.Error{Code: code, Action: pb.ErrorAction_ERROR_ACTION_RETRY}
+	return must(status.New(codes.Unavailable, "scripted").WithDetails(details)).Err()
+}
+
+func (s *scriptedRouters) serveKeys(stream grpc.ServerStream) error {
+	_ = stream.SendHeader(nil)
 	delayed := ""
 	for request := new(pb.PipelineRequest); stream.RecvMsg(request) == nil; {
 		for _, op := range request.Ops {
+			s.locked(func() { s.arrivals = append(s.arrivals, s.arrivalOf(stream, op.GetPut().GetIdempotency())) })
 			switch answer := s.next(op.History); answer {
 			case replyLost:
-				return
+				return nil
+			case replyRetired:
+				return transientStatus("RECONNECT")
 			case replyLate:
 				delayed = answerText(op.Id, replyGot)
 			default:
@@ -134,6 +180,7 @@ func (s *scriptedRouters) serveKeys(stream grpc.ServerStream) {
 			}
 		}
 	}
+	return nil
 }
 
 func answerText(id uint64, answer string) string {

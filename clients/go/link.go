@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -28,6 +29,8 @@ const (
 	monitorTick  = 250 * time.Millisecond
 	probeAfter   = time.Second
 	silenceLimit = 3 * time.Second
+	// After GOAWAY, a health check would open another connection. Only the pings of the router then show that it lives.
+	drainingSilenceLimit = 15 * time.Second
 	// slowestLink in bytes per second extends silenceLimit, because a health check waits behind earlier requests.
 	slowestLink = 8 << 10
 
@@ -43,17 +46,49 @@ var errSilent = errors.New("the router has stopped responding")
 // Tests replace lookupHost.
 var lookupHost = net.DefaultResolver.LookupHost
 
-// router is one configured address, with its connections and pipelines.
+// router has the connections to one address, with their pipelines and client id.
 type router struct {
-	client       *Client
-	address      string
+	*target
 	keys         *keyPipeline
 	transactions *transactionPipeline
-	// dials counts the tried addresses. Each dial starts at the next one, because a silent router can still accept.
-	dials atomic.Uint32
+	id           atomic.Pointer[clientID]
+	// idTurn is held during a call's request for an id, so that concurrent calls share it.
+	idTurn chan struct{}
+
+	// users counts the running calls, and 1 until the client leaves these connections. At 0, lifetime ends.
+	users    atomic.Int32
+	lifetime context.Context
+	end      context.CancelFunc
 
 	mu    sync.Mutex
 	links []*link
+}
+
+func (r *router) release() {
+	if r.users.Add(-1) == 0 {
+		r.end()
+	}
+}
+
+// openSocket returns the first socket that accepts calls, or nil.
+func (r *router) openSocket() *socket {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, l := range r.links {
+		if s := l.newest.Load(); s.acceptsCalls() {
+			return s
+		}
+	}
+	return nil
+}
+
+func (r *router) acceptsCalls() bool { return r.openSocket() != nil }
+
+func (r *router) connectedAt() time.Time {
+	if s := r.openSocket(); s != nil {
+		return s.connectedAt
+	}
+	return time.Time{}
 }
 
 // link is one gRPC connection. It reconnects by itself.
@@ -63,15 +98,22 @@ type link struct {
 	// unanswered is the size of the pipelined requests in flight.
 	unanswered  atomic.Int64
 	hasReceived atomic.Bool
-	// sockets is a set of *socket. It has several while a proxy drains an old one.
+	// sockets is a set of *socket. It has several while the peer drains an old one.
 	sockets sync.Map
+	newest  atomic.Pointer[socket]
 }
 
 // socket reports its progress to its link.
 type socket struct {
 	net.Conn
-	link     *link
-	isSilent atomic.Bool
+	link        *link
+	connectedAt time.Time
+	isSilent    atomic.Bool
+}
+
+// acceptsCalls is false before the end of the handshake, after GOAWAY, and for nil.
+func (s *socket) acceptsCalls() bool {
+	return s != nil && s.link.conn.GetState() == connectivity.Ready && s.link.newest.Load() == s
 }
 
 func (s *socket) Read(buffer []byte) (int, error) {
@@ -128,12 +170,13 @@ func (r *router) reserveStream() (*link, error) {
 		if err != nil {
 			return nil, err
 		}
-		s := &socket{Conn: conn, link: l}
+		s := &socket{Conn: conn, link: l, connectedAt: time.Now()}
+		l.newest.Store(s)
 		l.sockets.Store(s, nil)
 		l.hasReceived.Store(true)
 		return s, nil
 	}
-	pauses := backoff.Config{BaseDelay: 20 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second / 2}
+	pauses := backoff.Config{BaseDelay: connectEvery, Multiplier: 1, MaxDelay: connectEvery}
 	conn, err := grpc.NewClient("passthrough:///"+r.address,
 		grpc.WithContextDialer(dial),
 		grpc.WithTransportCredentials(r.client.transport),
@@ -152,7 +195,7 @@ func (r *router) reserveStream() (*link, error) {
 	l.conn = conn
 	l.streams.Add(1)
 	r.links = append(r.links, l)
-	go l.monitor(r.client.lifetime)
+	go l.monitor(r.lifetime)
 	return l, nil
 }
 
@@ -168,6 +211,7 @@ func (l *link) monitor(ctx context.Context) {
 		switch {
 		case l.hasReceived.Swap(false) || l.streams.Load() == 0:
 			silence = 0
+		case silence < drainingSilenceLimit && l.conn.GetState() == connectivity.Idle:
 		case silence == probeAfter:
 			// Only the bytes of the response matter. The call ends with its socket.
 			go l.conn.Invoke(ctx, "/grpc.health.v1.Health/Check", &emptypb.Empty{}, &emptypb.Empty{})

@@ -62,8 +62,10 @@ type pipeline[A answer] struct {
 	spareCalls sync.Pool
 }
 
-func newRouter(client *Client, address string) *router {
-	r := &router{client: client, address: address}
+func newRouter(to *target) *router {
+	r := &router{target: to, idTurn: make(chan struct{}, 1)}
+	r.users.Store(1)
+	r.lifetime, r.end = context.WithCancel(to.client.lifetime)
 	r.keys = &keyPipeline{
 		router: r, method: "Kv/Pipeline", deadlineField: 5,
 		decode: (*answerDecoder).keyAnswer,
@@ -136,7 +138,7 @@ func (p *pipeline[A]) send(ctx context.Context, request []byte) (none A, _ error
 	p.start.Do(func() {
 		p.queue = make(chan *pendingCall[A], messageCalls)
 		p.spareCalls.New = newPendingCall[A]
-		go p.write(p.router.client.lifetime)
+		go p.write(p.router.lifetime)
 	})
 
 	call := p.spareCalls.Get().(*pendingCall[A])
@@ -167,7 +169,7 @@ func (p *pipeline[A]) send(ctx context.Context, request []byte) (none A, _ error
 
 // await queues a call, and reports whether the call was done before its timer and the end of ctx.
 func (p *pipeline[A]) await(ctx context.Context, call *pendingCall[A]) bool {
-	lifetime := p.router.client.lifetime
+	lifetime := p.router.lifetime
 	select {
 	case p.queue <- call:
 	default:
@@ -195,7 +197,7 @@ func (p *pipeline[A]) await(ctx context.Context, call *pendingCall[A]) bool {
 	}
 }
 
-// write sends the queued calls until the client is closed.
+// write sends the queued calls until the client is closed, or has left the router.
 func (p *pipeline[A]) write(lifetime context.Context) {
 	w := pipelineWriter[A]{pipeline: p, expiry: time.NewTimer(streamLifetime)}
 	w.openStreams = make(chan struct{}, pipelineStreams)
@@ -246,7 +248,7 @@ func (w *pipelineWriter[A]) add(lifetime context.Context, call *pendingCall[A]) 
 func (w *pipelineWriter[A]) flush(lifetime context.Context) {
 	batch, size := w.batch, w.batchBytes
 	w.batch, w.batchBytes = make([]*pendingCall[A], 0, len(batch)), 0
-	if w.stream != nil && (w.stream.hasEnded.Load() || w.sentBytes+size > streamBytes) {
+	if w.stream != nil && (w.stream.takesNoCalls.Load() || w.sentBytes+size > streamBytes) {
 		w.retire()
 	}
 
@@ -330,7 +332,8 @@ func (e *callEncoder) add(id uint64, request []byte, deadline time.Time) {
 // pipelineStream matches the answers of one stream to its calls.
 type pipelineStream[A answer] struct {
 	*stream
-	hasEnded atomic.Bool
+	// takesNoCalls is set when the stream has ended, or the router is retiring it.
+	takesNoCalls atomic.Bool
 
 	mu       sync.Mutex
 	inFlight map[uint64]*pendingCall[A]
@@ -402,22 +405,26 @@ func (s *pipelineStream[A]) deliver(answers []A) {
 		call.answer = each
 		if details := each.GetError(); details != nil {
 			call.err = s.retryIfTokenChanged(errorOf(details))
+			if details.Code == "RECONNECT" {
+				s.takesNoCalls.Store(true)
+			}
 		}
 		call.done <- true
 	}
 }
 
-// end fails the calls in flight. The status does not show which of them ran, unless the router rejected the stream.
+// end fails the calls in flight. The status does not show which of them ran, unless the router rejected or retired
+// the stream.
 func (s *pipelineStream[A]) end(failure *Error) {
 	headers, _ := s.Header()
 	sentErr, unsentErr := unknownOutcome("%s", failure.message), unreachable(failure.message)
-	if headers == nil && failure.NothingApplied() {
+	if failure.Code == "RECONNECT" || (headers == nil && failure.NothingApplied()) {
 		sentErr, unsentErr = failure, failure
 	}
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.hasEnded.Store(true)
+	s.takesNoCalls.Store(true)
 	s.unsentErr = unsentErr
 	for _, call := range s.inFlight {
 		s.link.unanswered.Add(-int64(len(call.request)))

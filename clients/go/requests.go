@@ -328,8 +328,8 @@ func (q requests) send(
 		answer, err := q.call(ctx, h, r, operation)
 		id.endWrite(idempotency)
 
-		// After this error, the cluster's time has jumped. No attempt is in doubt, so the write can use a new id.
-		if isNewID || !hasCode(err, "OUTCOME_EXPIRED") {
+		// After these errors, no attempt is in doubt, so the write can use a new id.
+		if isNewID || !hasCode(err, newIDCodes...) {
 			return answer, r, err
 		}
 	}

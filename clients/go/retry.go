@@ -6,7 +6,6 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -18,12 +17,8 @@ var (
 	finalCodes = []string{"NOT_ENOUGH_REPLICAS", "NO_MAJORITY", "AWAITS_NODES", "NO_QUORUM"}
 	// Groups store these errors as the outcome of a request, so they also settle its earlier attempts.
 	outcomeCodes = []string{"ABORTED", "NOT_INCREMENTED"}
-	// The router is silent, is stopping, or gets no response from the nodes.
-	routerFailureCodes = []string{"UNKNOWN", "UNREACHABLE", "STOPPED"}
-	// The group is unavailable, at least on this router's side of a partition.
-	groupUnavailableCodes = append([]string{
-		"DEADLINE_EXCEEDED", "WRONG_GROUP", "NOT_PRIMARY", "CANNOT_SERVE", "NOT_READY", "FENCED",
-	}, finalCodes...)
+	// These errors reject an idempotency key. A write that is not in doubt can start again under a new client id.
+	newIDCodes = []string{"OUTCOME_EXPIRED", "IDEMPOTENCY_KEY_REUSED"}
 )
 
 const (
@@ -31,11 +26,9 @@ const (
 	longestPause = 200 * time.Millisecond
 	// An error within timeoutMargin of the deadline is a timeout. Routers reserve that time for their response.
 	timeoutMargin = 50 * time.Millisecond
-	// A timeout counts against a router only if its deadline was at least routerTrial after the last switch. A retry in
-	// the last moments of a call would otherwise lead back to the faulty router.
-	routerTrial = 250 * time.Millisecond
-	// For this long after a router has failed, the errors of an unavailable group do not lead to it.
-	avoidRouterFor = 30 * time.Second
+	// Routers report the progress of a watch within 10 s. Behind a proxy that answers health checks, only this limit
+	// shows a frozen router. It applies once until the next progress, so that a slow message still arrives.
+	watchSilenceLimit = 12 * time.Second
 )
 
 // sleep waits for the duration or the end of ctx, and reports whether ctx is still alive.
@@ -58,51 +51,14 @@ func isAlmostOver(ctx context.Context) bool {
 	return ok && time.Until(deadline) <= timeoutMargin
 }
 
-// routerChoice selects the router for all calls of a client.
-type routerChoice struct {
-	all     []*router
-	current atomic.Pointer[router]
-
-	mu         sync.Mutex
-	failedAt   map[*router]time.Time
-	switchedAt time.Time
-}
-
-// observe switches to another router if that may avoid an error with this code.
-func (c *routerChoice) observe(ctx context.Context, from *router, code string) {
-	isAtFault := slices.Contains(routerFailureCodes, code)
-	if ctx.Err() == context.Canceled || !(isAtFault || slices.Contains(groupUnavailableCodes, code)) {
-		return
-	}
-
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	deadline, _ := ctx.Deadline()
-	lackedTime := isAlmostOver(ctx) && deadline.Before(c.switchedAt.Add(routerTrial))
-	if lackedTime || c.current.Load() != from {
-		return
-	}
-
-	if isAtFault {
-		c.failedAt[from] = time.Now()
-	}
-	index := slices.Index(c.all, from)
-	for _, other := range slices.Concat(c.all[index+1:], c.all[:index]) {
-		if isAtFault || time.Since(c.failedAt[other]) >= avoidRouterFor {
-			c.current.Store(other)
-			c.switchedAt = time.Now()
-			return
-		}
-	}
-}
-
 // retries has the failed attempts of one request. After an attempt that may have been applied, later errors prove
 // nothing.
 type retries struct {
 	// A write has mayRepeat, which decides whether to send it again after an attempt with an unknown outcome.
-	mayRepeat func(context.Context) bool
-	isInDoubt bool
-	failures  int
+	mayRepeat      func(context.Context) bool
+	isInDoubt      bool
+	failures       int
+	hasReconnected bool
 	// first and latest are the transient errors that tell most.
 	first, latest *Error
 }
@@ -112,6 +68,11 @@ func never(context.Context) bool  { return false }
 
 // after waits until the next attempt is due, or returns the request's final error.
 func (r *retries) after(ctx context.Context, failure *Error) error {
+	if failure.Code == "RECONNECT" && !r.hasReconnected && ctx.Err() == nil {
+		r.hasReconnected = true
+		return nil
+	}
+
 	isLost := failure.Code == "UNKNOWN"
 	r.isInDoubt = r.isInDoubt || (isLost && r.mayRepeat != nil)
 	isTransient := failure.kind == ErrUnavailable && !slices.Contains(finalCodes, failure.Code)
@@ -172,17 +133,15 @@ func (c *Client) call(ctx context.Context, r *retries, attempt func(*router) err
 	}
 
 	for c.lifetime.Err() == nil {
-		current := c.routers.current.Load()
+		current := c.routers.hold()
 		err := attempt(current)
+		current.release()
 		if err == nil {
 			return nil
 		}
 
 		failure := asError(err)
 		c.routers.observe(ctx, current, failure.Code)
-		if failure.Code == "OUTCOME_EXPIRED" {
-			c.id.latest.Store(nil)
-		}
 		if err := r.after(ctx, failure); err != nil {
 			return err
 		}
@@ -205,12 +164,21 @@ type resumable struct {
 
 // next receives the next response before ctx ends.
 func (s *resumable) next(ctx context.Context, c *Client, r *retries, response proto.Message) error {
-	return c.call(ctx, r, func(current *router) error {
-		// Routers count only the first response of a stream.
-		if s.stream != nil {
-			return s.attempt(ctx, current, response)
+	if s.stream != nil && ctx.Err() == nil && c.lifetime.Err() == nil {
+		// The client may have left the router of the stream, so a failure must not count against the current one.
+		from := s.stream.router
+		err := s.receiveMore(ctx, r, response)
+		if err == nil {
+			return nil
 		}
+		c.routers.observe(ctx, from, asError(err).Code)
+		if err := r.after(ctx, asError(err)); err != nil {
+			return err
+		}
+	}
 
+	// Routers count only the first response of a stream.
+	return c.call(ctx, r, func(current *router) error {
 		taken, encoded := s.history.beginRequest()
 		var headers []string
 		if encoded != nil {
@@ -222,10 +190,28 @@ func (s *resumable) next(ctx context.Context, c *Client, r *retries, response pr
 	})
 }
 
+// receiveMore continues the open stream.
+func (s *resumable) receiveMore(ctx context.Context, r *retries, response proto.Message) error {
+	from := s.stream.router
+	isWatch := s.method == watchMethod
+	if isWatch && from.client.routers.hasReturnedFrom(from) {
+		s.close()
+		return retired(from.address)
+	}
+	if isWatch && r.failures == 0 {
+		limited, cancel := context.WithTimeout(ctx, watchSilenceLimit)
+		defer cancel()
+		ctx = limited
+	}
+	return s.attempt(ctx, from, response)
+}
+
 func (s *resumable) attempt(ctx context.Context, current *router, response proto.Message, headers ...string) error {
 	var streamCtx context.Context
 	if s.stream == nil {
 		streamCtx, s.cancel = context.WithCancel(s.lifetime)
+		current.users.Add(1)
+		context.AfterFunc(streamCtx, current.release)
 	}
 	stop := context.AfterFunc(ctx, s.cancel)
 	defer stop()

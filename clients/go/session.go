@@ -14,6 +14,8 @@ import (
 const (
 	// Groups accept a client id for at least 30 minutes.
 	renewIDAfter = time.Minute
+	// The client changes a connection in the last quarter of its time, at most this long before it retires.
+	changeAhead = 5 * time.Second
 	// sessionMaxBytes limits the text of a session token, which is untrusted input.
 	sessionMaxBytes = 64 << 10
 	// The approximate memory for the causal contexts of one keyspace, and for each in addition to its bytes.
@@ -25,18 +27,63 @@ const (
 type clientID struct {
 	issued     *pb.OpenSessionResponse
 	receivedAt time.Time
+	socket     *socket
 
 	mu                     sync.Mutex
 	unfinished             map[uint64]bool
 	lastSequence, lowWater uint64
 }
 
+// clientID returns the id for a new call.
 func (c *Client) clientID(ctx context.Context) (*clientID, error) {
-	return c.id.get(ctx, c, time.Now().Add(-renewIDAfter), func(current *router) (*clientID, error) {
-		issued := &pb.OpenSessionResponse{}
-		err := current.unary(ctx, "Kv/OpenSession", &pb.OpenSessionRequest{}, issued)
-		return &clientID{issued: issued, receivedAt: time.Now(), unfinished: map[uint64]bool{}}, err
+	id := c.routers.use().usableID()
+	if id.isFresh() {
+		return id, nil
+	}
+
+	err := c.call(ctx, &retries{}, func(current *router) (err error) {
+		select {
+		case current.idTurn <- struct{}{}:
+			defer func() { <-current.idTurn }()
+		case <-ctx.Done():
+			return unreachable(current.address + ": no response in time")
+		}
+		// The calls that have waited behind a failed request must not each try the same router.
+		if c.routers.current.Load() != current {
+			return retired(current.address)
+		}
+		if id = current.usableID(); !id.isFresh() {
+			id, err = current.fetchID(ctx)
+		}
+		return err
 	})
+	return id, err
+}
+
+// usableID returns the id, or nil. An id ends with its connection. Copies of a process would otherwise share it.
+func (r *router) usableID() *clientID {
+	if id := r.id.Load(); id != nil && id.socket.acceptsCalls() {
+		return id
+	}
+	return nil
+}
+
+func (r *router) fetchID(ctx context.Context) (*clientID, error) {
+	issued := &pb.OpenSessionResponse{}
+	if err := r.unary(ctx, "Kv/OpenSession", &pb.OpenSessionRequest{}, issued); err != nil {
+		return nil, err
+	}
+	id := &clientID{issued: issued, receivedAt: time.Now(), socket: r.openSocket(), unfinished: map[uint64]bool{}}
+	r.id.Store(id)
+	return id, nil
+}
+
+func (id *clientID) isFresh() bool { return id != nil && time.Since(id.receivedAt) < renewIDAfter }
+
+// isChangeDue reports whether it is time to replace the connection that fetched this id.
+func (id *clientID) isChangeDue() bool {
+	retiresIn := time.Duration(id.issued.RetiresInMs) * time.Millisecond
+	return retiresIn > 0 && time.Since(id.receivedAt) >= retiresIn-min(retiresIn/4, changeAhead)
 }
 
 // nowMs estimates the time of the cluster, in milliseconds since the Unix epoch.

@@ -82,6 +82,8 @@ type Watch[V any] struct {
 	err                           error
 }
 
+const watchMethod = "Kv/Watch"
+
 var errWatchClosed = errors.New("the watch is closed")
 
 // Watch starts a watch, which reports every write that begins after this call has returned. It lasts until ctx ends or
@@ -108,7 +110,7 @@ func (k *Keyspace[V]) Watch(ctx context.Context, options WatchOptions) (*Watch[V
 	w := &Watch[V]{client: k.client, codec: k.codec, request: request, awaitsCurrent: options.IncludeCurrent}
 	w.reportsProgress = options.Progress
 	w.ctx, w.cancel = context.WithCancelCause(ctx)
-	w.responses = resumable{lifetime: withoutDeadline{w.ctx}, method: "Kv/Watch", request: request}
+	w.responses = resumable{lifetime: withoutDeadline{w.ctx}, method: watchMethod, request: request}
 
 	first, cancel := k.client.limit(w.ctx)
 	defer cancel()
