@@ -180,4 +180,6 @@ def test_a_generic_client_can_follow_the_guide(start, monkeypatch):
     start("fulcrum", "dev", "--tls", "certs", "--nodes", "1")
     monkeypatch.setenv("ENCRYPTED_ROUTER", os.environ["FULCRUM_ROUTER"])
     start("fulcrum", "dev")
-    run("sh", "-exc", "".join(text for language, text in blocks("docs/guides/clients/any.md") if language == "sh"))
+    guide = "".join(text for language, text in blocks("docs/guides/clients/any.md") if language == "sh")
+    # The client id is then older than any attempt of a transaction may be.
+    run("sh", "-exc", f"{guide}sleep 35\norder")
