@@ -33,7 +33,7 @@ pub(crate) const WATCH_STALENESS_MAX: Duration = Duration::from_secs(2);
 pub(crate) const WATCH_WAIT: Duration = Duration::from_millis(500);
 /// The same for a poll whose sender needs a response soon.
 pub(crate) const WATCH_SHORT_WAIT: Duration = Duration::from_millis(20);
-/// Time limit for trying all replicas once.
+/// Time in which a round begins attempts. A slow response may arrive later.
 pub(crate) const WATCH_ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a watch waits for an unavailable replica if the others lack its changes. It covers a restart.
 pub(crate) const WATCH_REPLICA_TIMEOUT: Duration = Duration::from_secs(20);

@@ -2,8 +2,7 @@
 
 use super::Application;
 use crate::site::{Part, Site, Zone, listing_routers, ms, name_of, node_in};
-use fulcrum_client::{Level, Mode};
-use fulcrum_lab::recorded::health::{LossCertificates, until_healthy};
+use fulcrum_client::Mode;
 use fulcrum_lab::recorded::spec;
 use fulcrum_simulator::elapsed;
 use fulcrum_test_support::eventually;
@@ -17,7 +16,6 @@ const LIMIT: Duration = ms(200);
 async fn rolling_restart(cpu_percent: u64) -> Duration {
     let mut site = Site::start(ms(0)).await;
     let modes = [Mode::Sync, Mode::Raft];
-    let names = modes.map(|mode| mode.to_string());
     site.create(&modes.map(|mode| (mode.to_string(), spec(mode, 3, 3)))).await;
     let applications = modes.map(|mode| Application::start(listing_routers(Zone::A), mode.name()));
     Zone::ALL.into_iter().for_each(|zone| Part::Node(zone).host().limit_cpu(cpu_percent));
@@ -26,7 +24,10 @@ async fn rolling_restart(cpu_percent: u64) -> Duration {
         sleep(ms(fastrand::u64(2_000..3_000))).await;
         site.cluster.stop_node(node).await.unwrap();
         site.cluster.restart_node(node).await.unwrap();
-        until_healthy(&site.observer, &names, LossCertificates::Complete, ms(30_000)).await.unwrap().require().unwrap();
+        eventually!("all replicas are in sync", {
+            let groups = site.observer.admin().status(None).await.unwrap().groups;
+            groups.iter().all(|group| group.ready && group.in_sync.len() == 3)
+        });
     }
     let longest = applications.iter().map(|application| application.take_waits().longest()).max().unwrap();
     println!("longest wait with {cpu_percent} % of a CPU: {longest:?}");
@@ -36,26 +37,38 @@ async fn rolling_restart(cpu_percent: u64) -> Duration {
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_rolling_restart_pauses_calls_for_at_most_200_ms() {
-    let cpu = std::env::var("CPU").map_or(100, |x| x.parse().unwrap());
-    assert!(rolling_restart(cpu).await <= LIMIT);
+    assert!(rolling_restart(100).await <= LIMIT);
+}
+
+/// This shows why chaos runs miss the limit on a saturated machine.
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn a_rolling_restart_of_starved_nodes_pauses_calls_for_longer() {
+    assert!((LIMIT..ms(1_300)).contains(&rolling_restart(2).await));
 }
 
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
-async fn a_leaderless_group_proves_staleness_bounds_after_a_drain() {
-    let mut site = Site::start(ms(0)).await;
-    site.create_in_zone_a("leaderless", Mode::Leaderless, 1).await;
-    let _application = Application::start(listing_routers(Zone::A), "leaderless");
-    let keyspace = site.observer.keyspace("leaderless").at(Level::Eventual);
-    site.cluster.add_node(Some(&name_of(Zone::C))).await.unwrap();
-    let drained = node_in(Zone::C);
-    site.observer.admin().drain_node(drained).await.unwrap();
-    eventually!("the drain has ended", site.cluster.store().load_map().await.unwrap().groups_on(drained).count() == 0);
-    if std::env::var("STOP").is_ok() {
-        site.cluster.crash_node(drained).await;
+async fn leaderless_replicas_prove_staleness_bounds_soon_after_a_drain() {
+    let mut site = Site::start(ms(30)).await;
+    site.create_in_zone_a("k", Mode::Leaderless, 3).await;
+    for key in 0..10 {
+        site.observer.keyspace("k").put(key.to_string(), "v").await.unwrap();
     }
-    for _ in 0..14 {
-        sleep(ms(5_000)).await;
-        println!("{:?} {:?}", elapsed(), keyspace.get("k").await.map(|read| read.receipt.staleness));
+    let added = site.cluster.add_node(Some(&name_of(Zone::C))).await.unwrap();
+    let admin = site.observer.admin();
+
+    // The second drain moves the replicas back.
+    for node in [node_in(Zone::C), added] {
+        admin.drain_node(node).await.unwrap();
+        eventually!("the drain has ended", site.cluster.store().load_map().await.unwrap().groups_on(node).count() == 0);
+        admin.abort_drain(node).await.unwrap();
+
+        let drained_at = elapsed();
+        eventually!("every replica proves a bound", {
+            let groups = admin.status(None).await.unwrap().groups;
+            groups.iter().flat_map(|group| &group.replicas).all(|replica| replica.staleness_us.is_some())
+        });
+        assert!(elapsed() - drained_at < ms(10_000), "{:?} after the drain of {node}", elapsed() - drained_at);
     }
 }
