@@ -20,7 +20,7 @@ pub use connection_limits::{CLIENT_WINDOW_BYTES, ConnectionLimits, ConnectionPer
 pub use deadline_layer::DeadlineLayer;
 pub use memory_layer::MemoryLayer;
 pub use preface::PrefaceTimeout;
-pub use retirement::{Retirement, RetirementPolicy, StreamEnd};
+pub use retirement::{Retirement, RetirementPolicy, StreamEnd, end_retired_pipeline};
 pub use stream_messages::{Batches, StreamMessages};
 
 use crate::tls::{Acceptor, Connection, accepted, connections};

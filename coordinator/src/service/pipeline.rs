@@ -13,7 +13,7 @@ use fulcrum_api::wire::{self, status, v1};
 use fulcrum_cluster::limits;
 use fulcrum_server::auth::Caller;
 use fulcrum_server::call::begin;
-use fulcrum_server::listener::{Batches, Retirement, StreamEnd};
+use fulcrum_server::listener::{Batches, Retirement, StreamEnd, end_retired_pipeline};
 use fulcrum_server::telemetry::with_trace;
 use fulcrum_types::RequestError;
 use futures::stream::FuturesUnordered;
@@ -73,11 +73,8 @@ pub(crate) async fn serve(
         }
     }
 
-    // The status tells the client that no unanswered request was applied. The client may have gone.
-    if let Some(end @ StreamEnd::Retired) = end
-        && is_reading
-    {
-        let _ = answers.send(Err(status::error_to_status(&end.error()))).await;
+    if end == Some(StreamEnd::Retired) && is_reading {
+        end_retired_pipeline(requests, answers).await;
     }
 }
 

@@ -20,7 +20,7 @@ use fulcrum_api::wire::{status, trace, v1};
 use fulcrum_cluster::limits;
 use fulcrum_server::auth::Caller;
 use fulcrum_server::auth::needs::Needs;
-use fulcrum_server::listener::{Batches, Retirement, StreamEnd};
+use fulcrum_server::listener::{Batches, Retirement, StreamEnd, end_retired_pipeline};
 use fulcrum_server::telemetry::in_trace;
 use fulcrum_types::RequestError;
 use futures::StreamExt;
@@ -95,11 +95,8 @@ pub(super) async fn serve(
         }
     }
 
-    // The status tells the client that no unanswered request was applied. The client may have gone.
-    if let Some(end @ StreamEnd::Retired) = end
-        && is_open
-    {
-        let _ = answers.send(Err(status::error_to_status(&end.error()))).await;
+    if end == Some(StreamEnd::Retired) && is_open {
+        end_retired_pipeline(requests, answers).await;
     }
 }
 

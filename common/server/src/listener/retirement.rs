@@ -4,17 +4,21 @@
 //! receives a GOAWAY, and its calls continue. Endless streams then end themselves, as they do when the port stops.
 
 use crate::tls::ConnectionInfo;
+use fulcrum_api::wire::status::error_to_status;
 use fulcrum_types::RequestError;
+use futures::{Stream, StreamExt};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
-use tonic::Request;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::{Request, Status};
 
 /// A cut-off server keeps a new connection for this long. That limits how often its clients connect.
 const CUT_OFF_AGE: Duration = Duration::from_secs(2);
 /// The GOAWAY gets this head start. Otherwise, the client would open its next stream on the same connection.
 const GOAWAY_LEAD: Duration = Duration::from_millis(100);
+/// Time for a client to notice that its pipeline has ended.
+const LINGER: Duration = Duration::from_secs(1);
 
 /// When a port retires its connections.
 #[derive(Clone, Debug)]
@@ -43,6 +47,19 @@ impl StreamEnd {
             Self::Stopped => RequestError::Stopped { reason: "the server is shutting down".into() },
         }
     }
+}
+
+/// Ends the pipeline of a retired connection. The status tells the client that no unanswered request was applied.
+pub async fn end_retired_pipeline<Q, A>(
+    mut requests: impl Stream<Item = Result<Q, Status>> + Unpin,
+    answers: mpsc::Sender<Result<A, Status>>,
+) {
+    // The client may have gone.
+    let _ = answers.send(Err(error_to_status(&RequestError::Reconnect))).await;
+    drop(answers);
+
+    // A socket that closes with unread data resets its connection, and the client could lose the status.
+    let _ = timeout(LINGER, async { while let Some(Ok(_)) = requests.next().await {} }).await;
 }
 
 /// The retirement of one connection. Clones share it. The default never comes.
