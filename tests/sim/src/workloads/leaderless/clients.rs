@@ -20,7 +20,8 @@ use fulcrum_routing_policy::{Attempts, Next, RequestKind, StaticView};
 use fulcrum_types::{
     Answer, Answered, AttemptError, ClientId, Conflicts, Direction, ErrorAction, GroupId, GroupRequest, IdempotencyKey,
     KeyRange, KeyspaceId, Level, MapVersion, Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError,
-    ScanQuery, Sequence, Siblings, SlotSet, StalenessBasis, VersionVector, WriteOp, WriteOutcome, WriteRequest,
+    ScanQuery, Sequence, Siblings, SlotSet, StalenessBasis, VersionVector, WriteFingerprint, WriteOp, WriteOutcome,
+    WriteRequest,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -328,7 +329,9 @@ impl World {
             ClientRequest::Write(writes) => {
                 let ops = writes.iter_mut().map(|write| begin_write(ledger, write, self.now)).collect();
                 let key = idempotency_key(call.client, call.first_number);
-                let request = WriteRequest { quorum: call.quorum, ..WriteRequest::new(Some(key), ops) };
+                // Unlike a real retry, each attempt has values of its own, so that the ledger can tell the copies apart.
+                let fingerprint = WriteFingerprint(call.first_number);
+                let request = WriteRequest { fingerprint, quorum: call.quorum, ..WriteRequest::new(Some(key), ops) };
                 return Operation::Write(vec![request]);
             }
         };
