@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import grpclib.server
 from google.protobuf import any_pb2
 from grpclib.const import Cardinality, Handler
+from hyperframe.frame import GoAwayFrame
 
 import fulcrum
 from fulcrum._connection import STATUS_DETAILS_FIELD, _ErrorDetails
@@ -28,6 +29,8 @@ READ = {"read": {"observed": [txn.Observed()]}}
 COMMITTED = {"commit": txn.CommitResponse(committed={})}
 LOST = "ends the stream"
 RETIRED = "ends the stream with RECONNECT"
+DRAINED = "sends GOAWAY, answers WRITTEN, ends the stream with RECONNECT, and resets it"
+REFUSED = "sends a GOAWAY that excludes the stream"
 SILENT = "sends nothing"
 
 
@@ -88,12 +91,17 @@ class Routers:
                 if isinstance(call, kv.PipelineOp):
                     self.arrivals.append(self._arrival(stream, call.put.idempotency))
                 answer = next(self._script)
-                if answer == RETIRED:
+                if answer in (DRAINED, REFUSED):
+                    last_stream_id = stream._stream.id if answer == DRAINED else 0
+                    stream.peer._transport.write(GoAwayFrame(last_stream_id=last_stream_id).serialize())
+                if answer == DRAINED:
+                    await stream.send_message(stream._send_type(answers=[{"id": call.id, **WRITTEN}]))
+                if answer in (DRAINED, RETIRED):
                     details: Any = RECONNECT["error"]
                     raise grpclib.GRPCError(grpclib.Status.UNAVAILABLE, "scripted", pb.Error(**details))
                 if answer == LOST:
                     return
-                if answer != SILENT:
+                if answer not in (SILENT, REFUSED):
                     await stream.send_message(stream._send_type(answers=[{"id": call.id, **answer}]))
 
     async def _single(self, stream: Any) -> None:

@@ -1,7 +1,6 @@
 """When the client retries, leaves a router, changes its connection, and takes a new client id."""
 
 import asyncio
-import contextlib
 import json
 import time
 from collections.abc import Callable
@@ -9,13 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from scripted import GOT, RECONNECT, RETIRED, SILENT, STOPPED, UNKNOWN, WRITTEN, scripted
-from support import Proxy
+from scripted import DRAINED, GOT, RECONNECT, REFUSED, RETIRED, SILENT, STOPPED, UNKNOWN, WRITTEN, scripted
 
 import fulcrum
-from fulcrum import _connection, _core, _routers
+from fulcrum import _core, _routers
 from fulcrum._history import NO_RESPONSE
-from fulcrum.testing import dev_cluster
 
 pytestmark = pytest.mark.usefixtures("runner")
 
@@ -138,26 +135,11 @@ async def test_a_silent_watch_resumes_although_pings_are_answered(monkeypatch: A
         assert await db.keyspace("a").watch(include_current=True).poll(30)
 
 
-async def test_calls_watches_and_waits_outlast_a_retirement_without_notice(monkeypatch: Any) -> None:
-    monkeypatch.setenv("FULCRUM_ROUTER__MAX_CONNECTION_AGE", "5s")
-    monkeypatch.setattr(_routers, "PLAN_EVERY", 3600)
-    # On a busy machine, the keepalive could end the connection too.
-    monkeypatch.setattr(_connection, "PING_TIMEOUT", 60)
-    with dev_cluster() as router, contextlib.closing(Proxy(router)) as proxy:
-        async with fulcrum.aio.connect(proxy.address, timeout=30) as db:
-            keyspace = await db.create_keyspace("aging", groups=1)
-            await keyspace.put("held", "")
-            waiter = asyncio.ensure_future(keyspace.lock("held", timeout=90))
+async def test_goaway_ends_only_the_calls_that_the_router_has_not_accepted() -> None:
+    async with scripted(DRAINED, REFUSED, WRITTEN) as (db, routers):
+        await db.keyspace("a").increment("key")
+        assert len(routers.arrivals) == 1
+        await db.keyspace("a").increment("key")
 
-            count = 0
-            end = time.monotonic() + 6
-            async with keyspace.watch("counter") as watch:
-                while time.monotonic() < end:
-                    count += 1
-                    assert await keyspace.increment("counter") == count
-                    assert int((await anext(watch)).value) == count
-
-            assert proxy.requests.count(b"PRI * HTTP/2.0") > 1
-            assert proxy.requests.count(b"held") == 2, "the wait has lost its place"
-            await keyspace.delete("held")
-            await (await waiter).release()
+    assert len({arrival.connection for arrival in routers.arrivals}) == 3
+    assert {arrival.router for arrival in routers.arrivals} == {0}
