@@ -99,8 +99,9 @@ type link struct {
 	unanswered  atomic.Int64
 	hasReceived atomic.Bool
 	// sockets is a set of *socket. It has several while the peer drains an old one.
-	sockets sync.Map
-	newest  atomic.Pointer[socket]
+	sockets  sync.Map
+	dialedAt atomic.Pointer[time.Time]
+	newest   atomic.Pointer[socket]
 }
 
 // socket reports its progress to its link.
@@ -166,6 +167,7 @@ func (r *router) reserveStream() (*link, error) {
 
 	l := &link{}
 	dial := func(ctx context.Context, _ string) (net.Conn, error) {
+		l.awaitDialTurn(ctx)
 		conn, err := r.dial(ctx)
 		if err != nil {
 			return nil, err
@@ -176,7 +178,7 @@ func (r *router) reserveStream() (*link, error) {
 		l.hasReceived.Store(true)
 		return s, nil
 	}
-	pauses := backoff.Config{BaseDelay: connectEvery, Multiplier: 1, MaxDelay: connectEvery}
+	pauses := backoff.Config{BaseDelay: firstPause, Multiplier: 1, MaxDelay: firstPause}
 	conn, err := grpc.NewClient("passthrough:///"+r.address,
 		grpc.WithContextDialer(dial),
 		grpc.WithTransportCredentials(r.client.transport),
@@ -197,6 +199,15 @@ func (r *router) reserveStream() (*link, error) {
 	r.links = append(r.links, l)
 	go l.monitor(r.lifetime)
 	return l, nil
+}
+
+// awaitDialTurn keeps connectEvery between the start of a failed dial and the next. The backoff of gRPC counts from the
+// failure, so it would also delay the client after a long attempt.
+func (l *link) awaitDialTurn(ctx context.Context) {
+	if last := l.dialedAt.Load(); last != nil && l.conn.GetState() == connectivity.TransientFailure {
+		sleep(ctx, connectEvery-time.Since(*last))
+	}
+	l.dialedAt.Store(new(time.Now()))
 }
 
 // monitor closes the sockets of a silent router, and the link when ctx ends. It counts ticks, so a pause of this process
