@@ -130,7 +130,7 @@ async fn writes_keep_their_order_after_a_broken_stream() {
 }
 
 #[fulcrum_simulator::test]
-async fn a_pipeline_keeps_its_router_until_its_own_stream_fails() {
+async fn a_busy_pipeline_keeps_its_router_until_its_own_stream_fails() {
     let first = FakeServer::new(1);
     let second = FakeServer::new(2);
     let config = Config::new(first.start().await.to_string()).or(second.start().await.to_string());
@@ -141,6 +141,8 @@ async fn a_pipeline_keeps_its_router_until_its_own_stream_fails() {
         let pending = orders.put("a", "v").submit(&pipeline).await.unwrap();
         pending.await.unwrap().receipt.replica.0
     };
+    first.react([Reaction::Hang]);
+    let unanswered = orders.get("a").submit(&pipeline).await.unwrap();
     assert_eq!(server_of_next_put().await, 1);
 
     first.react([Reaction::Vanish]);
@@ -149,6 +151,11 @@ async fn a_pipeline_keeps_its_router_until_its_own_stream_fails() {
 
     first.react([Reaction::Vanish]);
     assert_eq!(server_of_next_put().await, 2);
+    assert_eq!(unanswered.await.unwrap().receipt.replica.0, 2);
+
+    second.react([Reaction::Vanish]);
+    assert_eq!(orders.get("a").await.unwrap().receipt.replica.0, 1, "the client has switched back");
+    assert_eq!(server_of_next_put().await, 1, "an idle pipeline follows the client");
 }
 
 #[fulcrum_simulator::test]
