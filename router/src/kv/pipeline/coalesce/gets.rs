@@ -7,8 +7,8 @@ use foldhash::fast::FixedState;
 use fulcrum_cluster::Keyspace;
 use fulcrum_routing::{Fallback, ReadConsistency, RequestKind};
 use fulcrum_types::{GroupId, Level, LogPosition, Operation, Query, ReadRequest, VersionVector};
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
+use indexmap::IndexMap;
+use indexmap::map::Entry;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -53,7 +53,8 @@ impl GetBuffer {
 /// The unsent gets of one pipeline message.
 #[derive(Default)]
 pub(super) struct GetCoalescer {
-    buffers: HashMap<GetOptions, GetBuffer, FixedState>,
+    /// The order of a `HashMap` would depend on the deadlines, and thus on the real clock.
+    buffers: IndexMap<GetOptions, GetBuffer, FixedState>,
 }
 
 impl GetCoalescer {
@@ -93,13 +94,13 @@ impl GetCoalescer {
             return None;
         }
 
-        let (options, buffer) = entry.remove_entry();
+        let (options, buffer) = entry.swap_remove_entry();
         Some(buffer.into_request(options))
     }
 
     /// Returns one request for each buffer.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = CoalescedRequest> {
-        self.buffers.drain().map(|(options, buffer)| buffer.into_request(options))
+        self.buffers.drain(..).map(|(options, buffer)| buffer.into_request(options))
     }
 }
 
