@@ -34,7 +34,7 @@ const BYTES_PER_CALL: usize = 64 * 1024 * 1024 / UNANSWERED_MAX;
 /// A stream for many requests. Clones share it. It ends when the last clone is dropped and all requests are answered.
 ///
 /// The pipeline sends requests in the order of their submission, and resends those of a broken stream in that order.
-/// It keeps its router until its own stream fails, or until the router has rejected all unanswered requests.
+/// It follows its client to another router when its own stream fails, or when no request awaits a response on it.
 /// Later requests can overtake one that is rejected and retried.
 /// At most 4,096 requests, or 64 MiB of keys and values, are unanswered at a time.
 ///
