@@ -252,9 +252,11 @@ fn delete_of_one_copy_of_an_increment_removes_the_other() {
 fn part_of_a_batch_is_the_same_write() {
     let mut world = group(Conflicts::Siblings, MAJORITIES);
     let ops = ["other", "k"].map(|key| WriteOp::new(key, Mutation::put("old")));
-    let context = world.attempt(A, &request(1, ops.to_vec()));
+    let batch = request(1, ops.to_vec());
+    let context = world.attempt(A, &batch);
     world.put(A, "new", context);
-    world.attempt(B, &request(1, ops[1..].to_vec()));
+    // A router gives each part the fingerprint of the whole batch.
+    world.attempt(B, &WriteRequest { ops: ops[1..].to_vec(), ..batch });
     world.assert_settles_on(&["new"]);
 }
 
