@@ -53,7 +53,8 @@ async fn readers_at_two_routers_see_whole_transfers_and_starve_no_split() {
     load.finish().await;
 }
 
-#[fulcrum_simulator::test]
+/// The receipts must state a duration, and a simulated read takes no time.
+#[tokio::test]
 #[ignore = "slow"]
 async fn a_snapshot_survives_splits_a_failover_and_the_loss_of_its_router() {
     let mut scene = Scene::new(3, Mode::Raft, 1).await;
@@ -74,7 +75,8 @@ async fn a_snapshot_survives_splits_a_failover_and_the_loss_of_its_router() {
     check_fixed(&during_seal, &scene.fixed).await;
 }
 
-#[fulcrum_simulator::test]
+/// The receipts must state a duration, and a simulated read takes no time.
+#[tokio::test]
 #[ignore = "slow"]
 async fn a_snapshot_ends_alone_and_needs_a_log_but_no_metadata_store() {
     let scene = Scene::new(3, Mode::Async, 2).await;
