@@ -128,8 +128,8 @@ fn a_seed_passes_and_replays() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn twenty_seeds_pass_and_replay() {
+#[ignore = "long search"]
+fn long_search_replays_twenty_seeds() {
     parallel::map(selected_seeds(1..21), assert_replays);
 }
 
