@@ -101,7 +101,7 @@ pub struct SlowReplicasConfig {
     /// A replica that was removed for being slow counts as fast again when it delays commits by less than this.
     #[serde(with = "duration")]
     pub return_below: Duration,
-    /// A removed replica returns after it has been fast for this long.
+    /// The probation of a slow replica. That of a flapping one grows to 3 times this length.
     #[serde(with = "duration")]
     pub return_after: Duration,
 }

@@ -430,6 +430,7 @@ fn replica_problem(replica: &ReplicaStatus, group: &GroupStatus, status: &Cluste
         _ if !replica.reachable => Some("unreachable"),
         Role::Unspecified => Some("damaged or stopped"),
         _ if status.nodes.iter().any(|node| node.id == replica.node && node.disk_full) => Some("has a full disk"),
+        _ if replica.probation_ms > 0 => Some("on probation"),
         _ if is_cut_off(replica, group) => Some("cut off"),
         _ if group.in_sync.contains(&replica.node) => None,
         Role::Learner => Some("catching up"),

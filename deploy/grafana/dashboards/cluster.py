@@ -25,6 +25,7 @@ from .promql import (
 DAY = 86_400
 #: Stands for a text, where a cluster does not use a feature.
 UNUSED = -1
+UNDER_REPLICATED = f"sum({placement('under_replicated_groups')})"
 
 TEXT = Style("string")
 ACT = Style("string", texts={"now": ("now", "red"), "soon": ("soon", "orange")})
@@ -101,8 +102,8 @@ FIRST_SCREEN = [
     ),
     stat(
         "Under-replicated groups",
-        "Groups with fewer live in-sync replicas than their keyspace requires. Unknown while placement is not active.",
-        f"sum({placement('under_replicated_groups')})",
+        "Groups that lack a live in-sync replica, or have one on probation. Unknown while placement is not active.",
+        f"{UNDER_REPLICATED} > 0 or sum({node('replicas_on_probation')}) > 0 or {UNDER_REPLICATED}",
         Style(colours={0: "green", 1: "orange"}),
         alerts=["UnderReplicated"],
     ).span(5),

@@ -159,6 +159,7 @@ PROBLEMS = [
     above_zero(NOW, "Receipts were invalid", VIOLATIONS, "ReceiptViolated", "reason"),
     above_zero(NOW, "Commit received an abort", node("invalid_aborts_total"), "InvalidAborts", "keyspace"),
     Problem(SOON, "Node is over 5 s behind", running_peers(f"{node('replication_lag_seconds')} > 5"), "shard_node"),
+    Problem(SOON, "Node is on probation", running_peers(f"{node('replicas_on_probation')} > 0"), "shard_node"),
     Problem(SOON, "etcd member is down", f"{up('metadata')} == 0", "instance"),
     Problem(SOON, "No connection to etcd", DISCONNECTED, "service instance"),
     Problem(SOON, "etcd is over half of its quota", f"{ETCD_USED} > 0.5", alert="MetadataFillsUp"),

@@ -230,6 +230,24 @@ tests:
               summary: groups of c are under-replicated and cannot be rebuilt
               runbook_url: docs/runbooks/under-replicated.md
 
+  - name: a lasting probation of voters counts as under-replication
+    interval: 1m
+    input_series:
+      - series: fulcrum_placement_under_replicated_groups{cluster="c",instance="n1"}
+        values: "0x30"
+      - series: fulcrum_shard_node_replicas_on_probation{cluster="c",instance="n1",peer="n3"}
+        values: "0 2x19 0x9"
+    alert_rule_test:
+      - { eval_time: 14m, alertname: FulcrumUnderReplicated }
+      - eval_time: 18m
+        alertname: FulcrumUnderReplicated
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c }
+            exp_annotations:
+              summary: 2 groups of c have fewer live in-sync replicas than their keyspace requires
+              runbook_url: docs/runbooks/under-replicated.md
+      - { eval_time: 25m, alertname: FulcrumUnderReplicated }
+
   - name: fires until the loss is closed, also while the router restarts
     interval: 1m
     input_series:

@@ -10,6 +10,8 @@ use tokio::time::sleep;
 
 const POLL_EVERY: Duration = Duration::from_millis(50);
 const READY_WITHIN: Duration = Duration::from_secs(30);
+/// A replica on probation must be a member within this time of good health.
+const PROBATION_MAX: Duration = Duration::from_secs(120);
 
 /// What a healthy keyspace requires of its loss certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +74,8 @@ pub async fn create_keyspaces(client: &Client, keyspaces: &[(String, KeyspaceSpe
     Ok(ids)
 }
 
-/// Waits until all replicas of these keyspaces are in sync and have applied the same entries.
+/// Waits until all replicas of these keyspaces are in sync and have applied the same entries. While all groups serve
+/// and a learner is on probation, the time limit starts again, up to 2 minutes in all.
 ///
 /// # Errors
 /// The router does not answer at the time limit.
@@ -83,15 +86,27 @@ pub async fn until_healthy(
     within: Duration,
 ) -> Result<ClusterHealth> {
     let began = now();
+    let mut limit = within;
     loop {
         let health = read_health(client, keyspaces, required).await;
         let took = between(began, now());
+        if health.as_ref().is_ok_and(|health| awaits_probation(&health.status)) {
+            limit = limit.max(PROBATION_MAX.min(took + within));
+        }
+
         let is_healthy = health.as_ref().is_ok_and(|health| health.problem.is_none());
-        if is_healthy || took > within {
+        if is_healthy || took > limit {
             return Ok(ClusterHealth { took, ..health.context("cannot read the cluster status")? });
         }
         sleep(POLL_EVERY).await;
     }
+}
+
+fn awaits_probation(status: &ClusterStatus) -> bool {
+    let awaits = |group: &GroupStatus| {
+        group.replicas.iter().any(|replica| replica.probation_ms > 0 && !group.in_sync.contains(&replica.node))
+    };
+    status.groups.iter().all(|group| group.ready) && status.groups.iter().any(awaits)
 }
 
 async fn read_health(

@@ -125,6 +125,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         // Reports on the health of a replica.
         Body::Damaged { .. } => content(Kind::Heartbeat, "damaged"),
         Body::Backfill(_) => content(Kind::Heartbeat, "history"),
+        Body::Probation { .. } => content(Kind::Heartbeat, "probation"),
         Body::Intact => content(Kind::Heartbeat, "intact"),
         Body::Room(_) | Body::StateSize(_) | Body::SnapshotRequest => content(Kind::Heartbeat, "disk space"),
         Body::Scrub(_) | Body::Scrubbed { .. } => content(Kind::Heartbeat, "scrub"),

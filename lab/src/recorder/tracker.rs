@@ -106,6 +106,7 @@ fn is_exempt_from_fencing(kind: Kind, message: &Message) -> bool {
                 | Body::Room(_)
                 | Body::StateSize(_)
                 | Body::SnapshotRequest
+                | Body::Probation { .. }
                 | Body::Damaged { .. }
                 | Body::Intact
         )

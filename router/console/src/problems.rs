@@ -121,6 +121,7 @@ pub(crate) fn find(view: &View<'_>) -> Vec<Problem> {
     problems.extend(data::losses(view));
     problems.extend(data::in_doubt(view));
     problems.extend(groups::slow_replica(view));
+    problems.extend(groups::on_probation(view));
     problems.extend(groups::under_replicated(view));
     problems.extend(groups::lagging(view));
     problems.extend(groups::repair_backlogs(view));

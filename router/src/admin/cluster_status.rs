@@ -158,14 +158,16 @@ fn merge_replica(node: NodeId, own: Option<&Group>, observers: &[&Group]) -> Rep
     let peers = observers.iter().flat_map(|report| &report.replicas);
     let observed: Vec<&Replica> = peers.filter(|peer| peer.node == node.0 && !peer.reachable).collect();
     let silent_ms = observed.iter().map(|peer| peer.silent_ms).min().unwrap_or(0);
+    let probation_ms = observed.iter().map(|peer| peer.probation_ms).max().unwrap_or(0);
 
     let Some(own) = own else {
-        return Replica { node: node.0, silent_ms, ..Replica::default() };
+        return Replica { node: node.0, silent_ms, probation_ms, ..Replica::default() };
     };
     Replica {
         lag_entries: observed.iter().map(|peer| peer.lag_entries).max().unwrap_or(0),
         lag_ms: observed.iter().map(|peer| peer.lag_ms).max().unwrap_or(0),
         silent_ms,
+        probation_ms,
         ..own.clone()
     }
 }

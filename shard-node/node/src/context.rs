@@ -73,6 +73,7 @@ impl NodeContext {
                 store,
                 transfer_bytes: settings.cache_bytes / 4,
                 commit_notices: Default::default(),
+                probations: Default::default(),
                 replicas: 0,
                 logs: LogLoad::default(),
                 out: Vec::new(),

@@ -275,6 +275,15 @@ pub enum Observation {
         /// The replica.
         node: NodeId,
     },
+    /// A node is on probation, or on a longer one than before.
+    ProbationBegan {
+        /// The group that has noticed it first.
+        group: GroupId,
+        /// The node.
+        node: NodeId,
+        /// Its probation.
+        probation: fulcrum_replication::Probation,
+    },
     /// A replica joined the in-sync set.
     Admitted {
         /// The group.

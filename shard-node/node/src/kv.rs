@@ -71,7 +71,7 @@ use cuts::Cuts;
 use expiry_tick::ExpiryTicker;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::ordered::{Body, StateSize};
-use fulcrum_replication::{Input, Message, RETAIN_BYTES, Rooms};
+use fulcrum_replication::{Input, Message, Probations, RETAIN_BYTES, Rooms};
 use fulcrum_storage::{BatchId, Fullness, Store};
 use fulcrum_types::{Answered, NodeId, Now, RequestError, TransactionId};
 use late_forks::{check_late_fork, detect_late_fork};
@@ -111,6 +111,8 @@ pub(crate) struct KeyValueService {
     scrub: Scrub,
     /// The rooms that the core knows.
     rooms: Rooms,
+    /// The probations that the core has last received.
+    probations: Probations,
 }
 
 /// One tick of the node.
@@ -155,6 +157,7 @@ impl KeyValueService {
             hot_slots: HotSlots::default(),
             scrub: Scrub::default(),
             rooms: Rooms::default(),
+            probations: Probations::default(),
         }
     }
 
@@ -183,6 +186,7 @@ impl KeyValueService {
             self.rooms = node.room_reports.rooms().clone();
             self.replica.log.input(Input::Rooms(self.rooms.clone()));
         }
+        self.pass_probations(node);
         self.control(node, now, Input::Tick { disk_healthy: tick.disk_healthy })?;
         if !self.replica.log.is_halted() {
             self.run_background_tasks(node, now, tick)?;
@@ -195,6 +199,14 @@ impl KeyValueService {
         self.replica.release_dirty_keys();
         self.replica.log.clear_leftovers(&mut node.io);
         Ok(())
+    }
+
+    /// Tells the core what the other groups of this node have found.
+    fn pass_probations(&mut self, node: &NodeContext) {
+        if self.probations != node.io.probations {
+            self.probations = node.io.probations.clone();
+            self.replica.log.input(Input::Probations(self.probations.clone()));
+        }
     }
 
     /// Runs the tasks that can propose commands.

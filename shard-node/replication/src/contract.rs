@@ -6,6 +6,7 @@ mod effect;
 mod input;
 mod message;
 mod options;
+mod probation;
 mod quiescence;
 mod rooms;
 mod status;
@@ -17,6 +18,8 @@ pub use input::{
 };
 pub use message::{Header, Message, Seal};
 pub use options::{Options, RETAIN_BYTES, SlowLimits};
+pub(crate) use probation::Lapse;
+pub use probation::{Probation, ProbationCause, Probations};
 pub use quiescence::{Contact, Idle, IdleState, ListedGroup, NodeHeartbeat};
 pub use rooms::{Room, Rooms};
 pub use status::{HardState, PeerStatus, ProbedReplica, Status};

@@ -23,7 +23,7 @@
 //! 2. *A backup is silent, disconnected or lags.* The primary removes it from the in-sync set by compare-and-swap.
 //!    Commits wait for the backup until that change has succeeded (rule "joint quorum"). The backup becomes a learner
 //!    and catches up from the log or from a snapshot. Once the learner holds all committed entries, the primary adds it
-//!    to the set again.
+//!    to the set again, unless it is on probation.
 //! 3. *The primary is silent or disconnected.* A backup that acknowledges a heartbeat promises not to take over for a
 //!    short time. The primary's lease ends before these promises do. When a member suspects the primary and its
 //!    promises have ended, it tries to become primary of the next epoch by compare-and-swap. The winner records on disk
@@ -63,6 +63,7 @@
 //! | `TakeOver` | primary to its successor | the lease is given up; take over now (rule "hand-over") |
 //! | `RequestVote`, `Vote` | candidate to voters, and back | end of the log (`raft`, `paxos`) |
 //! | `Fetch`, `Fetched` | winner of an election to a voter, and back | entries that the winner lacks (`paxos`) |
+//! | `Probation` | primary to all replicas | a node has relapsed (rule "probation") |
 //! | `NodeHeartbeat` | between nodes | the heartbeats of all idle groups, or their acknowledgements |
 //!
 //! Messages can be lost, duplicated, reordered and delayed. Each carries the sender's epoch, configuration version,

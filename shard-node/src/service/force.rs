@@ -256,6 +256,7 @@ mod tests {
             in_sync: true,
             matched: Index::ZERO,
             silent_for: MEMBER_SILENCE_MAX * 2,
+            probation: Default::default(),
             lag_entries: 0,
             lag: Duration::ZERO,
             snapshot: false,

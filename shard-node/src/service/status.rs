@@ -152,6 +152,7 @@ fn group_to_wire(status: &GroupStatus, node: NodeId, is_damaged: bool) -> Group 
         lag_entries: peer.lag_entries,
         lag_ms: millis(peer.lag),
         silent_ms: millis(peer.silent_for),
+        probation_ms: millis(peer.probation),
         ..Replica::default()
     });
 

@@ -99,6 +99,8 @@ fulcrum_server::declare_metrics! {
             "1 while this node is the primary of the group and serves requests.",
         majority_lost: IntGaugeVec[keyspace, group] =
             "1 while this node cannot reach a majority of the voters, otherwise 0. `raft` and `paxos` only.",
+        replicas_on_probation: IntGaugeVec[peer] =
+            "Groups that this node leads, and whose replica on the peer is on probation.",
         replication_lag_entries: IntGaugeVec[keyspace, peer] =
             "Current replication lag in log entries: the maximum over the peer's replicas in the keyspace.",
         replication_lag_seconds: GaugeVec[keyspace, peer] =
@@ -244,6 +246,7 @@ impl NodeMetrics {
             | Observation::MembersLostData { .. }
             | Observation::MajorityChanged { .. }
             | Observation::WaitsAfterRestart { .. }
+            | Observation::ProbationBegan { .. }
             | Observation::ReplicaRemoved { .. } => {}
         }
     }

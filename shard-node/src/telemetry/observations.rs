@@ -47,6 +47,10 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
         }
 
         // Roles and elections.
+        Observation::ProbationBegan { node, probation, .. } => {
+            let length = probation.length();
+            tracing::warn!(%node, cause = ?probation.cause, ?length, "a node is on probation; check its network and disk");
+        }
         Observation::RoleChanged { group, was, role, epoch } => {
             tracing::info!(%group, keyspace, %was, %role, %epoch, "role changed");
         }
@@ -129,6 +133,7 @@ pub(crate) fn group_of(observation: &Observation) -> GroupId {
         | Observation::FirstAcknowledgement { group, .. }
         | Observation::Evicted { group, .. }
         | Observation::Admitted { group, .. }
+        | Observation::ProbationBegan { group, .. }
         | Observation::CertificateOpened { group, .. }
         | Observation::DivergenceRecorded { group, .. }
         | Observation::SnapshotStarted { group, .. }

@@ -1,8 +1,10 @@
 //! The faults of a run.
 //!
 //! `injection` starts random faults: `crashes`, `partitions`, and faults of disks and clocks. Features add
-//! [`lasting`] faults, a node [`without_store`], and changes of the mode. Scripts aim [`scripted`] faults at requests.
+//! [`lasting`] faults, a [`flapping`] node, a node [`without_store`], and changes of the mode. Scripts aim [`scripted`]
+//! faults at requests.
 
+pub mod flapping;
 pub mod lasting;
 pub mod limited_disks;
 pub mod scripted;

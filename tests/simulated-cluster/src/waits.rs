@@ -5,6 +5,7 @@
 mod known_faults;
 mod limits;
 mod planned_changes;
+mod probation;
 mod routers;
 mod sick_nodes;
 mod table;

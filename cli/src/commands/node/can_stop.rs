@@ -3,8 +3,8 @@
 //!
 //! The check reserves nothing. The caller must stop one node or machine at a time.
 //!
-//! A replica is **missing** if it is down, damaged, not in sync, silent, lagging or copying its change history. For
-//! example, a group has replicas on n1, n2 and n3, and n2 is down. Then n1 and n3 cannot stop, but n2 can.
+//! A replica is **missing** if it is down, damaged, not in sync, silent, lagging, on probation or copying its change
+//! history. For example, a group is on n1, n2 and n3, and n2 is down. Then n1 and n3 cannot stop, but n2 can.
 //!
 //! Below, `stopping` lists the ids of the nodes to stop together. An empty list asks whether any one node can stop.
 
@@ -80,6 +80,8 @@ fn refusal(subject: &str, obstacles: &Obstacles, stopping: &[u64]) -> CliError {
     let share_a_machine = obstacles.nodes.iter().any(|node| stopping.contains(node));
     let (state, remedy) = if share_a_machine {
         ("would be missing together", "wait until placement has separated the replicas")
+    } else if obstacles.probation_ms > 0 {
+        ("are on probation or behind", "repair these nodes, and wait until their probation has ended")
     } else {
         ("are down or behind", "start these nodes, or wait until their replicas have caught up")
     };
@@ -141,6 +143,8 @@ struct Obstacles {
     groups: u64,
     /// The nodes of their missing replicas.
     nodes: Vec<u64>,
+    /// The longest remaining probation of these replicas.
+    probation_ms: u64,
 }
 
 /// Finds the groups that would lose a serving replica while another one is missing.
@@ -153,6 +157,7 @@ fn find_obstacles(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping: 
     let additional = additional_learners(status);
 
     let mut groups = 0;
+    let mut probation_ms = 0;
     let mut nodes = BTreeSet::new();
     for group in &status.groups {
         let replicas = group.replicas.iter().filter(|replica| !additional.contains(&(group.id, replica.node)));
@@ -174,10 +179,11 @@ fn find_obstacles(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping: 
 
         if !missing.is_empty() {
             groups += 1;
+            probation_ms = missing.iter().map(|replica| replica.probation_ms).fold(probation_ms, u64::max);
             nodes.extend(missing.iter().map(|replica| replica.node));
         }
     }
-    Obstacles { groups, nodes: nodes.into_iter().collect() }
+    Obstacles { groups, nodes: nodes.into_iter().collect(), probation_ms }
 }
 
 /// Returns the group and the node of each learner whose group has enough members without it.
@@ -204,6 +210,7 @@ fn is_current(group: &GroupStatus, replica: &ReplicaStatus, silence_max_ms: u64)
         && matches!(replica.role(), Role::Primary | Role::Backup | Role::Peer)
         && replica.silent_ms <= silence_max_ms
         && (replica.lag_entries == 0 || replica.lag_ms <= LAG_MAX_MS)
+        && replica.probation_ms == 0
         && !awaits_history(group, replica)
 }
 
@@ -244,7 +251,8 @@ mod tests {
     #[test]
     fn a_replica_that_is_down_out_of_sync_or_behind_keeps_only_its_peers_running() {
         assert_eq!((needed(&cluster()), obstacles(&cluster(), &[])), (vec![], (0, vec![])));
-        let faults: [fn(&mut GroupStatus); 6] = [
+        let faults: [fn(&mut GroupStatus); 7] = [
+            |group| group.replicas[0].probation_ms = 1,
             |group| group.replicas[0].reachable = false,
             |group| group.in_sync = vec![2, 3],
             |group| group.replicas[0].role = Role::Unspecified.into(),

@@ -252,6 +252,14 @@ fn a_sync_group_names_the_silent_members_that_it_waits_for() {
 }
 
 #[test]
+fn a_group_names_its_replica_on_probation() {
+    let mut status = sample();
+    status.groups[0].replicas.iter_mut().find(|replica| replica.node == 2).unwrap().probation_ms = 1;
+    let shown = render(&status, Paint::plain());
+    assert!(shown.contains("n2 on probation"), "{shown}");
+}
+
+#[test]
 fn only_a_group_that_accepts_writes_is_ok() {
     let status = sample();
     let mut group = GroupStatus { mode: v1::Mode::Raft.into(), ..status.groups[0].clone() };

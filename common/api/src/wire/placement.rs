@@ -11,6 +11,8 @@ pub fn measurements<'a>(reports: impl IntoIterator<Item = (&'a NodeId, &'a NodeS
     let mut measured = Measurements::default();
     for (node, report) in reports {
         add_report(&mut measured, *node, report);
+        let peers = report.groups.iter().flat_map(|group| &group.replicas);
+        measured.on_probation.extend(peers.filter(|peer| peer.probation_ms > 0).map(|peer| NodeId(peer.node)));
     }
     separate_quotas(&mut measured);
     measured

@@ -112,9 +112,12 @@ pub(crate) fn living_members(cluster_state: &ClusterState, group: &GroupEntry) -
     members.filter(|node| cluster_state.is_alive(*node) && group.configuration.replicas.contains(node))
 }
 
-/// The living members that can take the primary role. A member with a full disk would hand it over again.
+/// The living members that can take the primary role. A member with a full disk would hand it over again, and one on
+/// probation would lose it again.
 pub(crate) fn electable_members(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
-    living_members(cluster_state, group).filter(|node| !cluster_state.measured.is_full(*node))
+    let measured = &cluster_state.measured;
+    living_members(cluster_state, group)
+        .filter(|node| !measured.is_full(*node) && !measured.on_probation.contains(node))
 }
 
 /// Replicas that are not in sync, on nodes with a valid lease. A group has none before it is founded, or while all its

@@ -12,7 +12,7 @@ use crate::placement::choose::{Load, count_machines};
 use fulcrum_types::codec::millis;
 use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, NodeId, Rate, SlotSet, Traffic};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Upper limit of [`PlacementTimeouts::rebuilds`].
@@ -49,6 +49,8 @@ pub struct Measurements {
     pub contents: BTreeMap<GroupId, Contents>,
     /// The disk of each node. A missing node counts as unlimited.
     pub disks: BTreeMap<NodeId, DiskReport>,
+    /// The nodes that are on probation in any group.
+    pub on_probation: BTreeSet<NodeId>,
 }
 
 /// What a node reports about its disk.

@@ -344,14 +344,15 @@ impl<'a> Turn<'a> {
                 return None;
             }
 
-            // Prefer a successor in the primary zone, and then the node with the fewest primaries.
+            // Prefer a reliable successor, then one in the primary zone, and then the node with the fewest primaries.
+            let on_probation = &self.cluster_state.measured.on_probation;
             let is_outside = |node: NodeId| !self.cluster_state.is_in_primary_zone(group, node);
             let primaries =
                 |node| self.competing_primaries(group, node) + successors.iter().filter(|to| **to == node).count();
             let to = self
                 .other_staying_members(group, from)
                 .filter(|node| !self.cluster_state.measured.is_full(*node))
-                .min_by_key(|node| (is_outside(*node), primaries(*node), *node))?;
+                .min_by_key(|node| (on_probation.contains(node), is_outside(*node), primaries(*node), *node))?;
             successors.push(to);
             Some(Shift { group: *id, from, to })
         })

@@ -135,6 +135,22 @@ pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
     Some(Problem::new("under-replicated", Warning, what, effect).about_groups(&groups))
 }
 
+/// Nodes that have repeatedly delayed their groups.
+pub(super) fn on_probation(view: &View<'_>) -> Vec<Problem> {
+    view.snapshot.nodes.iter().filter_map(|node| probation_of(view, node.id)).collect()
+}
+
+fn probation_of(view: &View<'_>, node: u64) -> Option<Problem> {
+    let left_ms = |group: &Group| group.replica(node).map_or(0, |replica| replica.probation_ms);
+    let groups = groups_where(view, |group| left_ms(group) > 0)?;
+    let seconds = groups.iter().map(|group| left_ms(group)).max()?.div_ceil(1000);
+
+    let what = format!("n{node} is on probation, because it was slow or repeatedly silent.");
+    let effect = format!("Its groups have less redundancy until it has been healthy for another {seconds} s.");
+    let problem = Problem::new("probation", Warning, what, effect).runbook("under-replicated");
+    Some(problem.about_groups(&groups).about_node(node))
+}
+
 /// Groups with a replica that reports no role, although its node answers.
 pub(super) fn damaged(view: &View<'_>) -> Option<Problem> {
     let groups = groups_where(view, |group| {

@@ -95,6 +95,7 @@ fn each_reason_for_rejected_writes_has_its_own_problem() {
     let no_majority = |group: &mut Group| (group.ready, group.missing_voters) = (false, vec![1, 2]);
     assert_eq!(first(no_majority), "majority-lost");
     assert_eq!(first(|group| group.replicas[1].lag_ms = 6_000), "replication-lag");
+    assert_eq!(first(|group| group.replicas[1].probation_ms = 1), "probation");
 }
 
 #[test]

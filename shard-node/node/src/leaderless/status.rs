@@ -67,6 +67,7 @@ impl LeaderlessService {
             in_sync: peer.in_sync,
             matched: Index::ZERO,
             silent_for: peer.silent,
+            probation: Default::default(),
             lag_entries: peer.backlog,
             lag: peer.blocking,
             snapshot: false,

@@ -5,8 +5,9 @@
 
 use super::commit_notices::CommitNotices;
 use crate::event::{Observation, Output};
+use fulcrum_replication::{Probation, Probations};
 use fulcrum_storage::{SNAPSHOT_PART_BYTES, StorageError, Store};
-use fulcrum_types::NodeId;
+use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 
 /// The share of a transfer holds this many pages, so that the sender need not wait for each confirmation.
@@ -30,6 +31,8 @@ pub(crate) struct NodeIo {
     pub(crate) logs: LogLoad,
     /// The commit notices that wait for another message to their peer.
     pub(crate) commit_notices: CommitNotices,
+    /// The probations that any replica of this node has decided or heard of.
+    pub(crate) probations: Probations,
     /// Outputs for the node's environment, in order.
     pub(crate) out: Vec<Output>,
 }
@@ -64,6 +67,14 @@ impl NodeIo {
     /// Whether the memory allows another page for this peer.
     pub(crate) fn may_send_to(&self, peer: NodeId) -> bool {
         self.logs.unconfirmed.get(&peer).is_none_or(|bytes| *bytes <= self.transfer_bytes)
+    }
+
+    /// Records a probation for all replicas. Only the first group that begins or lengthens it causes an observation.
+    pub(super) fn note_probation(&mut self, group: GroupId, node: NodeId, probation: Probation) {
+        let known_relapses = self.probations.current(node, probation.since).map_or(0, |known| known.relapses);
+        if self.probations.extend(node, probation) && probation.relapses > known_relapses {
+            self.observe(Observation::ProbationBegan { group, node, probation });
+        }
     }
 
     /// Emits an observation for metrics and logs.

@@ -35,6 +35,7 @@ impl ReplicatedLog {
             }
             Effect::Send { to, message, after } => self.send(io, to, message, after),
             Effect::AnnounceCommit { to, message } => io.commit_notices.hold(now.mono, to, group, message),
+            Effect::Probation { node, probation } => io.note_probation(group, node, probation),
             Effect::Commit { through } => {
                 debug_assert!(through <= self.history.last(), "committed entries must be in the log");
                 self.commit = self.commit.max(through);

@@ -301,6 +301,13 @@ pub enum Effect {
         /// The node.
         node: NodeId,
     },
+    /// Share a probation with the other replicas of this node, by [`super::Input::Probations`].
+    Probation {
+        /// The node that has lapsed.
+        node: NodeId,
+        /// Its probation.
+        probation: super::Probation,
+    },
     /// Keep compacted entries on disk, until this effect names others or the state is replaced.
     KeepEntries {
         /// The entries after this index stay. `None` releases all.

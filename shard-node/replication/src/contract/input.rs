@@ -248,6 +248,8 @@ pub enum Input {
     },
     /// The room on a disk has changed. A primary goes on without full replicas if it can (rule "full disks").
     Rooms(super::Rooms),
+    /// The probations that all replicas of this node have [reported](super::Effect::Probation).
+    Probations(super::Probations),
     /// A suspended peer needs a snapshot, because only a smaller state can give its disk room again.
     SnapshotRequested {
         /// The peer.

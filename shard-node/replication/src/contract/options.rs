@@ -16,8 +16,7 @@ pub struct SlowLimits {
     pub remove_after: Duration,
     /// A replica that was removed for being slow counts as fast again while its delay stays below this limit.
     pub return_below: Duration,
-    /// A removed replica rejoins the in-sync set after it has been fast for this long. The wait doubles, up to 16 times
-    /// this value, if the replica becomes slow again soon after it rejoins.
+    /// The [probation](super::Probation) of a slow replica. All other probations are multiples of it, up to 3 times.
     pub return_after: Duration,
 }
 

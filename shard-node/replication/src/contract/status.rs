@@ -67,6 +67,8 @@ pub struct PeerStatus {
     pub lag: Duration,
     /// Whether the primary is sending a snapshot to the peer.
     pub snapshot: bool,
+    /// For how much longer the peer is on probation. Zero if it is not.
+    pub probation: Duration,
 }
 
 /// A replica's view of itself and its group.

@@ -2,8 +2,10 @@
 //!
 //! The order of the variants and of their fields is part of the encoding.
 
-use crate::contract::{NodeHeartbeat, Room, Seal, SnapshotChunk, TransferId};
-use fulcrum_types::{BootId, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, Mono, ReplicatedTime};
+use crate::contract::{NodeHeartbeat, ProbationCause, Room, Seal, SnapshotChunk, TransferId};
+use fulcrum_types::{
+    BootId, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, Mono, NodeId, ReplicatedTime,
+};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -295,4 +297,13 @@ pub enum Body {
     StateSize(StateSize),
     /// Answers [`Body::StateSize`]: the smaller state would give the sender's disk room. The runner handles this message.
     SnapshotRequest,
+    /// Primary to all replicas: the probation of a node begins now. A later primary thus knows it.
+    Probation {
+        /// The node.
+        node: NodeId,
+        /// The kind of its lapse.
+        cause: ProbationCause,
+        /// Number of its relapses.
+        relapses: u8,
+    },
 }

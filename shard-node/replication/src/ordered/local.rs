@@ -16,6 +16,7 @@ mod invariants;
 mod metadata;
 mod mode_change;
 mod placeholders;
+mod probation;
 mod restart;
 
 pub(super) use mode_change::ModeFencing;
@@ -27,7 +28,7 @@ use super::replicated_time::GroupTime;
 use super::snapshot::Transfers;
 use super::wall::WallClocks;
 use crate::contract::{
-    Effect, HardState, Header, LogChange, Message, Options, RestoredState, Rooms, SnapshotMeta, TransferId,
+    Effect, HardState, Header, LogChange, Message, Options, Probations, RestoredState, Rooms, SnapshotMeta, TransferId,
 };
 use durability::Durability;
 use epochs::EpochClaims;
@@ -60,6 +61,7 @@ pub(crate) struct LocalState {
     granted_until: Mono,
 
     pub(super) rooms: Rooms,
+    pub(super) probations: Probations,
     pub(super) wall_clocks: WallClocks,
     pub(super) time: GroupTime,
     pub(super) transfers: Transfers,
@@ -132,6 +134,7 @@ impl LocalState {
             restart,
             granted_until: if may_have_granted { now.mono + options.lease } else { Mono::default() },
             rooms: Rooms::default(),
+            probations: Probations::default(),
             wall_clocks: WallClocks::new(now, &options),
             time,
             transfers: Transfers::default(),

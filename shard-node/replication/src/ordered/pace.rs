@@ -1,4 +1,4 @@
-//! Slow disks. A member that delays commits leaves the in-sync set until it is fast again.
+//! Slow disks. A member that delays commits leaves the in-sync set and is on probation.
 //!
 //! The primary measures how long each replica, including itself, takes to persist an entry. A replica's delay is how
 //! much longer it takes than the fastest quorum. If all replicas are equally slow, the cause is load, and none of them
@@ -11,16 +11,10 @@
 //! | --- | --- |
 //! | delaying | the delay exceeds `remove_above` |
 //! | slow | the replica has been delaying for `remove_after` |
-//! | excluded | it was slow, and its delay has not yet stayed within `return_below` for `return_after` |
-//!
-//! A *relapse* soon after an exclusion doubles the next one.
 
 use crate::contract::SlowLimits;
 use fulcrum_types::{Index, Mono};
 use std::time::Duration;
-
-/// How often the time can double for which a slow replica stays out of the in-sync set.
-const MAX_DOUBLINGS: u32 = 4;
 
 /// Measurements that are further apart than this are not averaged. In a quiet group, one slow write would otherwise
 /// make a replica count as slow for several more writes.
@@ -34,10 +28,6 @@ pub(crate) struct Pace {
     average: Option<Average>,
     /// Since when the replica has delayed commits without interruption.
     slow_since: Option<Mono>,
-    /// Earliest time at which the replica may rejoin the in-sync set.
-    excluded_until: Option<Mono>,
-    /// How many times in a row the replica became slow again soon after it was allowed to rejoin the in-sync set.
-    relapses: u32,
 }
 
 /// An entry on its way to the replica's disk.
@@ -90,44 +80,15 @@ impl Pace {
         if now.since(average.updated) < limits.remove_after { Some(average.time) } else { None }
     }
 
-    /// Compares the replica with the `usual` time of its group, and decides how long it must stay out of the set.
-    pub(super) fn judge(&mut self, now: Mono, usual: Duration, limits: &SlowLimits) {
+    /// Compares the replica with the `usual` time of its group, and returns its delay.
+    pub(super) fn judge(&mut self, now: Mono, usual: Duration, limits: &SlowLimits) -> Duration {
         let delay = self.recent_average(now, limits).unwrap_or_default().saturating_sub(usual);
         if delay > limits.remove_above {
             self.slow_since.get_or_insert(now);
         } else {
             self.slow_since = None;
         }
-
-        // An excluded replica must be fast during the whole exclusion.
-        if self.is_excluded(now) {
-            if delay > limits.return_below {
-                self.excluded_until = Some(now + self.exclusion(limits));
-            }
-            return;
-        }
-
-        // A replica that has become slow is excluded. It has relapsed if its last exclusion ended recently.
-        if self.is_slow(now, limits) {
-            let is_relapse = self.excluded_until.is_some_and(|until| now.since(until) < self.exclusion(limits) * 2);
-            if is_relapse {
-                self.relapses += 1;
-            } else if self.excluded_until.is_some() {
-                self.relapses = 0;
-            }
-            self.excluded_until = Some(now + self.exclusion(limits));
-        }
-    }
-
-    /// For how long a slow replica stays out of the in-sync set.
-    fn exclusion(&self, limits: &SlowLimits) -> Duration {
-        limits.return_after * (1 << self.relapses.min(MAX_DOUBLINGS))
-    }
-
-    /// Counts the replica as neither slow nor excluded.
-    pub(super) fn clear_verdict(&mut self) {
-        self.slow_since = None;
-        self.excluded_until = None;
+        delay
     }
 
     pub(super) fn reset_slow_timer(&mut self) {
@@ -146,10 +107,5 @@ impl Pace {
 
     pub(super) fn is_slow_for(&self, now: Mono, time: Duration) -> bool {
         self.slow_since.is_some_and(|since| now.since(since) >= time)
-    }
-
-    /// Whether the replica must still stay out of the in-sync set.
-    pub(super) fn is_excluded(&self, now: Mono) -> bool {
-        self.excluded_until.is_some_and(|until| now < until)
     }
 }

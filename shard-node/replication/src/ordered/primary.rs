@@ -23,6 +23,7 @@ mod replicate;
 mod responses;
 mod retention;
 mod round_trip;
+mod silences;
 mod slow_disks;
 mod snapshots;
 mod time;
@@ -56,6 +57,8 @@ pub(crate) struct Primary {
     next_read: Mono,
     /// Earliest time at which this primary hands over because its disk is full.
     next_full_hand_over: Mono,
+    /// Until when this primary tries to hand over because its own node keeps lapsing.
+    yield_before: Option<Mono>,
 
     /// Index of this epoch's no-op. Once it is committed, all inherited entries are committed as well (rule
     /// "new epoch").
@@ -100,6 +103,7 @@ impl Primary {
             next_heartbeat: now.mono + local.options().heartbeat,
             next_read: now.mono,
             next_full_hand_over: now.mono,
+            yield_before: None,
             noop,
             is_ready: false,
             barrier: noop,
@@ -178,6 +182,7 @@ impl Primary {
         }
 
         self.tend_own_room(local, now, effects);
+        self.tend_own_lapses(local, now, effects);
         self.tend_pace(local, now, effects);
         self.advance(local, now, effects);
     }

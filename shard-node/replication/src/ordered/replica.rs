@@ -4,6 +4,7 @@ mod epochs;
 mod messages;
 mod quiescence;
 mod reads;
+mod stalled_primary;
 mod transfers;
 mod voting;
 
@@ -12,6 +13,7 @@ use super::local::LocalState;
 use super::primary::{Primary, reject_proposals};
 use crate::contract::{Effect, Idle, Input, Options, ProposalError, Replica, RestoredState, Status};
 use fulcrum_types::{Index, Mono, NodeId, Now, ReplicatedTime, Role, WriteId};
+use stalled_primary::StalledPrimary;
 use std::time::Duration;
 
 /// One replica of one group in the modes `sync`, `async`, `raft` and `paxos`.
@@ -22,6 +24,8 @@ pub struct OrderedReplica {
     primary: Option<Primary>,
     /// State as a backup, including its promises. The promises stay valid when the role changes.
     backup: Backup,
+    /// The primary against which this replica has last campaigned, if it was silent with an open connection.
+    stalled_primary: Option<StalledPrimary>,
 }
 
 impl OrderedReplica {
@@ -32,7 +36,7 @@ impl OrderedReplica {
         debug_assert_eq!(options.validate(), Ok(()));
         let local = LocalState::restore(options, restored, now);
         let backup = Backup::after_start(&local, now.mono);
-        Self { local, primary: None, backup }
+        Self { local, primary: None, backup, stalled_primary: None }
     }
 
     /// Handles an input. An arm that names a role applies only in that role.
@@ -65,6 +69,7 @@ impl OrderedReplica {
                 self.on_snapshot_part(now, to, transfer, chunk, effects)
             }
             (Input::Rooms(rooms), _) => local.rooms = rooms,
+            (Input::Probations(probations), _) => local.probations = probations,
             (Input::SnapshotRequested { by }, Some(primary)) => primary.offer_snapshot(local, now.mono, by, effects),
             (Input::MakeRoom { from, offer }, None) => self.backup.make_room(local, from, &offer, effects),
             (Input::AbandonSnapshot, _) => self.backup.abandon_snapshot(),

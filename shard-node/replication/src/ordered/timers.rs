@@ -10,6 +10,8 @@ pub(super) const RENEWAL_HEARTBEATS: u32 = 2;
 pub(super) const SILENT_HEARTBEATS: u32 = 3;
 /// A peer answers promptly if it does so within this many heartbeat intervals.
 pub(super) const PROMPT_HEARTBEATS: u32 = 4;
+/// A primary has lapsed itself if it hears no peer for this many heartbeat intervals.
+pub(super) const OWN_LAPSE_HEARTBEATS: u32 = 6;
 /// Length of a window of round-trip samples, in heartbeat intervals.
 pub(super) const WINDOW_HEARTBEATS: u32 = 5;
 /// After a local read, a backup requests read leases for this many heartbeat intervals.

@@ -20,7 +20,7 @@ fn long_search_each_planted_bug_changes_a_golden_script() {
     use fulcrum_types::planted;
     let scripts = scripts();
     let mut survivors = Vec::new();
-    for bug in planted::of("ordered") {
+    for bug in planted::of("ordered").chain(planted::of("probation")) {
         let _active = planted::activate(bug);
         match scripts.first_changed(Script::default) {
             Some(script) => println!("{bug}: {script}"),

@@ -14,6 +14,7 @@
 //! | `read NODE LEVEL` | a client read: `linearizable`, `local`, `eventual`, `session [7@e2]` or `bounded MS` |
 //! | `handover NODE [NODE]`, `force NODE`, `leave NODE` | planned hand-over, forced start, node about to stop |
 //! | `partition A B`, `isolate A` | messages from A to B are lost; all messages from and to A are lost |
+//! | `flap TIMES DOWN UP A...` | repeatedly isolates the nodes for DOWN ms, and heals all for UP ms |
 //! | `hold A B`, `release A B` | messages from A to B wait; they are delivered |
 //! | `heal` | ends `partition`, `isolate` and `blind` |
 //! | `deliver A B [twice]`, `drop A B`, `overtake A B` | delivers or loses the next message; moves the newest first |
@@ -128,6 +129,7 @@ fn group(words: &[&str]) -> Result<World, String> {
 fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
     match verb {
         "run" => world.pass(number(rest.first())?),
+        "flap" => flap(world, rest)?,
         "settle" => world.settle(),
         "announce" => world.send_commit_notices(),
         "tick" => world.tick(node(rest.first())?),
@@ -229,6 +231,18 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
         _ => return Ok(false),
     }
     Ok(true)
+}
+
+fn flap(world: &mut World, words: &[&str]) -> Result<(), String> {
+    for _ in 0..number::<u32>(words.first())? {
+        for node in words.iter().skip(3).filter(|word| **word != "silently") {
+            disturb(world, "isolate", &[node])?;
+        }
+        world.pass(number(words.get(1))?);
+        world.partitioned.clear();
+        world.pass(number(words.get(2))?);
+    }
+    Ok(())
 }
 
 /// Delivers the messages queued on a held-back link one by one, until the recipient's log reaches index `last`.
@@ -363,7 +377,8 @@ fn look(world: &World, verb: &str, rest: &[&str]) -> Result<Option<Vec<String>>,
             let peers = statuses().filter(|(n, _)| *n == id).flat_map(|(_, s)| s.peers);
             let line = |p: PeerStatus| {
                 let set = if p.in_sync { "in-sync" } else { "learner" };
-                format!("{id} sees {} {set} matched={} lag={}", p.node, p.matched, p.lag_entries)
+                let line = format!("{id} sees {} {set} matched={} lag={}", p.node, p.matched, p.lag_entries);
+                if p.probation.is_zero() { line } else { format!("{line} probation={}ms", p.probation.as_millis()) }
             };
             peers.map(line).collect()
         }

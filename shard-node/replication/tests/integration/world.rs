@@ -236,7 +236,7 @@ impl World {
                 self.snapshot_part(id, to, transfer, 0);
             }
             Effect::SnapshotNext { to, transfer, number, .. } => self.snapshot_part(id, to, transfer, number),
-            Effect::SnapshotDone { .. } => {}
+            Effect::SnapshotDone { .. } | Effect::Probation { .. } => {}
             Effect::SnapshotStage { transfer, chunk } => {
                 let from = NodeId(u64::from(chunk.data.first().copied().unwrap_or_default()));
                 if let Some(node) = self.nodes.get_mut(&id) {

@@ -54,6 +54,7 @@ impl NodeMetrics {
             &self.min_in_sync,
             &self.group_ready,
             &self.majority_lost,
+            &self.replicas_on_probation,
             &self.replication_lag_entries,
             &self.keys,
             &self.data_bytes,
@@ -113,6 +114,9 @@ impl NodeMetrics {
             entries.set(entries.get().max(gauge(peer.lag_entries)));
             let seconds = self.replication_lag_seconds.with_label_values(&labels);
             seconds.set(seconds.get().max(peer.lag.as_secs_f64()));
+            self.replicas_on_probation
+                .with_label_values(&[peer.node.to_string()])
+                .add((!peer.probation.is_zero()).into());
         }
 
         // A peer that often delays commits alone is slow.

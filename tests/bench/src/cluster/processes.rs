@@ -43,7 +43,9 @@ impl Processes {
         let mut processes = Self::start_store(sandbox, options, round_trips, credentials).await?;
         for number in 1..=u64::from(count) {
             let zone = if has_zones { (number - 1) % 3 + 1 } else { number };
-            processes.add_node(sandbox, options, number, zone).await?;
+            let node = processes.add_node(sandbox, options, number, zone).await?;
+            // Some scenarios repeat a fault of one node, and each round must begin without a probation.
+            node.environment.push(("FULCRUM__SHARD_NODE__SLOW_REPLICAS__RETURN_AFTER", "500ms".into()));
             processes.restart(Member::Node(number))?;
         }
         processes.add_router(sandbox, has_zones.then_some(A)).await?;

@@ -22,7 +22,7 @@ impl World {
         let is_violation = match observation {
             Observation::TookOver { group, .. } => self.took_over.insert(*group, self.now).is_some(),
             Observation::Evicted { .. } | Observation::TransactionResolved { on_its_own: true, .. } => true,
-            Observation::SplitAbandoned { .. } => true,
+            Observation::SplitAbandoned { .. } | Observation::ProbationBegan { .. } => true,
             _ => false,
         };
         if is_violation {

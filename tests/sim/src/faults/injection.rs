@@ -12,6 +12,9 @@ const HOUR_MS: u64 = 3_600_000;
 
 impl World {
     pub(crate) fn begin_random_faults(&mut self) {
+        if self.plan.has(Feature::FlappingMembers) {
+            self.begin_flapping();
+        }
         if !self.plan.faults.is_empty() {
             self.queue.at(self.fault_rng.range(0, self.plan.fault_every), SimulationEvent::StartFault);
         }
@@ -26,14 +29,14 @@ impl World {
         let is_drain = self.plan.has(Feature::Drains) && self.fault_rng.percent(25);
         let fault = if is_drain { Fault::Drain } else { self.fault_rng.one_of(&self.plan.faults) };
         let lasts = self.fault_rng.skewed(20 * MS, self.plan.fault_max);
-        self.inject(fault, lasts);
+        let node = self.draw_target();
+        self.inject(fault, node, lasts);
 
         let pause = self.fault_rng.skewed(10 * MS, self.plan.fault_every);
         self.queue.at(self.now + pause, SimulationEvent::StartFault);
     }
 
-    fn inject(&mut self, fault: Fault, lasts: Time) {
-        let node = self.draw_target();
+    pub(super) fn inject(&mut self, fault: Fault, node: NodeId, lasts: Time) {
         match fault {
             Fault::Crash => self.crash(node, lasts),
             Fault::CrashAll => self.crash_all(lasts),

@@ -42,6 +42,8 @@ pub enum Situation {
     CrashAsPeer,
     /// A primary crashed while it sent a snapshot.
     CrashWhileSendingSnapshot,
+    /// The probation of a node began or grew.
+    Probation,
 
     // The metadata store.
     /// A node got no response to a compare-and-swap.

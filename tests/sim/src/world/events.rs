@@ -6,6 +6,7 @@ use super::group_calls::CallEvent;
 use crate::environment::host::{Caller, SessionAttempt};
 use crate::environment::time::Time;
 use crate::faults::FaultEnd;
+use crate::faults::flapping::Flapping;
 use crate::workloads::leaderless::LeaderlessEvent;
 use crate::workloads::splits::SplitEvent;
 use crate::workloads::transactions::TransactionEvent;
@@ -104,6 +105,8 @@ pub enum SimulationEvent {
     // Faults.
     /// A random fault starts.
     StartFault,
+    /// The fault of a flapping node begins again.
+    Flap(Flapping),
     /// A fault ends.
     EndFault(FaultEnd),
     /// A node is partitioned for this duration.
@@ -181,6 +184,7 @@ impl World {
             E::Configuration(node, boot, group, stored) => self.on_configuration(node, boot, group, stored),
 
             E::StartFault => self.start_random_fault(),
+            E::Flap(flapping) => self.flap(flapping),
             E::EndFault(end) => self.end_fault(end),
             E::Isolate(..) if !self.injects_faults => {}
             E::Isolate(node, lasts) => self.isolate(node, lasts),

@@ -116,6 +116,7 @@ impl World {
         Ok(Some(match observation {
             Observation::RoleChanged { .. } => Situation::RoleChange,
             Observation::TookOver { .. } => Situation::Takeover,
+            Observation::ProbationBegan { .. } => Situation::Probation,
             Observation::DivergenceRecorded { group, .. } if self.has_unverified_epoch(*group) => {
                 Situation::DivergenceAfterUnverifiedElection
             }

@@ -17,21 +17,6 @@ fn assert_missed(meets_goal: bool, measured: impl Debug) {
 
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
-async fn a_flapping_zone_stops_sync_writes_again_and_again() {
-    let mut site = Site::start(ms(80)).await;
-    let modes = [Mode::Sync, Mode::Raft];
-    join_all(modes.map(|mode| site.create_in_zone_a(mode.name(), mode, 1))).await;
-    site.flap(Fault::ZoneCut(Zone::C), ms(12_000)).await;
-
-    let applications = modes.map(|mode| Application::start(listing_routers(Zone::A), mode.name()));
-    site.flap(Fault::ZoneCut(Zone::C), ms(24_000)).await;
-    let [sync, raft] = applications.map(|application| application.take_waits().without_service(ms(800)));
-    assert_eq!(raft, ms(0));
-    assert_missed(sync <= ms(24_000) / 20, sync);
-}
-
-#[fulcrum_simulator::test]
-#[ignore = "slow"]
 async fn a_far_scan_takes_longer_in_many_groups() {
     const ROWS: usize = 20_000;
     let site = Site::start(ms(80)).await;

@@ -79,6 +79,25 @@ fn with_more_zones_than_replicas_every_group_gets_and_keeps_a_replica_in_its_zon
 }
 
 #[test]
+fn a_node_gets_no_primary_until_its_probation_has_ended() {
+    for create in &KINDS[..2] {
+        let mut world = create(3, 3, 8, 3);
+        world.set_alive(1, false);
+        world.run_for(4);
+        world.cluster_state.measured.on_probation.insert(NodeId(1));
+        world.set_alive(1, true);
+        world.run_for(100);
+        set_primary_zone(&mut world, "z1");
+        world.run_for(100);
+        assert_eq!(world.led_by(1), 0);
+
+        world.cluster_state.measured.on_probation.clear();
+        world.run_for(40);
+        assert_eq!(world.led_by(1), 8);
+    }
+}
+
+#[test]
 fn neither_balancing_nor_a_zone_nor_a_drain_moves_a_primary_to_a_full_disk() {
     for create in &KINDS[..2] {
         let mut world = create(3, 3, 8, 3);

@@ -425,7 +425,10 @@ groups:
   - name: independent alerts
     rules:
       - alert: FulcrumUnderReplicated
-        expr: max by (cluster) (fulcrum_placement_under_replicated_groups) > 0
+        # A voter on probation stays in sync, so placement does not count it.
+        expr: |
+          max by (cluster) (fulcrum_placement_under_replicated_groups) > 0
+          or sum by (cluster) (fulcrum_shard_node_replicas_on_probation) > 0
         for: 15m
         labels: { severity: ticket }
         annotations:

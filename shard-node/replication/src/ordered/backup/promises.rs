@@ -205,7 +205,7 @@ impl Promises {
         self.election_timeout = self.election_timeout.min(self.suspects_from().max(now));
     }
 
-    pub(super) fn disconnected_at(&self) -> Option<Mono> {
+    pub(crate) fn disconnected_at(&self) -> Option<Mono> {
         self.disconnected_at
     }
 

@@ -63,11 +63,12 @@ impl Primary {
         }
 
         // Prefer a successor that may campaign now. A recently restarted one must wait for `grace`, and writes would
-        // stall meanwhile.
-        let best = self
-            .backups(local)
-            .filter(|peer| can_succeed(local, now.mono, peer, requested))
-            .max_by_key(|peer| (peer.is_past_start_grace(now.mono, local.options()), peer.persisted));
+        // stall meanwhile. One on probation would stall them again and again.
+        let merit = |peer: &&PeerProgress| {
+            let is_reliable = !local.is_on_probation(peer.node, now.mono);
+            (is_reliable, peer.is_past_start_grace(now.mono, local.options()), peer.persisted)
+        };
+        let best = self.backups(local).filter(|peer| can_succeed(local, now.mono, peer, requested)).max_by_key(merit);
         let Some(successor) = best else { return };
 
         self.hand_over = Some(HandOver { successor: successor.node, stage: Stage::AwaitingReadLeases });

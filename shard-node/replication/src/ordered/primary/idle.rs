@@ -50,6 +50,7 @@ impl Primary {
             || self.has_reads_in_flight(local)
             || self.own_disk.pace.is_delaying()
             || self.hand_over.is_some()
+            || self.yield_before.is_some()
             || local.pending_mode_change().is_some()
     }
 
@@ -58,7 +59,7 @@ impl Primary {
         for contact in contacts {
             let Some(peer) = self.peers.get_mut(&contact.from) else { continue };
             let Some(sent) = contact.returned else { continue };
-            peer.note_contact(contact, sent);
+            peer.note_contact(contact, sent, local.options());
             if self.lease.counts_promise(sent) {
                 peer.note_promise(sent, local.options().lease_for(contact.promise));
                 // The runner lists a group in a heartbeat only while the group has a lease.

@@ -5,6 +5,7 @@
 //!
 //! - It is silent or disconnected, or makes no progress.
 //! - It lags too far (`async`) or is slow (`sync`).
+//! - It is on probation, and begins to be silent or slow again.
 //! - Its data id differs from the listed one.
 //! - It is no longer a replica of the group.
 //! - Its node is about to stop, or its [disk is full](super::full_disks).
@@ -15,7 +16,7 @@
 //! The primary adds a learner to the set once the learner has persisted all committed entries in this epoch. Commits
 //! start to wait for the learner when that change is proposed. Under load, a learner that is slower than the members
 //! would never quite catch up. In `sync`, the primary therefore delays commits briefly when a learner has almost caught
-//! up.
+//! up. A learner on probation joins only if `min_in_sync` needs it (rule "probation").
 
 use super::Primary;
 use super::progress::PeerProgress;
@@ -31,7 +32,7 @@ struct Tolerance {
     silence: Duration,
     /// Whether slow or stopping members stay, because the group would fall below `min_in_sync` without them.
     keeps_slow: bool,
-    /// Whether a member stays although its connection has closed.
+    /// Whether a member stays although its connection has closed, or it has begun to relapse.
     keeps_disconnected: bool,
     /// Whether a member stays although the group should go on without its full disk.
     keeps_full: bool,
@@ -75,7 +76,7 @@ impl Tolerance {
         let options = local.options();
 
         // No tolerance keeps a member that has lost its data.
-        let is_gone = peer.is_disconnected() && !self.keeps_disconnected;
+        let is_gone = (peer.is_disconnected() || peer.is_relapsing(local, now)) && !self.keeps_disconnected;
         let is_silent = peer.silence(now) > self.silence;
         if is_gone || is_silent || peer.has_other_data_than(member) {
             return false;
@@ -87,7 +88,7 @@ impl Tolerance {
         }
         let is_stuck = peer.stalled_for(now) > options.lag_after.max(self.silence);
         let is_lagging = local.is_async() && peer.lagging_for(now) > options.lag_after;
-        let delays_commits = peer.is_leaving || peer.pace.is_slow(now, &options.slow);
+        let delays_commits = peer.is_leaving || (peer.pace.is_delaying() && is_unreliable(local, now, peer));
         !is_stuck && !is_lagging && (!delays_commits || self.keeps_slow)
     }
 }
@@ -151,10 +152,11 @@ impl Primary {
     fn track_lag(&mut self, local: &LocalState, now: Mono) {
         let configuration = local.configuration();
         let may_admit = local.changes().may_try(now) && self.hand_over.is_none();
-        let needs_slow = self.needs_slow_replicas(local, now);
+        let needs_learners = self.needs_learners(local, now);
 
         for peer in self.peers.values_mut() {
             peer.update_lag(local, now);
+            peer.was_member = peer.was_member || (peer.is_member(local) && !peer.is_catching_up());
 
             // A voter stays in the in-sync set even while it lags, so only its log shows that it has caught up.
             let is_learner = !configuration.is_in_sync(peer.node) && configuration.replicas.contains(&peer.node);
@@ -164,7 +166,7 @@ impl Primary {
             }
 
             // Commits wait briefly for a learner that is close, so that it can close the gap.
-            let is_admissible = is_learner && !peer.is_leaving && (needs_slow || !peer.pace.is_excluded(now));
+            let is_admissible = is_learner && !peer.is_leaving && (needs_learners || !is_unreliable(local, now, peer));
             if may_admit && is_admissible && peer.is_almost_caught_up(local, now) {
                 // The wait is shorter than a read lease, so it would be in vain before the leases have expired.
                 self.read_leases.withhold(now, local.options());
@@ -200,7 +202,9 @@ impl Primary {
     /// Number of these members on which the group can rely for `min_in_sync`. Nodes often fail or stop together, and the
     /// in-sync set must then stay whole, so that any two members can restart the group.
     fn count_dependable(&self, local: &LocalState, now: Mono, members: &[Member]) -> usize {
-        let silent = self.backups(local).filter(|peer| !peer.is_responsive(now, local.options()));
+        let is_silent =
+            |peer: &&PeerProgress| !peer.is_responsive(now, local.options()) || peer.is_relapsing(local, now);
+        let silent = self.backups(local).filter(is_silent);
         let last_sign_of_silent = silent.map(PeerProgress::newest_heartbeat).max();
 
         // A peer must have outlived the silent members. It can take over alone only with a confirmed log.
@@ -268,16 +272,22 @@ impl Primary {
         // to list them in the loss certificate.
         let has_entries = peer.persisted >= required.max(local.log().compacted().index);
 
-        let is_fast_enough = !peer.pace.is_excluded(now) || self.needs_slow_replicas(local, now);
-        has_entries && is_fast_enough && !peer.is_leaving && peer.is_almost_caught_up(local, now)
+        let is_welcome = !is_unreliable(local, now, peer) || self.needs_learners(local, now);
+        has_entries && is_welcome && !peer.is_leaving && peer.is_almost_caught_up(local, now)
     }
 
-    /// Whether fewer than `min_in_sync` members are responsive and have room. Writes then need the replicas that were
-    /// removed for being slow.
-    pub(super) fn needs_slow_replicas(&self, local: &LocalState, now: Mono) -> bool {
-        let responsive = self.backups(local).filter(|peer| peer.is_responsive(now, local.options()));
-        let nodes = responsive.map(|peer| peer.node).chain([local.me().node]);
-        nodes.filter(|node| !local.rooms.of(*node).is_full()).count() < local.options().min_in_sync
+    /// Whether fewer than `min_in_sync` members are responsive, keep running and have room. Writes then need even the
+    /// learners that are on probation.
+    pub(super) fn needs_learners(&self, local: &LocalState, now: Mono) -> bool {
+        // A new primary trusts the members that have had no time to answer. It would otherwise admit a nearer learner.
+        let is_present = |member: &&Member| match self.peers.get(&member.node) {
+            Some(peer) => {
+                peer.is_responsive(now, local.options()) && !peer.is_leaving && !peer.has_other_data_than(**member)
+            }
+            None => !local.is_leaving(),
+        };
+        let present = local.configuration().in_sync.iter().filter(is_present);
+        present.filter(|member| !local.rooms.of(member.node).is_full()).count() < local.options().min_in_sync
     }
 
     /// Whether all replicas are in the in-sync set, are responsive, and lack at most a few entries.
@@ -314,6 +324,11 @@ impl Primary {
         }
         self.propose_configuration(local, now, next, effects);
     }
+}
+
+/// Whether the group is faster without a peer. That never holds for a voter, because no commit waits for it alone.
+fn is_unreliable(local: &LocalState, now: Mono, peer: &PeerProgress) -> bool {
+    !local.is_voting() && (local.is_on_probation(peer.node, now) || peer.pace.is_slow(now, &local.options().slow))
 }
 
 /// The entry that the in-sync set has for a node, with any data id.

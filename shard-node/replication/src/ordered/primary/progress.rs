@@ -18,7 +18,9 @@ use crate::contract::{Contact, Effect, Header, Options, PeerStatus};
 use crate::ordered::local::LocalState;
 use crate::ordered::pace::Pace;
 use crate::ordered::snapshot::Outgoing;
+use crate::ordered::timers::SILENT_HEARTBEATS;
 use fulcrum_types::{BootId, ConfigVersion, DataId, Index, Member, Mono, NodeId, Now};
+use std::ops::Range;
 use std::time::Duration;
 
 /// How the primary sends entries to a peer.
@@ -62,6 +64,8 @@ pub(super) struct PeerProgress {
     pub(super) is_leaving: bool,
     /// Whether the peer's incarnation has confirmed its log, so that it could take over without another member.
     pub(super) is_log_confirmed: bool,
+    /// Whether the peer has been a member that follows the log, at any time since its last lapse.
+    pub(super) was_member: bool,
     /// How fast the peer's disk is.
     pub(super) pace: Pace,
 
@@ -93,6 +97,8 @@ struct Liveness {
     round_trip: RoundTrip,
     /// When the peer last answered after a silence of several heartbeats.
     returned_at: Mono,
+    /// The last [gap](PeerProgress::last_gap) that has ended.
+    gap: Range<Mono>,
     /// When the runner last reported that the connection to the peer cannot be opened.
     disconnected_at: Option<Mono>,
     /// When the peer first answered in this epoch.
@@ -139,6 +145,7 @@ impl PeerProgress {
             awaited_snapshot: None,
             is_leaving: false,
             is_log_confirmed: false,
+            was_member: false,
             pace: Pace::default(),
 
             next,
@@ -162,6 +169,7 @@ impl PeerProgress {
             lag_entries: self.missing_entries(local),
             lag: now.since(self.lag.behind_since.unwrap_or(now)),
             snapshot: self.receives_snapshot(),
+            probation: local.probation_left(self.node, now).unwrap_or_default(),
         }
     }
 
@@ -214,6 +222,7 @@ impl PeerProgress {
         self.read_lease_requested_at = None;
         self.pace = Pace::default();
         self.is_leaving = false;
+        self.was_member = false;
         self.is_log_confirmed = false;
         self.abort_transfer(effects);
     }
@@ -246,6 +255,8 @@ impl PeerProgress {
             if self.silence(now) > options.prompt_within() {
                 self.liveness.returned_at = now;
             }
+            self.was_member &= !self.is_lapsing(now, options);
+            self.liveness.gap = self.last_gap(now, options);
             self.note_heard(now);
             self.liveness.round_trip.record(now, heartbeat_ack, options);
             self.liveness.newest_heartbeat = heartbeat_ack;
@@ -253,7 +264,11 @@ impl PeerProgress {
     }
 
     /// Records that the peer's node has acknowledged the node heartbeat that was `sent` at that time.
-    pub(super) fn note_contact(&mut self, contact: &Contact, sent: Mono) {
+    pub(super) fn note_contact(&mut self, contact: &Contact, sent: Mono, options: &Options) {
+        // The acknowledgement may have waited for this node, which must not blame the other peers for that time.
+        if contact.received.since(sent) > options.heartbeat * SILENT_HEARTBEATS + self.round_trip() {
+            self.liveness.gap = sent..contact.received;
+        }
         self.liveness.last_heard = self.liveness.last_heard.max(contact.received);
         self.lag.last_progress = self.lag.last_progress.max(contact.received);
 
@@ -296,6 +311,22 @@ impl PeerProgress {
 
     pub(super) fn silence(&self, now: Mono) -> Duration {
         now.since(self.liveness.last_heard)
+    }
+
+    /// The current or the last period of several heartbeats without a response. Every lapse is also a gap.
+    pub(super) fn last_gap(&self, now: Mono, options: &Options) -> Range<Mono> {
+        let is_current = self.silence(now) > options.heartbeat * SILENT_HEARTBEATS;
+        if is_current { self.liveness.last_heard..now } else { self.liveness.gap.clone() }
+    }
+
+    /// Whether the peer has been silent for so long that clients would notice. See [`super::silences`].
+    pub(super) fn is_lapsing(&self, now: Mono, options: &Options) -> bool {
+        self.silence(now) > options.prompt_within() + self.round_trip() * 2
+    }
+
+    /// Whether the peer lapses during its probation.
+    pub(super) fn is_relapsing(&self, local: &LocalState, now: Mono) -> bool {
+        local.is_on_probation(self.node, now) && self.is_lapsing(now, local.options())
     }
 
     pub(super) fn round_trip(&self) -> Duration {

@@ -38,6 +38,7 @@ impl Primary {
         else {
             return;
         };
+        self.judge_silence(local, now, from, message, effects);
         let Some(peer) = self.peers.get_mut(&from) else { return };
 
         // A peer cannot acknowledge what this primary has not sent.
@@ -87,6 +88,7 @@ impl Primary {
     ) {
         debug_assert!(matches!(message.body, Body::Mismatch { .. }), "the message must be a mismatch");
         let Body::Mismatch { refused, try_next, heartbeat_ack, awaited_snapshot } = message.body else { return };
+        self.judge_silence(local, now, from, message, effects);
         let Some(peer) = self.peers.get_mut(&from) else { return };
         if heartbeat_ack > now.mono || peer.is_outdated(message.header, heartbeat_ack) {
             return;

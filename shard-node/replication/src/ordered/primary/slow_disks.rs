@@ -1,9 +1,10 @@
 //! Compares the disks of the replicas, by the measurements of [`crate::ordered::pace`].
 //!
-//! A slow primary hands over. [`super::membership`] removes a slow backup from the in-sync set.
+//! A slow primary hands over. A slow `sync` backup is on probation, and [`super::membership`] removes it.
 
 use super::Primary;
-use crate::contract::Effect;
+use super::progress::PeerProgress;
+use crate::contract::{Effect, Lapse, Probation, ProbationCause};
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::pace::Pace;
@@ -31,9 +32,12 @@ impl Primary {
         for peer in self.peers.values_mut() {
             if local.is_async() {
                 // In `async`, backups do not delay commits. Clear any slow state from before the change to `async`.
-                peer.pace.clear_verdict();
+                peer.pace.reset_slow_timer();
             } else {
-                peer.pace.judge(now.mono, usual, &limits);
+                let delay = peer.pace.judge(now.mono, usual, &limits);
+                if let Some(probation) = probation_of_disk(local, now.mono, peer, delay) {
+                    local.announce_probation(now, peer.node, probation, effects);
+                }
             }
         }
 
@@ -74,4 +78,22 @@ impl Primary {
         let quorum = majority_of(local.configuration().in_sync.len()).max(local.options().min_in_sync);
         times.get(quorum - 1).copied().unwrap_or(Duration::MAX)
     }
+}
+
+/// The probation that a backup with this delay earns now.
+fn probation_of_disk(local: &LocalState, now: Mono, peer: &PeerProgress, delay: Duration) -> Option<Probation> {
+    let limits = &local.options().slow;
+    let cause = ProbationCause::SlowDisk;
+    if local.is_voting() || delay <= limits.return_below {
+        return None;
+    }
+
+    // The disk must be fast during the whole probation. Each new start costs messages, so it has a minimum interval.
+    if let Some(current) = local.probations.current(peer.node, now).filter(|current| current.cause == cause) {
+        let is_due = now.since(current.since) >= local.options().silent_after;
+        return is_due.then(|| Probation::new(cause, current.relapses, now, limits));
+    }
+
+    let lapse = Lapse { cause, began: now, cost: limits.remove_after };
+    peer.pace.is_slow(now, limits).then(|| Probation::after(lapse, local.probations.last(peer.node), now, limits))
 }

@@ -211,6 +211,7 @@ impl OrderedReplica {
             return;
         }
 
+        self.note_stalled_primary(now.mono, reason);
         let has_voters = self.local.is_voting() && !matches!(reason, CampaignReason::NewGroup | CampaignReason::Forced);
         if has_voters {
             self.campaign_for_votes(now, effects);
@@ -222,7 +223,7 @@ impl OrderedReplica {
     /// Starts to lead if the configuration names this replica as primary and all its promises have ended (rule
     /// "lasting promises").
     pub(super) fn try_to_lead(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let Self { local, backup, primary: None } = self else { return };
+        let Self { local, backup, primary: None, .. } = self else { return };
 
         // Winning is not enough: the old primary's lease can last until this replica's promises end.
         let has_won = local.is_elected() && local.is_member() && !local.may_have_led_before_restart();
@@ -240,6 +241,7 @@ impl OrderedReplica {
             backup.stop_following();
             let silent_predecessor = backup.silent_predecessor(local.epoch());
             self.primary = Some(Primary::lead(local, now, silent_predecessor, effects));
+            self.blame_stalled_primary(now, effects);
         }
     }
 

@@ -9,7 +9,7 @@
 
 use super::OrderedReplica;
 use super::transfers::SnapshotProgress;
-use crate::contract::{Effect, Header, Message};
+use crate::contract::{Effect, Header, Message, Probation};
 use crate::ordered::backup::{CampaignProgress, ProbeAnswer, compare_extent};
 use crate::ordered::body::{Body, LogExtent};
 use crate::ordered::local::ModeFencing;
@@ -101,6 +101,10 @@ impl OrderedReplica {
             }
             Body::SnapshotProgress { transfer, next, has_gap } => {
                 self.on_snapshot_progress(now, from, header, SnapshotProgress { transfer, next, has_gap }, effects);
+            }
+            Body::Probation { node, cause, relapses } => {
+                let probation = Probation::new(cause, relapses, now.mono, &self.local.options().slow);
+                self.local.note_probation(node, probation, effects);
             }
 
             Body::Acknowledge { .. } => {

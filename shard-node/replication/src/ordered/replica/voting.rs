@@ -76,7 +76,7 @@ impl OrderedReplica {
     /// Writes a configuration with this replica as primary if a majority of the voters has voted for it. In `paxos`,
     /// first fetches the entries that this replica lacks.
     pub(super) fn count_votes(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let Self { local, backup, primary: None } = self else { return };
+        let Self { local, backup, primary: None, .. } = self else { return };
         if !backup.has_won_votes(local) {
             return;
         }
@@ -186,7 +186,7 @@ impl OrderedReplica {
     /// Whether this replica may vote for a candidate with this header and log (rule "one vote"). Does not check whether
     /// it has voted already.
     fn may_vote(&self, now: Mono, header: Header, last: LogPosition, given_up_at: Option<Mono>) -> bool {
-        let Self { local, backup, primary } = self;
+        let Self { local, backup, primary, .. } = self;
         let is_voter = local.is_member() && local.is_healthy(now) && !local.is_frozen();
 
         // In a planned hand-over, the old primary has released the promises for its heartbeats up to `given_up_at`.

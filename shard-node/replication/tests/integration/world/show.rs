@@ -81,6 +81,7 @@ pub fn effect(effect: &Effect) -> Option<String> {
     Some(match effect {
         Effect::Write { change: c, .. } => return change(c),
         Effect::Send { .. } | Effect::AnnounceCommit { .. } | Effect::ReadConfiguration => return None,
+        Effect::Probation { .. } => return None,
         Effect::ReadLease { node } => format!("asks whether {node} has a lease"),
         Effect::Commit { through } => format!("commits {through}"),
         Effect::Proposed { position, .. } => format!("orders {position}"),
