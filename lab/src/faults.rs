@@ -60,12 +60,13 @@ impl Lab {
         // Apply the whole state, not only the difference. Setting a fault twice has no further effect.
         for (from, to) in self.all_links() {
             match state.links.get(&(from, to)) {
-                None | Some(Link::Open) => faults.network.heal_one_way(from, to),
+                None | Some(Link::Open | Link::Flapping) => faults.network.heal_one_way(from, to),
                 Some(Link::Cut) => faults.network.partition_one_way(from, to),
                 Some(Link::Slow(delay)) => faults.network.delay_one_way(from, to, *delay),
             }
         }
 
+        faults.network.set_flapping(state.links_in(Link::Flapping).collect());
         faults.zone_network.set_faults(state.zones.clone());
         faults.network.delay_votes(state.late_votes);
 
@@ -236,9 +237,10 @@ impl Lab {
         let links = state.links.iter().map(|((from, to), link)| {
             let delay_ms = match link {
                 Link::Slow(delay) => delay.as_millis(),
-                Link::Open | Link::Cut => 0,
+                Link::Open | Link::Cut | Link::Flapping => 0,
             };
-            json!({ "from": from.0, "to": to.0, "cut": *link == Link::Cut, "delay_ms": delay_ms })
+            let flapping = *link == Link::Flapping;
+            json!({ "from": from.0, "to": to.0, "cut": *link == Link::Cut, "flapping": flapping, "delay_ms": delay_ms })
         });
 
         // It also offers a control for each zone, and a choice of topologies.

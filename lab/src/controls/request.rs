@@ -63,6 +63,7 @@ pub(super) struct LinksBody {
     /// Whether the opposite direction changes too.
     both: bool,
     cut: bool,
+    flapping: bool,
     delay_ms: u64,
 }
 
@@ -111,6 +112,7 @@ impl LinksBody {
     pub(super) fn new_state(&self) -> Result<Link, HttpError> {
         Ok(match check_range("delay_ms", self.delay_ms, &DELAY_MS)? {
             _ if self.cut => Link::Cut,
+            _ if self.flapping => Link::Flapping,
             0 => Link::Open,
             delay_ms => Link::Slow(Duration::from_millis(delay_ms)),
         })

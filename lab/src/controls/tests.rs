@@ -113,6 +113,23 @@ async fn the_lab_listens_only_on_loopback() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn flapping_links_put_their_node_on_probation() {
+    let controls = start().await;
+    let lab = &controls.lab;
+    controls.apply("links", r#"{"from":3,"both":true,"flapping":true}"#).await;
+    assert_eq!(controls.labels(), ["links of n3 flapping"]);
+    eventually!("n3 is on probation", {
+        let groups = lab.status().await.unwrap().groups;
+        groups.iter().flat_map(|group| &group.replicas).any(|replica| replica.node == 3 && replica.probation_ms > 0)
+    });
+
+    controls.apply("heal", "{}").await;
+    lab.settle().await.unwrap();
+    lab.stop().await;
+}
+
+#[fulcrum_simulator::test]
 async fn controls_break_and_heal_the_cluster() {
     let controls = start().await;
     let lab = &controls.lab;

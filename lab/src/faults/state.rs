@@ -22,6 +22,8 @@ pub enum Link {
     Open,
     /// Messages are dropped.
     Cut,
+    /// Messages are dropped for 2 s in every 4.
+    Flapping,
     /// Messages arrive after this delay, in order.
     Slow(Duration),
 }
@@ -54,6 +56,11 @@ impl FaultState {
     /// Whether a fault of this node or of its zone keeps it from the metadata store.
     pub(crate) fn lacks_metadata(&self, node: NodeId) -> bool {
         self.without_metadata.contains(&node) || self.zones.contains_key(&Zone::of(node))
+    }
+
+    /// The sender and the receiver of each link in this state.
+    pub(crate) fn links_in(&self, state: Link) -> impl Iterator<Item = (NodeId, NodeId)> {
+        self.links.iter().filter(move |(_, link)| **link == state).map(|(pair, _)| *pair)
     }
 
     /// Describes each fault in a few words. Links with the same fault share a label if possible.
@@ -101,7 +108,7 @@ impl FaultState {
             labels: self.labels(nodes),
             killed: self.killed.iter().copied().collect(),
             paused: self.paused.iter().copied().collect(),
-            cut: self.links.iter().filter(|(_, link)| **link == Link::Cut).map(|(pair, _)| *pair).collect(),
+            cut: self.links_in(Link::Cut).collect(),
         }
     }
 
@@ -109,6 +116,7 @@ impl FaultState {
     fn link_labels(&self, link: Link, nodes: &[NodeId]) -> Vec<String> {
         let effect = match link {
             Link::Slow(delay) => format!("+{} ms", delay.as_millis()),
+            Link::Flapping => "flapping".to_owned(),
             Link::Open | Link::Cut => "cut".to_owned(),
         };
 

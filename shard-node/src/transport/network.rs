@@ -1,6 +1,7 @@
 //! Simulated partitions, delays and pauses of the nodes of one process, for tests, the demo and the lab.
 
 use crate::telemetry::tap::Tap;
+use fulcrum_os::{Clock, SystemClock};
 use fulcrum_types::NodeId;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,6 +11,8 @@ use std::time::Duration;
 
 /// Interval at which a paused node checks whether it may continue.
 const PAUSE_CHECK_EVERY: Duration = Duration::from_millis(10);
+/// A flapping link fails for this long, and then works for as long.
+const FLAP_MS: u64 = 2_000;
 
 /// Controls which nodes can send messages to each other. Clones share their state, so one `Network` controls all nodes
 /// that hold a clone of it.
@@ -30,6 +33,7 @@ struct Inner {
 struct NetworkFaults {
     /// The links that drop all messages, as sender and receiver.
     partitioned: BTreeSet<(NodeId, NodeId)>,
+    flapping: BTreeSet<(NodeId, NodeId)>,
     delays: BTreeMap<(NodeId, NodeId), Duration>,
     paused: BTreeSet<NodeId>,
     late_votes: bool,
@@ -89,6 +93,11 @@ impl Network {
         });
     }
 
+    /// Replaces the links that drop all messages for 2 s in every 4. They fail together.
+    pub fn set_flapping(&self, links: BTreeSet<(NodeId, NodeId)>) {
+        self.change(|faults| faults.flapping = links);
+    }
+
     /// Stops or resumes the event loop of a node. The connections of a paused node stay open.
     pub fn set_paused(&self, node: NodeId, paused: bool) {
         self.change(|faults| if paused { faults.paused.insert(node) } else { faults.paused.remove(&node) });
@@ -108,7 +117,9 @@ impl Network {
     /// Whether messages from `from` reach `to`.
     #[must_use]
     pub fn connects(&self, from: NodeId, to: NodeId) -> bool {
-        self.faults_if_any().is_none_or(|faults| !faults.partitioned.contains(&(from, to)))
+        let Some(faults) = self.faults_if_any() else { return true };
+        let is_down = faults.flapping.contains(&(from, to)) && (SystemClock.now().wall_ms / FLAP_MS).is_multiple_of(2);
+        !is_down && !faults.partitioned.contains(&(from, to))
     }
 
     /// The delay of messages from `from` to `to`, if they have one.

@@ -86,6 +86,9 @@ pub struct Measurements {
     /// Start of the longest pause, in milliseconds after the start of the load.
     #[serde(default)]
     pub paused_at_ms: u64,
+    /// The longest pause from the start of the last fault on, in milliseconds.
+    #[serde(default)]
+    pub last_pause_ms: u64,
     /// Availability after the first fault.
     pub availability: Availability,
     /// Number of failed operations, by error code.
@@ -100,10 +103,12 @@ pub struct Measurements {
 pub fn measure(samples: &[Sample], injected: &[InjectedFault], from: u64, to: u64) -> Measurements {
     let hit: BTreeSet<GroupId> = injected.iter().flat_map(|injected| injected.led.iter().copied()).collect();
     let first_fault = injected.iter().map(|injected| injected.at).min().unwrap_or(from);
+    let last_fault = injected.iter().map(|injected| injected.at).max().unwrap_or(from);
     let pause = longest_pause(samples, from, to);
     let mut measured = Measurements {
         operations: samples.len() as u64,
         longest_pause_ms: millis(pause.length),
+        last_pause_ms: millis(longest_pause(samples, last_fault, to).length),
         paused_group: pause.group.number(),
         paused_at_ms: millis(pause.at.saturating_sub(from)),
         ..Measurements::default()

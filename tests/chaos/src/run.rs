@@ -506,6 +506,9 @@ fn missed(scenario: &Scenario, mode: Option<Mode>, outcome: &RunResult) -> Vec<S
             millis(bar)
         ));
     }
+    if let Some(bar) = bars.last_pause.map(millis).filter(|bar| measured.last_pause_ms > *bar) {
+        missed.push(format!("the last fault paused writes for {} ms; limit {bar} ms", measured.last_pause_ms));
+    }
     if bars.no_failure && !(measured.failures.is_empty() && measured.transaction_failures.is_empty()) {
         missed.push(format!(
             "failed requests: {:?}, failed transactions and leaderless requests: {:?}",

@@ -44,6 +44,8 @@ pub struct Requirements {
     pub first_ack: Option<Duration>,
     /// Maximum time in which a group acknowledges no write.
     pub pause: Option<Duration>,
+    /// Like `pause`, from the start of the last fault on.
+    pub last_pause: Option<Duration>,
     /// Whether all requests must succeed.
     pub no_failure: bool,
     /// Whether all groups must keep their primary.
@@ -100,6 +102,7 @@ const fn ms(time: u64) -> Duration {
 const NONE: Requirements = Requirements {
     first_ack: None,
     pause: None,
+    last_pause: None,
     no_failure: false,
     no_failover: false,
     error: None,
@@ -146,6 +149,14 @@ pub const ALL: &[Scenario] = &[
         PARTITION,
         NONE,
         one_way,
+    ),
+    scenario(
+        "flapping-link",
+        "a node is partitioned from the other nodes for 2 s in every 4, six times",
+        PARTITION,
+        // Without a probation, each partition would stop `sync` writes for 1 s.
+        Requirements { pause: Some(ms(5_000)), last_pause: Some(ms(800)), ..NONE },
+        flapping_link,
     ),
     Scenario {
         bars: Requirements { no_failover: true, ..NONE },

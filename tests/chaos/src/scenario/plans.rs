@@ -64,6 +64,16 @@ pub(super) fn one_way(rng: &mut Rng, _: &PlanParameters) -> Plan {
     once(rng, Fault::Partition(PartitionPeers::Nodes, way), FaultTarget::Primary, ms(4_500), ms(8_500))
 }
 
+pub(super) fn flapping_link(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
+    const FLAPS: u32 = 6;
+    let period = ms(4_000);
+    let first = about(rng, ms(1_200));
+    let target = FaultTarget::Node(NodeId(rng.u64(1..=parameters.nodes)));
+    let fault = Fault::Partition(PartitionPeers::Nodes, Direction::Both);
+    let events = (0..FLAPS).map(|flap| Event { at: first + period * flap, fault, target, lasts: Some(period / 2) });
+    Plan { events: events.collect(), load: first + period * FLAPS }
+}
+
 pub(super) fn partition_etcd(rng: &mut Rng, _: &PlanParameters) -> Plan {
     // The partition lasts 12 s, which is longer than the node's 10 s lease in the metadata store.
     once(rng, Fault::Partition(PartitionPeers::Etcd, Direction::Both), FaultTarget::Primary, ms(12_000), ms(15_000))

@@ -10,7 +10,11 @@ const ICONS = {
   isolate: "M2.5 10h4M13.5 10h4M12 4.5l-4 11",
   clock: "M10 3.8a6.2 6.2 0 1 0 0 12.4 6.2 6.2 0 0 0 0-12.4M10 7v3.2l2.2 1.3",
 };
-const EFFECTS = [["0", "cut it"], ...[1, 10, 40, 300, 1000, 2000].map((ms) => [`${ms}`, `slow it by ${limit(ms)}`])];
+const EFFECTS = [
+  ["0", "cut it"],
+  ["flap", "make it flap"],
+  ...[1, 10, 40, 300, 1000, 2000].map((ms) => [`${ms}`, `slow it by ${limit(ms)}`]),
+];
 const DIRECTIONS = [
   ["both", "in both directions"],
   ["forward", "only left to right"],
@@ -22,7 +26,7 @@ const CLIENTS = [
   [32, "32 clients"],
 ];
 
-/** What a click on a link does. The effect is a delay in milliseconds, or 0 for a cut. */
+/** What a click on a link does. The effect is a delay in milliseconds, 0 for a cut, or "flap". */
 const linkOptions = { effect: "0", direction: "both" };
 
 /** The first column of the console's matrix of replicas, with the faults and the controls of each node. */
@@ -152,6 +156,7 @@ export function links(lab, locked) {
 function link(left, right, lab, locked) {
   const faultOf = (from, to) => {
     const fault = lab.links.find((entry) => entry.from === from && entry.to === to);
+    if (fault?.flapping) return "flaps";
     return fault ? (fault.cut ? "cut" : limit(fault.delay_ms)) : "";
   };
   const forward = faultOf(left, right);
@@ -161,7 +166,8 @@ function link(left, right, lab, locked) {
   const [from, to] = linkOptions.direction === "back" ? [right, left] : [left, right];
   const both = linkOptions.direction === "both";
   const delay_ms = Number(linkOptions.effect);
-  const effect = delay_ms ? ["Slow", { delay_ms }] : ["Cut", { cut: true }];
+  const loss = linkOptions.effect === "flap" ? ["Flap", { flapping: true }] : ["Cut", { cut: true }];
+  const effect = delay_ms ? ["Slow", { delay_ms }] : loss;
   const [verb, next] = (both ? text : faultOf(from, to)) ? ["Heal", {}] : effect;
 
   const look = text.includes("cut") ? "cut" : text && "slow";
