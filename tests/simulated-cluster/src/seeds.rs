@@ -7,6 +7,7 @@ mod locks;
 mod plan;
 #[cfg(planted)]
 mod planted;
+mod process;
 mod rows;
 mod writers;
 
@@ -16,13 +17,14 @@ use fulcrum_lab::recorded::judge::Check;
 use fulcrum_simulator::{REPLAYS, elapsed};
 use load::Load;
 use plan::{Event, Plan};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::sleep;
 
 /// What the clients of one seed have observed.
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 struct Outcome {
     checks: Vec<Check>,
     /// The operations with their simulated times.
@@ -57,23 +59,8 @@ async fn simulate(seed: u64) -> Outcome {
     load.judge().await
 }
 
-/// A panic counts as a failed check, so that a search continues. `prepare` runs on the simulation's thread.
-fn run_with<T>(seed: u64, prepare: impl FnOnce() -> T + Send + std::panic::UnwindSafe) -> Outcome {
-    let run = || {
-        fulcrum_simulator::run(seed, async || {
-            let _prepared = prepare();
-            simulate(seed).await
-        })
-    };
-    std::panic::catch_unwind(run).unwrap_or_else(|panic| {
-        let mut check = Check::new("nothing panics", 1, "runs");
-        check.add_violation(panic.downcast_ref::<String>().cloned().unwrap_or_default());
-        Outcome { checks: vec![check], ..Outcome::default() }
-    })
-}
-
 fn run(seed: u64) -> Outcome {
-    let outcome = run_with(seed, || ());
+    let outcome = process::run(seed, None);
     for check in outcome.failures() {
         println!("seed {seed} fails \"{}\": {}", check.name, check.shown.join("\n"));
     }
@@ -102,7 +89,7 @@ fn assert_replays(seed: u64) {
     let first = run(seed);
     assert_eq!(first.failures().count(), 0, "seed {seed}");
     if !REPLAYS {
-        return println!("NOT RUN: the replay, because RUSTFLAGS lacks `--cfg tokio_unstable`");
+        return println!("NOT RUN: the replay, which needs glibc, and `--cfg tokio_unstable` in RUSTFLAGS");
     }
 
     let second = run(seed);
@@ -128,13 +115,15 @@ fn a_seed_passes_and_replays() {
 }
 
 #[test]
-#[ignore = "long search"]
-fn long_search_replays_twenty_seeds() {
+#[ignore = "slow"]
+fn twenty_seeds_replay() {
     parallel::map(selected_seeds(1..21), assert_replays);
 }
 
 #[test]
 #[ignore = "long search"]
 fn long_search_of_seeds() {
-    search(selected_seeds(0..2_000));
+    if !process::serve_parent() {
+        search(selected_seeds(0..2_000));
+    }
 }

@@ -97,3 +97,17 @@ async fn the_panic_of_a_detached_task_fails_the_test() {
     Host::named("server").spawn(async { panic!("a bug") });
     sleep(ms(10)).await;
 }
+
+#[test]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+fn libraries_see_the_simulated_clock_and_the_random_numbers_of_the_seed() {
+    let observe = async || {
+        let began = std::time::Instant::now();
+        sleep(ms(50)).await;
+        assert_eq!(began.elapsed(), elapsed());
+        let numbers: std::collections::HashSet<u8> = (0..100).collect();
+        (std::time::SystemTime::now(), Vec::from_iter(numbers))
+    };
+    assert_eq!(fulcrum_simulator::run(1, observe), fulcrum_simulator::run(1, observe));
+    assert_ne!(fulcrum_simulator::run(1, observe), fulcrum_simulator::run(2, observe));
+}

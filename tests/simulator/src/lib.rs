@@ -9,6 +9,8 @@
 //!
 //! `SEED` selects the seed of a [`macro@test`], and `LOG` prints its logs: `SEED=7 LOG=info cargo test NAME -- --nocapture`.
 
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod c_library;
 mod disks;
 mod host;
 pub mod http;
@@ -24,8 +26,8 @@ pub use host::Host;
 pub use network::{Link, LinkState, set_endpoints};
 pub use world::elapsed;
 
-/// Whether a seed replays exactly. That needs the flag in `.cargo/config.toml`, which `RUSTFLAGS` replaces.
-pub const REPLAYS: bool = cfg!(tokio_unstable);
+/// Whether a seed replays exactly. That needs glibc, and the flag in `.cargo/config.toml`, which `RUSTFLAGS` replaces.
+pub const REPLAYS: bool = cfg!(all(tokio_unstable, target_os = "linux", target_env = "gnu"));
 
 /// Futures are large in a debug build.
 const STACK_BYTES: usize = 32 << 20;

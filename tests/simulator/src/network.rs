@@ -3,12 +3,9 @@
 //! A connection consists of two [`Pipe`]s. A pipe delivers its segments in order, and loses none. While its link is cut,
 //! it tries again every 200 ms. Real TCP doubles that time, so it can need longer after a long fault.
 
-mod header_blocks;
-
 use crate::host::Host;
 use crate::world::{self, now_ms};
 use bytes::BytesMut;
-use header_blocks::HeaderBlocks;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -58,10 +55,6 @@ impl PipeId {
     pub(crate) fn opposite(self) -> Self {
         Self(self.0 ^ 1)
     }
-
-    fn is_from_server(self) -> bool {
-        self.0 % 2 == 1
-    }
 }
 
 pub(crate) enum Segment {
@@ -88,7 +81,6 @@ pub(crate) struct Pipe {
     pub(crate) is_reset: bool,
     /// Whether the reading end has closed its socket.
     is_abandoned: bool,
-    header_blocks: HeaderBlocks,
     pub(crate) reader: Option<Waker>,
     pub(crate) writer: Option<Waker>,
 }
@@ -181,16 +173,10 @@ impl Network {
         let (from, to) = self.pipe(id).hosts;
         let link = *self.link(from, to);
 
-        let charged_bytes = match &segment {
-            Segment::Data(data) if id.is_from_server() => Some(data.len() - self.pipe(id).header_blocks.count_in(data)),
-            Segment::Data(data) => Some(data.len()),
-            _ => None,
-        };
-
         let mut leaves_at = now_ms();
-        if let Some((rate, bytes)) = link.bytes_per_second.zip(charged_bytes) {
+        if let (Some(rate), Segment::Data(data)) = (link.bytes_per_second, &segment) {
             let idle_at = self.idle_at.entry((from, to)).or_default();
-            *idle_at = (*idle_at).max(now_ms() * 1_000) + bytes as u64 * 1_000_000 / rate;
+            *idle_at = (*idle_at).max(now_ms() * 1_000) + data.len() as u64 * 1_000_000 / rate;
             leaves_at = *idle_at / 1_000;
         }
 

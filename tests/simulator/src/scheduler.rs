@@ -27,6 +27,8 @@ thread_local! {
 pub(crate) fn run(seed: u64, main: LocalBoxFuture<'_, ()>) {
     // The simulator and the code under test draw from the generator of this thread.
     fastrand::seed(seed);
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    crate::c_library::replace(fastrand::u64(..));
     world::create();
     fulcrum_os::entropy::replace(|| fastrand::u64(..));
     fulcrum_os::clock::replace(world::read_clock);

@@ -11,9 +11,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// The monotonic clock at the start. A real machine has also run for a while.
-const UPTIME_MS: u64 = 3_600_000;
+pub(crate) const UPTIME_MS: u64 = 3_600_000;
 /// The wall clock at the start: 2027-01-01, 00:00 UTC.
-const EPOCH_MS: u64 = 1_798_761_600_000;
+pub(crate) const EPOCH_MS: u64 = 1_798_761_600_000;
 
 thread_local! {
     static WORLD: RefCell<Option<World>> = const { RefCell::new(None) };

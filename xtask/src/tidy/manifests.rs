@@ -7,6 +7,8 @@ use crate::dependencies::PURE_CRATES;
 
 const INHERITED: [&str; 5] = ["version", "edition", "rust-version", "license", "publish"];
 const DEPENDENCIES: [&str; 3] = ["dependencies", "dev-dependencies", "build-dependencies"];
+/// The only crate with lints of its own. It replaces two functions of the C library, which needs unsafe code.
+const SIMULATOR: &str = "fulcrum-simulator";
 
 /// Each crate inherits its versions and lints from the root manifest.
 pub(super) fn inheritance(tree: &Tree) -> Vec<Finding> {
@@ -46,7 +48,8 @@ fn not_inherited(manifest: &Table) -> Vec<String> {
             found.push(format!("package.{key} is not inherited from the workspace"));
         }
     }
-    if !inherits(manifest.get("lints")) {
+    let name = manifest.get("package").and_then(|package| package.get("name")).and_then(Value::as_str);
+    if !inherits(manifest.get("lints")) && name != Some(SIMULATOR) {
         found.push("lints are not inherited from the workspace".into());
     }
     let per_target = manifest.get("target").and_then(Value::as_table).into_iter().flatten();

@@ -1,6 +1,6 @@
 //! The checks must find each bug of `tests/mutants/cluster.txt`. `ONLY=Name` selects one.
 
-use super::{run, run_with};
+use super::{process, run};
 use crate::parallel;
 use fulcrum_types::planted::{self, Bug};
 
@@ -9,7 +9,7 @@ const SEEDS: u64 = 200;
 /// Returns a seed that fails with the bug, and passes without it.
 fn find(bug: &'static Bug) -> Option<u64> {
     bug.seed.into_iter().chain(0..SEEDS).find(|&seed| {
-        let outcome = run_with(seed, || planted::activate(bug.name));
+        let outcome = process::run(seed, Some(bug.name));
         let Some(check) = outcome.checks.iter().find(|check| check.violations > 0) else { return false };
         println!("{}: seed {seed} fails \"{}\"", bug.name, check.name);
         run(seed).failures().next().is_none()

@@ -1,12 +1,10 @@
 //! Faults of waiting that Fulcrum has today. Each test has a control that passes, and asserts that its goal is missed.
 //! The change that mends a fault replaces [`assert_missed`] by `assert!`.
 
-use super::Application;
-use crate::site::{Fault, Site, Zone, listing_routers, ms};
+use crate::site::{Site, Zone, listing_routers, ms};
 use fulcrum_client::{Client, Mode, Mutation, Range, WriteOp};
 use fulcrum_simulator::elapsed;
 use futures::TryStreamExt;
-use futures::future::join_all;
 use std::fmt::Debug;
 
 #[track_caller]
