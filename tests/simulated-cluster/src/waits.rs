@@ -2,10 +2,11 @@
 //!
 //! A **wait** lasts from the start of a call to the next success. It thus includes failed calls.
 
-mod known_faults;
+mod hot_keys;
 mod limits;
 mod planned_changes;
 mod probation;
+mod round_trips;
 mod routers;
 mod sick_nodes;
 mod table;
