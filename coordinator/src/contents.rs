@@ -83,7 +83,7 @@ pub(crate) fn split_read(
     let mut part_of = |parts: &mut Vec<PlannedRead>, participant: Participant| {
         *part_indexes.entry(participant).or_insert_with(|| {
             let seen = session_position(map, &read.session, participant);
-            parts.push(PlannedRead { participant, seen, keys: Vec::new(), ranges: Vec::new() });
+            parts.push(PlannedRead { participant, seen, keys: Vec::new(), ranges: Vec::new(), reservation: None });
             parts.len() - 1
         })
     };

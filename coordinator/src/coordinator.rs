@@ -24,7 +24,8 @@ use fulcrum_routing::{GroupClient, RoutingTable};
 use fulcrum_server::pools::Account;
 use fulcrum_server::threads::PerThread;
 use fulcrum_two_phase::{
-    HashedKey, InternalAttempts, Options, Plan, PlannedRead, Reply, RequestId, Ticket, TwoPhase, WrittenKeys, plan,
+    HashedKey, InternalAttempts, KeyQueues, Options, Plan, PlannedRead, Reply, RequestId, Ticket, TwoPhase,
+    WrittenKeys, plan,
 };
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, Committed, CommittedPart, GroupId, Locking, MapVersion, Participant,
@@ -185,8 +186,8 @@ impl Coordinator {
         let mut starvation = None;
 
         loop {
-            let (parts, positions) = split_read(&map, &read)?;
-            let _queued = self.reserve_keys(&map, &read, &parts, rights, until).await;
+            let (mut parts, positions) = split_read(&map, &read)?;
+            let _queued = self.reserve_keys(&map, &read, &mut parts, rights, until).await;
 
             // Lock the keys if the client asks for that, or if the read starves.
             let lock_id = match read.locking {
@@ -232,7 +233,7 @@ impl Coordinator {
         &self,
         map: &ClusterMap,
         read: &TransactionRead,
-        parts: &[PlannedRead],
+        parts: &mut [PlannedRead],
         rights: &dyn LockRights,
         until: Instant,
     ) -> Option<QueuedRequest<'_>> {
@@ -241,7 +242,13 @@ impl Coordinator {
         }
         let ticket = Ticket { priority: Priority(read.first_attempt.unwrap_or(read.id)), request: self.next_request() };
         let keys = HashedKey::of_read(parts, |group| !is_limited(rights, map, group));
-        Some(self.0.key_queues.begin_read(ticket, &keys, read.locking == Locking::Acquire, until).await)
+        let takes_locks = read.locking == Locking::Acquire;
+        let queued = self.0.key_queues.begin_read(ticket, &keys, takes_locks, until).await;
+
+        // The holder at a primary may be waiting for the locks of this read.
+        let time_left = if takes_locks { Duration::ZERO } else { until.saturating_duration_since(Instant::now()) };
+        queued.add_reservations(KeyQueues::wait_limit(time_left), parts);
+        Some(queued)
     }
 
     /// Commits all writes of a transaction, or none.

@@ -1,16 +1,20 @@
 //! Shares the [`KeyQueues`] between all serving threads, and wakes the reads that they admit.
 
 use fulcrum_os::Clock;
-use fulcrum_two_phase::{HashedKey, KeyQueues, Reply, RequestId, Ticket, WrittenKeys};
+use fulcrum_os::entropy::random_u64;
+use fulcrum_two_phase::{HashedKey, KeyQueues, PlannedRead, Reply, RequestId, Ticket, WrittenKeys};
 use fulcrum_types::{Mono, RequestError};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 /// The queues of a coordinator's contended keys.
 pub(crate) struct SharedKeyQueues {
+    /// Identifies this coordinator at the primaries.
+    id: u64,
     state: Mutex<State>,
     clock: Arc<dyn Clock>,
 }
@@ -30,7 +34,7 @@ pub(crate) struct QueuedRequest<'a> {
 
 impl SharedKeyQueues {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { state: Mutex::default(), clock }
+        Self { id: random_u64(), state: Mutex::default(), clock }
     }
 
     /// Waits until a read has reserved its contended keys, or has reached [`KeyQueues::wait_limit`].
@@ -60,7 +64,7 @@ impl SharedKeyQueues {
     }
 
     pub(crate) fn begin_commit(&self, ticket: Ticket) -> QueuedRequest<'_> {
-        self.state.lock().queues.begin_request(ticket);
+        self.update(|state, now| state.queues.begin_commit(now, ticket));
         QueuedRequest { shared: self, ticket }
     }
 
@@ -79,6 +83,12 @@ impl SharedKeyQueues {
 }
 
 impl QueuedRequest<'_> {
+    /// See [`KeyQueues::add_reservations`].
+    pub(crate) fn add_reservations(&self, wait: Duration, parts: &mut [PlannedRead]) {
+        let Self { shared, ticket } = self;
+        shared.update(|state, now| state.queues.add_reservations(now, shared.id, ticket.priority, wait, parts));
+    }
+
     /// Ends a commit, and with it the reservations of its transaction.
     pub(crate) fn end_commit(self, written: &WrittenKeys, result: &Result<Reply, RequestError>) {
         self.shared.update(|state, now| state.queues.on_commit_result(now, self.ticket.priority, written, result));

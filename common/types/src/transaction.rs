@@ -10,6 +10,7 @@
 
 mod internal_attempt;
 
+use crate::Reservation;
 use crate::entry::LogPosition;
 use crate::ids::{ClientId, GroupId, KeyspaceId, Sequence, Slot};
 use crate::range_read::{ObservedRange, RangeCheck, RangeQuery};
@@ -561,6 +562,8 @@ pub enum TransactionOperation {
         keys: Vec<Bytes>,
         /// The ranges.
         ranges: Vec<RangeQuery>,
+        /// The contended ones among the keys.
+        reservation: Option<Box<Reservation>>,
     },
     /// Validates earlier reads, linearizably. This is the second round of a read-only transaction. The response is
     /// [`TransactionAnswer::Validation`].

@@ -7,8 +7,10 @@
 //! A read does not tell whether a write will follow. Only clients that have lately updated a contended key therefore
 //! wait and reserve.
 //!
-//! Reservations only avoid conflicts. The groups know nothing of them and still validate each commit, so a read may
-//! stop waiting at any time. A client need not commit, so reservations expire.
+//! The read takes its reservations to the primaries, where it waits for the transactions of other coordinators.
+//!
+//! Reservations only avoid conflicts. The groups still validate each commit, so a read may stop waiting at any time. A
+//! client need not commit, so reservations expire. Their lifetime follows the client's recent transactions.
 
 mod key;
 mod queue;
@@ -17,18 +19,18 @@ mod tests;
 
 pub use key::{HashedKey, WrittenKeys};
 
-use crate::contract::{Reply, RequestId};
-use fulcrum_types::{AbortCause, ClientId, Mono, Priority, RequestError};
+use crate::contract::{PlannedRead, Reply, RequestId};
+use fulcrum_types::{AbortCause, ClientId, Mono, Priority, RequestError, Reservation};
 use queue::Queue;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Reservations expire when their transaction has had no request in flight for this time.
+/// Reservations expire when their transaction has had no request in flight for this time, plus twice its client's work.
 const IDLE_MAX: Duration = Duration::from_millis(20);
 /// Longest reservation. An unavailable group must not stop the transactions on keys of other groups.
-const RESERVATION_MAX: Duration = Duration::from_millis(500);
+const RESERVATION_MAX: Duration = Reservation::LIFETIME_MAX;
 /// Longest wait of a read.
-const WAIT_MAX: Duration = Duration::from_secs(1);
+const WAIT_MAX: Duration = Duration::from_secs(2);
 /// Younger reads may take the free keys of a waiting read this often. A strict order would leave many keys idle.
 const OVERTAKES_MAX: u32 = 4;
 /// Maximum number of contended keys.
@@ -37,6 +39,8 @@ const QUEUES_MAX: usize = 4_096;
 const WRITER_FOR: Duration = Duration::from_secs(10);
 /// Maximum number of such clients.
 const WRITERS_MAX: usize = 4_096;
+/// How long keys stay away from their primaries after a transaction has reserved them in several reads.
+const LOCAL_FOR: Duration = Duration::from_secs(10);
 /// Maximum number of waiting reads. Further reads start without reservations.
 const WAITING_MAX: usize = 1_024;
 /// Maximum number of waiting reads of one transaction.
@@ -57,11 +61,20 @@ pub struct Ticket {
 #[derive(Debug, Default)]
 pub struct KeyQueues {
     queues: BTreeMap<HashedKey, Queue>,
-    /// When each client has last tried to update a contended key.
-    writers: BTreeMap<ClientId, Mono>,
+    writers: BTreeMap<ClientId, Writer>,
     contenders: BTreeMap<Priority, Contender>,
     waiting: BTreeMap<Ticket, WaitingRead>,
     admitted: Vec<RequestId>,
+}
+
+/// A client that has lately tried to update a contended key. Its durations are maximums that decay.
+#[derive(Clone, Copy, Debug, Default)]
+struct Writer {
+    updated: Mono,
+    /// From the first response of a transaction to the start of its commit.
+    work: Duration,
+    /// From that response to the end of the commit.
+    hold: Duration,
 }
 
 /// A transaction that has read a contended key, or waits for one.
@@ -70,13 +83,22 @@ struct Contender {
     /// Its keys, with the start of each reservation.
     reserved: BTreeMap<HashedKey, Mono>,
     in_flight: BTreeSet<RequestId>,
+    first_response: Option<Mono>,
     last_response: Mono,
+    commit_began: Mono,
+    /// What its client's earlier transactions have needed.
+    expected: Writer,
 }
 
 impl Contender {
     fn has_expired(&self, now: Mono) -> bool {
-        let is_idle = self.in_flight.is_empty() && now.since(self.last_response) >= IDLE_MAX;
+        let is_idle = self.in_flight.is_empty() && now.since(self.last_response) >= IDLE_MAX + 2 * self.expected.work;
         is_idle || self.reserved.values().any(|since| now.since(*since) >= RESERVATION_MAX)
+    }
+
+    /// It outlasts its reservations, so that a late commit shows how long its client works.
+    fn is_needed(&self, now: Mono) -> bool {
+        !self.reserved.is_empty() || !self.in_flight.is_empty() || now.since(self.last_response) < RESERVATION_MAX
     }
 }
 
@@ -99,13 +121,16 @@ impl KeyQueues {
     pub fn begin_read(&mut self, now: Mono, ticket: Ticket, keys: &[HashedKey], takes_locks: bool) -> bool {
         let is_contended = |key: &HashedKey| self.queues.get(key).is_some_and(|queue| queue.is_contended(now));
         let keys: BTreeSet<_> = keys.iter().copied().filter(is_contended).collect();
-        let is_writer = self.writers.contains_key(&ticket.priority.0.client);
-        if keys.is_empty() || !is_writer || !self.has_room_for(ticket.priority) {
+        let writer = self.writers.get(&ticket.priority.0.client);
+        let Some(&expected) = writer.filter(|_| !keys.is_empty() && self.has_room_for(ticket.priority)) else {
             self.begin_request(ticket);
             return true;
-        }
+        };
 
-        self.contenders.entry(ticket.priority).or_default().in_flight.insert(ticket.request);
+        let contender = self.contenders.entry(ticket.priority).or_default();
+        contender.in_flight.insert(ticket.request);
+        contender.expected = expected;
+        self.keep_sequence_local(now, ticket.priority, &keys);
         if takes_locks || !self.is_blocked(now, ticket, &keys) || self.would_deadlock(ticket.priority, &keys) {
             self.reserve(now, ticket, &keys);
             self.admit_reads_of(now, ticket.priority);
@@ -119,8 +144,38 @@ impl KeyQueues {
         false
     }
 
-    /// Begins a request that reserves nothing, such as a commit. Its transaction is not idle until it ends.
-    pub fn begin_request(&mut self, ticket: Ticket) {
+    /// Adds the reservations of a read that may start to its parts. It may `wait` this long at the primaries.
+    pub fn add_reservations(
+        &self,
+        now: Mono,
+        coordinator: u64,
+        holder: Priority,
+        wait: Duration,
+        parts: &mut [PlannedRead],
+    ) {
+        let Some(contender) = self.contenders.get(&holder) else { return };
+        let is_reserved = |key: &HashedKey| contender.reserved.contains_key(key) && now >= self.queues[key].local_until;
+        let lifetime = IDLE_MAX + 2 * contender.expected.hold;
+        for part in parts {
+            let keys = part.keys.iter().map(|key| HashedKey::new(part.participant, key));
+            let keys: BTreeSet<_> = keys.filter(is_reserved).map(HashedKey::hash).collect();
+            if !keys.is_empty() {
+                let spans_groups = keys.len() < contender.reserved.len();
+                let keys = Vec::from_iter(keys);
+                part.reservation =
+                    Some(Box::new(Reservation { coordinator, holder, keys, spans_groups, wait, lifetime }));
+            }
+        }
+    }
+
+    /// Begins a commit.
+    pub fn begin_commit(&mut self, now: Mono, ticket: Ticket) {
+        self.contenders.entry(ticket.priority).and_modify(|contender| contender.commit_began = now);
+        self.begin_request(ticket);
+    }
+
+    /// Begins a request that reserves nothing. Its transaction is not idle until it ends.
+    fn begin_request(&mut self, ticket: Ticket) {
         if let Some(contender) = self.contenders.get_mut(&ticket.priority) {
             contender.in_flight.insert(ticket.request);
         }
@@ -151,9 +206,19 @@ impl KeyQueues {
         let client = priority.0.client;
         let has_room = self.writers.len() < WRITERS_MAX || self.writers.contains_key(&client);
         if has_room && written.also_read().any(|key| self.queues.contains_key(&key)) {
-            self.writers.insert(client, now);
+            let writer = self.writers.entry(client).or_default();
+            writer.updated = now;
+            if let Some(&Contender { first_response: Some(read_at), commit_began, .. }) = self.contenders.get(&priority)
+            {
+                writer.work = commit_began.since(read_at).max(writer.work * 7 / 8);
+                writer.hold = now.since(read_at).max(writer.hold * 7 / 8);
+            }
         }
+
         self.release(now, priority, written);
+        if !self.has_reservations(priority) {
+            self.contenders.remove(&priority);
+        }
     }
 
     /// Ends a request that was answered or cancelled.
@@ -161,6 +226,7 @@ impl KeyQueues {
         self.stop_waiting(now, ticket);
         if let Some(contender) = self.contenders.get_mut(&ticket.priority) {
             contender.in_flight.remove(&ticket.request);
+            contender.first_response.get_or_insert(now);
             contender.last_response = now;
         }
     }
@@ -173,9 +239,9 @@ impl KeyQueues {
             self.release(now, priority, &WrittenKeys::default());
         }
 
-        self.contenders.retain(|_, contender| !contender.reserved.is_empty() || !contender.in_flight.is_empty());
+        self.contenders.retain(|_, contender| contender.is_needed(now));
         self.queues.retain(|_, queue| queue.is_needed(now));
-        self.writers.retain(|_, updated| now.since(*updated) < WRITER_FOR);
+        self.writers.retain(|_, writer| now.since(writer.updated) < WRITER_FOR);
     }
 
     /// Returns the reads that have waited and may start now. Call it after each other method.
@@ -217,6 +283,19 @@ impl KeyQueues {
 
     fn has_reservations(&self, priority: Priority) -> bool {
         self.contenders.get(&priority).is_some_and(|contender| !contender.reserved.is_empty())
+    }
+
+    /// A transaction with several reads can hold one key at a primary while it waits here for another. Neither place could
+    /// find a cycle of such waits, so these keys are reserved only here.
+    fn keep_sequence_local(&mut self, now: Mono, priority: Priority, wanted: &BTreeSet<HashedKey>) {
+        let waited_for = self.waiting_reads_of(priority).flat_map(|(_, read)| &read.keys);
+        let earlier: BTreeSet<_> = self.contenders[&priority].reserved.keys().chain(waited_for).copied().collect();
+        if earlier.is_empty() || wanted.is_subset(&earlier) {
+            return;
+        }
+        for key in earlier.union(wanted) {
+            self.queue_mut(*key).local_until = now + LOCAL_FOR;
+        }
     }
 
     /// Whether a read must wait for a reservation, or for an older read that was overtaken too often.
@@ -275,10 +354,11 @@ impl KeyQueues {
         for (&key, &since) in &reserved {
             let queue = self.queue_mut(key);
             queue.holders.remove(&priority);
-            if !written.contains(key) {
-                queue.note_unused(now, since);
-            } else if !queue.waiting.is_empty() {
+            if written.contains(key) {
+                // Even with an empty queue, the reads of other coordinators can be waiting.
                 queue.note_contention(now);
+            } else {
+                queue.note_unused(now, since);
             }
         }
         self.admit_reads_on(now, reserved.into_keys());

@@ -19,7 +19,7 @@ use crate::timers::{Timer, Timers, Wait};
 use bytes::Bytes;
 use fulcrum_types::{
     AbortCause, GroupId, LogPosition, Mono, Observations, Participant, RangeCheck, RangeQuery, ReadCheck, Receipt,
-    RequestError, TransactionAnswer, TransactionId, TransactionOperation, Validation,
+    RequestError, Reservation, TransactionAnswer, TransactionId, TransactionOperation, Validation,
 };
 use std::collections::BTreeSet;
 
@@ -78,6 +78,7 @@ pub(crate) struct ReadPart {
     seen: Option<LogPosition>,
     keys: Vec<Bytes>,
     ranges: Vec<RangeQuery>,
+    reservation: Option<Box<Reservation>>,
     /// The versions that the second round checks.
     checks: Vec<ReadCheck>,
     range_checks: Vec<RangeCheck>,
@@ -110,6 +111,7 @@ impl MultiGroupRead {
             seen: read.seen,
             keys: read.keys,
             ranges: read.ranges,
+            reservation: read.reservation,
             ..ReadPart::default()
         };
         let parts = parts.into_iter().map(part).collect();
@@ -214,6 +216,7 @@ impl ReadPart {
                 seen: self.seen,
                 keys: self.keys.clone(),
                 ranges: self.ranges.clone(),
+                reservation: self.reservation.clone(),
             }
         }
     }

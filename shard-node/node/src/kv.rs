@@ -38,6 +38,7 @@ mod pending_reads;
 mod read_table;
 mod reads;
 mod replica;
+mod reservations;
 mod scrub;
 mod splits;
 pub mod state_machine;
@@ -194,6 +195,7 @@ impl KeyValueService {
 
         // Release what has expired.
         self.end_overdue_polls(node, now)?;
+        self.start_reserved_reads(node, now)?;
         self.cuts.tick(&mut node.io.store, now.mono);
         self.write_path().queue_after_pause(now.mono);
         self.replica.release_dirty_keys();
@@ -348,10 +350,19 @@ impl KeyValueService {
 
         // Reads that are evaluated here are released by the next iteration, which has a later clock reading.
         self.reads.begin_iteration();
+        self.start_reserved_reads(node, now)?;
         if self.reads.has_due(self.replica.applied().index) {
             self.read_path().evaluate_due(node)?;
         }
         Ok(self.has_work(node))
+    }
+
+    /// Starts the reads that no longer wait for the transactions of other coordinators.
+    fn start_reserved_reads(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        while let Some((id, read)) = self.transactions.reservations.take_ready(now.mono) {
+            self.start_read(node, now, id, read)?;
+        }
+        Ok(())
     }
 
     /// Answers the evaluated reads whose permits are still valid at `now`. Reads with an expired permit request a new
@@ -441,6 +452,7 @@ impl KeyValueService {
     pub(crate) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> RequestProgress {
         let lock_holder = self.transactions.lock_queue.take(id).map(|waiter| waiter.holder);
         let intent_owner = self.transactions.pending_reads.forget(id);
+        self.transactions.reservations.forget(id);
         self.reads.forget(id);
         self.watches.forget(id);
 
@@ -467,7 +479,7 @@ impl KeyValueService {
         }
 
         let reads = self.reads.take_all().into_iter().chain(self.transactions.pending_reads.take_all());
-        for id in reads.chain(self.watches.take_all()) {
+        for id in reads.chain(self.transactions.reservations.take_all()).chain(self.watches.take_all()) {
             node.reply(id, Err(error.clone()));
         }
         self.lock_waits().refuse_all(node, error);

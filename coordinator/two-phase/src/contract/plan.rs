@@ -4,7 +4,7 @@ use crate::timers::TransactionKey;
 use bytes::Bytes;
 use fulcrum_types::{
     AbortCause, Fingerprint, LogPosition, Observed, Part, Participant, PrepareRequest, Priority, RangeCheck,
-    RangeQuery, Resolution, Slot, TransactionId, TransactionOperation, Verdict,
+    RangeQuery, Reservation, Resolution, Slot, TransactionId, TransactionOperation, Verdict,
 };
 
 /// A transaction to commit.
@@ -52,6 +52,8 @@ pub struct PlannedRead {
     pub keys: Vec<Bytes>,
     /// The ranges.
     pub ranges: Vec<RangeQuery>,
+    /// The contended ones among the keys. [`KeyQueues::add_reservations`](crate::KeyQueues::add_reservations) sets it.
+    pub reservation: Option<Box<Reservation>>,
 }
 
 impl PlannedRead {

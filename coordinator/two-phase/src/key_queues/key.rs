@@ -13,8 +13,12 @@ const KEYS_MAX: usize = 16;
 pub struct HashedKey(KeyspaceId, u64);
 
 impl HashedKey {
-    fn new(group: Participant, key: &[u8]) -> Self {
+    pub(super) fn new(group: Participant, key: &[u8]) -> Self {
         Self(group.keyspace, xxh3_64(key))
+    }
+
+    pub(super) fn hash(self) -> u64 {
+        self.1
     }
 
     /// Returns the keys that a read may reserve. `may_write` tells whether a write in a group can follow the read.

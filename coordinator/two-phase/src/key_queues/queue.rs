@@ -9,7 +9,7 @@ use fulcrum_types::{Mono, Priority};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long a key stays contended after the last conflict, or after the last read that waited for a write.
+/// How long a key stays contended after the last conflict, or after the last write under a reservation.
 const CONTENDED_FOR: Duration = Duration::from_secs(1);
 /// Ratio of the debt of an unused reservation to its duration. They block a key for at most a tenth of the time.
 const DEBT_FACTOR: u32 = 10;
@@ -23,6 +23,8 @@ pub(super) struct Queue {
     pub(super) waiting: BTreeSet<Ticket>,
     contended_until: Mono,
     in_debt_until: Mono,
+    /// Until when the key is reserved only in this coordinator.
+    pub(super) local_until: Mono,
 }
 
 impl Queue {

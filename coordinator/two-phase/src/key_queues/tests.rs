@@ -24,6 +24,11 @@ fn keys(letters: &str) -> impl Iterator<Item = Bytes> {
     letters.bytes().map(|letter| Bytes::from(vec![letter]))
 }
 
+fn part(letters: &str) -> PlannedRead {
+    let keys = keys(letters).collect();
+    PlannedRead { participant: Participant::default(), seen: None, keys, ranges: Vec::new(), reservation: None }
+}
+
 fn written(letters: &str) -> WrittenKeys {
     let part = Part {
         reads: keys(letters).map(|key| Observed::default().check(key)).collect(),
@@ -57,9 +62,7 @@ impl Driver {
     fn begin(&mut self, number: u64, letters: &str, takes_locks: bool) -> bool {
         let ticket = Ticket { priority: priority(number), request: RequestId(self.reads.len() as u64) };
         self.reads.push(ticket);
-        let keys = keys(letters).collect();
-        let part = PlannedRead { participant: Participant::default(), seen: None, keys, ranges: Vec::new() };
-        self.queues.begin_read(self.now, ticket, &HashedKey::of_read(&[part], |_| true), takes_locks)
+        self.queues.begin_read(self.now, ticket, &HashedKey::of_read(&[part(letters)], |_| true), takes_locks)
     }
 
     /// Begins a read, and answers it if it starts at once.
@@ -151,6 +154,31 @@ fn the_reservations_of_idle_and_of_stalled_transactions_expire() {
     assert!(!driver.read(3, "a") && !driver.read(4, "b"));
     assert_eq!(driver.pass(IDLE_MAX), [3]);
     assert_eq!(driver.pass(RESERVATION_MAX), [4]);
+}
+
+#[test]
+fn a_reservation_lasts_twice_as_long_as_its_client_has_lately_worked() {
+    let work = Duration::from_millis(50);
+    let mut driver = Driver::with_contended("a");
+    assert!(driver.read(1, "a"));
+    driver.pass(work);
+    driver.queues.begin_commit(driver.now, driver.reads[0]);
+    driver.commit(1, "a");
+
+    assert!(driver.read(2, "a") && !driver.read(3, "a"));
+    assert_eq!(driver.pass(2 * work), NONE);
+    assert_eq!(driver.pass(IDLE_MAX), [3]);
+}
+
+#[test]
+fn keys_of_several_reads_are_not_reserved_at_their_primaries() {
+    let mut driver = Driver::with_contended("ab");
+    for (letters, reaches_primary) in [("a", true), ("ac", true), ("b", false), ("a", false)] {
+        assert!(driver.read(1, letters));
+        let mut parts = [part(letters)];
+        driver.queues.add_reservations(driver.now, 7, priority(1), WAIT_MAX, &mut parts);
+        assert_eq!(parts[0].reservation.is_some(), reaches_primary, "{letters}");
+    }
 }
 
 #[test]

@@ -402,6 +402,7 @@ fn reads(words: &[&str]) -> Result<Vec<PlannedRead>, String> {
         seen: None,
         keys,
         ranges,
+        reservation: None,
     });
     Ok(planned.collect())
 }

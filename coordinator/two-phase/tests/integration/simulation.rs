@@ -319,6 +319,7 @@ impl Simulation {
             seen: None,
             keys: vec![key(counter)],
             ranges: Vec::new(),
+            reservation: None,
         });
         let parts = parts.collect();
         self.send(Asked::Values { counter, consistent }, |this, request| Input::Read {

@@ -10,8 +10,9 @@ use super::in_doubt::InDoubt;
 use super::lock_queue::LockQueue;
 use super::lock_waits::LockWaits;
 use super::pending_reads::PendingReads;
-use super::read_table::Reads;
+use super::read_table::{Read, Reads};
 use super::replica::LocalReplica;
+use super::reservations::Reservations;
 use super::state_machine::{Command, TransactionEvent};
 use super::unresolved::UnresolvedCommits;
 use super::write_table::Writes;
@@ -23,6 +24,8 @@ use fulcrum_types::{GroupId, Now, RequestError};
 pub(crate) struct TransactionTasks {
     /// Requests that wait for locks.
     pub(super) lock_queue: LockQueue,
+    /// Contended keys, and the reads that wait for them.
+    pub(super) reservations: Reservations<Read>,
     /// Reads that wait for the decisions of other groups.
     pub(super) pending_reads: PendingReads,
     /// Transactions that are prepared here and have no known decision.
@@ -37,6 +40,7 @@ impl TransactionTasks {
     pub(super) fn new(group: GroupId) -> Self {
         Self {
             lock_queue: LockQueue::default(),
+            reservations: Reservations::new(),
             pending_reads: PendingReads::default(),
             in_doubt: InDoubt::default(),
             unresolved: UnresolvedCommits::default(),
@@ -51,6 +55,7 @@ impl TransactionTasks {
     /// Whether no task is running or waiting.
     pub(super) fn is_empty(&self) -> bool {
         self.lock_queue.is_empty()
+            && self.reservations.is_empty()
             && self.pending_reads.is_empty()
             && self.in_doubt.is_idle()
             && self.unresolved.len() == 0
@@ -113,6 +118,9 @@ impl<'a> TransactionDriver<'a> {
     /// applied.
     pub(super) fn drop_tasks(&mut self, node: &mut NodeContext, error: &RequestError) {
         self.lock_waits().refuse_all(node, error);
+        for id in self.transactions.reservations.take_all() {
+            node.reply(id, Err(error.clone()));
+        }
         self.transactions.in_doubt = InDoubt::default();
         self.transactions.unresolved = UnresolvedCommits::default();
     }
@@ -135,7 +143,14 @@ impl<'a> TransactionDriver<'a> {
     /// Passes an event of an applied entry to the tasks.
     pub(super) fn on_event(&mut self, node: &mut NodeContext, now: Now, event: TransactionEvent) {
         let group = self.replica.id;
-        let TransactionTasks { in_doubt, unresolved, .. } = &mut self.transactions;
+        let TransactionTasks { in_doubt, unresolved, reservations, .. } = &mut self.transactions;
+        if let TransactionEvent::Committed(id)
+        | TransactionEvent::Released { id, .. }
+        | TransactionEvent::Refused(id, _)
+        | TransactionEvent::Aborted(id, _) = event
+        {
+            reservations.end_commit(id);
+        }
 
         let observation = match event {
             TransactionEvent::Prepared(id) => return in_doubt.track(self.replica, &node.settings, now.mono, id),

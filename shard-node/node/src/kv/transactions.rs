@@ -55,6 +55,7 @@ impl<'a> TransactionAdmission<'a> {
         let command = match operation {
             TransactionOperation::Transact(request) => {
                 self.hot_slots.meter(self.replica, now).count_part(&request.part);
+                self.transactions.reservations.begin_commit(now, request.priority, request.id);
                 Command::Transact { at: self.replica.as_participant(), request }
             }
             TransactionOperation::Prepare(request) => {
@@ -62,6 +63,9 @@ impl<'a> TransactionAdmission<'a> {
                     return Err(RequestError::Overloaded);
                 }
                 self.hot_slots.meter(self.replica, now).count_part(&request.part);
+                if !request.only_locks() {
+                    self.transactions.reservations.begin_commit(now, request.priority, request.id);
+                }
                 let give_way = self.lock_waits().gives_way_to(now, &request);
                 Command::Prepare { at: self.replica.as_participant(), request, give_way }
             }
@@ -74,9 +78,9 @@ impl<'a> TransactionAdmission<'a> {
                 self.heartbeat(node, arrival, &ids);
                 return Ok(None);
             }
+            TransactionOperation::Read { .. } => return self.admit_read(node, arrival, operation),
             TransactionOperation::LookUp(_)
             | TransactionOperation::LookUpBySlot { .. }
-            | TransactionOperation::Read { .. }
             | TransactionOperation::Validate { .. }
             | TransactionOperation::List { .. } => return read_of(arrival, operation).map(Some),
         };
@@ -89,6 +93,32 @@ impl<'a> TransactionAdmission<'a> {
             None => self.writes.queue(arrival.id, now, command.encode()),
         }
         Ok(None)
+    }
+
+    /// Returns a read of values, unless it must wait for a contended key.
+    fn admit_read(
+        &mut self,
+        node: &mut NodeContext,
+        arrival: &Arrival,
+        mut operation: TransactionOperation,
+    ) -> Result<Option<Read>, RequestError> {
+        let reserved = match &mut operation {
+            TransactionOperation::Read { begun_at_ms, reservation, .. } => reservation.take().zip(Some(*begun_at_ms)),
+            _ => None,
+        };
+        let read = read_of(arrival, operation)?;
+        let Some((mut reservation, begun_at_ms)) = reserved.filter(|_| self.replica.log.is_primary()) else {
+            return Ok(Some(read));
+        };
+
+        // The response must reach the router before its attempt ends.
+        let now = arrival.now.mono;
+        reservation.wait = reservation.wait.min(arrival.deadline.since(now) * 3 / 4);
+        let read = self.transactions.reservations.admit(now, arrival.id, begun_at_ms, *reservation, read);
+        if read.is_none() {
+            node.requests.insert(arrival.id, self.replica.id, arrival.deadline);
+        }
+        Ok(read)
     }
 
     /// Returns the command for these resolutions, and remembers their verdicts for reads. If they exceed one log entry,
@@ -110,6 +140,7 @@ impl<'a> TransactionAdmission<'a> {
 
         for resolution in &resolutions {
             self.transactions.in_doubt.remember_verdict(self.replica, resolution.id, resolution.verdict);
+            self.transactions.reservations.end_commit(resolution.id);
         }
         Ok(Command::Resolve(resolutions))
     }

@@ -137,6 +137,7 @@ impl Workload {
             seen: None,
             keys: vec![key.clone()],
             ranges: Vec::new(),
+            reservation: None,
         }));
         let read = Input::Read { request: RequestId(self.drawn - 1), id, parts, consistent: false, deadline };
         let Reply::Values { parts, .. } = self.world.coordinate(read)? else { bail!("a read has returned no values") };

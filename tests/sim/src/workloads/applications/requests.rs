@@ -102,7 +102,8 @@ impl ActiveJob {
         for (number, span) in self.job.spans.iter().enumerate().skip(self.reads.len()).take(count) {
             let participant = owner_of(map, workload, span.keys.start);
             let start = workload.name_of(span.keys.start);
-            let empty = PlannedRead { participant, seen: None, keys: Vec::new(), ranges: Vec::new() };
+            let empty =
+                PlannedRead { participant, seen: None, keys: Vec::new(), ranges: Vec::new(), reservation: None };
             let (part, numbers) = groups.entry(participant).or_insert((empty, Vec::new()));
             numbers.push(number);
             if span.is_range {

@@ -40,12 +40,16 @@ impl World {
         let coordinator = &mut self.transactions.coordinators[number];
         let Some(open) = coordinator.requests.get_mut(&request) else { return };
         let Some(QueuedCall::WaitingRead(ticket)) = open.queued else { return };
-        let CoordinatorRequest::Read { id, parts, consistent, .. } = open.call.request.clone() else { return };
+        let CoordinatorRequest::Read { id, mut parts, consistent, .. } = open.call.request.clone() else { return };
         open.queued = Some(QueuedCall::Read(ticket));
         let until = open.until;
+        let wait = KeyQueues::wait_limit(Duration::from_nanos(until.saturating_sub(self.now)));
         let deadline = coordinator.deadline(self.now, until);
 
-        self.update_key_queues(number, |queues, now| queues.stop_waiting(now, ticket));
+        self.update_key_queues(number, |queues, now| {
+            queues.stop_waiting(now, ticket);
+            queues.add_reservations(now, number as u64, ticket.priority, wait, &mut parts);
+        });
         self.lock_some_reads(id, &parts);
         self.step_coordinator(number, Input::Read { request, id, parts, consistent, deadline });
     }
@@ -58,7 +62,7 @@ impl World {
         {
             let ticket = Ticket { priority: plan.priority, request };
             open.queued = Some(QueuedCall::Commit(ticket, WrittenKeys::of(plan)));
-            coordinator.key_queues.begin_request(ticket);
+            self.update_key_queues(number, |queues, now| queues.begin_commit(now, ticket));
         }
     }
 

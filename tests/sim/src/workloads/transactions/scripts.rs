@@ -44,7 +44,7 @@ impl World {
         prefix: Bytes,
     ) -> Result<RangeRows, String> {
         let ranges = vec![RangeRead { prefix, ..RangeRead::default() }.query()];
-        let parts = vec![PlannedRead { participant, seen: None, keys: Vec::new(), ranges }];
+        let parts = vec![PlannedRead { participant, seen: None, keys: Vec::new(), ranges, reservation: None }];
         let read = CoordinatorRequest::Read { id, priority: Priority(id), parts, consistent: false };
         match self.call_from_script(coordinator, read) {
             Some(Ok(Reply::Values { mut parts, .. })) => Ok(parts.remove(0).ranges.remove(0).into()),

@@ -128,6 +128,7 @@ pub fn reads_of(items: &[Item], session: &SessionToken) -> (Vec<PlannedRead>, Ve
         seen: session.groups.get(&participant.group).copied(),
         keys: places.iter().map(|index| items[*index].key.key.clone()).collect(),
         ranges: Vec::new(),
+        reservation: None,
     };
     (groups.iter().map(read).collect(), groups.values().cloned().collect())
 }

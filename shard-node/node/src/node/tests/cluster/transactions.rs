@@ -267,6 +267,7 @@ fn invalid_transaction_requests_are_rejected_and_take_no_locks() {
             seen: None,
             keys: vec![],
             ranges: vec![],
+            reservation: None,
         }),
     ];
     for operation in invalid {
@@ -279,6 +280,7 @@ fn invalid_transaction_requests_are_rejected_and_take_no_locks() {
             seen: None,
             keys: vec!["a".into()],
             ranges: vec![],
+            reservation: None,
         })
     };
     assert_eq!(codes(&mut world, transact(old, part(&[], &[("a", "1")]))), "OUTCOME_EXPIRED");

@@ -254,7 +254,13 @@ fn a_transaction_can_read_a_group_that_was_idle_for_90_seconds() {
     world.pass(90_000);
     let read = |begun_at_ms| {
         let (seen, keys) = (None, vec!["a".into()]);
-        Operation::Transaction(TransactionOperation::Read { begun_at_ms, seen, keys, ranges: vec![] })
+        Operation::Transaction(TransactionOperation::Read {
+            begun_at_ms,
+            seen,
+            keys,
+            ranges: vec![],
+            reservation: None,
+        })
     };
     let now = world.id(1).begun_at_ms;
     assert!(world.ask(primary, read(now)).is_ok(), "the replicated time of an idle group may lag behind");
@@ -275,6 +281,7 @@ fn validation_reports_intents_before_outdated_reads() {
         seen: None,
         keys: vec!["a".into(), "none".into()],
         ranges: vec![],
+        reservation: None,
     });
     let read = world.begin(primary, observe.clone());
     let (node, call) = looked_up(&mut world, id);

@@ -5,7 +5,13 @@ use fulcrum_types::{KeyRange, RangeCheck, RangeQuery};
 
 fn read_range(id: TransactionId, range: KeyRange, limit: u32) -> Operation {
     let ranges = vec![RangeQuery { range, limit, ..RangeQuery::default() }];
-    Operation::Transaction(TransactionOperation::Read { begun_at_ms: id.begun_at_ms, seen: None, keys: vec![], ranges })
+    Operation::Transaction(TransactionOperation::Read {
+        begun_at_ms: id.begun_at_ms,
+        seen: None,
+        keys: vec![],
+        ranges,
+        reservation: None,
+    })
 }
 
 /// A part that has read the range `{r}` and found it empty.

@@ -1,0 +1,28 @@
+//! How a coordinator asks a primary for its turn on contended keys.
+
+use crate::Priority;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The keys that a coordinator has reserved for a transaction. Its read waits at the primary while another coordinator
+/// has one of them. Reservations only avoid conflicts, so a primary may forget them at any time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reservation {
+    /// A random number that identifies the coordinator.
+    pub coordinator: u64,
+    /// The transaction.
+    pub holder: Priority,
+    /// Hashes of its reserved keys in this group.
+    pub keys: Vec<u64>,
+    /// Whether it has also reserved keys of other groups. It could then wait in a cycle.
+    pub spans_groups: bool,
+    /// The longest wait of the read.
+    pub wait: Duration,
+    /// The reservation expires unless the commit arrives within this time after the read.
+    pub lifetime: Duration,
+}
+
+impl Reservation {
+    /// The longest lifetime. The reservation of a dead client thus ends within 1 s.
+    pub const LIFETIME_MAX: Duration = Duration::from_millis(900);
+}
