@@ -6,6 +6,7 @@
 //!
 //! Routers store nothing about a finished cut. The client sends it with every call, so any router can continue.
 
+mod homes;
 mod keyspace;
 mod snapshots;
 
@@ -80,17 +81,20 @@ impl Cutter {
         Ok(wait)
     }
 
-    /// Makes one attempt to cut these keyspaces. Returns the cut, and a map that has exactly its groups.
+    /// Makes one attempt to cut these keyspaces. Returns the cut, and a map that has exactly its groups. The first
+    /// round also pauses the expected `homes`.
     pub(crate) async fn cut(
         &self,
         mut map: Arc<ClusterMap>,
         keyspaces: &BTreeSet<KeyspaceId>,
+        homes: Vec<Participant>,
         pause: CutPause,
     ) -> Result<(Cut, Arc<ClusterMap>), CutFailure> {
         debug_assert!(pause.duration <= CUT_PAUSE_MAX, "a long pause would make transactions fail");
         debug_assert!(!pause.readers.is_empty(), "a cut without readers pins nothing");
         let id = pause.id;
-        let (mut attempt, requests) = CutAttempt::new(pause, groups_of(&map, keyspaces));
+        let (mut attempt, mut requests) = CutAttempt::new(pause, groups_of(&map, keyspaces));
+        requests.extend(attempt.add(homes));
         let send = |(at, operation)| self.ask(at, operation, CUT_STEP_TIMEOUT);
         let mut in_flight: FuturesUnordered<_> = requests.into_iter().map(send).collect();
 

@@ -9,12 +9,12 @@
 //! `docs/design/backups.md` gives the reasons.
 
 use crate::{
-    Fingerprint, GroupId, LogPosition, MapVersion, Operation, Participant, Query, ReplicatedTime, RequestError,
-    SlotSet, TransactionId, Version, codec,
+    Fingerprint, GroupId, KeyspaceId, LogPosition, MapVersion, Operation, Participant, Query, ReplicatedTime,
+    RequestError, SlotSet, TransactionId, Version, codec,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -82,6 +82,8 @@ pub struct Cut {
     pub points: BTreeMap<Participant, CutPoint>,
     /// See [`GroupCut::committed`]. Groups without such transactions are absent.
     pub committed: BTreeMap<GroupId, Vec<Version>>,
+    /// The other keyspaces that had the home group of a prepared transaction. Only the router that made the cut knows them.
+    pub home_keyspaces: BTreeSet<KeyspaceId>,
 }
 
 impl Cut {

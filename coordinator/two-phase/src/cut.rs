@@ -10,6 +10,7 @@
 //!
 //! **Intents.** A paused group names its prepared transactions. The attempt also pauses their *home groups*, and asks
 //! for the verdicts when it resumes them. The cut lists the intents that had committed, so reads need no home group.
+//! A caller that expects a home group [adds](CutAttempt::add) it at the start, which saves a round.
 //!
 //! **Splits.** The cut must contain every group of its keyspaces that exists at that moment. If a group
 //! [has split](CutAttempt::has_split), the caller reads the cluster map after the last pause, and
@@ -211,7 +212,9 @@ impl CutAttempt {
             self.verdicts.values().flat_map(BTreeMap::values).all(Option::is_some),
             "a cut needs all verdicts"
         );
-        let mut cut = Cut { id: self.pause.id, ..Cut::default() };
+        let homes = self.verdicts.keys().map(|home| home.keyspace);
+        let home_keyspaces = homes.filter(|keyspace| !self.keyspaces.contains(keyspace)).collect();
+        let mut cut = Cut { id: self.pause.id, home_keyspaces, ..Cut::default() };
         for (at, group) in self.pinned() {
             cut.points.insert(at, group.point);
             for transaction in group.prepared.iter().filter(|transaction| self.has_committed(transaction)) {
@@ -336,6 +339,14 @@ mod tests {
         let commit = |number| CutVerdict::Committed(Fingerprint(number));
         let over = cutting.answered(home, resumed(9, &[commit(1), commit(2), CutVerdict::NotCommitted, commit(99)]));
         let committed = [(GroupId(1), vec![Version(3), Version(4)])].into();
-        assert_eq!(over.ended, Some(Ok(Cut { id: ID, points: [(at(1), point(5))].into(), committed })));
+        assert_eq!(
+            over.ended,
+            Some(Ok(Cut {
+                id: ID,
+                points: [(at(1), point(5))].into(),
+                committed,
+                home_keyspaces: [home.keyspace].into()
+            }))
+        );
     }
 }

@@ -5,6 +5,7 @@
 //!
 //! Routers do not coordinate. The groups limit the time of the pauses, and tell all routers when to pause next.
 
+use super::homes::ExpectedHomes;
 use super::{CutFailure, Cutter, groups_of};
 use crate::dispatch::find_keyspace;
 use crate::timers::{CUT_PAUSE_MAX, SNAPSHOT_INTERVAL, SNAPSHOT_KEEP_EVERY, SNAPSHOT_PAUSE_MIN};
@@ -16,7 +17,7 @@ use fulcrum_two_phase::cut::CutError;
 use fulcrum_types::{
     Cut, CutId, CutOperation, CutPause, CutStep, Feature, KeyspaceId, Participant, RequestError, SnapshotToken,
 };
-use futures::future::try_join;
+use futures::future::{TryFutureExt, try_join, try_join_all};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,6 +42,7 @@ type Waiter = (CutId, oneshot::Sender<Result<SnapshotToken, RequestError>>);
 /// The snapshots that a router is about to begin or to end.
 pub(crate) struct Snapshots {
     cutter: Cutter,
+    homes: ExpectedHomes,
     /// Each queue has a task.
     queues: Mutex<BTreeMap<Keyspaces, Vec<Waiter>>>,
     /// The readers that each group will release with one entry. A task runs unless this is empty.
@@ -49,7 +51,7 @@ pub(crate) struct Snapshots {
 
 impl Snapshots {
     pub(crate) fn new(cutter: Cutter) -> Arc<Self> {
-        Arc::new(Self { cutter, queues: Mutex::default(), ended: Mutex::default() })
+        Arc::new(Self { cutter, homes: ExpectedHomes::default(), queues: Mutex::default(), ended: Mutex::default() })
     }
 
     /// Serves `Kv.BeginSnapshot`. Waits for one cut after another, until one succeeds.
@@ -131,6 +133,9 @@ impl Snapshots {
             let readers: Vec<CutId> = waiters.iter().map(|(reader, _)| *reader).collect();
             let result = async { self.cut(&keyspaces, turn?, readers).await }.await;
 
+            if result.is_err() {
+                self.homes.forget(&keyspaces);
+            }
             // A home group can be in another keyspace, so the next turns probe it until it responds.
             if let Err(CutFailure::Attempt(CutError::Resting { at } | CutError::Rejected { at, .. })) = &result {
                 home = Some(*at);
@@ -166,8 +171,10 @@ impl Snapshots {
         loop {
             let map = self.cutter.table.view().map.clone();
             let home = home.filter(|at| !keyspaces.contains(&at.keyspace) && !map.is_removed(at.group));
+            let mut homes = self.expected_homes(&map, keyspaces);
+            homes.extend(home);
             let sent = Instant::now();
-            let waits = try_join(self.cutter.probe(groups_of(&map, keyspaces)), self.probe_home(home)).await?;
+            let waits = try_join(self.cutter.probe(groups_of(&map, keyspaces)), self.probe_homes(homes)).await?;
             let wait = waits.0.max(waits.1);
             let took = sent.elapsed();
             probes += 1;
@@ -184,13 +191,22 @@ impl Snapshots {
         }
     }
 
-    /// Probes a group of another keyspace. The error does not reveal the name of that keyspace.
-    async fn probe_home(&self, home: Option<Participant>) -> Result<Duration, CutFailure> {
-        let Some(at) = home else { return Ok(Duration::ZERO) };
-        self.cutter.probe(vec![at]).await.map_err(|failure| match failure {
-            CutFailure::Silent { error, .. } => CutFailure::Silent { group: format!("group {}", at.group), error },
-            other => other,
-        })
+    fn expected_homes(&self, map: &ClusterMap, keyspaces: &Keyspaces) -> Vec<Participant> {
+        let mut homes = self.homes.of(keyspaces);
+        homes.retain(|home| map.keyspace(*home).is_some_and(|keyspace| !keyspace.dropping));
+        groups_of(map, &homes)
+    }
+
+    /// Probes groups of other keyspaces. The error does not reveal the names of those keyspaces.
+    async fn probe_homes(&self, homes: Vec<Participant>) -> Result<Duration, CutFailure> {
+        let probe = |at: Participant| {
+            self.cutter.probe(vec![at]).map_err(move |failure| match failure {
+                CutFailure::Silent { error, .. } => CutFailure::Silent { group: format!("group {}", at.group), error },
+                other => other,
+            })
+        };
+        let waits = try_join_all(homes.into_iter().map(probe)).await?;
+        Ok(waits.into_iter().max().unwrap_or_default())
     }
 
     async fn cut(
@@ -201,7 +217,11 @@ impl Snapshots {
     ) -> Result<(Cut, Arc<ClusterMap>), CutFailure> {
         let pause = CutPause { id: CutId(random_u64()), duration, readers, is_limited: true };
         let map = self.cutter.table.view().map.clone();
-        self.cutter.cut(map, keyspaces, pause).await
+        let homes = self.expected_homes(&map, keyspaces);
+        let began = Instant::now();
+        let (cut, map) = self.cutter.cut(map, keyspaces, homes, pause).await?;
+        self.homes.learn(keyspaces, &cut.home_keyspaces, began.elapsed());
+        Ok((cut, map))
     }
 
     /// Releases a reader soon, together with others. If there are too many, its pins expire instead.

@@ -43,7 +43,8 @@ mod tests {
         let at = |group: u64| Participant::new(1, group);
         let point = |index: u64| CutPoint { position: LogPosition::new(2, index), time: ReplicatedTime(index * 10) };
         let committed = [(GroupId(5), vec![Version(2)])].into();
-        let cut = Cut { id: CutId(7), points: [(at(3), point(4)), (at(5), point(6))].into(), committed };
+        let cut =
+            Cut { id: CutId(7), points: [(at(3), point(4)), (at(5), point(6))].into(), committed, ..Cut::default() };
         let mut wire = v1::Cut { id: 7, groups: points_to_wire(&cut), ..v1::Cut::default() };
         assert_eq!(cut_from_wire(&wire), Ok(cut));
         wire.groups[0].at = None;

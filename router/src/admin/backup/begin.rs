@@ -78,7 +78,8 @@ impl BackupService {
             // The groups limit this pause, so it must begin together with those of the waiting snapshots.
             tokio::time::sleep_until(probed_at + rest).await;
         }
-        let (cut, at_cut) = cutter.cut(before.clone(), &keyspaces, pause).await.map_err(failure_to_status)?;
+        let (cut, at_cut) =
+            cutter.cut(before.clone(), &keyspaces, Vec::new(), pause).await.map_err(failure_to_status)?;
 
         // The groups now have pins, which must be released if the cut is useless.
         let described = async {
