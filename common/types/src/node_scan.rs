@@ -38,6 +38,8 @@ pub struct ScannedGroup {
     pub id: GroupId,
     /// See [`ReadRequest::slots`].
     pub slots: Box<SlotSet>,
+    /// The [boundary](crate::range) within the range at which this group continues. It is empty at the beginning.
+    pub from: Bytes,
     /// The state to read.
     pub source: ScanSource,
 }
@@ -79,7 +81,7 @@ impl ScannedGroup {
     /// Returns the ordinary read of this group.
     #[must_use]
     pub fn into_read(self, level: Level, quorum: u32, query: ScanQuery) -> Operation {
-        let query = Query::Scan(query);
+        let query = Query::Scan(ScanQuery { range: query.range.rest(query.direction, self.from), ..query });
         let (seen, seen_clock) = match self.source {
             ScanSource::Log(seen) => (seen, VersionVector::new()),
             ScanSource::Leaderless(clock) => (None, clock),

@@ -115,19 +115,21 @@ pub struct ScanQuery {
     pub limit: u32,
     /// Approximate limit in bytes.
     pub max_bytes: u32,
+    /// Whether even the first row must fit into `max_bytes`. The page can then end where it has begun.
+    pub is_strict: bool,
 }
 
 impl ScanQuery {
     /// Reads keys and values in ascending order.
     #[must_use]
     pub fn new(range: KeyRange, limit: u32, max_bytes: u32) -> Self {
-        Self { range, direction: Direction::Forward, keys_only: false, limit, max_bytes }
+        Self { range, direction: Direction::Forward, keys_only: false, limit, max_bytes, is_strict: false }
     }
 
-    /// Whether no possible key of the range comes before `key`, in the direction of the scan.
+    /// Whether the row of `key` may exceed `max_bytes`. No possible key of the range may come before it.
     #[must_use]
-    pub fn begins_at(&self, key: &[u8]) -> bool {
-        self.range.covered(self.direction, Some(&self.direction.before(key))).is_empty()
+    pub fn allows_oversized(&self, key: &[u8]) -> bool {
+        !self.is_strict && self.range.covered(self.direction, Some(&self.direction.before(key))).is_empty()
     }
 }
 

@@ -43,7 +43,7 @@ fn scanned_group_bytes(group: &ScannedGroup) -> usize {
         ScanSource::Leaderless(clock) => size_of::<crate::Dot>() * clock.len(),
         ScanSource::Cut(_, cut) => size_of_val(&cut.committed[..]),
     };
-    group.slots.as_bytes().len() + source
+    group.slots.as_bytes().len() + group.from.len() + source
 }
 
 fn mutation_bytes(mutation: &Mutation) -> usize {

@@ -2,7 +2,7 @@
 //!
 //! Keys are distributed over the groups by hash, so a scan reads all groups side by side. A range within one partition
 //! key needs only the owner of its slot. [`merge`] plans the reads and buffers their rows. [`requests`] combines the
-//! first reads of the groups on each node. The resume token is a key, so any router can continue the scan.
+//! reads of the groups on each node. The resume token is a key, so any router can continue the scan.
 //!
 //! A count reads keys without their values. It still merges them, so that its resume token is one key too.
 //!
@@ -345,8 +345,8 @@ impl Scan {
         Ok(failed)
     }
 
-    /// Buffers the rows of one group. Its next read starts at `next`, which must lie beyond the start of this one.
-    /// Otherwise the scan would never end.
+    /// Buffers the rows of one group. Its next read starts at `next`, which must lie beyond the start of this one,
+    /// unless a strict read has met a large row. Otherwise the scan would never end.
     fn add_rows(
         &mut self,
         read: &Read,
@@ -354,7 +354,9 @@ impl Scan {
         next: Option<Bytes>,
         mut receipt: Receipt,
     ) -> Result<(), RequestError> {
-        if next.as_ref().is_some_and(|next| rank(self.direction, next) <= rank(self.direction, &read.from)) {
+        let is_at_large_row = read.is_strict && rows.is_empty() && next.as_ref() == Some(&read.from);
+        let is_stuck = next.as_ref().is_some_and(|next| rank(self.direction, next) <= rank(self.direction, &read.from));
+        if is_stuck && !is_at_large_row {
             return Err(unexpected_answer(&Answer::Rows { rows: Vec::new(), next }));
         }
         self.merge.add(read, rows, next);

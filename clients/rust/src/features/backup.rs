@@ -232,4 +232,10 @@ impl CutPages {
         self.start = page.next;
         Ok(Some(rows))
     }
+
+    /// Stops the router from sending pages ahead, until the next call of [`Self::next`]. The unread pages of many groups
+    /// would otherwise block the connection.
+    pub fn pause(&mut self) {
+        self.pages = Pages::new(self.cut.client.inner.until(self.deadline));
+    }
 }

@@ -118,7 +118,12 @@ fn found(request: &RoutedRequest, receipt: &Receipt) -> Option<ViolationReason> 
 
 #[test]
 fn each_group_of_a_node_scan_has_its_own_checked_receipt() {
-    let group = |id| ScannedGroup { id: GroupId(id), slots: Box::default(), source: ScanSource::Log(Some(at(5, id))) };
+    let group = |id| ScannedGroup {
+        id: GroupId(id),
+        slots: Box::default(),
+        source: ScanSource::Log(Some(at(5, id))),
+        from: Default::default(),
+    };
     let query = ScanQuery::new(KeyRange::default(), 1, 1);
     let scan =
         NodeScan { level: Level::Linearizable, quorum: 0, query, total_limit: 1, groups: vec![group(1), group(9)] };

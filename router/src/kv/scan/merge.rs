@@ -13,8 +13,8 @@
 //! Here [`Merge::fill`] returns a, b and d. It keeps f, because g1 may still have e. [`Merge::plan`] then reads g1, and
 //! [`Merge::add`] buffers the response.
 //!
-//! A group returns a row above the byte limit only if the read starts at that row's key. The scan therefore learns the
-//! keys of large rows first, and reads only those that it needs next.
+//! One round reads as many groups as the buffers have room for. Only the group at the frontier may return a row above the
+//! byte limit, and only if the read starts at that row's key. The limit of later reads then grows to fit such rows.
 
 use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
@@ -34,8 +34,6 @@ pub(super) const READ_BYTES: usize = 1024 * 1024;
 const PEEK_BYTES: usize = 2048;
 /// A long scan expects at least so many rows of each group at first. Fewer would need many rounds for the first page.
 const FIRST_ROWS_PER_GROUP: usize = 4;
-/// Maximum number of reads at a time, except for the first read of each group. Each can return a row of any size.
-const PARALLEL_READS: usize = 8;
 /// So many doublings take a read from one row to [`READ_ROWS`].
 const DOUBLINGS_MAX: u32 = 9;
 /// A page is worth sending with this many rows, or with a third of [`PAGE_BYTES`].
@@ -84,6 +82,8 @@ pub(super) struct Read {
     pub(super) max_bytes: u32,
     /// Whether this is the first read of these slots. All first reads of a round have the same limits.
     pub(super) is_first: bool,
+    /// Whether even the first row must fit into `max_bytes`.
+    pub(super) is_strict: bool,
 }
 
 /// Rows for the client.
@@ -172,6 +172,8 @@ pub(super) struct Merge {
     /// Number of rows that may still be returned.
     rows_left: u64,
     rows_returned: u64,
+    /// The size of the largest row. It halves with each round, so that one large row does not slow the whole scan.
+    large_row_bytes: usize,
     /// The group that was last at the frontier.
     frontier_group: GroupId,
     /// For how many further rounds that group has stayed there. Each of them doubles the size of its reads.
@@ -187,6 +189,7 @@ impl Merge {
             position,
             rows_left: limit,
             rows_returned: 0,
+            large_row_bytes: 0,
             frontier_group: GroupId(0),
             doublings: 0,
         }
@@ -257,22 +260,24 @@ impl Merge {
         let rows = self.rows_per_read(wanted, open.len() as u64);
         let bytes = (BUFFER_BYTES / 2 / self.buffers.len()).min(READ_BYTES);
         let free = BUFFER_BYTES.saturating_sub(self.buffered_bytes());
+        let ahead_bytes = bytes.max(self.large_row_bytes + self.large_row_bytes / 4);
+        self.large_row_bytes /= 2;
 
         // The scan cannot advance without the unread groups and the one at the frontier. Other groups read ahead.
         let last_needed = self.last_needed_row();
         let mut reads = Vec::with_capacity(open.len());
         for &OpenGroup { group, index, from, buffer } in &open {
             let is_low = (2 * buffer.rows.len() as u64) < rows && 2 * buffer.bytes < bytes;
-            let has_room = free > 0 && (reads.len() as u64) < self.rows_left.min(PARALLEL_READS as u64);
+            let has_room = (reads.len() as u64) < self.rows_left.min((free / ahead_bytes) as u64);
             let (limit, max_bytes) = if !buffer.was_read && wanted < open.len() as u64 {
                 // Only some groups will contribute a row, so learn only the keys of large rows.
                 (rows, bytes.min(rows as usize * PEEK_BYTES))
             } else if !buffer.was_read {
                 (rows, bytes)
             } else if group == self.frontier_group {
-                (rows << self.doublings, (bytes << self.doublings).min(free.max(bytes)))
+                (rows << self.doublings, (bytes << self.doublings).min(free.max(bytes)).min(READ_BYTES))
             } else if is_low && has_room && last_needed.is_none_or(|key| !self.direction.has_covered(from, key)) {
-                (rows, bytes)
+                (rows, ahead_bytes)
             } else {
                 continue;
             };
@@ -282,8 +287,9 @@ impl Merge {
                 buffer: index,
                 from: from.clone(),
                 limit: limit.min(READ_ROWS).min(self.rows_left) as u32,
-                max_bytes: max_bytes.min(READ_BYTES) as u32,
+                max_bytes: max_bytes as u32,
                 is_first: !buffer.was_read,
+                is_strict: group != self.frontier_group || (!buffer.was_read && open.len() > 1),
             });
         }
         reads
@@ -316,6 +322,7 @@ impl Merge {
         debug_assert_eq!(buffer.group, read.group, "the groups must not change during a round");
         if !rows.is_empty() {
             let bytes = rows.iter().map(row_bytes).sum();
+            self.large_row_bytes = rows.iter().map(row_bytes).fold(self.large_row_bytes, usize::max);
             buffer.bytes += bytes;
             buffer.responses.push_back(BufferedResponse { rows_left: rows.len(), bytes });
             if buffer.rows.is_empty() {
@@ -484,7 +491,7 @@ mod tests {
             let mut rows = Vec::new();
             for (examined, number) in numbers.enumerate() {
                 let is_large = (rows.len() + 1) * (8 + self.value.len()) > read.max_bytes as usize;
-                let is_full = rows.len() == read.limit as usize || (is_large && number != start);
+                let is_full = rows.len() == read.limit as usize || (is_large && (read.is_strict || number != start));
                 if examined - rows.len() == 100 || (is_full && number >= self.deleted) {
                     return (rows, Some(self.direction.before(&self.key(number))));
                 }
@@ -559,6 +566,14 @@ mod tests {
             merge.fill(&mut page);
         }
         assert!(page.is_ready(), "{} rows", page.rows.len());
+    }
+
+    #[test]
+    fn the_rounds_of_a_long_scan_hardly_depend_on_the_number_of_groups() {
+        for (keys, value_bytes) in [(8_000, 200), (2_000, 20_000)] {
+            let rounds = [8, 128, 1_000].map(|groups| keyspace(keys, groups, value_bytes).scan(u64::MAX, 0).rounds);
+            assert!(2 * rounds[1] <= 3 * rounds[0] && rounds[2] <= 3 * rounds[0], "{value_bytes} bytes: {rounds:?}");
+        }
     }
 
     #[test]

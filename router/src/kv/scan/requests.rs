@@ -1,7 +1,7 @@
 //! Builds the requests for one round of a scan.
 //!
-//! The first reads of all groups ask for the same range, so the groups of one node share a [`NodeScan`]. It has one
-//! attempt. A group that it does not serve is then read alone, with the usual retries.
+//! The groups of one node share a [`NodeScan`]. It has one attempt. A group that it does not serve is then read alone,
+//! with the usual retries.
 
 use super::merge::{READ_BYTES, Read};
 use super::{PageContent, Scan};
@@ -12,6 +12,9 @@ use fulcrum_types::{GroupId, Level, NodeId, NodeScan, Operation, Receipt, ScanQu
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
+
+/// After the first round, a node scan returns at most this many rows. Other requests of the node wait meanwhile.
+const NODE_SCAN_ROWS: u32 = 1_024;
 
 /// A request, with the reads that it carries.
 pub(super) type ScanRequest<'a> = (RoutedRequest, Vec<&'a Read>);
@@ -31,7 +34,7 @@ impl Scan {
         let mut by_node: BTreeMap<NodeId, Vec<&Read>> = BTreeMap::new();
         for read in reads {
             if may_share
-                && read.is_first
+                && read.is_strict
                 && let Some(node) = self.dispatch.first_node(view, read.group, self.kind(keyspace, read.group))
             {
                 by_node.entry(node).or_default().push(read);
@@ -40,9 +43,11 @@ impl Scan {
             }
         }
 
-        for (node, reads) in by_node {
-            let with_equal_ranges = reads.chunk_by(|left, right| left.from == right.from);
-            for reads in with_equal_ranges.flat_map(|reads| reads.chunks(NodeScan::GROUPS_MAX)) {
+        let limits = |read: &Read| (read.is_first, read.limit, read.max_bytes);
+        for (node, mut reads) in by_node {
+            reads.sort_unstable_by_key(|read| (limits(read), read.group));
+            let with_equal_limits = reads.chunk_by(|left, right| limits(left) == limits(right));
+            for reads in with_equal_limits.flat_map(|reads| reads.chunks(groups_per_request(reads[0]))) {
                 requests.push(match *reads {
                     [read] => self.group_request(keyspace, read, until),
                     _ => self.node_request(keyspace, node, reads, until),
@@ -66,7 +71,7 @@ impl Scan {
         (RoutedRequest { fallback: self.fallback(read.group, until), ..request }, vec![read])
     }
 
-    /// Builds the request for several first reads. Together they return no more bytes than one read may.
+    /// Builds the request for several reads with equal limits. Together they return no more bytes than one read may.
     fn node_request<'a>(
         &self,
         keyspace: &Arc<Keyspace>,
@@ -98,11 +103,12 @@ impl Scan {
 
     fn query(&self, read: &Read) -> ScanQuery {
         ScanQuery {
-            range: self.range.rest(self.direction, read.from.clone()),
+            range: self.range.clone(),
             direction: self.direction,
             keys_only: self.content != PageContent::KeysAndValues,
             limit: read.limit,
             max_bytes: read.max_bytes,
+            is_strict: read.is_strict,
         }
     }
 
@@ -115,7 +121,7 @@ impl Scan {
             None if keyspace.is_leaderless() => ScanSource::Leaderless(self.consistency.seen_clock(read.group)),
             None => ScanSource::Log(self.consistency.seen(keyspace, read.group)),
         };
-        ScannedGroup { id: read.group, slots: Box::new(self.merge.slots(read)), source }
+        ScannedGroup { id: read.group, slots: Box::new(self.merge.slots(read)), source, from: read.from.clone() }
     }
 
     /// A group stays at the level to which it was lowered, so that its latest receipt holds for all its rows. A read
@@ -130,4 +136,13 @@ impl Scan {
         };
         Some(Arc::new(Fallback { levels: asked.levels.clone(), within: Some(within), lowered_to }))
     }
+}
+
+/// How many such reads share a request. First reads rather get fewer bytes, because most scans are short.
+fn groups_per_request(read: &Read) -> usize {
+    if read.is_first {
+        return NodeScan::GROUPS_MAX;
+    }
+    let groups = (READ_BYTES as u32 / read.max_bytes).min(NODE_SCAN_ROWS / read.limit);
+    (groups as usize).clamp(1, NodeScan::GROUPS_MAX)
 }

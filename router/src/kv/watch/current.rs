@@ -32,7 +32,8 @@ use fulcrum_types::{
 use std::time::Duration;
 
 const PAGE_ROWS: u32 = 512;
-const PAGE_BYTES: u32 = 512 * 1024;
+/// Only a page with this limit can exceed it by a large row.
+pub(super) const PAGE_BYTES_MAX: usize = 512 * 1024;
 
 /// The rows of some slots after their last key sent, as of one log entry.
 pub(super) struct CurrentPage {
@@ -55,7 +56,8 @@ impl GroupWatcher<'_> {
         // Do not read an older state than the client has seen. `ask` adds the cursor's position to the request.
         let level =
             if self.watch.keyspace.options.mode.may_lose_writes() { Level::Session } else { Level::Linearizable };
-        let query = Query::Current(ScanQuery::new(range, PAGE_ROWS, PAGE_BYTES));
+        let is_strict = self.page_bytes < PAGE_BYTES_MAX;
+        let query = Query::Current(ScanQuery { is_strict, ..ScanQuery::new(range, PAGE_ROWS, self.page_bytes as u32) });
         let mut read = ReadRequest::new(level, query);
         read.slots = Some(Box::new(slots));
         let answered = match self.reader().ask(read).await {
@@ -66,10 +68,12 @@ impl GroupWatcher<'_> {
             return Err(unexpected_answer(&answered.answer));
         };
 
-        // A page without rows has still covered the deleted keys before `next`.
+        // A page without rows has still covered the deleted keys before `next`. A strict one can also have ended at a
+        // large row, so a larger page repeats it.
         let through = match (rows.last(), next) {
             (_, None) => None,
             (Some((last, _)), Some(_)) => Some(last.clone()),
+            (None, Some(_)) if is_strict => Some(sent_through.clone()),
             (None, Some(next)) => Some(next.slice(..next.len().saturating_sub(1))),
         };
         Ok(Some(CurrentPage {

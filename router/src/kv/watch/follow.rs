@@ -7,6 +7,7 @@
 //! position of one group, or the whole token.
 
 use super::Watch;
+use super::current::PAGE_BYTES_MAX;
 use super::fan_out::FanOut;
 use super::output::QueuedMessage;
 use super::poll::{GroupReader, Origin, WATCH_PAGE_BYTES, WatchPage};
@@ -21,8 +22,6 @@ use std::time::Duration;
 
 /// The memory of each group in a message with the whole token.
 const TOKEN_GROUP_BYTES: usize = 192;
-/// Size limit of the changes in one response to a watch that catches up. Each response takes a round trip.
-const CATCH_UP_PAGE_BYTES: usize = 1024 * 1024;
 
 impl Watch {
     /// Sends the whole token to the client, and returns its groups.
@@ -96,6 +95,8 @@ pub(super) struct GroupWatcher<'a> {
     pub(super) position: WatchPosition,
     /// The memory of the next message, if its changes come from a subscription.
     pub(super) reserved: Charge,
+    /// Size limit of a page of current values. A page of changes can be twice as large.
+    pub(super) page_bytes: usize,
 }
 
 /// An entry that has settled a split.
@@ -116,7 +117,7 @@ impl<'a> GroupWatcher<'a> {
     /// Starts at the group's position in the token.
     pub(super) fn new(watch: &'a Watch, group: GroupId) -> Self {
         let position = watch.output.token().groups.get(&group).cloned().unwrap_or_default();
-        Self { watch, group, position, reserved: Charge::default() }
+        Self { watch, group, position, reserved: Charge::default(), page_bytes: PAGE_BYTES_MAX }
     }
 
     /// Reads one page of current values or of changes from the group, and sends it.
@@ -199,7 +200,7 @@ impl<'a> GroupWatcher<'a> {
     pub(super) async fn poll(&self, wait: Duration) -> Result<WatchPage, RequestError> {
         // Many watches need the memory more than the speed, and so does a watch that holds a page of current values.
         let has_memory = self.position.loading.is_empty() && !self.watch.watches.watched_groups.are_many();
-        let max_bytes = if has_memory { CATCH_UP_PAGE_BYTES } else { WATCH_PAGE_BYTES };
+        let max_bytes = if has_memory { 2 * self.page_bytes } else { WATCH_PAGE_BYTES.min(self.page_bytes) };
         self.reader().poll(self.watch.selection.clone(), max_bytes, wait).await
     }
 

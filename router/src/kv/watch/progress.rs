@@ -33,6 +33,11 @@ impl WatchedGroups {
         self.progress_interval() > PROGRESS_MIN
     }
 
+    /// Whether the router watches at least 5,000 groups, so that reports are as rare as they get.
+    pub(super) fn are_thousands(&self) -> bool {
+        self.progress_interval() == PROGRESS_MAX
+    }
+
     /// Returns the interval between two reports of a watch.
     pub(super) fn progress_interval(&self) -> Duration {
         let groups = u32::try_from(self.0.load(Ordering::Relaxed)).unwrap_or(u32::MAX);

@@ -17,6 +17,7 @@
 //! | active and paused | the step has ended | active |
 
 use super::Watch;
+use super::current::PAGE_BYTES_MAX;
 use super::fan_out::{FanOut, Lookup};
 use super::follow::{GroupWatcher, StepOutcome};
 use super::members::MEMBER_BYTES;
@@ -27,6 +28,7 @@ use crate::timers::WATCH_STALENESS_MAX;
 use fulcrum_server::listener::StreamEnd;
 use fulcrum_server::pools::{Account, Awaits, Charge};
 use fulcrum_types::{Cursor, GroupId, RequestError};
+use futures::FutureExt;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,9 +46,11 @@ const ACTIVE_INCLUDED: usize = 8;
 pub(super) const INCLUDED_TRANSACTION_BYTES: usize = 32;
 /// Memory of a step without its responses.
 const STEP_BYTES: usize = 4 * 1024;
-/// Maximum number of concurrent steps. A step with a page of current values needs more memory for its changes before it
-/// can send the page, so the pages alone must not use up the memory of the call.
-const STEPS_MAX: usize = 8;
+/// The pages of all concurrent steps have at most this size. A step with a page of current values needs more memory for its
+/// changes before it can send the page, so the pages alone must not use up the memory of the call.
+const STEPS_BYTES: usize = 8 * PAGE_BYTES_MAX;
+/// Many groups share those bytes down to this size. Each further step of a group doubles its page.
+const PAGE_BYTES_MIN: usize = 32 * 1024;
 
 /// Returns the memory of a watch of so many groups, of which some are active.
 pub(super) fn memory_for(groups: usize, active: usize) -> usize {
@@ -60,6 +64,8 @@ struct ActiveGroup {
     is_paused: bool,
     /// Whether the watch needs the bulk subscription of this group.
     is_bulk: bool,
+    /// The least size of its next page.
+    page_bytes: u32,
 }
 
 /// Why a watch reads from a subscription.
@@ -85,7 +91,9 @@ pub(super) struct WatchTask {
     is_token_due: bool,
     /// Holds the permits that limit how many watches open at once. Dropped when few groups are still active.
     opening: Option<oneshot::Sender<()>>,
-    steps: JoinSet<Result<StepOutcome, RequestError>>,
+    /// Each returns the size of its page, which counts in `steps_bytes`.
+    steps: JoinSet<(usize, Result<StepOutcome, RequestError>)>,
+    steps_bytes: usize,
     /// The steps that have not started, each with the cursor after which it reads.
     waiting_steps: VecDeque<(GroupId, Cursor)>,
     /// The memory that the watch has charged to its connection. See [`memory_for`].
@@ -108,6 +116,7 @@ impl WatchTask {
             is_token_due: false,
             opening,
             steps: JoinSet::new(),
+            steps_bytes: 0,
             waiting_steps: VecDeque::new(),
             memory,
         }
@@ -136,7 +145,8 @@ impl WatchTask {
                     Box::pin(self.advance(group, ReadReason::Wakeup)).await?;
                 }
                 Some(joined) = self.steps.join_next() => {
-                    let outcome = joined.map_err(|error| RequestError::Stopped { reason: error.to_string() })?;
+                    let (page_bytes, outcome) = joined.map_err(|error| RequestError::Stopped { reason: error.to_string() })?;
+                    self.steps_bytes -= page_bytes;
                     self.end_step(outcome?);
                 }
                 () = sleep_until(report_at) => {
@@ -308,11 +318,28 @@ impl WatchTask {
 
     /// Starts the steps that have room.
     fn start_steps(&mut self) {
-        while self.steps.len() < STEPS_MAX
-            && let Some((group, after)) = self.waiting_steps.pop_front()
-        {
-            self.steps.spawn(Account::current().scope(run_step(self.watch.clone(), group, after)));
+        while let Some(&(group, after)) = self.waiting_steps.front() {
+            let page_bytes = self.page_bytes(group);
+            if self.steps_bytes + page_bytes > STEPS_BYTES {
+                return;
+            }
+
+            self.waiting_steps.pop_front();
+            self.steps_bytes += page_bytes;
+            self.active.entry(group).and_modify(|state| state.page_bytes = 2 * page_bytes as u32);
+            let step = run_step(self.watch.clone(), group, after, page_bytes);
+            self.steps.spawn(Account::current().scope(step.map(move |outcome| (page_bytes, outcome))));
         }
+    }
+
+    /// The size of the page that a group reads next.
+    fn page_bytes(&self, group: GroupId) -> usize {
+        // So many watches need the memory of their steps more than the speed.
+        if self.watch.watches.watched_groups.are_thousands() {
+            return PAGE_BYTES_MAX;
+        }
+        let least = self.active.get(&group).map_or(0, |state| state.page_bytes as usize);
+        (STEPS_BYTES / self.active.len().max(1)).max(least).clamp(PAGE_BYTES_MIN, PAGE_BYTES_MAX)
     }
 
     /// Resumes the groups of a finished step. A step that has polled its group lets the watch join the subscription.
@@ -337,11 +364,17 @@ fn must_send(page: &WatchPage, cursor: Cursor, reason: ReadReason) -> bool {
 }
 
 /// Reads one page from the group itself, when the router's limit of such reads allows it.
-async fn run_step(watch: Arc<Watch>, group: GroupId, after: Cursor) -> Result<StepOutcome, RequestError> {
+async fn run_step(
+    watch: Arc<Watch>,
+    group: GroupId,
+    after: Cursor,
+    page_bytes: usize,
+) -> Result<StepOutcome, RequestError> {
     let step = || async {
         let _memory = Account::current().admit(STEP_BYTES)?;
         let mut watcher = GroupWatcher::new(&watch, group);
         watcher.position.cursor = after;
+        watcher.page_bytes = page_bytes;
         watcher.step().await
     };
     watch.watches.reads.run(watch.keyspace.id, 1, step).await

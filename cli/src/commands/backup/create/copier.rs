@@ -1,6 +1,7 @@
 //! Copies the keyspaces of a cut to data files, one group at a time.
 //!
-//! The command's task reads the pages of a group, while another thread compresses and writes them.
+//! The command's task reads the pages of a group, while another thread compresses and writes them. It reads the first
+//! pages of many groups together, so that a small group costs no round trip of its own.
 //!
 //! An ordered keyspace is read from the snapshots of the cut. A leaderless keyspace has no snapshots, so it is scanned
 //! and saved like a single group.
@@ -13,16 +14,21 @@ use crate::backup::writer::{GroupWriter, remove_groups};
 use crate::commands::backup::sorted_pages;
 use crate::exit::{CliError, Exit};
 use crate::render::ProgressDisplay;
-use fulcrum_client::{Client, Cut, CutGroup, Error, Keyspace, KeyspaceInfo, Level, RequestError, Row};
+use fulcrum_client::{Client, Cut, CutGroup, CutPages, Error, Keyspace, KeyspaceInfo, Level, RequestError, Row};
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::LogPosition;
-use futures::{Stream, TryStreamExt, stream};
+use futures::future::join_all;
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use std::io;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Number of pages that can wait for the file writer.
 const PAGES_AHEAD: usize = 4;
+/// Size limit of the first pages that are read together. A rate limits them to the bytes of one second.
+const FIRST_PAGES_BYTES: u64 = 8 * 1024 * 1024;
+/// The size of a router's page, unless its only row is larger.
+const PAGE_BYTES: u64 = 256 * 1024;
 
 /// Copies the data of each shard group in a consistent cut to backup files.
 pub(super) struct CutCopier<'a> {
@@ -100,15 +106,19 @@ impl<'a> CutCopier<'a> {
     /// Saves each group of an ordered keyspace as of the cut.
     async fn save_cut(&mut self, keyspace: &KeyspaceInfo) -> Result<Vec<GroupEntry>, BackupError> {
         let cut = self.cut;
-        let mut groups = Vec::new();
-        for group in cut.groups.iter().filter(|group| group.keyspace == keyspace.id) {
-            let pages = cut.pages(group.group, bytes::Bytes::new()).within(self.deadline);
-            let rows =
-                stream::try_unfold(pages, |mut pages| async move { Ok(pages.next().await?.map(|rows| (rows, pages))) });
-            let error_prefix = format!("cannot read group {} of {}", group.group, cut.name());
-            groups.push(self.save_group(*group, &error_prefix, rows).await?);
+        let groups = Vec::from_iter(cut.groups.iter().filter(|group| group.keyspace == keyspace.id));
+        let bytes = self.throttle.rate.unwrap_or(u64::MAX).clamp(PAGE_BYTES, FIRST_PAGES_BYTES);
+
+        let mut saved = Vec::new();
+        for groups in groups.chunks((bytes / PAGE_BYTES) as usize) {
+            let pages = groups.iter().map(|group| cut.pages(group.group, bytes::Bytes::new()).within(self.deadline));
+            let begun = join_all(pages.map(read_first_page)).await;
+            for (&group, rows) in groups.iter().zip(begun) {
+                let error_prefix = format!("cannot read group {} of {}", group.group, cut.name());
+                saved.push(self.save_group(*group, &error_prefix, rows).await?);
+            }
         }
-        Ok(groups)
+        Ok(saved)
     }
 
     /// Saves all keys of a leaderless keyspace under the id of its first group. A scan, unlike a read of each group,
@@ -171,6 +181,14 @@ impl<'a> CutCopier<'a> {
         let _ = pages.send(NextPage::EndOfGroup).await;
         Ok(())
     }
+}
+
+/// Reads the first page of a group now. Returns all its pages.
+async fn read_first_page(mut pages: CutPages) -> impl Stream<Item = Result<Vec<Row>, Error>> {
+    let first = pages.next().await.transpose();
+    pages.pause();
+    let rest = stream::try_unfold(pages, |mut pages| async move { Ok(pages.next().await?.map(|rows| (rows, pages))) });
+    stream::iter(first).chain(rest)
 }
 
 /// Whether the keyspace is known to be dropped.

@@ -35,12 +35,12 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// Ends the page before an oversized row, unless the scan begins exactly at its key. The router scans many groups
+    /// Ends the page before an oversized row, unless the scan asks for exactly that. The router scans many groups
     /// at once, so such rows could exhaust its memory.
     pub(crate) fn defer_oversized_row(&mut self, scan: &ScanQuery) {
         if let [(key, row)] = &self.rows[..]
             && key.len() + row.value.len() > scan.max_bytes as usize
-            && !scan.begins_at(key)
+            && !scan.allows_oversized(key)
         {
             *self = Self { rows: Vec::new(), next: Some(scan.direction.before(key)) };
         }

@@ -153,10 +153,10 @@ impl DraftBuilder {
                 continue;
             }
 
-            // An oversized row ends the page, unless the scan begins at its key. The router scans many groups at once,
+            // An oversized row ends the page, unless the scan asks for that row. The router scans many groups at once,
             // and must not get such a row from each.
             let is_large = record.len() > max_bytes && !scan.keys_only;
-            let is_withheld = is_large && (self.round.is_second || !scan.begins_at(&key));
+            let is_withheld = is_large && (self.round.is_second || !scan.allows_oversized(&key));
             if rows.len() == limit || is_withheld {
                 return Ok(ScanStep::Page(Answer::ObjectRows { rows, next: Some(direction.before(&key)) }));
             }

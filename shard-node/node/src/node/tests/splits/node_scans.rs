@@ -17,7 +17,12 @@ fn two_groups(mode: Mode) -> (Scene, NodeScan) {
 
     let source = if mode.is_ordered() { ScanSource::Log(None) } else { ScanSource::Leaderless(VersionVector::new()) };
     let keyspace = scene.world.keyspace();
-    let group = |id| ScannedGroup { id, slots: Box::new(keyspace.slots.set_of(id)), source: source.clone() };
+    let group = |id| ScannedGroup {
+        id,
+        slots: Box::new(keyspace.slots.set_of(id)),
+        source: source.clone(),
+        from: Default::default(),
+    };
     let query = ScanQuery::new(KeyRange::default(), 100, 1 << 20);
     (
         scene,
