@@ -103,6 +103,7 @@ impl Locks {
         Ok(ReceiverStream::new(stream))
     }
 
+    /// Returns the keyspace if its mode supports locks.
     fn keyspace(&self, name: &str) -> Result<Arc<Keyspace>, RequestError> {
         let keyspace = self.dispatch.keyspace(name)?;
         match keyspace.options.mode {
@@ -112,7 +113,6 @@ impl Locks {
     }
 }
 
-/// Returns the keyspace if its mode supports locks.
 /// This router's place in the queue that the group stores.
 #[derive(Clone, Copy)]
 struct QueueEntry {
@@ -159,8 +159,8 @@ impl Waiter {
         match self.await_free_lock().await {
             Ok(Some(receipt)) => self.give_turn(receipt).await,
             Ok(None) => {}
-            // The client may have disconnected.
-            Err(error) => drop(self.responses.try_send(Err(status::error_to_status(&error)))),
+            // A wait changes nothing for the client, even if the outcome of its entry is unknown.
+            Err(error) => drop(self.responses.try_send(Err(status::error_to_status(&error.of_read())))),
         }
 
         if self.may_have_entry {

@@ -83,6 +83,24 @@ async fn calls_watches_and_locks_leave_a_frozen_router() {
 
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
+async fn a_wait_for_a_lock_leaves_a_cut_off_router() {
+    let mut site = start(ms(0), ms(300_000)).await;
+    let held = site.observer.keyspace("k").lock("lock").await.unwrap();
+    let keyspace = Client::new(behind_balancer()).unwrap().keyspace("k");
+    let cut_off_and_release = async {
+        sleep(ms(1_000)).await;
+        site.start_service(&Zone::ALL);
+        for fault in cut_off(Zone::A) {
+            site.begin(fault).await;
+        }
+        held.release().await.unwrap();
+    };
+    let (acquired, ()) = tokio::join!(timeout(ms(15_000), keyspace.lock("lock").send()), cut_off_and_release);
+    assert!(!acquired.unwrap().unwrap().is_lost());
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_client_returns_to_its_first_router_within_a_minute() {
     let mut site = start(ms(80), ms(300_000)).await;
     let keyspace = Client::new(listing_routers(Zone::C)).unwrap().keyspace("k");

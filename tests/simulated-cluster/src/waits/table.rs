@@ -8,13 +8,9 @@ use crate::parallel;
 use crate::site::{Fault, MODES, Part, Site, Zone, listing_routers, ms};
 use fulcrum_types::Mode;
 use futures::future::join_all;
-use std::collections::BTreeSet;
 use std::time::Duration;
 use strum::IntoEnumIterator;
 use tokio::time::sleep;
-
-/// The cells that miss their limits today, one on each line. A cell that passes must leave this list.
-const FAILING: &str = include_str!("failing.txt");
 
 /// One run, with a keyspace of each mode.
 #[derive(Clone, Copy)]
@@ -74,27 +70,25 @@ impl Row {
     }
 }
 
-/// Prints the rows in Markdown, and compares their failures with [`FAILING`].
+/// Prints the rows in Markdown, and fails if a cell misses a limit.
 fn check(rows: &[Row]) {
     let measured = parallel::map(rows.iter(), |row| fulcrum_simulator::run_test(|| row.measure()));
-    let known = BTreeSet::from_iter(FAILING.lines());
-    let mut surprises = Vec::new();
+    let mut failures = Vec::new();
 
     println!("\nLongest wait, and time without service, as measured/limit. Bold cells miss a limit.\n");
     println!("| fault, round trip | {} |\n|{}", MODES.map(Mode::name).join(" | "), " --- |".repeat(6));
     for (row, waits) in rows.iter().zip(measured) {
         let mut cells = Vec::new();
         for (mode, waits) in MODES.into_iter().zip(waits) {
-            let name = format!("{}: {mode}", row.name());
             let (text, passes) = row.judge(mode, &waits);
             cells.push(if passes { text } else { format!("**{text}**") });
-            if passes == known.contains(name.as_str()) {
-                surprises.push(format!("{} {name}", if passes { "passes now:" } else { "fails:" }));
+            if !passes {
+                failures.push(format!("{}: {mode}", row.name()));
             }
         }
         println!("| {} | {} |", row.name(), cells.join(" | "));
     }
-    assert!(surprises.is_empty(), "these cells differ from failing.txt:\n{}", surprises.join("\n"));
+    assert!(failures.is_empty(), "these cells miss their limits:\n{}", failures.join("\n"));
 }
 
 #[test]
