@@ -58,12 +58,12 @@ async fn a_read_waits_for_the_earlier_commit_and_a_cancelled_read_leaves_the_que
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_waits_only_if_a_write_can_follow_and_for_a_quarter_of_its_time() {
+async fn a_read_waits_only_if_a_write_can_follow_and_for_half_of_its_time() {
     let coordinator = with_reservation().await;
     let snapshot = TransactionRead { consistent: true, ..read_by(3) };
     assert_eq!(wait_of(&coordinator, snapshot, ANYONE).await, Duration::ZERO);
     assert_eq!(wait_of(&coordinator, read_by(4), &WriterOf(&["prices"])).await, Duration::ZERO);
     let of_other_client = TransactionRead { id: TransactionId::new(0, 2, 1), ..read_by(1) };
     assert_eq!(wait_of(&coordinator, of_other_client, ANYONE).await, Duration::ZERO);
-    assert_eq!(wait_of(&coordinator, read_by(5), ANYONE).await, (until() - Instant::now()) / 4);
+    assert_eq!(wait_of(&coordinator, read_by(5), ANYONE).await, (until() - Instant::now()) / 2);
 }

@@ -30,7 +30,7 @@ const IDLE_MAX: Duration = Duration::from_millis(20);
 /// Longest reservation. An unavailable group must not stop the transactions on keys of other groups.
 const RESERVATION_MAX: Duration = Reservation::LIFETIME_MAX;
 /// Longest wait of a read.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+const WAIT_MAX: Duration = Duration::from_secs(4);
 /// Younger reads may take the free keys of a waiting read this often. A strict order would leave many keys idle.
 const OVERTAKES_MAX: u32 = 4;
 /// Maximum number of contended keys.
@@ -112,7 +112,7 @@ impl KeyQueues {
     /// Returns how long a read may wait before its caller must call [`Self::stop_waiting`].
     #[must_use]
     pub fn wait_limit(time_left: Duration) -> Duration {
-        WAIT_MAX.min(time_left / 4)
+        WAIT_MAX.min(time_left / 2)
     }
 
     /// Begins a read, and returns whether it may start now. Otherwise [`Self::take_admitted`] names it later.

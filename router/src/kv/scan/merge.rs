@@ -256,7 +256,7 @@ impl Merge {
 
         // Reads grow with the number of returned rows, because a client can cancel the scan at any time.
         let at_first = PAGE_ROWS.max(FIRST_ROWS_PER_GROUP * open.len());
-        let wanted = self.rows_left.min(self.rows_returned.max(at_first as u64));
+        let wanted = self.rows_left.min((2 * self.rows_returned).max(at_first as u64));
         let rows = self.rows_per_read(wanted, open.len() as u64);
         let bytes = (BUFFER_BYTES / 2 / self.buffers.len()).min(READ_BYTES);
         let free = BUFFER_BYTES.saturating_sub(self.buffered_bytes());

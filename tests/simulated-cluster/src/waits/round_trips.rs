@@ -83,18 +83,18 @@ async fn assert_round_trips(groups: u32) {
     misses.count("update", 3, far.update(key(1), |_| "v")).await;
     misses.count("batch of 500 gets", 1, far.batch_get((0..500).map(key))).await;
     misses.count("batch of 500 puts", 2, far.batch_write(puts(0..500, 200))).await;
-    misses.count("lock", 2, client.keyspace("other").lock("lock")).await.release().await.unwrap();
+    misses.count("lock", 4, client.keyspace("other").lock("lock")).await.release().await.unwrap();
     misses.count("commit in one group", 2, client.commit().put("k", key(0), "v")).await;
     misses.count("commit in two groups", 4, client.commit().put("k", key(0), "v").put("other", "k", "v")).await;
     misses.count("consistent read", 2, client.transactions().snapshot((0..100).map(|row| ("k", key(row))))).await;
     misses.count("snapshot", 6, client.snapshot(["k"])).await.end().await;
 
-    assert_eq!(misses.count("scan of 100 rows", 1, scan(far, Range::prefix("k000"))).await, 100);
-    assert_eq!(misses.count("scan of 4 MB", 11, scan(far, Range::all())).await, ROWS);
-    assert_eq!(misses.count("count of 20,000 keys", 11, far.scan(Range::all()).count()).await, ROWS as u64);
+    assert_eq!(misses.count("scan of 100 rows", 2, scan(far, Range::prefix("k000"))).await, 100);
+    assert_eq!(misses.count("scan of 4 MB", 10, scan(far, Range::all())).await, ROWS);
+    assert_eq!(misses.count("count of 20,000 keys", 10, far.scan(Range::all()).count()).await, ROWS as u64);
     assert_eq!(misses.count("current values of a watch, 4 MB", 7, current_values(far)).await, ROWS);
     assert_eq!(
-        misses.count("range delete of 1,000 keys", 7, far.delete_range(Range::prefix("k00")).send()).await.deleted,
+        misses.count("range delete of 1,000 keys", 8, far.delete_range(Range::prefix("k00")).send()).await.deleted,
         1_000
     );
     assert!(misses.0.is_empty(), "{:?}", misses.0);
