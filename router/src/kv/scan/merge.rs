@@ -267,7 +267,7 @@ impl Merge {
         let last_needed = self.last_needed_row();
         let mut reads = Vec::with_capacity(open.len());
         for &OpenGroup { group, index, from, buffer } in &open {
-            let is_low = (2 * buffer.rows.len() as u64) < rows && 2 * buffer.bytes < bytes;
+            let is_low = (buffer.rows.len() as u64) < rows && 2 * buffer.bytes < bytes;
             let has_room = (reads.len() as u64) < self.rows_left.min((free / ahead_bytes) as u64);
             let (limit, max_bytes) = if !buffer.was_read && wanted < open.len() as u64 {
                 // Only some groups will contribute a row, so learn only the keys of large rows.
