@@ -290,12 +290,10 @@ func (s *cached[T]) get(ctx context.Context, c *Client, notBefore time.Time, fet
 	}
 
 	err := c.call(ctx, &retries{}, func(current *router) (err error) {
-		select {
-		case s.turn <- struct{}{}:
-			defer func() { <-s.turn }()
-		case <-ctx.Done():
-			return unreachable(current.address + ": no response in time")
+		if err := current.takeTurn(ctx, s.turn); err != nil {
+			return err
 		}
+		defer func() { <-s.turn }()
 		if isFresh() {
 			return nil
 		}
@@ -307,4 +305,14 @@ func (s *cached[T]) get(ctx context.Context, c *Client, notBefore time.Time, fet
 		return err
 	})
 	return value, err
+}
+
+// takeTurn waits until no other request holds turn. The caller ends its turn by receiving from the channel.
+func (r *router) takeTurn(ctx context.Context, turn chan<- struct{}) error {
+	select {
+	case turn <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return unreachable(r.address + ": no response in time")
+	}
 }

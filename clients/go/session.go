@@ -42,12 +42,10 @@ func (c *Client) clientID(ctx context.Context) (*clientID, error) {
 	}
 
 	err := c.call(ctx, &retries{}, func(current *router) (err error) {
-		select {
-		case current.idTurn <- struct{}{}:
-			defer func() { <-current.idTurn }()
-		case <-ctx.Done():
-			return unreachable(current.address + ": no response in time")
+		if err := current.takeTurn(ctx, current.idTurn); err != nil {
+			return err
 		}
+		defer func() { <-current.idTurn }()
 		// The calls that have waited behind a failed request must not each try the same router.
 		if c.routers.current.Load() != current {
 			return retired(current.address)
