@@ -10,6 +10,7 @@ mod round_trips;
 mod routers;
 mod sick_nodes;
 mod table;
+mod updates;
 
 use crate::site::{Part, Zone, ms};
 use fulcrum_client::{Client, Config};

@@ -27,6 +27,7 @@ mod look_up;
 mod nested;
 mod one_shot;
 mod reader;
+mod rewrite;
 mod scan;
 mod typed;
 

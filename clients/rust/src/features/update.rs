@@ -8,12 +8,14 @@ use crate::values::siblings::SiblingsResult;
 use crate::values::ttl::check_ttl;
 use bytes::Bytes;
 use fulcrum_keys::IntoBytes;
-use fulcrum_types::{Level, RequestError, Sibling};
+use fulcrum_types::{Level, Mutation, RequestError, Sibling, VersionedValue};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// How far the client's estimate may differ from the time of a group.
 const CLOCK_ERROR: Duration = Duration::from_millis(100);
+/// An update continues as a transaction after this many lost attempts of compare-and-set.
+const COMPARE_AND_SET_ATTEMPTS: u32 = 2;
 
 impl Keyspace {
     /// Reads a key, passes its values to `merge`, and replaces them with the result. An absent key has no values. Only
@@ -21,7 +23,8 @@ impl Keyspace {
     ///
     /// A concurrent update is not lost. A leaderless keyspace with `conflicts = siblings` keeps it as a sibling, which
     /// the next update merges. In an ordered keyspace, this method uses compare-and-set, and calls `merge` again if the
-    /// key has changed.
+    /// key has changed. After two conflicts, it continues as a transaction if the mode has them, so other writers
+    /// cannot starve it.
     ///
     /// ```no_run
     /// # use std::collections::BTreeSet;
@@ -79,6 +82,14 @@ impl Keyspace {
             let written = put.send().await?;
             if written.applied() {
                 return Ok(written);
+            }
+
+            if read.receipt.mode.is_strict() && attempts.conflicts + 1 >= COMPARE_AND_SET_ATTEMPTS {
+                let change = |stored| merged_put(stored, ttl, &mut merge);
+                let locked = Box::pin(self.rewrite_in_transaction(key, attempts.started_at, attempts.until, change));
+                if let Some(written) = locked.await? {
+                    return Ok(written);
+                }
             }
             attempts.pause_after_conflict().await?;
         }
@@ -144,6 +155,20 @@ impl Keyspace {
     }
 }
 
+/// Returns the write of an update in a transaction. `ttl` of `None` keeps the expiry.
+fn merged_put(
+    stored: Option<VersionedValue>,
+    ttl: Option<Duration>,
+    merge: impl FnOnce(&[Sibling]) -> Result<Bytes, Error>,
+) -> Result<Mutation, Error> {
+    let stored = stored.map(|old| Sibling { value: old.value, written_at_ms: 0, expires_at_ms: old.expires_at_ms });
+    let value = merge(stored.as_slice())?;
+    Ok(match (ttl, latest_expiry_ms(stored.as_slice())) {
+        (None, expires_at_ms @ 1..) => Mutation::PutUntil { value, expires_at_ms },
+        _ => Mutation::Put { value, ttl },
+    })
+}
+
 /// Returns when the last of these values expires. 0 means never.
 fn latest_expiry_ms(values: &[Sibling]) -> u64 {
     if values.iter().any(|value| value.expires_at_ms == 0) {
@@ -154,13 +179,14 @@ fn latest_expiry_ms(values: &[Sibling]) -> u64 {
 
 /// The time and the conflicts of one call.
 struct Attempts {
+    started_at: Instant,
     until: Instant,
     conflicts: u32,
 }
 
 impl Attempts {
     fn of(keyspace: &Keyspace) -> Self {
-        Self { until: keyspace.client.inner.until(keyspace.options.deadline), conflicts: 0 }
+        Self { started_at: Instant::now(), until: keyspace.client.inner.until(keyspace.options.deadline), conflicts: 0 }
     }
 
     fn time_left(&self) -> Duration {

@@ -6,6 +6,7 @@ use crate::values::answer::Outcome;
 use crate::values::error::Error;
 use crate::values::unfinished::UnfinishedWrite;
 use fulcrum_api::wire::v1;
+use fulcrum_types::OutcomeResponse;
 use std::sync::Arc;
 
 /// A client. Clones are cheap and share connections and the client id. Works on any tokio runtime, including
@@ -81,6 +82,12 @@ impl Client {
     /// [`Error::Request`] if the keyspace is leaderless, or if the group has no primary before the deadline.
     /// [`Error::Unreachable`] if no router answers before the deadline.
     pub async fn outcome(&self, write: &UnfinishedWrite) -> Result<Outcome, Error> {
+        if let Some(commit) = &write.commit {
+            let settle = false;
+            let answer = self.inner.call(&commit.transaction.request(settle), self.inner.until(None)).await?;
+            return Ok(Outcome::of_commit(OutcomeResponse::try_from(answer)?.outcome, commit.existed));
+        }
+
         let request = v1::GetOutcomeRequest {
             keyspace: write.keyspace.clone(),
             key: write.key.clone(),

@@ -163,6 +163,7 @@ impl Keyspace {
                         key: key.clone(),
                         key_guard,
                         is_leaderless: self.options.contexts.is_leaderless(),
+                        commit: None,
                     };
                     return Err(Error::Unknown { reason, write });
                 }

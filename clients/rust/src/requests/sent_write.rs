@@ -49,7 +49,7 @@ impl SentWrite {
     ) -> Error {
         let key = Bytes::copy_from_slice(key);
         let is_leaderless = self.observers.contexts.is_leaderless();
-        let write = UnfinishedWrite { keyspace, key, key_guard: Arc::new(key_guard), is_leaderless };
+        let write = UnfinishedWrite { keyspace, key, key_guard: Arc::new(key_guard), is_leaderless, commit: None };
         Error::Unknown { reason, write }
     }
 

@@ -10,7 +10,9 @@ use fulcrum_api::wire::leaderless::siblings_from_wire;
 use fulcrum_api::wire::v1::batch_get_response::item::Result as ReadItem;
 use fulcrum_api::wire::v1::batch_write_response::item::Result as WriteItem;
 use fulcrum_api::wire::{Malformed, status, v1};
-use fulcrum_types::{IdempotencyKey, Receipt, RequestError, Sibling, Siblings, Version, VersionedValue, WriteOutcome};
+use fulcrum_types::{
+    IdempotencyKey, Receipt, RequestError, Sibling, Siblings, TransactionOutcome, Version, VersionedValue, WriteOutcome,
+};
 use std::sync::Arc;
 
 /// Response to a get.
@@ -81,7 +83,7 @@ pub struct WriteResult {
     pub outcome: WriteOutcome,
     /// The receipt, which shows the replicas that acknowledged the write.
     pub receipt: Receipt,
-    /// The idempotency key under which the servers know the write.
+    /// The idempotency key under which the servers know the write. All zero if an update has used a transaction.
     pub idempotency: IdempotencyKey,
 }
 
@@ -237,6 +239,7 @@ impl BatchWriteResult {
                     key,
                     key_guard: key_guard.clone(),
                     is_leaderless,
+                    commit: None,
                 });
             }
         }
@@ -258,6 +261,18 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Converts the outcome of an update's transaction. An abort counts as a failed condition.
+    pub(crate) fn of_commit(outcome: TransactionOutcome, existed: bool) -> Self {
+        match outcome {
+            TransactionOutcome::Committed(parts) => {
+                Self::Known(parts.iter().map(|part| WriteOutcome::Applied { version: part.version, existed }).collect())
+            }
+            TransactionOutcome::Expired => Self::Expired,
+            TransactionOutcome::Aborted(_) => Self::Known(vec![WriteOutcome::ConditionFailed { current: None }]),
+            TransactionOutcome::Undecided | TransactionOutcome::NotSeen => Self::NotSeen,
+        }
+    }
+
     pub(crate) fn from_wire(wire: v1::GetOutcomeResponse) -> Result<Self, Error> {
         use v1::get_outcome_response::State;
         match State::try_from(wire.state) {

@@ -15,6 +15,15 @@ pub struct UnfinishedWrite {
     pub(crate) key: Bytes,
     pub(crate) key_guard: Arc<IdempotencyKeyGuard>,
     pub(crate) is_leaderless: bool,
+    pub(crate) commit: Option<Box<UpdateCommit>>,
+}
+
+/// The transaction in which an update has sent its write.
+#[derive(Clone)]
+pub(crate) struct UpdateCommit {
+    pub(crate) transaction: UnfinishedTransaction,
+    /// Whether the transaction has read a value.
+    pub(crate) existed: bool,
 }
 
 impl UnfinishedWrite {
@@ -27,7 +36,19 @@ impl UnfinishedWrite {
             key,
             key_guard: Arc::new(IdempotencyKeyGuard::of_other_process(idempotency)),
             is_leaderless: false,
+            commit: None,
         }
+    }
+
+    pub(crate) fn of_commit(key: NamedKey, transaction: UnfinishedTransaction, existed: bool) -> Self {
+        let commit = Some(Box::new(UpdateCommit { transaction, existed }));
+        Self { commit, ..Self::of(key.keyspace, key.what, IdempotencyKey::default()) }
+    }
+
+    /// The transaction of the write, if an update has used one. Another process needs its id for a lookup.
+    #[must_use]
+    pub fn transaction(&self) -> Option<&UnfinishedTransaction> {
+        self.commit.as_ref().map(|commit| &commit.transaction)
     }
 
     /// False if the client knows that the keyspace is leaderless. Such a keyspace stores no outcomes.
@@ -52,7 +73,7 @@ impl UnfinishedWrite {
         &self.key
     }
 
-    /// The idempotency key by which the servers recognise the write.
+    /// The idempotency key by which the servers recognise the write. All zero if it has a [`Self::transaction`].
     #[must_use]
     pub fn idempotency(&self) -> IdempotencyKey {
         self.key_guard.key
@@ -65,6 +86,7 @@ impl fmt::Debug for UnfinishedWrite {
             .field("keyspace", &self.keyspace)
             .field("key", &self.key)
             .field("idempotency", &self.key_guard.key)
+            .field("transaction", &self.transaction())
             .finish()
     }
 }

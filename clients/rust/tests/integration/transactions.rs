@@ -385,7 +385,7 @@ async fn a_commit_in_a_session_stays_unknown_if_receipts_are_missing() {
     let hang = || fake.react(std::iter::repeat_n(Reaction::Hang, 2));
     hang();
     let done = in_session().run(write_anne).await.unwrap();
-    assert_eq!((done.versions.len(), done.receipts.len()), (0, 1), "a commit in one group has one receipt");
+    assert_eq!((done.versions.len(), done.receipts.len()), (1, 1), "the lookup is complete for one group");
 
     fake.with(|state| state.transactions.spanning = true);
     hang();

@@ -12,8 +12,8 @@ pub struct TransactionResult<T> {
     /// failed condition, nothing was written, and a retry fails too unless the key changes.
     pub outcome: Result<T, ConditionFailed>,
     /// The version of each write, in the order in which the keys were first written. Empty if nothing was written, or
-    /// if the client learned of the commit only from an outcome lookup. Also empty if the client had to repeat the
-    /// commit and a group has split meanwhile.
+    /// if the client learned of a commit on several groups only from an outcome lookup. Also empty if the client had
+    /// to repeat the commit and a group has split meanwhile.
     pub versions: Vec<Version>,
     /// Number of replication rounds that the commit took: 0 without writes, 1 in one group, 2 in several groups. Also 0
     /// after an outcome lookup.

@@ -14,8 +14,8 @@ use crate::values::session::Session;
 use crate::values::unfinished::UnfinishedTransaction;
 use fulcrum_api::wire::v1;
 use fulcrum_types::{
-    AbortCause, ClientId, CommitOutcome, CommitRequest, Committed, ErrorAction, OutcomeResponse, Receipt, RequestError,
-    TransactionOutcome,
+    AbortCause, ClientId, CommitOutcome, CommitRequest, Committed, CommittedPart, ErrorAction, OutcomeResponse,
+    Receipt, RequestError, TransactionOutcome,
 };
 use tokio::time::Instant;
 
@@ -100,7 +100,9 @@ impl ClientInner {
             TransactionOutcome::Committed(parts) if session.is_some() && parts.len() > 1 => {
                 Err(CommitError::unknown(unfinished, RECEIPTS_MISSING.into()))
             }
-            TransactionOutcome::Committed(_) => Ok(committed_without_details(receipt)),
+            TransactionOutcome::Committed(parts) => {
+                Ok(committed_without_details(&parts, request.writes.len(), receipt))
+            }
             TransactionOutcome::Aborted(cause) => {
                 Err(settled_abort(RequestError::aborted(unfinished.id(), cause), send_until))
             }
@@ -180,9 +182,11 @@ fn committed_from_wire(answer: v1::CommitResponse, writes: usize) -> Result<Comm
     Ok(committed)
 }
 
-/// The result of a commit that only a lookup has confirmed. It has no versions, and only the home group's receipt.
-fn committed_without_details(receipt: Receipt) -> Committed {
-    let outcome = CommitOutcome::Committed { versions: Vec::new(), rounds: 0 };
+/// The result of a commit that only a lookup has confirmed. It has only the home group's receipt, and versions only if
+/// no other group took part.
+fn committed_without_details(parts: &[CommittedPart], writes: usize, receipt: Receipt) -> Committed {
+    let versions = if let [only] = parts { vec![only.version; writes] } else { Vec::new() };
+    let outcome = CommitOutcome::Committed { versions, rounds: 0 };
     let receipts = vec![receipt];
     Committed { outcome, receipts }
 }

@@ -58,6 +58,14 @@ impl AttemptController {
         }
     }
 
+    /// Continues a call that began at `started_at`. All attempts have the age of that call.
+    pub(super) async fn continuing(client: &Client, started_at: Instant, until: Instant) -> Result<Self, Error> {
+        let mut first_id = client.inner.transaction_id(until).await?;
+        let age_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        first_id.begun_at_ms = first_id.begun_at_ms.saturating_sub(age_ms);
+        Ok(Self { first_id: Some(first_id), ..Self::new(until, u32::MAX) })
+    }
+
     /// The deadline of all attempts together.
     pub(super) fn until(&self) -> Instant {
         self.until
