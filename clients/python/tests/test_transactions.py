@@ -133,3 +133,33 @@ def test_a_key_that_is_read_tested_and_written_counts_once(
 
     fulcrum_db.transact(create, timeout=60)
     assert shared.count(f"counted{partition}/") == 1024
+
+
+@pytest.mark.parametrize("ending", ["put", "delete", "error"])
+async def test_update_wins_against_a_write_in_each_attempt(
+    connect: Any, shared: fulcrum.Keyspace, prefix: str, ending: str
+) -> None:
+    keyspace = (await connect()).keyspace(shared.name)
+    shared.put(prefix, "1", ttl=600)
+    before = await done(keyspace.get(prefix))
+
+    def merge(_: list[bytes]) -> Any:
+        # Only a read lock delays the rival. It then finds no counter or misses its bound, and changes nothing.
+        rival = pool.submit(shared.increment, prefix, at_least=2)
+        if wait([rival], timeout=0.3).not_done and ending == "error":
+            raise fulcrum.TransactionAbortedError("another transaction")
+        return fulcrum.DELETE_KEY if ending == "delete" else b"merged"
+
+    with ThreadPoolExecutor() as pool:
+        if ending == "error":
+            with pytest.raises(fulcrum.TransactionAbortedError, match=r"^another transaction$"):
+                await done(keyspace.update(prefix, merge))
+            return
+        written = await done(keyspace.update(prefix, merge))
+
+    after = await done(keyspace.get(prefix))
+    assert written.existed and written.receipt.mode == before.receipt.mode
+    if ending == "delete":
+        assert after is None
+    else:
+        assert (after.value, after.version, after.expires_at_ms) == (b"merged", written.version, before.expires_at_ms)

@@ -15,7 +15,7 @@ from fulcrum._keyspace import Keyspace
 from fulcrum._runtime import Opening, Pending
 from fulcrum._settings import Credentials, File, Tls, addresses_of
 from fulcrum._snapshot import Snapshot, begin
-from fulcrum._transaction import Handle, Transaction, look_up, transact
+from fulcrum._transaction import Handle, Transaction, has_committed, look_up, transact
 from fulcrum._wire import Seconds
 from fulcrum.errors import FulcrumError, InvalidError, UnknownOutcomeError
 from fulcrum.v1 import admin_pb2 as admin
@@ -128,7 +128,7 @@ class Client:
         """
         if not error._commit:
             return None
-        return await look_up(self._core, error._commit, error._sessions, Retries(self._core.deadline()))
+        return has_committed(await look_up(self._core, error._commit, error._sessions, Retries(self._core.deadline())))
 
     def snapshot(self, *keyspaces: Handle[Any] | str, timeout: Seconds = None) -> Opening[Snapshot]:
         """Takes a snapshot of keyspaces, for reads of any size. Use it in a `with` block, or close it.

@@ -12,8 +12,9 @@ from fulcrum._codecs import Codec, M, V, codec_of
 from fulcrum._keys import Key, encode_key, encode_keys
 from fulcrum._lease import DEFAULT_TTL, Lease, Lock, acquire, try_acquire
 from fulcrum._results import Batch, Counter, Deleted, Entry, Row, Written, receipt_of, values_of
-from fulcrum._runtime import Opening
+from fulcrum._runtime import Opening, now
 from fulcrum._session import Session
+from fulcrum._transaction import rewrite_in_transaction
 from fulcrum._watch import Watch
 from fulcrum._wire import Data, ReadOptions, ScanOptions, Seconds, WriteOptions, ttl_ms
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
@@ -25,6 +26,8 @@ K = TypeVar("K", bound=Key)
 W = TypeVar("W")
 # The default of a parameter for which `None` is a mistake or a value.
 OMITTED: Any = ...
+# An update continues as a transaction after this many lost attempts of compare-and-set.
+COMPARE_AND_SET_ATTEMPTS = 2
 
 
 class DeleteKey(enum.Enum):
@@ -160,11 +163,13 @@ class Keyspace(Generic[V]):
         A concurrent update is not lost. A `leaderless` keyspace keeps it as a sibling, which the next update merges.
         In other modes, the client calls `merge` again. Without `ttl`, the expiry stays.
 
+        After two conflicts, the call continues as a transaction if the mode has them, so writers cannot starve it.
+
         Raises `TypeError` if `merge` returns `None`, and `TransactionAbortedError` if the key keeps changing until the
         timeout. Also raises `DecodeError`, the exceptions of `merge`, and the errors of `put`.
         """
 
-        async def change(entry: Entry[V]) -> bytes | None:
+        async def change(entry: Row[V]) -> bytes | None:
             merged = merge(entry.values)
             return self._encode_merged(await merged if inspect.isawaitable(merged) else merged)
 
@@ -178,19 +183,36 @@ class Keyspace(Generic[V]):
         return None if merged is DELETE_KEY else self.codec.encode(merged)
 
     async def _update(
-        self, key: Key, change: Callable[[Entry[V]], Awaitable[bytes | None]], ttl: Seconds, timeout: Seconds
+        self, key: Key, change: Callable[[Row[V]], Awaitable[bytes | None]], ttl: Seconds, timeout: Seconds
     ) -> Written:
         encoded = encode_key(key)
         new_ttl_ms = ttl_ms(ttl)
         deadline = self._core.deadline(timeout)
+        begun = now()
+        lost = 0
+
+        def expiry(row: Row[V]) -> dict[str, int]:
+            # Merged siblings live as long as the last of them. 0 means forever.
+            expiries = [stored.expires_at_ms for stored in row._values]
+            kept = {"expires_at_ms": max(expiries, default=0) if all(expiries) else 0}
+            return {"ttl_ms": new_ttl_ms} if new_ttl_ms else kept
+
+        async def write_of(row: Row[V]) -> pb.Write:
+            value = await change(row)
+            return pb.Write(delete={}) if value is None else pb.Write(put={"value": value, **expiry(row)})
 
         async def attempt() -> Written:
+            nonlocal lost
             entry = await self._access.get(encoded, {}, deadline)
-            # Merged siblings live as long as the last of them. 0 means forever.
-            expiries = [stored.expires_at_ms for stored in entry._values]
-            kept = {"expires_at_ms": max(expiries, default=0) if all(expiries) else 0}
-            expiry = {"ttl_ms": new_ttl_ms} if new_ttl_ms else kept
-            return await self._access.rewrite(entry, await change(entry), expiry, deadline)
+            value = await change(entry)
+            try:
+                return await self._access.rewrite(entry, value, expiry(entry), deadline)
+            except errors.ConditionFailedError:
+                lost += 1
+                escalates = entry._receipt.mode != pb.MODE_ASYNC and lost >= COMPARE_AND_SET_ATTEMPTS
+                if escalates and (written := await rewrite_in_transaction(self, encoded, write_of, begun, deadline)):
+                    return written
+                raise
 
         return await until_unchanged(encoded, attempt, deadline)
 

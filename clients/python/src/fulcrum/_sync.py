@@ -169,7 +169,7 @@ class Keyspace(_Wrapper, Generic[V]):
     def update(
         self, key: Key, merge: Callable[[list[V]], V | DeleteKey], *, ttl: Seconds = None, timeout: Seconds = None
     ) -> Written:
-        def change(entry: Entry[V]) -> bytes | None:
+        def change(entry: Row[V]) -> bytes | None:
             return self._inner._encode_merged(merge(entry.values))
 
         return run(self._inner._update(key, lambda entry: in_caller(change, entry), ttl, timeout))

@@ -15,7 +15,7 @@ from fulcrum._core import Core, Retries, backoff
 from fulcrum._history import History
 from fulcrum._keys import Key, encode_key, encode_keys, shown
 from fulcrum._reader import Place, Reader
-from fulcrum._results import Receipt, Row, receipt_of
+from fulcrum._results import Receipt, Row, Written, receipt_of
 from fulcrum._runtime import now
 from fulcrum._session import Session
 from fulcrum._wire import BATCH_MAX, Condition, Data, Seconds, ttl_ms
@@ -269,7 +269,7 @@ class Transaction:
         self._has_committed = True
         return result
 
-    async def _commit(self, lookup_deadline: float) -> None:
+    async def _commit(self, lookup_deadline: float) -> txn.CommitResponse:
         request = self._request
         self._has_ended = True
         if self._failure:
@@ -278,7 +278,7 @@ class Transaction:
         # A single read is consistent by itself.
         is_consistent = self._reader.is_snapshot or not (request.ranges or len(self._reads) > 1)
         if self._is_read_only() and is_consistent:
-            return
+            return txn.CommitResponse(committed={})
         if now() > self._begun + AGE_MAX:
             raise TransactionAbortedError(f"the attempt took more than {AGE_MAX:g} s")
 
@@ -307,20 +307,25 @@ class Transaction:
             if (failed.keyspace, failed.key) in self._fences:
                 raise LeaseLostError(f"the lock {shown(failed.key)} was lost; the transaction was not applied")
             raise wire.condition_failed(failed.keyspace, failed.key, response.condition_failed.current_version)
+        return response
 
     async def _settle(self, cause: FulcrumError, deadline: float) -> txn.CommitResponse:
         """Looks up the outcome of a commit that has no response."""
         retries = Retries(deadline, history=self._reader.history.frozen())
-        is_committed = None
+        outcome = txn.TransactionOutcomeResponse()
         with contextlib.suppress(FulcrumError):
-            is_committed = await look_up(self._core, self._request, self._written_sessions(), retries)
+            outcome = await look_up(self._core, self._request, self._written_sessions(), retries)
 
+        is_committed = has_committed(outcome)
         if is_committed is None:
             reason = f"the transaction may have committed ({cause}); call `outcome` before you run it again"
             raise UnknownOutcomeError(reason, _commit=self._request, _sessions=self._written_sessions()) from cause
         if not is_committed:
             raise TransactionAbortedError("the commit had no response, and was aborted") from cause
-        return txn.CommitResponse(committed={})
+        if len(outcome.parts) != 1:
+            return txn.CommitResponse(committed={})
+        versions = [outcome.parts[0].version] * len(self._writes)
+        return txn.CommitResponse(committed={"versions": versions}, receipts=[outcome.receipt])
 
 
 class Scope:
@@ -393,7 +398,9 @@ def _may_run_again(error: FulcrumError) -> bool:
     return error.code in ("ABORTED", "OUTCOME_EXPIRED") and not is_by_operator
 
 
-async def look_up(core: Core, commit: txn.CommitRequest, sessions: Iterable[Session], retries: Retries) -> bool | None:
+async def look_up(
+    core: Core, commit: txn.CommitRequest, sessions: Iterable[Session], retries: Retries
+) -> txn.TransactionOutcomeResponse:
     """Asks the home group whether a transaction has committed. The group aborts it if it is undecided."""
     home = txn.KeyRef(keyspace=commit.writes[0].keyspace, key=commit.writes[0].write.key)
     lookup = txn.TransactionOutcomeRequest(id=commit.id, first_written=home, first_written_verified=True, settle=True)
@@ -401,7 +408,21 @@ async def look_up(core: Core, commit: txn.CommitRequest, sessions: Iterable[Sess
 
     for session in {*sessions, *(core.sessions[written.keyspace] for written in commit.writes)}:
         session.unknown_groups.update(part.group for part in outcome.parts)
+    return outcome
+
+
+def has_committed(outcome: txn.TransactionOutcomeResponse) -> bool | None:
     return {outcome.STATE_COMMITTED: True, outcome.STATE_ABORTED: False}.get(outcome.state)
+
+
+def _is_starving(lost: int, begun: float) -> bool:
+    """Whether a call takes read locks after this number of lost attempts."""
+    return lost >= ATTEMPTS_WITHOUT_LOCKS and now() >= begun + TIME_WITHOUT_LOCKS
+
+
+def _before_lookup(deadline: float) -> float:
+    """The deadline of a commit. It leaves time for a lookup."""
+    return deadline - min((deadline - now()) / 4, LOOKUP_RESERVE)
 
 
 async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], timeout: float | None) -> T:
@@ -412,10 +433,9 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
                 return await function(transaction)
 
     history = History()
-    locks_from = history.begun + TIME_WITHOUT_LOCKS
     aborted: Transaction | None = None
     lookup_deadline = core.deadline(timeout)
-    deadline = lookup_deadline - min((lookup_deadline - now()) / 4, LOOKUP_RESERVE)
+    deadline = _before_lookup(lookup_deadline)
     first_id = None
     attempt = 0
 
@@ -427,7 +447,7 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
         attempt += 1
         history.transaction_attempt = attempt
 
-        takes_locks = attempt > ATTEMPTS_WITHOUT_LOCKS and now() >= locks_from
+        takes_locks = _is_starving(attempt - 1, history.begun)
         reader = Reader(core, request, deadline, takes_locks, history)
         transaction = Transaction(core, request, reader, attempt, deadline)
 
@@ -447,4 +467,45 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
             reader.release()
 
         aborted = transaction
+        await asyncio.sleep(pause)
+
+
+async def rewrite_in_transaction(
+    keyspace: Handle[V], key: bytes, change: Callable[[Row[V]], Awaitable[pb.Write]], begun: float, deadline: float
+) -> Written | None:
+    """Continues an update as a transaction with the age of the call.
+
+    It joins no transaction of the application, and none joins it. After `None`, nothing was applied and compare-and-set
+    must continue: the keyspace has no transactions any more, or the attempts have used up the deadline or `AGE_MAX`.
+    """
+    core = keyspace._access.core
+    first_id = (await core.client_id(deadline)).begin_transaction()
+    first_id.begun_at_ms -= int((now() - begun) * 1000)
+    history = History()
+
+    while True:
+        takes_locks = _is_starving(history.transaction_attempt, history.begun)
+        history.transaction_attempt += 1
+        request = txn.CommitRequest(id=(await core.client_id(deadline)).begin_transaction(), first_attempt=first_id)
+        reader = Reader(core, request, deadline, takes_locks, history)
+        transaction = Transaction(core, request, reader, history.transaction_attempt, deadline)
+        try:
+            row = await transaction.get(keyspace, key)
+            transaction._writes[keyspace._access.name, key] = await change(row or Row(key, (), keyspace.codec))
+            transaction._deadline = _before_lookup(deadline)
+            response = await transaction._commit(deadline)
+            return Written(response.committed.versions[0], row is not None, b"", 0, response.receipts[0])
+        except FulcrumError as error:
+            # An error of `change` is final, even if it is the abort of another transaction.
+            is_own = transaction._failure or transaction._has_ended
+            if is_own and error.code == "NO_TRANSACTIONS":
+                return None
+            if not (is_own and _may_run_again(error)):
+                raise
+        finally:
+            reader.release()
+
+        pause = backoff(transaction.attempt)
+        if now() + 2 * pause >= min(deadline, history.begun + AGE_MAX):
+            return None
         await asyncio.sleep(pause)
