@@ -3,7 +3,7 @@
 import * as check from './arguments.js';
 import { checkOptions, NO_OPTIONS } from './arguments.js';
 import type { CallOptions } from './core.js';
-import { backoffMs, type Deadline } from './deadline.js';
+import { backoffMs, type Deadline, now } from './deadline.js';
 import * as errors from './errors.js';
 import { copyKey, encodeKey, type Key, showKey } from './keys.js';
 import { acquire, LEASE, Lease, type LeaseOptions, LOCK, type Lock, type LockOptions, tryOnce } from './lease.js';
@@ -11,6 +11,7 @@ import * as option from './options.js';
 import type { Deleted, DeleteOptions, DeleteRangeOptions, IncrementOptions, KeyRange } from './options.js';
 import type { PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
 import type { Found, Requests, Write } from './requests.js';
+import { rewriteInTransaction } from './transaction.js';
 import { checkCodec, type Codec, decodeValue, encodeValue, Entry, type Input, Row, type Written } from './values.js';
 import { Watch, type WatchOptions } from './watch.js';
 import * as wire from './wire.js';
@@ -30,6 +31,9 @@ export const DELETE_KEY: unique symbol = Symbol.for('fulcrum.DELETE_KEY');
 
 /** Receives all values of a key. Returns its new value, or {@link DELETE_KEY}. */
 export type Merge<V = Buffer> = (values: V[]) => Input<V> | typeof DELETE_KEY | Promise<Input<V> | typeof DELETE_KEY>;
+
+/** An update continues as a transaction after this many lost attempts of compare-and-set. */
+const COMPARE_AND_SET_ATTEMPTS = 2;
 
 /** The codec of a scan that reads no values. */
 const NO_VALUES: Codec<undefined> = { encode: () => '', decode: () => undefined };
@@ -166,7 +170,8 @@ export class Keyspace<V = Buffer> {
   /**
    * Replaces the values of a key with the result of `merge`, or deletes them if it is {@link DELETE_KEY}. The key keeps
    * its expiry, unless `ttlMs` is set. No concurrent update is lost: a leaderless keyspace keeps it as a sibling, and
-   * in other keyspaces `merge` runs again.
+   * in other keyspaces `merge` runs again. After two conflicts, the call continues as a transaction if the mode has
+   * them, so other writers cannot starve it.
    * @throws `TypeError` if `merge` returns undefined. Nothing was written.
    * @throws {@link DecodeError}, {@link UnknownOutcomeError} without a response, or the error of `merge`.
    * @example await carts.update('alice', (values) => [...values.flat(), 'tea']);
@@ -176,19 +181,27 @@ export class Keyspace<V = Buffer> {
     checkOptions('update', options, option.WRITE);
     const encoded = copyKey(key);
     const deadline = this.deadline(options);
+    const begunAt = now();
 
-    for (let failures = 1; ; failures++) {
-      const found = await this.requests.get(encoded, deadline, options);
-      const merged = await merge(found.values.map(({ value }) => decodeValue(this.codec, encoded, value)));
+    const change = async (values: v1.Value[]): Promise<Write> => {
+      const merged = await merge(values.map(({ value }) => decodeValue(this.codec, encoded, value)));
       if (merged === undefined) {
         const advice = 'return the new value, or DELETE_KEY to delete the key';
         throw new TypeError(`the function of update returned undefined; nothing was written; ${advice}`);
       }
 
-      const expiresAtMs = options.ttlMs ? 0 : lastExpiry(found.values);
+      const expiresAtMs = options.ttlMs ? 0 : lastExpiry(values);
       const mutation =
         merged === DELETE_KEY ? { delete: {} } : { put: { ...this.putToWire(merged, options), expiresAtMs } };
-      const written = await this.replace(found, { key: encoded, ...mutation }, deadline, options);
+      return { key: encoded, ...mutation };
+    };
+
+    for (let failures = 1; ; failures++) {
+      const found = await this.requests.get(encoded, deadline, options);
+      let written = await this.replace(found, await change(found.values), deadline, options);
+      if (!written && found.receipt.mode !== 'async' && failures >= COMPARE_AND_SET_ATTEMPTS) {
+        written = await rewriteInTransaction(this.requests, encoded, change, { begunAt, deadline, options });
+      }
       if (written) return written;
       await deadline.sleep(backoffMs(failures));
     }

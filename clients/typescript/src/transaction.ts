@@ -19,7 +19,7 @@ import { Lock } from './lease.js';
 import * as option from './options.js';
 import { Reader } from './reader.js';
 import type { Requests } from './requests.js';
-import { encodeValue, type Input, Row } from './values.js';
+import { encodeValue, type Input, Row, Written } from './values.js';
 import * as wire from './wire.js';
 import { hasCode, v1 } from './wire.js';
 
@@ -33,6 +33,8 @@ const ATTEMPTS_WITHOUT_LOCKS = 2;
 const WITHOUT_LOCKS_MS = 100;
 
 type Work<T> = (t: Transaction) => T | Promise<T>;
+/** Returns the write that replaces the values of a key. */
+type Change = (values: v1.Value[]) => Promise<v1.IWrite>;
 
 /** A running function of a transaction. The transactions that it starts with the same client join that one. */
 type Scope = { transaction: Transaction; core: Core; lastInnerCall?: Promise<unknown> };
@@ -136,6 +138,16 @@ function canRestart(error: unknown): boolean {
   );
 }
 
+/** Whether a call takes read locks after this number of lost attempts. */
+function isStarving(lost: number, begunAt: number): boolean {
+  return lost >= ATTEMPTS_WITHOUT_LOCKS && now() >= begunAt + WITHOUT_LOCKS_MS;
+}
+
+/** The deadline of a commit. It leaves time for a lookup. */
+function beforeLookUp({ leftMs, signal }: Deadline): Deadline {
+  return new Deadline(leftMs - Math.min(leftMs / 4, LOOK_UP_MAX_MS), signal);
+}
+
 /**
  * The handle that the function of a transaction receives. Reads see the transaction's own writes. Each method throws a
  * `TypeError` or `RangeError` for a wrong argument, and an {@link InvalidError} after the function has returned. Let
@@ -156,6 +168,8 @@ export class Transaction {
   /** Inner calls that are running, or have failed after a write. A commit would apply a part of them. */
   private incompleteCalls = 0;
   private hasEnded = false;
+  /** The result of a commit on one group. */
+  private result?: { version?: v1.Value['version']; receipt?: v1.Receipt };
   /** @internal */
   hasCommitted = false;
 
@@ -328,6 +342,31 @@ export class Transaction {
     return result;
   }
 
+  /** @internal Runs one attempt of `rewriteInTransaction`. */
+  async rewrite(requests: Requests, key: Buffer, change: Change): Promise<Written | 'aborted' | 'unsupported'> {
+    const state = this.state({ requests }, key);
+    try {
+      await this.observe([state]);
+      const stored = state.observed!.value;
+      const write = await change(stored ? [stored] : []);
+
+      this.hasEnded = true;
+      this.limits.deadline = beforeLookUp(this.limits.lookUp);
+      await this.commit([{ keyspace: state.keyspace, write }], []);
+      const { version, receipt } = this.result!;
+      const outcome = new v1.WriteOutcome({ applied: { version, existed: Boolean(stored) } });
+      return new Written(key, outcome, wire.receiptOf(receipt!));
+    } catch (error) {
+      // An error of `change` is final, even if it is the abort of another transaction.
+      const isOwn = this.failure || this.hasEnded;
+      if (isOwn && canRestart(error)) return 'aborted';
+      if (isOwn && hasCode(error, 'NO_TRANSACTIONS')) return 'unsupported';
+      throw error;
+    } finally {
+      this.reader.release();
+    }
+  }
+
   private async enter<T>(work: Work<T>): Promise<T> {
     return scopes.run([{ transaction: this, core: this.core }, ...uncommittedScopes()], work, this);
   }
@@ -388,6 +427,7 @@ export class Transaction {
       retries,
     );
 
+    this.result = { version: answer.commit!.committed?.versions[0], receipt: answer.commit!.receipts[0] };
     this.addToSessions(answer.commit!.receipts);
     for (const receipt of answer.commit!.receipts) this.limits.options.onReceipt?.(wire.receiptOf(receipt));
     return answer;
@@ -427,7 +467,8 @@ export class Transaction {
     // The home group aborts the transaction if it is still undecided.
     const lookUp = async (retries = new Retries(this.core.deadline())) => {
       const request = { id, firstWritten: home, firstWrittenVerified: true, settle: true };
-      const { state, parts } = await this.core.unary(wire.rpc.transactionOutcome, request, retries);
+      const { state, parts, receipt } = await this.core.unary(wire.rpc.transactionOutcome, request, retries);
+      this.result = { version: parts[0]?.version, receipt };
       for (const { session } of this.keyspaces) {
         for (const { group } of parts) session.unknownGroups.add(wire.numberOf(group));
       }
@@ -454,17 +495,15 @@ export async function transact<T>(core: Core, work: Work<T>, options: CallOption
   if (outer) return outer.transaction.join(outer, work);
 
   const history = new History();
-  const locksFrom = history.begunAt + WITHOUT_LOCKS_MS;
   const lookUp = core.deadline(options);
-  const reserveMs = Math.min(lookUp.leftMs / 4, LOOK_UP_MAX_MS);
-  const deadline = new Deadline(lookUp.leftMs - reserveMs, options.signal);
+  const deadline = beforeLookUp(lookUp);
 
   let aborted: { reader: Reader; isReadOnly: boolean } | undefined;
   let firstAttempt: v1.ITransactionId | undefined;
   for (let count = 1; ; count++) {
     history.transactionAttempt = count;
     const id = (await core.clientId(deadline)).beginTransaction();
-    const takesLocks = count > ATTEMPTS_WITHOUT_LOCKS && now() >= locksFrom;
+    const takesLocks = isStarving(count - 1, history.begunAt);
     const reader = new Reader(core, { id, firstAttempt }, deadline, takesLocks, history);
     const transaction = new Transaction(core, reader, { deadline, lookUp, options });
     if (aborted && (takesLocks || aborted.isReadOnly)) await reader.prefetch(aborted.reader, aborted.isReadOnly);
@@ -487,4 +526,37 @@ export async function transact<T>(core: Core, work: Work<T>, options: CallOption
       throw new TransactionAbortedError('ABORTED', message, { cause });
     }
   }
+}
+
+/**
+ * Continues an update as a transaction with the age of the call. It joins no transaction of the
+ * application, and none joins it.
+ *
+ * After undefined, nothing was applied and compare-and-set must continue: the keyspace has no transactions any more, or
+ * the attempts have used up the deadline or the maximum age of a transaction.
+ * @internal
+ */
+export async function rewriteInTransaction(
+  requests: Requests,
+  key: Buffer,
+  change: Change,
+  { begunAt, deadline, options }: { begunAt: number; deadline: Deadline; options: CallOptions },
+): Promise<Written | undefined> {
+  const { core } = requests;
+  const firstAttempt = (await core.clientId(deadline)).beginTransaction();
+  firstAttempt.begunAtMs = wire.numberOf(firstAttempt.begunAtMs!) - Math.floor(now() - begunAt);
+
+  const history = new History();
+  for (let count = 1; !deadline.isOver && now() < history.begunAt + ATTEMPT_MAX_MS; count++) {
+    history.transactionAttempt = count;
+    const id = (await core.clientId(deadline)).beginTransaction();
+    const reader = new Reader(core, { id, firstAttempt }, deadline, isStarving(count - 1, history.begunAt), history);
+    const transaction = new Transaction(core, reader, { deadline, lookUp: deadline, options });
+
+    const result = await transaction.rewrite(requests, key, change);
+    if (result === 'unsupported') break;
+    if (result !== 'aborted') return result;
+    await deadline.sleep(backoffMs(count));
+  }
+  return undefined;
 }

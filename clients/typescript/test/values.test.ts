@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { connect, DecodeError, DELETE_KEY, json, type Keyspace, partition, type Receipt, text } from 'fulcrum-client';
 import { cluster, db, PATIENT, plain } from './support.js';
 
@@ -73,6 +74,28 @@ describe('codecs', { concurrency: true }, () => {
 });
 
 describe('update', () => {
+  it('wins against a write in each attempt, and shares no transaction with its function', async () => {
+    const keys = plain.withCodec(text);
+    await keys.put('starving', '0', { ttlMs: HOUR_MS });
+    const before = (await keys.get('starving'))!;
+
+    const rivals: Promise<unknown>[] = [];
+    const merge = async () => {
+      // Only a read lock delays the rival. It then finds no counter, and changes nothing.
+      rivals.push(keys.increment('starving').catch(() => {}));
+      await Promise.race([rivals.at(-1), sleep(300)]);
+      await db.transact((t) => t.increment(keys, 'merges'));
+      assert.equal((await keys.get('merges'))?.value, `${rivals.length}`);
+      return 'merged';
+    };
+    const { version, existed, receipt } = await keys.update('starving', merge);
+    await Promise.all(rivals);
+
+    const after = (await keys.get('starving'))!;
+    assert.deepEqual([after.value, after.version, after.expiresAtMs], ['merged', version, before.expiresAtMs]);
+    assert.deepEqual([existed, receipt.group], [true, before.receipt.group]);
+  });
+
   it('deletes a key only with the marker', async () => {
     await orders.put('marker', { item: 'tea' });
     // @ts-expect-error The function must return a value.
