@@ -114,6 +114,31 @@ func TestTouchNeverShortensAndUpdateKeepsTheExpiry(t *testing.T) {
 	}
 }
 
+func TestUpdateWinsAgainstAWriteInEachAttempt(t *testing.T) {
+	t.Parallel()
+	keys := plain(db)
+	must(keys.Put(ctx, "starving", "0", fulcrum.TTL(time.Hour)))
+	expiry := must(keys.Get(ctx, "starving")).ExpiresAt
+
+	// Only a read lock delays the rival. It then finds no counter, and changes nothing.
+	var rivals sync.WaitGroup
+	written, err := keys.Update(ctx, "starving", func([]string) (string, error) {
+		wait, stop := context.WithTimeout(ctx, 300*time.Millisecond)
+		rivals.Go(func() {
+			defer stop()
+			_, _ = keys.Increment(ctx, "starving", 1)
+		})
+		<-wait.Done()
+		return "merged", nil
+	})
+	rivals.Wait()
+	equal(t, err, nil)
+
+	entry := must(keys.Get(ctx, "starving"))
+	equal(t, []any{entry.Value, entry.Version, entry.ExpiresAt}, []any{"merged", written.Version, expiry})
+	equal(t, written.Existed && written.Receipt != nil, true)
+}
+
 func TestConcurrentUpdatesAndTransactionsLoseNothing(t *testing.T) {
 	t.Parallel()
 	numbers := fulcrum.Typed(plain(db), fulcrum.JSON[int]())

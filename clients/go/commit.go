@@ -44,15 +44,14 @@ func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx
 
 	lookUpCtx, cancel := c.limit(ctx)
 	defer cancel()
-	deadline, _ := lookUpCtx.Deadline()
-	ctx, cancel = context.WithDeadline(lookUpCtx, deadline.Add(-min(time.Until(deadline)/4, lookUpReserve)))
+	ctx, cancel = beforeLookUp(lookUpCtx)
 	defer cancel()
 
 	h := newHistory()
 	var aborted *Tx
 	for count := 1; ; count++ {
 		h.transactionAttempt = uint32(count)
-		tx, err := c.begin(ctx, h, aborted, count > attemptsWithoutLocks && time.Since(h.begunAt) >= timeWithoutLocks)
+		tx, err := c.begin(ctx, h, aborted, isStarving(count-1, h.begunAt))
 		if err != nil {
 			return err
 		}
@@ -70,6 +69,17 @@ func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx
 		const format = "gave up after %d attempts (%s); the transaction was not applied; retry with a longer timeout"
 		return newError(ErrAborted, "ABORTED", format, count, summary(asError(err))).causedBy(ctx.Err())
 	}
+}
+
+// isStarving reports whether a call takes read locks after this number of lost attempts.
+func isStarving(lost int, begunAt time.Time) bool {
+	return lost >= attemptsWithoutLocks && time.Since(begunAt) >= timeWithoutLocks
+}
+
+// beforeLookUp returns the context of a commit. It leaves time for a lookup before the deadline.
+func beforeLookUp(ctx context.Context) (context.Context, context.CancelFunc) {
+	deadline, _ := ctx.Deadline()
+	return context.WithDeadline(ctx, deadline.Add(-min(time.Until(deadline)/4, lookUpReserve)))
 }
 
 // begin starts an attempt, which follows the aborted one unless that is nil.
@@ -233,6 +243,9 @@ func (tx *Tx) commit(
 	if response.GetCommitted() == nil {
 		return malformedResponse()
 	}
+	if versions := response.GetCommitted().Versions; len(versions) > 0 && len(response.Receipts) > 0 {
+		tx.version, tx.receipt = versions[0], response.Receipts[0]
+	}
 	return nil
 }
 
@@ -286,6 +299,11 @@ func (tx *Tx) lookUp(ctx context.Context, h *history, request *pb.TransactionOut
 	isCommitted := outcome.State == pb.TransactionOutcomeResponse_STATE_COMMITTED
 	if !isCommitted && outcome.State != pb.TransactionOutcomeResponse_STATE_ABORTED {
 		return false, unknownOutcome("the outcome is unknown (%v); read the keys of the transaction", outcome.State)
+	}
+	if len(outcome.Parts) > 0 {
+		tx.mu.Lock()
+		defer tx.mu.Unlock()
+		tx.version, tx.receipt = outcome.Parts[0].Version, outcome.Receipt
 	}
 	return isCommitted, nil
 }

@@ -159,6 +159,8 @@ func (k *Keyspace[V]) Increment(ctx context.Context, key string, by int64, optio
 // several only in a leaderless keyspace. No concurrent update is lost: a leaderless keyspace keeps it as a sibling, and
 // in other keyspaces merge runs again. The key keeps its expiry, unless the option [TTL] sets a new one.
 //
+// After two conflicts, Update continues as a transaction if the mode has them, so other writers cannot starve it.
+//
 // If merge returns [DeleteKey], Update deletes the key. It returns any other error of merge, and writes nothing.
 func (k *Keyspace[V]) Update(
 	ctx context.Context, key string, merge func(values []V) (V, error), options ...WriteOption,
@@ -245,12 +247,11 @@ func (k *Keyspace[V]) Touch(ctx context.Context, key string, ttl time.Duration) 
 }
 
 // rewrite reads a key, and applies the write of change to exactly the values that it has read. A nil write ends it.
-func (q requests) rewrite(
-	ctx context.Context, key string, change func(context.Context, []*pb.Value) (*pb.Write, error),
-) (Written, error) {
+func (q requests) rewrite(ctx context.Context, key string, change changeFunc) (Written, error) {
 	ctx, cancel := q.client.limit(ctx)
 	defer cancel()
 
+	begunAt := time.Now()
 	for failures := 1; ; failures++ {
 		found, err := q.getLatest(ctx, key)
 		if err != nil {
@@ -271,6 +272,12 @@ func (q requests) rewrite(
 		}
 		if written, err := q.apply(ctx, write); !errors.Is(err, ErrConditionFailed) {
 			return written, err
+		}
+
+		if !isWeak(found.Receipt.GetMode()) && failures >= compareAndSetAttempts {
+			if written, isDone, err := q.rewriteInTransaction(ctx, key, change, begunAt); isDone {
+				return written, err
+			}
 		}
 		backOff(ctx, failures)
 	}

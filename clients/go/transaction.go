@@ -34,6 +34,10 @@ type Tx struct {
 	// incompleteCalls counts inner transactions that are running, or have failed after a write.
 	incompleteCalls        int
 	hasEnded, hasCommitted bool
+
+	// version and receipt are the result of a commit on one group.
+	version uint64
+	receipt *Receipt
 }
 
 // TxKeyspace is a keyspace within a transaction. Reads see the transaction's own writes. The commit checks that no read
