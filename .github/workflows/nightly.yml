@@ -80,7 +80,7 @@ jobs:
         with:
           go-version: "1.26"
           cache-dependency-path: "**/go.sum"
-      - run: cargo xtask chaos --release --zones --mode sync --scenario kill-primary,kill-catching-up,pause-long,blackhole,partition-peers,partition-some,one-way,random,split,alter --run-time 60s --runs 5 --shared-machine
+      - run: cargo xtask chaos --release --zones --mode sync --scenario kill-primary,kill-catching-up,pause-long,blackhole,flapping-link,partition-peers,partition-some,one-way,random,split,alter --run-time 60s --runs 5 --shared-machine
       - if: ${{ !cancelled() }}
         run: cat target/chaos/zones/sync/report.md >>"$GITHUB_STEP_SUMMARY"
       - if: ${{ !cancelled() }}

@@ -4322,7 +4322,9 @@ type StatusResponse_Replica struct {
 	// Absent unless the keyspace sets a limit for its history, or the group is watched.
 	History *StatusResponse_History `protobuf:"bytes,17,opt,name=history,proto3" json:"history,omitempty"`
 	// The epoch of the entry at `last_index`.
-	LastEpoch     uint64 `protobuf:"varint,30,opt,name=last_epoch,json=lastEpoch,proto3" json:"last_epoch,omitempty"`
+	LastEpoch uint64 `protobuf:"varint,30,opt,name=last_epoch,json=lastEpoch,proto3" json:"last_epoch,omitempty"`
+	// For how much longer the replica's node is on probation if it stays healthy, as the primary sees it. 0: it is not.
+	ProbationMs   uint64 `protobuf:"varint,31,opt,name=probation_ms,json=probationMs,proto3" json:"probation_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4479,6 +4481,13 @@ func (x *StatusResponse_Replica) GetHistory() *StatusResponse_History {
 func (x *StatusResponse_Replica) GetLastEpoch() uint64 {
 	if x != nil {
 		return x.LastEpoch
+	}
+	return 0
+}
+
+func (x *StatusResponse_Replica) GetProbationMs() uint64 {
+	if x != nil {
+		return x.ProbationMs
 	}
 	return 0
 }
@@ -5362,7 +5371,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x14DropKeyspaceResponse\"N\n" +
 	"\rStatusRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12!\n" +
-	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\xd6*\n" +
+	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\xf9*\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -5518,7 +5527,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"blocked_by\x18\x12 \x03(\x04R\tblockedBy\x12(\n" +
 	"\x10has_overdue_seal\x18\x1e \x01(\bR\x0ehasOverdueSealB\n" +
 	"\n" +
-	"\b_primaryJ\x04\b\r\x10\x0e\x1a\x97\x05\n" +
+	"\b_primaryJ\x04\b\r\x10\x0e\x1a\xba\x05\n" +
 	"\aReplica\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12$\n" +
 	"\x04role\x18\x02 \x01(\x0e2\x10.fulcrum.v1.RoleR\x04role\x12\x14\n" +
@@ -5542,7 +5551,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x10has_foreign_keys\x18\x10 \x01(\bR\x0ehasForeignKeys\x12<\n" +
 	"\ahistory\x18\x11 \x01(\v2\".fulcrum.v1.StatusResponse.HistoryR\ahistory\x12\x1d\n" +
 	"\n" +
-	"last_epoch\x18\x1e \x01(\x04R\tlastEpochB\x0f\n" +
+	"last_epoch\x18\x1e \x01(\x04R\tlastEpoch\x12!\n" +
+	"\fprobation_ms\x18\x1f \x01(\x04R\vprobationMsB\x0f\n" +
 	"\r_staleness_usB\x12\n" +
 	"\x10_cluster_version\x1a\x9d\x01\n" +
 	"\aHistory\x12\x1d\n" +
