@@ -4,7 +4,7 @@
 //! - [`Snapshots`] lets the clients that wait for a snapshot share a cut.
 //! - [`owner_at`] directs reads to the groups that owned the keys at the cut.
 //!
-//! Routers store nothing about a finished cut. The client sends it with every call, so any router can continue.
+//! Routers do not store a finished cut. The client sends it with every call, so any router can continue.
 
 mod homes;
 mod keyspace;

@@ -39,7 +39,7 @@ const QUEUES_MAX: usize = 4_096;
 const WRITER_FOR: Duration = Duration::from_secs(10);
 /// Maximum number of such clients.
 const WRITERS_MAX: usize = 4_096;
-/// How long keys stay away from their primaries after a transaction has reserved them in several reads.
+/// How long keys are not reserved at their primaries after a transaction has reserved them in several reads.
 const LOCAL_FOR: Duration = Duration::from_secs(10);
 /// Maximum number of waiting reads. Further reads start without reservations.
 const WAITING_MAX: usize = 1_024;
@@ -96,7 +96,7 @@ impl Contender {
         is_idle || self.reserved.values().any(|since| now.since(*since) >= RESERVATION_MAX)
     }
 
-    /// It outlasts its reservations, so that a late commit shows how long its client works.
+    /// The record stays after its reservations expire, so that a late commit shows how long its client works.
     fn is_needed(&self, now: Mono) -> bool {
         !self.reserved.is_empty() || !self.in_flight.is_empty() || now.since(self.last_response) < RESERVATION_MAX
     }
@@ -226,7 +226,11 @@ impl KeyQueues {
         self.stop_waiting(now, ticket);
         if let Some(contender) = self.contenders.get_mut(&ticket.priority) {
             contender.in_flight.remove(&ticket.request);
-            contender.first_response.get_or_insert(now);
+            if contender.first_response.is_none() {
+                // The read may have waited at its primaries, which must not shorten its reservations.
+                contender.reserved.values_mut().for_each(|since| *since = now);
+                contender.first_response = Some(now);
+            }
             contender.last_response = now;
         }
     }
@@ -285,8 +289,8 @@ impl KeyQueues {
         self.contenders.get(&priority).is_some_and(|contender| !contender.reserved.is_empty())
     }
 
-    /// A transaction with several reads can hold one key at a primary while it waits here for another. Neither place could
-    /// find a cycle of such waits, so these keys are reserved only here.
+    /// A transaction with several reads can hold one key at a primary while it waits here for another. Neither place
+    /// could find a cycle of such waits, so these keys are reserved only here.
     fn keep_sequence_local(&mut self, now: Mono, priority: Priority, wanted: &BTreeSet<HashedKey>) {
         let waited_for = self.waiting_reads_of(priority).flat_map(|(_, read)| &read.keys);
         let earlier: BTreeSet<_> = self.contenders[&priority].reserved.keys().chain(waited_for).copied().collect();

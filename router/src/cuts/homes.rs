@@ -1,7 +1,7 @@
 //! Remembers in which other keyspaces slow cuts have found home groups.
 //!
-//! A cut that learns of a home group needs a second round to pause it. That doubles the pause, and thus the wait for the
-//! next snapshot. Later cuts therefore pause the whole keyspace of that group in their first round.
+//! A cut that learns of a home group needs a second round to pause it. That doubles the pause, and thus the wait for
+//! the next snapshot. Later cuts therefore pause the whole keyspace of that group in their first round.
 
 use fulcrum_types::KeyspaceId;
 use parking_lot::Mutex;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// A second round costs a faster cut so little that it should pause no further groups.
 const SLOW_CUT: Duration = Duration::from_millis(200);
-/// How long a keyspace is expected after a cut has last needed it.
+/// How long a keyspace is expected after a slow cut has last needed it.
 const EXPECTED_FOR: Duration = Duration::from_secs(30);
 
 /// Until when the cuts of a keyspace expect home groups in another one.
@@ -35,8 +35,8 @@ impl ExpectedHomes {
         }
     }
 
-    /// Expects nothing for these keyspaces. A failed group that a cut may not need must not prevent it.
-    pub(super) fn forget(&self, keyspaces: &BTreeSet<KeyspaceId>) {
-        self.0.lock().retain(|(cut, _), _| !keyspaces.contains(cut));
+    /// Expects nothing for these keyspaces any more. Returns whether it has expected anything.
+    pub(super) fn forget(&self, keyspaces: &BTreeSet<KeyspaceId>) -> bool {
+        self.0.lock().extract_if(.., |(cut, _), _| keyspaces.contains(cut)).count() > 0
     }
 }

@@ -133,9 +133,16 @@ impl Snapshots {
             let readers: Vec<CutId> = waiters.iter().map(|(reader, _)| *reader).collect();
             let result = async { self.cut(&keyspaces, turn?, readers).await }.await;
 
-            if result.is_err() {
-                self.homes.forget(&keyspaces);
+            // A failed group that the cut may not need must not prevent it. The readers retry without such groups.
+            let has_failed = !matches!(result, Ok(_) | Err(CutFailure::Attempt(CutError::Resting { .. })));
+            if has_failed && self.homes.forget(&keyspaces) {
+                let reason = format!("a group was not paused; {ADVICE}");
+                for (_, waiter) in waiters {
+                    drop(waiter.send(Err(RequestError::Unreachable { reason: reason.clone() })));
+                }
+                continue;
             }
+
             // A home group can be in another keyspace, so the next turns probe it until it responds.
             if let Err(CutFailure::Attempt(CutError::Resting { at } | CutError::Rejected { at, .. })) = &result {
                 home = Some(*at);

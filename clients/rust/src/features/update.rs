@@ -86,8 +86,8 @@ impl Keyspace {
 
             if read.receipt.mode.is_strict() && attempts.conflicts + 1 >= COMPARE_AND_SET_ATTEMPTS {
                 let change = |stored| merged_put(stored, ttl, &mut merge);
-                let locked = Box::pin(self.rewrite_in_transaction(key, attempts.started_at, attempts.until, change));
-                if let Some(written) = locked.await? {
+                let rewrite = Box::pin(self.rewrite_in_transaction(key, attempts.started_at, attempts.until, change));
+                if let Some(written) = rewrite.await? {
                     return Ok(written);
                 }
             }

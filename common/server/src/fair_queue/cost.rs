@@ -107,6 +107,12 @@ impl Work {
         let (path, cost) = match step {
             TransactionOperation::Transact(transact) => (Path::Write, part_cost(&transact.part)),
             TransactionOperation::Prepare(prepare) => (Path::Write, part_cost(&prepare.part)),
+            // The wait for a contended key must not count as a delay that other work has caused.
+            TransactionOperation::Read { reservation: Some(_), keys, ranges, .. }
+                if ranges.is_empty() && keys.len() as u64 <= WINDOW_MIN / 2 =>
+            {
+                return None;
+            }
             TransactionOperation::Read { keys, ranges, .. } => {
                 (Path::Read, keys.len() as u64 + SCAN * ranges.len() as u64)
             }

@@ -171,6 +171,16 @@ fn a_reservation_lasts_twice_as_long_as_its_client_has_lately_worked() {
 }
 
 #[test]
+fn a_wait_at_the_primary_does_not_shorten_a_reservation() {
+    let mut driver = Driver::with_contended("a");
+    assert!(driver.begin(1, "a", false) && !driver.read(2, "a"));
+    driver.pass(RESERVATION_MAX * 2 / 3);
+    driver.queues.end_request(driver.now, driver.reads[0]);
+    driver.queues.begin_commit(driver.now, driver.reads[0]);
+    assert_eq!(driver.pass(RESERVATION_MAX * 2 / 3), NONE);
+}
+
+#[test]
 fn keys_of_several_reads_are_not_reserved_at_their_primaries() {
     let mut driver = Driver::with_contended("ab");
     for (letters, reaches_primary) in [("a", true), ("ac", true), ("b", false), ("a", false)] {

@@ -13,8 +13,8 @@
 //! Here [`Merge::fill`] returns a, b and d. It keeps f, because g1 may still have e. [`Merge::plan`] then reads g1, and
 //! [`Merge::add`] buffers the response.
 //!
-//! One round reads as many groups as the buffers have room for. Only the group at the frontier may return a row above the
-//! byte limit, and only if the read starts at that row's key. The limit of later reads then grows to fit such rows.
+//! One round reads as many groups as the buffers have room for. Only the group at the frontier may exceed its byte
+//! limit, and only by the row at which its read starts. Other groups with large rows then get a limit that fits it.
 
 use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
@@ -27,6 +27,8 @@ use std::collections::{BinaryHeap, VecDeque};
 /// While the buffers hold this many bytes, the scan reads only the group at the frontier. One read of every group fills
 /// half of it.
 const BUFFER_BYTES: usize = 12 * 1024 * 1024;
+/// One round expects at most this many rows. A decoded row needs about 200 bytes, however small it is.
+const ROUND_ROWS: u64 = 12_000;
 /// Limits of one read.
 const READ_ROWS: u64 = 512;
 pub(super) const READ_BYTES: usize = 1024 * 1024;
@@ -119,6 +121,10 @@ struct Buffer {
     next: Option<Bytes>,
     /// Whether the group has answered a read since it got these slots.
     was_read: bool,
+    /// The largest row of the last response. `None` if it had none, because the next row can then be large.
+    largest_row: Option<usize>,
+    /// The byte limit that the next row is known to exceed, or 0.
+    exceeded_limit: usize,
 }
 
 /// The size of a response, and the number of its rows that are still in the buffer.
@@ -137,6 +143,8 @@ impl Buffer {
             responses: VecDeque::new(),
             next: Some(start),
             was_read: false,
+            largest_row: None,
+            exceeded_limit: 0,
         }
     }
 
@@ -256,19 +264,22 @@ impl Merge {
 
         // Reads grow with the number of returned rows, because a client can cancel the scan at any time.
         let at_first = PAGE_ROWS.max(FIRST_ROWS_PER_GROUP * open.len());
-        let wanted = self.rows_left.min((2 * self.rows_returned).max(at_first as u64));
+        let wanted = self.rows_left.min((2 * self.rows_returned).max(at_first as u64).min(ROUND_ROWS));
         let rows = self.rows_per_read(wanted, open.len() as u64);
         let bytes = (BUFFER_BYTES / 2 / self.buffers.len()).min(READ_BYTES);
         let free = BUFFER_BYTES.saturating_sub(self.buffered_bytes());
-        let ahead_bytes = bytes.max(self.large_row_bytes + self.large_row_bytes / 4);
+        let large_bytes = bytes.max(self.large_row_bytes + self.large_row_bytes / 4);
         self.large_row_bytes /= 2;
 
         // The scan cannot advance without the unread groups and the one at the frontier. Other groups read ahead.
         let last_needed = self.last_needed_row();
+        let mut planned_bytes = 0;
         let mut reads = Vec::with_capacity(open.len());
         for &OpenGroup { group, index, from, buffer } in &open {
+            let ahead_bytes = if buffer.largest_row.is_some_and(|row| 2 * row <= bytes) { bytes } else { large_bytes };
             let is_low = (buffer.rows.len() as u64) < rows && 2 * buffer.bytes < bytes;
-            let has_room = (reads.len() as u64) < self.rows_left.min((free / ahead_bytes) as u64);
+            let has_room = (reads.len() as u64) < self.rows_left && planned_bytes + ahead_bytes <= free;
+            let may_read_ahead = is_low && has_room && ahead_bytes > buffer.exceeded_limit;
             let (limit, max_bytes) = if !buffer.was_read && wanted < open.len() as u64 {
                 // Only some groups will contribute a row, so learn only the keys of large rows.
                 (rows, bytes.min(rows as usize * PEEK_BYTES))
@@ -276,12 +287,13 @@ impl Merge {
                 (rows, bytes)
             } else if group == self.frontier_group {
                 (rows << self.doublings, (bytes << self.doublings).min(free.max(bytes)).min(READ_BYTES))
-            } else if is_low && has_room && last_needed.is_none_or(|key| !self.direction.has_covered(from, key)) {
+            } else if may_read_ahead && last_needed.is_none_or(|key| !self.direction.has_covered(from, key)) {
                 (rows, ahead_bytes)
             } else {
                 continue;
             };
 
+            planned_bytes += max_bytes;
             reads.push(Read {
                 group,
                 buffer: index,
@@ -320,9 +332,12 @@ impl Merge {
     pub(super) fn add(&mut self, read: &Read, rows: Vec<Row>, next: Option<Bytes>) {
         let buffer = &mut self.buffers[read.buffer];
         debug_assert_eq!(buffer.group, read.group, "the groups must not change during a round");
+        buffer.largest_row = rows.iter().map(row_bytes).max();
+        buffer.exceeded_limit = if next.as_ref() == Some(&read.from) { read.max_bytes as usize } else { 0 };
+        self.large_row_bytes = self.large_row_bytes.max(buffer.largest_row.unwrap_or(0));
+
         if !rows.is_empty() {
             let bytes = rows.iter().map(row_bytes).sum();
-            self.large_row_bytes = rows.iter().map(row_bytes).fold(self.large_row_bytes, usize::max);
             buffer.bytes += bytes;
             buffer.responses.push_back(BufferedResponse { rows_left: rows.len(), bytes });
             if buffer.rows.is_empty() {
@@ -573,6 +588,20 @@ mod tests {
         for (keys, value_bytes) in [(8_000, 200), (2_000, 20_000)] {
             let rounds = [8, 128, 1_000].map(|groups| keyspace(keys, groups, value_bytes).scan(u64::MAX, 0).rounds);
             assert!(2 * rounds[1] <= 3 * rounds[0] && rounds[2] <= 3 * rounds[0], "{value_bytes} bytes: {rounds:?}");
+        }
+    }
+
+    #[test]
+    fn a_late_round_reads_few_rows_and_no_row_again_that_was_too_large() {
+        let keyspace = keyspace(0, 1_000, 0);
+        let mut merge = Merge::new(&KeyRange::default(), Direction::Forward, u64::MAX);
+        merge.assign(keyspace.slots());
+        merge.rows_returned = 1_000_000;
+        for groups in [1_000, 1_000, 1] {
+            let reads = merge.plan();
+            assert_eq!(reads.len(), groups);
+            assert!(reads.iter().map(|read| read.limit).sum::<u32>() < 20_000);
+            reads.iter().for_each(|read| merge.add(read, Vec::new(), Some(keyspace.key(read.group.0))));
         }
     }
 

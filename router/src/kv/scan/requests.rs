@@ -138,7 +138,7 @@ impl Scan {
     }
 }
 
-/// How many such reads share a request. First reads rather get fewer bytes, because most scans are short.
+/// How many such reads share a request. First reads all do and divide its bytes, because most scans are short.
 fn groups_per_request(read: &Read) -> usize {
     if read.is_first {
         return NodeScan::GROUPS_MAX;

@@ -31,7 +31,9 @@ use fulcrum_types::{
 };
 use std::time::Duration;
 
-const PAGE_ROWS: u32 = 512;
+const PAGE_ROWS: usize = 512;
+/// The memory of a decoded row, without its key and value. It limits the rows of a small page.
+const ROW_BYTES: usize = 192;
 /// Only a page with this limit can exceed it by a large row.
 pub(super) const PAGE_BYTES_MAX: usize = 512 * 1024;
 
@@ -56,8 +58,9 @@ impl GroupWatcher<'_> {
         // Do not read an older state than the client has seen. `ask` adds the cursor's position to the request.
         let level =
             if self.watch.keyspace.options.mode.may_lose_writes() { Level::Session } else { Level::Linearizable };
+        let rows = PAGE_ROWS.min(self.page_bytes / ROW_BYTES) as u32;
         let is_strict = self.page_bytes < PAGE_BYTES_MAX;
-        let query = Query::Current(ScanQuery { is_strict, ..ScanQuery::new(range, PAGE_ROWS, self.page_bytes as u32) });
+        let query = Query::Current(ScanQuery { is_strict, ..ScanQuery::new(range, rows, self.page_bytes as u32) });
         let mut read = ReadRequest::new(level, query);
         read.slots = Some(Box::new(slots));
         let answered = match self.reader().ask(read).await {

@@ -33,7 +33,7 @@ impl WatchedGroups {
         self.progress_interval() > PROGRESS_MIN
     }
 
-    /// Whether the router watches at least 5,000 groups, so that reports are as rare as they get.
+    /// Whether the router watches at least 5,000 groups.
     pub(super) fn are_thousands(&self) -> bool {
         self.progress_interval() == PROGRESS_MAX
     }

@@ -46,10 +46,10 @@ const ACTIVE_INCLUDED: usize = 8;
 pub(super) const INCLUDED_TRANSACTION_BYTES: usize = 32;
 /// Memory of a step without its responses.
 const STEP_BYTES: usize = 4 * 1024;
-/// The pages of all concurrent steps have at most this size. A step with a page of current values needs more memory for its
+/// The sum of the page limits of all concurrent steps. A step with a page of current values needs more memory for its
 /// changes before it can send the page, so the pages alone must not use up the memory of the call.
 const STEPS_BYTES: usize = 8 * PAGE_BYTES_MAX;
-/// Many groups share those bytes down to this size. Each further step of a group doubles its page.
+/// Pages of current values share those bytes down to this size. Each further step of a group doubles its page.
 const PAGE_BYTES_MIN: usize = 32 * 1024;
 
 /// Returns the memory of a watch of so many groups, of which some are active.
@@ -334,8 +334,9 @@ impl WatchTask {
 
     /// The size of the page that a group reads next.
     fn page_bytes(&self, group: GroupId) -> usize {
-        // So many watches need the memory of their steps more than the speed.
-        if self.watch.watches.watched_groups.are_thousands() {
+        // A page of changes has at least one entry of any size. Thousands of steps would also need too much memory.
+        let is_loading = self.watch.output.token().groups.get(&group).is_some_and(|at| !at.loading.is_empty());
+        if !is_loading || self.watch.watches.watched_groups.are_thousands() {
             return PAGE_BYTES_MAX;
         }
         let least = self.active.get(&group).map_or(0, |state| state.page_bytes as usize);

@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 /// Number of pages that can wait for the file writer.
 const PAGES_AHEAD: usize = 4;
 /// Size limit of the first pages that are read together. A rate limits them to the bytes of one second.
-const FIRST_PAGES_BYTES: u64 = 8 * 1024 * 1024;
+const FIRST_PAGES_BYTES: u64 = 4 * 1024 * 1024;
 /// The size of a router's page, unless its only row is larger.
 const PAGE_BYTES: u64 = 256 * 1024;
 
