@@ -82,7 +82,7 @@ pub struct Cut {
     pub points: BTreeMap<Participant, CutPoint>,
     /// See [`GroupCut::committed`]. Groups without such transactions are absent.
     pub committed: BTreeMap<GroupId, Vec<Version>>,
-    /// The other keyspaces that had the home group of a prepared transaction. Only the router that made the cut knows them.
+    /// The other keyspaces that had the home group of a prepared transaction. Clients do not learn them.
     pub home_keyspaces: BTreeSet<KeyspaceId>,
 }
 

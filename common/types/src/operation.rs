@@ -116,20 +116,20 @@ pub struct ScanQuery {
     /// Approximate limit in bytes.
     pub max_bytes: u32,
     /// Whether even the first row must fit into `max_bytes`. The page can then end where it has begun.
-    pub is_strict: bool,
+    pub has_hard_limit: bool,
 }
 
 impl ScanQuery {
     /// Reads keys and values in ascending order.
     #[must_use]
     pub fn new(range: KeyRange, limit: u32, max_bytes: u32) -> Self {
-        Self { range, direction: Direction::Forward, keys_only: false, limit, max_bytes, is_strict: false }
+        Self { range, direction: Direction::Forward, keys_only: false, limit, max_bytes, has_hard_limit: false }
     }
 
     /// Whether the row of `key` may exceed `max_bytes`. No possible key of the range may come before it.
     #[must_use]
     pub fn allows_oversized(&self, key: &[u8]) -> bool {
-        !self.is_strict && self.range.covered(self.direction, Some(&self.direction.before(key))).is_empty()
+        !self.has_hard_limit && self.range.covered(self.direction, Some(&self.direction.before(key))).is_empty()
     }
 }
 

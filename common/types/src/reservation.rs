@@ -14,7 +14,7 @@ pub struct Reservation {
     pub holder: Priority,
     /// Hashes of its reserved keys in this group.
     pub keys: Vec<u64>,
-    /// Whether it has also reserved keys of other groups. It could then wait in a cycle.
+    /// Whether it has also reserved further keys, usually of other groups. It could then wait in a cycle.
     pub spans_groups: bool,
     /// The longest wait of the read.
     pub wait: Duration,

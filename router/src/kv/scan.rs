@@ -346,7 +346,7 @@ impl Scan {
     }
 
     /// Buffers the rows of one group. Its next read starts at `next`, which must lie beyond the start of this one,
-    /// unless a strict read has met a large row. Otherwise the scan would never end.
+    /// unless a row exceeds a hard limit. Otherwise the scan would never end.
     fn add_rows(
         &mut self,
         read: &Read,
@@ -354,7 +354,7 @@ impl Scan {
         next: Option<Bytes>,
         mut receipt: Receipt,
     ) -> Result<(), RequestError> {
-        let is_at_large_row = read.is_strict && rows.is_empty() && next.as_ref() == Some(&read.from);
+        let is_at_large_row = read.has_hard_limit && rows.is_empty() && next.as_ref() == Some(&read.from);
         let is_stuck = next.as_ref().is_some_and(|next| rank(self.direction, next) <= rank(self.direction, &read.from));
         if is_stuck && !is_at_large_row {
             return Err(unexpected_answer(&Answer::Rows { rows: Vec::new(), next }));

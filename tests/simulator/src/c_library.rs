@@ -1,7 +1,7 @@
 //! Replaces the clock and the random numbers of the C library, because libraries bypass Fulcrum's seams.
 //!
-//! h2 forgets a reset stream after one second, hyper sends the date, and each `HashMap` has a random order. With the real
-//! sources, a seed would not replay on a busy machine. Threads without a simulation get the results of the kernel.
+//! h2 forgets a reset stream after one second, hyper sends the date, and each `HashMap` has a random order. With the
+//! real sources, a seed would not replay on a busy machine. Other threads get the results of the kernel.
 #![expect(unsafe_code, reason = "only an exported symbol can replace a function of the C library")]
 
 use crate::world;

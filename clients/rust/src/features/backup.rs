@@ -233,8 +233,8 @@ impl CutPages {
         Ok(Some(rows))
     }
 
-    /// Stops the router from sending pages ahead, until the next call of [`Self::next`]. The unread pages of many groups
-    /// would otherwise block the connection.
+    /// Stops the router from sending pages ahead, until the next call of [`Self::next`]. The unread pages of many
+    /// groups would otherwise block the connection.
     pub fn pause(&mut self) {
         self.pages = Pages::new(self.cut.client.inner.until(self.deadline));
     }

@@ -85,7 +85,7 @@ pub(super) struct Read {
     /// Whether this is the first read of these slots. All first reads of a round have the same limits.
     pub(super) is_first: bool,
     /// Whether even the first row must fit into `max_bytes`.
-    pub(super) is_strict: bool,
+    pub(super) has_hard_limit: bool,
 }
 
 /// Rows for the client.
@@ -301,7 +301,7 @@ impl Merge {
                 limit: limit.min(READ_ROWS).min(self.rows_left) as u32,
                 max_bytes: max_bytes as u32,
                 is_first: !buffer.was_read,
-                is_strict: group != self.frontier_group || (!buffer.was_read && open.len() > 1),
+                has_hard_limit: group != self.frontier_group || (!buffer.was_read && open.len() > 1),
             });
         }
         reads
@@ -506,7 +506,8 @@ mod tests {
             let mut rows = Vec::new();
             for (examined, number) in numbers.enumerate() {
                 let is_large = (rows.len() + 1) * (8 + self.value.len()) > read.max_bytes as usize;
-                let is_full = rows.len() == read.limit as usize || (is_large && (read.is_strict || number != start));
+                let is_full =
+                    rows.len() == read.limit as usize || (is_large && (read.has_hard_limit || number != start));
                 if examined - rows.len() == 100 || (is_full && number >= self.deleted) {
                     return (rows, Some(self.direction.before(&self.key(number))));
                 }

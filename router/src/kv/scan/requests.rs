@@ -34,7 +34,7 @@ impl Scan {
         let mut by_node: BTreeMap<NodeId, Vec<&Read>> = BTreeMap::new();
         for read in reads {
             if may_share
-                && read.is_strict
+                && read.has_hard_limit
                 && let Some(node) = self.dispatch.first_node(view, read.group, self.kind(keyspace, read.group))
             {
                 by_node.entry(node).or_default().push(read);
@@ -108,7 +108,7 @@ impl Scan {
             keys_only: self.content != PageContent::KeysAndValues,
             limit: read.limit,
             max_bytes: read.max_bytes,
-            is_strict: read.is_strict,
+            has_hard_limit: read.has_hard_limit,
         }
     }
 

@@ -59,8 +59,8 @@ impl GroupWatcher<'_> {
         let level =
             if self.watch.keyspace.options.mode.may_lose_writes() { Level::Session } else { Level::Linearizable };
         let rows = PAGE_ROWS.min(self.page_bytes / ROW_BYTES) as u32;
-        let is_strict = self.page_bytes < PAGE_BYTES_MAX;
-        let query = Query::Current(ScanQuery { is_strict, ..ScanQuery::new(range, rows, self.page_bytes as u32) });
+        let has_hard_limit = self.page_bytes < PAGE_BYTES_MAX;
+        let query = Query::Current(ScanQuery { has_hard_limit, ..ScanQuery::new(range, rows, self.page_bytes as u32) });
         let mut read = ReadRequest::new(level, query);
         read.slots = Some(Box::new(slots));
         let answered = match self.reader().ask(read).await {
@@ -71,12 +71,12 @@ impl GroupWatcher<'_> {
             return Err(unexpected_answer(&answered.answer));
         };
 
-        // A page without rows has still covered the deleted keys before `next`. A strict one can also have ended at a
-        // large row, so a larger page repeats it.
+        // A page without rows has still covered the deleted keys before `next`. With a hard limit, it can also have
+        // ended at a large row, so a larger page repeats it.
         let through = match (rows.last(), next) {
             (_, None) => None,
             (Some((last, _)), Some(_)) => Some(last.clone()),
-            (None, Some(_)) if is_strict => Some(sent_through.clone()),
+            (None, Some(_)) if has_hard_limit => Some(sent_through.clone()),
             (None, Some(next)) => Some(next.slice(..next.len().saturating_sub(1))),
         };
         Ok(Some(CurrentPage {

@@ -145,7 +145,8 @@ impl WatchTask {
                     Box::pin(self.advance(group, ReadReason::Wakeup)).await?;
                 }
                 Some(joined) = self.steps.join_next() => {
-                    let (page_bytes, outcome) = joined.map_err(|error| RequestError::Stopped { reason: error.to_string() })?;
+                    let (page_bytes, outcome) =
+                        joined.map_err(|error| RequestError::Stopped { reason: error.to_string() })?;
                     self.steps_bytes -= page_bytes;
                     self.end_step(outcome?);
                 }

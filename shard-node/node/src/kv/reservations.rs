@@ -1,16 +1,16 @@
 //! Passes contended keys between coordinators, in the memory of the primary.
 //!
 //! Each coordinator orders its own transactions on a contended key, and sends a [`Reservation`] with the read of the
-//! first one. That read waits here until the transaction of another coordinator has ended. The oldest attempt goes first.
+//! first one. That read waits here until the transaction of another coordinator has ended. The oldest goes first.
 //!
-//! A transaction that spans groups never waits for a younger one that still reads, but takes its keys. No cycle of waits
-//! can thus form. Every commit is still validated, so a lost reservation costs only an attempt.
+//! A transaction that spans groups never waits for a younger one that still reads, but takes its keys. No cycle of
+//! waits can thus form. Every commit is still validated, so a lost reservation costs only an attempt.
 
 use crate::event::RequestId;
 use fulcrum_types::{Mono, Priority, Reservation, TransactionId};
 use std::collections::BTreeMap;
 
-/// Maximum numbers of reserved keys and of waiting reads in a group. Further reads neither reserve nor wait.
+/// Maximum numbers of reserved keys and of waiting reads in a group. Further reads reserve nothing.
 const KEYS_MAX: usize = 256;
 const WAITING_MAX: usize = 64;
 

@@ -149,7 +149,7 @@ impl LocalReplica {
 
     fn scan(&self, store: &Store, read: &Read, scan: &ScanQuery) -> Result<Answer, StorageError> {
         let mut page = self.machine.scan(store, scan, self.scanned_slots(read).as_ref())?;
-        if scan.is_strict || matches!(read.kind, ReadKind::Query(Query::Scan(_))) {
+        if scan.has_hard_limit || matches!(read.kind, ReadKind::Query(Query::Scan(_))) {
             page.defer_oversized_row(scan);
         }
         Ok(Answer::Rows { rows: page.rows, next: page.next })

@@ -35,7 +35,7 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// Ends the page before an oversized row, unless the scan asks for exactly that. The router scans many groups
+    /// Ends the page before an oversized row, unless the scan allows that row. The router scans many groups
     /// at once, so such rows could exhaust its memory.
     pub(crate) fn defer_oversized_row(&mut self, scan: &ScanQuery) {
         if let [(key, row)] = &self.rows[..]

@@ -153,7 +153,7 @@ impl DraftBuilder {
                 continue;
             }
 
-            // An oversized row ends the page, unless the scan asks for that row. The router scans many groups at once,
+            // An oversized row ends the page, unless the scan allows that row. The router scans many groups at once,
             // and must not get such a row from each.
             let is_large = record.len() > max_bytes && !scan.keys_only;
             let is_withheld = is_large && (self.round.is_second || !scan.allows_oversized(&key));

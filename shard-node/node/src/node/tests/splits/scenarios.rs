@@ -183,7 +183,7 @@ fn scans_between_replicas_with_different_maps_neither_restore_nor_delete_keys() 
         limit: 0,
         max_bytes: 0,
         keys_only: false,
-        is_strict: false,
+        has_hard_limit: false,
     };
     let slots = Some(Box::new(scene.world.keyspace().slots.set_of(PARENT)));
     let request = ReadRequest { quorum: 3, slots, ..ReadRequest::new(Level::Session, Query::Scan(scan)) };
