@@ -335,12 +335,14 @@ impl WatchTask {
 
     /// The size of the page that a group reads next.
     fn page_bytes(&self, group: GroupId) -> usize {
-        // A page of changes has at least one entry of any size. Thousands of steps would also need too much memory.
+        let least = self.active.get(&group).map_or(0, |state| state.page_bytes as usize);
         let is_loading = self.watch.output.token().groups.get(&group).is_some_and(|at| !at.loading.is_empty());
-        if !is_loading || self.watch.watches.watched_groups.are_thousands() {
+
+        // A group that begins with changes can be far behind, and each page then has an entry of any size. Thousands of
+        // steps would also need too much memory.
+        if (least == 0 && !is_loading) || self.watch.watches.watched_groups.are_thousands() {
             return PAGE_BYTES_MAX;
         }
-        let least = self.active.get(&group).map_or(0, |state| state.page_bytes as usize);
         (STEPS_BYTES / self.active.len().max(1)).max(least).clamp(PAGE_BYTES_MIN, PAGE_BYTES_MAX)
     }
 

@@ -90,8 +90,8 @@ async fn assert_round_trips(groups: u32) {
     misses.count("snapshot", 6, client.snapshot(["k"])).await.end().await;
 
     assert_eq!(misses.count("scan of 100 rows", 2, scan(far, Range::prefix("k000"))).await, 100);
-    assert_eq!(misses.count("scan of 4 MB", 10, scan(far, Range::all())).await, ROWS);
-    assert_eq!(misses.count("count of 20,000 keys", 10, far.scan(Range::all()).count()).await, ROWS as u64);
+    assert_eq!(misses.count("scan of 4 MB", 9, scan(far, Range::all())).await, ROWS);
+    assert_eq!(misses.count("count of 20,000 keys", 9, far.scan(Range::all()).count()).await, ROWS as u64);
     assert_eq!(misses.count("current values of a watch, 4 MB", 7, current_values(far)).await, ROWS);
     assert_eq!(
         misses.count("range delete of 1,000 keys", 8, far.delete_range(Range::prefix("k00")).send()).await.deleted,
