@@ -29,6 +29,9 @@ const (
 	monitorTick  = 250 * time.Millisecond
 	probeAfter   = time.Second
 	silenceLimit = 3 * time.Second
+	// After a silence of lapseAfter, that length is the limit for the time relapseWithin.
+	lapseAfter    = 1500 * time.Millisecond
+	relapseWithin = 30 * time.Second
 	// After GOAWAY, a health check would open another connection. Only the pings of the router then show that it lives.
 	drainingSilenceLimit = 15 * time.Second
 	// slowestLink in bytes per second extends silenceLimit, because a health check waits behind earlier requests.
@@ -216,22 +219,29 @@ func (l *link) monitor(ctx context.Context) {
 	defer l.conn.Close()
 
 	var silence time.Duration
+	var lapsedAt time.Time
+	limit := silenceLimit
 	for sleep(ctx, monitorTick) {
 		silence += monitorTick
 		upload := time.Duration(l.unanswered.Load()) * time.Second / slowestLink
 		switch {
 		case l.hasReceived.Swap(false) || l.streams.Load() == 0:
-			silence = 0
+			silence, limit = 0, silenceLimit
+			if time.Since(lapsedAt) < relapseWithin {
+				limit = lapseAfter
+			}
 		case silence < drainingSilenceLimit && l.conn.GetState() == connectivity.Idle:
 		case silence == probeAfter:
 			// Only the bytes of the response matter. The call ends with its socket.
 			go l.conn.Invoke(ctx, "/grpc.health.v1.Health/Check", &emptypb.Empty{}, &emptypb.Empty{})
-		case silence >= silenceLimit+upload:
+		case silence >= limit+upload:
 			silence = 0
 			for each := range l.sockets.Range {
 				each.(*socket).isSilent.Store(true)
 				each.(*socket).Close()
 			}
+		case silence >= lapseAfter+upload:
+			lapsedAt = time.Now()
 		}
 	}
 }

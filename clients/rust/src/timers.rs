@@ -32,6 +32,10 @@ pub(crate) const CONNECT_ATTEMPT_TIME: Duration = Duration::from_secs(10);
 pub(crate) const ACCEPT_TIME: Duration = Duration::from_secs(1);
 /// The silence before a ping, and the time for its answer.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// An answer that takes this much longer than a round trip is late.
+pub(crate) const LATE_PONG: Duration = Duration::from_millis(500);
+/// A second late answer within this time closes the connection.
+pub(crate) const RELAPSE_WITHIN: Duration = Duration::from_secs(30);
 
 const _: () = {
     let connect = ms(DEFAULT_CONNECT_TIMEOUT);

@@ -21,6 +21,9 @@ const WINDOW_BYTES = 4 << 20;
 const TICK_MS = 500;
 const PING_AFTER_TICKS = 2;
 const DEAD_AFTER_TICKS = 5;
+/** A second silence of this length within `RELAPSE_TICKS` also ends the connection. */
+const LAPSE_TICKS = 3;
+const RELAPSE_TICKS = 60;
 /** Node cannot ping a peer that has sent GOAWAY. A watch still receives a message every 10 s. */
 const DRAINING_DEAD_AFTER_TICKS = 30;
 const MIN_PART_BYTES = 16 << 10;
@@ -47,6 +50,7 @@ export class Link {
   private maxStreams = 0;
   private bytesRead = 0;
   private silentTicks = 0;
+  private ticksSinceLapse = Infinity;
   private bytesSincePing = 0;
   /** The bytes of all parts since the last slow one. */
   private fastBytes = 0;
@@ -127,6 +131,11 @@ export class Link {
     const limit = this.session.closed ? DRAINING_DEAD_AFTER_TICKS : DEAD_AFTER_TICKS;
     if (this.silentTicks >= limit) this.destroy(`the connection was silent for ${limit * TICK_MS} ms`);
     else if (this.silentTicks === PING_AFTER_TICKS) this.ping();
+
+    this.ticksSinceLapse++;
+    if (this.silentTicks !== LAPSE_TICKS || this.session.closed) return;
+    if (this.ticksSinceLapse < RELAPSE_TICKS) this.destroy('the router has stalled again');
+    this.ticksSinceLapse = 0;
   }
 
   private ping(): void {

@@ -26,6 +26,9 @@ NEXT_ADDRESS_AFTER = 0.25
 HANDSHAKE_TIMEOUT = 4.0
 PING_EVERY = 0.5
 PING_TIMEOUT = 2.0
+# A second silence of so many ticks within so many seconds also ends the connection.
+LAPSE_TICKS = 3
+RELAPSE_WITHIN = 30.0
 # A ping waits behind the bytes that were sent before it. Pings within an upload show that a slow link still works.
 PING_AFTER_BYTES = 16 << 10
 # nginx ends a connection after 1,000 calls. The client changes earlier, so that nginx refuses none.
@@ -136,14 +139,20 @@ class _Protocol(H2Protocol):
 
     async def keep_alive(self) -> None:
         """Counts ticks instead of time, so that a stalled event loop does not blame the peer."""
+        suspected_until = now()
         try:
             while not self.failure:
                 await asyncio.sleep(PING_EVERY)
                 self._silent_ticks += 1
                 if self._silent_ticks * PING_EVERY > PING_TIMEOUT:
                     self.fail(f"a ping was not answered within {PING_TIMEOUT:g} s")
+                elif self._silent_ticks == LAPSE_TICKS and now() < suspected_until:
+                    self.fail("the router has stalled again")
                 elif self._silent_ticks:
                     self._ping()
+
+                if self._silent_ticks == LAPSE_TICKS:
+                    suspected_until = now() + RELAPSE_WITHIN
         except asyncio.CancelledError:
             self.fail("the event loop has ended")
             raise

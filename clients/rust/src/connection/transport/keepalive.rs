@@ -3,8 +3,10 @@
 //! hyper sends a ping after 1 s without a response, and closes the connection if the ping stays unanswered for 1 s. On
 //! a slow link, the ping or its answer waits behind data. hyper therefore gets a timer that postpones both steps while
 //! bytes arrive, and while recently written bytes can still be on their way.
+//!
+//! A server can also stall again and again for a little less than 2 s. After a late answer, a ping thus gets less time.
 
-use crate::timers::PING_INTERVAL;
+use crate::timers::{LATE_PONG, PING_INTERVAL, RELAPSE_WITHIN};
 use hyper::rt::{Sleep, Timer};
 use parking_lot::Mutex;
 use std::io::{self, IoSlice};
@@ -20,6 +22,8 @@ use tokio::time::Instant;
 const BYTES_PER_SECOND: f64 = 64.0 * 1024.0;
 /// The most time that written bytes can add.
 const UPLOAD_TIME_MAX: Duration = Duration::from_secs(10);
+/// hyper sends a ping within this time after its timer has fired, unless the connection is idle.
+const PING_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// What has recently passed through a connection.
 struct Activity {
@@ -31,6 +35,11 @@ struct Activity {
     written: usize,
     /// Bytes written between two earlier reads. A read does not prove that they have arrived.
     written_before: usize,
+    /// When the timer has fired, and when its ping has left. A read clears both.
+    fired_at: Option<Instant>,
+    pinged_at: Option<Instant>,
+    /// When a ping has last had a late answer.
+    late_at: Option<Instant>,
 }
 
 impl Activity {
@@ -41,6 +50,11 @@ impl Activity {
         if self.written > 0 {
             self.written_before = std::mem::take(&mut self.written);
         }
+
+        self.fired_at = None;
+        if self.pinged_at.take().is_some_and(|at| now >= at + self.late_after()) {
+            self.late_at = Some(now);
+        }
     }
 
     fn record_write(&mut self, bytes: usize) {
@@ -48,6 +62,23 @@ impl Activity {
             self.silent_since = Instant::now();
         }
         self.written += bytes;
+        if self.is_pinging() {
+            self.pinged_at = self.fired_at;
+        }
+    }
+
+    fn is_pinging(&self) -> bool {
+        self.fired_at.is_some_and(|at| at.elapsed() < PING_DELAY_MAX)
+    }
+
+    fn late_after(&self) -> Duration {
+        LATE_PONG + self.round_trip.unwrap_or_default()
+    }
+
+    /// Returns an earlier deadline for a ping that follows a late answer.
+    fn shorten(&self, deadline: Instant) -> Instant {
+        let is_suspected = self.is_pinging() && self.late_at.is_some_and(|at| at.elapsed() < RELAPSE_WITHIN);
+        if is_suspected { deadline.min(Instant::now() + self.late_after()) } else { deadline }
     }
 
     /// Until this time, a slow link can explain the server's silence.
@@ -62,7 +93,15 @@ pub(super) struct KeepaliveTimer(Arc<Mutex<Activity>>);
 
 impl KeepaliveTimer {
     pub(super) fn new() -> Self {
-        let activity = Activity { silent_since: Instant::now(), round_trip: None, written: 0, written_before: 0 };
+        let activity = Activity {
+            silent_since: Instant::now(),
+            round_trip: None,
+            written: 0,
+            written_before: 0,
+            fired_at: None,
+            pinged_at: None,
+            late_at: None,
+        };
         Self(Arc::new(Mutex::new(activity)))
     }
 
@@ -78,7 +117,7 @@ impl Timer for KeepaliveTimer {
     }
 
     fn sleep_until(&self, deadline: std::time::Instant) -> Pin<Box<dyn Sleep>> {
-        let sleep = Box::pin(tokio::time::sleep_until(deadline.into()));
+        let sleep = Box::pin(tokio::time::sleep_until(self.0.lock().shorten(deadline.into())));
         Box::pin(PostponedSleep { sleep, activity: self.0.clone() })
     }
 
@@ -102,6 +141,7 @@ impl Future for PostponedSleep {
             ready!(self.sleep.as_mut().poll(context));
             let excused_until = self.activity.lock().excused_until();
             if excused_until <= Instant::now() {
+                self.activity.lock().fired_at = Some(Instant::now());
                 return Poll::Ready(());
             }
             self.sleep.as_mut().reset(excused_until);
