@@ -5,10 +5,11 @@
 //!
 //! A node is **suspected** when a stream to it fails, or when it answers neither its requests nor a probe. Any response
 //! ends the suspicion. A node is **deposed** in a group for 1 s after another node has become primary in its place.
+//! It is **flapping** for 30 s after its third silence in a row.
 
 use crate::node_clock::ClockReadings;
 use crate::relay_choice::RelayChoice;
-use crate::timers::DEPOSED_FOR;
+use crate::timers::{DEPOSED_FOR, FLAPPING_FOR};
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_types::{GroupId, MapVersion, NodeId};
 use parking_lot::Mutex;
@@ -23,6 +24,8 @@ use tokio::time::Instant;
 pub(crate) const SAMPLES_KEPT: usize = 8;
 /// A round-trip time is unknown until it has this many measurements. The first one includes the time to connect.
 pub(crate) const SAMPLES_NEEDED: usize = 4;
+/// Number of silences in a row from which a node is flapping.
+const FLAPPING_SILENCES: u32 = 3;
 
 /// The relay of a node, and the relay's address.
 pub(crate) type RelayAddress = (NodeId, String);
@@ -37,6 +40,9 @@ pub(crate) struct NodeHealth {
 
     is_suspected: AtomicBool,
     is_disk_full: AtomicBool,
+    is_flapping: AtomicBool,
+    /// The number of silences in a row, and the start of the last one.
+    silences: Mutex<Option<(u32, Instant)>>,
     /// Number of messages and probe responses received.
     responses: AtomicU64,
     /// Asks the prober to check the node, unless it responds soon.
@@ -89,8 +95,23 @@ impl NodeHealth {
         self.is_disk_full.store(is_full, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_disk_full(&self) -> bool {
-        self.is_disk_full.load(Ordering::Relaxed)
+    /// Records that a responsive node has failed a check.
+    pub(crate) fn count_silence(&self) {
+        let mut silences = self.silences.lock();
+        let earlier = silences.filter(|(_, last)| last.elapsed() < 2 * FLAPPING_FOR).map_or(0, |(count, _)| count);
+        *silences = Some((earlier + 1, Instant::now()));
+        self.is_flapping.store(earlier + 1 >= FLAPPING_SILENCES, Ordering::Relaxed);
+    }
+
+    pub(crate) fn end_flapping_if_due(&self) {
+        if self.silences.lock().is_some_and(|(_, last)| last.elapsed() >= FLAPPING_FOR) {
+            self.is_flapping.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the node has a full disk or is flapping.
+    pub(crate) fn is_avoided(&self) -> bool {
+        self.is_disk_full.load(Ordering::Relaxed) || self.is_flapping.load(Ordering::Relaxed)
     }
 
     pub(crate) fn record_round_trip(&self, sample: Duration) {

@@ -166,6 +166,9 @@ impl Prober {
         if let Ok(Ok(_)) = probe(client, CHECK_TIMEOUT + node.shortest_sample()).await {
             node.responded();
         } else if is_silent() {
+            if !node.is_suspected() {
+                node.count_silence();
+            }
             node.suspect();
             node.silence.notify_waiters();
         }
@@ -214,6 +217,7 @@ impl Prober {
 
         if let Some(node) = node {
             node.responded();
+            node.end_flapping_if_due();
             node.set_disk_full(response.is_disk_full);
             if let Some(clock) = &self.clock {
                 let round_trip = sent_at.elapsed();

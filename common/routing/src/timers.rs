@@ -65,6 +65,8 @@ pub(crate) const FIRST_PROBES_PAUSE: Duration = Duration::from_millis(20);
 pub(crate) const QUIET: Duration = Duration::from_millis(50);
 /// Time limit of the probe of such a check, in addition to the round-trip time.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_millis(200);
+/// Requests with a choice avoid a flapping node for this long. Silences within twice this time count as relapses.
+pub(crate) const FLAPPING_FOR: Duration = Duration::from_secs(30);
 /// Time limit of a refresh of the cluster's clock, and of the first probes of a node.
 pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a refresh waits for the next node, once a majority has answered. Later responses still count.

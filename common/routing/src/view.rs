@@ -149,8 +149,8 @@ impl ClusterView for RoutingView {
         RoutingView::is_outside_zone(self, node)
     }
 
-    fn is_disk_full(&self, node: NodeId) -> bool {
-        self.nodes.get(node).is_some_and(|row| row.is_disk_full())
+    fn is_avoided(&self, node: NodeId) -> bool {
+        self.nodes.get(node).is_some_and(|row| row.is_avoided())
     }
 }
 

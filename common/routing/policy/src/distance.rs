@@ -15,9 +15,9 @@ pub(crate) fn nearest(
     rotation: u64,
     is_able: impl Fn(&NodeId) -> bool,
 ) -> Option<NodeId> {
-    // A replica on a full disk can be far behind, so it comes last.
-    let has_alternative = replicas.iter().any(|node| is_able(node) && !view.is_disk_full(*node));
-    let replicas = replicas.iter().copied().filter(|node| !has_alternative || !view.is_disk_full(*node));
+    // A replica on a full disk can be far behind, and a flapping one soon stalls again. Both come last.
+    let has_alternative = replicas.iter().any(|node| is_able(node) && !view.is_avoided(*node));
+    let replicas = replicas.iter().copied().filter(|node| !has_alternative || !view.is_avoided(*node));
 
     // Other zones are eligible only if the own zone has no able replica.
     let stays_in_zone = replicas.clone().any(|node| is_able(&node) && !view.is_outside_zone(node));

@@ -39,8 +39,8 @@ pub trait ClusterView {
         false
     }
 
-    /// Returns whether the node has reported a full disk.
-    fn is_disk_full(&self, node: NodeId) -> bool;
+    /// Returns whether the node has reported a full disk, or keeps falling silent.
+    fn is_avoided(&self, node: NodeId) -> bool;
 }
 
 /// A view without measurements, in which all nodes are equally near. The simulation uses it.
@@ -76,7 +76,7 @@ impl ClusterView for StaticView {
         false
     }
 
-    fn is_disk_full(&self, _: NodeId) -> bool {
+    fn is_avoided(&self, _: NodeId) -> bool {
         false
     }
 }

@@ -44,7 +44,7 @@ impl ClusterView for ZonedView<'_> {
         self.zones.zone_of(Endpoint::Node(node)) != self.zones.zone_of(self.router)
     }
 
-    fn is_disk_full(&self, _: NodeId) -> bool {
+    fn is_avoided(&self, _: NodeId) -> bool {
         false
     }
 }

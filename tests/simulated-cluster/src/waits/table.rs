@@ -96,6 +96,16 @@ fn a_dead_primary_costs_its_documented_failover() {
     check(&[Row { victim: Victim::Primary, ailment: Ailment::Dead, round_trip: ms(80) }]);
 }
 
+#[test]
+#[ignore = "slow"]
+fn requests_stop_waiting_for_a_flapping_router_or_near_replica() {
+    check(&[Victim::Router, Victim::Primary].map(|victim| Row {
+        victim,
+        ailment: Ailment::Flapping,
+        round_trip: ms(150),
+    }));
+}
+
 /// `ONLY="frozen backup"` selects the rows whose names contain that text.
 #[test]
 #[ignore = "long search"]
