@@ -156,3 +156,17 @@ async fn no_node_stays_out_if_all_stall_in_turns() {
     site.in_turns(&stalls.repeat(5), ms(1_400)).await;
     site.assert_whole_within(ms(1_000)).await;
 }
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn the_old_probation_of_a_healthy_node_does_not_excuse_a_flapping_one() {
+    let mut site = start(ms(0), 1).await;
+    site.flap(FAR_ZONE_CUT, ms(20_000)).await;
+    let stall = Fault::Frozen(Part::Node(Zone::B));
+    site.flap(stall, ms(20_000)).await;
+
+    let [application, _] = start_applications();
+    site.flap(stall, ms(8_000)).await;
+    assert_eq!(application.take_waits().without_service(ms(50)), ms(0));
+    assert_eq!(on_probation(&site.groups("sync").await[0]), [Zone::B]);
+}

@@ -37,11 +37,14 @@ impl LocalState {
     pub(crate) fn probation_left(&self, peer: NodeId, now: Mono) -> Option<Duration> {
         let applies = |probation: &Probation| probation.cause == ProbationCause::Silence || self.mode() == Mode::Sync;
         let probation_of = |node: NodeId| self.probations.current(node, now).filter(applies);
-        let left = probation_of(peer)?.until.since(now);
+        let probation = probation_of(peer)?;
+        let left = probation.until.since(now);
 
         // If most replicas lapse, the cause is common, such as overload. This node counts as healthy, because the two
-        // ends of a bad link blame each other.
-        let healthy = 1 + self.peers().filter(|node| probation_of(*node).is_none()).count();
+        // ends of a bad link blame each other. A lapse long before that of the peer has another cause.
+        let is_long_before =
+            |other: Probation| probation.since.since(other.since) > self.options().slow.return_after / 3;
+        let healthy = 1 + self.peers().filter(|node| probation_of(*node).is_none_or(is_long_before)).count();
         (healthy >= majority_of(1 + self.peers().count())).then_some(left)
     }
 
