@@ -245,9 +245,15 @@ impl Coordinator {
         let takes_locks = read.locking == Locking::Acquire;
         let queued = self.0.key_queues.begin_read(ticket, &keys, takes_locks, until).await;
 
-        // The holder at a primary may be waiting for the locks of this read.
-        let time_left = if takes_locks { Duration::ZERO } else { until.saturating_duration_since(Instant::now()) };
-        queued.add_reservations(KeyQueues::wait_limit(time_left), parts);
+        queued.add_reservations(KeyQueues::wait_limit(until.saturating_duration_since(Instant::now())), parts);
+
+        // The holder at a primary must not meet the locks of this read, so a read without locks waits for the turn.
+        if takes_locks && parts.iter().any(|part| part.reservation.is_some()) {
+            let reserved = parts.iter().filter(|part| part.reservation.is_some()).cloned().collect();
+            let turn = ClientOperation::Read { id: read.id, parts: reserved, consistent: false };
+            let _ = Box::pin(self.ask(turn, until, None)).await;
+            queued.add_reservations(Duration::ZERO, parts);
+        }
         Some(queued)
     }
 

@@ -117,7 +117,8 @@ impl KeyQueues {
 
     /// Begins a read, and returns whether it may start now. Otherwise [`Self::take_admitted`] names it later.
     ///
-    /// A read that `takes_locks` shares the reservations at once, because their holders may be waiting for its locks.
+    /// A further read that `takes_locks` shares the reservations at once, because their holders may be waiting for the
+    /// locks of its transaction. The first one waits, or each lock would abort a holder, which would then lock too.
     pub fn begin_read(&mut self, now: Mono, ticket: Ticket, keys: &[HashedKey], takes_locks: bool) -> bool {
         let is_contended = |key: &HashedKey| self.queues.get(key).is_some_and(|queue| queue.is_contended(now));
         let keys: BTreeSet<_> = keys.iter().copied().filter(is_contended).collect();
@@ -131,7 +132,8 @@ impl KeyQueues {
         contender.in_flight.insert(ticket.request);
         contender.expected = expected;
         self.keep_sequence_local(now, ticket.priority, &keys);
-        if takes_locks || !self.is_blocked(now, ticket, &keys) || self.would_deadlock(ticket.priority, &keys) {
+        let has_locks = takes_locks && self.has_reservations(ticket.priority);
+        if has_locks || !self.is_blocked(now, ticket, &keys) || self.would_deadlock(ticket.priority, &keys) {
             self.reserve(now, ticket, &keys);
             self.admit_reads_of(now, ticket.priority);
             return true;

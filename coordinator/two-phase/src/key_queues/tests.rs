@@ -138,11 +138,12 @@ fn a_read_does_not_wait_in_a_cycle() {
 }
 
 #[test]
-fn a_read_with_locks_never_waits_and_others_wait_for_it() {
-    let mut driver = Driver::with_contended("a");
+fn only_the_first_read_with_locks_waits_and_others_wait_for_it() {
+    let mut driver = Driver::with_contended("ab");
+    assert!(driver.begin(1, "b", true));
     assert!(driver.read(2, "a"));
     assert!(driver.begin(1, "a", true));
-    assert!(!driver.read(3, "a"));
+    assert!(!driver.begin(3, "a", true));
     assert_eq!(driver.commit(2, "a"), NONE);
     assert_eq!(driver.commit(1, "a"), [3]);
 }

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Six callers, which share two routers near the primaries.
+/// Callers that share two routers near the primaries.
 struct Shop {
     _site: Site,
     clients: [Client; 2],
@@ -20,7 +20,7 @@ impl Shop {
     async fn open(round_trip: Duration) -> Self {
         let site = Site::start(round_trip).await;
         join_all(["stock", "orders"].map(|name| site.create_in_zone_a(name, Mode::Sync, 1))).await;
-        let clients = [site.observer.clone(), Client::new(listing_routers(Zone::A)).unwrap()];
+        let clients = [site.observer.clone(), Client::new(listing_routers(Zone::A).deadline(ms(10_000))).unwrap()];
         Self { _site: site, clients, attempts: Cell::default(), commits: Cell::default() }
     }
 
@@ -40,7 +40,7 @@ impl Shop {
     }
 
     /// Runs the callers. Returns the attempts per commit, and the time per commit, after the first conflicts.
-    async fn measure(&self, call: impl AsyncFn(usize)) -> (f64, Duration) {
+    async fn measure(&self, callers: usize, call: impl AsyncFn(usize)) -> (f64, Duration) {
         let repeat = async |caller| loop {
             call(caller).await;
         };
@@ -57,7 +57,7 @@ impl Shop {
             (f64::from(attempts) / f64::from(commits), (elapsed() - began) / commits)
         };
         let measured = tokio::select! {
-            _ = join_all((0..6).map(&repeat)) => unreachable!("the callers never end"),
+            _ = join_all((0..callers).map(&repeat)) => unreachable!("the callers never end"),
             measured = count => measured,
         };
         println!("attempts and time per commit: {measured:.2?}");
@@ -65,9 +65,9 @@ impl Shop {
     }
 }
 
-async fn assert_turns(work: Duration, written: [&str; 2]) {
+async fn assert_turns(callers: usize, work: Duration, written: [&str; 2]) {
     let shop = Shop::open(ms(80)).await;
-    let (attempts, time) = shop.measure(async |caller| shop.sell(caller, work, written).await).await;
+    let (attempts, time) = shop.measure(callers, async |caller| shop.sell(caller, work, written).await).await;
     assert!(attempts <= 1.3);
     assert!(time <= ms(3 * 80 + 30) + work, "a commit has three log entries");
 }
@@ -75,19 +75,25 @@ async fn assert_turns(work: Duration, written: [&str; 2]) {
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn two_routers_take_turns_on_a_key_of_the_home_group() {
-    assert_turns(ms(0), ["stock", "orders"]).await;
+    assert_turns(6, ms(0), ["stock", "orders"]).await;
 }
 
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn two_routers_take_turns_on_a_key_of_another_participant() {
-    assert_turns(ms(0), ["orders", "stock"]).await;
+    assert_turns(6, ms(0), ["orders", "stock"]).await;
 }
 
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn two_routers_take_turns_with_work_inside_the_function() {
-    assert_turns(ms(50), ["stock", "orders"]).await;
+    assert_turns(6, ms(50), ["stock", "orders"]).await;
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn the_read_locks_of_the_first_losers_cause_no_further_conflicts() {
+    assert_turns(12, ms(50), ["stock", "orders"]).await;
 }
 
 #[fulcrum_simulator::test]
@@ -107,7 +113,7 @@ async fn routers_that_read_two_keys_in_opposite_orders_do_not_wait_in_a_cycle() 
         swapped.await.unwrap();
         shop.commits.update(|count| count + 1);
     };
-    assert!(shop.measure(swap).await.1 < ms(40), "one attempt takes 20 ms");
+    assert!(shop.measure(6, swap).await.1 < ms(40), "one attempt takes 20 ms");
 }
 
 #[fulcrum_simulator::test]
