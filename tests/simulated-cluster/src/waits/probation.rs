@@ -163,9 +163,10 @@ async fn the_old_probation_of_a_healthy_node_does_not_excuse_a_flapping_one() {
     let mut site = start(ms(0), 1).await;
     site.flap(FAR_ZONE_CUT, ms(20_000)).await;
     let stall = Fault::Frozen(Part::Node(Zone::B));
-    site.flap(stall, ms(20_000)).await;
-
     let [application, _] = start_applications();
+    site.flap(stall, ms(20_000)).await;
+    assert!(application.take_waits().longest() > ms(500));
+
     site.flap(stall, ms(8_000)).await;
     assert_eq!(application.take_waits().without_service(ms(50)), ms(0));
     assert_eq!(on_probation(&site.groups("sync").await[0]), [Zone::B]);
