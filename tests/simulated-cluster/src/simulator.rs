@@ -100,6 +100,7 @@ async fn the_panic_of_a_detached_task_fails_the_test() {
 
 #[test]
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[expect(clippy::disallowed_methods, reason = "libraries call these methods")]
 fn libraries_see_the_simulated_clock_and_the_random_numbers_of_the_seed() {
     let observe = async || {
         let began = std::time::Instant::now();

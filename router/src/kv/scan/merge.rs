@@ -586,9 +586,15 @@ mod tests {
 
     #[test]
     fn the_rounds_of_a_long_scan_hardly_depend_on_the_number_of_groups() {
-        for (keys, value_bytes) in [(8_000, 200), (2_000, 20_000)] {
-            let rounds = [8, 128, 1_000].map(|groups| keyspace(keys, groups, value_bytes).scan(u64::MAX, 0).rounds);
-            assert!(2 * rounds[1] <= 3 * rounds[0] && rounds[2] <= 3 * rounds[0], "{value_bytes} bytes: {rounds:?}");
+        let rounds = [8, 128, 1_000].map(|groups| keyspace(8_000, groups, 200).scan(u64::MAX, 0).rounds);
+        assert!(2 * rounds[1] <= 3 * rounds[0] && rounds[2] <= 3 * rounds[0], "{rounds:?}");
+    }
+
+    #[test]
+    fn a_round_returns_half_a_megabyte_even_if_each_group_has_room_for_few_rows() {
+        for groups in [128, 1_000] {
+            let cost = keyspace(2_000, groups, 20_000).scan(u64::MAX, 0);
+            assert!(cost.rows * 20_000 / cost.rounds >= 500_000, "{groups} groups: {cost:?}");
         }
     }
 
