@@ -10,17 +10,24 @@
 //! with the number of records. Keys ascend within a group, across all its files. In a leaderless
 //! keyspace, the siblings of a key are consecutive records.
 //!
+//! **Recovery to a time.** A follower adds [`increment`]s to a backup. Together they form a [`chain`], which a restore
+//! [`merge`]s into the files of one full backup.
+//!
 //! **Not included.** Versions of values are not saved: a restored value gets a new version. Backups are not encrypted.
 //! Checksums detect accidental damage, not deliberate changes.
 
+pub mod chain;
 pub mod check;
 pub mod file;
+pub mod increment;
 pub mod local;
 pub mod manifest;
+pub mod merge;
 pub mod order;
 pub mod reader;
 #[cfg(feature = "s3")]
 mod s3;
+mod scratch;
 pub mod series;
 pub mod storage;
 pub mod writer;

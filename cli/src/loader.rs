@@ -53,6 +53,8 @@ pub struct LoadOptions {
 pub enum Overwrite {
     /// Every value.
     All,
+    /// In an ordered keyspace: no value.
+    Nothing,
     /// In an ordered keyspace: the keys that were neither set nor deleted after this version.
     UpToVersion(Version),
     /// In a leaderless keyspace: the values from before this time in milliseconds. The loader reads them first, so it

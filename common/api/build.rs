@@ -87,7 +87,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let mut builder = tonic_prost_build::configure().bytes(".").codec_path("crate::wire::codec::Codec");
     // Equal watch tokens must have the same text.
-    builder = builder.btree_map(".fulcrum.v1.WatchToken.groups");
+    builder = builder.btree_map(".fulcrum.v1.WatchToken.groups").btree_map(".fulcrum.v1.StatusResponse.quotas");
     for batch in BATCHES {
         let (_, name) = batch.rsplit_once('.').unwrap_or_default();
         builder = builder.extern_path(batch, format!("crate::wire::batch::{name}"));

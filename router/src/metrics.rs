@@ -35,12 +35,14 @@ fulcrum_server::declare_metrics! {
             "Age of the oldest change that an open watch has yet to send. It grows while a client does not read.",
         watch_changes_total: IntCounterVec[keyspace] = "Changes sent to watches, including initial values.",
         watches_ended_total: IntCounterVec[keyspace, cause] =
-            "Watches that ended, by cause: client (disconnected), stopped (router shutdown), retired (with their \
-             connection), or the error's cause.",
+            "Watches that ended, by cause: client (disconnected), complete (at their snapshot), stopped (router \
+             shutdown), retired (with their connection), or the error's cause.",
         pub(crate) lock_waiters: IntGauge = "Clients that wait for a lock.",
         pub(crate) lock_turns_total: IntCounter = "Wake-ups of clients whose lock was free. Each causes one put.",
         pub(crate) lock_turns_expired_total: IntCounter = "Woken clients that did not finish their put within 1 s.",
         pub(crate) requests_in_flight: IntGauge = "In-flight requests from this router to shard groups.",
+        pub(crate) restorable_timestamp_seconds: IntGauge =
+            "Newest restorable moment that a backup follower has reported to this router, in Unix time. 0 before that.",
         pub(crate) last_verified_backup_timestamp_seconds: IntGauge =
             "Start of the last verified backup of all keyspaces, in Unix time. 0 before the first one.",
         map_version: IntGauge = "Version of the cluster map that this router uses.",

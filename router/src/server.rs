@@ -113,6 +113,7 @@ fn start_backup(context: &ServerContext, dispatch: &Dispatch) -> BackupService {
         audit: context.audit.clone(),
         clock: context.clock.clone(),
         last_restricted_cut: Default::default(),
+        restorable_timestamp: dispatch.metrics.restorable_timestamp_seconds.clone(),
     }
 }
 

@@ -1,7 +1,9 @@
 //! Arguments of `fulcrum backup`.
 
+use super::positive;
 use clap::{Args, Subcommand, ValueEnum, value_parser};
 use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// End of `fulcrum backup create --help`.
 const CREATE_HELP: &str = "\
@@ -14,7 +16,8 @@ servers than Amazon's also need AWS_ENDPOINT, and AWS_ALLOW_HTTP=true if they ha
 
 Examples:
   fulcrum backup create ./backup
-  fulcrum backup create s3://backups/shop/ --verify --keep 14";
+  fulcrum backup create s3://backups/shop/ --verify --keep 14
+  fulcrum backup create s3://backups/shop/ --follow";
 
 /// End of `fulcrum backup restore --help`.
 const RESTORE_HELP: &str = "\
@@ -23,6 +26,7 @@ plan and checks the whole backup. After any interruption, the same command conti
 
 Examples:
   fulcrum backup restore ./backup --as users=users-restored
+  fulcrum backup restore s3://backups/shop/ --at 2027-01-02T14:31:00Z --as orders=orders-before
   fulcrum backup restore s3://backups/shop/20261228T031500.250Z --metadata";
 
 /// Subcommands of `fulcrum backup`.
@@ -33,7 +37,7 @@ pub enum BackupCommand {
     /// Each transaction is included completely or not at all. Leaderless keyspaces are read key by key.
     #[command(after_help = CREATE_HELP)]
     Create(BackupCreateArgs),
-    /// List the backups in a directory. Needs no cluster
+    /// List backups and their restorable times. Needs no cluster
     #[command(after_help = "Example:\n  fulcrum backup list s3://backups/shop/")]
     List(BackupListArgs),
     /// Check every file of a backup. Needs no cluster
@@ -62,6 +66,15 @@ pub struct BackupCreateArgs {
     /// end with /
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
     pub keep: Option<u64>,
+    /// Keep running, and store the changes after the backup. DIRECTORY must end with /
+    #[arg(long)]
+    pub follow: bool,
+    /// With --follow: time between two restorable moments
+    #[arg(long, value_name = "TIME", value_parser = positive, default_value = "10s", requires = "follow")]
+    pub every: Duration,
+    /// With --follow: time between two full backups
+    #[arg(long, value_name = "TIME", value_parser = positive, default_value = "1d", requires = "follow")]
+    pub full_every: Duration,
 }
 
 /// Arguments of `fulcrum backup list`.
@@ -74,15 +87,18 @@ pub struct BackupListArgs {
 /// Arguments of `fulcrum backup verify`.
 #[derive(Debug, Args)]
 pub struct BackupVerifyArgs {
-    /// Directory of the backup, or s3://BUCKET/PREFIX
+    /// Directory of a backup or of several ones, or s3://BUCKET/PREFIX
     pub directory: PathBuf,
 }
 
 /// Arguments of `fulcrum backup restore`.
 #[derive(Debug, Args)]
 pub struct BackupRestoreArgs {
-    /// Directory of the backup, or s3://BUCKET/PREFIX
+    /// Directory of a backup or of several ones, or s3://BUCKET/PREFIX
     pub directory: PathBuf,
+    /// Restore the last moment up to this time, such as 2027-01-02T14:31:00Z [default: the newest moment]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub at: Option<u64>,
     /// Restore only this keyspace (may be repeated)
     #[arg(long, value_name = "NAME")]
     pub keyspace: Vec<String>,
@@ -135,4 +151,11 @@ fn parse_renaming(text: &str) -> Result<(String, String), String> {
         Some((old, new)) if !old.is_empty() && !new.is_empty() => Ok((old.to_owned(), new.to_owned())),
         _ => Err("expected both names, for example orders=orders-restored".to_owned()),
     }
+}
+
+/// Parses a time in UTC into milliseconds since the Unix epoch.
+fn parse_time(text: &str) -> Result<u64, String> {
+    let time = humantime::parse_rfc3339(text).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let time = time.ok_or("expected a time in UTC, for example 2027-01-02T14:31:00Z")?;
+    Ok(time.as_millis() as u64)
 }

@@ -1,10 +1,7 @@
 //! Arguments of the operator commands `keyspace`, `advise`, `apply`, `metadata`, `status` and `failover`.
 
-use super::positive;
+use super::{OptionFlags, positive};
 use clap::{Args, Subcommand};
-use fulcrum_api::config::duration;
-use fulcrum_server::memory::ByteSize;
-use serde::{Deserialize, Deserializer, Serialize, de};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -82,113 +79,7 @@ pub struct KeyspaceCreateArgs {
     pub name: String,
     /// The options.
     #[command(flatten)]
-    pub options: KeyspaceOptionArgs,
-}
-
-/// The options of a keyspace, as flags of `fulcrum keyspace create` and as keys in the file of `fulcrum apply`.
-#[derive(Debug, Default, Args, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct KeyspaceOptionArgs {
-    /// Replication mode: sync, async, raft, paxos or leaderless. Writes are acknowledged when durable on all in-sync
-    /// replicas (sync), on the primary (async), on a majority (raft, paxos) or on the write quorum (leaderless). In
-    /// raft and paxos keyspaces, groups fail over without the metadata store. In leaderless keyspaces, every replica
-    /// accepts writes [default: sync]
-    #[arg(long)]
-    pub mode: Option<String>,
-    /// Leaderless keyspaces: what happens to concurrent writes of a key. They stay as siblings (siblings), the highest
-    /// timestamp wins (last_writer_wins), or increments add up (counter) [default: siblings]
-    #[arg(long)]
-    pub conflicts: Option<String>,
-    /// Leaderless keyspaces: replicas that must store a write [default: a majority]
-    #[arg(long, value_name = "W")]
-    pub write_quorum: Option<u32>,
-    /// Leaderless keyspaces: replicas that must answer a session read [default: a majority]
-    #[arg(long, value_name = "R")]
-    pub read_quorum: Option<u32>,
-    /// Replicas per shard group. An odd number in raft and paxos keyspaces [default: 3]
-    #[arg(long, value_name = "N")]
-    pub replication_factor: Option<u32>,
-    /// Number of shard groups at the start. Groups split as they grow [default: 8]
-    #[arg(long, value_name = "N")]
-    pub groups: Option<u32>,
-    /// Groups do not split beyond this number [default: 1024]
-    #[arg(long, value_name = "N")]
-    pub max_groups: Option<u32>,
-    /// Consistency level of reads that do not name one [default: session in async and leaderless keyspaces, otherwise
-    /// linearizable]
-    #[arg(long, value_name = "LEVEL")]
-    pub default_level: Option<String>,
-    /// When writes are synced to disk: always, interval or never. Raft and paxos keyspaces require 'always' [default:
-    /// always]
-    #[arg(long, value_name = "WHEN")]
-    pub fsync: Option<String>,
-    /// Minimum number of in-sync replicas required to accept a write. Always a majority in raft and paxos keyspaces
-    /// [default: 1 in async and leaderless keyspaces, otherwise a majority]
-    #[arg(long, value_name = "N")]
-    pub min_in_sync: Option<u32>,
-    /// Character that ends the partition key, the part of a key that selects its shard group [default: none; the
-    /// partition key is the part in the first {...}, or else the whole key]
-    #[arg(long, value_name = "CHAR")]
-    pub delimiter: Option<String>,
-    /// How long the outcomes of writes are kept for retries [default: 10m]
-    #[arg(long, value_parser = positive, value_name = "TIME")]
-    #[serde(deserialize_with = "positive_time")]
-    pub idempotency_retention: Option<Duration>,
-    /// How long tombstones of deleted keys are kept [default: 10m]
-    #[arg(long, value_parser = positive, value_name = "TIME")]
-    #[serde(deserialize_with = "positive_time")]
-    pub tombstone_retention: Option<Duration>,
-    /// Watches can resume from changes up to this age, for example 1d [default: 36 MiB for each watched group]
-    #[arg(long, value_parser = duration::parse, value_name = "TIME")]
-    #[serde(deserialize_with = "any_time")]
-    pub history: Option<Duration>,
-    /// Size of one copy of that history, for example 10GB. With both limits, the shorter history applies
-    #[arg(long, value_parser = size, value_name = "SIZE")]
-    #[serde(deserialize_with = "any_size")]
-    pub history_bytes: Option<u64>,
-    /// Interval between heartbeats of a primary [default: 100ms]
-    #[arg(long, value_parser = positive, value_name = "TIME")]
-    #[serde(deserialize_with = "positive_time")]
-    pub heartbeat: Option<Duration>,
-    /// Longest lease of a primary, and how long a backup may be silent [default: 1s]
-    #[arg(long, value_parser = positive, value_name = "TIME")]
-    #[serde(deserialize_with = "positive_time")]
-    pub lease: Option<Duration>,
-    /// How long a primary may be silent before a backup takes over [default: 1300ms]
-    #[arg(long, value_parser = positive, value_name = "TIME")]
-    #[serde(deserialize_with = "positive_time")]
-    pub grace: Option<Duration>,
-    /// A restarted replica takes part in an election, or in a leaderless read, only after the other members have
-    /// answered. One older copy of a disk then loses no write, but a restart can stop a group while a member is down
-    /// [default: false]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
-    pub wait_after_restart: Option<bool>,
-    /// Zone in which the primaries are kept, and to which they return after a failure [default: any zone]
-    #[arg(long, value_name = "ZONE")]
-    pub primary_zone: Option<String>,
-}
-
-/// Reads a duration of the file by the rules of its flag.
-fn positive_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    positive(&String::deserialize(deserializer)?).map(Some).map_err(de::Error::custom)
-}
-
-fn any_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    duration::parse(&text_or_number(deserializer)?).map(Some).map_err(de::Error::custom)
-}
-
-fn any_size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
-    size(&text_or_number(deserializer)?).map(Some).map_err(de::Error::custom)
-}
-
-fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    let value = serde_json::Value::deserialize(deserializer)?;
-    Ok(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
-}
-
-fn size(text: &str) -> Result<u64, String> {
-    let size = text.parse().map_err(|_| format!("'{text}' is not a size; use for example 500MiB or 10GB"));
-    size.map(|ByteSize(bytes)| bytes)
+    pub options: OptionFlags<false>,
 }
 
 /// Arguments of `fulcrum apply`.
@@ -217,34 +108,9 @@ pub struct ApplyArgs {
 pub struct KeyspaceAlterArgs {
     /// Name of the keyspace
     pub name: String,
-    /// Replication mode: sync, async, raft or paxos
-    #[arg(long, group = "change")]
-    pub mode: Option<String>,
-    /// Replicas per shard group. An odd number in raft and paxos keyspaces
-    #[arg(long, group = "change", value_name = "N")]
-    pub replication_factor: Option<u32>,
-    /// Consistency level of reads that do not name one
-    #[arg(long, group = "change", value_name = "LEVEL")]
-    pub default_level: Option<String>,
-    /// Minimum number of in-sync replicas required to accept a write. Always a majority in raft and paxos keyspaces
-    #[arg(long, group = "change", value_name = "N")]
-    pub min_in_sync: Option<u32>,
-    /// A restarted replica takes part in an election, or in a leaderless read, only after the other members have
-    /// answered. One older copy of a disk then loses no write, but a restart can stop a group while a member is down
-    #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
-    pub wait_after_restart: Option<bool>,
-    /// Zone in which the primaries are kept, or '' for any zone. The primaries move in the background
-    #[arg(long, group = "change", value_name = "ZONE")]
-    pub primary_zone: Option<String>,
-    /// Groups do not split beyond this number. At least the present number of groups, and at most 1024
-    #[arg(long, group = "change", value_name = "N")]
-    pub max_groups: Option<u32>,
-    /// Watches can resume from changes up to this age, for example 1d. 0 clears the option
-    #[arg(long, group = "change", value_parser = duration::parse, value_name = "TIME")]
-    pub history: Option<Duration>,
-    /// Size of one copy of that history, for example 10GB. 0 clears the option
-    #[arg(long, group = "change", value_parser = size, value_name = "SIZE")]
-    pub history_bytes: Option<u64>,
+    /// The options to change
+    #[command(flatten)]
+    pub options: OptionFlags<true>,
     /// How long to wait until the change is complete. The cluster continues the change after this time
     #[arg(long, value_parser = positive, value_name = "TIME", default_value = "1m")]
     pub wait: Duration,

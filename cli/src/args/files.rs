@@ -24,6 +24,9 @@ pub struct ImportArgs {
     /// Skip malformed and rejected records instead of stopping at the first one
     #[arg(long)]
     pub keep_going: bool,
+    /// Write only the keys that have no value. Not in leaderless keyspaces
+    #[arg(long)]
+    pub if_absent: bool,
     /// Leaderless keyspaces: store consecutive records with the same key as siblings [default: the last record wins]
     #[arg(long)]
     pub siblings: bool,

@@ -227,6 +227,9 @@ pub struct WatchArgs {
     /// Continue an earlier watch of the same keys from the token that it printed
     #[arg(long, value_name = "TOKEN")]
     pub from: Option<WatchToken>,
+    /// End at a snapshot: `now`, or the token of a later `export --snapshot` or `watch --until`
+    #[arg(long, value_name = "TOKEN", requires = "from")]
+    pub until: Option<String>,
     /// Print the current values first, then a line that says that they are complete, then the changes
     #[arg(long, conflicts_with = "from")]
     pub include_current: bool,

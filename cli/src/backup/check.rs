@@ -11,7 +11,7 @@ use super::file::{self, Damage};
 use super::local::PARTIAL;
 use super::manifest::{FORMAT, FileEntry, GroupEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
 use super::reader::{DataFile, FileReader};
-use super::storage::{CLAIM, Directory, Entry, Listing};
+use super::storage::{CLAIM, Directory, Entry, INCREMENTS, Listing};
 use crate::key::show_key;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -47,16 +47,16 @@ pub enum ProblemKind {
 }
 
 // The remedies of problems.
-const ANOTHER_COPY: &str = "take this file from another copy of the backup, or restore from another backup";
-const REMOVE: &str = "remove the file; it is not part of this backup";
+pub(super) const ANOTHER_COPY: &str = "take this file from another copy of the backup, or restore from another backup";
+pub(super) const REMOVE: &str = "remove the file; it is not part of this backup";
 const ANOTHER_BACKUP: &str = "use a complete backup; `fulcrum backup list` shows those in a directory";
 
 impl Problem {
-    fn damaged(file: &str, reason: impl ToString, remedy: &'static str) -> Self {
+    pub(super) fn damaged(file: &str, reason: impl ToString, remedy: &'static str) -> Self {
         Self { kind: ProblemKind::Damaged, file: file.to_owned(), reason: reason.to_string(), remedy }
     }
 
-    fn unreadable(file: &str, reason: impl ToString) -> Self {
+    pub(super) fn unreadable(file: &str, reason: impl ToString) -> Self {
         Self {
             kind: ProblemKind::Unreadable,
             ..Self::damaged(file, reason, "check the storage, and repeat the command")
@@ -64,7 +64,7 @@ impl Problem {
     }
 
     /// Converts the error of a file's reader.
-    fn of_damage(file: &str, damage: Damage) -> Self {
+    pub(super) fn of_damage(file: &str, damage: Damage) -> Self {
         match damage {
             Damage::Io(reason) => Self::unreadable(file, reason),
             damage => Self::damaged(file, damage, ANOTHER_COPY),
@@ -75,8 +75,9 @@ impl Problem {
 /// A finished backup with an intact manifest.
 #[derive(Debug)]
 pub struct Backup {
-    directory: Directory,
-    listing: Listing,
+    /// The directory with its files.
+    pub directory: Directory,
+    pub(super) listing: Listing,
     /// The manifest.
     pub manifest: Manifest,
 }
@@ -94,6 +95,18 @@ impl Backup {
             _ => Problem::unreadable(MANIFEST, error),
         })?;
 
+        // A second follower can add an increment while `--keep` removes the backup.
+        if listing.keys().eq([INCREMENTS]) {
+            return Err(Problem {
+                kind: ProblemKind::Absent,
+                ..Problem::damaged(MANIFEST, "it was removed", ANOTHER_BACKUP)
+            });
+        }
+        // Only a finished backup gets increments.
+        if listing.contains_key(INCREMENTS) && listing.contains_key(MANIFEST) {
+            regular_file_size(&listing, MANIFEST_SUM)?;
+        }
+
         // A writer adds the checksum last, and then gives the directory its final name.
         if !listing.contains_key(MANIFEST_SUM) || directory.to_string().ends_with(PARTIAL) {
             let reason = "the directory is no backup, or the backup was never finished";
@@ -103,8 +116,8 @@ impl Backup {
             });
         }
 
-        let text = read_manifest_file(directory, &listing, MANIFEST)?;
-        let sum = read_manifest_file(directory, &listing, MANIFEST_SUM)?;
+        let text = read_whole_file(directory, &listing, MANIFEST)?;
+        let sum = read_whole_file(directory, &listing, MANIFEST_SUM)?;
         let manifest = decode_manifest(&text, &sum)?;
         Ok(Self { directory: directory.clone(), listing, manifest })
     }
@@ -152,7 +165,7 @@ impl Backup {
     /// Reports files that the manifest does not list.
     fn unlisted_files(&self) -> Vec<Problem> {
         let files = self.manifest.files().map(|file| file.name.as_str());
-        let listed: BTreeSet<&str> = files.chain([MANIFEST, MANIFEST_SUM]).collect();
+        let listed: BTreeSet<&str> = files.chain([MANIFEST, MANIFEST_SUM, INCREMENTS]).collect();
         let unlisted = self.listing.keys().filter(|name| !listed.contains(name.as_str()) && !name.starts_with(CLAIM));
         unlisted.map(|name| Problem::damaged(name, "the manifest does not list it", REMOVE)).collect()
     }
@@ -168,8 +181,8 @@ fn has_valid_file_names(group: &GroupEntry) -> bool {
     (1..).zip(&group.files).all(|(number, entry)| entry.name == file::name(group.id, number))
 }
 
-/// Reads the manifest or its checksum.
-fn read_manifest_file(directory: &Directory, listing: &Listing, name: &str) -> Result<Vec<u8>, Problem> {
+/// Reads a file into memory.
+pub(super) fn read_whole_file(directory: &Directory, listing: &Listing, name: &str) -> Result<Vec<u8>, Problem> {
     let size = regular_file_size(listing, name)?.min(MANIFEST_BYTES_MAX);
     let mut content = Vec::new();
     FileReader::new(directory, name, size)
@@ -198,7 +211,7 @@ fn decode_manifest(text: &[u8], sum: &[u8]) -> Result<Manifest, Problem> {
 
 /// Returns the size of a regular file. Rejects links and special files without opening them: a link can lead out of the
 /// backup, and reading a device may never end.
-fn regular_file_size(listing: &Listing, name: &str) -> Result<u64, Problem> {
+pub(super) fn regular_file_size(listing: &Listing, name: &str) -> Result<u64, Problem> {
     let reason = match listing.get(name) {
         Some(Entry::File(size)) => return Ok(*size),
         Some(Entry::Link) => "the file is a symbolic link, and its target may be outside the backup",

@@ -26,7 +26,10 @@ pub const BLOCK_HEADER_BYTES: usize = 1 + 4 + 4 + 4 + 4;
 /// The writer closes a block when its uncompressed records reach this many bytes.
 pub const BLOCK_BYTES: usize = 256 * 1024;
 /// Maximum uncompressed size of a block's records. A block can exceed `BLOCK_BYTES` by its last record.
-const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + RECORD_HEADER_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES;
+const BLOCK_BYTES_MAX: usize =
+    BLOCK_BYTES + RECORD_HEADER_BYTES + CHANGE_PREFIX_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES;
+/// The record of a change has a keyspace id before its key, and a kind before its value.
+const CHANGE_PREFIX_BYTES: usize = 8 + 1;
 /// Length of a record's header: the lengths of key and value, and the expiry time.
 const RECORD_HEADER_BYTES: usize = 4 + 4 + 8;
 

@@ -127,6 +127,24 @@ impl Storage for LocalDirectory {
         file.write_all(rest).and_then(|()| file.sync_all()).map_err(with_path(&path))
     }
 
+    fn write_atomically(&self, name: &str, content: Bytes) -> io::Result<()> {
+        let partial = format!("{name}{PARTIAL}");
+        self.write(&partial, content)?;
+        sync_directory(&self.path)?;
+
+        let path = self.path.join(name);
+        fs::rename(self.path.join(partial), &path).map_err(with_path(&path))?;
+        sync_directory(&self.path)
+    }
+
+    fn create(&self) -> io::Result<()> {
+        match DirBuilder::new().mode(DIRECTORY_MODE).create(&self.path) {
+            Ok(()) => sync_directory(&self.path.join("..")),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+            Err(error) => Err(with_path(&self.path)(error)),
+        }
+    }
+
     fn remove(&self, names: Vec<String>) -> io::Result<()> {
         for name in names {
             let path = self.path.join(name);

@@ -3,6 +3,7 @@
 use fulcrum_client::{KeyspaceSpec, v1};
 use fulcrum_types::Mode;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// File name of the manifest.
@@ -10,7 +11,7 @@ pub const MANIFEST: &str = "MANIFEST.json";
 /// File name of the manifest's checksum.
 pub const MANIFEST_SUM: &str = "MANIFEST.sum";
 /// Version of the backup format that this program reads and writes.
-pub const FORMAT: u32 = 4;
+pub const FORMAT: u32 = 5;
 
 /// Description of a backup, stored as JSON.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -28,6 +29,10 @@ pub struct Manifest {
     pub cut: String,
     /// When the `create` command started, in milliseconds since the Unix epoch.
     pub begun_at_ms: u64,
+    /// The cut lacks all writes that began after this time, in milliseconds since the Unix epoch.
+    pub moment_ms: u64,
+    /// Set if a follower has made the backup.
+    pub follower: Option<FollowerEntry>,
     /// When all data had been read, in milliseconds since the Unix epoch.
     pub ended_at_ms: u64,
     /// Whether the backup was made without `--keyspace`.
@@ -36,6 +41,18 @@ pub struct Manifest {
     pub metadata: v1::BackupMetadata,
     /// The keyspaces in the backup.
     pub keyspaces: Vec<KeyspaceEntry>,
+}
+
+/// What a follower adds to its full backups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FollowerEntry {
+    /// The token of the cut, in base64.
+    pub token: String,
+    /// The planned time between two increments, in milliseconds.
+    pub every_ms: u64,
+    /// The names of `--keyspace`, including dropped ones.
+    pub selection: BTreeSet<String>,
 }
 
 /// A keyspace in a backup.
@@ -101,6 +118,18 @@ impl KeyspaceEntry {
         self.settings.mode() == Mode::Leaderless.name()
     }
 
+    /// Says what a recovery to a time cannot promise in the mode of this keyspace.
+    #[must_use]
+    pub fn caveat(&self) -> Option<String> {
+        let mode = self.settings.mode();
+        let caveat = match mode.parse().ok()? {
+            Mode::Async => "a moment lacks the writes that a failover has lost, and can have some that one lost later",
+            Mode::Leaderless => "only full backups have it, and they read its keys one by one after their moment",
+            Mode::Sync | Mode::Raft | Mode::Paxos => return None,
+        };
+        Some(format!("keyspace '{}' is {mode}: {caveat}", self.name))
+    }
+
     /// Returns the specification of a keyspace with these settings. `groups` and `replication_factor` override the
     /// backup's values.
     #[must_use]
@@ -147,6 +176,9 @@ impl Manifest {
     fn selection(&self) -> Option<Vec<&str>> {
         if self.all_keyspaces {
             return None;
+        }
+        if let Some(follower) = &self.follower {
+            return Some(follower.selection.iter().map(String::as_str).collect());
         }
         Some(self.keyspaces.iter().map(|keyspace| keyspace.name.as_str()).collect())
     }

@@ -1,13 +1,14 @@
-//! Reads the data files of a backup, in three layers.
+//! Reads the data files of a backup.
 //!
 //! [`FileReader`] fetches the bytes of a file, [`DataFile`] decodes its blocks, and [`GroupRecords`] returns
-//! the records of all files of a group.
+//! the records of all files of a group. [`MergedRecords`] merges several groups.
 
 use super::KeyValueRecord;
 use super::file::{self, Block, Damage, HEADER_BYTES};
 use super::manifest::{FileEntry, GroupEntry, KeyspaceEntry};
 use super::storage::Directory;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -188,5 +189,37 @@ impl GroupRecords {
             let file = DataFile::open(input, self.group, number).map_err(|damage| damaged(&entry.name, damage))?;
             self.open_file = Some(file);
         }
+    }
+}
+
+/// Merges records in key order. Those with the same key follow the order of their sources.
+pub struct MergedRecords {
+    sources: Vec<GroupRecords>,
+    /// The next record of each source, by its key and the number of that source.
+    heads: BTreeMap<(Bytes, usize), KeyValueRecord>,
+}
+
+impl MergedRecords {
+    /// Reads the first block of each source.
+    pub fn open(sources: Vec<GroupRecords>) -> Result<Self, String> {
+        let mut merged = Self { sources, heads: BTreeMap::new() };
+        for number in 0..merged.sources.len() {
+            merged.advance(number)?;
+        }
+        Ok(merged)
+    }
+
+    /// Returns the next record, and the number of its source.
+    pub fn next_record(&mut self) -> Result<Option<(usize, KeyValueRecord)>, String> {
+        let Some(((_, number), record)) = self.heads.pop_first() else { return Ok(None) };
+        self.advance(number)?;
+        Ok(Some((number, record)))
+    }
+
+    fn advance(&mut self, number: usize) -> Result<(), String> {
+        if let Some(head) = self.sources[number].next_record()? {
+            self.heads.insert((head.key.clone(), number), head);
+        }
+        Ok(())
     }
 }

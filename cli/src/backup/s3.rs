@@ -40,8 +40,8 @@ struct Prefix {
     runtime: Handle,
     bucket: String,
     path: Path,
-    /// The result of the search for credentials, which precedes the first request.
-    credentials_check: Arc<OnceLock<Result<(), String>>>,
+    /// Set when a search has found credentials. It precedes the first request.
+    credentials_check: Arc<OnceLock<()>>,
 }
 
 /// Returns the directory for `BUCKET/PREFIX`. The `AWS_*` variables configure the client.
@@ -154,8 +154,10 @@ impl Prefix {
 
     /// Waits for requests. An error names this prefix and the object `name`.
     fn wait<T>(&self, name: &str, requests: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
-        let check = self.credentials_check.get_or_init(|| self.runtime.block_on(check_credentials(&self.store)));
-        check.clone().map_err(io::Error::other)?;
+        if self.credentials_check.get().is_none() {
+            self.runtime.block_on(check_credentials(&self.store)).map_err(io::Error::other)?;
+            self.credentials_check.get_or_init(|| ());
+        }
 
         self.runtime.block_on(requests).map_err(|error| {
             if let Some(explanation) = explain_wrong_setting(&self.bucket, &error) {

@@ -4,9 +4,10 @@
 use super::check::{Backup, Problem, ProblemKind};
 use super::local::PARTIAL;
 use super::manifest::{MANIFEST, MANIFEST_SUM, Manifest};
-use super::storage::{CLAIM, Directory, Entry};
+use super::storage::{CLAIM, Directory, Entry, INCREMENTS};
 use super::{file, writer};
 use std::io;
+use std::time::{Duration, UNIX_EPOCH};
 use time::OffsetDateTime;
 
 /// The form of a name. `0` stands for any digit. The order of such names is the order of their times.
@@ -24,8 +25,15 @@ pub fn name_at(wall_ms: u64) -> String {
     format!("{year:04}{:02}{day:02}T{hour:02}{minute:02}{second:02}.{millis:03}Z", u8::from(month))
 }
 
+/// Formats a time in the form that `--at` accepts.
+#[must_use]
+pub fn show_time(wall_ms: u64) -> String {
+    const END_OF_YEAR_9999_MS: u64 = 253_402_300_799_999;
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(wall_ms.min(END_OF_YEAR_9999_MS))).to_string()
+}
+
 /// Whether a name has the form of [`PATTERN`]. The name of an unfinished backup also counts.
-fn is_named_after_time(name: &str) -> bool {
+pub(super) fn is_named_after_time(name: &str) -> bool {
     let name = name.strip_suffix(PARTIAL).unwrap_or(name);
     name.replace(|letter: char| letter.is_ascii_digit(), "0") == PATTERN
 }
@@ -55,6 +63,12 @@ pub fn manifest_if_complete(directory: &Directory) -> Result<Manifest, Problem> 
         Some(problem) => Err(problem),
         None => Ok(backup.manifest),
     }
+}
+
+/// Counts the backups that reach back from `newest` over a period, including the one before it.
+pub fn count_since(series: &Directory, newest: &Manifest, period_ms: u64) -> io::Result<u64> {
+    let period = name_at(newest.begun_at_ms.saturating_sub(period_ms) + 1)..=name_at(newest.begun_at_ms);
+    Ok(names(series)?.iter().filter(|name| period.contains(*name)).count() as u64 + 1)
 }
 
 /// What [`prune`] has done.
@@ -94,6 +108,9 @@ pub fn prune(series: &Directory, newest: &Manifest, keep: u64, announce: impl Fn
             Ok(_) if kept < keep => kept += 1,
             Ok(_) => report.removed.push(name),
             Err(problem) => match problem.kind {
+                ProblemKind::Absent if directory.list().is_ok_and(|left| left.keys().eq([INCREMENTS])) => {
+                    writer::remove(&directory)?
+                }
                 ProblemKind::Absent => {}
                 ProblemKind::Unfinished => {
                     // A recent backup may still be running, and a directory with other files is not only a backup.
@@ -120,5 +137,8 @@ pub fn prune(series: &Directory, newest: &Manifest, keep: u64, announce: impl Fn
 fn has_only_backup_files(directory: &Directory) -> io::Result<bool> {
     let is_known =
         |name: &str| file::is_name(name) || name.starts_with(CLAIM) || name == MANIFEST || name == MANIFEST_SUM;
-    Ok(directory.list()?.iter().all(|(name, entry)| matches!(entry, Entry::File(_)) && is_known(name)))
+    Ok(directory
+        .list()?
+        .iter()
+        .all(|(name, entry)| name == INCREMENTS || (matches!(entry, Entry::File(_)) && is_known(name))))
 }

@@ -18,6 +18,11 @@ pub type Listing = BTreeMap<String, Entry>;
 /// Start of the name of the empty object that reserves a prefix for one backup. Readers ignore the object.
 pub const CLAIM: &str = "CLAIM-";
 
+/// The subdirectory of a backup that holds its increments.
+pub const INCREMENTS: &str = "increments";
+/// Number of requests that [`in_parallel`] sends at the same time.
+pub(super) const PARALLEL_REQUESTS: usize = 32;
+
 /// An entry of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry {
@@ -47,6 +52,16 @@ pub trait Storage: Debug + Display + Send + Sync {
 
     /// Writes a new file, and returns when its content is durable.
     fn write(&self, name: &str, content: Bytes) -> io::Result<()>;
+
+    /// Writes a new file that appears completely or not at all, and only after the earlier files of this directory.
+    fn write_atomically(&self, name: &str, content: Bytes) -> io::Result<()> {
+        self.write(name, content)
+    }
+
+    /// Creates this directory unless it exists. Object storage needs none.
+    fn create(&self) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Removes files. A missing file is no error.
     fn remove(&self, names: Vec<String>) -> io::Result<()>;
@@ -81,4 +96,23 @@ pub fn open(location: &Path) -> Result<Directory, String> {
 pub(super) fn already_exists(directory: impl Display) -> io::Error {
     let reason = format!("{directory} already exists: choose another directory, or remove it");
     io::Error::new(io::ErrorKind::AlreadyExists, reason)
+}
+
+/// Runs a blocking request for each item, several at a time. Returns the results in order.
+pub(crate) fn in_parallel<T: Sync, R: Send>(items: &[T], request: impl Fn(&T) -> R + Sync) -> impl Iterator<Item = R> {
+    items.chunks(PARALLEL_REQUESTS).flat_map(move |items| {
+        std::thread::scope(|scope| {
+            let threads = Vec::from_iter(items.iter().map(|item| scope.spawn(|| request(item))));
+            let results = threads.into_iter().map(|thread| thread.join());
+            Vec::from_iter(results.map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))))
+        })
+    })
+}
+
+/// Lists a directory. One that does not exist is empty.
+pub(super) fn list_if_present(directory: &Directory) -> io::Result<Listing> {
+    match directory.list() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Listing::new()),
+        listing => listing,
+    }
 }

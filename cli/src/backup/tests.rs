@@ -1,9 +1,11 @@
 //! Tests that a backup reads back as written, and that the check detects every later change and names the affected
 //! file.
 
+mod chains;
 mod series;
 
 use super::check::{Backup, Problem, ProblemKind};
+use super::increment::{Increment, IncrementName, KeyChange};
 use super::local::LocalDirectory;
 use super::manifest::{FORMAT, FileEntry, GroupEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
 use super::reader::GroupRecords;
@@ -73,6 +75,8 @@ fn manifest(groups: Vec<GroupEntry>) -> Manifest {
         map_version: 3,
         cut: "cut-1".into(),
         begun_at_ms: 1,
+        moment_ms: 1_000,
+        follower: None,
         ended_at_ms: 2,
         all_keyspaces: true,
         metadata: Default::default(),
@@ -148,9 +152,16 @@ fn the_format_matches_the_golden_file() {
     file::put_record(&mut content, &record(3));
     let files = vec![FileEntry { name: file::name(4, 1), size: 2, keys: 1, checksum: checksum(b"content") }];
     let group = GroupEntry { id: 4, epoch: 1, index: 7, time_ms: 9, highest_version: 5, keys: 1, bytes: 6, files };
+    let name = IncrementName::parse("3-4_1-2.changes").unwrap();
+    let mut changes = bytes::BytesMut::new();
+    for change in [KeyChange::Put("v".into(), 5), KeyChange::Delete, KeyChange::Renew(6)] {
+        file::put_record(&mut changes, &change.in_keyspace(1, b"k"));
+    }
     Encodings::default()
         .with_bytes("head", &file::encode_header(4, 1))
         .with_bytes("record", &content)
+        .with_bytes("changes", &changes)
+        .with_bytes("increment", &Increment::default().encode(name))
         .with_bytes("end", &file::encode_end(1))
         .with_text("manifest", &serde_json::to_string(&manifest(vec![group])).unwrap())
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "backup");

@@ -8,7 +8,7 @@
 use super::KeyValueRecord;
 use super::file::{self, BLOCK_BYTES};
 use super::manifest::{FileEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
-use super::storage::{CLAIM, Directory, Entry};
+use super::storage::{CLAIM, Directory, Entry, INCREMENTS};
 use bytes::{Bytes, BytesMut};
 use fulcrum_types::GroupId;
 use std::io;
@@ -19,6 +19,10 @@ pub const FILE_BYTES: usize = 8 * 1024 * 1024;
 /// Removes a backup. The checksum of the manifest goes first, so an interrupted removal leaves an unfinished backup.
 pub fn remove(directory: &Directory) -> io::Result<()> {
     directory.remove(vec![MANIFEST_SUM.to_owned()])?;
+    // With its manifest and increments, it would count as damaged. The last step reports any error.
+    drop(directory.remove(vec![MANIFEST.to_owned()]));
+
+    directory.child(INCREMENTS).remove_all()?;
     directory.remove_all()
 }
 

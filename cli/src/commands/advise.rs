@@ -1,12 +1,12 @@
 //! `fulcrum advise`, and the same prediction in the plan of `fulcrum keyspace alter`. The router computes the advice.
 
-use crate::args::{AdviseArgs, KeyspaceAlterArgs};
+use crate::args::AdviseArgs;
 use crate::context::{CommandResult, Context, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{Paint, wrap};
 use fulcrum_advice::table::ModeTable;
 use fulcrum_advice::{Advice, Report, Statement};
-use fulcrum_client::Admin;
+use fulcrum_client::{Admin, KeyspaceSpec};
 use fulcrum_lab::tradeoff::render;
 use std::time::Duration;
 
@@ -25,23 +25,23 @@ pub async fn run(context: &Context, args: &AdviseArgs) -> CommandResult {
 }
 
 /// Shows what a change of the mode or the primary zone will cost, if the cluster can predict that.
-pub(super) async fn show_prediction(admin: &Admin, args: &KeyspaceAlterArgs) {
-    if let Ok(Some(table)) = tokio::time::timeout(PREDICTION_TIMEOUT, prediction(admin, args)).await {
+pub(super) async fn show_prediction(admin: &Admin, name: &str, spec: &KeyspaceSpec) {
+    if let Ok(Some(table)) = tokio::time::timeout(PREDICTION_TIMEOUT, prediction(admin, name, spec)).await {
         show_plan(render(&table, Paint::for_stderr()));
     }
 }
 
-async fn prediction(admin: &Admin, args: &KeyspaceAlterArgs) -> Option<ModeTable> {
+async fn prediction(admin: &Admin, name: &str, spec: &KeyspaceSpec) -> Option<ModeTable> {
     // The advice holds only for the present numbers of replicas.
-    let changes_choice = args.mode.is_some() || args.primary_zone.is_some();
-    if !changes_choice || args.replication_factor.is_some() || args.min_in_sync.is_some() {
+    let changes_choice = spec.mode.is_some() || spec.primary_zone.is_some();
+    if !changes_choice || spec.replication_factor.is_some() || spec.min_in_sync.is_some() {
         return None;
     }
 
-    let advice = fetch(admin, &args.name, None).await.ok()?;
+    let advice = fetch(admin, name, None).await.ok()?;
     let present = advice.present()?;
-    let mode = args.mode.as_deref().map_or(Ok(present.mode), str::parse).ok()?;
-    let zone = args.primary_zone.as_deref().or(present.primary_zone.as_deref()).filter(|zone| !zone.is_empty());
+    let mode = spec.mode.as_deref().map_or(Ok(present.mode), str::parse).ok()?;
+    let zone = spec.primary_zone.as_deref().or(present.primary_zone.as_deref()).filter(|zone| !zone.is_empty());
     advice.comparison(advice.choice(mode, zone).filter(|planned| planned.command.is_some())?)
 }
 

@@ -15,14 +15,18 @@ mod versions;
 
 use crate::args::BackupCommand;
 use crate::backup::check::ProblemKind;
+use crate::backup::increment::Moment;
+use crate::backup::manifest::KeyspaceEntry;
+use crate::backup::series::show_time;
 use crate::backup::storage::{self, Directory};
 use crate::backup::{Manifest, Problem};
-use crate::context::{CommandResult, Context};
+use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit};
 use crate::outage::{OUTAGE, RETRY_PAUSE, RetryTimer, is_temporary};
 use fulcrum_client::{Error, Keyspace, Range, Row};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -111,6 +115,22 @@ fn rejection(directory: &Directory, problems: &[Problem]) -> CliError {
     CliError::new(Exit::Failed, DAMAGED, format!("{directory} is damaged or not a backup"), why)
 }
 
+/// Like [`rejection`], for a chain whose full backup is intact.
+fn chain_rejection(directory: &Directory, problems: &[Problem], last_good: Option<&Moment>) -> CliError {
+    let failure = rejection(directory, problems);
+    let Some(time) = last_good.map(|moment| show_time(moment.time_ms)) else { return failure };
+
+    let what = format!("{directory} has damaged increments; the last good moment is {time}");
+    CliError { what, ..failure }.remedy(format!("`fulcrum backup restore {directory} --at {time}` restores it"))
+}
+
+/// Says once what a recovery to a time cannot promise for these keyspaces.
+fn warn_of_modes<'a>(keyspaces: impl IntoIterator<Item = &'a KeyspaceEntry>) {
+    for caveat in BTreeSet::from_iter(keyspaces.into_iter().filter_map(KeyspaceEntry::caveat)) {
+        note(format!("warning: {caveat}"));
+    }
+}
+
 /// Describes a backup as JSON. `took` is the duration of the command.
 fn summary(directory: &Directory, manifest: &Manifest, took: Duration) -> Value {
     let keyspaces = manifest.keyspaces.iter().map(|keyspace| {
@@ -122,7 +142,7 @@ fn summary(directory: &Directory, manifest: &Manifest, took: Duration) -> Value 
     json!({
         "directory": directory.to_string(), "cluster": manifest.cluster_id, "cut": manifest.cut,
         "begun_at_ms": manifest.begun_at_ms, "keys": manifest.keys(), "bytes": manifest.bytes(),
-        "size": manifest.size(), "tokens": manifest.metadata.tokens.len(),
+        "moment": show_time(manifest.moment_ms), "size": manifest.size(), "tokens": manifest.metadata.tokens.len(),
         "keyspaces": keyspaces.collect::<Vec<Value>>(), "seconds": took.as_secs_f64(),
     })
 }

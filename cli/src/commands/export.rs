@@ -23,7 +23,8 @@ use std::path::Path;
 pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
     let range = prefix_range(args.prefix.as_deref())?;
-    let source = ScanSource::open(context, &keyspace, args.snapshot).await?;
+    let keeps_history = true;
+    let source = ScanSource::open(context, &keyspace, args.snapshot, keeps_history).await?;
     let scan = source.scan(range, &args.read);
     let format = args.format.or_else(|| Format::of_name(&args.file)).unwrap_or(Format::Tsv);
     let mut writer = ExportWriter::open(&args.file, format)?;

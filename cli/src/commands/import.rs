@@ -73,7 +73,8 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let retry_for = if is_reachable { OUTAGE } else { Duration::ZERO };
     let now_ms = cluster_clock(&client, is_reachable).await;
 
-    let plan = format!("write the records of {name} to keyspace '{}', and overwrite keys that exist", args.keyspace);
+    let action = if args.if_absent { "keep" } else { "overwrite" };
+    let plan = format!("write the records of {name} to keyspace '{}', and {action} keys that exist", args.keyspace);
     progress.display.hidden(|| show_plan(plan));
     let deadline = context.global.deadline.saturating_mul(args.parallel.div_ceil(BATCHES_PER_DEADLINE) as u32);
     let keyspace = session.attach(client.keyspace(&args.keyspace).within(deadline));
@@ -87,7 +88,7 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let options = LoadOptions {
         parallel: usize::try_from(args.parallel).unwrap_or(1),
         values,
-        overwrite: Overwrite::All,
+        overwrite: if args.if_absent { Overwrite::Nothing } else { Overwrite::All },
         keep_going,
         retry_for,
     };
@@ -165,6 +166,9 @@ impl InputReport {
         self.bad.sort_by_key(|bad| bad.line);
         self.bad.truncate(LISTED_MAX);
         self.refused = loaded.refused.len() as u64;
+        if loaded.kept > 0 {
+            self.warnings.push(format!("kept {}", number_of(loaded.kept, "existing key")));
+        }
     }
 
     /// Adds the warnings about expired records and repeated keys.

@@ -5,14 +5,13 @@
 //! the descriptions of options at the end of this file.
 
 use super::{advise, scale};
-use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, KeyspaceOptionArgs};
+use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, show_option};
 use crate::context::{CommandResult, Context, confirm, note, show_plan};
 use crate::exit::{CliError, OrFail, OrFailChange};
 use crate::render::{Table, bytes, keyspace_json, number_of, span, visible, words};
-use fulcrum_api::config::duration;
-use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec};
+use fulcrum_client::{Admin, Error, KeyspaceInfo};
 use fulcrum_cluster::KeyspaceOptions;
-use fulcrum_cluster::keyspace::MAX_GROUPS;
+use fulcrum_cluster::keyspace::{MAX_GROUPS, OPTIONS};
 use fulcrum_types::RequestError;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -36,7 +35,7 @@ pub async fn run(context: &Context, command: &KeyspaceCommand) -> CommandResult 
 }
 
 async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
-    let spec = spec(&args.options);
+    let spec = args.options.0.clone();
     // Validate the options on the client too, so that conflicting options are reported without contacting the cluster.
     spec.resolve().map_err(|error| CliError::usage(format!("invalid options for keyspace '{}'", args.name), error))?;
 
@@ -58,58 +57,21 @@ fn note_history_share(options: &KeyspaceOptions) {
     }
 }
 
-/// Converts the flags to the options of a request.
-pub(super) fn spec(args: &KeyspaceOptionArgs) -> KeyspaceSpec {
-    KeyspaceSpec {
-        mode: args.mode.clone(),
-        replication_factor: args.replication_factor,
-        groups: args.groups,
-        default_level: args.default_level.clone(),
-        fsync: args.fsync.clone(),
-        min_in_sync: args.min_in_sync,
-        delimiter: args.delimiter.clone(),
-        idempotency_retention: args.idempotency_retention,
-        tombstone_retention: args.tombstone_retention,
-        heartbeat: args.heartbeat,
-        lease: args.lease,
-        grace: args.grace,
-        wait_after_restart: args.wait_after_restart,
-        primary_zone: args.primary_zone.clone(),
-        max_groups: args.max_groups,
-        history: args.history,
-        history_bytes: args.history_bytes,
-        conflicts: args.conflicts.clone(),
-        write_quorum: args.write_quorum,
-        read_quorum: args.read_quorum,
-    }
-}
-
 /// Starts a change of options, and waits for its end.
 async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     let name = &args.name;
-    let spec = KeyspaceSpec {
-        mode: args.mode.clone(),
-        replication_factor: args.replication_factor,
-        default_level: args.default_level.clone(),
-        wait_after_restart: args.wait_after_restart,
-        primary_zone: args.primary_zone.clone(),
-        max_groups: args.max_groups,
-        history: args.history,
-        history_bytes: args.history_bytes,
-        min_in_sync: args.min_in_sync,
-        ..KeyspaceSpec::default()
-    };
+    let spec = &args.options.0;
 
     // Start the change. The old options show whether it gives up a guarantee.
     let admin = context.admin().await?;
     let what = format!("cannot change keyspace '{name}'");
     let before = admin.show_keyspace(name).await.or_fail(&what)?.options;
-    advise::show_prediction(&admin, args).await;
-    let mut keyspace = admin.alter_keyspace(name, spec).await.or_fail_change(&what, LIST)?;
+    advise::show_prediction(&admin, name, spec).await;
+    let mut keyspace = admin.alter_keyspace(name, spec.clone()).await.or_fail_change(&what, LIST)?;
     for weakening in weakenings(&before, target_of(&keyspace)) {
         note(format!("warning: {weakening}"));
     }
-    if args.history_bytes.is_some() {
+    if spec.history_bytes.is_some() {
         note_history_share(&keyspace.options);
     }
 
@@ -267,7 +229,7 @@ fn changeable_options(options: &KeyspaceOptions) -> String {
     )
 }
 
-/// The end of a summary that names the primary zone, the limit of groups and the history, if they are set.
+/// The end of a summary that names the primary zone and the limits, if they are set.
 fn optional_suffix(options: &KeyspaceOptions) -> String {
     let mut text = String::new();
     if let Some(zone) = &options.primary_zone {
@@ -276,21 +238,10 @@ fn optional_suffix(options: &KeyspaceOptions) -> String {
     if options.max_groups < MAX_GROUPS {
         text += &format!(", max_groups {}", options.max_groups);
     }
-    for (option, value) in history_limits(options) {
-        text.extend(value.map(|value| format!(", {option} {value}")));
+    for option in OPTIONS.iter().filter(|option| option.default == "unset") {
+        text.extend(show_option(&options.spec(), option).map(|value| format!(", {} {value}", option.name)));
     }
     text
-}
-
-/// The limits of the history, if they are set. `fulcrum apply` compares the texts, so they are exact.
-fn history_limits(options: &KeyspaceOptions) -> [(&'static str, Option<String>); 2] {
-    let bytes = options.history_bytes;
-    let units = [(1 << 30, "GiB"), (1_000_000_000, "GB"), (1 << 20, "MiB"), (1_000_000, "MB")];
-    let (unit, name) = units.into_iter().find(|(unit, _)| bytes.is_multiple_of(*unit)).unwrap_or((1, "B"));
-    [
-        ("history", (!options.history.is_zero()).then(|| duration::format(options.history))),
-        ("history_bytes", (bytes > 0).then(|| format!("{}{name}", bytes / unit))),
-    ]
 }
 
 /// Formats the options that only a leaderless keyspace has.
@@ -317,38 +268,7 @@ pub(super) fn summary(options: &KeyspaceOptions) -> String {
 
 /// Returns the name and the value of each option that has an effect in the mode.
 pub(super) fn options_of(options: &KeyspaceOptions) -> Vec<(&'static str, String)> {
-    // The options of all modes.
-    let mut rows = vec![
-        ("mode", options.mode.to_string()),
-        ("replication_factor", options.replication_factor.to_string()),
-        ("groups", options.groups.to_string()),
-        ("max_groups", options.max_groups.to_string()),
-        ("default_level", options.default_level.to_string()),
-        ("fsync", options.fsync.to_string()),
-        ("delimiter", options.delimiter.map_or("none".to_owned(), |c| c.to_string())),
-    ];
-
-    // A leaderless keyspace has quorums. The other modes have a primary, with its timers.
-    if !options.mode.is_ordered() {
-        rows.extend([
-            ("conflicts", options.conflicts.to_string()),
-            ("write_quorum", options.write_quorum.to_string()),
-            ("read_quorum", options.read_quorum.to_string()),
-            ("wait_after_restart", options.wait_after_restart.to_string()),
-        ]);
-        return rows;
-    }
-
-    rows.extend([
-        ("min_in_sync", options.min_in_sync.to_string()),
-        ("idempotency_retention", duration::format(options.idempotency_retention)),
-        ("tombstone_retention", duration::format(options.tombstone_retention)),
-        ("heartbeat", duration::format(options.timing.heartbeat)),
-        ("lease", duration::format(options.timing.lease)),
-        ("grace", duration::format(options.timing.grace)),
-        ("wait_after_restart", options.wait_after_restart.to_string()),
-        ("primary_zone", visible(options.primary_zone.as_deref().unwrap_or("any").as_bytes())),
-    ]);
-    rows.extend(history_limits(options).map(|(option, value)| (option, value.unwrap_or_else(|| "unset".into()))));
-    rows
+    let spec = options.spec();
+    let relevant = OPTIONS.iter().filter(|option| option.modes.contains(options.mode));
+    relevant.map(|option| (option.name, show_option(&spec, option).unwrap_or_else(|| option.default.into()))).collect()
 }

@@ -30,7 +30,8 @@ struct ScanResult {
 pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
     let range = args.range.range()?;
-    let source = ScanSource::open(context, &keyspace, args.snapshot).await?;
+    let keeps_history = false;
+    let source = ScanSource::open(context, &keyspace, args.snapshot, keeps_history).await?;
     let mut scan = source.scan(range, &args.read);
     let what = format!("cannot scan '{}'", args.keyspace);
 

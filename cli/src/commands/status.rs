@@ -6,6 +6,7 @@
 
 mod disk_use;
 mod history;
+mod quotas;
 mod routers;
 mod summary;
 mod verdict;
@@ -74,6 +75,7 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
 
     // The data.
     text.push_str(&keyspace_table(status, paint));
+    text.push_str(&section(&quotas::table(status, paint), paint));
     text.push_str(&group_table(status, paint));
     text.push_str(&history::render(status, paint));
     text.push_str(&disk_use::render(status, paint));

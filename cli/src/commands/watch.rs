@@ -11,6 +11,7 @@ use crate::key::{key_fields, show_key};
 use crate::render::{Paint, bytes_field, json_line, shorten, span, width};
 use crate::stop_signals::StopSignals;
 use crate::value::Encoding;
+use bytes::Bytes;
 use fulcrum_api::wire::types::micros;
 use fulcrum_client::{ChangeKind, VersionedValue, Watch, WatchEvent, WatchEvents, WatchProgress, WatchToken};
 use fulcrum_types::{GroupId, Version};
@@ -24,7 +25,11 @@ const VALUE_COLUMNS: usize = 16;
 /// Watches a keyspace.
 pub async fn run(context: &Context, args: &WatchArgs) -> CommandResult {
     let (keyspace, _) = context.keyspace(&args.keyspace).await?;
-    let mut events = configure(keyspace.watch(), args)?.events();
+    let mut watch = configure(keyspace.watch(), args)?;
+    if let Some(until) = &args.until {
+        watch = watch.until_token(end_snapshot(context, &args.keyspace, until).await?);
+    }
+    let mut events = watch.events();
 
     // The watch ends after `--count` events, after `--duration`, or with a signal.
     let mut signals = StopSignals::listen()?;
@@ -70,6 +75,20 @@ fn configure(watch: Watch, args: &WatchArgs) -> Result<Watch, CliError> {
         (None, true) => watch.with_current(),
         (None, false) => watch,
     })
+}
+
+/// Returns the token of the snapshot that `--until` names.
+async fn end_snapshot(context: &Context, keyspace: &str, until: &str) -> Result<Bytes, CliError> {
+    if until != "now" {
+        let snapshot = until.parse::<WatchToken>().ok().and_then(|token| token.to_snapshot());
+        let why = "it needs `now`, or a token that `export --snapshot` has printed";
+        return snapshot.map(|snapshot| snapshot.encode()).ok_or_else(|| CliError::usage("invalid --until", why));
+    }
+
+    let what = format!("cannot take a snapshot of '{keyspace}'");
+    let snapshot = context.client().await?.snapshot_with_history([keyspace]).await.or_fail(what)?;
+    snapshot.end().await;
+    Ok(snapshot.token().clone())
 }
 
 /// Prints events until the watch fails or reaches `--count`. Returns false as soon as the output is closed.
@@ -144,7 +163,9 @@ fn as_json(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding) -
             key_fields(&mut object, &change.key);
             match &change.kind {
                 ChangeKind::Put(value) => add_value(&mut object, value),
-                ChangeKind::Delete { version } | ChangeKind::Expire { version } => object["version"] = json!(version),
+                ChangeKind::Delete { version } | ChangeKind::Expire { version } | ChangeKind::Renew { version, .. } => {
+                    object["version"] = json!(version)
+                }
             }
             object
         }
@@ -167,6 +188,7 @@ fn name_of(kind: &ChangeKind) -> &'static str {
         ChangeKind::Put(_) => "put",
         ChangeKind::Delete { .. } => "delete",
         ChangeKind::Expire { .. } => "expire",
+        ChangeKind::Renew { .. } => "renew",
     }
 }
 
@@ -184,7 +206,7 @@ fn line(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding, pain
                 ChangeKind::Put(put) => {
                     key_line(&format!("{start}{key} = "), encoding.visible(&put.value), put.version, paint)
                 }
-                ChangeKind::Delete { version } | ChangeKind::Expire { version } => {
+                ChangeKind::Delete { version } | ChangeKind::Expire { version } | ChangeKind::Renew { version, .. } => {
                     key_line(&format!("{start}{key}"), String::new(), *version, paint)
                 }
             }

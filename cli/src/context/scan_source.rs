@@ -13,15 +13,23 @@ pub struct ScanSource<'a> {
 }
 
 impl<'a> ScanSource<'a> {
-    /// Takes the snapshot, if one is wanted.
-    pub async fn open(context: &Context, keyspace: &'a Keyspace, wants_snapshot: bool) -> Result<Self, CliError> {
+    /// Takes the snapshot, if one is wanted. A command that prints its watch token must keep the history.
+    pub async fn open(
+        context: &Context,
+        keyspace: &'a Keyspace,
+        wants_snapshot: bool,
+        keeps_history: bool,
+    ) -> Result<Self, CliError> {
         if !wants_snapshot {
             return Ok(Self { keyspace, snapshot: None });
         }
 
         let what = format!("cannot take a snapshot of '{}'", keyspace.name());
-        let snapshot = context.client().await?.snapshot([keyspace.name()]).await.or_fail(what)?;
-        Ok(Self { keyspace, snapshot: Some(snapshot) })
+        let client = context.client().await?;
+        let names = [keyspace.name()];
+        let snapshot =
+            if keeps_history { client.snapshot_with_history(names).await } else { client.snapshot(names).await };
+        Ok(Self { keyspace, snapshot: Some(snapshot.or_fail(what)?) })
     }
 
     /// Returns the scan of a range.

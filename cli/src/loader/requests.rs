@@ -68,6 +68,7 @@ async fn attempt(
     // An ordered keyspace protects them by a condition on each put.
     let replace = |record: &NumberedRecord| match options.overwrite {
         Overwrite::UpToVersion(version) => WriteOp { condition: Condition::UnchangedSince(version), ..put_of(record) },
+        Overwrite::Nothing => WriteOp { condition: Condition::Absent, ..put_of(record) },
         Overwrite::All | Overwrite::BeforeTime(_) => put_of(record),
     };
 

@@ -13,21 +13,22 @@
 
 mod alter;
 mod leaderless;
+mod option_list;
+mod options;
 mod scale;
 
 pub use alter::Alteration;
 pub(crate) use alter::COPY_INSTEAD;
+pub use options::{
+    KeyspaceOption, KeyspaceOptions, KeyspaceSpec, OPTIONS, OptionChange, OptionModes, SpecField, Timing,
+};
 pub use scale::Scaling;
 
 use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE, MAX_TXN_OPS};
 use crate::partitioning::{Partitioning, slot_of, slot_of_range};
 use crate::slot_table::SlotTable;
-use fulcrum_types::codec::millis;
-use fulcrum_types::{
-    Conflicts, Fsync, GroupId, KeyRange, KeyspaceId, Level, LogPosition, Mode, SLOTS, SessionToken, Slot,
-};
+use fulcrum_types::{Fsync, GroupId, KeyRange, KeyspaceId, Level, LogPosition, Mode, SLOTS, SessionToken, Slot};
 use serde::{Deserialize, Serialize};
-use std::str::FromStr;
 use std::time::Duration;
 use thiserror::Error;
 
@@ -87,28 +88,9 @@ fn contradiction(first: impl ToString, second: impl ToString, reason: impl Into<
     OptionsError::Contradiction { first: first.to_string(), second: second.to_string(), reason: reason.into() }
 }
 
-/// The heartbeat and lease timers of a group. All replicas of the group must use the same values.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Timing {
-    /// Interval between two heartbeats of a primary.
-    #[serde(with = "millis")]
-    pub heartbeat: Duration,
-    /// The longest lease of a primary, and how long a backup may be silent.
-    #[serde(with = "millis")]
-    pub lease: Duration,
-    /// How long a primary may be silent, and the longest promise of a backup not to campaign.
-    #[serde(with = "millis")]
-    pub grace: Duration,
-}
-
 impl Default for Timing {
     fn default() -> Self {
-        Self {
-            heartbeat: Duration::from_millis(100),
-            lease: Duration::from_millis(1000),
-            grace: Duration::from_millis(1300),
-        }
+        KeyspaceOptions::default().timing
     }
 }
 
@@ -141,54 +123,6 @@ impl Timing {
     }
 }
 
-/// The options of a keyspace.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct KeyspaceOptions {
-    /// The replication mode.
-    pub mode: Mode,
-    /// Number of replicas per group.
-    pub replication_factor: u32,
-    /// The present number of shard groups. Each split adds one.
-    pub groups: u32,
-    /// Groups do not split beyond this number.
-    pub max_groups: u32,
-    /// Consistency level of reads that specify none.
-    pub default_level: Level,
-    /// When writes are synced to disk.
-    pub fsync: Fsync,
-    /// Minimum number of in-sync replicas. With fewer, writes are rejected.
-    pub min_in_sync: u32,
-    /// Delimiter of the partition key. If `None`, hash tags determine it.
-    pub delimiter: Option<char>,
-    /// How long the outcome of a write is kept for retries, at least. Groups never keep it for less than 1 minute.
-    #[serde(with = "millis")]
-    pub idempotency_retention: Duration,
-    /// How long the versioned tombstone of a deleted or expired key is kept.
-    #[serde(with = "millis")]
-    pub tombstone_retention: Duration,
-    /// Watches can resume from changes up to this age. 0 if it is not set.
-    #[serde(default, with = "millis", skip_serializing_if = "Duration::is_zero")]
-    pub history: Duration,
-    /// Limit for one copy of the change history of all groups. 0 if it is not set.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub history_bytes: u64,
-    /// Heartbeat, lease and grace.
-    pub timing: Timing,
-    /// A restarted replica takes part in an election, or in a `leaderless` read, only after enough other members
-    /// have answered. One older copy of a disk then loses no acknowledged write.
-    pub wait_after_restart: bool,
-    /// The zone in which placement keeps the primaries, while a replica there is in sync.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub primary_zone: Option<String>,
-    /// In `leaderless`: what happens to concurrent writes of one key.
-    pub conflicts: Conflicts,
-    /// In `leaderless`: the number of replicas that store a write before it is acknowledged. 0 in other modes.
-    pub write_quorum: u32,
-    /// In `leaderless`: the number of replicas that answer a `session` read. 0 in other modes.
-    pub read_quorum: u32,
-}
-
 impl Default for KeyspaceOptions {
     fn default() -> Self {
         Self::of(Mode::Sync, DEFAULT_REPLICATION_FACTOR)
@@ -196,33 +130,10 @@ impl Default for KeyspaceOptions {
 }
 
 impl KeyspaceOptions {
-    /// Returns the default options for a mode and a number of replicas.
+    /// The limit of the keys and values in bytes, if the keyspace has one.
     #[must_use]
-    pub fn of(mode: Mode, replication_factor: u32) -> Self {
-        let default_level = if mode.is_strict() { Level::Linearizable } else { Level::Session };
-        let min_in_sync = if mode.is_strict() { majority(replication_factor) } else { 1 };
-        let quorum = if mode.is_ordered() { 0 } else { majority(replication_factor) };
-
-        Self {
-            mode,
-            replication_factor,
-            groups: 8,
-            max_groups: MAX_GROUPS,
-            default_level,
-            fsync: Fsync::Always,
-            min_in_sync,
-            delimiter: None,
-            idempotency_retention: Duration::from_secs(10 * 60),
-            tombstone_retention: Duration::from_secs(10 * 60),
-            history: Duration::ZERO,
-            history_bytes: 0,
-            timing: Timing::default(),
-            wait_after_restart: false,
-            primary_zone: None,
-            conflicts: Conflicts::default(),
-            write_quorum: quorum,
-            read_quorum: quorum,
-        }
+    pub fn quota(&self) -> Option<u64> {
+        (self.max_bytes > 0).then_some(self.max_bytes)
     }
 
     /// Whether the groups keep a change history even without watches.
@@ -354,112 +265,22 @@ impl KeyspaceOptions {
     }
 }
 
-fn is_zero(number: &u64) -> bool {
-    *number == 0
-}
-
 fn majority(replicas: u32) -> u32 {
     replicas / 2 + 1
-}
-
-/// The options of a keyspace as users write them, with enum values as strings. Options that are `None` get their
-/// defaults.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyspaceSpec {
-    /// `sync` (the default), `async`, `raft`, `paxos` or `leaderless`.
-    pub mode: Option<String>,
-    /// Number of replicas per group.
-    pub replication_factor: Option<u32>,
-    /// Number of shard groups at the start.
-    pub groups: Option<u32>,
-    /// Groups do not split beyond this number.
-    pub max_groups: Option<u32>,
-    /// `linearizable`, `bounded:500ms`, `session` or `eventual`.
-    pub default_level: Option<String>,
-    /// `always` (the default), `interval` or `never`.
-    pub fsync: Option<String>,
-    /// Minimum number of in-sync replicas. With fewer, writes are rejected.
-    pub min_in_sync: Option<u32>,
-    /// Delimiter of the partition key, one character.
-    pub delimiter: Option<String>,
-    /// How long the outcome of a write is kept for retries.
-    pub idempotency_retention: Option<Duration>,
-    /// How long the tombstone of a deleted or expired key is kept.
-    pub tombstone_retention: Option<Duration>,
-    /// Watches can resume from changes up to this age. 0 clears the option.
-    pub history: Option<Duration>,
-    /// Limit for one copy of the change history of all groups. 0 clears the option.
-    pub history_bytes: Option<u64>,
-    /// Interval between two heartbeats of a primary.
-    pub heartbeat: Option<Duration>,
-    /// The longest lease of a primary, and how long a backup may be silent.
-    pub lease: Option<Duration>,
-    /// How long a primary may be silent, and the longest promise of a backup not to campaign.
-    pub grace: Option<Duration>,
-    /// Whether a restarted replica waits for the other members before it takes part in an election.
-    pub wait_after_restart: Option<bool>,
-    /// The zone of the primaries. An empty name means any zone.
-    pub primary_zone: Option<String>,
-    /// In `leaderless`: `siblings` (the default), `last_writer_wins` or `counter`.
-    pub conflicts: Option<String>,
-    /// In `leaderless`: the number of replicas that store a write before it is acknowledged.
-    pub write_quorum: Option<u32>,
-    /// In `leaderless`: the number of replicas that answer a `session` read.
-    pub read_quorum: Option<u32>,
 }
 
 impl KeyspaceSpec {
     /// Fills in the defaults and returns the validated options.
     pub fn resolve(&self) -> Result<KeyspaceOptions, OptionsError> {
-        let fsync = parse_or("fsync", self.fsync.as_deref(), Fsync::Always)?;
-        let mode = parse_or("mode", self.mode.as_deref(), Mode::Sync)?;
-
         // The other defaults depend on the mode and the number of replicas.
-        let defaults = KeyspaceOptions::of(mode, self.replication_factor.unwrap_or(DEFAULT_REPLICATION_FACTOR));
-        let default_level = parse_or("default_level", self.default_level.as_deref(), defaults.default_level)?;
-        let delimiter = match &self.delimiter {
-            Some(text) => {
-                Some(text.parse().map_err(|_| invalid_value("delimiter", "use one visible ASCII character"))?)
-            }
-            None => None,
-        };
-        let conflicts = parse_or("conflicts", self.conflicts.as_deref(), defaults.conflicts)?;
-        let max_groups = self.max_groups.unwrap_or(defaults.max_groups);
+        let mut named = KeyspaceOptions::default();
+        named.set(self)?;
 
-        let options = KeyspaceOptions {
-            fsync,
-            conflicts,
-            write_quorum: self.write_quorum.unwrap_or(defaults.write_quorum),
-            read_quorum: self.read_quorum.unwrap_or(defaults.read_quorum),
-            wait_after_restart: self.wait_after_restart.unwrap_or(defaults.wait_after_restart),
-            primary_zone: self.primary_zone.clone().filter(|zone| !zone.is_empty()),
-            default_level,
-            delimiter,
-            groups: self.groups.unwrap_or(defaults.groups.min(max_groups)),
-            max_groups,
-            min_in_sync: self.min_in_sync.unwrap_or(defaults.min_in_sync),
-            idempotency_retention: self.idempotency_retention.unwrap_or(defaults.idempotency_retention),
-            tombstone_retention: self.tombstone_retention.unwrap_or(defaults.tombstone_retention),
-            history: self.history.unwrap_or(defaults.history),
-            history_bytes: self.history_bytes.unwrap_or(defaults.history_bytes),
-            timing: Timing {
-                heartbeat: self.heartbeat.unwrap_or(defaults.timing.heartbeat),
-                lease: self.lease.unwrap_or(defaults.timing.lease),
-                grace: self.grace.unwrap_or(defaults.timing.grace),
-            },
-            ..defaults
-        };
-
+        let mut options = KeyspaceOptions::of(named.mode, named.replication_factor);
+        options.groups = options.groups.min(named.max_groups);
+        options.set(self)?;
         options.validate()?;
         Ok(options)
-    }
-}
-
-/// Parses the text of an option, or returns `default` if the user has omitted the option.
-fn parse_or<T: FromStr<Err = String>>(option: &'static str, text: Option<&str>, default: T) -> Result<T, OptionsError> {
-    match text {
-        Some(text) => text.parse().map_err(|reason: String| invalid_value(option, reason)),
-        None => Ok(default),
     }
 }
 

@@ -173,13 +173,27 @@ pub struct CutPause {
     pub readers: Vec<CutId>,
     /// Whether the cut serves snapshots. A group limits the time of such pauses, and the space of their pins.
     pub is_limited: bool,
+    /// What the replicas keep for the readers.
+    pub retention: CutRetention,
+}
+
+/// What the replicas keep for the readers of a cut.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CutRetention {
+    /// The state at the cut. For a snapshot, they also keep the later changes, until 60 s after its end.
+    #[default]
+    State,
+    /// The state and the later changes. After the end of the cut, the groups count as watched.
+    StateAndHistory,
+    /// Only the changes. Such a cut begins or ends a watch, and cannot be read.
+    History,
 }
 
 impl CutPause {
     /// Returns the pause of a backup. Its only reader has the id of the cut.
     #[must_use]
     pub fn of_backup(id: CutId, duration: Duration) -> Self {
-        Self { id, duration, readers: vec![id], is_limited: false }
+        Self { id, duration, readers: vec![id], is_limited: false, retention: CutRetention::State }
     }
 }
 

@@ -236,6 +236,15 @@ pub enum RequestError {
     IdempotencyKeyReused,
     /// The router is retiring this connection. Nothing was applied, and a new connection can serve the request at once.
     Reconnect,
+    /// The keyspace is above its `max_bytes`, and the request would add data. Nothing was applied.
+    QuotaExceeded {
+        /// Name of the keyspace.
+        keyspace: String,
+        /// Size of its keys and values.
+        used_bytes: u64,
+        /// Its limit.
+        max_bytes: u64,
+    },
 }
 
 impl RequestError {
@@ -298,6 +307,7 @@ impl RequestError {
             | RequestError::NoTransactions { .. }
             | RequestError::Unauthenticated
             | RequestError::Denied { .. }
+            | RequestError::QuotaExceeded { .. }
             | RequestError::OutcomeExpired => ErrorAction::FixRequest,
 
             // A new attempt helps only after some causes of an abort, such as a conflict.
@@ -337,6 +347,7 @@ impl RequestError {
             RequestError::Stopped { .. } => "STOPPED",
             RequestError::NoDataLeft => "NO_DATA_LEFT",
             RequestError::DiskFull { .. } => "DISK_FULL",
+            RequestError::QuotaExceeded { .. } => "QUOTA_EXCEEDED",
             RequestError::Unfinished { .. } => "UNFINISHED",
             RequestError::Aborted { .. } => "ABORTED",
             RequestError::Locked { .. } => "LOCKED",
@@ -470,6 +481,9 @@ impl fmt::Display for Cause<'_> {
             RequestError::SnapshotLost { group } => {
                 write!(f, "no reachable replica of group {group} still has the snapshot")
             }
+            RequestError::QuotaExceeded { keyspace, used_bytes, max_bytes } => {
+                write!(f, "keyspace '{keyspace}' has {used_bytes} bytes, and its max_bytes is {max_bytes}")
+            }
             RequestError::DiskFull { node } => write!(f, "the disk of {node} is full, and the write needs its replica"),
             RequestError::TooManySnapshots { group, most } => {
                 write!(f, "group {group} already keeps {most} snapshots or backups")
@@ -573,6 +587,10 @@ impl fmt::Display for RequestError {
             RequestError::TransactionsPaused => "the request was not applied; retry after a pause",
             RequestError::SnapshotLost { .. } => {
                 "it has ended or expired, a disk was filling, or the replicas were replaced; start again with a new one"
+            }
+            RequestError::QuotaExceeded { .. } => {
+                "the write was not applied; delete data, or ask an administrator to raise the limit with \
+                 `fulcrum keyspace alter --max-bytes`"
             }
             RequestError::DiskFull { .. } => {
                 "the write was not applied; delete data, enlarge the volumes or start stopped nodes, and writes resume"

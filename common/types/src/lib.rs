@@ -74,8 +74,8 @@ pub use certificate::LossReports;
 pub use command::Command;
 pub use configuration::{GroupConfiguration, Member, ModeChange};
 pub use cut::{
-    Cut, CutAnswer, CutId, CutOperation, CutPause, CutPoint, CutRead, CutStep, CutTransaction, CutVerdict, GroupCut,
-    PAUSE_FOREVER, PausedGroup, SnapshotToken,
+    Cut, CutAnswer, CutId, CutOperation, CutPause, CutPoint, CutRead, CutRetention, CutStep, CutTransaction,
+    CutVerdict, GroupCut, PAUSE_FOREVER, PausedGroup, SnapshotToken,
 };
 pub use data_size::{DataSize, SlotSizes};
 pub use entry::{Entry, LogPosition, Payload};

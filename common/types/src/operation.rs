@@ -4,7 +4,7 @@ use crate::causal::{Siblings, VersionVector};
 use crate::cut::{CutAnswer, CutOperation};
 use crate::entry::LogPosition;
 use crate::error::RequestError;
-use crate::ids::{ClientId, GroupId, KeyspaceId, MapVersion, Sequence, Slot};
+use crate::ids::{ClientId, GroupId, Index, KeyspaceId, MapVersion, Sequence, Slot};
 use crate::mode::Level;
 use crate::node_scan::{GroupPage, NodeScan};
 use crate::range::{Direction, KeyRange};
@@ -12,9 +12,9 @@ use crate::receipt::Receipt;
 use crate::slots::SlotSet;
 use crate::split::Split;
 use crate::time::ReplicatedTime;
-use crate::transaction::{TransactionAnswer, TransactionOperation};
+use crate::transaction::{TransactionAnswer, TransactionId, TransactionOperation};
 use crate::watch::{Change, Cursor, Selection};
-use crate::write::{VersionedValue, WriteOp, WriteOutcome};
+use crate::write::{Version, VersionedValue, WriteOp, WriteOutcome};
 use crate::write_fingerprint::WriteFingerprint;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -148,6 +148,9 @@ pub struct ChangesQuery {
     /// Maximum time to wait for a change. If none occurs, the response contains no changes, only the log position that
     /// was reached.
     pub wait: Duration,
+    /// Set by a watch that ends at a cut. The search stops at this entry, does not wait, and also reports renewals and
+    /// resolved transactions.
+    pub through: Option<Index>,
 }
 
 /// An operation on one group.
@@ -286,6 +289,8 @@ pub enum Answer {
         polled_at: ReplicatedTime,
         /// Set if the entry at `reached` gave slots to a child. A response always ends at such an entry.
         split: Option<Box<Split>>,
+        /// With [`ChangesQuery::through`]: the transactions whose intents became values, with the version of these.
+        resolved: Vec<(Version, TransactionId)>,
     },
     /// For [`Operation::Write`]: one result per request, either the outcomes of its writes or its error. If the
     /// operation has only one request, an error fails the whole operation and does not appear here.

@@ -100,6 +100,13 @@ pub enum ChangeKind {
         /// Version of the expired value.
         version: Version,
     },
+    /// The value's time to live was extended. A watch reports that only on request.
+    Renew {
+        /// Version of the value. A renewal keeps it.
+        version: Version,
+        /// The new expiry, in milliseconds since the Unix epoch.
+        expires_at_ms: u64,
+    },
 }
 
 /// One change made by an applied log entry. The same on every replica.
@@ -128,7 +135,7 @@ impl Change {
     pub fn bytes(&self) -> usize {
         match &self.kind {
             ChangeKind::Put(put) => self.key.len() + put.value.len(),
-            ChangeKind::Delete { .. } | ChangeKind::Expire { .. } => self.key.len(),
+            ChangeKind::Delete { .. } | ChangeKind::Expire { .. } | ChangeKind::Renew { .. } => self.key.len(),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The contents of a watch token, and how they follow splits and snapshots.
 
 use crate::{
-    Change, ChangeKind, Cursor, GroupId, LogPosition, MapVersion, Slot, SnapshotToken, Split, Version, WatchPosition,
+    Change, ChangeKind, Cursor, GroupCut, GroupId, LogPosition, MapVersion, Slot, SnapshotToken, Split, Version,
+    WatchPosition,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +30,20 @@ impl WatchState {
             token.included.extend(cut.committed.iter().map(|version| (group, *version)));
         }
         token
+    }
+
+    /// The inverse of [`Self::after`]. Returns `None` if the token lies within an entry or among the current values.
+    #[must_use]
+    pub fn to_snapshot(&self) -> Option<SnapshotToken> {
+        let mut snapshot = SnapshotToken { map_version: self.map_version, ..SnapshotToken::default() };
+        for (&group, at) in &self.groups {
+            if at.cursor.part.is_some() || !at.loading.is_empty() {
+                return None;
+            }
+            let committed = self.included.iter().filter(|(of, _)| *of == group).map(|(_, version)| *version).collect();
+            snapshot.groups.insert(group, GroupCut { position: at.cursor.position, committed });
+        }
+        Some(snapshot)
     }
 
     /// Passes the entry of `parent` that has settled a split, and follows the child from the start of its log. The
@@ -68,7 +83,7 @@ impl WatchState {
             let version = match &change.kind {
                 ChangeKind::Put(put) => put.version,
                 ChangeKind::Delete { version } => *version,
-                ChangeKind::Expire { .. } => continue,
+                ChangeKind::Expire { .. } | ChangeKind::Renew { .. } => continue,
             };
             if self.included.remove(&(group, version)) {
                 passed.extend(change.transaction);

@@ -127,7 +127,9 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::Backfill(_) => content(Kind::Heartbeat, "history"),
         Body::Probation { .. } => content(Kind::Heartbeat, "probation"),
         Body::Intact => content(Kind::Heartbeat, "intact"),
-        Body::Room(_) | Body::StateSize(_) | Body::SnapshotRequest => content(Kind::Heartbeat, "disk space"),
+        Body::Room(_) | Body::Sizes(_) | Body::StateSize(_) | Body::SnapshotRequest => {
+            content(Kind::Heartbeat, "disk space")
+        }
         Body::Scrub(_) | Body::Scrubbed { .. } => content(Kind::Heartbeat, "scrub"),
         Body::Split(_) | Body::Spare => Content { kind: Kind::Split, ..heartbeat() },
         _ => content(Kind::Other, ""),

@@ -40,6 +40,7 @@ use fulcrum_server::audit::{Audit, AuditedCall};
 use fulcrum_server::auth::{Caller, Verb};
 use fulcrum_server::pools::Account;
 use fulcrum_types::{Cut, CutId, CutPoint, GroupId, KeyspaceId, MapVersion, Participant, RequestError, Right};
+use prometheus::IntGauge;
 use reader::CutReader;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -65,6 +66,7 @@ pub(crate) struct BackupService {
     pub(crate) clock: Arc<dyn Clock>,
     /// When this router began its last restricted cut.
     pub(crate) last_restricted_cut: Arc<Mutex<Option<Instant>>>,
+    pub(crate) restorable_timestamp: IntGauge,
 }
 
 type CutPageSender = mpsc::Sender<Result<v1::CutPage, Status>>;
@@ -210,9 +212,10 @@ impl v1::backup_server::Backup for BackupService {
         &self,
         request: Request<v1::RecordVerifiedRequest>,
     ) -> Result<Response<v1::RecordVerifiedResponse>, Status> {
-        let age_ms = request.get_ref().age_ms;
-        let work = self.record_verified_backup(age_ms);
-        self.audit.verb(&request, Verb::RecordBackup, json!({"age_ms": age_ms}), None, work).await.map(Response::new)
+        let v1::RecordVerifiedRequest { age_ms, is_restorable_moment } = request.get_ref();
+        let arguments = json!({"age_ms": age_ms, "is_restorable_moment": is_restorable_moment});
+        let work = self.record_backup(request.get_ref());
+        self.audit.verb(&request, Verb::RecordBackup, arguments, None, work).await.map(Response::new)
     }
 }
 

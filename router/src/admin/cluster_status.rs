@@ -34,6 +34,7 @@ pub(crate) fn status_response(
     // The map determines which nodes and groups are listed. The caller adds what the metadata store knows.
     let groups = view.map.groups().iter().filter(|(_, group)| is_wanted(group));
     let (routers, clients) = super::routers::merge(answers);
+    let keyspaces = view.map.keyspaces().values().filter(|keyspace| only.is_none_or(|only| only.id == keyspace.id));
 
     v1::StatusResponse {
         cluster_id: view.map.cluster_id().to_string(),
@@ -46,6 +47,7 @@ pub(crate) fn status_response(
         routers,
         clients: Some(clients),
         hot_keys: merge_hot_keys(only, answers),
+        quotas: keyspaces.filter_map(|keyspace| Some((keyspace.name.clone(), keyspace.options.quota()?))).collect(),
         ..Default::default()
     }
 }

@@ -9,7 +9,9 @@ use super::placement::placement_status;
 use super::{AdminService, if_trusted, in_time, invalid, routers, store_error, visible};
 use crate::calls::deadline_of;
 use fulcrum_api::wire::{map, status, v1};
+use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_cluster::keyspace::KeyspaceSpec;
+use fulcrum_cluster::rights::Scope;
 use fulcrum_metadata::MetadataError;
 use fulcrum_routing::RoutingTable;
 use fulcrum_server::audit::AuditedCall;
@@ -78,6 +80,7 @@ impl v1::admin_server::Admin for AdminService {
         let spec: KeyspaceSpec = spec.clone().unwrap_or_default().into();
 
         let work = async {
+            in_time(until, self.guard_quota(&request, name, |options| spec.raises_quota(options))).await??;
             let begun = in_time(until, self.store.begin_alter(name, &spec)).await?.map_err(store_error)?;
             self.changed_keyspace(&begun, name, until).await
         };
@@ -137,6 +140,8 @@ impl v1::admin_server::Admin for AdminService {
 
         // The drop first hides the keyspace. Unless forced, it then waits for the keyspace's transactions.
         let work = async {
+            // A tenant could create the keyspace again, without a quota.
+            self.guard_quota(&request, name, |options| options.quota().is_some()).await?;
             let (id, _) = self.store.begin_drop(name).await.map_err(store_error)?;
             let dropped = if *force {
                 let is_drained = false;
@@ -371,6 +376,25 @@ impl AdminService {
         work: impl Future<Output = Result<A, Status>>,
     ) -> Result<Response<A>, Status> {
         self.audit.verb(request, verb, json!(request.get_ref()), keyspace, work).await.map(Response::new)
+    }
+
+    /// Requires `*:admin` for a change that lifts the quota of a keyspace. The router's own map could lack a new quota.
+    async fn guard_quota<Q: Sync>(
+        &self,
+        request: &Request<Q>,
+        name: &str,
+        lifts_quota: impl Fn(&KeyspaceOptions) -> bool,
+    ) -> Result<(), Status> {
+        let caller = Caller::of(request)?;
+        if caller.has(Right::Admin, Scope::ALL) {
+            return Ok(());
+        }
+
+        let map = self.store.load_map().await.map_err(store_error)?;
+        if map.keyspace_by_name(name).is_some_and(|keyspace| lifts_quota(keyspace.target())) {
+            caller.may(Right::Admin, Scope::ALL).map_err(|error| status::error_to_status(&error))?;
+        }
+        Ok(())
     }
 
     /// Like [`Self::audited`], for a change that no recovery needs. See [`if_trusted`].

@@ -26,6 +26,7 @@ pub(crate) fn require_read(caller: &Caller, keyspace: &str) -> Result<(), Status
 pub(crate) fn filter_status(caller: &Caller, map: &ClusterMap, response: &mut v1::StatusResponse) {
     response.groups.retain(|group| caller.sees(&group.keyspace));
     response.unreadable_keyspaces.retain(|keyspace| caller.sees(&keyspace.name));
+    response.quotas.retain(|keyspace, _| caller.sees(keyspace));
     response.hot_keys.retain(|hot| caller.sees(&hot.keyspace));
 
     // The clients and the load of the routers belong to all tenants.

@@ -15,7 +15,8 @@ use fulcrum_os::entropy::random_u64;
 use fulcrum_server::auth::Caller;
 use fulcrum_two_phase::cut::CutError;
 use fulcrum_types::{
-    Cut, CutId, CutOperation, CutPause, CutStep, Feature, KeyspaceId, Participant, RequestError, SnapshotToken,
+    Cut, CutId, CutOperation, CutPause, CutRetention, CutStep, Feature, KeyspaceId, Participant, RequestError,
+    SnapshotToken,
 };
 use futures::future::{TryFutureExt, try_join, try_join_all};
 use parking_lot::Mutex;
@@ -36,8 +37,12 @@ const PAUSE_PER_PROBE: u32 = 6;
 const ADVICE: &str = "no snapshot was taken; try again, and see `fulcrum status`";
 
 type Keyspaces = BTreeSet<KeyspaceId>;
-/// A future reader, and the channel for its token.
-type Waiter = (CutId, oneshot::Sender<Result<SnapshotToken, RequestError>>);
+/// A future reader.
+struct Waiter {
+    reader: CutId,
+    keeps_history: bool,
+    token: oneshot::Sender<Result<SnapshotToken, RequestError>>,
+}
 
 /// The snapshots that a router is about to begin or to end.
 pub(crate) struct Snapshots {
@@ -58,12 +63,12 @@ impl Snapshots {
     pub(crate) async fn begin(
         self: &Arc<Self>,
         caller: &Caller,
-        names: &[String],
+        request: &v1::BeginSnapshotRequest,
         until: Instant,
     ) -> Result<v1::BeginSnapshotResponse, RequestError> {
         let reason = format!("the groups did not allow a pause of their transactions in time; {ADVICE}");
         let mut last_error = RequestError::Unreachable { reason };
-        while let Ok(Ok(result)) = timeout_at(until, self.enqueue(caller, self.find_keyspaces(names)?)?).await {
+        while let Ok(Ok(result)) = timeout_at(until, self.enqueue(caller, request)?).await {
             match result {
                 Ok(token) => {
                     let keep_every_ms = SNAPSHOT_KEEP_EVERY.as_millis() as u32;
@@ -104,8 +109,9 @@ impl Snapshots {
     fn enqueue(
         self: &Arc<Self>,
         caller: &Caller,
-        keyspaces: Keyspaces,
+        request: &v1::BeginSnapshotRequest,
     ) -> Result<oneshot::Receiver<Result<SnapshotToken, RequestError>>, RequestError> {
+        let keyspaces = self.find_keyspaces(&request.keyspaces)?;
         let mut queues = self.queues.lock();
         if queues.get(&keyspaces).map_or(queues.len() >= QUEUES_MAX, |queue| queue.len() >= READERS_MAX) {
             return Err(RequestError::Overloaded);
@@ -114,9 +120,9 @@ impl Snapshots {
             tokio::spawn(self.clone().serve_queue(keyspaces.clone()));
         }
 
-        let (waiter, result) = oneshot::channel();
+        let (token, result) = oneshot::channel();
         let reader = CutId(random_u64()).with_token_id(caller.short_id());
-        queues.entry(keyspaces).or_default().push((reader, waiter));
+        queues.entry(keyspaces).or_default().push(Waiter { reader, keeps_history: request.keep_history, token });
         Ok(result)
     }
 
@@ -130,15 +136,14 @@ impl Snapshots {
             }
             let waiters = self.queues.lock().get_mut(&keyspaces).map(std::mem::take).unwrap_or_default();
             debug_assert!((1..=READERS_MAX).contains(&waiters.len()), "a queue has lost its readers, or is overfull");
-            let readers: Vec<CutId> = waiters.iter().map(|(reader, _)| *reader).collect();
-            let result = async { self.cut(&keyspaces, turn?, readers).await }.await;
+            let result = async { self.cut(&keyspaces, turn?, &waiters).await }.await;
 
             // A failed group that the cut may not need must not prevent it. The readers retry without such groups.
             let has_failed = !matches!(result, Ok(_) | Err(CutFailure::Attempt(CutError::Resting { .. })));
             if has_failed && self.homes.forget(&keyspaces) {
                 let reason = format!("a group was not paused; {ADVICE}");
-                for (_, waiter) in waiters {
-                    drop(waiter.send(Err(RequestError::Unreachable { reason: reason.clone() })));
+                for waiter in waiters {
+                    drop(waiter.token.send(Err(RequestError::Unreachable { reason: reason.clone() })));
                 }
                 continue;
             }
@@ -147,14 +152,14 @@ impl Snapshots {
             if let Err(CutFailure::Attempt(CutError::Resting { at } | CutError::Rejected { at, .. })) = &result {
                 home = Some(*at);
             }
-            for (reader, waiter) in waiters {
+            for Waiter { reader, token, .. } in waiters {
                 match &result {
                     Ok((cut, map)) => {
-                        if waiter.send(Ok(cut.token(reader, map.version()))).is_err() {
+                        if token.send(Ok(cut.token(reader, map.version()))).is_err() {
                             self.release(reader, cut.points.keys().copied());
                         }
                     }
-                    Err(failure) => drop(waiter.send(Err(failure.clone().into_error(ADVICE)))),
+                    Err(failure) => drop(token.send(Err(failure.clone().into_error(ADVICE)))),
                 }
             }
             sleep(SNAPSHOT_INTERVAL).await;
@@ -165,7 +170,7 @@ impl Snapshots {
     fn keeps_queue(&self, keyspaces: &Keyspaces) -> bool {
         let mut queues = self.queues.lock();
         debug_assert!(queues.contains_key(keyspaces), "only its own task removes a queue");
-        let is_needed = queues.get(keyspaces).is_some_and(|queue| queue.iter().any(|(_, waiter)| !waiter.is_closed()));
+        let is_needed = queues.get(keyspaces).is_some_and(|queue| queue.iter().any(|waiter| !waiter.token.is_closed()));
         if !is_needed {
             queues.remove(keyspaces);
         }
@@ -220,9 +225,13 @@ impl Snapshots {
         &self,
         keyspaces: &Keyspaces,
         duration: Duration,
-        readers: Vec<CutId>,
+        waiters: &[Waiter],
     ) -> Result<(Cut, Arc<ClusterMap>), CutFailure> {
-        let pause = CutPause { id: CutId(random_u64()), duration, readers, is_limited: true };
+        let readers = waiters.iter().map(|waiter| waiter.reader).collect();
+        let keeps_history = waiters.iter().any(|waiter| waiter.keeps_history);
+        let retention = if keeps_history { CutRetention::StateAndHistory } else { CutRetention::State };
+        let pause = CutPause { id: CutId(random_u64()), duration, readers, is_limited: true, retention };
+
         let map = self.cutter.table.view().map.clone();
         let homes = self.expected_homes(&map, keyspaces);
         let began = Instant::now();

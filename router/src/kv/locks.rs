@@ -283,7 +283,8 @@ impl Waiter {
 
             // The cursor is valid only in the group of the receipt.
             let selection = Selection::Key(key.clone());
-            let query = ChangesQuery { after: Some(cursor), selection, max_bytes: 1, wait: LOCK_POLL_WAIT };
+            let query =
+                ChangesQuery { after: Some(cursor), selection, max_bytes: 1, wait: LOCK_POLL_WAIT, through: None };
             let now = Instant::now();
             let mut poll = self.read_request(ReadRequest::new(Level::Linearizable, Query::Changes(query)));
             poll.group = receipt.group;

@@ -234,7 +234,7 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/BeginSnapshot", &request);
         let until = self.unary_deadline(&request);
         let caller = Caller::of(&request)?;
-        end(span, self.snapshots.begin(&caller, &permitted(request)?.keyspaces, until).await)
+        end(span, self.snapshots.begin(&caller, &permitted(request)?, until).await)
     }
 
     async fn keep_snapshot(

@@ -17,7 +17,10 @@
 //!
 //! **Splits.** A watch follows a child only after it has passed the split in the parent's log, so the changes of each
 //! key stay in order. The router then sends the whole token again.
+//!
+//! A watch that ends at a snapshot needs no subscription ([`bounded`]).
 
+mod bounded;
 mod current;
 mod fan_out;
 mod follow;
@@ -33,6 +36,7 @@ mod task;
 use crate::dispatch::{Dispatch, RoutedRequest, validate_bound};
 use crate::metrics::WatchLag;
 use crate::timers::WATCH_GROUP_TIMEOUT;
+use bounded::WatchEnd;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_key};
@@ -101,6 +105,7 @@ impl Watches {
         let until = Instant::now() + self.default_deadline;
         let from = start::requested_token(&self.dispatch, &mut request, until).await?;
 
+        let end = bounded::requested_snapshot(&self.dispatch, &request, from.is_some(), until).await?;
         let keyspace = keyspace_with_log(&self.dispatch, &request.keyspace)?;
         let selection = decode_selection(request.keys)?;
         let is_resumed = from.is_some();
@@ -109,7 +114,8 @@ impl Watches {
         let group_count = start::owners(&keyspace, &selection).len();
         let active = if is_resumed { group_count } else { 0 };
         let included = from.as_ref().map_or(0, |token| token.included.len()) * task::INCLUDED_TRANSACTION_BYTES;
-        let memory = Account::current().admit_watch(task::memory_for(group_count, active) + included)?;
+        let end_bytes = end.as_ref().map_or(0, |end| bounded::memory_for(end, group_count));
+        let memory = Account::current().admit_watch(task::memory_for(group_count, active) + included + end_bytes)?;
 
         // Find the position at which the watch starts in each group.
         let mut opening = None;
@@ -132,6 +138,7 @@ impl Watches {
         };
         // The token of a watch within one partition key names its slot, so that the watch follows only that slot.
         token.slot = keyspace.slot_of_range(&selection.range());
+        let end = end.map(|end| WatchEnd::new(end, &token, &keyspace, &selection, request.include_renewals));
 
         let (responses, stream) = mpsc::channel(MESSAGES_AHEAD);
         let watch = Watch {
@@ -142,6 +149,7 @@ impl Watches {
             selection,
             is_resumed,
             retirement,
+            end: end.transpose()?.map(Box::new),
             output: WatchOutput::new(responses, token),
         };
         Account::current().spawn(Box::pin(Arc::new(watch).run(ends_at, memory, opening)));
@@ -196,6 +204,7 @@ struct Watch {
     /// Whether the watch continues from a token. Its client can then hold current values that the token does not show.
     is_resumed: bool,
     retirement: Retirement,
+    end: Option<Box<WatchEnd>>,
     memberships: Memberships,
     output: WatchOutput,
     lag: Arc<WatchLag>,
@@ -217,19 +226,24 @@ impl Watch {
             }
         };
         let responses = self.output.sender();
-        let mut task = WatchTask::new(self, memory, opening);
+        // The future owns the memory, because a client that does not read can delay the error without limit.
+        let follow = async move {
+            match &self.end {
+                Some(end) => Box::pin(end.follow(&self)).await,
+                None => WatchTask::new(self, memory, opening).follow().await.map(Some),
+            }
+        };
         let (cause, error) = tokio::select! {
-            result = task.follow() => match result {
-                Ok(StreamEnd::Stopped) => ("stopped", None),
-                Ok(StreamEnd::Retired) => ("retired", Some(retirement_error(&dispatch))),
+            result = follow => match result {
+                Ok(None) => ("complete", None),
+                Ok(Some(StreamEnd::Stopped)) => ("stopped", None),
+                Ok(Some(StreamEnd::Retired)) => ("retired", Some(retirement_error(&dispatch))),
                 Err(error) => (cause(&error), Some(error)),
             },
             () = time_up => (cause(&RequestError::DeadlineExceeded), Some(RequestError::DeadlineExceeded)),
             () = responses.closed() => ("client", None),
         };
 
-        // Free the memory first, because a client that does not read can delay the error without limit.
-        drop(task);
         metrics.watch_ended(&name, &open, cause);
         if let Some(error) = error {
             tracing::debug!(keyspace = name, %error, "watch ended");

@@ -3,11 +3,13 @@
 
 mod forks;
 mod node_scans;
+mod quotas;
 mod requests;
 mod rooms;
 mod settings;
 
 pub(crate) use forks::ForkId;
+pub(crate) use quotas::ReplicaSize;
 pub use settings::{NodeSettings, ScrubSettings};
 
 use crate::event::{Observation, Output, RequestId};
@@ -21,6 +23,7 @@ use fulcrum_storage::Store;
 use fulcrum_types::budget::{Budget, Share};
 use fulcrum_types::{Answer, Answered, BootId, GroupId, GroupRequest, MapVersion, NodeId, NodeScan, RequestError};
 use node_scans::NodeScans;
+use quotas::KeyspaceSizes;
 use requests::{PendingCalls, Requests};
 use rooms::RoomReports;
 use std::sync::Arc;
@@ -61,6 +64,7 @@ pub(crate) struct NodeContext {
     /// How many bytes of hot records each replica may cache.
     pub(crate) cache_share: usize,
     pub(crate) room_reports: RoomReports,
+    pub(crate) keyspace_sizes: KeyspaceSizes,
     /// The work of the entries and reads of this iteration.
     pub(crate) work: usize,
 }
@@ -90,6 +94,7 @@ impl NodeContext {
             internal_ids: 0,
             work: 0,
             room_reports: RoomReports::default(),
+            keyspace_sizes: KeyspaceSizes::default(),
             read_results: Budget::new(READ_RESULT_BYTES),
             reply_shares: Vec::new(),
         }

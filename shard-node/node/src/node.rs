@@ -30,6 +30,7 @@ mod hosted;
 mod hosting;
 mod parked;
 mod quiescence;
+mod quotas;
 mod readiness;
 mod replicas;
 mod restart;
@@ -86,6 +87,7 @@ pub struct Node {
     disk_version: DiskVersion,
     history: change_history::HistorySchedule,
     scrubs: scrub::ScrubSchedule,
+    sizes: quotas::SizeReporter,
     /// Replicas that read all their data on behalf of a damaged peer.
     verifications: verification::Verifications,
     /// Requests and messages that wait for the disk.
@@ -134,6 +136,7 @@ impl Node {
             disk_version,
             history: Default::default(),
             scrubs: Default::default(),
+            sizes: Default::default(),
             verifications: Default::default(),
             parked: Default::default(),
             clean: boot.clean,
@@ -294,6 +297,7 @@ impl Node {
         self.disk_budget.tick(&mut self.context, &mut self.replicas, now);
         self.disk_version.increment_if_due(&mut self.context, now.mono);
         self.sync_if_due(now.mono);
+        self.sizes.tick(&mut self.context, &self.replicas, now);
         self.scrubs.tick(&mut self.context, &mut self.replicas, now);
         self.history.tick(&mut self.context, &mut self.replicas, &self.disk_budget, now.mono);
     }
@@ -320,6 +324,7 @@ impl Node {
             Body::Scrub(range) => return self.scrubs.join(node, replicas, now.mono, group, from, range),
             Body::Scrubbed { range, checksum } => return scrub::note_checksum(replicas, group, from, &range, checksum),
             Body::Damaged { is_halted } => return self.note_damaged_peer(now, group, from, is_halted),
+            Body::Sizes(encoded) => return quotas::receive(node, now.mono, from, &encoded),
             Body::Spare => return self.hosting.note_spare(now.mono, from, group),
             Body::Split(report) => return self.splits.note_report(now.mono, from, group, &report),
             Body::Leaderless { .. } if !replicas.is_running(group) => {

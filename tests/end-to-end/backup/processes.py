@@ -10,7 +10,7 @@ import urllib.request
 from pathlib import Path
 
 PROGRAMS = Path(os.environ["PROGRAMS"])
-TIMEOUT = 120
+TIMEOUT = 120 * max(1, float(os.environ.get("SCALE", "1")))
 BUCKET = "backups"
 # Ignores the proxies of the environment.
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))

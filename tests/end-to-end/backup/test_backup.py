@@ -11,6 +11,7 @@ import subprocess
 import tempfile
 import time
 import unittest
+from datetime import UTC, datetime
 from pathlib import Path
 
 from processes import BUCKET, Cluster, ObjectStorage, http, until
@@ -18,6 +19,8 @@ from processes import BUCKET, Cluster, ObjectStorage, http, until
 RUNBOOK = Path(__file__).parents[3] / "docs/guides/lost-cluster.md"
 VERIFIED = "fulcrum_router_last_verified_backup_timestamp_seconds"
 MIB = 1024 * 1024
+UNDO_GUIDE = RUNBOOK.with_name("undo-delete.md")
+RESTORABLE = "fulcrum_router_restorable_timestamp_seconds"
 
 
 def noise(keys, size):
@@ -61,6 +64,24 @@ class WithCluster(unittest.TestCase):
 
     def data_files(self, name):
         return [file for file in self.storage.names(f"{self.prefix}/{name}") if file.endswith(".data")]
+
+    def follow(self, flags="--every 500ms", name="follower"):
+        self.cluster.start(name, f"fulcrum backup create {self.series} --follow {flags}")
+        self.addCleanup(lambda cluster=self.cluster: name in cluster.running and cluster.kill(name))
+        return self.await_moment()
+
+    def await_moment(self):
+        """Waits for a cut that begins after this call, and returns a time that selects it."""
+        began = time.time()
+        until("a moment is stored", lambda: max(self.cluster.metric(name, RESTORABLE) for name in ("r1", "r2")) > began)
+        return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+
+    def restored(self, keyspace, flags=""):
+        """Returns the records of a keyspace in the series."""
+        self.cluster.run(f"backup restore {self.series} --as {keyspace}=restored {flags}")
+        records = self.cluster.records("restored")
+        self.cluster.run("keyspace drop restored --yes")
+        return records
 
     def begin_slowly(self, rate, flags=""):
         """Starts a backup, and returns its process and its name after its first data file."""
@@ -144,6 +165,117 @@ class Recovery(WithCluster):
         self.assertTrue(commands)
         for command in commands:
             self.cluster.run(command.replace("BUCKET", BUCKET).replace("PREFIX", self.prefix).replace("NAME", name))
+
+
+class PointInTime(WithCluster):
+    def test_the_guide_undoes_a_delete_and_keeps_later_writes(self):
+        run = self.cluster.run
+        self.cluster.load("orders", "--groups 2", ({"key": f"customer/{n % 9}/{n}", "value": "a"} for n in range(90)))
+        self.follow()
+        run("put orders customer/7/new b --ttl 1h")
+        before = self.await_moment()
+        later_writes = ["put orders customer/7/7 c", "put orders customer/8/8 c", "delete orders customer/1/1"]
+        for write in later_writes:
+            run(write)
+        expected = self.cluster.records("orders")
+        run("delete-range orders --prefix customer/7/ --yes")
+        run(later_writes[0])
+        self.await_moment()
+
+        for command in re.findall(r"^ *\$ fulcrum (.*)", UNDO_GUIDE.read_text(), re.MULTILINE):
+            command = command.replace("BUCKET", BUCKET).replace("PREFIX", self.prefix).replace("TIME", before)
+            done = run(command)
+            print(f"$ fulcrum {command}\n{done.stderr}{done.stdout}", end="")
+        self.assertEqual(self.cluster.records("orders"), expected)
+
+    def test_a_dropped_keyspace_returns_and_a_damaged_chain_names_its_last_good_moment(self):
+        run = self.cluster.run
+        self.cluster.load("carts", "--mode leaderless --groups 1", [{"key": "k", "value": v} for v in "ab"])
+        self.follow()
+        self.cluster.load("users", "--groups 1 --mode async", noise(5, 10))
+        run("keyspace alter users --max-bytes 10")
+        old, before = self.cluster.records("users"), self.await_moment()
+        run("keyspace drop users --yes")
+        self.cluster.load("users", "--groups 1", noise(2, 10))
+        self.await_moment()
+        self.cluster.kill("follower")
+
+        self.assertEqual(self.restored("users"), self.cluster.records("users"))
+        self.assertEqual(self.restored("carts"), self.cluster.records("carts"))
+        self.assertIn("'carts' is leaderless", run(f"backup verify {self.series}").stderr)
+        [name] = self.states()
+        increments = f"{self.prefix}/{name}/increments"
+        newest = max(file for file in self.storage.names(increments) if file.endswith(".changes"))
+        self.storage.call(f"{increments}/{newest}", "PUT", b"damaged")
+        for command in (f"verify {self.series}", f"restore {self.series} --as users=old"):
+            self.assertIn("the last good moment is", run(f"backup {command}", 1).stderr)
+
+        self.assertIn("'users' is async", run(f"backup restore {self.series} --as users=old --at {before}").stderr)
+        self.assertEqual(self.cluster.records("old"), old)
+        self.assertEqual(self.cluster.json("keyspace show old")["options"]["max_bytes"], 10)
+
+    def test_a_watch_ends_at_a_snapshot(self):
+        run = self.cluster.run
+        run("keyspace create feed --groups 2")
+        tokens = []
+        for key in "ab":
+            tokens.append(self.cluster.json("export feed feed.jsonl --snapshot")["watch_token"])
+            run(f"put feed {key} v")
+        token = tokens[0]
+        for end, key in ((tokens[1], "a"), ("now", "b")):
+            output = run(f"watch feed --from {token} --until {end} -o json").stdout
+            *changes, last = map(json.loads, output.splitlines())
+            self.assertEqual([change["key"] for change in changes], [key])
+            token = last["token"]
+
+    def test_two_followers_and_keep_leave_whole_chains(self):
+        self.cluster.load("counts", "--groups 1", [{"key": "n", "value": "0"}])
+        self.follow()
+        [first] = self.states()
+        self.follow("--every 500ms --full-every 3s --keep 1 --verify", "second")
+        until("it is removed", lambda: self.cluster.run("increment counts n 1") and first not in self.states())
+        self.cluster.running["second"].terminate()
+        self.assertEqual(self.cluster.running["second"].wait(), 0)
+        self.cluster.run("increment counts n 1")
+        self.await_moment()
+        self.cluster.kill("follower")
+        self.cluster.run(f"backup verify {self.series}")
+        self.assertEqual(self.restored("counts"), self.cluster.records("counts"))
+
+
+class FollowerFaults(WithCluster):
+    def test_outages_keep_the_chain_and_a_lost_history_or_cluster_begins_a_new_one(self):
+        run = self.cluster.run
+        self.cluster.load("orders", "--groups 1 --history-bytes 1", noise(10, 10))
+        self.follow()
+
+        def flood():
+            """Writes more than the log holds, and waits until a cut without renewals protects nothing."""
+            run("bench orders --records 300 --value-size 50000 --workload C --duration 100ms")
+            time.sleep(130)
+
+        for processes, name, during in ((self.cluster, "etcd", lambda: time.sleep(15)), (self.storage, "weed", flood)):
+            processes.kill(name)
+            run(f"put orders {name} down")
+            during()
+            processes.start(name)
+            self.await_moment()
+            self.assertEqual(len(self.states()), 1)
+
+        self.cluster.kill("follower")
+        flood()
+        self.follow()
+        self.assertEqual(len(self.states()), 2)
+        self.assertIn("gap of", run(f"backup list {self.series}").stdout.splitlines()[-2])
+        records, before = self.cluster.records("orders"), self.await_moment()
+
+        self.cluster.destroy()
+        self.cluster = self.new_cluster("second")
+        self.cluster.run("keyspace create orders --groups 1")
+        self.follow()
+        self.assertEqual(len(self.states()), 3)
+        self.assertIn("several clusters", self.cluster.run(f"backup restore {self.series}", 2).stderr)
+        self.assertTrue(self.restored("orders", f"--at {before}") == records)
 
 
 class Faults(WithCluster):
@@ -374,6 +506,29 @@ class Rates(WithCluster):
                 print(f"{keyspace:10}{command:10}{seconds:7.1f}{rate:8.1f}{keys / seconds:10.0f}{memory:15}")
             for name in (keyspace, "copy"):
                 self.cluster.run(f"keyspace drop {name} --yes")
+
+    def test_rates_of_a_follower(self):
+        """Overwrites 100 MB beside a follower, and destroys the cluster. Prints the costs and the loss."""
+        keys = int(100_000 * float(os.environ.get("SCALE", "1")))
+        self.cluster.load("data", "--groups 8 --max-groups 8", noise(keys, 1000))
+        folder = self.folder / "series"
+        folder.mkdir()
+        self.series = f"{folder}/"
+        before = self.follow("")
+        self.cluster.run("import data records.jsonl")
+        self.await_moment()
+        stored = sum(file.stat().st_size for file in folder.glob("*/increments/*"))
+        print(f"\nthe increments have {stored / keys / 1011:.3f} times the size of the changes")
+
+        end = time.time() + 19
+        while (last := time.time()) < end:
+            self.cluster.run(f"put data clock {last}")
+        for name, flags in (("full", f"--at {before}"), ("chain", "")):
+            self.cluster.destroy()
+            self.cluster = self.new_cluster(name)
+            seconds, memory = self.measure(f"backup restore {self.series} {flags}")
+            print(f"restore ({name}): {seconds:.1f} s, {memory} MiB")
+        print(f"lost writes: the last {last - float(self.cluster.run('get data clock').stdout):.1f} s")
 
     def measure(self, arguments):
         """Returns the duration of a command, and its peak memory in MiB."""

@@ -18,6 +18,7 @@ mod metadata_outage;
 mod mode_cycle;
 mod pipeline;
 mod placement;
+mod quota;
 mod ranges;
 mod read_levels;
 mod reused_keys;

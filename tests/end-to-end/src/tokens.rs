@@ -2,6 +2,7 @@
 //! termination of open streams.
 
 mod backups;
+mod quota;
 mod read_locks;
 mod status;
 mod streams;

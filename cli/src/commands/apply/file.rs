@@ -1,19 +1,18 @@
 //! Reads and validates the file of `fulcrum apply`.
 
-use crate::args::KeyspaceOptionArgs;
-use crate::commands::keyspace;
+use crate::args::{set_option, show_option};
 use crate::exit::{CliError, OrFail};
-use fulcrum_cluster::keyspace::validate_name;
+use fulcrum_cluster::keyspace::{OPTIONS, validate_name};
 use fulcrum_cluster::{KeyspaceOptions, KeyspaceSpec};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
-    keyspaces: BTreeMap<String, KeyspaceOptionArgs>,
+    keyspaces: BTreeMap<String, BTreeMap<String, Value>>,
 }
 
 /// One keyspace of the file.
@@ -24,31 +23,17 @@ pub(super) struct Declaration {
     pub spec: KeyspaceSpec,
     /// The options of a new keyspace: `spec` with the defaults.
     pub options: KeyspaceOptions,
-    /// `spec` by the names of the options. An omitted option is null.
-    by_name: Value,
 }
 
 impl Declaration {
     /// Whether the file sets this option.
-    pub fn sets(&self, option: &str) -> bool {
-        !self.by_name[option].is_null()
+    pub fn sets(&self, name: &str) -> bool {
+        OPTIONS.iter().any(|option| option.name == name && show_option(&self.spec, option).is_some())
     }
 
     /// The part of `spec` that `fulcrum keyspace alter` accepts.
     pub fn alteration(&self) -> KeyspaceSpec {
-        let spec = self.spec.clone();
-        KeyspaceSpec {
-            mode: spec.mode,
-            replication_factor: spec.replication_factor,
-            default_level: spec.default_level,
-            min_in_sync: spec.min_in_sync,
-            wait_after_restart: spec.wait_after_restart,
-            primary_zone: spec.primary_zone,
-            max_groups: spec.max_groups,
-            history: spec.history,
-            history_bytes: spec.history_bytes,
-            ..KeyspaceSpec::default()
-        }
+        self.spec.clone().changeable()
     }
 }
 
@@ -71,11 +56,30 @@ pub(super) fn parse(text: &str) -> Result<Vec<Declaration>, String> {
     };
 
     let mut declarations = Vec::new();
-    for (name, args) in file.keyspaces {
+    for (name, values) in file.keyspaces {
         validate_name(&name).map_err(|error| error.to_string())?;
-        let spec = keyspace::spec(&args);
+        let spec = parse_options(values).map_err(|why| format!("keyspace '{name}': {why}"))?;
         let options = spec.resolve().map_err(|error| format!("keyspace '{name}': {error}"))?;
-        declarations.push(Declaration { name, spec, options, by_name: json!(args) });
+        declarations.push(Declaration { name, spec, options });
     }
     Ok(declarations)
+}
+
+/// Reads each value by the rules of its flag. A null omits the option.
+fn parse_options(values: BTreeMap<String, Value>) -> Result<KeyspaceSpec, String> {
+    let mut spec = KeyspaceSpec::default();
+    for (name, value) in values {
+        let Some(option) = OPTIONS.iter().find(|option| option.name == name) else {
+            let known = Vec::from_iter(OPTIONS.iter().map(|option| option.name)).join("`, `");
+            return Err(format!("unknown field `{name}`, expected one of `{known}`"));
+        };
+
+        let text = match value {
+            Value::Null => continue,
+            Value::String(text) => text,
+            other => other.to_string(),
+        };
+        set_option(&mut spec, option, &text).map_err(|why| format!("{name}: {why}"))?;
+    }
+    Ok(spec)
 }

@@ -15,7 +15,7 @@
 use super::{SortKey, blocking, sort_key, sorted_pages};
 use crate::backup::KeyValueRecord;
 use crate::backup::manifest::KeyspaceEntry;
-use crate::backup::reader::GroupRecords;
+use crate::backup::reader::{GroupRecords, MergedRecords};
 use crate::backup::storage::Directory;
 use crate::exit::CliError;
 use crate::key::show_key;
@@ -27,7 +27,6 @@ use fulcrum_types::Version;
 use futures::{Stream, TryStreamExt, stream};
 use serde::Serialize;
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 
 /// Maximum number of differences that are listed individually.
 const LISTED_MAX: usize = 20;
@@ -133,7 +132,7 @@ pub(super) async fn compare(
 
     let groups = GroupRecords::of_keyspace(directory, entry);
     let merged = blocking(|| MergedRecords::open(groups)).await.map_err(damaged)?;
-    let mut merged = std::pin::pin!(merged.into_stream());
+    let mut merged = std::pin::pin!(into_stream(merged));
     let pages = sorted_pages(keyspace).inspect_ok(|rows| progress.add(rows.len() as u64));
     let pages = pages.map_ok(|rows| stream::iter(rows.into_iter().map(Ok)));
     let mut rows = std::pin::pin!(pages.try_flatten());
@@ -191,60 +190,26 @@ fn order_of_heads(record: Option<&KeyValueRecord>, row: Option<&Row>, has_siblin
     }
 }
 
-/// Merges the records of all groups of a keyspace in key order.
-struct MergedRecords {
-    groups: Vec<GroupRecords>,
-    /// The next record of each group by its key, with the group's position in `groups`.
-    heads: BTreeMap<Bytes, (usize, KeyValueRecord)>,
+fn next_batch(merged: &mut MergedRecords) -> Result<Vec<KeyValueRecord>, String> {
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    while bytes < BATCH_BYTES {
+        let Some((_, record)) = merged.next_record()? else { break };
+        bytes += record.bytes();
+        batch.push(record);
+    }
+    Ok(batch)
 }
 
-impl MergedRecords {
-    fn open(groups: Vec<GroupRecords>) -> Result<Self, String> {
-        let mut merged = MergedRecords { groups, heads: BTreeMap::new() };
-        for number in 0..merged.groups.len() {
-            merged.advance(number)?;
-        }
-        Ok(merged)
-    }
-
-    /// Moves the next record of a group to `heads`.
-    fn advance(&mut self, number: usize) -> Result<(), String> {
-        let Some(head) = self.groups[number].next_record()? else { return Ok(()) };
-        match self.heads.insert(head.key.clone(), (number, head)) {
-            None => Ok(()),
-            Some((_, other)) => Err(format!("two groups of the backup contain the key '{}'", show_key(&other.key))),
-        }
-    }
-
-    fn next(&mut self) -> Result<Option<KeyValueRecord>, String> {
-        let Some((_, (number, record))) = self.heads.pop_first() else {
-            return Ok(None);
-        };
-        self.advance(number)?;
-        Ok(Some(record))
-    }
-
-    fn next_batch(&mut self) -> Result<Vec<KeyValueRecord>, String> {
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        while bytes < BATCH_BYTES {
-            let Some(record) = self.next()? else { break };
-            bytes += record.bytes();
-            batch.push(record);
-        }
-        Ok(batch)
-    }
-
-    /// Returns the records. Another thread reads them, because the storage blocks.
-    fn into_stream(self) -> impl Stream<Item = Result<KeyValueRecord, String>> {
-        let batches = stream::try_unfold(self, |mut merged| {
-            blocking(move || -> Result<_, String> {
-                let batch = merged.next_batch()?;
-                if batch.is_empty() { Ok(None) } else { Ok(Some((batch, merged))) }
-            })
-        });
-        batches.map_ok(|batch| stream::iter(batch.into_iter().map(Ok))).try_flatten()
-    }
+/// Returns the records. Another thread reads them, because the storage blocks.
+fn into_stream(merged: MergedRecords) -> impl Stream<Item = Result<KeyValueRecord, String>> {
+    let batches = stream::try_unfold(merged, |mut merged| {
+        blocking(move || -> Result<_, String> {
+            let batch = next_batch(&mut merged)?;
+            if batch.is_empty() { Ok(None) } else { Ok(Some((batch, merged))) }
+        })
+    });
+    batches.map_ok(|batch| stream::iter(batch.into_iter().map(Ok))).try_flatten()
 }
 
 #[cfg(all(test, target_os = "linux"))]
@@ -285,10 +250,10 @@ mod tests {
         }
         let mut merged = MergedRecords::open(groups).unwrap();
         for number in 0..KEYS {
-            let record = merged.next().unwrap().expect("the merge returns every key");
+            let (_, record) = merged.next_record().unwrap().expect("the merge returns every key");
             assert_eq!(record.key, format!("key {number:04}"));
             assert!(open_in(&folder) <= 1, "{} files are open", open_in(&folder));
         }
-        assert_eq!(merged.next(), Ok(None));
+        assert_eq!(merged.next_record(), Ok(None));
     }
 }

@@ -47,7 +47,14 @@ pub(super) async fn prune(
     let directory = directory.clone();
     let newest = newest.clone();
     let announce = |name: &str| show_plan(format!("remove the old backup {name}"));
-    let report = blocking(move || series::prune(&directory, &newest, keep, announce)).await;
+
+    // The full backups after gaps must not shorten the time that a follower's series covers.
+    let period_ms = args.follow.then(|| (args.full_every.as_millis() as u64).saturating_mul(keep - 1));
+    let report = blocking(move || {
+        let recent = period_ms.map_or(Ok(0), |period_ms| series::count_since(&directory, &newest, period_ms))?;
+        series::prune(&directory, &newest, keep.max(recent), announce)
+    })
+    .await;
     let report = report.map_err(|error| CliError::file(what, error))?;
 
     for (name, reason) in &report.ignored {

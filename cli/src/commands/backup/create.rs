@@ -11,10 +11,12 @@
 
 mod copier;
 mod cut_guard;
+mod follower;
+mod increments;
 
 use super::{blocking, conclude, open, page_deadline, summary};
 use crate::args::BackupCreateArgs;
-use crate::backup::manifest::{FORMAT, GroupEntry, KeyspaceEntry};
+use crate::backup::manifest::{FORMAT, FollowerEntry, GroupEntry, KeyspaceEntry};
 use crate::backup::storage::Directory;
 use crate::backup::writer::BackupWriter;
 use crate::backup::{Manifest, series};
@@ -23,12 +25,13 @@ use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{number_of, span};
 use crate::stop_signals::StopSignals;
 use crate::timers::{ABANDON_TIMEOUT, CLEANUP_TIMEOUT};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use copier::CutCopier;
 use cut_guard::CutGuard;
-use fulcrum_client::{Client, Error, KeyspaceInfo, RequestError, v1};
+use fulcrum_client::{Client, Cut, Error, KeyspaceInfo, RequestError, v1};
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_os::entropy::random_u64;
-use fulcrum_types::{ErrorAction, Mode, Now};
+use fulcrum_types::{CutRetention, ErrorAction, Mode, Now};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -57,19 +60,26 @@ const LEADERLESS_RECEIPT: &str = "not of one moment: each key was read from read
 pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
     // A trailing slash names a series: a directory in which each backup is named after its start time.
     let is_series = args.directory.as_os_str().as_encoded_bytes().ends_with(b"/");
-    if args.keep.is_some() && !is_series {
-        let failure = CliError::usage("cannot use --keep", "it applies only to backups that are named after the time");
+    if (args.keep.is_some() || args.follow) && !is_series {
+        let what = if args.follow { "cannot use --follow" } else { "cannot use --keep" };
+        let failure = CliError::usage(what, "it applies only to backups that are named after the time");
         return Err(failure.remedy(format!("end the directory with a slash: {}/", args.directory.display())));
     }
 
     let location = open(&args.directory)?;
+    let _size_limit_handler = handle_file_size_limit()?;
+    if args.follow {
+        return follower::run(context, args, location).await;
+    }
+
     let began = SystemClock.now();
     let directory = if is_series { location.child(&series::name_at(began.wall_ms)) } else { location.clone() };
 
     let mut signals = StopSignals::listen()?;
-    let _size_limit_handler = handle_file_size_limit()?;
+
     let parent = if is_series { Some(location.clone()) } else { None };
-    let (client, manifest) = write_backup(context, args, parent, &directory, began, &mut signals).await?;
+    let WrittenBackup { client, manifest, .. } =
+        write_backup(context, args, parent, &directory, began, &mut signals).await?;
     let took = SystemClock.now().mono.since(began.mono);
 
     // From here on, an interruption leaves a complete backup.
@@ -115,6 +125,13 @@ fn result_text(
     text
 }
 
+struct WrittenBackup {
+    client: Client,
+    manifest: Manifest,
+    /// A follower holds the cut, so that the groups keep the changes after it.
+    cut_guard: Option<CutGuard>,
+}
+
 /// Writes a complete backup, or removes what it has written. `parent` is the series of the backup, if it has one.
 async fn write_backup(
     context: &Context,
@@ -123,13 +140,14 @@ async fn write_backup(
     directory: &Directory,
     began: Now,
     signals: &mut StopSignals,
-) -> Result<(Client, Manifest), CliError> {
+) -> Result<WrittenBackup, CliError> {
     let what = format!("cannot create the backup {directory}");
 
     // Reserve the directory. From then on, every failure must remove it again.
     let destination = directory.clone();
     let reserve = move || -> io::Result<BackupWriter> {
         if let Some(parent) = &parent {
+            parent.create()?;
             series::check_is_no_backup(parent)?;
         }
         BackupWriter::create(&destination)
@@ -200,12 +218,12 @@ async fn write_with_retries(
     writer: &BackupWriter,
     begun_at_ms: u64,
     background: &BackgroundTasks,
-) -> Result<(Client, Manifest), CliError> {
+) -> Result<WrittenBackup, CliError> {
     let client = context.client().await?;
 
     // Files of different cuts must not mix, so each further attempt starts with an empty directory.
     let mut attempts = 1;
-    let manifest = loop {
+    let (manifest, cut_guard) = loop {
         match copy_new_cut(context, &client, args, writer.directory(), begun_at_ms, background).await {
             Err(BackupError::Temporary(failure)) if attempts < ATTEMPTS_MAX => {
                 note(format!("{failure}\nrestarting the backup with a new cut"));
@@ -217,14 +235,15 @@ async fn write_with_retries(
                 tokio::time::sleep(retry_pause(random_u64())).await;
             }
             Err(BackupError::Temporary(failure) | BackupError::Permanent(failure)) => return Err(failure),
-            Ok(manifest) => break manifest,
+            Ok((manifest, cut_guard)) => break (manifest, args.follow.then_some(cut_guard)),
         }
     };
 
     // The manifest comes last, because it lists the files with their checksums.
     let writer = writer.clone();
     let completed = background.write(move || writer.complete(&manifest).map(|()| manifest)).await;
-    Ok((client, completed.map_err(|error| storage_error("cannot write the manifest", &error))?))
+    let manifest = completed.map_err(|error| storage_error("cannot write the manifest", &error))?;
+    Ok(WrittenBackup { client, manifest, cut_guard })
 }
 
 /// Returns the pause before another attempt. It is random, so that backups that blocked each other do not collide
@@ -302,18 +321,13 @@ async fn copy_new_cut(
     directory: &Directory,
     begun_at_ms: u64,
     background: &BackgroundTasks,
-) -> Result<Manifest, BackupError> {
+) -> Result<(Manifest, CutGuard), BackupError> {
     let mut cut_guard = CutGuard::new(client, background);
-    let cut = cut_guard.begin(&args.keyspace).await?;
-
-    // Only a backup of all keyspaces contains the tokens and the placement settings.
+    let retention = if args.follow { CutRetention::StateAndHistory } else { CutRetention::State };
+    let cut = &cut_guard.begin(&selected_names(client, args).await?, retention).await?;
+    let moment_ms = moment_of(cut);
     let all_keyspaces = args.keyspace.is_empty();
-    let metadata = client.admin().backup_metadata().await;
-    let mut metadata =
-        metadata.map_err(|error| BackupError::classify("cannot read the tokens and settings", &error))?;
-    if !all_keyspaces {
-        metadata = v1::BackupMetadata { instance: metadata.instance, ..Default::default() };
-    }
+    let metadata = read_metadata(client, all_keyspaces).await?;
 
     // Copy one keyspace after another. A dropped keyspace is an error only if the command has named it.
     let mut copier = CutCopier::new(cut, directory, background, args.rate, page_deadline(context));
@@ -331,18 +345,57 @@ async fn copy_new_cut(
         return Err(dropped_error("all keyspaces were dropped before they were saved"));
     }
 
-    Ok(Manifest {
+    let follower = FollowerEntry {
+        token: BASE64_STANDARD.encode(cut.token()),
+        every_ms: args.every.as_millis() as u64,
+        selection: args.keyspace.iter().cloned().collect(),
+    };
+    let manifest = Manifest {
         format: FORMAT,
         fulcrum: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: cut.cluster_id.clone(),
         map_version: cut.map_version.0,
         cut: cut.name(),
         begun_at_ms,
+        moment_ms,
+        follower: args.follow.then_some(follower),
         ended_at_ms: SystemClock.now().wall_ms,
         all_keyspaces,
         metadata,
         keyspaces,
-    })
+    };
+    Ok((manifest, cut_guard))
+}
+
+/// Returns the names of `--keyspace`. For a follower, a dropped keyspace must not stop the backups of the others.
+async fn selected_names(client: &Client, args: &BackupCreateArgs) -> Result<Vec<String>, CliError> {
+    let mut names = args.keyspace.clone();
+    if args.follow && names.len() > 1 {
+        let listed = client.admin().list_keyspaces().await.or_fail("cannot list the keyspaces")?;
+        names.retain(|name| listed.iter().any(|keyspace| keyspace.name == *name && !keyspace.dropping));
+    }
+    // An empty list would select all keyspaces.
+    Ok(if names.is_empty() { args.keyspace.clone() } else { names })
+}
+
+/// Only a backup of all keyspaces contains the tokens and the placement settings.
+async fn read_metadata(client: &Client, all_keyspaces: bool) -> Result<v1::BackupMetadata, BackupError> {
+    let metadata = client.admin().backup_metadata().await;
+    let metadata = metadata.map_err(|error| BackupError::classify("cannot read the tokens and settings", &error))?;
+    Ok(if all_keyspaces { metadata } else { v1::BackupMetadata { instance: metadata.instance, ..Default::default() } })
+}
+
+/// Returns the time of a cut that has just been made.
+fn moment_of(cut: &Cut) -> u64 {
+    moment_at(SystemClock.now().wall_ms, cut.groups.iter().map(|group| group.time_ms).max())
+}
+
+/// The groups' time can lag slightly, so only the wall clock proves that a write began after the cut. Their time never
+/// goes back, and limits the effect of a wrong clock.
+fn moment_at(wall_ms: u64, groups_ms: Option<u64>) -> u64 {
+    const LAG_MAX_MS: u64 = 10_000;
+    let groups_ms = groups_ms.unwrap_or(wall_ms);
+    (wall_ms + 1).clamp(groups_ms, groups_ms.saturating_add(LAG_MAX_MS))
 }
 
 /// Describes a saved keyspace for the manifest.
@@ -371,6 +424,12 @@ fn dropped_error(why: &str) -> BackupError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_moment_follows_its_cut_whatever_the_clock_shows() {
+        let moments = [0, 50_400, 9_000_000].map(|wall_ms| moment_at(wall_ms, Some(50_000)));
+        assert_eq!(moments, [50_000, 50_401, 60_000]);
+    }
 
     #[test]
     fn pauses_are_random_and_bounded() {

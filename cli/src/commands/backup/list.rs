@@ -1,20 +1,23 @@
 //! `fulcrum backup list`: shows the backups in a directory. Needs no cluster, and reads no data files.
 
-use super::{blocking, open};
+use super::{blocking, open, warn_of_modes};
 use crate::args::BackupListArgs;
+use crate::backup::chain::{Chain, Span};
 use crate::backup::check::ProblemKind;
-use crate::backup::storage::Directory;
-use crate::backup::{Manifest, series};
+use crate::backup::series;
+use crate::backup::series::show_time;
+use crate::backup::storage::{Directory, in_parallel};
 use crate::context::{CommandResult, Context};
 use crate::exit::CliError;
-use crate::render::{Table, bytes, count, visible};
+use crate::render::{Table, bytes, count, span, visible};
 use serde::Serialize;
 use std::io;
+use std::time::Duration;
 
 /// The list shows this many characters of a cluster instance.
 const INSTANCE_CHARS: usize = 8;
 
-/// A line of the list. Only a complete backup has the last three fields.
+/// A line of the list. Only a complete backup has more than a name and a state.
 #[derive(Serialize)]
 struct ListedBackup {
     name: String,
@@ -22,6 +25,9 @@ struct ListedBackup {
     cluster: Option<String>,
     keys: Option<u64>,
     size: Option<u64>,
+    spans: Vec<Span>,
+    #[serde(skip)]
+    is_followed: bool,
 }
 
 /// Lists the backups, ordered by name.
@@ -41,16 +47,54 @@ pub async fn run(context: &Context, args: &BackupListArgs) -> CommandResult {
         ]);
     }
 
-    let text = if table.is_empty() { "no backups\n".to_owned() } else { table.render(context.paint) };
+    let mut text = if table.is_empty() { "no backups\n".to_owned() } else { table.render(context.paint) };
+    if backups.iter().any(|backup| backup.is_followed) {
+        let mut usable = Vec::from_iter(backups.iter().filter(|backup| !backup.spans.is_empty()));
+        usable.sort_by_key(|backup| &backup.cluster);
+        for of_cluster in usable.chunk_by(|a, b| a.cluster == b.cluster) {
+            text += &format!("\n{}", span_table(of_cluster).render(context.paint));
+        }
+    }
     context.show(backups, text)
+}
+
+/// Lists the spans of backups in the order of time, and the gaps between them.
+fn span_table(backups: &[&ListedBackup]) -> Table {
+    let mut spans = Vec::from_iter(backups.iter().flat_map(|backup| backup.spans.iter().map(|at| (at, &backup.name))));
+    spans.sort_unstable();
+
+    let mut table = Table::new(&[]).whole("from").whole("to").whole("restorable from");
+    let mut covered_ms = None;
+    for (&Span { from_ms, to_ms }, name) in spans {
+        if let Some(end_ms) = covered_ms.filter(|end_ms| *end_ms < from_ms) {
+            let gap = format!("(gap of {})", span(Duration::from_millis(from_ms - end_ms)));
+            table.row([show_time(end_ms), show_time(from_ms), gap]);
+        }
+        table.row([show_time(from_ms), show_time(to_ms), visible(name.as_bytes())]);
+        covered_ms = covered_ms.max(Some(to_ms));
+    }
+    table
 }
 
 /// Describes each subdirectory that holds a backup, complete or not.
 fn list_backups(directory: &Directory) -> io::Result<Vec<ListedBackup>> {
+    let names = series::names(directory)?;
+    let chains = in_parallel(&names, |name| {
+        let chain = Chain::open(&directory.child(name))?;
+        chain.backup.first_problem_of_listing().map_or(Ok(chain), Err)
+    });
+
     let mut backups = Vec::new();
-    for name in series::names(directory)? {
-        let backup = match series::manifest_if_complete(&directory.child(&name)) {
-            Ok(manifest) => ListedBackup::complete(name, &manifest),
+    let mut followed = Vec::new();
+    for (name, chain) in names.iter().cloned().zip(chains) {
+        let backup = match chain {
+            Ok(chain) => {
+                let backup = ListedBackup::complete(name, &chain);
+                if backup.is_followed {
+                    followed.extend(chain.backup.manifest.keyspaces);
+                }
+                backup
+            }
             Err(problem) => match problem.kind {
                 ProblemKind::Absent => continue,
                 ProblemKind::Unfinished => ListedBackup::unusable(name, "unfinished"),
@@ -60,23 +104,27 @@ fn list_backups(directory: &Directory) -> io::Result<Vec<ListedBackup>> {
         };
         backups.push(backup);
     }
+    warn_of_modes(&followed);
     Ok(backups)
 }
 
 impl ListedBackup {
-    fn complete(name: String, manifest: &Manifest) -> Self {
+    fn complete(name: String, chain: &Chain) -> Self {
+        let manifest = &chain.backup.manifest;
         let instance: String = manifest.metadata.instance.chars().take(INSTANCE_CHARS).collect();
         let cluster = format!("{} {instance}", manifest.cluster_id).trim_end().to_owned();
         Self {
             name,
-            state: "complete",
+            state: if chain.is_broken() { "lacks increments" } else { "complete" },
             cluster: Some(cluster),
             keys: Some(manifest.keys()),
-            size: Some(manifest.size()),
+            size: Some(manifest.size().saturating_add(chain.increment_bytes())),
+            spans: chain.spans(),
+            is_followed: manifest.follower.is_some(),
         }
     }
 
     fn unusable(name: String, state: &'static str) -> Self {
-        Self { name, state, cluster: None, keys: None, size: None }
+        Self { name, state, cluster: None, keys: None, size: None, spans: Vec::new(), is_followed: false }
     }
 }

@@ -20,7 +20,7 @@ use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::LoadedValues;
 use crate::outage::retry;
 use crate::render::{count, number_of};
-use fulcrum_client::{Admin, Client, Error, Keyspace, Range, Session};
+use fulcrum_client::{Admin, Client, Error, Keyspace, KeyspaceSpec, Range, Session};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_types::{Level, RequestError};
 use futures::TryStreamExt;
@@ -127,10 +127,29 @@ impl Target<'_> {
         let Action::Create = self.action else { return Ok(()) };
         let name = self.keyspace.name();
         let mut spec = self.entry.spec(args.groups, args.replication_factor);
+        if self.exceeded_quota().is_some() {
+            spec.max_bytes = None;
+        }
         if let Some(zone) = spec.primary_zone.take() {
             spec.primary_zone = known_zone(admin, name, zone).await?;
         }
         admin.create_keyspace(name, spec).await.map(drop).or_fail(format!("cannot create keyspace '{name}'"))
+    }
+
+    /// The saved quota, if it would reject the last records or the progress.
+    fn exceeded_quota(&self) -> Option<u64> {
+        const PROGRESS_BYTES: u64 = 1024;
+        self.entry.settings.max_bytes.filter(|quota| self.entry.bytes.saturating_add(PROGRESS_BYTES) > *quota)
+    }
+
+    /// Sets the quota that [`Self::create`] has omitted.
+    pub(super) async fn set_exceeded_quota(&self, admin: &Admin) -> Result<(), Error> {
+        let was_omitted = matches!(self.action, Action::Create) || self.options.quota().is_none();
+        if let (true, max_bytes @ Some(_)) = (was_omitted && !self.overwrites(), self.exceeded_quota()) {
+            let spec = KeyspaceSpec { max_bytes, ..KeyspaceSpec::default() };
+            retry(|| admin.alter_keyspace(self.keyspace.name(), spec.clone())).await?;
+        }
+        Ok(())
     }
 
     /// Data is overwritten only with `--over-existing`, and only if the command names its keyspace. The name may be
@@ -195,7 +214,7 @@ fn selects_all(args: &BackupRestoreArgs) -> bool {
 }
 
 /// Selects the keyspaces to restore, with their new names.
-fn select_keyspaces<'a>(
+pub(super) fn select_keyspaces<'a>(
     manifest: &'a Manifest,
     args: &BackupRestoreArgs,
 ) -> Result<Vec<(&'a KeyspaceEntry, String)>, CliError> {
@@ -203,7 +222,10 @@ fn select_keyspaces<'a>(
     let saved: Vec<&str> = manifest.keyspaces.iter().map(|entry| entry.name.as_str()).collect();
     for name in args.keyspace.iter().chain(args.renamed.iter().map(|(old, _)| old)) {
         if !saved.contains(&name.as_str()) {
-            let why = format!("the backup contains {}", saved.join(", "));
+            let mut why = format!("the backup contains {}", saved.join(", "));
+            if manifest.follower.is_some() {
+                why += "; a dropped keyspace needs --at with a time before its drop";
+            }
             return Err(CliError::usage(format!("keyspace '{name}' is not in the backup"), why));
         }
     }

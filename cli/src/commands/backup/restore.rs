@@ -12,15 +12,17 @@
 mod last_batches;
 mod records;
 mod report;
+mod source;
 
 use super::compare::compare;
 use super::plan::{self, Action, Target};
 use super::progress::Progress;
 use super::verify::check_backup;
-use super::{blocking, open, rejection, versions};
+use super::{blocking, open, versions, warn_of_modes};
 use crate::args::BackupRestoreArgs;
+use crate::backup::Manifest;
+use crate::backup::series::show_time;
 use crate::backup::storage::Directory;
-use crate::backup::{Backup, Manifest};
 use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::LoadResult;
@@ -34,7 +36,8 @@ use last_batches::LastBatches;
 use records::{Omitted, write_records};
 use report::{RestoreResult, fail_on_differences, print_result, print_summaries};
 use serde_json::{Value, json};
-use std::cell::Cell;
+use source::Source;
+use std::cell::{Cell, OnceCell};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -53,9 +56,19 @@ struct Interruption {
     stop: CancellationToken,
     /// The writes that may still end after a signal.
     writes: TaskTracker,
+    /// How to continue, if the same command could select another moment.
+    repeat: OnceCell<String>,
 }
 
 impl Interruption {
+    /// Adds the moment to the remedy [`CONTINUE`].
+    fn adapt(&self, mut failure: CliError) -> CliError {
+        if let (Some(remedy), Some(repeat)) = (&mut failure.remedy, self.repeat.get()) {
+            *remedy = remedy.replace("repeat the same command", repeat);
+        }
+        failure
+    }
+
     /// Waits for a signal, and then until the stored position covers every written record. A continued restore
     /// could otherwise not tell which keys of the last batches clients have deleted.
     async fn wait(&self, mut signals: StopSignals) {
@@ -79,22 +92,67 @@ impl Interruption {
 pub async fn run(context: &Context, args: &BackupRestoreArgs) -> CommandResult {
     let signals = StopSignals::listen()?;
     let interruption = Interruption::default();
+    let restoring = plan_and_restore(context, args, &interruption);
     tokio::select! {
-        ended = plan_and_restore(context, args, &interruption) => return ended,
+        ended = restoring => return ended.map_err(|failure| interruption.adapt(failure)),
         () = interruption.wait(signals) => {}
     }
 
     let has_begun = interruption.has_begun.get();
     let state = if has_begun { "its keyspaces may be only partly restored" } else { "nothing was written" };
     let why = format!("the command was interrupted, and {state}");
-    Err(CliError::interrupted("the restore is not complete", why).remedy(CONTINUE))
+    Err(interruption.adapt(CliError::interrupted("the restore is not complete", why).remedy(CONTINUE)))
+}
+
+/// The files that a restore reads.
+struct RestoreInput {
+    directory: Directory,
+    manifest: Manifest,
+    moment: String,
+    /// Whether every byte has been checked.
+    is_checked: bool,
+    /// Whether the names and sizes of the files are right.
+    is_complete: bool,
+}
+
+/// Finds the moment, prints it, and merges its increments.
+async fn open_input(
+    context: &Context,
+    args: &BackupRestoreArgs,
+    interruption: &Interruption,
+) -> Result<RestoreInput, CliError> {
+    let location = open(&args.directory)?;
+    let at_ms = args.at;
+    let source = blocking(move || Source::find(&location, at_ms)).await?;
+
+    let directory = source.chain.backup.directory.clone();
+    let manifest = source.manifest();
+    let moment = show_time(source.moment.time_ms);
+    if manifest.follower.is_some() || at_ms.is_some() {
+        source.show(at_ms);
+        warn_of_modes(plan::select_keyspaces(&manifest, args)?.into_iter().map(|(entry, _)| entry));
+    }
+    if manifest.follower.is_some() && source.chain.last_moment(u64::MAX) == Some(source.moment) {
+        let repeat = interruption.repeat.get_or_init(|| format!("repeat the command with --at {moment}"));
+        note(format!("a follower can add newer moments; after an interruption, {repeat}"));
+    }
+    if !source.has_increments() {
+        let is_complete = source.chain.backup.first_problem_of_listing().is_none();
+        return Ok(RestoreInput { directory, manifest, moment, is_checked: false, is_complete });
+    }
+
+    // The merge can take minutes, so mistakes in the arguments come first.
+    let targets = plan::make(context, &context.client().await?, args, &manifest).await?;
+    let keyspaces = targets.iter().map(|target| target.entry.id).collect();
+    check_backup(&directory).await?;
+    let (directory, manifest) = blocking(move || source.merge(&keyspaces)).await?;
+    Ok(RestoreInput { directory, manifest, moment, is_checked: true, is_complete: true })
 }
 
 async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interruption: &Interruption) -> CommandResult {
-    let directory = open(&args.directory)?;
-    let source = directory.clone();
-    let backup = blocking(move || Backup::open(&source)).await.map_err(|problem| rejection(&directory, &[problem]))?;
-    let manifest = &backup.manifest;
+    let RestoreInput { directory, manifest, moment, is_checked, is_complete } =
+        open_input(context, args, interruption).await?;
+    let manifest = &manifest;
 
     let client = context.client().await?;
     let mut targets = plan::make(context, &client, args, manifest).await?;
@@ -105,12 +163,14 @@ async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interrupt
         show_plan(format!("overwrite the placement settings, and add {tokens}, even if revoked since the backup"));
     }
     if args.dry_run {
-        return context.show(json!({"plan": steps, "metadata": args.metadata}), "nothing was changed\n");
+        let plan = json!({"plan": steps, "metadata": args.metadata, "moment": moment});
+        return context.show(plan, "nothing was changed\n");
     }
     plan::confirm_overwrites(args.yes, &targets, &[]).await?;
 
     // An interrupted restore has checked the backup already, and reading a block checks it again.
-    if !targets.iter().all(Target::is_continued) || backup.first_problem_of_listing().is_some() {
+    let was_checked = is_complete && targets.iter().all(Target::is_continued);
+    if !is_checked && !was_checked {
         check_backup(&directory).await?;
         // The check can take minutes, in which a keyspace can get data.
         let confirmed = std::mem::replace(&mut targets, plan::make(context, &client, args, manifest).await?);
@@ -126,24 +186,29 @@ async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interrupt
     // The progress stays while the tokens are missing, so that a repeated command can continue.
     let mut tokens = None;
     if !args.metadata {
-        remove_progress(&targets).await;
+        finish(&client.admin(), &targets).await?;
     } else if restored.iter().all(|result| result.matches_backup) {
         tokens = Some(restore_metadata(&client.admin(), &manifest.metadata).await?);
-        remove_progress(&targets).await;
+        finish(&client.admin(), &targets).await?;
     } else {
         note("the tokens are not restored; to accept the differences, repeat the command with --no-verify");
     }
 
-    print_result(context, &restored, tokens.as_ref())?;
+    print_result(context, &moment, &restored, tokens.as_ref())?;
     fail_on_differences(&restored)
 }
 
-async fn remove_progress(targets: &[Target<'_>]) {
+/// Sets the remaining quotas, and removes the progress.
+async fn finish(admin: &Admin, targets: &[Target<'_>]) -> Result<(), CliError> {
+    for target in targets {
+        target.set_exceeded_quota(admin).await.map_err(|error| incomplete_error(target, &error))?;
+    }
     for target in targets {
         if let Err(error) = target.progress.remove().await {
             note(format!("warning: '{}' is restored, but still marked as unfinished: {error}", target.keyspace.name()));
         }
     }
+    Ok(())
 }
 
 /// Restores one keyspace after the other. Only an unreachable cluster ends the command early.

@@ -45,6 +45,7 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
         note(&node_problems(status, paint), paint),
         limited(routers::table(status, paint), ROWS_MAX, paint),
         limited(keyspace_table(&groups, paint), ROWS_MAX, paint),
+        limited(super::quotas::table(status, paint), ROWS_MAX, paint),
         limited(group_table(&groups, status, paint), FINDINGS_MAX, paint),
         limited(hot_slots::key_table(status), FINDINGS_MAX, paint),
         section(&routers::client_table(status), paint),

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::{Malformed, v1};
 use fulcrum_os::entropy::random_u64;
-use fulcrum_types::{CutId, GroupId, KeyspaceId, LogPosition, MapVersion};
+use fulcrum_types::{CutId, CutRetention, GroupId, KeyspaceId, LogPosition, MapVersion};
 use std::time::Duration;
 
 /// A consistent cut through all groups. Each transaction is either completely included or completely excluded. Created
@@ -83,7 +83,7 @@ impl Client {
     /// ([`RequestError::Unknown`](fulcrum_types::RequestError::Unknown)), a cut may exist, and the replicas discard it
     /// within 60 s.
     pub async fn cut(&self, keyspaces: &[String]) -> Result<Cut, Error> {
-        self.cut_as(CutId(random_u64()), keyspaces).await
+        self.cut_as(CutId(random_u64()), keyspaces, CutRetention::State).await
     }
 
     /// Same as [`Client::cut`], but the caller supplies the id, which must be random. A caller that gives up or loses
@@ -92,8 +92,13 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::cut`].
-    pub async fn cut_as(&self, id: CutId, keyspaces: &[String]) -> Result<Cut, Error> {
-        let request = v1::BeginCutRequest { keyspaces: keyspaces.to_vec(), id: id.0 };
+    pub async fn cut_as(&self, id: CutId, keyspaces: &[String], retention: CutRetention) -> Result<Cut, Error> {
+        let request = v1::BeginCutRequest {
+            keyspaces: keyspaces.to_vec(),
+            id: id.0,
+            keep_history: retention != CutRetention::State,
+            history_only: retention == CutRetention::History,
+        };
         // Do not retry here: each attempt pauses all groups. The caller that makes the backup limits the number of
         // attempts.
         let inner = &self.inner;
@@ -135,7 +140,15 @@ impl Admin {
     /// # Errors
     /// The metadata store is unavailable.
     pub async fn record_verified_backup(&self, age: Duration) -> Result<(), Error> {
-        self.call(v1::RecordVerifiedRequest { age_ms: millis(age) }).await.map(drop)
+        self.call(v1::RecordVerifiedRequest { age_ms: millis(age), is_restorable_moment: false }).await.map(drop)
+    }
+
+    /// Tells one router the age of the newest moment at which all keyspaces can be restored.
+    ///
+    /// # Errors
+    /// No router can be reached.
+    pub async fn record_restorable_moment(&self, age: Duration) -> Result<(), Error> {
+        self.call(v1::RecordVerifiedRequest { age_ms: millis(age), is_restorable_moment: true }).await.map(drop)
     }
 }
 
@@ -158,6 +171,12 @@ impl Cut {
     #[must_use]
     pub fn name(&self) -> String {
         CutId(self.wire.id).to_string()
+    }
+
+    /// The token with which a watch begins or ends at this cut.
+    #[must_use]
+    pub fn token(&self) -> &Bytes {
+        &self.wire.snapshot
     }
 
     /// Reads one group in key order, starting at `start`.

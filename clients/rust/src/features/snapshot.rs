@@ -52,7 +52,22 @@ impl Client {
     /// # Errors
     /// [`Error::Request`] if a keyspace is unknown or leaderless, or if a group has no primary before the deadline.
     pub async fn snapshot<S: Into<String>>(&self, keyspaces: impl IntoIterator<Item = S>) -> Result<Snapshot, Error> {
-        let request = v1::BeginSnapshotRequest { keyspaces: keyspaces.into_iter().map(Into::into).collect() };
+        self.begin_snapshot(keyspaces.into_iter().map(Into::into).collect(), false).await
+    }
+
+    /// Takes a snapshot after whose end the keyspaces keep a change history, as they do after a watch.
+    ///
+    /// # Errors
+    /// See [`Client::snapshot`].
+    pub async fn snapshot_with_history<S: Into<String>>(
+        &self,
+        keyspaces: impl IntoIterator<Item = S>,
+    ) -> Result<Snapshot, Error> {
+        self.begin_snapshot(keyspaces.into_iter().map(Into::into).collect(), true).await
+    }
+
+    async fn begin_snapshot(&self, keyspaces: Vec<String>, keep_history: bool) -> Result<Snapshot, Error> {
+        let request = v1::BeginSnapshotRequest { keyspaces, keep_history };
         let begun = self.inner.call(&request, self.inner.until(None)).await?;
 
         let keep_every = Duration::from_millis(begun.keep_every_ms.into()).max(KEEP_EVERY_MIN);

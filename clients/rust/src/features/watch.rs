@@ -96,6 +96,9 @@ pub struct Watch {
     keyspace: Keyspace,
     keys: Option<Keys>,
     start: Start,
+    /// The token of the snapshot at which the watch ends, or nothing.
+    end: Bytes,
+    includes_renewals: bool,
     stall_timeout: Duration,
 }
 
@@ -120,7 +123,14 @@ impl Keyspace {
 
 impl Watch {
     fn new(keyspace: Keyspace) -> Self {
-        Self { keyspace, keys: None, start: Start::Now, stall_timeout: WATCH_STALL_TIMEOUT }
+        Self {
+            keyspace,
+            keys: None,
+            start: Start::Now,
+            end: Bytes::new(),
+            includes_renewals: false,
+            stall_timeout: WATCH_STALL_TIMEOUT,
+        }
     }
 
     /// Watches only this key.
@@ -141,9 +151,33 @@ impl Watch {
         self
     }
 
-    /// Reports exactly the changes that a snapshot lacks. The snapshot may end before the watch opens.
-    pub fn after(mut self, snapshot: &Snapshot) -> Self {
-        self.start = Start::Snapshot(snapshot.token().clone());
+    /// Reports exactly the changes that a snapshot lacks. The watch must open within 60 s after the snapshot's end,
+    /// unless that [keeps the history](crate::Client::snapshot_with_history).
+    pub fn after(self, snapshot: &Snapshot) -> Self {
+        self.after_token(snapshot.token().clone())
+    }
+
+    /// Like [`Watch::after`], with the token of a snapshot or of a [`Cut`](crate::Cut).
+    pub fn after_token(mut self, snapshot: Bytes) -> Self {
+        self.start = Start::Snapshot(snapshot);
+        self
+    }
+
+    /// Ends the watch after the changes that a snapshot contains. Its token then continues after that snapshot. The
+    /// watch must start [after](Watch::after) an earlier snapshot, or [from](Watch::from) an earlier token.
+    pub fn until(self, snapshot: &Snapshot) -> Self {
+        self.until_token(snapshot.token().clone())
+    }
+
+    /// Like [`Watch::until`], with the token of a snapshot or of a [`Cut`](crate::Cut).
+    pub fn until_token(mut self, snapshot: Bytes) -> Self {
+        self.end = snapshot;
+        self
+    }
+
+    /// Also reports renewals. Only a watch that ends at a snapshot can do that.
+    pub fn with_renewals(mut self) -> Self {
+        self.includes_renewals = true;
         self
     }
 
@@ -178,10 +212,14 @@ impl Watch {
             stream: None,
             last_progress: None,
             router: None,
+            has_ended: false,
             retries: Retries::for_read(),
         };
 
         let messages = stream::try_unfold(active, |mut active| async move {
+            if active.has_ended {
+                return Ok(None);
+            }
             let events = active.next().await?;
             Ok(Some((events, active)))
         });
@@ -199,11 +237,13 @@ impl Watch {
                 _ => Bytes::new(),
             },
             from: token.map(Into::into),
+            until_snapshot: self.end.clone(),
+            include_renewals: self.includes_renewals,
         }
     }
 }
 
-/// The event stream of a watch. It ends only with an error.
+/// The event stream of a watch. It ends with an error, or [at a snapshot](Watch::until).
 pub struct WatchEvents {
     /// The events of each message. It resumes from the token, so it may be polled only while `ready` is empty.
     messages: BoxStream<'static, Result<Vec<PendingEvent>, Error>>,
@@ -266,6 +306,7 @@ struct ActiveWatch {
     last_contact: Instant,
     /// Whether [`WatchEvent::CurrentComplete`] is still to come.
     is_loading: bool,
+    has_ended: bool,
     /// The progress in the previous message of this stream.
     last_progress: Option<WatchProgress>,
 }
@@ -280,6 +321,7 @@ impl ActiveWatch {
             match self.read().await {
                 Ok(response) => {
                     self.retries.reset();
+                    self.has_ended = response.ended;
                     return self.events_of(response);
                 }
                 Err(failure) => self.recover(failure, was_open).await?,

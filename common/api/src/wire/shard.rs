@@ -160,7 +160,14 @@ mod tests {
             Answer::Rows { rows, next: Some("next".into()) },
             Answer::Objects(vec![object.clone(), Siblings::default()]),
             Answer::ObjectRows { rows: vec![("secret".into(), object)], next: None },
-            Answer::Changes { changes, reached: Cursor::default(), time, polled_at: time, split: None },
+            Answer::Changes {
+                changes,
+                reached: Cursor::default(),
+                time,
+                polled_at: time,
+                split: None,
+                resolved: Vec::new(),
+            },
             Answer::Transaction(TransactionAnswer::Observations(Observations { observed, ranges, met_intents: true })),
         ] {
             let answered = Answered { answer, receipt: receipt() };

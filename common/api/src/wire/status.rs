@@ -49,6 +49,7 @@ pub fn code(error: &RequestError) -> Code {
         RequestError::Overloaded
         | RequestError::Throttled { .. }
         | RequestError::TooManySnapshots { .. }
+        | RequestError::QuotaExceeded { .. }
         | RequestError::DiskFull { .. } => Code::ResourceExhausted,
         RequestError::DeadlineExceeded => Code::DeadlineExceeded,
         RequestError::HistoryLost { .. } => Code::DataLoss,
@@ -157,6 +158,11 @@ fn add_details(wire: &mut v1::Error, error: &RequestError) {
         RequestError::IllegalLevel { level, mode } => {
             wire.level = Some((*level).into());
             wire.mode = v1::Mode::from(*mode).into();
+        }
+        RequestError::QuotaExceeded { keyspace, used_bytes, max_bytes } => {
+            wire.keyspace.clone_from(keyspace);
+            wire.used_bytes = *used_bytes;
+            wire.max_bytes = *max_bytes;
         }
         RequestError::UnknownKeyspace { keyspace } => wire.keyspace.clone_from(keyspace),
         RequestError::Denied { scope, right } => {
@@ -274,6 +280,11 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
         "TRANSACTIONS_PAUSED" => RequestError::TransactionsPaused,
         "SNAPSHOT_LOST" => RequestError::SnapshotLost { group: GroupId(error.group) },
         "DISK_FULL" => RequestError::DiskFull { node: NodeId(error.primary_hint.unwrap_or(0)) },
+        "QUOTA_EXCEEDED" => RequestError::QuotaExceeded {
+            keyspace: error.keyspace,
+            used_bytes: error.used_bytes,
+            max_bytes: error.max_bytes,
+        },
         "TOO_MANY_SNAPSHOTS" => RequestError::TooManySnapshots { group: GroupId(error.group), most: error.have },
         "TRANSACTION_ID_REUSED" => RequestError::TransactionIdReused { id: id() },
         "NO_TRANSACTIONS" => RequestError::NoTransactions {
@@ -400,6 +411,7 @@ mod tests {
             RequestError::ReceiptViolated { reason: reason() },
             RequestError::SnapshotLost { group: GroupId(4) },
             RequestError::DiskFull { node: NodeId(2) },
+            RequestError::QuotaExceeded { keyspace: "orders".into(), used_bytes: 11, max_bytes: 10 },
             RequestError::TooManySnapshots { group: GroupId(4), most: 4 },
             RequestError::TransactionIdReused { id },
             RequestError::IdempotencyKeyReused,

@@ -77,6 +77,9 @@ impl From<Change> for v1::Change {
             ChangeKind::Put(value) => Kind::Put(value.into()),
             ChangeKind::Delete { version } => Kind::Deleted(version.0),
             ChangeKind::Expire { version } => Kind::Expired(version.0),
+            ChangeKind::Renew { version, expires_at_ms } => {
+                Kind::Renewed(v1::Value { version: version.0, expires_at_ms, ..v1::Value::default() })
+            }
         };
 
         Self {
@@ -100,6 +103,9 @@ impl TryFrom<v1::Change> for Change {
             Kind::Put(value) => ChangeKind::Put(value.into()),
             Kind::Deleted(version) => ChangeKind::Delete { version: Version(version) },
             Kind::Expired(version) => ChangeKind::Expire { version: Version(version) },
+            Kind::Renewed(value) => {
+                ChangeKind::Renew { version: Version(value.version), expires_at_ms: value.expires_at_ms }
+            }
         };
 
         Ok(Self {
@@ -129,6 +135,7 @@ mod tests {
             ChangeKind::Put(VersionedValue { value: Bytes::from_static(b"v"), version: Version(7), expires_at_ms: 9 }),
             ChangeKind::Delete { version: Version(7) },
             ChangeKind::Expire { version: Version(4) },
+            ChangeKind::Renew { version: Version(4), expires_at_ms: 9 },
         ];
         let made = (0..).zip(kinds).map(|(ordinal, kind)| Change {
             position: position(7),

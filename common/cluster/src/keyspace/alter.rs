@@ -16,7 +16,7 @@
 //! | all groups are in `sync` | `async` | `raft` | `raft` |
 //! | all groups are in `raft` | `raft` | `raft` | `raft` |
 
-use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, invalid_value};
+use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OPTIONS, OptionChange, OptionsError, invalid_value};
 use fulcrum_types::{GroupConfiguration, Level, Mode, ModeChange};
 use serde::{Deserialize, Serialize};
 
@@ -45,23 +45,10 @@ impl KeyspaceSpec {
             return Err(invalid_value("mode", reason));
         }
 
-        // A copy with only the changeable options differs if any other option is set.
-        let changeable = KeyspaceSpec {
-            mode: self.mode.clone(),
-            replication_factor: self.replication_factor,
-            default_level: self.default_level.clone(),
-            min_in_sync: self.min_in_sync,
-            wait_after_restart: self.wait_after_restart,
-            primary_zone: self.primary_zone.clone(),
-            max_groups: self.max_groups,
-            history: self.history,
-            history_bytes: self.history_bytes,
-            ..KeyspaceSpec::default()
-        };
-        if *self != changeable {
-            let reason = "only mode, replication_factor, default_level, min_in_sync, wait_after_restart, \
-                          history, history_bytes, primary_zone and max_groups can be changed; \
-                          `fulcrum keyspace scale` adds groups";
+        if *self != self.clone().changeable() {
+            let changeable = OPTIONS.iter().filter(|option| option.change != OptionChange::Never);
+            let names = Vec::from_iter(changeable.map(|option| option.name)).join(", ");
+            let reason = format!("only {names} can be changed; `fulcrum keyspace scale` adds groups");
             return Err(invalid_value("options", reason));
         }
         Ok(())
@@ -70,25 +57,26 @@ impl KeyspaceSpec {
     /// Fills in the options that this spec omits. An option that has its default value in `current` stays omitted, so
     /// that it takes the default for the new mode and replication factor.
     fn inheriting_from(&self, current: &KeyspaceOptions) -> Self {
-        let mut spec = self.clone();
-        let mode = spec.mode.get_or_insert_with(|| current.mode.to_string());
-        let is_voting = mode.parse().is_ok_and(Mode::is_voting);
-        spec.replication_factor.get_or_insert(current.replication_factor);
-        spec.groups = Some(current.groups);
-        spec.max_groups.get_or_insert(current.max_groups);
-        if spec.primary_zone.is_none() {
-            spec.primary_zone.clone_from(&current.primary_zone);
+        let defaults = KeyspaceOptions::of(current.mode, current.replication_factor);
+        let mut inherited = KeyspaceSpec { groups: Some(current.groups), ..current.spec().changeable() };
+        if current.default_level == defaults.default_level {
+            inherited.default_level = None;
         }
 
         // `raft` and `paxos` always need a majority, so they inherit no `min_in_sync`.
-        let defaults = KeyspaceOptions::of(current.mode, current.replication_factor);
-        if current.default_level != defaults.default_level {
-            spec.default_level.get_or_insert_with(|| current.default_level.to_string());
+        let mode = self.mode.as_deref().map_or(Ok(current.mode), str::parse);
+        if current.min_in_sync == defaults.min_in_sync || mode.is_ok_and(Mode::is_voting) {
+            inherited.min_in_sync = None;
         }
-        if current.min_in_sync != defaults.min_in_sync && !is_voting {
-            spec.min_in_sync.get_or_insert(current.min_in_sync);
-        }
-        spec
+        self.clone().or(inherited)
+    }
+
+    /// Whether this change lets a keyspace store more than its quota has allowed. Each replica stores the data again.
+    #[must_use]
+    pub fn raises_quota(&self, current: &KeyspaceOptions) -> bool {
+        let Some(quota) = current.quota() else { return false };
+        self.max_bytes.is_some_and(|bytes| bytes == 0 || bytes > quota)
+            || self.replication_factor.is_some_and(|replicas| replicas > current.replication_factor)
     }
 
     /// Returns `current` with the options of this spec applied.
@@ -103,18 +91,9 @@ impl KeyspaceSpec {
         }
 
         // The fixed options must also suit the new mode. For example, `raft` needs `fsync = always`.
-        let options = KeyspaceOptions {
-            mode: chosen.mode,
-            replication_factor: chosen.replication_factor,
-            default_level: chosen.default_level,
-            min_in_sync: chosen.min_in_sync,
-            wait_after_restart: self.wait_after_restart.unwrap_or(current.wait_after_restart),
-            primary_zone: chosen.primary_zone,
-            max_groups: chosen.max_groups,
-            history: self.history.unwrap_or(current.history),
-            history_bytes: self.history_bytes.unwrap_or(current.history_bytes),
-            ..current.clone()
-        };
+        let mut options = current.clone();
+        options.adopt(&chosen, OptionChange::AtOnce);
+        options.adopt(&chosen, OptionChange::InSteps);
         options
             .validate()
             .map_err(|error| invalid_value("mode", format!("{error}; only a new keyspace can set this option")))?;
@@ -159,15 +138,9 @@ impl Keyspace {
         if *options != target {
             self.scaling.plans.clear();
         }
-        options.max_groups = target.max_groups;
+        options.adopt(&target, OptionChange::AtOnce);
         let scale = self.scaling.target.map(|groups| groups.min(options.max_groups));
         self.scaling.target = scale.filter(|groups| *groups > options.groups);
-
-        // This option applies at once, because an operator clears it to end the wait of a group without a primary.
-        options.wait_after_restart = target.wait_after_restart;
-        options.primary_zone.clone_from(&target.primary_zone);
-        options.history = target.history;
-        options.history_bytes = target.history_bytes;
 
         // Lower numbers apply at once, unless the keyspace is leaving `raft` or `paxos`. They could be invalid there.
         if !options.mode.is_voting() || target.mode.is_voting() {

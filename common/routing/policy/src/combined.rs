@@ -14,6 +14,7 @@ pub fn requires_split(error: &RequestError) -> bool {
             | RequestError::Locked { .. }
             | RequestError::HistoryLost { .. }
             | RequestError::DiskFull { .. }
+            | RequestError::QuotaExceeded { .. }
     )
 }
 

@@ -98,6 +98,7 @@ impl Cause {
             RequestError::IllegalLevel { .. }
             | RequestError::NotInMode { .. }
             | RequestError::TooManySiblings
+            | RequestError::QuotaExceeded { .. }
             | RequestError::NotIncremented { .. }
             | RequestError::UnknownKeyspace { .. }
             | RequestError::Invalid { .. }

@@ -9,7 +9,7 @@ use fulcrum_api::wire::{map, v1};
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_os::entropy::random_u64;
 use fulcrum_server::telemetry::{current_trace, with_trace};
-use fulcrum_types::{Cut, CutId, CutPause};
+use fulcrum_types::{Cut, CutId, CutPause, CutRetention};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -73,7 +73,7 @@ impl BackupService {
         let keyspaces = ordered_keyspaces(&before, &wanted);
         let probed_at = Instant::now();
         let rest = cutter.probe(groups_of(&before, &keyspaces)).await.map_err(failure_to_status)?;
-        let pause = CutPause::of_backup(cut_id(&request), CUT_PAUSE_MAX);
+        let pause = CutPause { retention: retention(&request), ..CutPause::of_backup(cut_id(&request), CUT_PAUSE_MAX) };
         if pause.id.is_restricted() {
             // The groups limit this pause, so it must begin together with those of the waiting snapshots.
             tokio::time::sleep_until(probed_at + rest).await;
@@ -112,7 +112,17 @@ fn describe_cut(cut: &Cut, at_cut: &ClusterMap, named: &[String]) -> Result<v1::
         map_version: at_cut.version().0,
         keyspaces: keyspaces_of(at_cut, named)?.into_iter().map(describe).collect(),
         groups: points_to_wire(cut),
+        // Clients store the token, so it must not let its readers end the cut.
+        snapshot: cut.token(CutId::default(), at_cut.version()).encode(),
     })
+}
+
+fn retention(request: &v1::BeginCutRequest) -> CutRetention {
+    match (request.history_only, request.keep_history) {
+        (true, _) => CutRetention::History,
+        (false, true) => CutRetention::StateAndHistory,
+        (false, false) => CutRetention::State,
+    }
 }
 
 /// Returns the id that the client has chosen, or else a random one.

@@ -60,10 +60,17 @@ impl BackupService {
         Ok(response)
     }
 
-    /// Records that a backup which began `age_ms` ago has been verified.
-    pub(super) async fn record_verified_backup(&self, age_ms: u64) -> Result<v1::RecordVerifiedResponse, Status> {
-        let begun_at_ms = self.clock.now().wall_ms.saturating_sub(age_ms);
-        self.store.record_verified_backup(begun_at_ms).await.map_err(store_error)?;
+    /// Records the time of a verified backup, or of a restorable moment. The latter would fill the history of etcd.
+    pub(super) async fn record_backup(
+        &self,
+        request: &v1::RecordVerifiedRequest,
+    ) -> Result<v1::RecordVerifiedResponse, Status> {
+        let time_ms = self.clock.now().wall_ms.saturating_sub(request.age_ms);
+        if request.is_restorable_moment {
+            self.restorable_timestamp.set(gauge(time_ms / 1_000));
+        } else {
+            self.store.record_verified_backup(time_ms).await.map_err(store_error)?;
+        }
         Ok(v1::RecordVerifiedResponse {})
     }
 }

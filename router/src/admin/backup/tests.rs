@@ -175,6 +175,7 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
         store,
         audit: Audit::open(&AuditConfig::default(), Arc::new(SystemClock)).unwrap(),
         clock: Arc::new(SystemClock),
+        restorable_timestamp: prometheus::IntGauge::new("restorable", "test").unwrap(),
         last_restricted_cut: Default::default(),
     };
     (service, groups)
@@ -337,8 +338,14 @@ async fn waiting_readers_share_a_cut_and_a_later_one_gets_the_next() {
     let snapshots = crate::cuts::Snapshots::new(service.cutter());
     let begin = async |after_ms| {
         tokio::time::sleep(Duration::from_millis(after_ms)).await;
-        let begun =
-            snapshots.begin(&Caller::anyone(), &["orders".into()], Instant::now() + READ_TIMEOUT).await.unwrap();
+        let begun = snapshots
+            .begin(
+                &Caller::anyone(),
+                &v1::BeginSnapshotRequest { keyspaces: vec!["orders".into()], keep_history: false },
+                Instant::now() + READ_TIMEOUT,
+            )
+            .await
+            .unwrap();
         SnapshotToken::decode(&begun.snapshot).unwrap().id
     };
 

@@ -21,7 +21,7 @@ use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 /// The memory of each group in a message with the whole token.
-const TOKEN_GROUP_BYTES: usize = 192;
+pub(super) const TOKEN_GROUP_BYTES: usize = 192;
 
 impl Watch {
     /// Sends the whole token to the client, and returns its groups.
@@ -30,7 +30,7 @@ impl Watch {
     }
 
     /// Applies `update` to the whole token, and sends it to the client. Returns the groups that `update` returns.
-    async fn update_token(&self, update: impl FnOnce(&mut WatchToken) -> Vec<GroupId>) -> Vec<GroupId> {
+    pub(super) async fn update_token(&self, update: impl FnOnce(&mut WatchToken) -> Vec<GroupId>) -> Vec<GroupId> {
         // Reserve the memory and a place in the queue first, because both can wait. The rest runs under the token's
         // lock.
         let groups = self.output.token().groups.len().max(self.memberships.groups().len());
@@ -259,6 +259,7 @@ impl<'a> GroupWatcher<'a> {
             replica: origin.replica.0,
             map_version: origin.map_version.0,
             current_complete: false,
+            ended: false,
         }
     }
 }

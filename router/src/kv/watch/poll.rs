@@ -15,8 +15,9 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 use fulcrum_cluster::Keyspace;
 use fulcrum_routing::ReplicaWait;
 use fulcrum_types::{
-    Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Level, LogPosition, MapVersion, NodeId,
-    Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, Split,
+    Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Index, Level, LogPosition, MapVersion,
+    NodeId, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, Split, TransactionId,
+    Version,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,9 @@ pub(super) const WATCH_PAGE_BYTES: usize = 256 * 1024;
 /// Limits of the pause between two rounds, which doubles.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// The transactions that the entries of a page have resolved, each with the version of its intents.
+pub(super) type Resolved = Vec<(Version, TransactionId)>;
 
 /// The changes after a cursor, and the new cursor.
 #[derive(Debug)]
@@ -103,11 +107,29 @@ impl GroupReader<'_> {
         max_bytes: usize,
         wait: Duration,
     ) -> Result<WatchPage, RequestError> {
-        let query = ChangesQuery { after: Some(self.cursor), selection, max_bytes: max_bytes as u32, wait };
+        let query =
+            ChangesQuery { after: Some(self.cursor), selection, max_bytes: max_bytes as u32, wait, through: None };
+        Ok(self.read_changes(query).await?.0)
+    }
+
+    /// Like [`Self::poll`], with [`ChangesQuery::through`].
+    pub(super) async fn poll_through(
+        &self,
+        selection: Selection,
+        max_bytes: usize,
+        last: Index,
+    ) -> Result<(WatchPage, Resolved), RequestError> {
+        let after = Some(self.cursor);
+        let max_bytes = max_bytes as u32;
+        self.read_changes(ChangesQuery { after, selection, max_bytes, wait: Duration::ZERO, through: Some(last) }).await
+    }
+
+    async fn read_changes(&self, query: ChangesQuery) -> Result<(WatchPage, Resolved), RequestError> {
         let answered = self.ask(ReadRequest::new(FRESH, Query::Changes(query))).await?;
         match answered.answer {
-            Answer::Changes { changes, reached, time, polled_at, split } => {
-                Ok(WatchPage { changes, reached, split, origin: Origin::new(&answered.receipt, time, polled_at) })
+            Answer::Changes { changes, reached, time, polled_at, split, resolved } => {
+                let origin = Origin::new(&answered.receipt, time, polled_at);
+                Ok((WatchPage { changes, reached, split, origin }, resolved))
             }
             other => Err(unexpected_answer(&other)),
         }

@@ -272,7 +272,8 @@ impl NewWatch<'_> {
     ) -> Result<GroupStart, RequestError> {
         let level = if keyspace.options.mode.may_lose_writes() { FRESH } else { Level::Linearizable };
         // Without a cursor, the query only reports the last applied entry.
-        let query = ChangesQuery { after: None, selection: Selection::All, max_bytes: 1, wait: Duration::ZERO };
+        let query =
+            ChangesQuery { after: None, selection: Selection::All, max_bytes: 1, wait: Duration::ZERO, through: None };
         let slots = keyspace.slots.set_of(group);
         let mut read = ReadRequest::new(level, Query::Changes(query));
         read.slots = Some(Box::new(slots));

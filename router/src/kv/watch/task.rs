@@ -45,7 +45,7 @@ const ACTIVE_INCLUDED: usize = 8;
 /// Memory of a transaction that the token lists as included in a snapshot.
 pub(super) const INCLUDED_TRANSACTION_BYTES: usize = 32;
 /// Memory of a step without its responses.
-const STEP_BYTES: usize = 4 * 1024;
+pub(super) const STEP_BYTES: usize = 4 * 1024;
 /// The sum of the page limits of all concurrent steps. A step with a page of current values needs more memory for its
 /// changes before it can send the page, so the pages alone must not use up the memory of the call.
 const STEPS_BYTES: usize = 8 * PAGE_BYTES_MAX;

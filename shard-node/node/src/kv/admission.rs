@@ -59,6 +59,9 @@ impl KeyValueService {
         if let Err(error) = self.check_state(node) {
             return arrival.reject(node, error);
         }
+        if let Some(error) = self.replica.quota_refusal(node, &request.operation)? {
+            return arrival.reject(node, error);
+        }
 
         match request.operation {
             Operation::Read(read) => self.admit_read(node, arrival, read),

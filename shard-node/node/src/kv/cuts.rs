@@ -20,8 +20,8 @@ use crate::timers::{PAUSE_MAX, PIN_LEASE, SNAPSHOT_AGE_MAX, SNAPSHOT_WRITTEN_AFT
 use fulcrum_cluster::key::validate_keys;
 use fulcrum_storage::{Generation, PinId, PinRoom, StorageError, Store, StoreSnapshot};
 use fulcrum_types::{
-    Answer, CutAnswer, CutId, CutPause, CutPoint, CutRead, CutStep, Entry, GroupId, Index, Level, Mono, PAUSE_FOREVER,
-    Payload, Query, ReplicatedTime, RequestError, ScanQuery, codec,
+    Answer, CutAnswer, CutId, CutPause, CutPoint, CutRead, CutRetention, CutStep, Entry, GroupId, Index, Level, Mono,
+    PAUSE_FOREVER, Payload, Query, ReplicatedTime, RequestError, ScanQuery, codec,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,12 +45,32 @@ const UNKNOWN_KEEP_BURST: Duration = Duration::from_secs(2);
 /// Maximum number of unknown readers in a `Release` entry.
 const UNKNOWN_RELEASES_MAX: usize = 64;
 
+/// Maximum number of cuts without a pin, for operators and for all others.
+const UNPINNED_MAX: usize = 64;
+
 /// The pins of a replica.
 #[derive(Default)]
 pub(super) struct Cuts {
     pins: Vec<PinnedCut>,
     /// When the rate for unknown readers will have covered their `Keep` entries.
     keeps_covered_at: Mono,
+    unpinned: Vec<UnpinnedCut>,
+    /// When a cut last existed that has asked for the history.
+    history_asked_at: Option<Mono>,
+}
+
+/// A cut that keeps only the history. It has the lease of a pin, but ends with a restart.
+struct UnpinnedCut {
+    pause: CutPause,
+    time: ReplicatedTime,
+    began_at: Mono,
+    kept_at: Mono,
+}
+
+impl UnpinnedCut {
+    fn is_over(&self, now: Mono) -> bool {
+        is_over(&self.pause, self.began_at, self.kept_at, now)
+    }
 }
 
 /// The pin of one cut.
@@ -104,7 +124,7 @@ impl PinnedCut {
     }
 
     fn is_over(&self, now: Mono) -> bool {
-        now >= self.kept_at + PIN_LEASE || (!self.serves_operator() && now >= self.pinned_at + SNAPSHOT_AGE_MAX)
+        is_over(&self.pause, self.pinned_at, self.kept_at, now)
     }
 
     fn read(&self, replica: &LocalReplica, read: &CutRead) -> Result<Result<Answer, RequestError>, StorageError> {
@@ -142,9 +162,23 @@ impl Cuts {
         self.pins.len()
     }
 
-    /// The time of the oldest cut at which a watch can begin.
-    pub(super) fn oldest_snapshot_time(&self) -> Option<ReplicatedTime> {
-        self.snapshots().map(|pin| pin.point.time).min()
+    /// The time of the oldest cut at which a watch can begin. Beyond a quota, only an operator's backup counts.
+    pub(super) fn oldest_snapshot_time(&self, now: Mono, exceeds_quota: bool) -> Option<ReplicatedTime> {
+        let pinned = self.pins.iter().map(|pin| (&pin.pause, pin.point.time));
+        let unpinned = self.unpinned.iter().filter(|cut| !cut.is_over(now)).map(|cut| (&cut.pause, cut.time));
+
+        let protects = |pause: &CutPause| {
+            (pause.is_limited || pause.retention != CutRetention::State) && (!exceeds_quota || serves_operator(pause))
+        };
+        pinned.chain(unpinned).filter(|(pause, _)| protects(pause)).map(|(_, time)| time).min()
+    }
+
+    pub(super) fn has_snapshots(&self) -> bool {
+        self.snapshots().next().is_some()
+    }
+
+    pub(super) fn history_asked_at(&self) -> Option<Mono> {
+        self.history_asked_at
     }
 
     /// The index of the oldest cut that has lasted long enough to be written.
@@ -238,7 +272,8 @@ impl Cuts {
 
     /// Limits the entries for unknown readers. Their ids can be forged, but other replicas can also have their pins.
     fn admit_reader(&mut self, reader: CutId, now: Mono) -> Result<(), RequestError> {
-        if self.pins.iter().any(|pin| pin.pause.readers.contains(&reader)) {
+        let mut pauses = self.pins.iter().map(|pin| &pin.pause).chain(self.unpinned.iter().map(|cut| &cut.pause));
+        if pauses.any(|pause| pause.readers.contains(&reader)) {
             return Ok(());
         }
         if self.keeps_covered_at > now + UNKNOWN_KEEP_BURST {
@@ -258,7 +293,8 @@ impl Cuts {
     }
 
     fn needs_pin(&self, pause: &CutPause) -> bool {
-        !pause.readers.is_empty() && self.pins.iter().all(|pin| pin.pause.id != pause.id)
+        let is_read = !pause.readers.is_empty() && pause.retention != CutRetention::History;
+        is_read && self.pins.iter().all(|pin| pin.pause.id != pause.id)
     }
 
     fn check_backup_room(&self, group: GroupId, pause: &CutPause) -> Result<(), RequestError> {
@@ -310,15 +346,28 @@ impl Cuts {
         match (step, answer) {
             // Right after the pause, the state is exactly that of the cut. A duplicate has a later position.
             (CutStep::Pause(pause), CutAnswer::Paused(group)) if group.point.position == entry.position => {
-                self.pin(log, store, now, pause, group.point);
+                if pause.readers.is_empty() {
+                    return;
+                }
+                if pause.retention != CutRetention::State {
+                    self.history_asked_at = Some(now);
+                }
+                match pause.retention {
+                    CutRetention::History => self.add_unpinned(now, pause, group.point.time),
+                    _ => self.pin(log, store, now, pause, group.point),
+                }
             }
             (CutStep::Keep { id }, _) => {
                 for pin in self.pins.iter_mut().filter(|pin| pin.pause.readers.contains(&id)) {
                     pin.kept_at = now;
                     pin.keep_applied_at = Some(now);
                 }
+                self.unpinned.iter_mut().filter(|cut| cut.pause.id == id).for_each(|cut| cut.kept_at = now);
             }
-            (CutStep::End { id }, _) => self.release(store, |pin| pin.pause.id == id),
+            (CutStep::End { id }, _) => {
+                self.unpinned.retain(|cut| cut.pause.id != id);
+                self.release(store, |pin| pin.pause.id == id);
+            }
             (CutStep::Release { mut readers }, _) => {
                 readers.sort_unstable();
                 for pin in self.pins.iter_mut().filter(|pin| pin.pause.is_limited) {
@@ -334,11 +383,18 @@ impl Cuts {
         }
     }
 
+    fn add_unpinned(&mut self, now: Mono, pause: CutPause, time: ReplicatedTime) {
+        let same_class = self.unpinned.iter().filter(|cut| serves_operator(&cut.pause) == serves_operator(&pause));
+        if same_class.count() < UNPINNED_MAX {
+            self.unpinned.push(UnpinnedCut { pause, time, began_at: now, kept_at: now });
+        }
+    }
+
     /// Pins the current state for a cut, if this replica has room.
     fn pin(&mut self, log: &ReplicatedLog, store: &mut Store, now: Mono, pause: CutPause, point: CutPoint) {
         // A restart can replay the pause of a recovered pin.
         let is_pinned = self.pins.iter().any(|pin| pin.point == point);
-        if is_pinned || pause.readers.is_empty() || !self.make_room(store, log.id(), now, &pause) {
+        if is_pinned || !self.make_room(store, log.id(), now, &pause) {
             return;
         }
 
@@ -390,6 +446,11 @@ impl Cuts {
     /// Releases the pins that have expired, and frees the memory of written ones.
     pub(super) fn tick(&mut self, store: &mut Store, now: Mono) {
         self.release(store, |pin| pin.is_over(now));
+        self.unpinned.retain(|cut| !cut.is_over(now));
+        if !self.unpinned.is_empty() || self.pins.iter().any(|pin| pin.pause.retention != CutRetention::State) {
+            self.history_asked_at = Some(now);
+        }
+
         for pin in self.pins.iter_mut().filter(|pin| !pin.is_written) {
             if let Some(state) = store.written_pin(&pin.id) {
                 pin.state = state;
@@ -403,6 +464,10 @@ impl Cuts {
             store.unpin(id.group, Some(&id.label));
         }
     }
+}
+
+fn is_over(pause: &CutPause, began_at: Mono, kept_at: Mono, now: Mono) -> bool {
+    now >= kept_at + PIN_LEASE || (!serves_operator(pause) && now >= began_at + SNAPSHOT_AGE_MAX)
 }
 
 fn check_count(group: GroupId, count: usize, most: usize) -> Result<(), RequestError> {

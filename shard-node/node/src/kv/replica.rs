@@ -7,6 +7,7 @@ mod dirty_keys;
 mod evaluation;
 mod intents;
 mod local_reads;
+mod quota_checks;
 mod readiness;
 mod receipts;
 mod request_checks;
@@ -37,6 +38,8 @@ pub(crate) struct LocalReplica {
     mapped_slots: SlotSet,
     /// Whether `keyspace` lists this group as a parent or a child.
     has_split: bool,
+    /// The end of the log at the first refusal for the quota.
+    admitted_through: Option<LogPosition>,
     /// Exists only while local reads meet unapplied entries.
     dirty_keys: Option<Box<DirtyKeys>>,
 }
@@ -50,6 +53,7 @@ impl LocalReplica {
             machine,
             mapped_slots: keyspace.slots.set_of(id),
             has_split: keyspace.scaling.has_split(id),
+            admitted_through: None,
             dirty_keys: None,
             keyspace,
         }
@@ -65,7 +69,7 @@ impl LocalReplica {
     }
 
     /// Whether the cluster map has decided a split that the applied state has not settled.
-    pub(super) fn lacks_split(&self) -> bool {
+    pub(crate) fn lacks_split(&self) -> bool {
         let owned = self.machine.ownership().owned_slots();
         self.has_split && owned.is_none_or(|owned| !owned.is_subset(&self.mapped_slots))
     }

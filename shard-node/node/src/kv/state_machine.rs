@@ -57,6 +57,7 @@ mod writer;
 mod writes;
 
 pub(crate) use cache::Cache;
+pub(crate) use changes::effects_of;
 pub use changes::{changes_of, resets_slots, split_of};
 pub use fulcrum_storage::Applied;
 pub use fulcrum_types::command::{Command, encode_writes};

@@ -55,7 +55,7 @@ impl KeyValueService {
         node.requests.insert(id, self.replica.id, deadline);
 
         // The first poll of a watch asks only for a cursor.
-        let may_wait = query.after.is_some() && !query.wait.is_zero();
+        let may_wait = query.after.is_some() && query.through.is_none() && !query.wait.is_zero();
         let poll = WatchPoll::new(now.mono, read, query);
         if !may_wait {
             return self.start_read(node, now, id, poll.into_read());

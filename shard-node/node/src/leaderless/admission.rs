@@ -262,6 +262,7 @@ impl LeaderlessService {
             return Err(RequestError::NotReady);
         }
         self.check_room(node, requests)?;
+        node.check_quota(&self.keyspace, ops.clone().map(|op| &op.mutation))?;
 
         for op in ops {
             let slot = self.keyspace.slot_of(&op.key);

@@ -8,11 +8,17 @@ use bytes::Bytes;
 use fulcrum_replication::leaderless::{self, Counts, Object, Table};
 use fulcrum_replication::{PeerStatus, Status};
 use fulcrum_storage::{Record, StorageError, Store};
-use fulcrum_types::{DataId, Direction, Epoch, Index, LogPosition, Mode, Now, Role, VersionVector};
+use fulcrum_types::{DataId, DataSize, Direction, Epoch, Index, LogPosition, Mode, Now, Role, VersionVector};
 
 impl LeaderlessService {
     pub(crate) fn clock_base(&self) -> VersionVector {
         self.core.clock().base()
+    }
+
+    /// The size of the replica, if it is in sync and has dropped the keys of other groups.
+    pub(crate) fn size(&self, now: Now) -> Option<DataSize> {
+        let is_settled = !(self.ownership.keeps_foreign_slots() && self.keyspace.scaling.has_split(self.id));
+        (is_settled && self.core.is_ready()).then(|| self.core.status(now.mono).totals.size())
     }
 
     pub(crate) fn status(&self, now: Now) -> GroupStatus {

@@ -1,6 +1,7 @@
 //! The node's interface to a replica. It is the same for all replication modes.
 
 use super::{GroupStatus, NodeContext};
+use crate::context::ReplicaSize;
 use crate::event::{CallId, RequestId};
 use crate::kv::{KeyValueService, RequestProgress, Tick};
 use crate::leaderless::LeaderlessService;
@@ -157,6 +158,27 @@ impl HostedReplica {
             Self::Ordered(service) => service.give_up(node, error),
             Self::Leaderless(service) => service.give_up(node, error),
         }
+    }
+
+    /// Returns the size of exactly the slots that the cluster map assigns. It is unknown at the end of a split.
+    pub(super) fn size(&self, now: Now) -> Option<ReplicaSize> {
+        let (position, size) = match self {
+            Self::Ordered(service) if !service.replica().lacks_split() => {
+                let applied = service.machine().applied();
+                ((applied.position.epoch, applied.position.index), applied.size)
+            }
+            Self::Leaderless(service) => (Default::default(), service.size(now)?),
+            Self::Ordered(_) => return None,
+        };
+
+        let group = self.storage().group();
+        Some(ReplicaSize {
+            group,
+            position,
+            bytes: size.bytes,
+            history_bytes: self.storage().deletable_bytes(),
+            slots: self.keyspace().slots.set_of(group).len(),
+        })
     }
 
     pub(super) fn status(&self, now: Now) -> GroupStatus {

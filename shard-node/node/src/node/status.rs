@@ -51,6 +51,8 @@ pub struct NodeStatus {
     pub disk_use: DiskUse,
     /// Whether the disk has reached its reserve, so that the node rejects writes that add data.
     pub is_disk_full: bool,
+    /// The keyspaces with a quota and a replica here, by name: their size and their limit in bytes.
+    pub quotas: BTreeMap<String, (u64, u64)>,
     /// Counts of the storage.
     pub storage: StorageCounts,
     /// Why the node must stop, if it must.
@@ -98,6 +100,7 @@ impl Node {
             // The event loop fills in the disk space, because `Node` has no access to the file system.
             disk: None,
             disk_use: self.disk_budget.uses(),
+            quotas: self.context.quotas(),
             is_disk_full: self.context.io.store.fullness() != Fullness::Normal,
             storage: self.context.io.store.counts(),
             fatal: self.replicas.fatal().map(str::to_owned),

@@ -306,4 +306,6 @@ pub enum Body {
         /// Number of its relapses.
         relapses: u8,
     },
+    /// The encoded sizes of the sender's replicas in keyspaces with a quota. The runner handles this message.
+    Sizes(#[serde(deserialize_with = "fulcrum_types::codec::shared")] bytes::Bytes),
 }

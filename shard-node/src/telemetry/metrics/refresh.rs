@@ -184,6 +184,12 @@ impl NodeMetrics {
         self.backup_snapshots.set(gauge(status.pinned));
         self.disk_healthy.set(i64::from(disk_healthy));
         self.disk_full.set(i64::from(status.is_disk_full));
+
+        self.quota_used_ratio.reset();
+        for (keyspace, (used_bytes, max_bytes)) in &status.quotas {
+            self.quota_used_ratio.with_label_values(&[keyspace]).set(*used_bytes as f64 / *max_bytes as f64);
+        }
+
         self.damaged_replicas.set(gauge(status.damaged.len()));
         self.damaged_files_kept.set(i64::from(has_set_aside_files));
 

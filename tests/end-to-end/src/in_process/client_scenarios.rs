@@ -159,6 +159,7 @@ impl Runner<'_> {
                     }
                     ChangeKind::Put(put) => format!("put {} {}", utf8(&change.key), utf8(&put.value)),
                     ChangeKind::Delete { .. } => format!("deleted {}", utf8(&change.key)),
+                    ChangeKind::Renew { .. } => panic!("an unrequested renewal"),
                     ChangeKind::Expire { .. } => format!("expired {}", utf8(&change.key)),
                 },
                 WatchEvent::Progress(_) => continue,

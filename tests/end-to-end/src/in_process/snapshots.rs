@@ -2,8 +2,9 @@
 
 use crate::in_process::scale_load::{ACCOUNT, FIXED, LIMIT, NAME, Scene, balance};
 use crate::in_process::support::create;
-use fulcrum_client::{Client, Config, Feature, Level, Mode, Range, RequestError, Row, Scan, Snapshot};
+use fulcrum_client::{Client, Config, Feature, Level, Mode, Range, RequestError, Row, Scan, Snapshot, WatchEvent};
 use fulcrum_test_support::eventually;
+use fulcrum_types::SnapshotToken;
 use futures::TryStreamExt;
 use futures::future::join_all;
 
@@ -92,4 +93,38 @@ async fn a_snapshot_ends_alone_and_needs_a_log_but_no_metadata_store() {
     let error = eventually!("the snapshot has ended", ended.keyspace(NAME).scan(Range::all()).count().await.err());
     assert!(matches!(error.request_error(), Some(RequestError::SnapshotLost { .. })), "{error}");
     check_fixed(&kept, &scene.fixed).await;
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn a_watch_ends_at_a_cut_between_the_decision_of_a_split_and_its_settling_entry() {
+    let scene = Scene::new(3, Mode::Sync, 1).await;
+    let cut = async || SnapshotToken::decode(scene.client.snapshot([NAME]).await.unwrap().token()).unwrap();
+    let start = cut().await;
+    let held = scene.hold_seal().await;
+    let sealed = cut().await;
+    scene.release_seal(&held).await;
+    scene.scale(4).await;
+
+    let keyspace = scene.map().await.keyspace_by_name(NAME).unwrap().clone();
+    let mut of_children = Vec::from_iter((10..40).map(|number| bytes::Bytes::from(format!("new/{number}"))));
+    for key in &of_children {
+        scene.orders.put(key.clone(), "v").await.unwrap();
+    }
+    of_children.retain(|key| held.slots.contains(keyspace.slot_of(key)));
+
+    // That moment is too brief for a real cut, so the end combines two. Its child has split again.
+    let mut end = cut().await;
+    end.groups.retain(|group, _| keyspace.slots.set_of(*group).is_subset(&held.slots));
+    end.groups.extend(sealed.groups);
+    assert_eq!(end.groups.len(), 3);
+
+    let watch = scene.orders.watch().after_token(start.encode()).until_token(end.encode());
+    for (watch, expected) in [(watch.clone(), &of_children[..]), (watch.key(&of_children[0]), &of_children[..1])] {
+        let events: Vec<_> = watch.events().try_collect().await.unwrap();
+        let key_of = |event| if let WatchEvent::Change { change, .. } = event { Some(change.key) } else { None };
+        let mut keys = Vec::from_iter(events.into_iter().filter_map(key_of));
+        keys.sort();
+        assert_eq!(keys, expected);
+    }
 }

@@ -54,6 +54,7 @@ async fn reported(events: &mut WatchEvents) -> String {
                 return match change.kind {
                     ChangeKind::Put(value) => format!("{key} = {}", text(&value.value)),
                     ChangeKind::Delete { .. } => format!("{key} deleted"),
+                    ChangeKind::Renew { .. } => panic!("an unrequested renewal"),
                     ChangeKind::Expire { .. } => format!("{key} expired"),
                 };
             }
@@ -276,6 +277,7 @@ async fn apply_next(events: &mut WatchEvents, copy: &mut BTreeMap<String, String
         }
         WatchEvent::Change { change, .. } => match change.kind {
             ChangeKind::Put(put) => copy.insert(text(&change.key), text(&put.value)),
+            ChangeKind::Renew { .. } => panic!("an unrequested renewal"),
             ChangeKind::Delete { .. } | ChangeKind::Expire { .. } => copy.remove(&text(&change.key)),
         },
         WatchEvent::Progress(_) | WatchEvent::CurrentComplete => None,

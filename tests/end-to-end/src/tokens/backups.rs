@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 fn begin(keyspaces: &[&str]) -> v1::BeginCutRequest {
-    v1::BeginCutRequest { keyspaces: keyspaces.iter().map(ToString::to_string).collect(), id: 0 }
+    v1::BeginCutRequest { keyspaces: keyspaces.iter().map(ToString::to_string).collect(), ..Default::default() }
 }
 
 #[fulcrum_simulator::test]
@@ -108,7 +108,7 @@ async fn a_snapshot_needs_read_and_its_token_gives_no_right() {
     own.keyspace("a").get("key").await.unwrap();
 
     let mut kv = world.calls(world.router(), &token).kv;
-    let both = v1::BeginSnapshotRequest { keyspaces: vec!["a".into(), "b".into()] };
+    let both = v1::BeginSnapshotRequest { keyspaces: vec!["a".into(), "b".into()], keep_history: false };
     assert_eq!(needs(kv.begin_snapshot(both).await).unwrap(), "b:read");
 
     let foreign = world.client(&world.root).await.snapshot(["b"]).await.unwrap();

@@ -21,8 +21,8 @@ use fulcrum_checker::snapshots::Snapshot;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_two_phase::cut::{CutAttempt, CutError, CutRequests};
 use fulcrum_types::{
-    Answer, Answered, CutAnswer, CutId, CutOperation, CutPause, CutStep, KeyspaceId, Operation, Participant,
-    RequestError,
+    Answer, Answered, CutAnswer, CutId, CutOperation, CutPause, CutRetention, CutStep, KeyspaceId, Operation,
+    Participant, RequestError,
 };
 use readers::Readers;
 use std::sync::Arc;
@@ -154,7 +154,13 @@ impl World {
         if !router.takes_snapshots {
             return CutPause::of_backup(id, duration);
         }
-        CutPause { id, duration, readers: vec![self.cuts.new_id(), self.cuts.new_id()], is_limited: true }
+        CutPause {
+            id,
+            duration,
+            readers: vec![self.cuts.new_id(), self.cuts.new_id()],
+            is_limited: true,
+            retention: CutRetention::StateAndHistory,
+        }
     }
 
     /// Ends the previous competing cut. For half of the backups, starts another one.

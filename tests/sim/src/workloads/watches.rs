@@ -89,6 +89,7 @@ impl Watcher {
             selection: Selection::All,
             max_bytes: u32::try_from(self.rng.range(1, 4_000)).unwrap_or(u32::MAX),
             wait: Duration::from_nanos(self.rng.range(0, deadline)),
+            through: None,
         };
 
         let level = match self.rng.below(3) {
@@ -259,6 +260,7 @@ impl Watcher {
                     let version = Some(Index(put.version.0));
                     state.insert(&change.key, ObservedValue::Present { value, version });
                 }
+                ChangeKind::Renew { .. } => panic!("an unrequested renewal"),
                 ChangeKind::Delete { .. } | ChangeKind::Expire { .. } => {
                     if state.remove(&change.key).is_none() {
                         return Err(format!("{group}: the watch reported the removal of a missing key: {change:?}"));

@@ -1,7 +1,7 @@
 //! Starts each workload that the mode supports, and collects the verdicts.
 
 use super::plan::Plan;
-use super::{Outcome, locks, rows, writers};
+use super::{Outcome, increments, locks, rows, writers};
 use crate::site::{Part, SERVICE, Site, Zone, listing_routers, ms};
 use fulcrum_client::{Client, Config, Mode};
 use fulcrum_lab::recorded::bank::{Account, Bank, Statement};
@@ -90,6 +90,7 @@ impl Load {
         }
 
         load.start_single_keys().await;
+        load.spawn(Zone::ALL[fastrand::usize(..3)], move |workload| increments::copy(workload, mode.may_lose_writes()));
         if !mode.may_lose_writes() || plan.spares_nodes {
             load.spawn(Zone::ALL[fastrand::usize(..3)], writers::write_and_watch);
         }

@@ -192,7 +192,7 @@ async fn read_first_page(mut pages: CutPages) -> impl Stream<Item = Result<Vec<R
 }
 
 /// Whether the keyspace is known to be dropped.
-async fn is_dropped(client: &Client, keyspace: &KeyspaceInfo) -> bool {
+pub(super) async fn is_dropped(client: &Client, keyspace: &KeyspaceInfo) -> bool {
     match client.admin().show_keyspace(&keyspace.name).await {
         Ok(found) => found.dropping || found.id != keyspace.id,
         Err(error) => matches!(error.request_error(), Some(RequestError::UnknownKeyspace { .. })),

@@ -8,7 +8,7 @@ use crate::context::note;
 use crate::exit::{CliError, Exit};
 use fulcrum_client::{Client, Cut, Error, RequestError};
 use fulcrum_os::entropy::random_u64;
-use fulcrum_types::CutId;
+use fulcrum_types::{CutId, CutRetention};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
@@ -44,13 +44,13 @@ impl CutGuard {
     }
 
     /// Requests the cut and starts to renew it.
-    pub(super) async fn begin(&mut self, keyspaces: &[String]) -> Result<&Cut, BackupError> {
+    pub(super) async fn begin(&mut self, keyspaces: &[String], retention: CutRetention) -> Result<Cut, BackupError> {
         // Set the flag first, because a signal can cancel this function during the request.
         self.needs_release = true;
-        match self.client.cut_as(self.name, keyspaces).await {
+        match self.client.cut_as(self.name, keyspaces, retention).await {
             Ok(cut) => {
                 self.renewal = Some(tokio::spawn(renew_forever(cut.clone())));
-                Ok(self.cut.insert(cut))
+                Ok(self.cut.insert(cut).clone())
             }
             Err(error) => {
                 self.needs_release = !error.nothing_applied();

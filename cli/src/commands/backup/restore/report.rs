@@ -25,6 +25,7 @@ pub(super) struct RestoreResult {
 /// Prints the results as text or JSON. `tokens` is `None` unless the command has restored the metadata.
 pub(super) fn print_result(
     context: &Context,
+    moment: &str,
     restored: &[RestoreResult],
     tokens: Option<&v1::RestoreTokensResponse>,
 ) -> Result<(), CliError> {
@@ -37,7 +38,7 @@ pub(super) fn print_result(
         };
         let keyspaces: Vec<Value> = restored.iter().map(as_json).collect();
         let tokens = tokens.map(|tokens| json!({"restored": tokens.restored, "skipped": tokens.skipped}));
-        return context.print_json(&json!({"keyspaces": keyspaces, "tokens": tokens}));
+        return context.print_json(&json!({"moment": moment, "keyspaces": keyspaces, "tokens": tokens}));
     }
 
     print_summaries(restored)?;

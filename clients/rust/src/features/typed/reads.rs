@@ -10,6 +10,7 @@ use crate::values::error::Error;
 use crate::values::siblings::SiblingsResult;
 use bytes::Bytes;
 use fulcrum_api::watch_token::WatchToken;
+use fulcrum_api::wire::Malformed;
 use fulcrum_keys::IntoBytes;
 use fulcrum_types::{Change, ChangeKind, Level, Receipt, Version};
 use futures::future::BoxFuture;
@@ -146,7 +147,8 @@ fn decode_row<C: Codec>(codec: &C, row: &Row) -> Result<Entry<C::Value>, Error> 
 
 impl<C: Codec> Typed<Watch, C> {
     forward!(request: Watch, key(key: impl IntoBytes), prefix(prefix: impl IntoBytes), from(token: WatchToken));
-    forward!(request: Watch, after(snapshot: &Snapshot), with_current(), stall_timeout(stall_timeout: Duration));
+    forward!(request: Watch, after(snapshot: &Snapshot), until(snapshot: &Snapshot));
+    forward!(request: Watch, with_current(), stall_timeout(stall_timeout: Duration));
 
     /// Returns the events. The watch is opened when the stream is first polled.
     ///
@@ -219,6 +221,7 @@ impl<C: Codec> TypedEvents<C> {
                 ChangeKind::Put(stored) => TypedEvent::Put(Entry::decode(&self.codec, key, &stored)?),
                 ChangeKind::Delete { version } => TypedEvent::Delete { key, version },
                 ChangeKind::Expire { version } => TypedEvent::Expire { key, version },
+                ChangeKind::Renew { .. } => return Err(Malformed("the watch has not asked for renewals".into()).into()),
             },
         })
     }

@@ -19,6 +19,8 @@ pub(super) struct EntryAnnotation {
     pub(super) unchanged: Vec<u32>,
     /// Increments that took effect, in order: the index of the write within the entry, and the key's new record.
     pub(super) incremented: Vec<(u32, ValueRecord)>,
+    /// Renewals that took effect, in order: the index of the write, the value's version, and its new expiry.
+    pub(super) renewed: Vec<(u32, Version, u64)>,
     /// Writes that replaced an expired value: the index of the write within the entry, and the version of the expired
     /// value.
     pub(super) upon_expired: Vec<(u32, Version)>,
@@ -37,6 +39,8 @@ pub(super) struct EntryAnnotation {
 pub(super) struct CommittedWrite {
     /// The id of the client's attempt.
     pub(super) transaction: TransactionId,
+    /// The version of its intents.
+    pub(super) version: Version,
     pub(super) key: Bytes,
     /// Version of the expired value that was replaced, if there was one.
     pub(super) upon_expired: Option<Version>,

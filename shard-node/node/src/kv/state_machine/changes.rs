@@ -3,7 +3,7 @@
 //! Watches read these changes from the log. The *annotation* is a note that the state machine stores beside an entry.
 //! It holds what the command does not show, such as a failed condition or the result of an increment.
 //!
-//! A change is an effect that a reader can observe: a value was set, deleted or expired. A renewal is no change.
+//! A change is an effect that a reader can observe: a value was set, deleted or expired. Only backups need renewals.
 //! Changes from writes come first, then changes from expiries. The writes of a cross-group transaction become changes
 //! at the entry that resolves the transaction, because they become visible there. Its annotation contains the writes.
 
@@ -15,11 +15,25 @@ use fulcrum_storage::AnnotatedEntry;
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{Change, ChangeKind, Entry, Payload, Split, TransactionId, Version, VersionedValue, WriteOp};
 
-/// Returns the changes of an applied entry, in order.
+/// Returns the changes of an applied entry in order, without its renewals.
 ///
 /// # Errors
 /// The entry or its annotation is damaged.
 pub fn changes_of(annotated: &AnnotatedEntry, bases: &VersionBases) -> Result<Vec<Change>, Malformed> {
+    let mut changes = effects_of(annotated, bases)?.changes;
+    changes.retain(|change| !matches!(change.kind, ChangeKind::Renew { .. }));
+    Ok(changes)
+}
+
+/// All that an entry has done to keys.
+pub(crate) struct EntryEffects {
+    /// Its changes and renewals.
+    pub(crate) changes: Vec<Change>,
+    /// The transactions whose intents it has committed, even if these have changed nothing.
+    pub(crate) resolved: Vec<(Version, TransactionId)>,
+}
+
+pub(crate) fn effects_of(annotated: &AnnotatedEntry, bases: &VersionBases) -> Result<EntryEffects, Malformed> {
     let entry = &annotated.entry;
     let annotation = annotated.annotation.as_deref().map(codec::decode).transpose()?;
     let annotation: EntryAnnotation = annotation.unwrap_or_default();
@@ -33,6 +47,8 @@ pub fn changes_of(annotated: &AnnotatedEntry, bases: &VersionBases) -> Result<Ve
         list.transaction = transaction_of(&command);
         list.add_writes(command.into_writes(), version, &annotation);
     }
+    let mut resolved = Vec::from_iter(annotation.committed.iter().map(|write| (write.version, write.transaction)));
+    resolved.dedup();
     for write in annotation.committed {
         list.add_committed(write);
     }
@@ -41,7 +57,7 @@ pub fn changes_of(annotated: &AnnotatedEntry, bases: &VersionBases) -> Result<Ve
     for (key, version) in annotation.expired {
         list.push(key, ChangeKind::Expire { version });
     }
-    Ok(list.changes)
+    Ok(EntryEffects { changes: list.changes, resolved })
 }
 
 /// Returns the transaction whose writes a command holds, by the id that its client knows.
@@ -92,10 +108,14 @@ impl ChangeList<'_> {
     /// Adds the changes of a command's writes. The annotation refers to each write by its number.
     fn add_writes(&mut self, ops: Vec<WriteOp>, version: Version, annotation: &EntryAnnotation) {
         let mut incremented = annotation.incremented.iter().peekable();
+        let mut renewed = annotation.renewed.iter().peekable();
         for (number, op) in (0u32..).zip(ops) {
             // A write can replace an expired value that the sweep has not removed yet. Watches see that expiry first.
             for (_, version) in annotation.upon_expired.iter().filter(|(write, _)| *write == number) {
                 self.push(op.key.clone(), ChangeKind::Expire { version: *version });
+            }
+            if let Some(&(_, version, expires_at_ms)) = renewed.next_if(|(write, ..)| *write == number) {
+                self.push(op.key.clone(), ChangeKind::Renew { version, expires_at_ms });
             }
             if op.is_renewal() || annotation.unchanged.contains(&number) {
                 continue;
@@ -120,7 +140,7 @@ impl ChangeList<'_> {
     }
 
     fn add_committed(&mut self, write: CommittedWrite) {
-        let CommittedWrite { transaction, key, upon_expired, record } = write;
+        let CommittedWrite { transaction, key, upon_expired, record, .. } = write;
         self.transaction = Some(transaction);
         if let Some(version) = upon_expired {
             self.push(key.clone(), ChangeKind::Expire { version });

@@ -5,6 +5,7 @@
 
 use super::StateMachine;
 use super::due::NEVER;
+use super::retry::RetryStatus;
 use super::value::Summary;
 use super::versions::VersionBases;
 use bytes::{Buf, Bytes};
@@ -14,7 +15,7 @@ use fulcrum_storage::{
 };
 use fulcrum_types::{
     DataSize, Direction, IdempotencyKey, KeyRange, RecordedOutcome, ReplicatedTime, ScanQuery, Slot, SlotSet,
-    VersionedValue,
+    VersionedValue, WriteRequest,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -78,6 +79,12 @@ impl StateMachine {
     #[must_use]
     pub fn version_bases(&self) -> &VersionBases {
         self.ownership.version_bases()
+    }
+
+    /// Whether the retry table would let this request take effect.
+    pub(crate) fn is_new(&self, store: &Store, request: &WriteRequest) -> Result<bool, StorageError> {
+        let Some(key) = &request.idempotency else { return Ok(true) };
+        Ok(matches!(self.retries.check(store, key, request.fingerprint, self.time)?, RetryStatus::New))
     }
 
     pub(crate) fn largest_slot(&self) -> DataSize {

@@ -98,7 +98,7 @@ impl<'a> EntryWriter<'a> {
             self.note_lease(ttl_ms);
         }
         if op.is_renewal() {
-            return self.renew(op, found);
+            return self.renew(number, op, found);
         }
         let (content, outcome) = match effect_of(&op.mutation, &found, self.moment, self.expiry_clock) {
             Ok(effect) => effect,
@@ -125,7 +125,7 @@ impl<'a> EntryWriter<'a> {
     }
 
     /// Extends the expiry of the value `found`.
-    fn renew(&mut self, op: &WriteOp, found: Summary) -> Result<WriteOutcome, StorageError> {
+    fn renew(&mut self, number: u32, op: &WriteOp, found: Summary) -> Result<WriteOutcome, StorageError> {
         let Some(version) = found.live_version(self.moment.expiry_time) else {
             return Ok(WriteOutcome::ConditionFailed { current: None });
         };
@@ -133,6 +133,7 @@ impl<'a> EntryWriter<'a> {
         let due_ms = self.expiry_clock.expiry_after(&op.mutation, Some(found.due_ms));
         if due_ms != found.due_ms {
             self.values.renew(self.store, &op.key, found, due_ms);
+            self.annotation.renewed.push((number, version, due_ms));
         }
         Ok(WriteOutcome::Applied { version, existed: true })
     }
@@ -155,6 +156,7 @@ impl<'a> EntryWriter<'a> {
         let deletes_nothing = is_delete && replaced.live_version(now).is_none();
         self.annotation.committed.push(CommittedWrite {
             transaction,
+            version: record.version,
             key: key.clone(),
             upon_expired: if keeps_expiry { None } else { replaced.expired_version(now) },
             record: if deletes_nothing { None } else { Some(record) },

@@ -2,7 +2,7 @@
 //!
 //! The options of the keyspace set the limits. Without them, only a *watched* group keeps history. A poll reaches one
 //! replica, which tells the others. The primary repeats that notice, and so does each replica when the members change.
-//! A snapshot counts as a watch, because its reader can begin a watch there long after its end.
+//! A cut that asks for the history counts as a watch, because its reader can begin one long after its end.
 //!
 //! A flood writes the default size within a second. Whatever its limits, a replica therefore *protects* the entries
 //! that running watches and the readers of snapshots need. New replicas and children lack the pin of a snapshot, so
@@ -42,6 +42,8 @@ pub(crate) struct Watched {
     snapshots_notified_at: Mono,
     /// A restarted child protects all its entries until then, because it has forgotten the snapshots of its parent.
     awaits_parent_until: Mono,
+    /// Whether the history of the whole keyspace exceeds its quota.
+    exceeds_quota: bool,
 }
 
 impl Watched {
@@ -70,7 +72,7 @@ impl Watched {
         let safe_lag = [by_age, by_size, by_space].into_iter().flatten().min();
 
         HistoryStatus {
-            is_kept: storage.is_watched() || options.has_history(),
+            is_kept: storage.is_watched() || !self.snapshots.is_empty() || options.has_history(),
             kept_after: storage.kept_after(),
             bytes: storage.backlog_bytes(),
             age: oldest_age,
@@ -142,16 +144,20 @@ impl<'a> ChangeHistory<'a> {
 
     /// Passes the present limits to the storage, which deletes the entries beyond them.
     pub(crate) fn apply_retention(&mut self, node: &mut NodeContext, now: Mono) {
+        let quota = node.exceeded_history_quota(self.replica.keyspace());
+        self.watched.exceeds_quota = quota.is_some();
+
         let oldest_snapshot = self.recent_snapshots(now).keys().next().copied();
-        if oldest_snapshot.is_some() {
-            // The snapshot stays recent for `PROTECT_FOR` after its end, which completes the time.
-            self.watched.until = self.watched.until.max(now + node.settings.watched_for.saturating_sub(PROTECT_FOR));
+        if let Some(asked_at) = self.cuts.history_asked_at() {
+            // The whole time would count as a recent poll.
+            let time = node.settings.watched_for.saturating_sub(PROTECT_FOR);
+            self.watched.until = self.watched.until.max(asked_at + time);
         }
 
         let options = &self.replica.keyspace().options;
         let is_watched = now < self.watched.until;
         let mut retention = Retention {
-            keyspace_bytes: u64::MAX,
+            keyspace_bytes: quota.unwrap_or(u64::MAX),
             slots: self.replica.slot_count(),
             protected_since: self.protected_since(node, now, oldest_snapshot),
             required_since: oldest_snapshot,
@@ -159,11 +165,11 @@ impl<'a> ChangeHistory<'a> {
         };
         if options.has_history() {
             retention.group_bytes = u64::MAX;
-        } else {
-            retention.group_bytes = if is_watched { node.settings.watch_log_bytes as u64 } else { 0 };
+        } else if is_watched || oldest_snapshot.is_some() || self.cuts.has_snapshots() {
+            retention.group_bytes = node.settings.watch_log_bytes as u64;
         }
         if options.history_bytes > 0 {
-            retention.keyspace_bytes = options.history_bytes;
+            retention.keyspace_bytes = retention.keyspace_bytes.min(options.history_bytes);
         }
         if !options.history.is_zero() {
             retention.since.0 = history_time(self.replica, now).0.saturating_sub(options.history.as_millis() as u64);
@@ -177,7 +183,8 @@ impl<'a> ChangeHistory<'a> {
     /// The times of the snapshots that protect entries, and until when they do.
     pub(crate) fn recent_snapshots(&mut self, now: Mono) -> &BTreeMap<ReplicatedTime, Mono> {
         self.watched.snapshots.retain(|_, until| now < *until);
-        if let Some(time) = self.cuts.oldest_snapshot_time() {
+
+        if let Some(time) = self.cuts.oldest_snapshot_time(now, self.watched.exceeds_quota) {
             self.watched.snapshots.insert(time, now + PROTECT_FOR);
         }
         &self.watched.snapshots

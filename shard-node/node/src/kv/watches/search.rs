@@ -9,11 +9,13 @@
 use super::retention::history_time;
 use crate::context::NodeContext;
 use crate::kv::replica::LocalReplica;
-use crate::kv::state_machine::{ApplyError, changes_of, resets_slots, split_of};
+use crate::kv::state_machine::{ApplyError, changes_of, effects_of, resets_slots, split_of};
 use crate::log::ReplicaFault;
 use fulcrum_cluster::lock_queue::is_watched;
 use fulcrum_storage::Fetch;
-use fulcrum_types::{Answer, Change, ChangesQuery, Cursor, Index, Mono, ReplicatedTime, RequestError, Split};
+use fulcrum_types::{
+    Answer, Change, ChangesQuery, Cursor, Index, Mono, ReplicatedTime, RequestError, Split, TransactionId, Version,
+};
 
 /// About how many bytes of log one poll searches at a time.
 const LOG_BYTES_PER_SEARCH: usize = 1024 * 1024;
@@ -34,6 +36,7 @@ pub(super) struct FoundChanges {
     split: Option<Box<Split>>,
     /// The entry after `reached`, if no watch may pass it. See [`resets_slots`].
     reset_at: Option<Index>,
+    resolved: Vec<(Version, TransactionId)>,
 }
 
 /// Evaluates a watch poll: returns the changes after its cursor. The inner error is the response to the poll.
@@ -54,6 +57,7 @@ pub(crate) fn answer_poll(
             time: applied.time,
             polled_at,
             split: None,
+            resolved: Vec::new(),
         }));
     };
 
@@ -67,15 +71,16 @@ pub(crate) fn answer_poll(
     }
 
     // The changes before a reset are still valid. The next poll then fails.
-    let found = search_log(replica, node, after, query.max_bytes, |key| is_watched(&query.selection, key))?;
+    let found =
+        search_log(replica, node, after, query.through, query.max_bytes, |key| is_watched(&query.selection, key))?;
     if let Some(kept_after) = found.reset_at
         && found.changes.is_empty()
     {
         return Ok(Err(RequestError::Compacted { group: replica.id, after: after.position, kept_after }));
     }
 
-    let FoundChanges { changes, reached, time, split, .. } = found;
-    Ok(Ok(Answer::Changes { changes, reached, time, polled_at, split }))
+    let FoundChanges { changes, reached, time, split, resolved, .. } = found;
+    Ok(Ok(Answer::Changes { changes, reached, time, polled_at, split, resolved }))
 }
 
 /// Searches the log for waiting polls. Returns `None` if they must become reads. Only a read can wait for the disk,
@@ -92,7 +97,7 @@ pub(super) fn search_in_memory(
         return Ok(None);
     }
 
-    match fetch.attempt(|| search_log(replica, node, after, max_bytes, selects)) {
+    match fetch.attempt(|| search_log(replica, node, after, None, max_bytes, selects)) {
         None | Some(Err(ReplicaFault::Unreadable(_))) => Ok(None),
         Some(Ok(found)) if found.split.is_some() || found.reset_at.is_some() => Ok(None),
         Some(found) => found.map(Some),
@@ -100,20 +105,28 @@ pub(super) fn search_in_memory(
 }
 
 /// Searches the log after a cursor. Stops when the response is full, when the bounds of one search are reached, or
-/// at a split.
+/// at a split. `through` is that of [`ChangesQuery`].
 fn search_log(
     replica: &LocalReplica,
     node: &NodeContext,
     after: Cursor,
+    through: Option<Index>,
     max_bytes: u32,
     selects: impl Fn(&[u8]) -> bool,
 ) -> Result<FoundChanges, ReplicaFault> {
     // Search only applied entries, because their annotations tell what they have changed.
     let applied = replica.machine.applied();
-    let mut found =
-        FoundChanges { changes: Vec::new(), reached: after, time: applied.time, split: None, reset_at: None };
+    let mut found = FoundChanges {
+        changes: Vec::new(),
+        reached: after,
+        time: applied.time,
+        split: None,
+        reset_at: None,
+        resolved: Vec::new(),
+    };
     let first = first_index_after(after);
     let last = applied.position.index.min(Index(first.0 + ENTRIES_PER_SEARCH as u64 - 1));
+    let last = through.map_or(last, |through| through.min(last));
     if first > last {
         return Ok(found);
     }
@@ -144,9 +157,17 @@ fn search_log(
         }
 
         // Collect the watched changes that an earlier response has not sent.
-        let changes = changes_of(&annotated, replica.machine.version_bases()).map_err(damaged)?;
-        for change in changes.into_iter().skip(already_sent.unwrap_or(0) as usize) {
-            if selects(&change.key) {
+        let bases = replica.machine.version_bases();
+        let changes = if through.is_some() {
+            let effects = effects_of(&annotated, bases).map_err(damaged)?;
+            found_bytes += size_of_val(effects.resolved.as_slice());
+            found.resolved.extend(effects.resolved);
+            effects.changes
+        } else {
+            changes_of(&annotated, bases).map_err(damaged)?
+        };
+        for change in changes {
+            if change.ordinal >= already_sent.unwrap_or(0) && selects(&change.key) {
                 found_bytes += change.bytes() + OVERHEAD_BYTES;
                 found.changes.push(change);
             }

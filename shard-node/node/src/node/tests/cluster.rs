@@ -11,6 +11,7 @@ mod leaderless;
 mod local_reads;
 mod memory;
 mod quiescence;
+mod quota;
 mod readiness;
 mod rebuilds;
 mod restarts;

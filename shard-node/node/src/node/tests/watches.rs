@@ -49,8 +49,13 @@ fn permitted(id: ReadId) -> Effect {
 }
 
 fn step(after: Cursor, selection: Selection, max_bytes: u32, wait_ms: u64) -> Operation {
-    let query =
-        Query::Changes(ChangesQuery { after: Some(after), selection, max_bytes, wait: Duration::from_millis(wait_ms) });
+    let query = Query::Changes(ChangesQuery {
+        after: Some(after),
+        selection,
+        max_bytes,
+        wait: Duration::from_millis(wait_ms),
+        through: None,
+    });
     Operation::Read(ReadRequest::new(Level::Eventual, query))
 }
 
@@ -184,6 +189,7 @@ fn a_watch_cannot_start_at_a_key_of_another_group() {
             selection: Selection::Key(key.into()),
             max_bytes: 100,
             wait: Duration::ZERO,
+            through: None,
         });
         bench.ask(1, 1, Operation::Read(ReadRequest::new(Level::Eventual, query)));
         bench.iterate(1);

@@ -159,6 +159,7 @@ impl OrderedReplica {
             | Body::Scrub(_)
             | Body::Scrubbed { .. }
             | Body::Room(_)
+            | Body::Sizes(_)
             | Body::StateSize(_)
             | Body::SnapshotRequest
             | Body::Damaged { .. }

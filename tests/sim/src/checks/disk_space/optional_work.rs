@@ -8,8 +8,8 @@ use crate::run::situations::Situation;
 use crate::world::World;
 use fulcrum_two_phase::cut::CutAttempt;
 use fulcrum_types::{
-    Answer, ClientId, CutOperation, CutPause, CutStep, GroupId, IdempotencyKey, Mutation, Operation, Participant,
-    Query, Sequence, SnapshotToken, WriteOp, WriteRequest,
+    Answer, ClientId, CutOperation, CutPause, CutRetention, CutStep, GroupId, IdempotencyKey, Mutation, Operation,
+    Participant, Query, Sequence, SnapshotToken, WriteOp, WriteRequest,
 };
 use std::time::Duration;
 
@@ -20,7 +20,13 @@ const CLIENT: ClientId = ClientId(9_003);
 fn take_snapshot(tenant: &mut Tenant) -> Option<SnapshotToken> {
     let id = tenant.world.cuts.new_id();
     let reader = tenant.world.cuts.new_id().with_token_id(1);
-    let pause = CutPause { id, duration: Duration::from_secs(2), readers: vec![reader], is_limited: true };
+    let pause = CutPause {
+        id,
+        duration: Duration::from_secs(2),
+        readers: vec![reader],
+        is_limited: true,
+        retention: CutRetention::StateAndHistory,
+    };
     let (mut cut, mut requests) = CutAttempt::new(pause, vec![Participant::new(tenant.keyspace, tenant.group)]);
     loop {
         let (at, step) = requests.pop()?;

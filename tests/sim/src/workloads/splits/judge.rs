@@ -84,6 +84,7 @@ fn version_of(change: &Change) -> Option<Version> {
     match &change.kind {
         ChangeKind::Put(value) => Some(value.version),
         ChangeKind::Delete { version } => Some(*version),
+        ChangeKind::Renew { .. } => panic!("an unrequested renewal"),
         ChangeKind::Expire { .. } => None,
     }
 }
@@ -119,6 +120,7 @@ impl KeyHistory {
             let fits = match &change.kind {
                 ChangeKind::Put(value) => value.version > newest,
                 ChangeKind::Delete { version } => *version > newest && current.is_some(),
+                ChangeKind::Renew { .. } => panic!("an unrequested renewal"),
                 ChangeKind::Expire { version } => {
                     current.is_some_and(|value| value.version == *version && has_expired(value, change.time))
                 }

@@ -115,6 +115,7 @@ impl World {
                 selection: Selection::All,
                 max_bytes: 1 << 20,
                 wait: Duration::ZERO,
+                through: None,
             };
             let poll = Operation::Read(ReadRequest::new(Level::Eventual, Query::Changes(query)));
             match self.call_node(node, group, poll, SEC).map(|answered| answered.answer) {

@@ -132,6 +132,7 @@ impl World {
             selection: watch.selection.clone(),
             max_bytes: rng.range(1, 20_000) as u32,
             wait: Duration::from_millis(rng.one_of(&[0, 30])),
+            through: None,
         };
         let read = Operation::Read(ReadRequest::new(Level::Eventual, Query::Changes(query)));
         self.call_group(Owner::Watch(number), Participant::new(KEYSPACE, *group), read, 200 * MS);

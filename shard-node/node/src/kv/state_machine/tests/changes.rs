@@ -72,6 +72,7 @@ fn show(change: &Change) -> String {
     match &change.kind {
         ChangeKind::Put(value) => format!("{key}={}@{}", String::from_utf8_lossy(&value.value), value.version.0),
         ChangeKind::Delete { version } => format!("{key} deleted@{}", version.0),
+        ChangeKind::Renew { .. } => panic!("an unrequested renewal"),
         ChangeKind::Expire { version } => format!("{key} expired@{}", version.0),
     }
 }
@@ -229,6 +230,7 @@ fn play(model: &mut BTreeMap<Bytes, (u64, Bytes, u64)>, change: Change, seed: u6
                 "seed {seed}: '{shown}' is reported for a key without a value"
             );
         }
+        ChangeKind::Renew { .. } => panic!("an unrequested renewal"),
         ChangeKind::Expire { version } => {
             let (known, _, expires) = model.remove(&change.key).expect("an expired key must have had a value");
             assert_eq!(known, version.0, "seed {seed}: wrong version in '{shown}'");

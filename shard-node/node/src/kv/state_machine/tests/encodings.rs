@@ -35,6 +35,7 @@ fn encodings_match_the_golden_file() {
         .with::<TransactionRecord>("TransactionRecord")
         .with::<Leases>("Leases")
         .with::<crate::kv::BackfillMessage>("BackfillMessage")
+        .with::<crate::context::ReplicaSize>("ReplicaSize")
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
 }
 

@@ -14,7 +14,13 @@ fn step(step: CutStep) -> Operation {
 }
 
 fn for_snapshots(id: u64, readers: &[u64]) -> CutPause {
-    CutPause { id: CutId(id), duration: PAUSE, readers: readers.iter().copied().map(CutId).collect(), is_limited: true }
+    CutPause {
+        id: CutId(id),
+        duration: PAUSE,
+        readers: readers.iter().copied().map(CutId).collect(),
+        is_limited: true,
+        ..CutPause::default()
+    }
 }
 
 impl World {

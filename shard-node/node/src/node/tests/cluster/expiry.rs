@@ -55,6 +55,7 @@ fn a_watch_reports_an_expired_value() {
         selection: Selection::All,
         max_bytes: 1_000,
         wait: Duration::ZERO,
+        through: None,
     });
     let step = Operation::Read(ReadRequest::new(Level::Linearizable, query));
     let answer = world.ask(primary, step).unwrap().answer;

@@ -4,6 +4,7 @@ use super::*;
 use crate::HistoryStatus;
 use crate::node::change_history::discard_history;
 use fulcrum_storage::{Fullness, Space};
+use fulcrum_types::CutRetention;
 
 const VALUE_BYTES: u64 = 8 * 1024;
 const DAY: Duration = Duration::from_secs(86_400);
@@ -18,7 +19,11 @@ struct Feed {
 
 impl Feed {
     fn new(mode: Mode, history: Duration, history_bytes: u64) -> Self {
-        let mut world = World::new(KeyspaceOptions { history, history_bytes, ..options(mode, Fsync::Always) });
+        Self::with(KeyspaceOptions { history, history_bytes, ..options(mode, Fsync::Always) })
+    }
+
+    fn with(options: KeyspaceOptions) -> Self {
+        let mut world = World::new(options);
         world.primary();
         world.until_in_sync(3);
         Self { world, written: Vec::new() }
@@ -46,7 +51,13 @@ impl Feed {
         let mut versions = Vec::new();
         let mut after = Some(Cursor::default());
         loop {
-            let query = ChangesQuery { after, selection: Selection::All, max_bytes: 50_000, wait: Duration::ZERO };
+            let query = ChangesQuery {
+                after,
+                selection: Selection::All,
+                max_bytes: 50_000,
+                wait: Duration::ZERO,
+                through: None,
+            };
             let poll = Operation::Read(ReadRequest::new(Level::Eventual, Query::Changes(query)));
             let answer = self.world.ask(node, poll).map_err(|error| error.code())?.answer;
             let Answer::Changes { changes, reached, .. } = answer else { panic!("{answer:?}") };
@@ -87,6 +98,22 @@ impl Feed {
 
     fn snapshots(&self) -> usize {
         self.world.observed.iter().filter(|(_, seen)| matches!(seen, Observation::SnapshotInstalled { .. })).count()
+    }
+
+    fn step(&mut self, step: CutStep) {
+        let primary = self.world.primary();
+        self.world.ask(primary, Operation::Cut(CutOperation::Step(step))).unwrap();
+    }
+
+    /// Renews a cut for 150 s, and writes 60 values.
+    fn hold(&mut self, pause: CutPause) {
+        let id = pause.id;
+        self.step(CutStep::Pause(pause));
+        self.write(60);
+        for _ in 0..5 {
+            self.world.pass(30_000);
+            self.step(CutStep::Keep { id });
+        }
     }
 
     fn replace_disk(&mut self, node: NodeId) {
@@ -135,7 +162,11 @@ fn a_new_disk_gets_the_default_history_of_an_idle_group_at_once() {
 fn a_replica_without_the_pin_of_a_snapshot_copies_the_later_changes_and_keeps_them_for_a_day() {
     let mut feed = Feed::new(Mode::Sync, Duration::ZERO, 0);
     let primary = feed.world.primary();
-    let pause = CutPause { is_limited: true, ..CutPause::of_backup(CutId(1), Duration::from_millis(100)) };
+    let pause = CutPause {
+        is_limited: true,
+        retention: CutRetention::StateAndHistory,
+        ..CutPause::of_backup(CutId(1), Duration::from_millis(100))
+    };
     feed.world.ask(primary, Operation::Cut(CutOperation::Step(CutStep::Pause(pause)))).unwrap();
     feed.write(40);
     feed.replace_disk(NodeId(3));
@@ -201,6 +232,42 @@ fn a_watch_can_begin_at_a_snapshot_that_has_just_ended() {
         }
         feed.assert_complete();
     }
+}
+
+fn pause(id: u64, is_limited: bool, retention: CutRetention) -> CutPause {
+    CutPause { is_limited, retention, ..CutPause::of_backup(CutId(id), Duration::from_millis(100)) }
+}
+
+#[test]
+fn a_closed_snapshot_that_has_not_asked_for_the_history_leaves_none() {
+    let mut feed = Feed::new(Mode::Sync, Duration::ZERO, 0);
+    feed.step(CutStep::Pause(pause(1, true, CutRetention::State)));
+    feed.write(20);
+    feed.step(CutStep::End { id: CutId(1) });
+    feed.world.pass(63_000);
+    assert_eq!(feed.kept_values(), [0; 3]);
+}
+
+#[test]
+fn cuts_that_keep_only_the_history_pin_nothing_and_protect_all_later_changes() {
+    let mut feed = Feed::new(Mode::Sync, Duration::ZERO, 0);
+    for id in 1..10 {
+        feed.step(CutStep::Pause(pause(id, false, CutRetention::History)));
+    }
+    assert!(feed.world.nodes.values().all(|node| node.status().pinned == 0));
+
+    feed.hold(pause(10, false, CutRetention::History));
+    assert!(feed.kept_values().iter().all(|values| *values >= 56), "{:?}", feed.kept_values());
+    feed.world.pass(125_000);
+    feed.assert_kept_for_a_day(50);
+}
+
+#[test]
+fn a_quota_limits_the_history_even_beside_an_open_snapshot() {
+    let options = KeyspaceOptions { history: DAY, max_bytes: 20 * VALUE_BYTES, ..options(Mode::Sync, Fsync::Always) };
+    let mut feed = Feed::with(options);
+    feed.hold(pause(1, true, CutRetention::StateAndHistory));
+    assert_eq!(feed.kept_values(), [20; 3]);
 }
 
 #[test]

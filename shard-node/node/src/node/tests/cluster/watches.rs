@@ -17,6 +17,7 @@ fn step(after: Option<Cursor>, level: Level, wait_ms: u64) -> Operation {
         selection: Selection::All,
         max_bytes: 1_000,
         wait: Duration::from_millis(wait_ms),
+        through: None,
     });
     Operation::Read(ReadRequest::new(level, query))
 }

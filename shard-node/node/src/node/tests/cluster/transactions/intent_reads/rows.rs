@@ -78,6 +78,7 @@ fn the_first_rows_of_a_watch_wait_until_a_committed_transaction_is_resolved() {
         selection: Selection::All,
         max_bytes: 1_000,
         wait: Duration::ZERO,
+        through: None,
     });
     let behind = Operation::Read(ReadRequest::new(Level::Linearizable, query));
     let Answer::Changes { changes, .. } = world.ask(primary, behind).unwrap().answer else { panic!() };

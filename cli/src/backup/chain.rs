@@ -1,0 +1,326 @@
+//! A chain: a full backup and its increments.
+//!
+//! A moment can be restored if its *path* is intact: the increments that lead from the full backup to it. Two followers
+//! make the chain branch, and each branch is valid by itself.
+
+use super::check::{ANOTHER_COPY, Backup, Problem, ProblemKind, REMOVE, read_whole_file, regular_file_size};
+use super::file::{self, Block, Damage, HEADER_BYTES};
+use super::increment::{Increment, IncrementName, Moment, StoredChange};
+use super::manifest::{FileEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
+use super::series::{is_named_after_time, show_time};
+use super::storage::{Directory, INCREMENTS, Listing, PARALLEL_REQUESTS, in_parallel, list_if_present};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Two moments belong to one span if at most this time, or three planned intervals, lie between them.
+const SPAN_STEP_MS: u64 = 30_000;
+/// Size limit of the data files that are read at the same time.
+const READ_AHEAD_BYTES: u64 = 32 * 1024 * 1024;
+
+/// An increment whose description is intact.
+pub type Link = (IncrementName, Increment);
+
+/// A time without a gap between its moments, in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Span {
+    /// The first moment.
+    pub from_ms: u64,
+    /// The last moment.
+    pub to_ms: u64,
+}
+
+/// A full backup, and the names of its increments.
+#[derive(Debug)]
+pub struct Chain {
+    /// The full backup.
+    pub backup: Backup,
+    directory: Directory,
+    listing: Listing,
+    increments: BTreeMap<Moment, IncrementName>,
+}
+
+/// Opens one backup, or the finished backups of a series in the order of their names.
+///
+/// # Errors
+/// The directory cannot be listed.
+pub fn open_all(location: &Directory) -> Result<Vec<OpenedChain>, Problem> {
+    let listing = list_if_present(location).map_err(|error| Problem::unreadable(MANIFEST, error))?;
+    let names = Vec::from_iter(listing.keys().filter(|name| is_named_after_time(name)));
+    if names.is_empty() || listing.contains_key(MANIFEST_SUM) {
+        return Ok(vec![(location.clone(), Chain::open(location))]);
+    }
+
+    let directories = Vec::from_iter(names.into_iter().map(|name| location.child(name)));
+    let opened = in_parallel(&directories, |directory| (directory.clone(), Chain::open(directory)));
+    let (unfinished, finished): (Vec<_>, _) = opened.partition(|(_, chain)| {
+        matches!(chain, Err(Problem { kind: ProblemKind::Absent | ProblemKind::Unfinished, .. }))
+    });
+    Ok(if finished.is_empty() { unfinished } else { finished })
+}
+
+/// A directory, and the result of opening it.
+pub type OpenedChain = (Directory, Result<Chain, Problem>);
+
+impl Chain {
+    /// Reads the manifest, and lists the increments.
+    ///
+    /// # Errors
+    /// See [`Backup::open`].
+    pub fn open(directory: &Directory) -> Result<Self, Problem> {
+        let backup = Backup::open(directory)?;
+        let directory = directory.child(INCREMENTS);
+        let mut listing = Listing::new();
+        if backup.listing.contains_key(INCREMENTS) {
+            listing = list_if_present(&directory).map_err(|error| Problem::unreadable(INCREMENTS, error))?;
+        }
+
+        let names = listing.keys().filter_map(|name| IncrementName::parse(name));
+        let increments = names.map(|name| (name.moment, name)).collect();
+        Ok(Self { backup, directory, listing, increments })
+    }
+
+    fn first(&self) -> Moment {
+        Moment::of(&self.backup.manifest)
+    }
+
+    /// Returns the last moment up to a time. It includes missing parents, so that no restore silently skips one.
+    #[must_use]
+    pub fn last_moment(&self, until_ms: u64) -> Option<Moment> {
+        let named = self.increments.values().flat_map(|name| [name.moment, name.parent]);
+        named.chain([self.first()]).filter(|moment| *moment >= self.first() && moment.time_ms <= until_ms).max()
+    }
+
+    /// Returns the earliest moment with the same state. Unlike an idle increment, it is never replaced.
+    #[must_use]
+    pub fn last_change(&self, moment: Moment) -> Moment {
+        self.increments.get(&moment).map_or(moment, |name| name.last_change())
+    }
+
+    /// Until when nothing has changed after a moment, as far as the chain knows.
+    #[must_use]
+    pub fn unchanged_until_ms(&self, moment: Moment) -> u64 {
+        let parent = self.last_change(moment);
+        let idle = self.increments.values().filter(|name| name.is_idle && name.parent == parent);
+        idle.map(|name| name.moment.time_ms).fold(moment.time_ms, u64::max)
+    }
+
+    /// A longer time without a moment is a gap.
+    #[must_use]
+    pub fn step_max_ms(&self) -> u64 {
+        let every_ms = self.backup.manifest.follower.as_ref().map_or(0, |follower| follower.every_ms);
+        every_ms.saturating_mul(3).max(SPAN_STEP_MS)
+    }
+
+    /// Returns the spans that the names of the files promise.
+    #[must_use]
+    pub fn spans(&self) -> Vec<Span> {
+        let span_of = |moment: Moment| Span { from_ms: self.last_change(moment).time_ms, to_ms: moment.time_ms };
+        let mut spans = Vec::from_iter(self.connected(|_| true).into_iter().map(span_of));
+        spans.sort_unstable();
+        spans.dedup_by(|later, earlier| {
+            let is_joined = later.from_ms <= earlier.to_ms.saturating_add(self.step_max_ms());
+            if is_joined {
+                earlier.to_ms = earlier.to_ms.max(later.to_ms);
+            }
+            is_joined
+        });
+        spans
+    }
+
+    /// The size of all files of the increments, in bytes.
+    #[must_use]
+    pub fn increment_bytes(&self) -> u64 {
+        self.listing.keys().filter_map(|name| regular_file_size(&self.listing, name).ok()).sum()
+    }
+
+    /// Whether the parent of an increment is missing.
+    #[must_use]
+    pub fn is_broken(&self) -> bool {
+        self.increments.values().any(|name| !self.has(name.parent))
+    }
+
+    fn has(&self, moment: Moment) -> bool {
+        moment == self.first() || self.increments.contains_key(&moment)
+    }
+
+    /// Returns the moments whose whole paths are intact.
+    fn connected(&self, is_intact: impl Fn(Moment) -> bool) -> BTreeSet<Moment> {
+        let mut moments = BTreeSet::from([self.first()]);
+        for name in self.increments.values() {
+            if moments.contains(&name.parent) && is_intact(name.moment) {
+                moments.insert(name.moment);
+            }
+        }
+        moments
+    }
+
+    /// Reads the descriptions on the path to a moment, oldest first. Only the last keeps its token, which is large.
+    ///
+    /// # Errors
+    /// One is missing, damaged or foreign.
+    pub fn path(&self, mut moment: Moment) -> Result<Vec<Link>, Problem> {
+        let mut names = Vec::new();
+        while let Some(name) = self.increments.get(&moment) {
+            names.push(*name);
+            moment = name.parent;
+        }
+        names.reverse();
+
+        let mut path: Vec<Link> = Vec::new();
+        for link in in_parallel(&names, |name| self.read(*name)) {
+            if let Some((_, previous)) = path.last_mut() {
+                previous.token = String::new();
+            }
+            path.push(link?);
+        }
+        if moment == self.first() { Ok(path) } else { Err(missing(moment)) }
+    }
+
+    fn read(&self, name: IncrementName) -> Result<Link, Problem> {
+        let file = name.to_string();
+        let content = read_whole_file(&self.directory, &self.listing, &file).map_err(in_increments)?;
+        let damaged = |reason: &str, remedy| in_increments(Problem::damaged(&file, reason, remedy));
+
+        let increment = Increment::decode(name, &content);
+        let increment = increment.ok_or_else(|| damaged("the file does not match its checksum", ANOTHER_COPY))?;
+        if increment.backup != self.backup.manifest.cut {
+            return Err(damaged("the increment belongs to another backup", REMOVE));
+        }
+        Ok((name, increment))
+    }
+
+    /// Checks that the files of the full backup and of a path exist, without reading them.
+    #[must_use]
+    pub fn first_problem_of_listing(&self, path: &[Link]) -> Option<Problem> {
+        let mut files = path.iter().flat_map(|(_, increment)| &increment.files);
+        let wrong = files.find(|file| regular_file_size(&self.listing, &file.name) != Ok(file.size));
+        let problem = wrong.map(|file| Problem::damaged(&file.name, "the file is missing or truncated", ANOTHER_COPY));
+        self.backup.first_problem_of_listing().or(problem.map(in_increments))
+    }
+
+    /// Returns the keyspaces and the metadata at the end of a path. The groups are those of the full backup.
+    #[must_use]
+    pub fn manifest_after(&self, path: &[Link]) -> Manifest {
+        let mut manifest = self.backup.manifest.clone();
+        for (name, increment) in path {
+            manifest.cut = name.moment.to_string();
+            manifest.moment_ms = name.moment.time_ms;
+            if let Some(metadata) = &increment.metadata {
+                manifest.metadata = metadata.clone();
+            }
+            let Some(keyspaces) = &increment.keyspaces else { continue };
+
+            // A new leaderless keyspace is neither copied nor known.
+            let with_data = |new: &KeyspaceEntry| {
+                if increment.copied.contains(&new.id) {
+                    return Some(new.clone());
+                }
+                let old = manifest.keyspaces.iter().find(|old| old.id == new.id && old.name == new.name)?;
+                Some(KeyspaceEntry { settings: new.settings.clone(), receipt: new.receipt.clone(), ..old.clone() })
+            };
+            manifest.keyspaces = keyspaces.iter().filter_map(with_data).collect();
+        }
+        manifest
+    }
+
+    /// Reads the data files of some increments in order, and checks their checksums.
+    pub(super) fn data_files<'a>(
+        &'a self,
+        links: &'a [Link],
+    ) -> impl Iterator<Item = (Moment, Result<ChangeFile, Problem>)> {
+        let files = links.iter().flat_map(|(name, increment)| {
+            (1..).zip(&increment.files).map(|(number, entry)| (name.moment, number, entry))
+        });
+
+        let mut files = files.peekable();
+        let batches = std::iter::from_fn(move || {
+            files.peek()?;
+            let mut batch = Vec::new();
+            let mut bytes = 0_u64;
+            while let Some(file) = files.next_if(|_| bytes < READ_AHEAD_BYTES && batch.len() < PARALLEL_REQUESTS) {
+                bytes = bytes.saturating_add(file.2.size);
+                batch.push(file);
+            }
+            Some(Vec::from_iter(in_parallel(&batch, |&(moment, number, entry)| {
+                (moment, self.read_data(file::name(moment.id, number), entry).map_err(in_increments))
+            })))
+        });
+        batches.flatten()
+    }
+
+    /// It does not rely on the listing, which can have missed the files of the newest increment.
+    fn read_data(&self, name: String, entry: &FileEntry) -> Result<ChangeFile, Problem> {
+        let listed = self.listing.contains_key(&name).then(|| regular_file_size(&self.listing, &name));
+        let size = listed.unwrap_or(Ok(entry.size))?.min(READ_AHEAD_BYTES);
+
+        let content = self.directory.read(&name, 0..size).map_err(|error| Problem::of_damage(&name, error.into()))?;
+        if checksum(&content) != entry.checksum {
+            return Err(Problem::damaged(&name, "the file does not match its checksum", ANOTHER_COPY));
+        }
+        Ok(ChangeFile { name, content })
+    }
+
+    /// Checks every byte of the increments. Returns the problems, and the moments that they do not affect.
+    #[must_use]
+    pub fn check(&self) -> (Vec<Problem>, BTreeSet<Moment>) {
+        let names = Vec::from_iter(self.increments.values().copied());
+        let mut problems = BTreeMap::new();
+        for names in names.chunks(PARALLEL_REQUESTS) {
+            self.check_some(names, &mut problems);
+            if let Some(failure) = problems.values().find(|problem| problem.kind == ProblemKind::Unreadable) {
+                return (vec![failure.clone()], BTreeSet::new());
+            }
+        }
+
+        let intact = self.connected(|moment| !problems.contains_key(&moment));
+        (problems.into_values().collect(), intact)
+    }
+
+    fn check_some(&self, names: &[IncrementName], problems: &mut BTreeMap<Moment, Problem>) {
+        let mut links = Vec::new();
+        for (name, link) in names.iter().zip(in_parallel(names, |name| self.read(*name))) {
+            match link {
+                Ok(_) if !self.has(name.parent) => drop(problems.insert(name.parent, missing(name.parent))),
+                Ok(link) => links.push(link),
+                // The follower has replaced it since the listing.
+                Err(problem) if name.is_idle && problem.reason == Damage::Missing.to_string() => {}
+                Err(problem) => drop(problems.insert(name.moment, problem)),
+            }
+        }
+
+        for (moment, file) in self.data_files(&links) {
+            let problem = file.and_then(|file| file.blocks().try_for_each(|block| block.map(drop))).err();
+            problems.extend(problem.map(|problem| (moment, problem)));
+        }
+    }
+}
+
+/// A data file of an increment.
+pub(super) struct ChangeFile {
+    name: String,
+    content: bytes::Bytes,
+}
+
+impl ChangeFile {
+    /// Decodes one block after the other. The caller must stop at an error.
+    pub(super) fn blocks(&self) -> impl Iterator<Item = Result<Vec<StoredChange>, Problem>> {
+        let mut rest = self.content.get(HEADER_BYTES..).unwrap_or_default();
+        let blocks = (1..).map_while(move |number| match file::read_block(&mut rest, number) {
+            Ok(Block::End(_)) => None,
+            Ok(Block::Records(records)) => Some(
+                records.into_iter().map(|record| StoredChange::of(record).ok_or(Damage::Content(number))).collect(),
+            ),
+            Err(damage) => Some(Err(damage)),
+        });
+        blocks.map(|block| block.map_err(|damage| in_increments(Problem::of_damage(&self.name, damage))))
+    }
+}
+
+fn missing(moment: Moment) -> Problem {
+    let reason = format!("the increment of {} is missing", show_time(moment.time_ms));
+    in_increments(Problem::damaged(&format!("{moment}_*.changes"), reason, ANOTHER_COPY))
+}
+
+fn in_increments(problem: Problem) -> Problem {
+    Problem { file: format!("{INCREMENTS}/{}", problem.file), ..problem }
+}

@@ -1,0 +1,207 @@
+//! Merges a full backup and its increments into the files of one full backup.
+//!
+//! The changes can exceed the memory, so this is an external merge sort. It sorts them into *runs* on the local disk,
+//! and then merges these with the groups of the backup. The result depends only on the path, so an interrupted restore
+//! finds the same order again.
+
+use super::chain::{Chain, Link};
+use super::increment::{KeyChange, StoredChange};
+use super::manifest::{FileEntry, GroupEntry, KeyspaceEntry, Manifest};
+use super::reader::{GroupRecords, MergedRecords};
+use super::storage::Directory;
+use super::writer::GroupWriter;
+use super::{KeyValueRecord, Problem, scratch};
+use bytes::Bytes;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+/// Size limit of the changes in memory.
+pub const SORT_BYTES: usize = 64 * 1024 * 1024;
+/// The memory of a change, without its key and value.
+const CHANGE_BYTES: usize = 144;
+/// So many runs of one level become one run of the next level.
+const RUNS_PER_LEVEL: usize = 32;
+
+/// Why a merge has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum MergeError {
+    /// An increment is not intact.
+    #[error("{}: {}", .0.file, .0.reason)]
+    Increment(Problem),
+    /// Another file cannot be read.
+    #[error("{0}")]
+    Read(String),
+    /// The local disk has failed.
+    #[error("cannot write to {folder}: {0}; set TMPDIR to a folder with room", folder = scratch::folder().display())]
+    Scratch(#[from] io::Error),
+}
+
+/// Returns the state at the end of a path. Only the `wanted` keyspaces have their files in the directory.
+pub fn merge(
+    chain: &Chain,
+    path: &[Link],
+    wanted: &BTreeSet<u64>,
+    sort_bytes: usize,
+    mut on_records: impl FnMut(u64),
+) -> Result<(Directory, Manifest), MergeError> {
+    // Earlier changes under the id of a copied keyspace belong to another one.
+    let copies = path.iter().flat_map(|(name, increment)| increment.copied.iter().map(|id| (*id, name.moment)));
+    let copied_at = BTreeMap::from_iter(copies);
+
+    let mut sorter = Sorter::default();
+    for (moment, file) in chain.data_files(path) {
+        for block in file.map_err(MergeError::Increment)?.blocks() {
+            let mut changes = block.map_err(MergeError::Increment)?;
+            on_records(changes.len() as u64);
+            changes.retain(|change| wanted.contains(&change.keyspace));
+            changes.retain(|change| copied_at.get(&change.keyspace).is_none_or(|copy| *copy <= moment));
+
+            changes.into_iter().for_each(|change| sorter.add(change));
+            if sorter.bytes >= sort_bytes {
+                sorter.write_run()?;
+            }
+        }
+    }
+    sorter.write_run()?;
+
+    let target = scratch::create()?;
+    let mut manifest = chain.manifest_after(path);
+    let highest_change = path.iter().map(|(_, increment)| increment.highest_version).max().unwrap_or(0);
+    for keyspace in manifest.keyspaces.iter_mut().filter(|keyspace| wanted.contains(&keyspace.id)) {
+        let writer = write_keyspace(&chain.backup.directory, keyspace, &sorter.runs, &target)?;
+        on_records(keyspace.keys);
+
+        keyspace.keys = writer.keys();
+        keyspace.bytes = writer.bytes();
+        keyspace.groups = vec![GroupEntry {
+            id: keyspace.id,
+            epoch: 0,
+            index: 0,
+            time_ms: manifest.moment_ms,
+            keys: keyspace.keys,
+            bytes: keyspace.bytes,
+            highest_version: keyspace.groups.iter().map(|group| group.highest_version).fold(highest_change, u64::max),
+            files: writer.finish()?,
+        }];
+    }
+    Ok((target, manifest))
+}
+
+/// Writes the values of a keyspace as one group.
+fn write_keyspace(
+    backup: &Directory,
+    keyspace: &KeyspaceEntry,
+    runs: &[Run],
+    target: &Directory,
+) -> Result<GroupWriter, MergeError> {
+    let mut writer = GroupWriter::new(target, keyspace.id);
+    combine(GroupRecords::of_keyspace(backup, keyspace), runs, keyspace.id, |key, change| match change {
+        KeyChange::Put(value, expires_at_ms) => writer.add(&KeyValueRecord { key, value, expires_at_ms }),
+        KeyChange::Delete | KeyChange::Renew(_) => Ok(()),
+    })?;
+    Ok(writer)
+}
+
+/// Applies the runs to the `values` of a keyspace, and passes on the results in key order. Siblings stay separate.
+fn combine(
+    values: Vec<GroupRecords>,
+    runs: &[Run],
+    keyspace: u64,
+    mut write: impl FnMut(Bytes, KeyChange) -> io::Result<()>,
+) -> Result<(), MergeError> {
+    let first_run = values.len();
+    let runs =
+        runs.iter().filter_map(|run| Some(GroupRecords::new(&run.directory, keyspace, run.files.get(&keyspace)?)));
+    let mut merged = MergedRecords::open(values.into_iter().chain(runs).collect()).map_err(MergeError::Read)?;
+
+    let mut current: Option<(Bytes, KeyChange)> = None;
+    while let Some((source, record)) = merged.next_record().map_err(MergeError::Read)? {
+        let is_change = source >= first_run;
+        let change = if is_change {
+            KeyChange::of(&record).ok_or_else(|| MergeError::Read("a temporary file is damaged".into()))?
+        } else {
+            KeyChange::Put(record.value, record.expires_at_ms)
+        };
+
+        if let Some((_, earlier)) = current.as_mut().filter(|(key, _)| is_change && *key == record.key) {
+            earlier.apply(change);
+        } else if let Some((key, complete)) = current.replace((record.key, change)) {
+            write(key, complete)?;
+        }
+    }
+    Ok(current.map_or(Ok(()), |(key, change)| write(key, change))?)
+}
+
+/// Consecutive changes in key order, with one record per key.
+struct Run {
+    directory: Directory,
+    /// The files of each keyspace.
+    files: BTreeMap<u64, Vec<FileEntry>>,
+    /// How often its changes have been merged.
+    level: u32,
+}
+
+impl Run {
+    fn new(level: u32) -> io::Result<Self> {
+        Ok(Self { directory: scratch::create()?, files: BTreeMap::new(), level })
+    }
+
+    fn of_runs(runs: &[Self]) -> Result<Self, MergeError> {
+        let mut merged = Self::new(runs[0].level + 1)?;
+        for &keyspace in BTreeSet::from_iter(runs.iter().flat_map(|run| run.files.keys())) {
+            let mut writer = GroupWriter::new(&merged.directory, keyspace);
+            combine(Vec::new(), runs, keyspace, |key, change| writer.add(&change.record(key)))?;
+            merged.files.insert(keyspace, writer.finish()?);
+        }
+        Ok(merged)
+    }
+}
+
+#[derive(Default)]
+struct Sorter {
+    /// The changes since the last run, by keyspace and key.
+    changes: BTreeMap<u64, BTreeMap<Box<[u8]>, KeyChange>>,
+    bytes: usize,
+    /// Oldest first.
+    runs: Vec<Run>,
+}
+
+impl Sorter {
+    fn add(&mut self, StoredChange { keyspace, key, mut change }: StoredChange) {
+        // A slice would keep its whole block in memory.
+        if let KeyChange::Put(value, _) = &mut change {
+            *value = Bytes::copy_from_slice(value);
+            self.bytes += value.len();
+        }
+
+        match self.changes.entry(keyspace).or_default().entry(key[..].into()) {
+            Entry::Occupied(earlier) => earlier.into_mut().apply(change),
+            Entry::Vacant(place) => {
+                place.insert(change);
+                self.bytes += key.len() + CHANGE_BYTES;
+            }
+        }
+    }
+
+    fn write_run(&mut self) -> Result<(), MergeError> {
+        let mut run = Run::new(0)?;
+        for (keyspace, changes) in std::mem::take(&mut self.changes) {
+            let mut writer = GroupWriter::new(&run.directory, keyspace);
+            changes.into_iter().try_for_each(|(key, change)| writer.add(&change.record(key.into())))?;
+            run.files.insert(keyspace, writer.finish()?);
+        }
+        self.runs.push(run);
+        self.bytes = 0;
+
+        // Each open run needs a read buffer and a file descriptor.
+        while let Some(newest @ [first, .., last]) = self.runs.last_chunk::<RUNS_PER_LEVEL>()
+            && first.level == last.level
+        {
+            let merged = Run::of_runs(newest)?;
+            self.runs.truncate(self.runs.len() - RUNS_PER_LEVEL);
+            self.runs.push(merged);
+        }
+        Ok(())
+    }
+}

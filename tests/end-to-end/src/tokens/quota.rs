@@ -1,0 +1,25 @@
+//! The rights that protect the quota of a keyspace.
+
+use super::world::World;
+use fulcrum_client::KeyspaceSpec;
+
+#[fulcrum_simulator::test]
+async fn only_an_administrator_of_the_cluster_lifts_a_quota() {
+    let world = World::new().await;
+    let root = world.client(&world.root).await.admin();
+    let tenant = world.client(&world.token("of-a", &["a:admin"]).await).await.admin();
+    let quota = |bytes| KeyspaceSpec { max_bytes: Some(bytes), ..KeyspaceSpec::default() };
+    root.alter_keyspace("a", quota(2_000)).await.unwrap();
+    tenant.alter_keyspace("a", quota(1_000)).await.unwrap();
+
+    let more_replicas = KeyspaceSpec { replication_factor: Some(5), ..KeyspaceSpec::default() };
+    for spec in [quota(1_001), quota(0), more_replicas] {
+        assert_eq!(tenant.alter_keyspace("a", spec).await.unwrap_err().code(), "PERMISSION_DENIED");
+    }
+    assert_eq!(tenant.drop_keyspace("a").await.unwrap_err().code(), "PERMISSION_DENIED");
+
+    root.alter_keyspace("b", quota(7)).await.unwrap();
+    assert_eq!(tenant.status(None).await.unwrap().quotas, [("a".to_owned(), 1_000)].into());
+    root.alter_keyspace("a", quota(0)).await.unwrap();
+    tenant.drop_keyspace("a").await.unwrap();
+}
