@@ -265,6 +265,36 @@ func TestAWatchContinuesASnapshotAndReportsProgress(t *testing.T) {
 	equal(t, event.Group != 0 && progress.Group == event.Group && !progress.Time.Before(event.Time), true)
 }
 
+func TestAWatchEndsAtASnapshotAndItsTokenContinues(t *testing.T) {
+	t.Parallel()
+	const prefix, count = "until/", 10
+	keys := plain(db)
+	snapshotAfter := func(phase string) *fulcrum.Snapshot {
+		for n := range count {
+			must(keys.Put(ctx, fmt.Sprint(prefix, n), phase))
+		}
+		snapshot := must(db.SnapshotWithHistory(ctx, keys.Name()))
+		check(snapshot.Close())
+		return snapshot
+	}
+	reports := func(phase string, options fulcrum.WatchOptions) (token string) {
+		watch := must(keys.Watch(within(t, patience), options))
+		seen := map[string]bool{}
+		for event, err := range watch.Events() {
+			equal(t, err, nil)
+			equal(t, event.Value, phase)
+			equal(t, seen[event.Key], false)
+			seen[event.Key] = true
+		}
+		equal(t, len(seen), count)
+		return watch.ResumeToken()
+	}
+
+	first, second, third := snapshotAfter("before"), snapshotAfter("between"), snapshotAfter("later")
+	token := reports("between", fulcrum.WatchOptions{Prefix: prefix, After: first, Until: second})
+	reports("later", fulcrum.WatchOptions{Prefix: prefix, ResumeToken: token, Until: third})
+}
+
 func TestCallsReportTheirReceiptsToTheContext(t *testing.T) {
 	t.Parallel()
 	const key = "{receipts}"

@@ -28,11 +28,21 @@ type snapshotLease struct {
 // Snapshot takes a snapshot of keyspaces, for reads of any size. It contains every write that was acknowledged before
 // the call, and each transaction wholly or not at all. It fails with [ErrInvalid] for a leaderless keyspace.
 //
-// The context limits only this call. The caller must call [Snapshot.Close].
+// The context limits only this call. The caller must call [Snapshot.Close]. A watch after the snapshot must begin
+// within 60 s of that close.
 func (c *Client) Snapshot(ctx context.Context, keyspaces ...string) (*Snapshot, error) {
+	return c.beginSnapshot(ctx, &pb.BeginSnapshotRequest{Keyspaces: keyspaces})
+}
+
+// SnapshotWithHistory is like [Client.Snapshot], but the groups keep the later changes, as they do after a watch. A
+// watch after the snapshot can therefore begin more than 60 s after its close.
+func (c *Client) SnapshotWithHistory(ctx context.Context, keyspaces ...string) (*Snapshot, error) {
+	return c.beginSnapshot(ctx, &pb.BeginSnapshotRequest{Keyspaces: keyspaces, KeepHistory: true})
+}
+
+func (c *Client) beginSnapshot(ctx context.Context, request *pb.BeginSnapshotRequest) (*Snapshot, error) {
 	ctx, cancel := c.limit(ctx)
 	defer cancel()
-	request := &pb.BeginSnapshotRequest{Keyspaces: keyspaces}
 	begun := &pb.BeginSnapshotResponse{}
 	if err := c.unary(ctx, &retries{}, "Kv/BeginSnapshot", request, begun); err != nil {
 		return nil, err

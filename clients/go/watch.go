@@ -16,7 +16,7 @@ import (
 // within 10 s.
 const watchTimeout = time.Minute
 
-// WatchOptions selects the keys and the start of a watch.
+// WatchOptions selects the keys, the start and the end of a watch.
 type WatchOptions struct {
 	// Key watches one key, and Prefix the keys with that prefix. Set exactly one of Key, Prefix and All.
 	Key, Prefix string
@@ -26,6 +26,9 @@ type WatchOptions struct {
 	IncludeCurrent bool
 	// After reports exactly the changes that this snapshot lacks.
 	After *Snapshot
+	// Until reports only the changes that this snapshot contains, and then ends the loop without an error. The token
+	// then continues after the snapshot, which may be closed. Until needs an earlier After or ResumeToken.
+	Until *Snapshot
 	// ResumeToken continues an earlier watch of the same keys. It overrides IncludeCurrent and After.
 	ResumeToken string
 	// Progress adds an [EventProgress] after each batch of changes, and at least every 10 s. Store the token then, or
@@ -86,8 +89,8 @@ const watchMethod = "Kv/Watch"
 
 var errWatchClosed = errors.New("the watch is closed")
 
-// Watch starts a watch, which reports every write that begins after this call has returned. It lasts until ctx ends or
-// the caller closes it. It fails with [ErrInvalid] in a leaderless keyspace.
+// Watch starts a watch, which reports every write that begins after this call has returned. It lasts until ctx ends,
+// the caller closes it, or it reaches Until. It fails with [ErrInvalid] in a leaderless keyspace.
 func (k *Keyspace[V]) Watch(ctx context.Context, options WatchOptions) (*Watch[V], error) {
 	request := &pb.WatchRequest{Keyspace: k.name, IncludeCurrent: options.IncludeCurrent && options.ResumeToken == ""}
 	switch {
@@ -105,6 +108,9 @@ func (k *Keyspace[V]) Watch(ctx context.Context, options WatchOptions) (*Watch[V
 		}
 	} else if options.After != nil {
 		request.AfterSnapshot = options.After.token
+	}
+	if options.Until != nil {
+		request.UntilSnapshot = options.Until.token
 	}
 
 	w := &Watch[V]{client: k.client, codec: k.codec, request: request, awaitsCurrent: options.IncludeCurrent}
@@ -142,7 +148,9 @@ func (w *Watch[V]) Events() iter.Seq2[Event[V], error] {
 	return func(yield func(Event[V], error) bool) {
 		for w.err == nil && w.ctx.Err() == nil {
 			event, err := w.take()
-			if event.Kind == "" {
+			if event.Kind == "" && w.message.Ended {
+				w.Close()
+			} else if event.Kind == "" {
 				w.err = w.awaitProgress()
 			} else if !yield(event, err) {
 				return
@@ -155,7 +163,7 @@ func (w *Watch[V]) Events() iter.Seq2[Event[V], error] {
 	}
 }
 
-// awaitProgress receives the next message of a group. Only that shows that a resumed watch works.
+// awaitProgress receives the next message of a group, or the last one. Only that shows that a resumed watch works.
 func (w *Watch[V]) awaitProgress() error {
 	ctx, cancel := context.WithTimeout(w.ctx, max(watchTimeout, w.client.timeout))
 	defer cancel()
@@ -165,7 +173,7 @@ func (w *Watch[V]) awaitProgress() error {
 		followsGroup := w.message.Position != nil
 		err := w.receive(ctx, r)
 		hasEvent := (w.awaitsCurrent && w.message.CurrentComplete) || (w.owesProgress && followsGroup)
-		if err != nil || w.message.Position != nil || hasEvent {
+		if err != nil || w.message.Position != nil || w.message.Ended || hasEvent {
 			return err
 		}
 	}

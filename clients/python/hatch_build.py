@@ -6,7 +6,7 @@ from pathlib import Path
 from grpc_tools import protoc
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-NAMES = ("admin", "kv", "transactions", "types")
+NAMES = ("admin", "backup", "kv", "transactions", "types")
 # protoc makes each module reject a runtime that is older than itself. The modules use nothing that protobuf 5 lacks,
 # and tests/nightly/run.sh runs the tests with that version.
 VERSION_CHECK = re.compile(

@@ -3,8 +3,8 @@
 The watch token is stored in the same SQLite transaction as the changes before it. The program can therefore be killed
 at any moment, and still applies each change once. The keyspace option `history` says how long it may be away.
 
-The copy can show half of a transaction, such as the debit of a transfer without its credit. A watch orders changes only
-within each shard group. For a sum over many keys, read a snapshot instead, as `report.py` does.
+The program commits only at snapshots, about once per second. The copy therefore contains each transaction wholly or not
+at all, and a sum over many keys is always right.
 """
 
 import contextlib
@@ -25,23 +25,24 @@ PUT = "INSERT OR REPLACE INTO copy VALUES (?, ?, ?)"
 def load(db: fulcrum.Client, name: str, sql: sqlite3.Connection) -> str:
     """Replaces the copy with a snapshot, and returns the token for the changes that it lacks."""
     keyspace = db.keyspace(name)
-    with db.snapshot(name) as snapshot, keyspace.watch(after=snapshot) as watch, sql:
+    with db.snapshot(name, keep_history=True) as snapshot, keyspace.watch(after=snapshot) as watch, sql:
         sql.execute("DELETE FROM copy")
         sql.executemany(PUT, ((row.key, row.value, row.version) for row in snapshot.scan(keyspace)))
         sql.execute("INSERT INTO position VALUES (?)", [watch.resume_token])
     return watch.resume_token
 
 
-def follow(keyspace: fulcrum.Keyspace, sql: sqlite3.Connection, token: str) -> None:
-    with keyspace.watch(resume_token=token, progress=True) as watch, sql:
+def advance(db: fulcrum.Client, name: str, sql: sqlite3.Connection, token: str) -> None:
+    """Applies the changes between the token and a new snapshot, in one SQLite transaction."""
+    snapshot = db.snapshot(name, keep_history=True)
+    snapshot.close()  # the watch needs only its position
+    with db.keyspace(name).watch(resume_token=token, until=snapshot) as watch, sql:
         for change in watch:
-            if change.kind == "progress":  # follows each batch of whole log entries, and also comes without changes
-                sql.execute("UPDATE position SET token = ?", [watch.resume_token])
-                sql.commit()
-            elif change.kind == "put":
+            if change.kind == "put":
                 sql.execute(PUT, (change.key, change.value, change.version))
             else:  # deleted or expired
                 sql.execute("DELETE FROM copy WHERE key = ?", [change.key])
+        sql.execute("UPDATE position SET token = ?", [watch.resume_token])
 
 
 def keep_copy(db: fulcrum.Client, name: str, sql: sqlite3.Connection) -> None:
@@ -49,7 +50,7 @@ def keep_copy(db: fulcrum.Client, name: str, sql: sqlite3.Connection) -> None:
     while True:
         stored = sql.execute("SELECT token FROM position").fetchone()
         try:
-            follow(db.keyspace(name), sql, stored[0] if stored else load(db, name, sql))
+            advance(db, name, sql, stored[0] if stored else load(db, name, sql))
         except fulcrum.FulcrumError as error:
             if error.code == "NOT_IN_MODE":
                 sys.exit(str(error))
@@ -57,7 +58,7 @@ def keep_copy(db: fulcrum.Client, name: str, sql: sqlite3.Connection) -> None:
             if error.code in ("COMPACTED", "HISTORY_LOST"):
                 with sql:
                     sql.execute("DELETE FROM position")
-            time.sleep(1)
+        time.sleep(1)
 
 
 if __name__ == "__main__":

@@ -106,8 +106,8 @@ type KeyspaceOptions struct {
 	// The present number of shard groups. Each split adds one.
 	Groups uint32 `protobuf:"varint,3,opt,name=groups,proto3" json:"groups,omitempty"`
 	// Consistency level of reads that do not request a level.
-	DefaultConsistency *Consistency `protobuf:"bytes,4,opt,name=default_consistency,json=defaultConsistency,proto3" json:"default_consistency,omitempty"`
-	Fsync              Fsync        `protobuf:"varint,5,opt,name=fsync,proto3,enum=fulcrum.v1.Fsync" json:"fsync,omitempty"`
+	DefaultLevel *Consistency `protobuf:"bytes,4,opt,name=default_level,json=defaultLevel,proto3" json:"default_level,omitempty"`
+	Fsync        Fsync        `protobuf:"varint,5,opt,name=fsync,proto3,enum=fulcrum.v1.Fsync" json:"fsync,omitempty"`
 	// The group rejects writes while fewer replicas than this are in sync. Always a majority in `raft` and `paxos`
 	// keyspaces.
 	MinInSync uint32 `protobuf:"varint,6,opt,name=min_in_sync,json=minInSync,proto3" json:"min_in_sync,omitempty"`
@@ -141,7 +141,9 @@ type KeyspaceOptions struct {
 	HistoryMs uint64 `protobuf:"varint,22,opt,name=history_ms,json=historyMs,proto3" json:"history_ms,omitempty"`
 	// Size of one copy of that history. The groups share it by their slots. 0 means no limit on the size.
 	// If both limits are 0, only watched groups keep a history, of 36 MiB each.
-	HistoryBytes  uint64 `protobuf:"varint,23,opt,name=history_bytes,json=historyBytes,proto3" json:"history_bytes,omitempty"`
+	HistoryBytes uint64 `protobuf:"varint,23,opt,name=history_bytes,json=historyBytes,proto3" json:"history_bytes,omitempty"`
+	// Above this size of its keys and values, the keyspace rejects puts and increments. 0 means no limit.
+	MaxBytes      uint64 `protobuf:"varint,24,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -197,9 +199,9 @@ func (x *KeyspaceOptions) GetGroups() uint32 {
 	return 0
 }
 
-func (x *KeyspaceOptions) GetDefaultConsistency() *Consistency {
+func (x *KeyspaceOptions) GetDefaultLevel() *Consistency {
 	if x != nil {
-		return x.DefaultConsistency
+		return x.DefaultLevel
 	}
 	return nil
 }
@@ -316,6 +318,13 @@ func (x *KeyspaceOptions) GetHistoryBytes() uint64 {
 	return 0
 }
 
+func (x *KeyspaceOptions) GetMaxBytes() uint64 {
+	if x != nil {
+		return x.MaxBytes
+	}
+	return 0
+}
+
 // Settings of a new keyspace. Absent fields get their default values.
 type KeyspaceSpec struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -358,8 +367,10 @@ type KeyspaceSpec struct {
 	// Default: 1024.
 	MaxGroups *uint32 `protobuf:"varint,21,opt,name=max_groups,json=maxGroups,proto3,oneof" json:"max_groups,omitempty"`
 	// The limits of the change history. Not in `leaderless` keyspaces. Default: 0, which means not set.
-	HistoryMs     *uint64 `protobuf:"varint,22,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
-	HistoryBytes  *uint64 `protobuf:"varint,23,opt,name=history_bytes,json=historyBytes,proto3,oneof" json:"history_bytes,omitempty"`
+	HistoryMs    *uint64 `protobuf:"varint,22,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
+	HistoryBytes *uint64 `protobuf:"varint,23,opt,name=history_bytes,json=historyBytes,proto3,oneof" json:"history_bytes,omitempty"`
+	// Default: 0, which means no limit. Only a token with `*:admin` can raise or clear it.
+	MaxBytes      *uint64 `protobuf:"varint,24,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -530,6 +541,13 @@ func (x *KeyspaceSpec) GetHistoryMs() uint64 {
 func (x *KeyspaceSpec) GetHistoryBytes() uint64 {
 	if x != nil && x.HistoryBytes != nil {
 		return *x.HistoryBytes
+	}
+	return 0
+}
+
+func (x *KeyspaceSpec) GetMaxBytes() uint64 {
+	if x != nil && x.MaxBytes != nil {
+		return *x.MaxBytes
 	}
 	return 0
 }
@@ -759,7 +777,8 @@ type AlterKeyspaceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Only `mode`, `replication_factor`, `default_level`, `min_in_sync`, `wait_after_restart`, `primary_zone`,
-	// `max_groups`, `history_ms` and `history_bytes` can be set. If `default_level` or `min_in_sync` is absent and
+	// `max_groups`, `max_bytes`, `history_ms` and `history_bytes` can be set.
+	// If `default_level` or `min_in_sync` is absent and
 	// currently has its default value, it gets the default of the new mode and replication factor. The mode cannot change
 	// to or from `leaderless`.
 	Spec          *KeyspaceSpec `protobuf:"bytes,2,opt,name=spec,proto3" json:"spec,omitempty"`
@@ -1107,7 +1126,9 @@ type StatusResponse struct {
 	// The sums over all routers. Absent unless the caller has the admin right for all keyspaces.
 	Clients *StatusResponse_Clients `protobuf:"bytes,19,opt,name=clients,proto3" json:"clients,omitempty"`
 	// The key with the most requests in each busy slot.
-	HotKeys       []*StatusResponse_HotKey `protobuf:"bytes,20,rep,name=hot_keys,json=hotKeys,proto3" json:"hot_keys,omitempty"`
+	HotKeys []*StatusResponse_HotKey `protobuf:"bytes,20,rep,name=hot_keys,json=hotKeys,proto3" json:"hot_keys,omitempty"`
+	// The `max_bytes` of the keyspaces that have this option, by their names.
+	Quotas        map[string]uint64 `protobuf:"bytes,21,rep,name=quotas,proto3" json:"quotas,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1250,6 +1271,13 @@ func (x *StatusResponse) GetClients() *StatusResponse_Clients {
 func (x *StatusResponse) GetHotKeys() []*StatusResponse_HotKey {
 	if x != nil {
 		return x.HotKeys
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetQuotas() map[string]uint64 {
+	if x != nil {
+		return x.Quotas
 	}
 	return nil
 }
@@ -3074,7 +3102,7 @@ type StatusResponse_Verdict struct {
 
 func (x *StatusResponse_Verdict) Reset() {
 	*x = StatusResponse_Verdict{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3086,7 +3114,7 @@ func (x *StatusResponse_Verdict) String() string {
 func (*StatusResponse_Verdict) ProtoMessage() {}
 
 func (x *StatusResponse_Verdict) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3099,7 +3127,7 @@ func (x *StatusResponse_Verdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Verdict.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Verdict) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 1}
 }
 
 func (x *StatusResponse_Verdict) GetLevel() string {
@@ -3143,7 +3171,7 @@ type StatusResponse_Problem struct {
 
 func (x *StatusResponse_Problem) Reset() {
 	*x = StatusResponse_Problem{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3155,7 +3183,7 @@ func (x *StatusResponse_Problem) String() string {
 func (*StatusResponse_Problem) ProtoMessage() {}
 
 func (x *StatusResponse_Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3168,7 +3196,7 @@ func (x *StatusResponse_Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Problem.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Problem) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 2}
 }
 
 func (x *StatusResponse_Problem) GetId() string {
@@ -3236,7 +3264,7 @@ type StatusResponse_Router struct {
 
 func (x *StatusResponse_Router) Reset() {
 	*x = StatusResponse_Router{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3248,7 +3276,7 @@ func (x *StatusResponse_Router) String() string {
 func (*StatusResponse_Router) ProtoMessage() {}
 
 func (x *StatusResponse_Router) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3261,7 +3289,7 @@ func (x *StatusResponse_Router) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Router.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Router) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3}
 }
 
 func (x *StatusResponse_Router) GetAddress() string {
@@ -3310,7 +3338,7 @@ type StatusResponse_Clients struct {
 
 func (x *StatusResponse_Clients) Reset() {
 	*x = StatusResponse_Clients{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3322,7 +3350,7 @@ func (x *StatusResponse_Clients) String() string {
 func (*StatusResponse_Clients) ProtoMessage() {}
 
 func (x *StatusResponse_Clients) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3335,7 +3363,7 @@ func (x *StatusResponse_Clients) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Clients.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Clients) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
 }
 
 func (x *StatusResponse_Clients) GetTokens() []*StatusResponse_Client {
@@ -3364,7 +3392,7 @@ type StatusResponse_Client struct {
 
 func (x *StatusResponse_Client) Reset() {
 	*x = StatusResponse_Client{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3376,7 +3404,7 @@ func (x *StatusResponse_Client) String() string {
 func (*StatusResponse_Client) ProtoMessage() {}
 
 func (x *StatusResponse_Client) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3389,7 +3417,7 @@ func (x *StatusResponse_Client) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Client.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Client) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
 }
 
 func (x *StatusResponse_Client) GetName() string {
@@ -3421,7 +3449,7 @@ type StatusResponse_HotKey struct {
 
 func (x *StatusResponse_HotKey) Reset() {
 	*x = StatusResponse_HotKey{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3433,7 +3461,7 @@ func (x *StatusResponse_HotKey) String() string {
 func (*StatusResponse_HotKey) ProtoMessage() {}
 
 func (x *StatusResponse_HotKey) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3446,7 +3474,7 @@ func (x *StatusResponse_HotKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_HotKey.ProtoReflect.Descriptor instead.
 func (*StatusResponse_HotKey) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
 }
 
 func (x *StatusResponse_HotKey) GetKeyspace() string {
@@ -3496,7 +3524,7 @@ type StatusResponse_MetadataMember struct {
 
 func (x *StatusResponse_MetadataMember) Reset() {
 	*x = StatusResponse_MetadataMember{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3508,7 +3536,7 @@ func (x *StatusResponse_MetadataMember) String() string {
 func (*StatusResponse_MetadataMember) ProtoMessage() {}
 
 func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3521,7 +3549,7 @@ func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_MetadataMember.ProtoReflect.Descriptor instead.
 func (*StatusResponse_MetadataMember) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
 }
 
 func (x *StatusResponse_MetadataMember) GetName() string {
@@ -3556,7 +3584,7 @@ type StatusResponse_Process struct {
 
 func (x *StatusResponse_Process) Reset() {
 	*x = StatusResponse_Process{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3568,7 +3596,7 @@ func (x *StatusResponse_Process) String() string {
 func (*StatusResponse_Process) ProtoMessage() {}
 
 func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3581,7 +3609,7 @@ func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Process.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Process) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 8}
 }
 
 func (x *StatusResponse_Process) GetName() string {
@@ -3609,7 +3637,7 @@ type StatusResponse_UnreadableKeyspace struct {
 
 func (x *StatusResponse_UnreadableKeyspace) Reset() {
 	*x = StatusResponse_UnreadableKeyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3621,7 +3649,7 @@ func (x *StatusResponse_UnreadableKeyspace) String() string {
 func (*StatusResponse_UnreadableKeyspace) ProtoMessage() {}
 
 func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3634,7 +3662,7 @@ func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_UnreadableKeyspace.ProtoReflect.Descriptor instead.
 func (*StatusResponse_UnreadableKeyspace) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 8}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9}
 }
 
 func (x *StatusResponse_UnreadableKeyspace) GetName() string {
@@ -3684,7 +3712,7 @@ type StatusResponse_Placement struct {
 
 func (x *StatusResponse_Placement) Reset() {
 	*x = StatusResponse_Placement{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3696,7 +3724,7 @@ func (x *StatusResponse_Placement) String() string {
 func (*StatusResponse_Placement) ProtoMessage() {}
 
 func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3709,7 +3737,7 @@ func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10}
 }
 
 func (x *StatusResponse_Placement) GetActing() uint64 {
@@ -3822,7 +3850,7 @@ type StatusResponse_DiskUse struct {
 
 func (x *StatusResponse_DiskUse) Reset() {
 	*x = StatusResponse_DiskUse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3834,7 +3862,7 @@ func (x *StatusResponse_DiskUse) String() string {
 func (*StatusResponse_DiskUse) ProtoMessage() {}
 
 func (x *StatusResponse_DiskUse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3847,7 +3875,7 @@ func (x *StatusResponse_DiskUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_DiskUse.ProtoReflect.Descriptor instead.
 func (*StatusResponse_DiskUse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11}
 }
 
 func (x *StatusResponse_DiskUse) GetSurplusHistoryBytes() uint64 {
@@ -3930,7 +3958,7 @@ type StatusResponse_Node struct {
 
 func (x *StatusResponse_Node) Reset() {
 	*x = StatusResponse_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3942,7 +3970,7 @@ func (x *StatusResponse_Node) String() string {
 func (*StatusResponse_Node) ProtoMessage() {}
 
 func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3955,7 +3983,7 @@ func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Node.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Node) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 12}
 }
 
 func (x *StatusResponse_Node) GetId() uint64 {
@@ -4138,7 +4166,7 @@ type StatusResponse_Group struct {
 
 func (x *StatusResponse_Group) Reset() {
 	*x = StatusResponse_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4150,7 +4178,7 @@ func (x *StatusResponse_Group) String() string {
 func (*StatusResponse_Group) ProtoMessage() {}
 
 func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4163,7 +4191,7 @@ func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Group.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Group) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 12}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13}
 }
 
 func (x *StatusResponse_Group) GetId() uint64 {
@@ -4331,7 +4359,7 @@ type StatusResponse_Replica struct {
 
 func (x *StatusResponse_Replica) Reset() {
 	*x = StatusResponse_Replica{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4343,7 +4371,7 @@ func (x *StatusResponse_Replica) String() string {
 func (*StatusResponse_Replica) ProtoMessage() {}
 
 func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4356,7 +4384,7 @@ func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Replica.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Replica) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 14}
 }
 
 func (x *StatusResponse_Replica) GetNode() uint64 {
@@ -4511,7 +4539,7 @@ type StatusResponse_History struct {
 
 func (x *StatusResponse_History) Reset() {
 	*x = StatusResponse_History{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4523,7 +4551,7 @@ func (x *StatusResponse_History) String() string {
 func (*StatusResponse_History) ProtoMessage() {}
 
 func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4536,7 +4564,7 @@ func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_History.ProtoReflect.Descriptor instead.
 func (*StatusResponse_History) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 14}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 15}
 }
 
 func (x *StatusResponse_History) GetKeptAfter() uint64 {
@@ -4588,7 +4616,7 @@ type StatusResponse_Placement_Scale struct {
 
 func (x *StatusResponse_Placement_Scale) Reset() {
 	*x = StatusResponse_Placement_Scale{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4600,7 +4628,7 @@ func (x *StatusResponse_Placement_Scale) String() string {
 func (*StatusResponse_Placement_Scale) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4613,7 +4641,7 @@ func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Scale.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Scale) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10, 0}
 }
 
 func (x *StatusResponse_Placement_Scale) GetKeyspace() string {
@@ -4654,7 +4682,7 @@ type StatusResponse_Placement_Rebuild struct {
 
 func (x *StatusResponse_Placement_Rebuild) Reset() {
 	*x = StatusResponse_Placement_Rebuild{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4666,7 +4694,7 @@ func (x *StatusResponse_Placement_Rebuild) String() string {
 func (*StatusResponse_Placement_Rebuild) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4679,7 +4707,7 @@ func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Rebuild.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Rebuild) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10, 1}
 }
 
 func (x *StatusResponse_Placement_Rebuild) GetGroup() uint64 {
@@ -4708,7 +4736,7 @@ type StatusResponse_Placement_Draining struct {
 
 func (x *StatusResponse_Placement_Draining) Reset() {
 	*x = StatusResponse_Placement_Draining{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4720,7 +4748,7 @@ func (x *StatusResponse_Placement_Draining) String() string {
 func (*StatusResponse_Placement_Draining) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4733,7 +4761,7 @@ func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_Placement_Draining.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Draining) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10, 2}
 }
 
 func (x *StatusResponse_Placement_Draining) GetNode() uint64 {
@@ -4768,7 +4796,7 @@ type Traffic_Slot struct {
 
 func (x *Traffic_Slot) Reset() {
 	*x = Traffic_Slot{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4780,7 +4808,7 @@ func (x *Traffic_Slot) String() string {
 func (*Traffic_Slot) ProtoMessage() {}
 
 func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4828,7 +4856,7 @@ type ClusterMap_Node struct {
 
 func (x *ClusterMap_Node) Reset() {
 	*x = ClusterMap_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4840,7 +4868,7 @@ func (x *ClusterMap_Node) String() string {
 func (*ClusterMap_Node) ProtoMessage() {}
 
 func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4890,7 +4918,7 @@ type ClusterMap_Keyspace struct {
 
 func (x *ClusterMap_Keyspace) Reset() {
 	*x = ClusterMap_Keyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4902,7 +4930,7 @@ func (x *ClusterMap_Keyspace) String() string {
 func (*ClusterMap_Keyspace) ProtoMessage() {}
 
 func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4960,7 +4988,7 @@ type ClusterMap_Group struct {
 
 func (x *ClusterMap_Group) Reset() {
 	*x = ClusterMap_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4972,7 +5000,7 @@ func (x *ClusterMap_Group) String() string {
 func (*ClusterMap_Group) ProtoMessage() {}
 
 func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5056,7 +5084,7 @@ type FailoverReportResponse_Certificate struct {
 
 func (x *FailoverReportResponse_Certificate) Reset() {
 	*x = FailoverReportResponse_Certificate{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5068,7 +5096,7 @@ func (x *FailoverReportResponse_Certificate) String() string {
 func (*FailoverReportResponse_Certificate) ProtoMessage() {}
 
 func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5197,7 +5225,7 @@ type FailoverReportResponse_LostEntry struct {
 
 func (x *FailoverReportResponse_LostEntry) Reset() {
 	*x = FailoverReportResponse_LostEntry{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5209,7 +5237,7 @@ func (x *FailoverReportResponse_LostEntry) String() string {
 func (*FailoverReportResponse_LostEntry) ProtoMessage() {}
 
 func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5265,12 +5293,12 @@ var File_fulcrum_v1_admin_proto protoreflect.FileDescriptor
 const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16fulcrum/v1/admin.proto\x12\n" +
-	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\"\xa5\x06\n" +
+	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\"\xb6\x06\n" +
 	"\x0fKeyspaceOptions\x12$\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x10.fulcrum.v1.ModeR\x04mode\x12-\n" +
 	"\x12replication_factor\x18\x02 \x01(\rR\x11replicationFactor\x12\x16\n" +
-	"\x06groups\x18\x03 \x01(\rR\x06groups\x12H\n" +
-	"\x13default_consistency\x18\x04 \x01(\v2\x17.fulcrum.v1.ConsistencyR\x12defaultConsistency\x12'\n" +
+	"\x06groups\x18\x03 \x01(\rR\x06groups\x12<\n" +
+	"\rdefault_level\x18\x04 \x01(\v2\x17.fulcrum.v1.ConsistencyR\fdefaultLevel\x12'\n" +
 	"\x05fsync\x18\x05 \x01(\x0e2\x11.fulcrum.v1.FsyncR\x05fsync\x12\x1e\n" +
 	"\vmin_in_sync\x18\x06 \x01(\rR\tminInSync\x12\x1c\n" +
 	"\tdelimiter\x18\a \x01(\tR\tdelimiter\x128\n" +
@@ -5290,7 +5318,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"max_groups\x18\x15 \x01(\rR\tmaxGroups\x12\x1d\n" +
 	"\n" +
 	"history_ms\x18\x16 \x01(\x04R\thistoryMs\x12#\n" +
-	"\rhistory_bytes\x18\x17 \x01(\x04R\fhistoryBytes\"\xf4\b\n" +
+	"\rhistory_bytes\x18\x17 \x01(\x04R\fhistoryBytes\x12\x1b\n" +
+	"\tmax_bytes\x18\x18 \x01(\x04R\bmaxBytes\"\xa4\t\n" +
 	"\fKeyspaceSpec\x12\x17\n" +
 	"\x04mode\x18\x01 \x01(\tH\x00R\x04mode\x88\x01\x01\x122\n" +
 	"\x12replication_factor\x18\x02 \x01(\rH\x01R\x11replicationFactor\x88\x01\x01\x12\x1b\n" +
@@ -5316,7 +5345,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"max_groups\x18\x15 \x01(\rH\x11R\tmaxGroups\x88\x01\x01\x12\"\n" +
 	"\n" +
 	"history_ms\x18\x16 \x01(\x04H\x12R\thistoryMs\x88\x01\x01\x12(\n" +
-	"\rhistory_bytes\x18\x17 \x01(\x04H\x13R\fhistoryBytes\x88\x01\x01B\a\n" +
+	"\rhistory_bytes\x18\x17 \x01(\x04H\x13R\fhistoryBytes\x88\x01\x01\x12 \n" +
+	"\tmax_bytes\x18\x18 \x01(\x04H\x14R\bmaxBytes\x88\x01\x01B\a\n" +
 	"\x05_modeB\x15\n" +
 	"\x13_replication_factorB\t\n" +
 	"\a_groupsB\x10\n" +
@@ -5338,7 +5368,9 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\r_primary_zoneB\r\n" +
 	"\v_max_groupsB\r\n" +
 	"\v_history_msB\x10\n" +
-	"\x0e_history_bytes\"\xf6\x02\n" +
+	"\x0e_history_bytesB\f\n" +
+	"\n" +
+	"_max_bytes\"\xf6\x02\n" +
 	"\bKeyspace\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x125\n" +
@@ -5371,7 +5403,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x14DropKeyspaceResponse\"N\n" +
 	"\rStatusRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12!\n" +
-	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\xf9*\n" +
+	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\xf4+\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -5391,7 +5423,11 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\averdict\x18\x11 \x01(\v2\".fulcrum.v1.StatusResponse.VerdictR\averdict\x12;\n" +
 	"\arouters\x18\x12 \x03(\v2!.fulcrum.v1.StatusResponse.RouterR\arouters\x12<\n" +
 	"\aclients\x18\x13 \x01(\v2\".fulcrum.v1.StatusResponse.ClientsR\aclients\x12<\n" +
-	"\bhot_keys\x18\x14 \x03(\v2!.fulcrum.v1.StatusResponse.HotKeyR\ahotKeys\x1a{\n" +
+	"\bhot_keys\x18\x14 \x03(\v2!.fulcrum.v1.StatusResponse.HotKeyR\ahotKeys\x12>\n" +
+	"\x06quotas\x18\x15 \x03(\v2&.fulcrum.v1.StatusResponse.QuotasEntryR\x06quotas\x1a9\n" +
+	"\vQuotasEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a{\n" +
 	"\aVerdict\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\tR\x05level\x12\x1a\n" +
 	"\bheadline\x18\x02 \x01(\tR\bheadline\x12>\n" +
@@ -5782,7 +5818,7 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
+var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(GroupState)(0),                            // 0: fulcrum.v1.GroupState
 	(*KeyspaceOptions)(nil),                    // 1: fulcrum.v1.KeyspaceOptions
@@ -5831,145 +5867,147 @@ var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*RevokeTokenResponse)(nil),                // 44: fulcrum.v1.RevokeTokenResponse
 	(*AdviseRequest)(nil),                      // 45: fulcrum.v1.AdviseRequest
 	(*AdviseResponse)(nil),                     // 46: fulcrum.v1.AdviseResponse
-	(*StatusResponse_Verdict)(nil),             // 47: fulcrum.v1.StatusResponse.Verdict
-	(*StatusResponse_Problem)(nil),             // 48: fulcrum.v1.StatusResponse.Problem
-	(*StatusResponse_Router)(nil),              // 49: fulcrum.v1.StatusResponse.Router
-	(*StatusResponse_Clients)(nil),             // 50: fulcrum.v1.StatusResponse.Clients
-	(*StatusResponse_Client)(nil),              // 51: fulcrum.v1.StatusResponse.Client
-	(*StatusResponse_HotKey)(nil),              // 52: fulcrum.v1.StatusResponse.HotKey
-	(*StatusResponse_MetadataMember)(nil),      // 53: fulcrum.v1.StatusResponse.MetadataMember
-	(*StatusResponse_Process)(nil),             // 54: fulcrum.v1.StatusResponse.Process
-	(*StatusResponse_UnreadableKeyspace)(nil),  // 55: fulcrum.v1.StatusResponse.UnreadableKeyspace
-	(*StatusResponse_Placement)(nil),           // 56: fulcrum.v1.StatusResponse.Placement
-	(*StatusResponse_DiskUse)(nil),             // 57: fulcrum.v1.StatusResponse.DiskUse
-	(*StatusResponse_Node)(nil),                // 58: fulcrum.v1.StatusResponse.Node
-	(*StatusResponse_Group)(nil),               // 59: fulcrum.v1.StatusResponse.Group
-	(*StatusResponse_Replica)(nil),             // 60: fulcrum.v1.StatusResponse.Replica
-	(*StatusResponse_History)(nil),             // 61: fulcrum.v1.StatusResponse.History
-	(*StatusResponse_Placement_Scale)(nil),     // 62: fulcrum.v1.StatusResponse.Placement.Scale
-	(*StatusResponse_Placement_Rebuild)(nil),   // 63: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 64: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 65: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 66: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 67: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Group)(nil),                   // 68: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 69: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 70: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 71: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 72: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 73: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 74: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 75: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 76: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 77: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 78: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 79: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 80: fulcrum.v1.IdempotencyKey
+	nil,                                        // 47: fulcrum.v1.StatusResponse.QuotasEntry
+	(*StatusResponse_Verdict)(nil),             // 48: fulcrum.v1.StatusResponse.Verdict
+	(*StatusResponse_Problem)(nil),             // 49: fulcrum.v1.StatusResponse.Problem
+	(*StatusResponse_Router)(nil),              // 50: fulcrum.v1.StatusResponse.Router
+	(*StatusResponse_Clients)(nil),             // 51: fulcrum.v1.StatusResponse.Clients
+	(*StatusResponse_Client)(nil),              // 52: fulcrum.v1.StatusResponse.Client
+	(*StatusResponse_HotKey)(nil),              // 53: fulcrum.v1.StatusResponse.HotKey
+	(*StatusResponse_MetadataMember)(nil),      // 54: fulcrum.v1.StatusResponse.MetadataMember
+	(*StatusResponse_Process)(nil),             // 55: fulcrum.v1.StatusResponse.Process
+	(*StatusResponse_UnreadableKeyspace)(nil),  // 56: fulcrum.v1.StatusResponse.UnreadableKeyspace
+	(*StatusResponse_Placement)(nil),           // 57: fulcrum.v1.StatusResponse.Placement
+	(*StatusResponse_DiskUse)(nil),             // 58: fulcrum.v1.StatusResponse.DiskUse
+	(*StatusResponse_Node)(nil),                // 59: fulcrum.v1.StatusResponse.Node
+	(*StatusResponse_Group)(nil),               // 60: fulcrum.v1.StatusResponse.Group
+	(*StatusResponse_Replica)(nil),             // 61: fulcrum.v1.StatusResponse.Replica
+	(*StatusResponse_History)(nil),             // 62: fulcrum.v1.StatusResponse.History
+	(*StatusResponse_Placement_Scale)(nil),     // 63: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 64: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 65: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 66: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 67: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 68: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 69: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 70: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 71: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 72: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 73: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 74: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 75: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 76: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 77: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 78: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 79: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 80: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 81: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	71, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	72, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
-	73, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	74, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	72, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	73, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
+	74, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	75, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
 	1,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
 	1,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
 	2,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	2,  // 7: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	3,  // 8: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
-	58, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
-	59, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
-	56, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	75, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
-	55, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
-	54, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	76, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
-	53, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
-	47, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
-	49, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
-	50, // 19: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
-	52, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
-	65, // 21: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	66, // 22: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	67, // 23: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	68, // 24: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	69, // 25: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
-	37, // 26: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
-	37, // 27: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
-	36, // 28: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
-	36, // 29: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
-	37, // 30: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
-	48, // 31: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
-	51, // 32: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
-	51, // 33: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
-	23, // 34: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	63, // 35: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	64, // 36: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	62, // 37: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	76, // 38: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
-	57, // 39: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
-	23, // 40: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	71, // 41: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	60, // 42: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	0,  // 43: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
-	77, // 44: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
-	14, // 45: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	61, // 46: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
-	1,  // 47: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	78, // 48: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	70, // 49: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	78, // 50: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	78, // 51: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	79, // 52: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	80, // 53: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	5,  // 54: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
-	7,  // 55: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
-	9,  // 56: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
-	6,  // 57: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
-	4,  // 58: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
-	10, // 59: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
-	12, // 60: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	45, // 61: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
-	26, // 62: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	28, // 63: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	30, // 64: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	32, // 65: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	34, // 66: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	15, // 67: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	17, // 68: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	19, // 69: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	21, // 70: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	24, // 71: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	38, // 72: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	40, // 73: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	42, // 74: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	43, // 75: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	3,  // 76: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	8,  // 77: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	3,  // 78: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 79: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 80: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	11, // 81: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	13, // 82: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	46, // 83: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
-	27, // 84: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	29, // 85: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	31, // 86: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	33, // 87: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	35, // 88: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	16, // 89: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	18, // 90: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	20, // 91: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	22, // 92: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	25, // 93: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	39, // 94: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	41, // 95: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	36, // 96: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	44, // 97: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	76, // [76:98] is the sub-list for method output_type
-	54, // [54:76] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	59, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
+	60, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
+	57, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
+	76, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	56, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
+	55, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
+	77, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	54, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
+	48, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
+	50, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
+	51, // 19: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
+	53, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
+	47, // 21: fulcrum.v1.StatusResponse.quotas:type_name -> fulcrum.v1.StatusResponse.QuotasEntry
+	66, // 22: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	67, // 23: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	68, // 24: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	69, // 25: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	70, // 26: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	37, // 27: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
+	37, // 28: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
+	36, // 29: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
+	36, // 30: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
+	37, // 31: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
+	49, // 32: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
+	52, // 33: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
+	52, // 34: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
+	23, // 35: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
+	64, // 36: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	65, // 37: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	63, // 38: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	77, // 39: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	58, // 40: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
+	23, // 41: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
+	72, // 42: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	61, // 43: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	0,  // 44: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
+	78, // 45: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	14, // 46: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
+	62, // 47: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
+	1,  // 48: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	79, // 49: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	71, // 50: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	79, // 51: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	79, // 52: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	80, // 53: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	81, // 54: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	5,  // 55: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
+	7,  // 56: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
+	9,  // 57: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
+	6,  // 58: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
+	4,  // 59: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
+	10, // 60: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
+	12, // 61: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
+	45, // 62: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	26, // 63: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	28, // 64: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	30, // 65: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	32, // 66: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	34, // 67: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	15, // 68: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	17, // 69: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	19, // 70: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	21, // 71: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	24, // 72: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	38, // 73: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	40, // 74: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	42, // 75: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	43, // 76: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	3,  // 77: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	8,  // 78: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	3,  // 79: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 80: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 81: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	11, // 82: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	13, // 83: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	46, // 84: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	27, // 85: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	29, // 86: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	31, // 87: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	33, // 88: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	35, // 89: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	16, // 90: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	18, // 91: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	20, // 92: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	22, // 93: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	25, // 94: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	39, // 95: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	41, // 96: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	36, // 97: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	44, // 98: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	77, // [77:99] is the sub-list for method output_type
+	55, // [55:77] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_admin_proto_init() }
@@ -5985,20 +6023,20 @@ func file_fulcrum_v1_admin_proto_init() {
 	file_fulcrum_v1_admin_proto_msgTypes[35].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[48].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[57].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[49].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[58].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[59].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[62].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   70,
+			NumMessages:   71,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

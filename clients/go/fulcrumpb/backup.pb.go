@@ -30,7 +30,11 @@ type BeginCutRequest struct {
 	Keyspaces []string `protobuf:"bytes,1,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
 	// A random id for the cut, never reused. With it, a client can end a cut even if the response was lost. If 0, the
 	// router chooses an id.
-	Id            uint64 `protobuf:"fixed64,2,opt,name=id,proto3" json:"id,omitempty"`
+	Id uint64 `protobuf:"fixed64,2,opt,name=id,proto3" json:"id,omitempty"`
+	// The groups keep their changes after the cut, for a watch.
+	KeepHistory bool `protobuf:"varint,3,opt,name=keep_history,json=keepHistory,proto3" json:"keep_history,omitempty"`
+	// The groups keep only those changes. The cut cannot be read, and does not count towards the limit of backups.
+	HistoryOnly   bool `protobuf:"varint,4,opt,name=history_only,json=historyOnly,proto3" json:"history_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -79,6 +83,20 @@ func (x *BeginCutRequest) GetId() uint64 {
 	return 0
 }
 
+func (x *BeginCutRequest) GetKeepHistory() bool {
+	if x != nil {
+		return x.KeepHistory
+	}
+	return false
+}
+
+func (x *BeginCutRequest) GetHistoryOnly() bool {
+	if x != nil {
+		return x.HistoryOnly
+	}
+	return false
+}
+
 // A consistent cut. Routers do not store it, so the client sends it back unchanged with each request.
 type Cut struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -88,7 +106,9 @@ type Cut struct {
 	// The requested keyspaces.
 	Keyspaces []*Keyspace `protobuf:"bytes,4,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
 	// Groups of the requested keyspaces.
-	Groups        []*Cut_Group `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`
+	Groups []*Cut_Group `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`
+	// The cut as `after_snapshot` or `until_snapshot` of a watch.
+	Snapshot      []byte `protobuf:"bytes,6,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -154,6 +174,13 @@ func (x *Cut) GetKeyspaces() []*Keyspace {
 func (x *Cut) GetGroups() []*Cut_Group {
 	if x != nil {
 		return x.Groups
+	}
+	return nil
+}
+
+func (x *Cut) GetSnapshot() []byte {
+	if x != nil {
+		return x.Snapshot
 	}
 	return nil
 }
@@ -721,9 +748,11 @@ func (x *RestoreTokensResponse) GetSkipped() []string {
 type RecordVerifiedRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Time since the start of the backup. The router subtracts it from its own clock.
-	AgeMs         uint64 `protobuf:"varint,1,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	AgeMs uint64 `protobuf:"varint,1,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
+	// The age is that of the newest restorable moment instead. Only this router exports it, and stores nothing.
+	IsRestorableMoment bool `protobuf:"varint,2,opt,name=is_restorable_moment,json=isRestorableMoment,proto3" json:"is_restorable_moment,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *RecordVerifiedRequest) Reset() {
@@ -761,6 +790,13 @@ func (x *RecordVerifiedRequest) GetAgeMs() uint64 {
 		return x.AgeMs
 	}
 	return 0
+}
+
+func (x *RecordVerifiedRequest) GetIsRestorableMoment() bool {
+	if x != nil {
+		return x.IsRestorableMoment
+	}
+	return false
 }
 
 type RecordVerifiedResponse struct {
@@ -935,10 +971,12 @@ var File_fulcrum_v1_backup_proto protoreflect.FileDescriptor
 const file_fulcrum_v1_backup_proto_rawDesc = "" +
 	"\n" +
 	"\x17fulcrum/v1/backup.proto\x12\n" +
-	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\x1a\x16fulcrum/v1/admin.proto\"?\n" +
+	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\x1a\x16fulcrum/v1/admin.proto\"\x85\x01\n" +
 	"\x0fBeginCutRequest\x12\x1c\n" +
 	"\tkeyspaces\x18\x01 \x03(\tR\tkeyspaces\x12\x0e\n" +
-	"\x02id\x18\x02 \x01(\x06R\x02id\"\xce\x02\n" +
+	"\x02id\x18\x02 \x01(\x06R\x02id\x12!\n" +
+	"\fkeep_history\x18\x03 \x01(\bR\vkeepHistory\x12!\n" +
+	"\fhistory_only\x18\x04 \x01(\bR\vhistoryOnly\"\xea\x02\n" +
 	"\x03Cut\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
@@ -946,7 +984,8 @@ const file_fulcrum_v1_backup_proto_rawDesc = "" +
 	"\vmap_version\x18\x03 \x01(\x04R\n" +
 	"mapVersion\x122\n" +
 	"\tkeyspaces\x18\x04 \x03(\v2\x14.fulcrum.v1.KeyspaceR\tkeyspaces\x12-\n" +
-	"\x06groups\x18\x05 \x03(\v2\x15.fulcrum.v1.Cut.GroupR\x06groups\x1a\x93\x01\n" +
+	"\x06groups\x18\x05 \x03(\v2\x15.fulcrum.v1.Cut.GroupR\x06groups\x12\x1a\n" +
+	"\bsnapshot\x18\x06 \x01(\fR\bsnapshot\x1a\x93\x01\n" +
 	"\x05Group\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\x04R\bkeyspace\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12'\n" +
@@ -990,9 +1029,10 @@ const file_fulcrum_v1_backup_proto_rawDesc = "" +
 	"\x06tokens\x18\x01 \x03(\v2\x16.fulcrum.v1.SavedTokenR\x06tokens\"M\n" +
 	"\x15RestoreTokensResponse\x12\x1a\n" +
 	"\brestored\x18\x01 \x03(\tR\brestored\x12\x18\n" +
-	"\askipped\x18\x02 \x03(\tR\askipped\".\n" +
+	"\askipped\x18\x02 \x03(\tR\askipped\"`\n" +
 	"\x15RecordVerifiedRequest\x12\x15\n" +
-	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\"\x18\n" +
+	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x120\n" +
+	"\x14is_restorable_moment\x18\x02 \x01(\bR\x12isRestorableMoment\"\x18\n" +
 	"\x16RecordVerifiedResponse2\xf9\x03\n" +
 	"\x06Backup\x125\n" +
 	"\x05Begin\x12\x1b.fulcrum.v1.BeginCutRequest\x1a\x0f.fulcrum.v1.Cut\x129\n" +

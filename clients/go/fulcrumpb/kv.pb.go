@@ -79,7 +79,10 @@ func (GetOutcomeResponse_State) EnumDescriptor() ([]byte, []int) {
 type BeginSnapshotRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// At least one name. `leaderless` keyspaces have no snapshots.
-	Keyspaces     []string `protobuf:"bytes,1,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
+	Keyspaces []string `protobuf:"bytes,1,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
+	// The groups keep a change history after the end of the snapshot, as they do after a watch. Otherwise, a watch must
+	// begin within 60 s after that end.
+	KeepHistory   bool `protobuf:"varint,2,opt,name=keep_history,json=keepHistory,proto3" json:"keep_history,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -119,6 +122,13 @@ func (x *BeginSnapshotRequest) GetKeyspaces() []string {
 		return x.Keyspaces
 	}
 	return nil
+}
+
+func (x *BeginSnapshotRequest) GetKeepHistory() bool {
+	if x != nil {
+		return x.KeepHistory
+	}
+	return false
 }
 
 type BeginSnapshotResponse struct {
@@ -1766,8 +1776,13 @@ type WatchRequest struct {
 	// From BeginSnapshot. The watch reports exactly the changes that this snapshot lacks, even after the snapshot has
 	// ended. Not allowed together with `from` or `include_current`.
 	AfterSnapshot []byte `protobuf:"bytes,6,opt,name=after_snapshot,json=afterSnapshot,proto3" json:"after_snapshot,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// From BeginSnapshot. The watch reports only the changes that this snapshot contains, and then ends. It needs `from`
+	// or `after_snapshot`, with an earlier position. Resume an unfinished watch with the same snapshot.
+	UntilSnapshot []byte `protobuf:"bytes,7,opt,name=until_snapshot,json=untilSnapshot,proto3" json:"until_snapshot,omitempty"`
+	// Also reports the renewals of values. Only allowed together with `until_snapshot`.
+	IncludeRenewals bool `protobuf:"varint,8,opt,name=include_renewals,json=includeRenewals,proto3" json:"include_renewals,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *WatchRequest) Reset() {
@@ -1853,6 +1868,20 @@ func (x *WatchRequest) GetAfterSnapshot() []byte {
 	return nil
 }
 
+func (x *WatchRequest) GetUntilSnapshot() []byte {
+	if x != nil {
+		return x.UntilSnapshot
+	}
+	return nil
+}
+
+func (x *WatchRequest) GetIncludeRenewals() bool {
+	if x != nil {
+		return x.IncludeRenewals
+	}
+	return false
+}
+
 type isWatchRequest_Keys interface {
 	isWatchRequest_Keys()
 }
@@ -1892,8 +1921,10 @@ type WatchResponse struct {
 	// Whether all current values of all groups have been sent, including those of this message. The router sends a
 	// message as soon as this becomes true. Without `include_current`, it is true from the first message.
 	CurrentComplete bool `protobuf:"varint,10,opt,name=current_complete,json=currentComplete,proto3" json:"current_complete,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The watch has reached `until_snapshot`. This is its last message, and `start` continues after that snapshot.
+	Ended         bool `protobuf:"varint,11,opt,name=ended,proto3" json:"ended,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WatchResponse) Reset() {
@@ -1992,6 +2023,13 @@ func (x *WatchResponse) GetMapVersion() uint64 {
 func (x *WatchResponse) GetCurrentComplete() bool {
 	if x != nil {
 		return x.CurrentComplete
+	}
+	return false
+}
+
+func (x *WatchResponse) GetEnded() bool {
+	if x != nil {
+		return x.Ended
 	}
 	return false
 }
@@ -2920,9 +2958,10 @@ var File_fulcrum_v1_kv_proto protoreflect.FileDescriptor
 const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"\x13fulcrum/v1/kv.proto\x12\n" +
-	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\"4\n" +
+	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\"W\n" +
 	"\x14BeginSnapshotRequest\x12\x1c\n" +
-	"\tkeyspaces\x18\x01 \x03(\tR\tkeyspaces\"W\n" +
+	"\tkeyspaces\x18\x01 \x03(\tR\tkeyspaces\x12!\n" +
+	"\fkeep_history\x18\x02 \x01(\bR\vkeepHistory\"W\n" +
 	"\x15BeginSnapshotResponse\x12\x1a\n" +
 	"\bsnapshot\x18\x01 \x01(\fR\bsnapshot\x12\"\n" +
 	"\rkeep_every_ms\x18\x02 \x01(\rR\vkeepEveryMs\"1\n" +
@@ -3063,15 +3102,17 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\"B\n" +
 	"\x11AwaitLockResponse\x12-\n" +
-	"\areceipt\x18\x01 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\"\xdc\x01\n" +
+	"\areceipt\x18\x01 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\"\xae\x02\n" +
 	"\fWatchRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x12\n" +
 	"\x03key\x18\x02 \x01(\fH\x00R\x03key\x12\x18\n" +
 	"\x06prefix\x18\x03 \x01(\fH\x00R\x06prefix\x12*\n" +
 	"\x04from\x18\x04 \x01(\v2\x16.fulcrum.v1.WatchTokenR\x04from\x12'\n" +
 	"\x0finclude_current\x18\x05 \x01(\bR\x0eincludeCurrent\x12%\n" +
-	"\x0eafter_snapshot\x18\x06 \x01(\fR\rafterSnapshotB\x06\n" +
-	"\x04keys\"\xa4\x03\n" +
+	"\x0eafter_snapshot\x18\x06 \x01(\fR\rafterSnapshot\x12%\n" +
+	"\x0euntil_snapshot\x18\a \x01(\fR\runtilSnapshot\x12)\n" +
+	"\x10include_renewals\x18\b \x01(\bR\x0fincludeRenewalsB\x06\n" +
+	"\x04keys\"\xba\x03\n" +
 	"\rWatchResponse\x12,\n" +
 	"\x05start\x18\x01 \x01(\v2\x16.fulcrum.v1.WatchTokenR\x05start\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x04R\x05group\x122\n" +
@@ -3084,7 +3125,8 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\vmap_version\x18\t \x01(\x04R\n" +
 	"mapVersion\x12)\n" +
 	"\x10current_complete\x18\n" +
-	" \x01(\bR\x0fcurrentCompleteB\x0f\n" +
+	" \x01(\bR\x0fcurrentComplete\x12\x14\n" +
+	"\x05ended\x18\v \x01(\bR\x05endedB\x0f\n" +
 	"\r_staleness_us\";\n" +
 	"\x0fPipelineRequest\x12(\n" +
 	"\x03ops\x18\x01 \x03(\v2\x16.fulcrum.v1.PipelineOpR\x03ops\"\x84\x04\n" +

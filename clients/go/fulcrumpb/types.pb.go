@@ -1831,7 +1831,10 @@ type Error struct {
 	// `NOT_INCREMENTED`: whether the result would overflow. Otherwise the key's value is not a counter.
 	Overflow bool `protobuf:"varint,19,opt,name=overflow,proto3" json:"overflow,omitempty"`
 	// `AWAITS_NODES`: the nodes that the group waits for.
-	Nodes         []uint64 `protobuf:"varint,20,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
+	Nodes []uint64 `protobuf:"varint,20,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
+	// `QUOTA_EXCEEDED`: the size of the keys and values in `keyspace`, and its limit.
+	UsedBytes     uint64 `protobuf:"varint,21,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
+	MaxBytes      uint64 `protobuf:"varint,22,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2006,6 +2009,20 @@ func (x *Error) GetNodes() []uint64 {
 	return nil
 }
 
+func (x *Error) GetUsedBytes() uint64 {
+	if x != nil {
+		return x.UsedBytes
+	}
+	return 0
+}
+
+func (x *Error) GetMaxBytes() uint64 {
+	if x != nil {
+		return x.MaxBytes
+	}
+	return 0
+}
+
 // Progress of a watch in one group.
 type WatchPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2169,6 +2186,7 @@ type Change struct {
 	//	*Change_Put
 	//	*Change_Deleted
 	//	*Change_Expired
+	//	*Change_Renewed
 	Kind isChange_Kind `protobuf_oneof:"kind"`
 	// The transaction that made the change. It has the same id in all groups. Absent for a plain write.
 	Transaction *TransactionId `protobuf:"bytes,8,opt,name=transaction,proto3" json:"transaction,omitempty"`
@@ -2270,6 +2288,15 @@ func (x *Change) GetExpired() uint64 {
 	return 0
 }
 
+func (x *Change) GetRenewed() *Value {
+	if x != nil {
+		if x, ok := x.Kind.(*Change_Renewed); ok {
+			return x.Renewed
+		}
+	}
+	return nil
+}
+
 func (x *Change) GetTransaction() *TransactionId {
 	if x != nil {
 		return x.Transaction
@@ -2302,11 +2329,18 @@ type Change_Expired struct {
 	Expired uint64 `protobuf:"varint,7,opt,name=expired,proto3,oneof"`
 }
 
+type Change_Renewed struct {
+	// The version and the new expiry of a renewed value, without its bytes. Only with `include_renewals`.
+	Renewed *Value `protobuf:"bytes,10,opt,name=renewed,proto3,oneof"`
+}
+
 func (*Change_Put) isChange_Kind() {}
 
 func (*Change_Deleted) isChange_Kind() {}
 
 func (*Change_Expired) isChange_Kind() {}
+
+func (*Change_Renewed) isChange_Kind() {}
 
 // Identifies one attempt of a transaction. A new attempt needs a new id. A repeated request has the same id.
 type TransactionId struct {
@@ -3659,7 +3693,7 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x0eNotIncremented\x12\x1a\n" +
 	"\boverflow\x18\x01 \x01(\bR\boverflow\x1a\x11\n" +
 	"\x0fTooManySiblingsB\t\n" +
-	"\aoutcome\"\xca\x05\n" +
+	"\aoutcome\"\x86\x06\n" +
 	"\x05Error\x12/\n" +
 	"\x06action\x18\x01 \x01(\x0e2\x17.fulcrum.v1.ErrorActionR\x06action\x12\x12\n" +
 	"\x04code\x18\x02 \x01(\tR\x04code\x12\x18\n" +
@@ -3683,7 +3717,10 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x05right\x18\x11 \x01(\tR\x05right\x12\x18\n" +
 	"\afeature\x18\x12 \x01(\tR\afeature\x12\x1a\n" +
 	"\boverflow\x18\x13 \x01(\bR\boverflow\x12\x14\n" +
-	"\x05nodes\x18\x14 \x03(\x04R\x05nodesB\x0f\n" +
+	"\x05nodes\x18\x14 \x03(\x04R\x05nodes\x12\x1d\n" +
+	"\n" +
+	"used_bytes\x18\x15 \x01(\x04R\tusedBytes\x12\x1b\n" +
+	"\tmax_bytes\x18\x16 \x01(\x04R\bmaxBytesB\x0f\n" +
 	"\r_primary_hintB\x0e\n" +
 	"\f_map_versionB\v\n" +
 	"\t_bound_us\"\x9e\x02\n" +
@@ -3711,7 +3748,7 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\bIncluded\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x04R\x05group\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversionB\a\n" +
-	"\x05_slot\"\xc5\x02\n" +
+	"\x05_slot\"\xf4\x02\n" +
 	"\x06Change\x123\n" +
 	"\bposition\x18\x01 \x01(\v2\x17.fulcrum.v1.LogPositionR\bposition\x12\x18\n" +
 	"\aordinal\x18\x02 \x01(\rR\aordinal\x12\x17\n" +
@@ -3719,7 +3756,9 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x03key\x18\x04 \x01(\fR\x03key\x12%\n" +
 	"\x03put\x18\x05 \x01(\v2\x11.fulcrum.v1.ValueH\x00R\x03put\x12\x1a\n" +
 	"\adeleted\x18\x06 \x01(\x04H\x00R\adeleted\x12\x1a\n" +
-	"\aexpired\x18\a \x01(\x04H\x00R\aexpired\x12;\n" +
+	"\aexpired\x18\a \x01(\x04H\x00R\aexpired\x12-\n" +
+	"\arenewed\x18\n" +
+	" \x01(\v2\x11.fulcrum.v1.ValueH\x00R\arenewed\x12;\n" +
 	"\vtransaction\x18\b \x01(\v2\x19.fulcrum.v1.TransactionIdR\vtransaction\x12\x1d\n" +
 	"\n" +
 	"ends_entry\x18\t \x01(\bR\tendsEntryB\x06\n" +
@@ -3936,18 +3975,19 @@ var file_fulcrum_v1_types_proto_depIdxs = []int32{
 	50, // 37: fulcrum.v1.WatchToken.included:type_name -> fulcrum.v1.WatchToken.Included
 	10, // 38: fulcrum.v1.Change.position:type_name -> fulcrum.v1.LogPosition
 	18, // 39: fulcrum.v1.Change.put:type_name -> fulcrum.v1.Value
-	25, // 40: fulcrum.v1.Change.transaction:type_name -> fulcrum.v1.TransactionId
-	7,  // 41: fulcrum.v1.AbortCause.kind:type_name -> fulcrum.v1.AbortCause.Kind
-	25, // 42: fulcrum.v1.AbortCause.other:type_name -> fulcrum.v1.TransactionId
-	8,  // 43: fulcrum.v1.CallHistory.state:type_name -> fulcrum.v1.CallHistory.State
-	10, // 44: fulcrum.v1.SessionToken.GroupsEntry.value:type_name -> fulcrum.v1.LogPosition
-	13, // 45: fulcrum.v1.SessionToken.ClocksEntry.value:type_name -> fulcrum.v1.VersionVector
-	22, // 46: fulcrum.v1.WatchToken.GroupsEntry.value:type_name -> fulcrum.v1.WatchPosition
-	47, // [47:47] is the sub-list for method output_type
-	47, // [47:47] is the sub-list for method input_type
-	47, // [47:47] is the sub-list for extension type_name
-	47, // [47:47] is the sub-list for extension extendee
-	0,  // [0:47] is the sub-list for field type_name
+	18, // 40: fulcrum.v1.Change.renewed:type_name -> fulcrum.v1.Value
+	25, // 41: fulcrum.v1.Change.transaction:type_name -> fulcrum.v1.TransactionId
+	7,  // 42: fulcrum.v1.AbortCause.kind:type_name -> fulcrum.v1.AbortCause.Kind
+	25, // 43: fulcrum.v1.AbortCause.other:type_name -> fulcrum.v1.TransactionId
+	8,  // 44: fulcrum.v1.CallHistory.state:type_name -> fulcrum.v1.CallHistory.State
+	10, // 45: fulcrum.v1.SessionToken.GroupsEntry.value:type_name -> fulcrum.v1.LogPosition
+	13, // 46: fulcrum.v1.SessionToken.ClocksEntry.value:type_name -> fulcrum.v1.VersionVector
+	22, // 47: fulcrum.v1.WatchToken.GroupsEntry.value:type_name -> fulcrum.v1.WatchPosition
+	48, // [48:48] is the sub-list for method output_type
+	48, // [48:48] is the sub-list for method input_type
+	48, // [48:48] is the sub-list for extension type_name
+	48, // [48:48] is the sub-list for extension extendee
+	0,  // [0:48] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_types_proto_init() }
@@ -3991,6 +4031,7 @@ func file_fulcrum_v1_types_proto_init() {
 		(*Change_Put)(nil),
 		(*Change_Deleted)(nil),
 		(*Change_Expired)(nil),
+		(*Change_Renewed)(nil),
 	}
 	file_fulcrum_v1_types_proto_msgTypes[17].OneofWrappers = []any{}
 	file_fulcrum_v1_types_proto_msgTypes[19].OneofWrappers = []any{}

@@ -1,6 +1,10 @@
 import asyncio
+import importlib
 import inspect
+import os
+import shutil
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -69,3 +73,21 @@ def shared(fulcrum_db: fulcrum.Client) -> fulcrum.Keyspace:
 @pytest.fixture
 def prefix(request: pytest.FixtureRequest) -> str:
     return f"{request.node.name}/"
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """etcd, 3 shard-nodes and 2 routers as processes."""
+    if not shutil.which(os.environ.get("FULCRUM_ETCD", "etcd")):
+        pytest.skip("the test needs etcd; set FULCRUM_ETCD to its path")
+    monkeypatch.setenv("PROGRAMS", str(Path(shutil.which("fulcrum") or "").parent))
+    monkeypatch.syspath_prepend(Path(__file__).parents[3] / "tests/end-to-end/backup")
+    cluster = importlib.import_module("processes").Cluster(tmp_path / "cluster")
+    try:
+        cluster.launch({})
+        monkeypatch.setenv("FULCRUM_TOKEN_FILE", str(cluster.folder / "root"))
+        yield cluster
+    finally:
+        for log in sorted(cluster.folder.glob("*.log")):
+            print(f"--- {log.name}\n{log.read_text()[-2000:]}")
+        cluster.destroy()

@@ -13,7 +13,7 @@ from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
     [
         (pb.Value, fulcrum.Row, ""),
         (pb.Value, fulcrum.Change, "written_at_ms"),
-        (pb.Change, fulcrum.Change, "position ordinal put deleted expired"),
+        (pb.Change, fulcrum.Change, "position ordinal put deleted expired renewed"),
         (pb.WriteOutcome.Applied, fulcrum.Written, ""),
         (pb.WriteOutcome.Stored, fulcrum.Written, ""),
         (kv.GetResponse, fulcrum.Entry, ""),

@@ -28,6 +28,33 @@ async def test_large_reads_keep_their_cut_at_another_router(
     await done(snapshot.close())
 
 
+async def test_a_watch_ends_at_a_snapshot_and_its_token_continues(
+    connect: Any, flavour: str, shared: fulcrum.Keyspace, prefix: str
+) -> None:
+    db = await connect()
+
+    def keys(phase: str) -> list[bytes]:
+        return [f"{prefix}{phase}/{number}".encode() for number in range(10)]
+
+    async def snapshot_after(phase: str) -> Any:
+        shared.put_many(dict.fromkeys(keys(phase), b""))
+        snapshot = await done(db.snapshot(shared.name, keep_history=True))
+        await done(snapshot.close())
+        return snapshot
+
+    async def changed(watch: Any) -> list[bytes]:
+        assert not watch.has_ended
+        changes = list(watch) if flavour == "sync" else [change async for change in watch]
+        assert watch.has_ended and await done(watch.poll(None)) is None
+        return sorted(change.key for change in changes)
+
+    first, second, third = [await snapshot_after(phase) for phase in ("before", "between", "later")]
+    keyspace = db.keyspace(shared.name)
+    watch = keyspace.watch(prefix, after=first, until=second)
+    assert await changed(watch) == keys("between")
+    assert await changed(keyspace.watch(prefix, resume_token=watch.resume_token, until=third)) == keys("later")
+
+
 def test_a_snapshot_is_renewed_until_it_is_closed_or_abandoned(
     fulcrum_db: fulcrum.Client, shared: fulcrum.Keyspace, monkeypatch: pytest.MonkeyPatch
 ) -> None:

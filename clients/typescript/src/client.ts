@@ -7,7 +7,7 @@ import { Credentials, type SecurityOptions, type TlsOptions, variable } from './
 import { Keyspace } from './keyspace.js';
 import { Requests } from './requests.js';
 import { Router, Routers } from './routers.js';
-import { Snapshot } from './snapshot.js';
+import { Snapshot, type SnapshotOptions } from './snapshot.js';
 import { transact, type Transaction } from './transaction.js';
 import { bytes, checkCodec, type Codec } from './values.js';
 import { hasCode, invalid, type Mode, rpc, type v1 } from './wire.js';
@@ -52,7 +52,7 @@ const CREATE: Checks<Omit<CreateKeyspaceOptions, '$unknowns'>> = {
   ...{ mode: string, groups: count, replicationFactor: count, minInSync: count, writeQuorum: count, readQuorum: count },
   ...{ defaultLevel: string, fsync: string, delimiter: string, conflicts: string, primaryZone: string },
   ...{ idempotencyRetentionMs: count, tombstoneRetentionMs: count, heartbeatMs: count, leaseMs: count, graceMs: count },
-  ...{ historyMs: count, historyBytes: count },
+  ...{ historyMs: count, historyBytes: count, maxBytes: count },
   ...{ maxGroups: count, waitAfterRestart: flag, existOk: flag, codec: checkCodec, ...check.CALL },
 };
 
@@ -192,15 +192,16 @@ export class Client implements AsyncDisposable {
    */
   async snapshot(
     keyspaces: readonly (string | { name: string })[],
-    options: CallOptions = NO_OPTIONS,
+    options: SnapshotOptions = NO_OPTIONS,
   ): Promise<Snapshot> {
     check.is('an array, such as [accounts, orders]', Array.isArray)(keyspaces, 'the keyspaces of a snapshot');
-    checkOptions('snapshot', options, check.CALL);
+    checkOptions('snapshot', options, { keepHistory: flag, ...check.CALL });
     const names = keyspaces.map((each) => (typeof each === 'string' ? each : each?.name));
     for (const name of names) nonEmpty(name, 'the name of a keyspace');
 
     const retries = new Retries(this.core.deadline(options));
-    return new Snapshot(this.core, await this.core.unary(rpc.beginSnapshot, { keyspaces: names }, retries));
+    const request = { keyspaces: names, keepHistory: options.keepHistory };
+    return new Snapshot(this.core, await this.core.unary(rpc.beginSnapshot, request, retries));
   }
 
   /**

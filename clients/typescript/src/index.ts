@@ -49,7 +49,7 @@ export type {
   ScanOptions,
   WriteOptions,
 } from './options.js';
-export type { Snapshot, SnapshotScanOptions } from './snapshot.js';
+export type { Snapshot, SnapshotOptions, SnapshotScanOptions } from './snapshot.js';
 export type { RangeOptions, Transaction } from './transaction.js';
 export {
   bytes,

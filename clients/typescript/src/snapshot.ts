@@ -18,6 +18,14 @@ const BATCH_MAX_KEYS = 1024;
 /** Time limit of the release. A snapshot expires without it. */
 const RELEASE_TIMEOUT_MS = 2000;
 
+export interface SnapshotOptions extends CallOptions {
+  /**
+   * The groups keep the later changes, as they do after a watch. Otherwise, a watch `after` the snapshot must begin
+   * within 60 s of its close.
+   */
+  keepHistory?: boolean;
+}
+
 /** A snapshot has no consistency levels. */
 export type SnapshotScanOptions = Omit<ScanOptions, 'level' | 'accept' | 'withinMs'>;
 

@@ -20,6 +20,11 @@ export interface WatchOptions<Progress extends boolean = false> {
   includeCurrent?: boolean;
   /** Reports exactly the changes that this snapshot lacks. */
   after?: Snapshot;
+  /**
+   * Reports only the changes that this snapshot contains, and then ends the loop. The token then continues after the
+   * snapshot, which may be closed. It needs an earlier `after` or `resumeToken`.
+   */
+  until?: Snapshot;
   /** Continues an earlier watch of the same keys. It overrides `includeCurrent` and `after`. */
   resumeToken?: string;
   /**
@@ -33,10 +38,12 @@ export interface WatchOptions<Progress extends boolean = false> {
   signal?: AbortSignal;
 }
 
+const snapshot = check.is('the result of `await db.snapshot(...)`', (value) => ArrayBuffer.isView(value?.token));
+
 const WATCH = {
   ...{ prefix: check.converted, key: check.converted, includeCurrent: check.flag, resumeToken: check.string },
   ...{ progress: check.flag, timeoutMs: check.timeout, signal: check.signal },
-  after: check.is('the result of `await db.snapshot(...)`', (value) => ArrayBuffer.isView(value?.token)),
+  ...{ after: snapshot, until: snapshot },
 };
 
 /** Where a change comes from. */
@@ -108,7 +115,7 @@ export class Watch<V = Buffer, Progress extends boolean = false>
     const { includeCurrent, resumeToken, timeoutMs = 60_000, signal } = options;
     const from = resumeToken ? decodeToken('watch token', resumeToken, v1.WatchToken) : undefined;
     const start = from ? { from } : { includeCurrent, afterSnapshot: options.after?.token };
-    this.request = { keyspace, key, prefix, ...start };
+    this.request = { keyspace, key, prefix, untilSnapshot: options.until?.token, ...start };
 
     this.signal = AbortSignal.any(signal ? [signal, this.closing.signal] : [this.closing.signal]);
     this.signal.addEventListener('abort', () => void this.responses.return());
@@ -178,6 +185,7 @@ export class Watch<V = Buffer, Progress extends boolean = false>
           yield { kind: 'current_complete' };
         }
         if (reportsProgress && !this.signal.aborted) yield progressOf(response);
+        if (response.ended && !this.signal.aborted) return;
       }
       throw new AbortError(this.signal.reason);
     } catch (error) {

@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { AbortError, BatchError, ConditionFailedError, connect, LeaseLostError } from 'fulcrum-client';
-import type { Receipt, Transaction } from 'fulcrum-client';
+import type { Receipt, Transaction, Watch } from 'fulcrum-client';
 import { cluster, db, PATIENT, plain, range, until } from './support.js';
 
 const read = async (key: string) => (await plain.get(key))?.value.toString();
@@ -187,6 +187,31 @@ describe('watches', () => {
       }
       watch = plain.watch({ prefix, resumeToken: watch.resumeToken });
     }
+  });
+
+  it('ends at a snapshot, and its token continues after it', async () => {
+    const prefix = 'until/';
+    const keys = (phase: string) => range(10).map((n) => `${prefix}${phase}/${n}`);
+    const snapshotAfter = async (phase: string) => {
+      await plain.putMany(keys(phase).map((key) => [key, '']));
+      const snapshot = await db.snapshot([plain], { keepHistory: true });
+      await snapshot.close();
+      return snapshot;
+    };
+    const changed = async (watch: Watch) => {
+      const seen = [];
+      for await (const event of watch) seen.push(event.kind === 'put' ? `${event.key}` : event.kind);
+      return seen.sort();
+    };
+
+    const first = await snapshotAfter('before');
+    const second = await snapshotAfter('between');
+    const third = await snapshotAfter('later');
+    const signal = AbortSignal.timeout(60_000);
+    const watch = plain.watch({ prefix, after: first, until: second, signal });
+    assert.deepEqual(await changed(watch), keys('between'));
+    const resumed = plain.watch({ prefix, resumeToken: watch.resumeToken, until: third, signal });
+    assert.deepEqual(await changed(resumed), keys('later'));
   });
 
   it('continues a snapshot, names transactions, and reports progress', async () => {

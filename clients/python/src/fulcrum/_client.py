@@ -130,13 +130,17 @@ class Client:
             return None
         return has_committed(await look_up(self._core, error._commit, error._sessions, Retries(self._core.deadline())))
 
-    def snapshot(self, *keyspaces: Handle[Any] | str, timeout: Seconds = None) -> Opening[Snapshot]:
+    def snapshot(
+        self, *keyspaces: Handle[Any] | str, keep_history: bool = False, timeout: Seconds = None
+    ) -> Opening[Snapshot]:
         """Takes a snapshot of keyspaces, for reads of any size. Use it in a `with` block, or close it.
 
         It contains every write that was acknowledged before the call, and each transaction wholly or not at all.
+        With `keep_history`, the groups keep the later changes, as they do after a watch. Otherwise, a watch `after` the
+        snapshot must begin within 60 s of its close.
         Raises `InvalidError` with `NOT_IN_MODE` for a `leaderless` keyspace, and `UnavailableError` after the timeout.
         """
-        return Opening(lambda: begin(self._core, keyspaces, timeout))
+        return Opening(lambda: begin(self._core, keyspaces, keep_history, timeout))
 
     async def close(self) -> None:
         """Closes the connections. Leases, locks and snapshots that were not released expire. Raises nothing."""

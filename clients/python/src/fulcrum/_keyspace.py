@@ -325,6 +325,7 @@ class Keyspace(Generic[V]):
         key: Key = OMITTED,
         include_current: bool = False,
         after: "Snapshot | None" = None,
+        until: "Snapshot | None" = None,
         resume_token: str | None = None,
         progress: bool = False,
     ) -> Watch[V]:
@@ -333,12 +334,18 @@ class Keyspace(Generic[V]):
         With `include_current`, the current values come first, followed by the event `current_complete`. `after` a
         snapshot, the watch reports exactly the changes that it lacks. The `resume_token` of an earlier watch overrides
         both. With `progress`, an event of that kind follows each batch of changes, and at least every 10 s. Store the
-        token then, or that of quiet keys becomes older than the history. Raises the errors of `Watch.poll`.
+        token then, or that of quiet keys becomes older than the history.
+
+        With `until`, the watch reports only the changes that this snapshot contains, and then ends. Its token then
+        continues after the snapshot, which may be closed. `until` needs an earlier `after` or `resume_token`.
+        Raises the errors of `Watch.poll`.
         """
         if key is not OMITTED and prefix:
             raise errors.InvalidError("a watch has either a prefix or a key; omit one")
         if after is not None and not isinstance(getattr(after, "_token", None), bytes):
             raise TypeError(f"`after` must be a snapshot, not {type(after).__name__}; pass a token as `resume_token`")
+        if until is not None and not isinstance(getattr(until, "_token", None), bytes):
+            raise TypeError(f"`until` must be a snapshot, not {type(until).__name__}")
 
         request = kv.WatchRequest(
             keyspace=self.name,
@@ -346,6 +353,7 @@ class Keyspace(Generic[V]):
             prefix=encode_key(prefix) or None,
             include_current=wire.flag("include_current", include_current),
             after_snapshot=after._token if after else None,
+            until_snapshot=until._token if until else None,
         )
         return Watch(self._core, request, resume_token or "", self.codec, wire.flag("progress", progress))
 

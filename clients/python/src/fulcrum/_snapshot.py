@@ -110,8 +110,9 @@ def _name_of(keyspace: Handle[Any] | str) -> str:
     return keyspace._access.name
 
 
-async def begin(core: Core, keyspaces: Iterable[Handle[Any] | str], timeout: Seconds) -> Snapshot:
-    request = kv.BeginSnapshotRequest(keyspaces=[_name_of(keyspace) for keyspace in keyspaces])
+async def begin(core: Core, keyspaces: Iterable[Handle[Any] | str], keep_history: bool, timeout: Seconds) -> Snapshot:
+    names = [_name_of(keyspace) for keyspace in keyspaces]
+    request = kv.BeginSnapshotRequest(keyspaces=names, keep_history=wire.flag("keep_history", keep_history))
     return Snapshot(core, await core.call(wire.BEGIN_SNAPSHOT, request, Retries(core.deadline(timeout))))
 
 

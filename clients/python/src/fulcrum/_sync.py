@@ -85,6 +85,10 @@ class Watch(_Wrapper, Generic[V]):
     def resume_token(self) -> str:
         return self._inner.resume_token
 
+    @property
+    def has_ended(self) -> bool:
+        return self._inner.has_ended
+
     def __iter__(self) -> Self:
         return self
 
@@ -199,6 +203,7 @@ class Keyspace(_Wrapper, Generic[V]):
         key: Key = OMITTED,
         include_current: bool = False,
         after: "Snapshot | None" = None,
+        until: "Snapshot | None" = None,
         resume_token: str | None = None,
         progress: bool = False,
     ) -> Watch[V]:
@@ -207,6 +212,7 @@ class Keyspace(_Wrapper, Generic[V]):
             key=key,
             include_current=include_current,
             after=after._inner if isinstance(after, Snapshot) else after,
+            until=until._inner if isinstance(until, Snapshot) else until,
             resume_token=resume_token,
             progress=progress,
         )

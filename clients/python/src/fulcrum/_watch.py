@@ -49,14 +49,20 @@ class Watch(Generic[V]):
         # Whether the result of `_next` has moved to `_changes`.
         self._is_taken = False
         self._is_closed = False
+        self._has_ended = False
 
     @property
     def resume_token(self) -> str:
         """Continues after the last change that was returned. A resumed watch can repeat `current` values."""
         return format_token(self._token)
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the watch has ended at its `until` snapshot. Check it when `poll` returns `None`."""
+        return self._has_ended
+
     async def poll(self, timeout: Seconds) -> Change[V] | None:
-        """Returns the next change, or `None` after the timeout or if the watch is closed.
+        """Returns the next change, or `None` after the timeout or if the watch is closed or has ended.
 
         Raises `UnavailableError` after 60 s without progress. Continue with `resume_token` then. After
         `CompactedError`, or `InvalidError` with `HISTORY_LOST`, start a new watch with `include_current`.
@@ -66,6 +72,9 @@ class Watch(Generic[V]):
             change = next(self._changes, None)
             if change:
                 return change
+            if self._has_ended:
+                self.close()
+                break
 
             has_received = await self._receive(deadline)
             if not has_received:
@@ -119,6 +128,7 @@ class Watch(Generic[V]):
             time_ms = response.time_ms or None
             staleness = response.staleness_us / 1e6 if response.HasField("staleness_us") else None
             yield Change("progress", self._codec, response.group or None, time_ms=time_ms, staleness=staleness)
+        self._has_ended = response.ended
 
     def _event(self, kind: Any, group: int, key: bytes, stored: pb.Value) -> Change[V]:
         return Change(kind, self._codec, group, key, stored.version, stored.value, stored.expires_at_ms or None)
@@ -168,6 +178,8 @@ async def _responses(core: Core, request: kv.WatchRequest) -> AsyncGenerator[kv.
                 getattr(request, "from").CopyFrom(response.start)
                 request.after_snapshot = b""
                 request.include_current = False
+            if response.ended:
+                break
 
             paused_at = now()
             yield response
@@ -178,3 +190,6 @@ async def _responses(core: Core, request: kv.WatchRequest) -> AsyncGenerator[kv.
             else:
                 retries.restart(now() + STALL_TIMEOUT)
             is_first = False
+
+    # The stream is released first, because the caller does not read beyond the last message.
+    yield response
