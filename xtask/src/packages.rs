@@ -115,6 +115,8 @@ fn lay_out(tree: &Path, programs: &Path) -> Result<()> {
         let settings = format!("{service}.toml");
         copy(&sources.join(&settings), &tree.join("etc/fulcrum").join(&settings))?;
     }
+    copy(&sources.join("fulcrum-backup.service"), &tree.join("lib/systemd/system/fulcrum-backup.service"))?;
+    copy(&sources.join("backup.env"), &tree.join("etc/fulcrum/backup.env"))?;
     for document in ["LICENSE", "README.md"] {
         copy(&root().join(document), &tree.join("share/doc/fulcrum").join(document))?;
     }

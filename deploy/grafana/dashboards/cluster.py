@@ -39,6 +39,8 @@ VERDICTS = {
 #: Is 0 while nodes and routers respond. Otherwise, the absence of problems means nothing.
 OBSERVED = f"0 * {NODES} * {ROUTERS}"
 
+#: The range covers restarts of the routers, as in the alert.
+RESTORABLE = f"max by (cluster) (max_over_time({router('restorable_timestamp_seconds')}[1d]) > 0)"
 SLOT_LOAD = f"sum by (keyspace, slot) ({node('hot_slot_requests_per_second', KEYSPACE)})"
 SIBLINGS = rate(node("sibling_entries_count", KEYSPACE))
 #: Prometheus 3 stores the bound 8 as "8.0".
@@ -176,6 +178,24 @@ DETAILS = [
         alerts=["CertificateExpires"],
     ).span(12),
     graph(
+        "Age of the newest restorable moment",
+        'A loss of the cluster would lose the writes of this time. "none" means that no backup follower has reported.',
+        {"{{cluster}}": or_none(f"time() - {RESTORABLE}", "cluster", ROUTERS)},
+        "s",
+        limit=300,
+        alerts=["RestorableMomentTooOld"],
+    ).span(12),
+    graph(
+        "Quota used",
+        "Live data as a share of max_bytes, for each keyspace with a quota. Above 100 %, puts and increments fail.",
+        {"{{keyspace}}": or_none(highest("quota_used_ratio", "keyspace"), "keyspace", NODES)},
+        "percentunit",
+        limit=0.8,
+        alerts=["QuotaAlmostFull"],
+    )
+    .axis_soft_max(1)
+    .span(12),
+    graph(
         "Data size",
         "Size of keys and values, without replicas and compression.",
         {"{{keyspace}}": f"sum by (keyspace) ({highest('data_bytes', GROUP)})"},
@@ -255,5 +275,5 @@ DASHBOARD = dashboard(
     "Whether the cluster needs an operator, and what is down.",
     [keyspaces()],
     FIRST_SCREEN,
-    {"Backups, certificates, placement, watches and leaderless groups": DETAILS},
+    {"Backups, certificates, quotas, placement, watches and leaderless groups": DETAILS},
 )

@@ -1,6 +1,6 @@
 # Declared keyspaces, nightly backups, zones from the labels of the machines, and the console behind an Ingress.
 keyspaces:
-  orders: {mode: raft, groups: 4}
+  orders: {mode: raft, groups: 4, max_bytes: 10GB}
   carts: {mode: leaderless}
 backup:
   target: s3://backups/fulcrum

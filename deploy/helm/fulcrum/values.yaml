@@ -321,15 +321,17 @@ monitoring:
     labels: {grafana_dashboard: "1"}
 
 backup:
-  # -- Where a CronJob writes verified backups, for example `s3://BUCKET/PREFIX`. Empty: no backups
+  # -- Where to write verified backups, for example `s3://BUCKET/PREFIX`. Empty: no backups
   target: ""
-  # -- Schedule in cron format, in UTC
+  # -- Also stores the changes every 10 s, for recovery to a time. A Deployment then replaces the CronJob
+  follow: false
+  # -- Schedule of the CronJob in cron format, in UTC
   schedule: "0 3 * * *"
-  # -- Number of backups to keep. Older ones are deleted after a new one is verified
+  # -- Number of full backups to keep. Older ones are deleted after a new one is verified
   keep: 7
   # -- Age of the last verified backup at which an alert fires, in hours. Needs `monitoring.prometheusRule`
   maxAgeHours: 26
-  # -- Time limit of one backup with its retries, in seconds
+  # -- Time limit of one backup of the CronJob with its retries, in seconds
   deadlineSeconds: 21600
   # -- Secret with environment variables, such as `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`
   existingSecret: ""

@@ -52,3 +52,39 @@ tests:
             exp_annotations:
               summary: d has scheduled backups, but no verified backup
               runbook_url: docs/runbooks/backup-too-old.md
+
+  - name: fires while no router has a moment of the last 5 minutes, but not in a cluster without a follower
+    interval: 5m
+    input_series:
+      # The follower reports to r1 until 10 min, and to r2 from 30 min on.
+      - series: fulcrum_router_restorable_timestamp_seconds{cluster="c",instance="r1"}
+        values: 0 300 600x6
+      - series: fulcrum_router_restorable_timestamp_seconds{cluster="c",instance="r2"}
+        values: 0x5 1800+300x2
+      - series: fulcrum_router_restorable_timestamp_seconds{cluster="d",instance="r1"}
+        values: 0x8
+    alert_rule_test:
+      - { eval_time: 20m, alertname: FulcrumRestorableMomentTooOld }
+      - eval_time: 25m
+        alertname: FulcrumRestorableMomentTooOld
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c }
+            exp_annotations:
+              summary: the newest restorable moment of c is 15m 0s old
+              runbook_url: docs/runbooks/restorable-moment-too-old.md
+      - { eval_time: 30m, alertname: FulcrumRestorableMomentTooOld }
+
+  - name: keeps the restorable moment for a day after a restart of the router
+    interval: 5m
+    input_series:
+      - series: fulcrum_router_restorable_timestamp_seconds{cluster="c",instance="r1"}
+        values: 0 300 600 0x300
+    alert_rule_test:
+      - eval_time: 24h
+        alertname: FulcrumRestorableMomentTooOld
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c }
+            exp_annotations:
+              summary: the newest restorable moment of c is 23h 50m 0s old
+              runbook_url: docs/runbooks/restorable-moment-too-old.md
+      - { eval_time: 25h, alertname: FulcrumRestorableMomentTooOld }

@@ -1,4 +1,4 @@
-# Installs declared keyspaces, zones from labels, dashboards, the console with a prefix, and scheduled backups.
+# Installs declared keyspaces, zones from labels, dashboards, the console with a prefix, and both kinds of backups.
 # Needs: prometheus seaweedfs
 
 tests/k8s/image.sh curl:local "$(type -P curl)" >"$K8S_RUN/curl.tar"
@@ -48,3 +48,12 @@ helm template fulcrum $CHART --values deploy/helm/ci/unattended.yaml --show-only
     sed '1,/^spec:/d; s/vector(93600)/vector(1)/; s/for: 5m/for: 1s/' >"$K8S_RUN/chart.yml"
 start_prometheus "$K8S_RUN/chart.yml"
 eventually 120 alert_fires FulcrumBackupTooOld
+
+step "a follower replaces the CronJob, and reports a restorable moment"
+upgrade_release --set backup.follow=true
+eventually 30 refused NotFound kubectl get cronjob fulcrum-backup
+has_restorable_moment() {
+    curl --silent http://127.0.0.1:9090/api/v1/query --data query=fulcrum_router_restorable_timestamp_seconds |
+        jq -e 'any(.data.result[]; .value[1] != "0")'
+}
+eventually 120 has_restorable_moment

@@ -45,6 +45,7 @@ test -s /usr/share/zsh/vendor-completions/_fulcrum || test -s /usr/local/share/z
 for service in "shard-node --node 1" router coordinator; do
   fulcrum-$service --config "/etc/fulcrum/${service%% *}.toml" --tls-cert none 2>&1 | grep tls.key
 done
+test -s /etc/fulcrum/backup.env
 id fulcrum
 echo '# changed' >> /etc/fulcrum/router.toml
 install -D /dev/null /var/lib/fulcrum/shard-node/data"#;
@@ -117,7 +118,8 @@ fn check_from_outside(case: &Case<'_>, system: &Path) -> Result<()> {
         succeeds(Command::new("cp").args(["-r", "/usr/lib/systemd/system"]).arg(units))?;
         let mut verify = Command::new("systemd-analyze");
         verify.args(["verify", "--man=no"]).arg(format!("--root={}", system.display()));
-        succeeds(verify.args(["shard-node@1", "router", "coordinator"].map(|unit| format!("fulcrum-{unit}.service"))))?;
+        let names = ["shard-node@1", "router", "coordinator", "backup"];
+        succeeds(verify.args(names.map(|unit| format!("fulcrum-{unit}.service"))))?;
     }
     Ok(())
 }

@@ -1,6 +1,59 @@
+{{/* The pod of the Deployment or the CronJob. */}}
+{{- define "fulcrum.backupPod" -}}
+{{- with .Values.backup -}}
+metadata:
+  labels:
+    {{- include "fulcrum.selectorLabels" (dict "root" $ "component" "backup") | nindent 4 }}
+spec:
+  restartPolicy: {{ if .follow }}Always{{ else }}Never{{ end }}
+  {{- include "fulcrum.podSpec" (dict "root" $ "values" $.Values.router) | nindent 2 }}
+  containers:
+    - name: backup
+      command: [fulcrum, backup, create]
+      args:
+        - {{ trimSuffix "/" .target | printf "%s/" | quote }}
+        {{- if .follow }}
+        - --follow
+        {{- end }}
+        - --verify
+        - --keep={{ int .keep }}
+        {{- if and $.Values.auth.enabled (not $.Values.tls.enabled) }}
+        - --token-in-clear
+        {{- end }}
+        {{- with .extraArgs }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- with .existingSecret }}
+      envFrom: [{secretRef: {name: {{ . }}}}]
+      {{- end }}
+      resources:
+        {{- toYaml .resources | nindent 8 }}
+      {{- $token := .auth.existingSecret | default $.Values.test.auth.existingSecret }}
+      {{- include "fulcrum.client" (dict "root" $ "tokenSecret" $token "env" .env) | nindent 6 }}
+  {{- with include "fulcrum.clientVolumes" $ }}
+  {{- . | trim | nindent 2 }}
+  {{- end }}
+{{- end }}
+{{- end -}}
+
 {{- with .Values.backup }}
 {{- if .target }}
-{{- $own := dict "root" $ "component" "backup" -}}
+{{- $own := dict "root" $ "component" "backup" }}
+{{- if .follow }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  {{- include "fulcrum.metadata" $own | nindent 2 }}
+spec:
+  # Two followers are safe, but store everything twice.
+  replicas: 1
+  strategy: {type: Recreate}
+  selector:
+    matchLabels:
+      {{- include "fulcrum.selectorLabels" $own | nindent 6 }}
+  template:
+    {{- include "fulcrum.backupPod" $ | nindent 4 }}
+{{- else }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -14,34 +67,7 @@ spec:
       backoffLimit: 2
       activeDeadlineSeconds: {{ int .deadlineSeconds }}
       template:
-        metadata:
-          labels:
-            {{- include "fulcrum.selectorLabels" $own | nindent 12 }}
-        spec:
-          restartPolicy: Never
-          {{- include "fulcrum.podSpec" (dict "root" $ "values" $.Values.router) | nindent 10 }}
-          containers:
-            - name: backup
-              command: [fulcrum, backup, create]
-              args:
-                - {{ trimSuffix "/" .target | printf "%s/" | quote }}
-                - --verify
-                - --keep={{ int .keep }}
-                {{- if and $.Values.auth.enabled (not $.Values.tls.enabled) }}
-                - --token-in-clear
-                {{- end }}
-                {{- with .extraArgs }}
-                {{- toYaml . | nindent 16 }}
-                {{- end }}
-              {{- with .existingSecret }}
-              envFrom: [{secretRef: {name: {{ . }}}}]
-              {{- end }}
-              resources:
-                {{- toYaml .resources | nindent 16 }}
-              {{- $token := .auth.existingSecret | default $.Values.test.auth.existingSecret }}
-              {{- include "fulcrum.client" (dict "root" $ "tokenSecret" $token "env" .env) | nindent 14 }}
-          {{- with include "fulcrum.clientVolumes" $ }}
-          {{- . | trim | nindent 10 }}
-          {{- end }}
+        {{- include "fulcrum.backupPod" $ | nindent 8 }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -476,6 +476,23 @@ groups:
           summary: "{{ $labels.cluster }} has scheduled backups, but no verified backup"
           runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/backup-too-old.md'
 
+      # The follower reports to one router, whose gauge is 0 after a restart. The range keeps the moment for a day.
+      - alert: FulcrumRestorableMomentTooOld
+        expr: time() - max by (cluster) (max_over_time(fulcrum_router_restorable_timestamp_seconds[1d]) > 0) > 300
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          summary: "the newest restorable moment of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old"
+          runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/restorable-moment-too-old.md'
+
+      - alert: FulcrumQuotaAlmostFull
+        expr: max by (cluster, keyspace) (fulcrum_shard_node_quota_used_ratio) >= 0.8
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          summary: "keyspace {{ $labels.keyspace }} of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota"
+          runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/quota-almost-full.md'
+
       - alert: FulcrumNodesUnbalanced
         expr: >-
           max by (cluster) (fulcrum_placement_unbalanced) == 1
