@@ -3,7 +3,7 @@
 //! If a mode promises a property, the suite checks the property by running the simulation with many seeds
 //! ([`properties`]). Otherwise, a scenario demonstrates the anomaly ([`scenarios`]). The suite fails if the scenario
 //! does not produce that anomaly, because the documented limitation would be unconfirmed.
-//! `docs/design/testing.md` explains the [`matrix`].
+//! `docs/design/testing.md` has the [`matrix`].
 //!
 //! `cargo xtask conformance` runs the suite.
 

@@ -129,6 +129,7 @@ fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> R
             certificates.lost.insert((*group, at.epoch, at.index));
         }
     }
+    // A lost disk can have held the only record of a write, so no certificate need list the losses of its groups.
     certificates.open.clone_from(&evidence.wiped);
     let report = durability::check(history, plan.mode, logs, &certificates);
     first_violation(history, "durability", report.violations)?;

@@ -228,7 +228,7 @@ impl World {
     }
 
     /// Whether a replica cannot have lost the pin. It must have stayed in place since the cut, without a rebuild or a
-    /// shortage of space. A disk in memory also loses its pins in a restart.
+    /// shortage of space. A disk in memory also loses its pins in a restart. In `async`, any pin may be lost.
     fn must_have_pin(&self, readers: &Readers) -> bool {
         let group = readers.unread[0].group;
         let since = readers.seen.invoked;
