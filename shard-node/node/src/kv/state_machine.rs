@@ -44,6 +44,7 @@ mod ownership;
 mod pinned;
 mod place;
 mod prefetch;
+pub mod queries;
 mod read;
 mod retry;
 #[cfg(test)]
@@ -63,13 +64,14 @@ pub use fulcrum_storage::Applied;
 pub use fulcrum_types::command::{Command, encode_writes};
 pub use limits::Limits;
 pub use outcome::{ApplyError, ApplyOutcome, ApplyRejection};
-pub(crate) use pinned::PinnedState;
+pub use pinned::PinnedState;
 pub use read::Rows;
 pub(crate) use retry::RetryClock;
+pub(crate) use transactions::Rank;
 pub use transactions::{
-    CommitRecord, Intent, LockKeys, PreparedTransaction, TransactionEvent, TransactionReadError, waits_for_any_holder,
+    CommitRecord, Intent, LockKeys, PreparedTransaction, TransactionEvent, TransactionReadError, TransactionRecord,
+    Transactions, waits_for_any_holder,
 };
-pub(crate) use transactions::{Rank, Transactions};
 pub use versions::VersionBases;
 
 use bytes::Bytes;
@@ -183,7 +185,9 @@ impl StateMachine {
         &self.ownership
     }
 
-    pub(crate) fn transactions(&self) -> &Transactions {
+    /// The locks, intents and decisions of the group.
+    #[must_use]
+    pub fn transactions(&self) -> &Transactions {
         &self.transactions
     }
 

@@ -19,7 +19,7 @@ use fulcrum_storage::{
 use fulcrum_types::{GroupId, ReplicatedTime, ScanQuery, SlotSet, Version, VersionedValue};
 
 /// The state of a group at a cut.
-pub(crate) struct PinnedState<'a, R> {
+pub struct PinnedState<'a, R> {
     reader: &'a R,
     place: Place,
     /// The versions of the committed intents, in ascending order.
@@ -54,7 +54,7 @@ impl FoundRow {
 
 impl<'a, R: Reader> PinnedState<'a, R> {
     /// `time` is the replicated time of the cut.
-    pub(crate) fn open(
+    pub fn open(
         reader: &'a R,
         group: GroupId,
         generation: Generation,
@@ -66,7 +66,7 @@ impl<'a, R: Reader> PinnedState<'a, R> {
     }
 
     /// Returns the first values that fit into a response.
-    pub(crate) fn get(&self, keys: &[Bytes]) -> Result<Vec<Option<VersionedValue>>, StorageError> {
+    pub fn get(&self, keys: &[Bytes]) -> Result<Vec<Option<VersionedValue>>, StorageError> {
         let mut values = Vec::with_capacity(keys.len());
         let mut bytes = 0;
         for key in keys {

@@ -38,10 +38,9 @@ pub(crate) use conflicts::Rank;
 pub use conflicts::{LockKeys, waits_for_any_holder};
 pub use ranges::TransactionReadError;
 pub use reads::Intent;
-pub use record::{CommitRecord, PreparedTransaction};
+pub use record::{CommitRecord, PreparedTransaction, TransactionRecord};
 
 pub(super) use intents::decode_intent;
-pub(super) use record::TransactionRecord;
 
 use super::ApplyOutcome;
 use super::due::DueIndex;
@@ -84,7 +83,7 @@ pub enum TransactionEvent {
 }
 
 /// The transactions of a group.
-pub(crate) struct Transactions {
+pub struct Transactions {
     place: Place,
     limits: Limits,
     open: OpenTransactions,
@@ -108,7 +107,7 @@ impl Transactions {
     }
 
     /// Transactions that are prepared in this group, oldest first.
-    pub(crate) fn prepared(&self) -> impl Iterator<Item = (TransactionId, &Arc<PreparedTransaction>)> {
+    pub fn prepared(&self) -> impl Iterator<Item = (TransactionId, &Arc<PreparedTransaction>)> {
         self.open.prepared().iter().map(|(id, prepared)| (*id, prepared))
     }
 
@@ -118,7 +117,7 @@ impl Transactions {
     }
 
     /// Commits recorded in this home group that some participant may not have resolved yet, oldest first.
-    pub(crate) fn unresolved(&self) -> impl Iterator<Item = (TransactionId, &CommitRecord)> {
+    pub fn unresolved(&self) -> impl Iterator<Item = (TransactionId, &CommitRecord)> {
         self.open.unresolved().iter().map(|(id, committed)| (*id, committed))
     }
 
@@ -128,7 +127,7 @@ impl Transactions {
     }
 
     /// Number of locked keys and ranges.
-    pub(crate) fn locked_keys(&self) -> usize {
+    pub fn locked_keys(&self) -> usize {
         self.open.locks().len()
     }
 
@@ -208,7 +207,8 @@ impl Transactions {
         self.mark_resolved(writer, &unresolved);
     }
 
-    fn record(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionRecord>, StorageError> {
+    /// Returns the record of a transaction in this group.
+    pub fn record(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionRecord>, StorageError> {
         TransactionRecord::read(store, self.place, id)
     }
 

@@ -12,13 +12,20 @@ use serde::{Deserialize, Serialize};
 
 /// State of a transaction in this group. `Committed` and `Aborted` occur only in the home group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum TransactionRecord {
+pub enum TransactionRecord {
     /// Prepared. Its locks and intents stay until the decision is known.
     Prepared(PreparedTransaction),
     /// Marker of an attempt that can never commit: this group rejected the attempt's prepare, or learned of its abort.
     Refused(AbortCause),
     /// Marker of a committed transaction. Its writes have become values.
-    Resolved { version: Version, fingerprint: Fingerprint, home: Participant },
+    Resolved {
+        /// Version of its writes.
+        version: Version,
+        /// Fingerprint of the whole transaction.
+        fingerprint: Fingerprint,
+        /// The group that has recorded the commit.
+        home: Participant,
+    },
     /// The transaction was committed.
     Committed(CommitRecord),
     /// The transaction was aborted.

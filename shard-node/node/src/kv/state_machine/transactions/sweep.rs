@@ -37,7 +37,7 @@ impl Transactions {
     }
 
     /// A replicated time before which no record expires. `u64::MAX` if none is scheduled.
-    pub(crate) fn next_expiry_ms(&self) -> u64 {
+    pub fn next_expiry_ms(&self) -> u64 {
         self.expiries.next_ms()
     }
 
