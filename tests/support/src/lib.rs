@@ -1,4 +1,4 @@
-//! Code that tests and tools share: clusters, proxies, waits, HTTP requests, golden scripts and random numbers.
+//! Code that tests and tools share: clusters, proxies, waits, HTTP, golden scripts, searches and random numbers.
 //!
 //! `xtask` and the tests of the pure crates use this crate. It must therefore compile quickly, and depends on
 //! another crate of the workspace only for the feature `encodings`.
@@ -19,6 +19,7 @@ pub mod process;
 #[cfg(feature = "async-http")]
 pub mod proxies;
 mod rng;
+pub mod search;
 pub mod skip;
 pub mod wait;
 pub mod workflows;

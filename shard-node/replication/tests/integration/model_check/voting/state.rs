@@ -5,6 +5,7 @@ use crate::world::disk::Disk;
 use foldhash::quality::FixedState;
 use fulcrum_replication::ordered::{Body, LogExtent, OrderedReplica};
 use fulcrum_replication::{Effect, Header, Input, LogChange, Message, Options, Proposal, ProposalId, Replica, Status};
+use fulcrum_test_support::search::Model;
 use fulcrum_types::{BootId, DataId, Epoch, GroupConfiguration, Index, Member, Mode, Mono, NodeId, Now, Role};
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -95,8 +96,10 @@ pub struct Budget {
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
     /// The first node, a primary or a candidate, exchanges messages with the second node until the state of either
-    /// changes. If the second node changes, its last response may be lost.
+    /// changes.
     Exchange(NodeId, NodeId),
+    /// Like `Exchange`, but if the second node changes, its last response is lost.
+    LoseResponse(NodeId, NodeId),
     /// Expires all promises and timeouts of the replica. A primary steps down. Any other replica campaigns for the
     /// epoch after the given one.
     Timeout(NodeId, Epoch),
@@ -120,9 +123,47 @@ pub struct State {
     /// Epochs of the committed entries.
     pub committed: Vec<Epoch>,
     options: Rc<Options>,
-    /// The actions that led here, each with whether its last response was lost.
-    pub path: Vec<(Action, bool)>,
     pub broken: Option<String>,
+}
+
+impl Model for State {
+    type Action = Action;
+
+    fn actions(&self) -> Vec<Action> {
+        IDS.into_iter().flat_map(|id| self.actions_of(id)).collect()
+    }
+
+    fn after(&self, action: &Action) -> Result<Self, String> {
+        let mut next = self.clone();
+        match *action {
+            Action::Exchange(id, peer) => next.exchange(id, peer, false),
+            Action::LoseResponse(id, peer) => next.exchange(id, peer, true),
+            Action::Timeout(id, newest) => next.time_out(id, newest),
+            Action::Write(id) => next.write(id),
+            Action::Change(primary, other) => next.change_replicas(primary, other),
+            Action::Restart(id) => {
+                next.budget.restarts -= 1;
+                next.restart(id);
+            }
+            Action::LoseDisk(id) => {
+                next.budget.lost_disks -= 1;
+                next.change(id).disk = Rc::new(Disk::new(DataId(1_000 + id.0)));
+                next.restart(id);
+            }
+        }
+        next.sent = Vec::new();
+        if next.options.mode == Mode::Raft {
+            next.check_future();
+        }
+        next.broken.take().map_or(Ok(next), Err)
+    }
+
+    fn key(&self) -> u64 {
+        let mut hasher = FixedState::default().build_hasher();
+        self.nodes.iter().for_each(|node| node.key().hash(&mut hasher));
+        (self.budget, &self.record.replicas, &self.led, &self.committed).hash(&mut hasher);
+        hasher.finish()
+    }
 }
 
 impl State {
@@ -148,7 +189,6 @@ impl State {
             record: Rc::new(world.configuration.clone()),
             led: led.map(|(epoch, node)| (*epoch, *node, 0)).collect(),
             options: Rc::new(world.options.clone()),
-            path: Vec::new(),
             broken: None,
         }
     }
@@ -163,19 +203,7 @@ impl State {
         node
     }
 
-    pub fn key(&self) -> u64 {
-        let mut hasher = FixedState::default().build_hasher();
-        self.nodes.iter().for_each(|node| node.key().hash(&mut hasher));
-        (self.budget, &self.record.replicas, &self.led, &self.committed).hash(&mut hasher);
-        hasher.finish()
-    }
-
     // ---- actions ----
-
-    /// The states that one action can reach.
-    pub fn successors(&self) -> impl Iterator<Item = Self> {
-        IDS.into_iter().flat_map(|id| self.actions_of(id)).flat_map(|action| self.after(action))
-    }
 
     fn actions_of(&self, id: NodeId) -> Vec<Action> {
         let (node, budget) = (self.node(id), self.budget);
@@ -184,7 +212,7 @@ impl State {
         actions.extend((budget.restarts > 0).then_some(Action::Restart(id)));
         actions.extend((budget.lost_disks > 0).then_some(Action::LoseDisk(id)));
         if node.leads() || node.campaigns(id) {
-            actions.extend(others().map(|peer| Action::Exchange(id, peer)));
+            actions.extend(others().flat_map(|peer| [Action::LoseResponse(id, peer), Action::Exchange(id, peer)]));
         }
         if !node.leads() {
             // Add one `Timeout` action for each epoch from this replica's own to the newest. A candidate could learn of
@@ -200,39 +228,7 @@ impl State {
         actions
     }
 
-    fn after(&self, action: Action) -> impl Iterator<Item = Self> + use<> {
-        let mut next = self.clone();
-        let mut without_response = None;
-        match action {
-            Action::Exchange(id, peer) => without_response = next.exchange(id, peer),
-            Action::Timeout(id, newest) => next.time_out(id, newest),
-            Action::Write(id) => next.write(id),
-            Action::Change(primary, other) => next.change_replicas(primary, other),
-            Action::Restart(id) => {
-                next.budget.restarts -= 1;
-                next.restart(id);
-            }
-            Action::LoseDisk(id) => {
-                next.budget.lost_disks -= 1;
-                next.change(id).disk = Rc::new(Disk::new(DataId(1_000 + id.0)));
-                next.restart(id);
-            }
-        }
-        let without_response = without_response.map(|state| state.finish(action, true));
-        without_response.into_iter().chain([next.finish(action, false)])
-    }
-
-    fn finish(mut self, action: Action, is_response_lost: bool) -> Self {
-        self.path.push((action, is_response_lost));
-        self.sent = Vec::new();
-        if self.options.mode == Mode::Raft {
-            self.check_future();
-        }
-        self
-    }
-
-    /// Runs an exchange to its end. If the peer has changed, also returns the state before its last response arrives.
-    fn exchange(&mut self, id: NodeId, peer: NodeId) -> Option<Self> {
+    fn exchange(&mut self, id: NodeId, peer: NodeId, loses_response: bool) {
         let before = [id, peer].map(|id| self.node(id).key());
         let has_changed = |state: &Self| [id, peer].map(|id| state.node(id).key()) != before;
         for _ in 0..ROUND_TRIPS {
@@ -241,13 +237,15 @@ impl State {
                 self.step(id, Input::Tick { disk_healthy: true });
             }
             self.deliver(id, peer);
-            let without_response = has_changed(self).then(|| self.clone());
+            let has_peer_changed = has_changed(self);
+            if has_peer_changed && loses_response {
+                return;
+            }
             self.deliver(peer, id);
-            if without_response.is_some() || has_changed(self) {
-                return without_response;
+            if has_peer_changed || has_changed(self) {
+                return;
             }
         }
-        None
     }
 
     /// Delivers the messages of the last step to one replica. Stops after the first message that changes the end of
