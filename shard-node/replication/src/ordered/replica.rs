@@ -64,18 +64,22 @@ impl OrderedReplica {
                 self.compact(now.mono, effects);
             }
             (Input::Evict, _) => self.on_evict(now.mono, effects),
-            (Input::Entries { to, entries }, Some(primary)) => primary.on_entries(local, now, to, entries, effects),
+            (Input::Entries { to, entries }, Some(primary)) => {
+                primary.replicator().on_entries(local, now, to, entries, effects)
+            }
             (Input::SnapshotPart { to, transfer, chunk }, _) => {
                 self.on_snapshot_part(now, to, transfer, chunk, effects)
             }
             (Input::Rooms(rooms), _) => local.rooms = rooms,
             (Input::Probations(probations), _) => local.probations = probations,
-            (Input::SnapshotRequested { by }, Some(primary)) => primary.offer_snapshot(local, now.mono, by, effects),
+            (Input::SnapshotRequested { by }, Some(primary)) => {
+                primary.peers.offer_snapshot(local, now.mono, by, effects)
+            }
             (Input::MakeRoom { from, offer }, None) => self.backup.make_room(local, from, &offer, effects),
             (Input::AbandonSnapshot, _) => self.backup.abandon_snapshot(),
             (Input::DiskChecked { reverted }, _) => self.on_disk_checked(reverted, effects),
             (Input::StateDamaged, _) => local.note_damaged_state(),
-            (Input::Repair { to }, Some(primary)) => primary.begin_repair(local, now.mono, to, effects),
+            (Input::Repair { to }, Some(primary)) => primary.peers.begin_repair(local, now.mono, to, effects),
 
             // The metadata store.
             (Input::Configuration { configuration }, _) => self.on_store_response(now, configuration, effects),
@@ -182,7 +186,7 @@ impl OrderedReplica {
     /// loss certificate may have to list them.
     fn on_evict(&mut self, now: Mono, effects: &mut Vec<Effect>) {
         let evictable = match &self.primary {
-            Some(primary) => primary.last_evictable(&self.local, now),
+            Some(primary) => primary.peers.last_evictable(&self.local, now),
             None => self.backup.last_evictable(&self.local),
         };
         self.local.shorten_log(evictable, self.last_unneeded(now), effects);
@@ -191,7 +195,7 @@ impl OrderedReplica {
     /// Highest index that no peer needs.
     fn last_unneeded(&self, now: Mono) -> Index {
         match &self.primary {
-            Some(primary) => primary.last_unneeded(&self.local, now),
+            Some(primary) => primary.peers.last_unneeded(&self.local, now),
             None => self.backup.last_unneeded(&self.local),
         }
     }
@@ -259,11 +263,11 @@ impl Replica for OrderedReplica {
         if let Some(primary) = &self.primary {
             status.role = Role::Primary;
             status.ready = primary.is_ready();
-            status.lease_left = primary.lease_until(local, now.mono).map(|until| until.since(now.mono));
-            status.missing_members = primary.missing_members(local, now.mono);
-            status.suspended = primary.suspended_peers(local);
-            status.peers = primary.peer_status(local, now.mono);
-            if primary.serving_lease(local, now.mono).is_some() {
+            status.lease_left = primary.lease().lease_until(local, now.mono).map(|until| until.since(now.mono));
+            status.missing_members = primary.peers.missing_members(local, now.mono);
+            status.suspended = primary.peers.suspended(local);
+            status.peers = primary.peers.status(local, now.mono);
+            if primary.lease().serving_lease(local, now.mono).is_some() {
                 status.staleness = Some(Duration::ZERO);
             }
         } else {

@@ -8,48 +8,66 @@
 //!
 //! No decision here affects safety, because a peer counts only for the entries that it has acknowledged.
 
-use super::Primary;
+use super::peers::Peers;
 use super::progress::PeerProgress;
-use crate::contract::{Effect, ProposalError, Room};
+use crate::contract::{Effect, Options, ProposalError, Room};
 use crate::ordered::limits::members_for_writes;
 use crate::ordered::local::LocalState;
 use crate::ordered::timers::FULL_HAND_OVER_GRACES;
-use fulcrum_types::{Member, Mono, Now};
+use fulcrum_types::{Member, Mono, NodeId, Now};
 
 /// A full peer can take entries of this size from the reserve of its disk.
 const SMALL_LAG_BYTES: usize = 64 * 1024;
 
-impl Primary {
+/// Decides when a primary hands over because its own disk is full.
+#[derive(Clone, Debug)]
+pub(super) struct OwnRoom {
+    next_hand_over: Mono,
+}
+
+impl OwnRoom {
+    pub(super) fn new(now: Mono) -> Self {
+        Self { next_hand_over: now }
+    }
+
+    /// The member with ample room that should take over, if this disk is full and the group could go on without it.
+    pub(super) fn successor(
+        &self,
+        peers: &Peers,
+        local: &mut LocalState,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> Option<NodeId> {
+        if now.mono < self.next_hand_over || !peers.should_yield_for_room(local, now.mono) {
+            return None;
+        }
+        // Without the metadata store, the successor could not take over, and the attempt would only stop reads.
+        if !local.is_voting() && !local.hears_store(now.mono) {
+            local.read_configuration(now, effects);
+            return None;
+        }
+
+        let candidates = peers.backups(local).filter(|peer| usable_room(local, now.mono, peer) == Room::Ample);
+        let best = candidates.max_by_key(|peer| (peer.is_past_start_grace(now.mono, local.options()), peer.persisted));
+        best.map(|peer| peer.node)
+    }
+
+    pub(super) fn note_hand_over(&mut self, now: Mono, options: &Options) {
+        self.next_hand_over = now + options.grace * FULL_HAND_OVER_GRACES;
+    }
+}
+
+impl Peers {
     /// Decides without which peers the group goes on.
     pub(super) fn tend_full_peers(&mut self, local: &LocalState, now: Mono, effects: &mut Vec<Effect>) {
-        if !local.rooms.has_full_disk() && !self.peers.values().any(PeerProgress::is_left_behind) {
+        if !local.rooms.has_full_disk() && !self.iter().any(PeerProgress::is_left_behind) {
             return;
         }
 
         let quorum_room = self.quorum_room(local, now);
-        for peer in self.peers.values_mut() {
+        for peer in self.iter_mut() {
             let is_left_behind = should_leave_behind(local, now, peer, quorum_room);
             peer.set_left_behind(now, is_left_behind, effects);
-        }
-    }
-
-    /// Hands over to a member with ample room, if this disk is full and the group could go on without it.
-    pub(super) fn tend_own_room(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
-        let is_due = self.is_ready && self.hand_over.is_none() && now.mono >= self.next_full_hand_over;
-        if !is_due || !self.should_yield_for_room(local, now.mono) {
-            return;
-        }
-        // Without the metadata store, the successor could not take over, and the attempt would only stop reads.
-        if !local.is_voting() && !local.hears_store(now.mono) {
-            return local.read_configuration(now, effects);
-        }
-
-        let candidates = self.backups(local).filter(|peer| usable_room(local, now.mono, peer) == Room::Ample);
-        let best = candidates.max_by_key(|peer| (peer.is_past_start_grace(now.mono, local.options()), peer.persisted));
-        let Some(successor) = best.map(|peer| peer.node) else { return };
-        self.begin_hand_over(local, now, Some(successor), effects);
-        if self.hand_over.is_some() {
-            self.next_full_hand_over = now.mono + local.options().grace * FULL_HAND_OVER_GRACES;
         }
     }
 
@@ -72,7 +90,7 @@ impl Primary {
     /// The best room that enough members for a write have.
     fn quorum_room(&self, local: &LocalState, now: Mono) -> Room {
         // A new primary trusts the members that have had no time to answer. It would otherwise flood a full peer.
-        let room_of = |member: &Member| match self.peers.get(&member.node) {
+        let room_of = |member: &Member| match self.get(member.node) {
             Some(peer) if peer.has_other_data_than(*member) => Room::Exhausted,
             Some(peer) => usable_room(local, now, peer),
             None => local.rooms.of(member.node),

@@ -15,94 +15,94 @@
 //! acknowledgement. The primaries then remove the node from the in-sync set, so that commits do not wait for a stopped
 //! node. The node stays in the set if `min_in_sync` requires it.
 
-use super::Primary;
+use super::lease::LeaseRenewal;
+use super::peers::Peers;
 use super::progress::PeerProgress;
-use crate::contract::Effect;
+use super::proposals::PendingProposals;
+use super::read_leases::ReadLeases;
+use super::reads::PendingReads;
+use crate::contract::{Effect, Options};
 use crate::ordered::body::Body;
 use crate::ordered::local::LocalState;
 use fulcrum_types::{Mono, NodeId, Now};
 
-/// A planned hand-over in progress.
+/// The stage of a planned hand-over. Draining and yielding may each last for one `grace`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct HandOver {
-    successor: NodeId,
-    stage: Stage,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Stage {
+pub(super) enum HandOver {
+    None,
     /// The primary still accepts proposals, but grants no read leases (rule "expire first").
-    AwaitingReadLeases,
+    AwaitingReadLeases {
+        successor: NodeId,
+    },
     /// The primary waits until the successor has the whole log.
-    Draining { since: Mono },
+    Draining {
+        successor: NodeId,
+        since: Mono,
+    },
     /// The primary has given up its lease, and repeats [`Body::TakeOver`].
-    Yielding { given_up_at: Mono, next_message: Mono },
+    Yielding {
+        successor: NodeId,
+        given_up_at: Mono,
+        next_message: Mono,
+    },
 }
 
-impl Primary {
-    /// Whether a hand-over stops new proposals and changes of the members.
-    pub(super) fn is_handing_over(&self) -> bool {
-        self.hand_over.is_some_and(|hand_over| !matches!(hand_over.stage, Stage::AwaitingReadLeases))
+impl HandOver {
+    pub(super) fn is_active(&self) -> bool {
+        !matches!(self, Self::None)
     }
 
-    /// Whether a hand-over has reached the stage in which the successor may take over.
+    /// Whether the hand-over stops new proposals and changes of the members.
+    pub(super) fn stops_changes(&self) -> bool {
+        matches!(self, Self::Draining { .. } | Self::Yielding { .. })
+    }
+
+    /// Whether the hand-over has reached the stage in which the successor may take over.
     pub(super) fn has_given_up_lease(&self) -> bool {
-        matches!(self.hand_over, Some(HandOver { stage: Stage::Yielding { .. }, .. }))
+        matches!(self, Self::Yielding { .. })
     }
 
-    /// Begins a hand-over to the requested node, or to the best one. Does nothing without a suitable successor.
-    pub(crate) fn begin_hand_over(
-        &mut self,
-        local: &mut LocalState,
-        now: Now,
-        requested: Option<NodeId>,
-        effects: &mut Vec<Effect>,
-    ) {
-        if !self.is_ready || self.hand_over.is_some() {
-            return;
-        }
-
-        // Prefer a successor that may campaign now. A recently restarted one must wait for `grace`, and writes would
-        // stall meanwhile. One on probation would stall them again and again.
-        let merit = |peer: &&PeerProgress| {
-            let is_reliable = !local.is_on_probation(peer.node, now.mono);
-            (is_reliable, peer.is_past_start_grace(now.mono, local.options()), peer.persisted)
-        };
-        let best = self.backups(local).filter(|peer| can_succeed(local, now.mono, peer, requested)).max_by_key(merit);
-        let Some(successor) = best else { return };
-
-        self.hand_over = Some(HandOver { successor: successor.node, stage: Stage::AwaitingReadLeases });
-        self.advance(local, now, effects);
+    /// Whether the successor has had one `grace` to take over. The primary then resumes leading.
+    pub(super) fn is_overdue(&self, now: Mono, options: &Options) -> bool {
+        matches!(self, Self::Yielding { given_up_at, .. } if now.since(*given_up_at) > options.grace)
     }
+}
 
-    /// Takes the next step of a hand-over. Each stage may last for one `grace`.
+/// Takes a hand-over from one stage to the next.
+pub(super) struct HandOverSteps<'a> {
+    pub(super) stage: &'a mut HandOver,
+    pub(super) peers: &'a mut Peers,
+    pub(super) renewal: &'a mut LeaseRenewal,
+    pub(super) reads: &'a mut PendingReads,
+    pub(super) read_leases: &'a ReadLeases,
+    pub(super) proposals: &'a PendingProposals,
+}
+
+impl HandOverSteps<'_> {
+    /// Takes the next step of a hand-over that is not [overdue](HandOver::is_overdue).
     pub(super) fn tend_hand_over(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
-        let Some(HandOver { successor, stage }) = self.hand_over else { return };
-        let grace = local.options().grace;
-
         // Draining ends when the primary gives up its lease. Yielding ends when a new epoch deposes this primary.
-        match stage {
-            Stage::AwaitingReadLeases => {
-                if !self.peers.get(&successor).is_some_and(|peer| can_succeed(local, now.mono, peer, None)) {
-                    self.hand_over = None;
+        match *self.stage {
+            HandOver::None => {}
+            HandOver::AwaitingReadLeases { successor } => {
+                if !self.peers.get(successor).is_some_and(|peer| can_succeed(local, now.mono, peer, None)) {
+                    *self.stage = HandOver::None;
                 } else if self.read_leases.have_expired(now.mono) {
-                    self.hand_over = Some(HandOver { successor, stage: Stage::Draining { since: now.mono } });
+                    *self.stage = HandOver::Draining { successor, since: now.mono };
                     self.tend_hand_over(local, now, effects);
                 }
             }
-            Stage::Draining { since } => {
+            HandOver::Draining { successor, since } => {
                 if self.is_drained(local, successor) {
-                    self.release_promises(now.mono);
+                    self.renewal.release_promises(self.peers, now.mono);
                     self.reads.end_round();
                     self.send_take_over(local, now, successor, now.mono, effects);
-                } else if now.mono.since(since) > grace {
-                    self.hand_over = None;
+                } else if now.mono.since(since) > local.options().grace {
+                    *self.stage = HandOver::None;
                 }
             }
-            Stage::Yielding { given_up_at, next_message } => {
-                if now.mono.since(given_up_at) > grace {
-                    self.resume_leading(local, now, effects);
-                } else if now.mono >= next_message {
+            HandOver::Yielding { successor, given_up_at, next_message } => {
+                if now.mono >= next_message {
                     self.send_take_over(local, now, successor, given_up_at, effects);
                 }
             }
@@ -112,7 +112,7 @@ impl Primary {
     /// Whether the successor has the whole log, and neither a proposal nor a configuration change is in flight.
     fn is_drained(&self, local: &LocalState, successor: NodeId) -> bool {
         let last = local.log().last().index;
-        let is_replicated = self.peers.get(&successor).is_some_and(|peer| peer.persisted == last);
+        let is_replicated = self.peers.get(successor).is_some_and(|peer| peer.persisted == last);
         let is_answered =
             local.commit() == last && local.disk().persisted() == last && self.proposals.answered() >= last;
 
@@ -131,20 +131,28 @@ impl Primary {
         given_up_at: Mono,
         effects: &mut Vec<Effect>,
     ) {
-        debug_assert!(self.is_ready && self.hand_over.is_some(), "a primary must drain before it yields");
-        let stage = Stage::Yielding { given_up_at, next_message: now.mono + local.options().heartbeat };
-        self.hand_over = Some(HandOver { successor, stage });
+        debug_assert!(self.stage.stops_changes(), "a primary must drain before it yields");
+        let next_message = now.mono + local.options().heartbeat;
+        *self.stage = HandOver::Yielding { successor, given_up_at, next_message };
         local.envelope(now).send(successor, Body::TakeOver { last: local.log().last(), given_up_at }, effects);
     }
+}
 
-    /// Cancels a hand-over whose successor has not taken over.
-    fn resume_leading(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
-        debug_assert!(self.has_given_up_lease(), "only a primary that has yielded can resume");
-        self.hand_over = None;
-        self.reset_peer_timers(now.mono);
-        self.resume_asking(now.mono);
-        self.send_heartbeats(local, now, effects);
-    }
+/// The requested member, or the best one. None if no such member is suitable.
+pub(super) fn choose_successor(
+    peers: &Peers,
+    local: &LocalState,
+    now: Mono,
+    requested: Option<NodeId>,
+) -> Option<NodeId> {
+    // Prefer a successor that may campaign now. A recently restarted one must wait for `grace`, and writes would
+    // stall meanwhile. One on probation would stall them again and again.
+    let merit = |peer: &&PeerProgress| {
+        let is_reliable = !local.is_on_probation(peer.node, now);
+        (is_reliable, peer.is_past_start_grace(now, local.options()), peer.persisted)
+    };
+    let best = peers.backups(local).filter(|peer| can_succeed(local, now, peer, requested)).max_by_key(merit);
+    best.map(|peer| peer.node)
 }
 
 /// Whether a member may be the successor.

@@ -8,7 +8,7 @@ use super::Primary;
 use super::progress::PeerProgress;
 use crate::contract::Contact;
 use crate::ordered::local::LocalState;
-use fulcrum_types::{GroupConfiguration, Mono, NodeId, Now};
+use fulcrum_types::{GroupConfiguration, Mono, Now};
 use std::time::Duration;
 
 /// A primary is idle only if replicated time is this close to the agreed time. Corrections need ticks.
@@ -23,15 +23,15 @@ impl Primary {
         }
 
         // Any pending work needs ticks.
-        let has_lease = self.serving_lease(local, now.mono).is_some();
-        let has_work = self.has_work(local) || self.should_yield_for_room(local, now.mono);
+        let has_lease = self.lease().serving_lease(local, now.mono).is_some();
+        let has_work = self.has_work(local) || self.peers.should_yield_for_room(local, now.mono);
         if !has_lease || has_work || !is_fully_placed(local) || !is_on_time(local, now) {
             return None;
         }
 
         // The primary must resume before any peer counts as silent, and before any promise stops giving a lease.
         let mut silent_at = now.mono + silent_after;
-        for peer in self.peers.values() {
+        for peer in self.peers.iter() {
             if !is_peer_idle(local, peer) {
                 return None;
             }
@@ -40,30 +40,27 @@ impl Primary {
         Some(silent_at)
     }
 
-    pub(crate) fn peer_nodes(&self) -> Vec<NodeId> {
-        self.peers.keys().copied().collect()
-    }
-
     /// Whether a request, a slow disk or a change still needs the primary's attention.
     fn has_work(&self, local: &LocalState) -> bool {
         self.proposals.answered() < local.commit()
-            || self.has_reads_in_flight(local)
+            || !self.reads.is_empty()
+            || !self.reads.is_round_confirmed(&self.peers, local)
             || self.own_disk.pace.is_delaying()
-            || self.hand_over.is_some()
-            || self.yield_before.is_some()
+            || self.hand_over.is_active()
+            || self.silences.wants_hand_over()
             || local.pending_mode_change().is_some()
     }
 
     /// Applies the newest acknowledgement of each peer, and catches up with the time.
     pub(crate) fn resume(&mut self, local: &mut LocalState, now: Now, contacts: &[Contact]) {
         for contact in contacts {
-            let Some(peer) = self.peers.get_mut(&contact.from) else { continue };
+            let Some(peer) = self.peers.get_mut(contact.from) else { continue };
             let Some(sent) = contact.returned else { continue };
             peer.note_contact(contact, sent, local.options());
-            if self.lease.counts_promise(sent) {
+            if self.renewal.counts_promise(sent) {
                 peer.note_promise(sent, local.options().lease_for(contact.promise));
                 // The runner lists a group in a heartbeat only while the group has a lease.
-                self.lease.extend_contact(sent);
+                self.renewal.extend_contact(sent);
             }
         }
 

@@ -13,13 +13,15 @@ impl Primary {
     pub(crate) fn assert_invariants(&self, local: &LocalState) {
         let group = local.options().group;
         let commit = local.commit();
-        let noop = self.noop;
+        let noop = self.commits.noop();
+        let is_ready = self.commits.is_ready();
+        let barrier = self.commits.barrier();
         let answered = self.proposals.answered();
 
-        assert!(!self.is_ready || commit >= noop, "group {group}: the primary is ready before its no-op is committed");
+        assert!(!is_ready || commit >= noop, "group {group}: the primary is ready before its no-op is committed");
         assert!(answered <= commit.max(noop), "group {group}: answered index {answered} exceeds commit index {commit}");
-        debug_assert!(self.is_ready || answered == noop, "a primary must answer nothing before it is ready");
-        debug_assert!((noop..=local.log().last().index).contains(&self.barrier), "the barrier must be in this epoch");
+        debug_assert!(is_ready || answered == noop, "a primary must answer nothing before it is ready");
+        debug_assert!((noop..=local.log().last().index).contains(&barrier), "the barrier must be in this epoch");
     }
 
     /// Checks that this replica may lead, that no peer is ahead of its log, and that its commits are durable.
@@ -33,7 +35,7 @@ impl Primary {
             return Err(format!("leads epoch {epoch} but its log ends with {last}"));
         }
 
-        for &PeerProgress { node, persisted, next, .. } in self.peers.values() {
+        for &PeerProgress { node, persisted, next, .. } in self.peers.iter() {
             if persisted > last.index || next > last.index.next() {
                 return Err(format!("the progress of {node} is {persisted}, beyond the end of the log ({last})"));
             }
@@ -50,7 +52,7 @@ impl Primary {
             return Ok(());
         }
 
-        let backups = self.backups(local).map(|peer| (peer.node, peer.persisted));
+        let backups = self.peers.backups(local).map(|peer| (peer.node, peer.persisted));
         for (node, persisted) in backups.chain([(local.me().node, local.disk().persisted())]) {
             if persisted < commit {
                 return Err(format!(

@@ -15,44 +15,25 @@
 //! - A primary that is alone in the in-sync set needs no acknowledgements. Only its own compare-and-swap can promote
 //!   another replica.
 
-use super::Primary;
+use super::commit::Commits;
+use super::hand_over::HandOver;
+use super::peers::Peers;
 use super::progress::PeerProgress;
+use super::read_leases::ReadLeases;
 use crate::contract::Options;
 use crate::ordered::local::LocalState;
 use crate::ordered::timers::SLOW_REMOVAL_SILENCES;
 use fulcrum_types::Mono;
-use std::time::Duration;
 
-/// Whether the primary tries to hold a lease. The promises themselves are part of each peer's progress.
-#[derive(Clone, Debug)]
-pub(super) struct LeaseState {
-    /// Last time that the primary [had contact](Primary::has_contact). A new primary initializes this to a
-    /// future time, because it may have to remove silent members first.
-    last_contact: Mono,
-    /// When the primary last released the backups from their promises not to take over, on its own clock. Only
-    /// heartbeats sent after this time count towards a lease.
-    released_at: Option<Mono>,
-    /// Whether the newest heartbeats asked the backups to promise not to take over.
-    is_asking_for_promises: bool,
+/// Derives the lease from the promises of the peers. It changes nothing.
+#[derive(Clone, Copy)]
+pub(crate) struct Lease<'a> {
+    pub(super) peers: &'a Peers,
+    pub(super) commits: &'a Commits,
+    pub(super) hand_over: &'a HandOver,
 }
 
-impl LeaseState {
-    pub(super) fn new(now: Mono, options: &Options) -> Self {
-        Self { last_contact: now + options.silent_after, released_at: None, is_asking_for_promises: true }
-    }
-
-    /// Whether a promise for the heartbeat that was `sent` at that time is still binding.
-    pub(super) fn counts_promise(&self, sent: Mono) -> bool {
-        self.released_at.is_none_or(|released_at| sent > released_at)
-    }
-
-    /// Records that the primary had contact at that time.
-    pub(super) fn extend_contact(&mut self, at: Mono) {
-        self.last_contact = self.last_contact.max(at);
-    }
-}
-
-impl Primary {
+impl Lease<'_> {
     /// End of the lease on this node's clock. None if there is no valid lease.
     pub(crate) fn lease_until(&self, local: &LocalState, now: Mono) -> Option<Mono> {
         self.quorum_until(local, now, |peer| peer.lease_end())
@@ -61,12 +42,12 @@ impl Primary {
     /// End of the lease of a primary that is ready to serve. Reads and staleness proofs depend on it (rules "new epoch"
     /// and "staleness reset").
     pub(crate) fn serving_lease(&self, local: &LocalState, now: Mono) -> Option<Mono> {
-        if self.is_ready { self.lease_until(local, now) } else { None }
+        if self.commits.is_ready() { self.lease_until(local, now) } else { None }
     }
 
     /// The latest time, up to `now`, that the promises cover. No other primary has acknowledged a write before it.
     pub(crate) fn last_leased(&self, local: &LocalState, now: Mono) -> Option<Mono> {
-        let until = self.quorum_value(local, Some(now), None, PeerProgress::lease_end)?;
+        let until = self.peers.quorum_value(local, Some(now), None, PeerProgress::lease_end)?;
         self.may_hold_lease(local, now).then_some(until.min(now))
     }
 
@@ -88,23 +69,47 @@ impl Primary {
 
         // This replica needs no promise from itself, so its own value is the longest possible lease.
         let longest = now + local.options().lease;
-        self.quorum_value(local, Some(longest), None, of_peer).filter(|until| *until > now)
+        self.peers.quorum_value(local, Some(longest), None, of_peer).filter(|until| *until > now)
     }
 
     /// Whether the primary may use promises, and send the heartbeats that ask for them.
     pub(super) fn may_hold_lease(&self, local: &LocalState, now: Mono) -> bool {
-        local.is_healthy(now) && !self.has_given_up_lease()
+        local.is_healthy(now) && !self.hand_over.has_given_up_lease()
+    }
+}
+
+/// When heartbeats are due, and whether they ask for promises. The promises themselves are in each peer's progress.
+#[derive(Clone, Debug)]
+pub(super) struct LeaseRenewal {
+    pub(super) next_heartbeat: Mono,
+    /// Last time that the primary [had contact](Lease::has_contact). A new primary initializes this to a
+    /// future time, because it may have to remove silent members first.
+    last_contact: Mono,
+    /// When the primary last released the backups from their promises not to take over, on its own clock. Only
+    /// heartbeats sent after this time count towards a lease.
+    released_at: Option<Mono>,
+    /// Whether the newest heartbeats asked the backups to promise not to take over.
+    is_asking_for_promises: bool,
+}
+
+impl LeaseRenewal {
+    pub(super) fn new(now: Mono, options: &Options) -> Self {
+        Self {
+            next_heartbeat: now + options.heartbeat,
+            last_contact: now + options.silent_after,
+            released_at: None,
+            is_asking_for_promises: true,
+        }
     }
 
-    /// The round-trip time to the farthest member that answers. All backups get this time, so that their promises end
-    /// together and they campaign in the order of their ranks.
-    pub(crate) fn longest_round_trip(&self, local: &LocalState, now: Mono) -> Duration {
-        self.peers
-            .values()
-            .filter(|peer| local.configuration().is_in_sync(peer.node) && peer.is_reachable(now, local.options()))
-            .map(PeerProgress::round_trip)
-            .max()
-            .unwrap_or_default()
+    /// Whether a promise for the heartbeat that was `sent` at that time is still binding.
+    pub(super) fn counts_promise(&self, sent: Mono) -> bool {
+        self.released_at.is_none_or(|released_at| sent > released_at)
+    }
+
+    /// Records that the primary had contact at that time.
+    pub(super) fn extend_contact(&mut self, at: Mono) {
+        self.last_contact = self.last_contact.max(at);
     }
 
     /// Whether heartbeats ask the backups to promise not to take over. This is true while the primary has contact or
@@ -117,37 +122,44 @@ impl Primary {
     ///
     /// A member with a slow disk answers late. A failover would not help, because the next primary would also wait for
     /// that member. This primary therefore keeps the promises until it has had time to find and remove a slow member.
-    pub(super) fn asks_for_promises(&self, local: &LocalState, now: Mono) -> bool {
+    pub(super) fn asks_for_promises(
+        &self,
+        lease: Lease,
+        read_leases: &ReadLeases,
+        local: &LocalState,
+        now: Mono,
+    ) -> bool {
         let options = local.options();
-        let may_regain_contact = now <= self.lease.last_contact + options.retry_after;
-        if may_regain_contact || self.has_contact(local, now) || !self.read_leases.have_expired(now) {
+        let may_regain_contact = now <= self.last_contact + options.retry_after;
+        if may_regain_contact || lease.has_contact(local, now) || !read_leases.have_expired(now) {
             return true;
         }
 
         // Without contact, keep asking only while a quorum answers promptly, or late for a limited time.
         let slow_removal = options.slow.remove_after + options.silent_after * SLOW_REMOVAL_SILENCES;
-        let tolerates_late = now <= self.lease.last_contact + slow_removal;
-        self.has_quorum(local, |peer| {
+        let tolerates_late = now <= self.last_contact + slow_removal;
+        lease.peers.has_quorum(local, |peer| {
             peer.is_prompt(now, options) || (tolerates_late && peer.silence(now) <= options.silent_after)
         })
     }
 
     /// Records the contact, and asks for promises again if the members have returned.
-    pub(super) fn tend_lease(&mut self, local: &LocalState, now: Mono) {
-        if self.has_contact(local, now) {
-            self.lease.extend_contact(now);
+    pub(super) fn tend_lease(&mut self, lease: Lease, read_leases: &ReadLeases, local: &LocalState, now: Mono) {
+        if lease.has_contact(local, now) {
+            self.extend_contact(now);
         }
-        if !self.lease.is_asking_for_promises && self.hand_over.is_none() && self.asks_for_promises(local, now) {
+        let is_paused = !self.is_asking_for_promises && !lease.hand_over.is_active();
+        if is_paused && self.asks_for_promises(lease, read_leases, local, now) {
             self.resume_asking(now);
         }
     }
 
     /// Gives up the lease and releases the backups' promises not to take over. Only promises for later heartbeats count
     /// towards a new lease.
-    pub(super) fn release_promises(&mut self, now: Mono) {
-        self.lease.released_at = Some(now);
-        self.lease.is_asking_for_promises = false;
-        for peer in self.peers.values_mut() {
+    pub(super) fn release_promises(&mut self, peers: &mut Peers, now: Mono) {
+        self.released_at = Some(now);
+        self.is_asking_for_promises = false;
+        for peer in peers.iter_mut() {
             peer.forget_promise();
         }
     }
@@ -155,8 +167,8 @@ impl Primary {
     /// Makes heartbeats ask the backups again to promise not to take over. The primary keeps asking for at least
     /// `retry_after`, even if not all members answer.
     pub(super) fn resume_asking(&mut self, now: Mono) {
-        self.lease.extend_contact(now);
-        self.lease.is_asking_for_promises = true;
+        self.extend_contact(now);
+        self.is_asking_for_promises = true;
         self.next_heartbeat = now;
     }
 }

@@ -18,8 +18,11 @@
 //! would never quite catch up. In `sync`, the primary therefore delays commits briefly when a learner has almost caught
 //! up. A learner on probation joins only if `min_in_sync` needs it (rule "probation").
 
-use super::Primary;
+use super::commit::Commits;
+use super::hand_over::HandOver;
+use super::peers::Peers;
 use super::progress::PeerProgress;
+use super::read_leases::ReadLeases;
 use crate::contract::{Effect, Options};
 use crate::ordered::local::LocalState;
 use fulcrum_types::{ConfigVersion, GroupConfiguration, Member, Mode, Mono, NodeId, Now};
@@ -93,14 +96,18 @@ impl Tolerance {
     }
 }
 
-impl Primary {
-    /// Updates the lag of each peer and proposes a new in-sync set if it should change.
-    pub(crate) fn tend_membership(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
-        self.track_lag(local, now.mono);
-        if local.is_voting() {
-            return self.tend_voters(local, now, effects);
-        }
-        if !local.changes().may_try(now.mono) || self.is_handing_over() || !local.is_healthy(now.mono) {
+/// Changes the in-sync set and the mode by compare-and-swap.
+pub(super) struct Membership<'a> {
+    pub(super) peers: &'a mut Peers,
+    pub(super) read_leases: &'a mut ReadLeases,
+    pub(super) commits: &'a Commits,
+    pub(super) hand_over: &'a HandOver,
+}
+
+impl Membership<'_> {
+    /// Proposes a new in-sync set if it should change.
+    pub(super) fn tend_in_sync(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        if !local.changes().may_try(now.mono) || self.hand_over.stops_changes() || !local.is_healthy(now.mono) {
             return;
         }
 
@@ -145,16 +152,16 @@ impl Primary {
     /// Whether the learners in a proposed in-sync set have persisted all committed entries.
     fn have_learners_caught_up(&self, local: &LocalState, proposed: &[Member]) -> bool {
         let learners = proposed.iter().filter(|member| !local.configuration().is_in_sync(member.node));
-        learners.filter_map(|member| self.progress_of(*member)).all(|peer| peer.persisted >= local.commit())
+        learners.filter_map(|member| self.peers.progress_of(*member)).all(|peer| peer.persisted >= local.commit())
     }
 
     /// Updates the lag of each peer, and lets commits wait for the learners that could then join.
-    fn track_lag(&mut self, local: &LocalState, now: Mono) {
+    pub(super) fn track_lag(&mut self, local: &LocalState, now: Mono) {
         let configuration = local.configuration();
-        let may_admit = local.changes().may_try(now) && self.hand_over.is_none();
-        let needs_learners = self.needs_learners(local, now);
+        let may_admit = local.changes().may_try(now) && !self.hand_over.is_active();
+        let needs_learners = self.peers.needs_learners(local, now);
 
-        for peer in self.peers.values_mut() {
+        for peer in self.peers.iter_mut() {
             peer.update_lag(local, now);
             peer.was_member = peer.was_member || (peer.is_member(local) && !peer.is_catching_up());
 
@@ -180,7 +187,7 @@ impl Primary {
     /// Whether the in-sync set needs no change. This is the usual case, so the check does not allocate.
     fn needs_no_change(&self, local: &LocalState, now: Mono) -> bool {
         let usual = Tolerance::usual(local.options());
-        self.peers.values().all(|peer| self.membership_of(local, now, peer, usual) == listed_member(local, peer.node))
+        self.peers.iter().all(|peer| self.membership_of(local, now, peer, usual) == listed_member(local, peer.node))
     }
 
     /// The in-sync set that the group should have. The fewer members would remain, the more the primary tolerates.
@@ -204,33 +211,21 @@ impl Primary {
     fn count_dependable(&self, local: &LocalState, now: Mono, members: &[Member]) -> usize {
         let is_silent =
             |peer: &&PeerProgress| !peer.is_responsive(now, local.options()) || peer.is_relapsing(local, now);
-        let silent = self.backups(local).filter(is_silent);
+        let silent = self.peers.backups(local).filter(is_silent);
         let last_sign_of_silent = silent.map(PeerProgress::newest_heartbeat).max();
 
         // A peer must have outlived the silent members. It can take over alone only with a confirmed log.
         let is_dependable =
             |peer: &&PeerProgress| peer.is_log_confirmed && Some(peer.newest_heartbeat()) > last_sign_of_silent;
-        let peers = members.iter().filter_map(|member| self.progress_of(*member)).filter(is_dependable).count();
+        let peers = members.iter().filter_map(|member| self.peers.progress_of(*member)).filter(is_dependable).count();
 
         // A primary that is about to stop counts only without such peers, because a floor of 1 never keeps a member.
         if local.is_leaving() { peers.max(1) } else { peers + 1 }
     }
 
-    /// The members that do not answer, if they stay in the in-sync set because too few others would remain.
-    pub(crate) fn missing_members(&self, local: &LocalState, now: Mono) -> Vec<NodeId> {
-        let configuration = local.configuration();
-        let is_missing =
-            |peer: &&PeerProgress| !peer.is_responsive(now, local.options()) && configuration.is_in_sync(peer.node);
-        let missing = self.peers.values().filter(is_missing);
-        if configuration.in_sync.len() - missing.clone().count() >= local.in_sync_floor() {
-            return Vec::new();
-        }
-        missing.map(|peer| peer.node).collect()
-    }
-
     /// The in-sync set under one tolerance, sorted. It always contains this primary.
     fn members_within(&self, local: &LocalState, now: Mono, tolerance: Tolerance) -> Vec<Member> {
-        let others = self.peers.values().filter_map(|peer| self.membership_of(local, now, peer, tolerance));
+        let others = self.peers.iter().filter_map(|peer| self.membership_of(local, now, peer, tolerance));
         let mut members: Vec<Member> = others.chain([local.me()]).collect();
         members.sort_unstable();
         members
@@ -250,49 +245,9 @@ impl Primary {
 
         match listed_member(local, peer.node) {
             Some(member) if tolerance.keeps(local, now, peer, member) => Some(member),
-            None if self.may_join(local, now, peer) => peer.member(),
+            None if self.peers.may_join(self.commits, local, now, peer) => peer.member(),
             _ => None,
         }
-    }
-
-    /// Whether a learner may join the in-sync set.
-    pub(super) fn may_join(&self, local: &LocalState, now: Mono, peer: &PeerProgress) -> bool {
-        // Choose the index that a learner must hold to join the in-sync set. In `sync`, commits wait for every backup,
-        // so the learner must hold all committed entries. In the other modes, commits do not wait for the learner, so
-        // under load it never holds all of them. In those modes it needs only a small lag, this epoch's no-op and the
-        // entries that rule "protected entries" protects.
-        let required = match local.mode() {
-            Mode::Sync => local.commit().max(self.noop),
-            Mode::Async => self.barrier,
-            Mode::Raft | Mode::Paxos | Mode::Leaderless => self.noop,
-        };
-
-        // The learner may join only if this primary's log still contains every entry that the learner lacks. After it
-        // joins, it can become primary before it has received those entries. They are then lost, and this log is needed
-        // to list them in the loss certificate.
-        let has_entries = peer.persisted >= required.max(local.log().compacted().index);
-
-        let is_welcome = !is_unreliable(local, now, peer) || self.needs_learners(local, now);
-        has_entries && is_welcome && !peer.is_leaving && peer.is_almost_caught_up(local, now)
-    }
-
-    /// Whether fewer than `min_in_sync` members are responsive, keep running and have room. Writes then need even the
-    /// learners that are on probation.
-    pub(super) fn needs_learners(&self, local: &LocalState, now: Mono) -> bool {
-        // A new primary trusts the members that have had no time to answer. It would otherwise admit a nearer learner.
-        let is_present = |member: &&Member| match self.peers.get(&member.node) {
-            Some(peer) => {
-                peer.is_responsive(now, local.options()) && !peer.is_leaving && !peer.has_other_data_than(**member)
-            }
-            None => !local.is_leaving(),
-        };
-        let present = local.configuration().in_sync.iter().filter(is_present);
-        present.filter(|member| !local.rooms.of(member.node).is_full()).count() < local.options().min_in_sync
-    }
-
-    /// Whether all replicas are in the in-sync set, are responsive, and lack at most a few entries.
-    pub(super) fn are_all_almost_caught_up(&self, local: &LocalState, now: Mono) -> bool {
-        self.is_ready && self.peers.values().all(|peer| peer.is_member(local) && peer.is_almost_caught_up(local, now))
     }
 
     /// Proposes the requested change of a group in `sync` or `async`, if that is safe now (rule "caught-up members").
@@ -305,8 +260,8 @@ impl Primary {
         // A request for the mode that the group already has cancels an earlier request. Such a cancellation must
         // succeed even while replicas are missing.
         let is_cancellation = change.to == local.mode();
-        let has_caught_up =
-            self.are_all_almost_caught_up(local, now.mono) && self.persisted_by_quorum(local) >= local.commit();
+        let has_caught_up = self.commits.are_all_almost_caught_up(self.peers, local, now.mono)
+            && self.peers.persisted_by_quorum(local) >= local.commit();
         if !is_cancellation && !has_caught_up {
             return;
         }
@@ -323,6 +278,55 @@ impl Primary {
             next.left_async_in = next.epoch;
         }
         self.propose_configuration(local, now, next, effects);
+    }
+}
+
+impl Peers {
+    /// The members that do not answer, if they stay in the in-sync set because too few others would remain.
+    pub(crate) fn missing_members(&self, local: &LocalState, now: Mono) -> Vec<NodeId> {
+        let configuration = local.configuration();
+        let is_missing =
+            |peer: &&PeerProgress| !peer.is_responsive(now, local.options()) && configuration.is_in_sync(peer.node);
+        let missing = self.iter().filter(is_missing);
+        if configuration.in_sync.len() - missing.clone().count() >= local.in_sync_floor() {
+            return Vec::new();
+        }
+        missing.map(|peer| peer.node).collect()
+    }
+
+    /// Whether a learner may join the in-sync set.
+    pub(super) fn may_join(&self, commits: &Commits, local: &LocalState, now: Mono, peer: &PeerProgress) -> bool {
+        // Choose the index that a learner must hold to join the in-sync set. In `sync`, commits wait for every backup,
+        // so the learner must hold all committed entries. In the other modes, commits do not wait for the learner, so
+        // under load it never holds all of them. In those modes it needs only a small lag, this epoch's no-op and the
+        // entries that rule "protected entries" protects.
+        let required = match local.mode() {
+            Mode::Sync => local.commit().max(commits.noop()),
+            Mode::Async => commits.barrier(),
+            Mode::Raft | Mode::Paxos | Mode::Leaderless => commits.noop(),
+        };
+
+        // The learner may join only if this primary's log still contains every entry that the learner lacks. After it
+        // joins, it can become primary before it has received those entries. They are then lost, and this log is needed
+        // to list them in the loss certificate.
+        let has_entries = peer.persisted >= required.max(local.log().compacted().index);
+
+        let is_welcome = !is_unreliable(local, now, peer) || self.needs_learners(local, now);
+        has_entries && is_welcome && !peer.is_leaving && peer.is_almost_caught_up(local, now)
+    }
+
+    /// Whether fewer than `min_in_sync` members are responsive, keep running and have room. Writes then need even the
+    /// learners that are on probation.
+    pub(super) fn needs_learners(&self, local: &LocalState, now: Mono) -> bool {
+        // A new primary trusts the members that have had no time to answer. It would otherwise admit a nearer learner.
+        let is_present = |member: &&Member| match self.get(member.node) {
+            Some(peer) => {
+                peer.is_responsive(now, local.options()) && !peer.is_leaving && !peer.has_other_data_than(**member)
+            }
+            None => !local.is_leaving(),
+        };
+        let present = local.configuration().in_sync.iter().filter(is_present);
+        present.filter(|member| !local.rooms.of(member.node).is_full()).count() < local.options().min_in_sync
     }
 }
 

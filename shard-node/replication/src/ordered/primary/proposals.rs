@@ -11,7 +11,10 @@
 //! A resolution ([`Proposal::ends_doubt`]) ends prepared transactions. It releases their locks, so it does not wait until
 //! the in-sync set has grown, as after a forced start.
 
-use super::Primary;
+use super::commit::Commits;
+use super::hand_over::HandOver;
+use super::lease::Lease;
+use super::peers::Peers;
 use super::time::next_entry;
 use crate::contract::{Effect, Proposal, ProposalError};
 use crate::ordered::local::LocalState;
@@ -109,18 +112,33 @@ impl Admission {
     }
 }
 
-impl Primary {
-    /// Appends the admitted proposals and rejects the others.
-    pub(crate) fn on_propose(
+/// Orders proposals, and answers them after their commit.
+pub(super) struct WritePath<'a> {
+    pub(super) proposals: &'a mut PendingProposals,
+    pub(super) commits: &'a mut Commits,
+    pub(super) peers: &'a Peers,
+    pub(super) hand_over: &'a HandOver,
+}
+
+impl WritePath<'_> {
+    fn lease(&self) -> Lease<'_> {
+        Lease { peers: self.peers, commits: self.commits, hand_over: self.hand_over }
+    }
+
+    /// Appends the admitted proposals to the log in memory, and returns their entries. Rejects the others.
+    pub(super) fn append_proposals(
         &mut self,
         local: &mut LocalState,
         now: Now,
         proposals: Vec<Proposal>,
         effects: &mut Vec<Effect>,
-    ) {
+    ) -> Vec<Entry> {
         let mut admission = match self.admission(local, now.mono) {
             Ok(admission) => admission,
-            Err(reason) => return reject_proposals(&proposals, &reason, effects),
+            Err(reason) => {
+                reject_proposals(&proposals, &reason, effects);
+                return Vec::new();
+            }
         };
 
         let mut entries = Vec::with_capacity(proposals.len());
@@ -130,14 +148,7 @@ impl Primary {
                 Err(reason) => effects.push(Effect::ProposalRejected { id: proposal.id, reason }),
             }
         }
-        if entries.is_empty() {
-            return;
-        }
-
-        // The batch shares one write, which runs in parallel with the replication.
-        local.write_appended(entries, effects);
-        self.own_disk.pace.start_sample(local.log().last().index, now.mono);
-        self.replicate(local, now, effects);
+        entries
     }
 
     /// Appends a proposal to the log in memory, and returns its entry.
@@ -148,7 +159,10 @@ impl Primary {
         proposal: Proposal,
         effects: &mut Vec<Effect>,
     ) -> Entry {
-        debug_assert!(self.is_ready && !self.is_handing_over(), "only a serving primary may order proposals");
+        debug_assert!(
+            self.commits.is_ready() && !self.hand_over.stops_changes(),
+            "only a serving primary may order proposals"
+        );
         let entry = next_entry(local, now, Payload::Command(proposal.command));
         effects.push(Effect::Proposed { id: proposal.id, position: entry.position });
         local.append_in_memory(entry.clone());
@@ -161,7 +175,7 @@ impl Primary {
         let has_changed_mode = local.configuration().mode_change.is_some();
         let is_protected = proposal.protected || (proposal.transactional && has_changed_mode);
         if is_protected && local.is_async() {
-            self.protect_log(local);
+            self.commits.protect_log(local);
         }
         entry
     }
@@ -175,17 +189,17 @@ impl Primary {
     fn admission(&self, local: &LocalState, now: Mono) -> Result<Admission, ProposalError> {
         // Commits wait for the missing members, so not even a resolution could succeed.
         let need = local.options().min_in_sync;
-        let missing = self.missing_members(local, now).len();
+        let missing = self.peers.missing_members(local, now).len();
         let have = local.configuration().in_sync.len() - missing;
         if missing > 0 {
             return Err(ProposalError::NotEnoughReplicas { have, need });
         }
-        self.check_writable_majority(local, now)?;
+        self.peers.check_writable_majority(local, now)?;
 
-        if !self.is_ready || !local.time.is_anchored() {
+        if !self.commits.is_ready() || !local.time.is_anchored() {
             return Err(ProposalError::NotReady);
         }
-        if self.is_handing_over() || self.lacks_write_lease(local, now) {
+        if self.hand_over.stops_changes() || self.lacks_write_lease(local, now) {
             return Err(ProposalError::Fenced);
         }
 
@@ -199,14 +213,14 @@ impl Primary {
 
     /// Whether writes lack a lease. Only `async` needs one, because its commits do not reveal a newer primary.
     fn lacks_write_lease(&self, local: &LocalState, now: Mono) -> bool {
-        local.is_async() && self.lease_until(local, now).is_none()
+        local.is_async() && self.lease().lease_until(local, now).is_none()
     }
 
     /// Answers committed proposals. The primary withholds the answers while it has fewer than `min_in_sync` members or,
     /// in `async`, no valid lease. After `acknowledge_within`, it answers UNKNOWN.
     pub(super) fn answer_proposals(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
         let commit = local.commit();
-        if !self.is_ready || self.proposals.answered >= commit {
+        if !self.commits.is_ready() || self.proposals.answered >= commit {
             self.proposals.withheld_since = None;
             return;
         }
@@ -223,8 +237,8 @@ impl Primary {
 
         // The usual case: one effect acknowledges all committed proposals.
         if has_enough_replicas && !lacks_write_lease {
-            let has_waited = holders.len() > 1 && self.commits_wait_for_members(local, now.mono);
-            let recheck_before = if local.is_async() { self.lease_until(local, now.mono) } else { None };
+            let has_waited = holders.len() > 1 && self.commits.wait_for_members(self.peers, local, now.mono);
+            let recheck_before = if local.is_async() { self.lease().lease_until(local, now.mono) } else { None };
             effects.push(Effect::Acknowledge { through: commit, by: holders, has_waited, recheck_before });
             self.proposals.mark_answered(commit);
             return;
@@ -255,7 +269,7 @@ impl Primary {
             index <= local.disk().persisted(),
             "a receipt lists the primary, so its disk must have the entry"
         );
-        let peers = self.peers.values().filter(|peer| peer.persisted >= index).map(|peer| peer.node);
+        let peers = self.peers.iter().filter(|peer| peer.persisted >= index).map(|peer| peer.node);
         std::iter::once(local.me().node).chain(peers).collect()
     }
 }

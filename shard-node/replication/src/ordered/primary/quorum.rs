@@ -1,12 +1,12 @@
-//! Quorum rules of each replication mode. Commit, lease and confirming rounds all use [`Primary::quorum_value`].
+//! Quorum rules of each replication mode. Commit, lease and confirming rounds all use [`Peers::quorum_value`].
 
-use super::Primary;
+use super::peers::Peers;
 use super::progress::PeerProgress;
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
-use fulcrum_types::{Index, Member, Mono};
+use fulcrum_types::{Index, Member};
 
-impl Primary {
+impl Peers {
     /// Returns the highest value that a quorum has reached, such as a persisted index or an acknowledged heartbeat.
     /// `own` is this replica's value, and `unknown` is the value of a member that has not answered.
     ///
@@ -57,26 +57,5 @@ impl Primary {
     /// Highest index that a quorum has on disk.
     pub(super) fn persisted_by_quorum(&self, local: &LocalState) -> Index {
         self.quorum_value(local, local.disk().persisted(), Index::ZERO, |peer| peer.persisted)
-    }
-
-    /// The progress of another member. None unless its node has answered with the member's data id.
-    pub(super) fn progress_of(&self, member: Member) -> Option<&PeerProgress> {
-        self.peers.get(&member.node).filter(|peer| peer.member() == Some(member))
-    }
-
-    /// The peers that the in-sync set lists with their current data ids.
-    pub(super) fn backups(&self, local: &LocalState) -> impl Iterator<Item = &PeerProgress> {
-        self.peers.values().filter(|peer| peer.is_member(local))
-    }
-
-    /// Whether no majority of the voters has answered this primary for `grace`.
-    pub(crate) fn has_lost_majority(&self, local: &LocalState, now: Mono) -> bool {
-        // The primary stops its heartbeats when it gives up its lease for a successor. Silent peers are then expected.
-        if !local.is_voting() || self.has_given_up_lease() {
-            return false;
-        }
-
-        let last_heard = self.quorum_value(local, now, self.since, |peer| peer.last_heard());
-        now.since(last_heard) > local.options().grace
     }
 }

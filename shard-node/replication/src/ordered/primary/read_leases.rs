@@ -7,7 +7,7 @@
 //! The backup counts a lease from its clock reading in the request. The primary counts from the arrival of that
 //! request, which is later. A delayed message therefore only shortens the lease.
 
-use super::Primary;
+use super::lease::Lease;
 use super::progress::PeerProgress;
 use crate::contract::Options;
 use crate::ordered::local::LocalState;
@@ -56,22 +56,20 @@ impl ReadLeases {
     pub(super) fn withhold(&mut self, now: Mono, options: &Options) {
         self.withheld_until = now + options.retry_after;
     }
-}
 
-impl Primary {
     /// Returns the end of the read leases in the next appends, and records it. None if the appends grant nothing.
-    pub(super) fn grant_read_leases(&mut self, local: &LocalState, now: Mono) -> Option<Mono> {
-        if !self.read_leases.are_requested(now) || local.mode() != Mode::Sync {
+    pub(super) fn grant_read_leases(&mut self, lease: Lease, local: &LocalState, now: Mono) -> Option<Mono> {
+        if !self.are_requested(now) || local.mode() != Mode::Sync {
             return None;
         }
 
-        let wants_change = now < self.read_leases.withheld_until || self.hand_over.is_some();
+        let wants_change = now < self.withheld_until || lease.hand_over.is_active();
         if wants_change || !local.changes().is_settled() {
             return None;
         }
 
-        let until = self.serving_lease(local, now)?;
-        self.read_leases.granted_until = self.read_leases.granted_until.max(until);
+        let until = lease.serving_lease(local, now)?;
+        self.granted_until = self.granted_until.max(until);
         Some(until)
     }
 }

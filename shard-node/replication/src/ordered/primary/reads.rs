@@ -7,10 +7,11 @@
 //!
 //! One round is in flight at a time. Reads that arrive meanwhile share the next one.
 
-use super::Primary;
+use super::lease::Lease;
+use super::peers::Peers;
 use crate::contract::{Effect, ReadAnswer, ReadError, ReadId, ReadPermit};
 use crate::ordered::local::LocalState;
-use fulcrum_types::{Index, Mono, Now, StalenessBasis};
+use fulcrum_types::{Index, Mono, StalenessBasis};
 use std::collections::VecDeque;
 
 /// A linearizable or bounded read that waits at a primary without a lease.
@@ -57,12 +58,14 @@ impl PendingReads {
         self.is_round_in_flight = false;
     }
 
-    fn needs_round(&self) -> bool {
-        !self.is_round_in_flight && self.queue.iter().any(|read| read.round.is_none())
+    /// Whether a read waits for a round that may begin now.
+    pub(super) fn needs_round(&self, lease: Lease) -> bool {
+        let may_begin = lease.commits.is_ready() && !lease.hand_over.has_given_up_lease() && !self.is_round_in_flight;
+        may_begin && self.queue.iter().any(|read| read.round.is_none())
     }
 
     /// Begins a round for all reads that have none.
-    fn begin_round(&mut self, commit: Index) {
+    pub(super) fn begin_round(&mut self, commit: Index) {
         self.round += 1;
         self.is_round_in_flight = true;
         for read in self.queue.iter_mut().filter(|read| read.round.is_none()) {
@@ -71,71 +74,32 @@ impl PendingReads {
         }
     }
 
-    pub(super) fn reject_all(self, effects: &mut Vec<Effect>) {
-        for read in self.queue {
-            effects.push(Effect::AnswerRead { id: read.id, answer: ReadAnswer::Rejected(ReadError::NotPrimary) });
-        }
-    }
-}
-
-impl Primary {
-    /// Permits a read by the lease, or lets it wait.
-    pub(crate) fn read_linearizable(&mut self, local: &LocalState, now: Now, id: ReadId, effects: &mut Vec<Effect>) {
-        if let Some(permit) = self.permit_by_lease(local, now.mono) {
-            effects.push(Effect::AnswerRead { id, answer: ReadAnswer::Permit(permit) });
-        } else if self.reads.queue.len() >= local.options().waiting_max {
-            effects.push(Effect::AnswerRead { id, answer: ReadAnswer::Rejected(ReadError::Overloaded) });
-        } else {
-            self.reads.queue.push_back(PendingRead { id, arrived: now.mono, read_index: local.commit(), round: None });
-            self.tend_reads(local, now, effects);
-        }
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
     }
 
-    pub(crate) fn permit_by_lease(&self, local: &LocalState, now: Mono) -> Option<ReadPermit> {
-        let until = self.serving_lease(local, now)?;
-        Some(ReadPermit {
-            at: local.commit(),
-            recheck_before: Some(until),
-            fresh_as_of: Some(now),
-            drift_ppm: 0,
-            basis: StalenessBasis::Lease,
-            rounds: 0,
-        })
+    pub(super) fn is_full(&self, local: &LocalState) -> bool {
+        self.queue.len() >= local.options().waiting_max
     }
 
-    /// Answers waiting reads if there is a lease or a completed round. Rejects those that have waited too long, and
-    /// begins the next round.
-    pub(super) fn tend_reads(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
-        if self.reads.queue.is_empty() {
-            return;
-        }
-
-        // Answer the reads that the quorum's latest round confirms.
-        let confirmed = self.confirmed_round(local);
-        self.answer_reads(local, now.mono, confirmed, effects);
-        if confirmed >= self.reads.round {
-            self.reads.end_round();
-        }
-
-        // The reads that arrived during that round share the next one.
-        if self.is_ready && !self.has_given_up_lease() && self.reads.needs_round() {
-            self.reads.begin_round(local.commit());
-            self.send_heartbeats(local, now, effects);
-            // A primary without other members confirms the round alone.
-            if self.confirmed_round(local) >= self.reads.round {
-                self.tend_reads(local, now, effects);
-            }
-        }
+    pub(super) fn push(&mut self, local: &LocalState, now: Mono, id: ReadId) {
+        self.queue.push_back(PendingRead { id, arrived: now, read_index: local.commit(), round: None });
     }
 
-    /// Removes the reads that can be answered from the queue, and answers them.
-    fn answer_reads(&mut self, local: &LocalState, now: Mono, confirmed_round: u64, effects: &mut Vec<Effect>) {
-        let lease_permit = self.permit_by_lease(local, now);
-        let timeout_error = if self.is_ready { ReadError::Fenced } else { ReadError::NotReady };
+    /// Answers waiting reads if there is a lease or a completed round, and rejects those that have waited too long.
+    pub(super) fn answer_reads(&mut self, lease: Lease, local: &LocalState, now: Mono, effects: &mut Vec<Effect>) {
+        let confirmed_round = self.confirmed_round(lease.peers, local);
+        if confirmed_round >= self.round {
+            self.end_round();
+        }
+
+        let is_ready = lease.commits.is_ready();
+        let lease_permit = lease.permit_by_lease(local, now);
+        let timeout_error = if is_ready { ReadError::Fenced } else { ReadError::NotReady };
 
         // A round is preferred to the lease, because its permit needs no second check.
-        self.reads.queue.retain(|read| {
-            let answer = if self.is_ready && read.round.is_some_and(|round| round <= confirmed_round) {
+        self.queue.retain(|read| {
+            let answer = if is_ready && read.round.is_some_and(|round| round <= confirmed_round) {
                 ReadAnswer::Permit(read.permit_by_round())
             } else if let Some(permit) = &lease_permit {
                 ReadAnswer::Permit(permit.clone())
@@ -149,14 +113,33 @@ impl Primary {
         });
     }
 
-    /// Whether a read waits, or a round is unanswered.
-    pub(super) fn has_reads_in_flight(&self, local: &LocalState) -> bool {
-        !self.reads.queue.is_empty() || self.confirmed_round(local) < self.reads.round
+    pub(super) fn is_round_confirmed(&self, peers: &Peers, local: &LocalState) -> bool {
+        self.confirmed_round(peers, local) >= self.round
     }
 
     /// The newest confirming round that the quorum has answered: every member in `sync` and `async`, a majority in
     /// `raft` and `paxos`.
-    fn confirmed_round(&self, local: &LocalState) -> u64 {
-        self.quorum_value(local, self.reads.round, 0, |peer| peer.round)
+    fn confirmed_round(&self, peers: &Peers, local: &LocalState) -> u64 {
+        peers.quorum_value(local, self.round, 0, |peer| peer.round)
+    }
+
+    pub(super) fn reject_all(self, effects: &mut Vec<Effect>) {
+        for read in self.queue {
+            effects.push(Effect::AnswerRead { id: read.id, answer: ReadAnswer::Rejected(ReadError::NotPrimary) });
+        }
+    }
+}
+
+impl Lease<'_> {
+    pub(crate) fn permit_by_lease(&self, local: &LocalState, now: Mono) -> Option<ReadPermit> {
+        let until = self.serving_lease(local, now)?;
+        Some(ReadPermit {
+            at: local.commit(),
+            recheck_before: Some(until),
+            fresh_as_of: Some(now),
+            drift_ppm: 0,
+            basis: StalenessBasis::Lease,
+            rounds: 0,
+        })
     }
 }

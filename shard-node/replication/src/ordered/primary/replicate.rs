@@ -10,21 +10,35 @@
 //!
 //! *Evicted* entries are only on disk. The primary asks the runner for them, and sends them in a later step.
 
-use super::Primary;
+use super::commit::Commits;
+use super::hand_over::HandOver;
 use super::in_flight::Batch;
+use super::lease::{Lease, LeaseRenewal};
+use super::peers::Peers;
 use super::progress::{Flow, PeerProgress};
-use super::read_leases::read_lease_length;
+use super::read_leases::{ReadLeases, read_lease_length};
 use crate::contract::Effect;
 use crate::ordered::body::{Body, HeartbeatClocks};
 use crate::ordered::local::{Envelope, LocalState};
-use fulcrum_types::{Entry, Index, Mono, NodeId, Now};
+use fulcrum_types::{Entry, Epoch, Index, Mono, NodeId, Now};
 use std::time::Duration;
 
-impl Primary {
+/// Sends the log to the peers. Its messages also renew the lease and grant read leases.
+pub(crate) struct Replicator<'a> {
+    pub(super) peers: &'a mut Peers,
+    pub(super) renewal: &'a mut LeaseRenewal,
+    pub(super) read_leases: &'a mut ReadLeases,
+    pub(super) commits: &'a Commits,
+    pub(super) hand_over: &'a HandOver,
+    /// The newest confirming round of linearizable reads.
+    pub(super) round: u64,
+}
+
+impl Replicator<'_> {
     /// Sends the entries that the peers lack, as far as flow control allows.
     pub(super) fn replicate(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
         let Some(sender) = self.begin_sending(local, now) else { return };
-        for peer in self.peers.values_mut() {
+        for peer in self.peers.iter_mut() {
             sender.send_pending(peer, effects);
         }
     }
@@ -33,16 +47,36 @@ impl Primary {
     /// entry instead.
     pub(super) fn send_heartbeats(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
         let Some(sender) = self.begin_sending(local, now) else { return };
-        for peer in self.peers.values_mut() {
+        for peer in self.peers.iter_mut() {
             sender.send_heartbeat(peer, effects);
         }
     }
 
-    pub(super) fn send_heartbeat_to(&mut self, local: &LocalState, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
-        let Some(sender) = self.begin_sending(local, now) else { return };
-        if let Some(peer) = self.peers.get_mut(&to) {
+    /// Tells a replica that has sent a [`Body::Probe`] that the group has a primary.
+    pub(crate) fn announce_to(&mut self, local: &LocalState, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
+        local.send_configuration(now, to, effects);
+        if let Some(sender) = self.begin_sending(local, now)
+            && let Some(peer) = self.peers.get_mut(to)
+        {
             sender.send_heartbeat(peer, effects);
         }
+        self.send_history(local, now, to, effects);
+    }
+
+    /// Sends the committed history to a removed replica. That replica may be a former primary with losses to report.
+    fn send_history(&self, local: &LocalState, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
+        // Only `async` failovers and unverified epochs leave anything to report. The history is final only once the
+        // primary is ready.
+        let may_have_lost = local.may_have_lost(Epoch::ZERO) || local.configuration().unverified > Epoch::ZERO;
+        if !may_have_lost || !self.commits.is_ready() || self.peers.get(to).is_some() {
+            return;
+        }
+
+        let body = Body::History {
+            committed: local.log().position_at(local.commit()).unwrap_or_default(),
+            epoch_starts: local.log().starts_through(local.commit()),
+        };
+        local.envelope(now).send(to, body, effects);
     }
 
     /// Sends evicted entries that the runner has read. The peer or the log may have changed since the core asked.
@@ -62,9 +96,9 @@ impl Primary {
         }
 
         // Drop them also if the peer no longer streams from the first of them.
-        let writes_wait = self.awaits_catch_up(local, now.mono);
+        let writes_wait = self.peers.awaits_catch_up(local, now.mono);
         let Some(sender) = self.begin_sending(local, now) else { return };
-        let Some(peer) = self.peers.get_mut(&to) else { return };
+        let Some(peer) = self.peers.get_mut(to) else { return };
         if peer.next != first || !matches!(peer.flow, Flow::Stream) || peer.is_suspended(local) {
             return;
         }
@@ -83,27 +117,28 @@ impl Primary {
     /// Computes what the messages to all peers have in common, and gives up the backups' promises if these messages
     /// release them. None if the primary must stay silent.
     fn begin_sending<'a>(&mut self, local: &'a LocalState, now: Now) -> Option<Sender<'a>> {
-        if !self.may_hold_lease(local, now.mono) {
+        let lease = Lease { peers: self.peers, commits: self.commits, hand_over: self.hand_over };
+        if !lease.may_hold_lease(local, now.mono) {
             return None;
         }
 
-        let held = self.held_by_all(local, now.mono);
+        let held = self.peers.held_by_all(local, now.mono);
         let sender = Sender {
             local,
             envelope: local.envelope(now),
             now: now.mono,
-            round: self.reads.newest_round(),
-            has_lease: self.serving_lease(local, now.mono).is_some(),
-            read_leases_end: self.grant_read_leases(local, now.mono),
-            releases_promises: !self.asks_for_promises(local, now.mono),
+            round: self.round,
+            has_lease: lease.serving_lease(local, now.mono).is_some(),
+            read_leases_end: self.read_leases.grant_read_leases(lease, local, now.mono),
+            releases_promises: !self.renewal.asks_for_promises(lease, self.read_leases, local, now.mono),
             held,
-            needed_after: self.needed_after(local, now.mono, held),
-            round_trip: self.longest_round_trip(local, now.mono),
+            needed_after: self.peers.needed_after(local, now.mono, held),
+            round_trip: self.peers.longest_round_trip(local, now.mono),
         };
 
         // The primary must stop counting the promises before a message releases them.
         if sender.releases_promises {
-            self.release_promises(now.mono);
+            self.renewal.release_promises(self.peers, now.mono);
         }
         Some(sender)
     }

@@ -1,4 +1,4 @@
-//! Handles the messages of peers at the primary: acknowledgements, mismatches and probes.
+//! Handles the messages of peers at the primary: acknowledgements and mismatches.
 //!
 //! A message can be late or repeated, or come from an earlier incarnation (rule "stale acknowledgements"). Each handler
 //! therefore checks the message before it changes the peer's progress.
@@ -8,7 +8,7 @@ use super::progress::{Flow, PeerProgress};
 use crate::contract::{Effect, Message};
 use crate::ordered::body::Body;
 use crate::ordered::local::LocalState;
-use fulcrum_types::{Epoch, Index, NodeId, Now};
+use fulcrum_types::{Index, NodeId, Now};
 
 impl Primary {
     /// Handles a [`Body::Acknowledge`].
@@ -38,8 +38,8 @@ impl Primary {
         else {
             return;
         };
-        self.judge_silence(local, now, from, message, effects);
-        let Some(peer) = self.peers.get_mut(&from) else { return };
+        self.silences.judge_silence(&self.peers, local, now, from, message, effects);
+        let Some(peer) = self.peers.get_mut(from) else { return };
 
         // A peer cannot acknowledge what this primary has not sent.
         let has_valid_indexes = persisted <= matched && matched <= local.log().last().index;
@@ -69,7 +69,7 @@ impl Primary {
         }
 
         // A promise extends the lease, unless the primary has released it since.
-        if !promise.is_zero() && self.lease.counts_promise(heartbeat_ack) {
+        if !promise.is_zero() && self.renewal.counts_promise(heartbeat_ack) {
             peer.note_promise(heartbeat_ack, local.options().lease_for(promise));
         }
 
@@ -88,8 +88,8 @@ impl Primary {
     ) {
         debug_assert!(matches!(message.body, Body::Mismatch { .. }), "the message must be a mismatch");
         let Body::Mismatch { refused, try_next, heartbeat_ack, awaited_snapshot } = message.body else { return };
-        self.judge_silence(local, now, from, message, effects);
-        let Some(peer) = self.peers.get_mut(&from) else { return };
+        self.silences.judge_silence(&self.peers, local, now, from, message, effects);
+        let Some(peer) = self.peers.get_mut(from) else { return };
         if heartbeat_ack > now.mono || peer.is_outdated(message.header, heartbeat_ack) {
             return;
         }
@@ -112,32 +112,9 @@ impl Primary {
 
         peer.awaited_snapshot = awaited_snapshot;
         peer.restart_probe(common.index.next());
-        self.tend_full_peers(local, now.mono, effects);
-        self.replicate(local, now, effects);
-        self.tend_snapshots(local, now, effects);
-    }
-
-    /// Tells a replica that has sent a [`Body::Probe`] that the group has a primary.
-    pub(crate) fn announce_to(&mut self, local: &LocalState, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
-        local.send_configuration(now, to, effects);
-        self.send_heartbeat_to(local, now, to, effects);
-        self.send_history(local, now, to, effects);
-    }
-
-    /// Sends the committed history to a removed replica. That replica may be a former primary with losses to report.
-    fn send_history(&self, local: &LocalState, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
-        // Only `async` failovers and unverified epochs leave anything to report. The history is final only once the
-        // primary is ready.
-        let may_have_lost = local.may_have_lost(Epoch::ZERO) || local.configuration().unverified > Epoch::ZERO;
-        if !may_have_lost || !self.is_ready || self.peers.contains_key(&to) {
-            return;
-        }
-
-        let body = Body::History {
-            committed: local.log().position_at(local.commit()).unwrap_or_default(),
-            epoch_starts: local.log().starts_through(local.commit()),
-        };
-        local.envelope(now).send(to, body, effects);
+        self.peers.tend_full_peers(local, now.mono, effects);
+        self.replicator().replicate(local, now, effects);
+        self.peers.tend_snapshots(local, now, effects);
     }
 }
 

@@ -5,13 +5,13 @@
 //! The entries that a member of the in-sync set lacks always stay in `sync` and `async`. Those that other peers lack
 //! stay only within limits of size and time, because a snapshot can replace them.
 
-use super::Primary;
+use super::peers::Peers;
 use super::progress::PeerProgress;
 use crate::ordered::local::LocalState;
 use fulcrum_types::{Index, Mono};
 use std::time::Duration;
 
-impl Primary {
+impl Peers {
     /// Highest index that every member of the in-sync set has on disk. In `raft` and `paxos`, commits do not wait for
     /// every voter, so this function ignores voters that are silent or lag too far.
     pub(super) fn held_by_all(&self, local: &LocalState, now: Mono) -> Index {
@@ -21,7 +21,7 @@ impl Primary {
 
         let options = local.options();
         let mut held = local.disk().persisted().min(local.commit());
-        for peer in self.peers.values() {
+        for peer in self.iter() {
             let follows_log = peer.silence(now) <= options.silent_after && peer.next > local.log().stored_after();
             let limit = options.catch_up_log_bytes(peer.snapshot_count());
             if follows_log && !peer.is_left_behind() && local.log().may_keep(peer.persisted, limit) {
@@ -34,7 +34,7 @@ impl Primary {
     /// Highest index up to which the replicas may compact their logs. The in-sync set needs the entries after `held`.
     /// Up to a size limit, the logs also keep the entries that learners and absent peers need.
     pub(super) fn needed_after(&self, local: &LocalState, now: Mono, held: Index) -> Index {
-        self.peers.values().filter_map(|peer| kept_for(local, now, peer)).fold(held, Index::min)
+        self.iter().filter_map(|peer| kept_for(local, now, peer)).fold(held, Index::min)
     }
 
     /// Highest index that no peer needs.

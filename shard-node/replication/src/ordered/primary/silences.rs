@@ -11,7 +11,8 @@
 //!
 //! No decision here affects safety.
 
-use super::Primary;
+use super::hand_over::HandOver;
+use super::peers::Peers;
 use super::progress::PeerProgress;
 use crate::contract::{Effect, Lapse, Message, Options, Probation, ProbationCause};
 use crate::ordered::body::Body;
@@ -20,10 +21,18 @@ use crate::ordered::timers::OWN_LAPSE_HEARTBEATS;
 use fulcrum_types::{Mono, NodeId, Now};
 use std::time::Duration;
 
-impl Primary {
+/// Judges silences, and decides when the primary hands over because its own node keeps lapsing.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Silences {
+    /// Until when the primary tries to hand over.
+    yield_before: Option<Mono>,
+}
+
+impl Silences {
     /// Judges the silence that a response ends. Call it before the peer's progress records that response.
     pub(super) fn judge_silence(
         &mut self,
+        peers: &Peers,
         local: &mut LocalState,
         now: Now,
         from: NodeId,
@@ -31,7 +40,7 @@ impl Primary {
         effects: &mut Vec<Effect>,
     ) {
         let options = local.options();
-        let Some(peer) = self.peers.get(&from).filter(|peer| peer.is_lapsing(now.mono, options)) else { return };
+        let Some(peer) = peers.get(from).filter(|peer| peer.is_lapsing(now.mono, options)) else { return };
         let (heartbeat_ack, disk_time) = match response.body {
             Body::Acknowledge { heartbeat_ack, disk_time, .. } => (heartbeat_ack, disk_time),
             Body::Mismatch { heartbeat_ack, .. } => (heartbeat_ack, Duration::ZERO),
@@ -48,7 +57,8 @@ impl Primary {
 
         // A hand-over needs more evidence than a removal. Under overload, the disks of all backups stall together.
         let may_be_own = cost > options.heartbeat * OWN_LAPSE_HEARTBEATS && disk_time < options.heartbeat;
-        let Some(node) = self.cause_of_silence(local, now.mono, peer).filter(|node| *node == from || may_be_own) else {
+        let Some(node) = cause_of_silence(peers, local, now.mono, peer).filter(|node| *node == from || may_be_own)
+        else {
             return;
         };
 
@@ -59,41 +69,52 @@ impl Primary {
         local.announce_probation(now, node, probation, effects);
     }
 
-    /// The node that has caused the current silence of a peer, if the other peers show that.
-    fn cause_of_silence(&self, local: &LocalState, now: Mono, silent: &PeerProgress) -> Option<NodeId> {
-        let options = local.options();
-        let began = silent.last_heard();
-        let was_present = |peer: &&PeerProgress| began.since(peer.last_heard()) <= options.silent_after;
-        let mut others = self.peers.values().filter(|peer| peer.node != silent.node).filter(was_present).peekable();
-        others.peek()?;
-
-        if others.clone().all(|peer| has_answered_since(peer, began, now, options)) {
-            return Some(silent.node);
-        }
-        let is_same_moment = |at: Mono| at.since(began).max(began.since(at)) <= options.prompt_within();
-        others.all(|peer| is_same_moment(peer.last_gap(now, options).start)).then_some(local.me().node)
+    pub(super) fn wants_hand_over(&self) -> bool {
+        self.yield_before.is_some()
     }
 
-    /// Hands over after a lasting lapse of this node, to a member that is not on probation.
-    pub(super) fn tend_own_lapses(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+    /// The member that should take over after a lasting lapse of this node. That member is not on probation.
+    pub(super) fn successor(
+        &mut self,
+        peers: &Peers,
+        hand_over: HandOver,
+        local: &mut LocalState,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> Option<NodeId> {
         // The next lapse must not meet a hand-over, so the primary makes at most one attempt, and makes it early.
-        self.yield_before.take_if(|before| now.mono >= *before || self.hand_over.is_some());
-        if self.yield_before.is_none() {
-            return;
+        self.yield_before.take_if(|before| now.mono >= *before || hand_over.is_active());
+        if !self.wants_hand_over() {
+            return None;
         }
 
         let is_healthy = |peer: &&PeerProgress| {
             local.probations.current(peer.node, now.mono).is_none() && peer.is_almost_caught_up(local, now.mono)
         };
-        let nearest = self.backups(local).filter(is_healthy).min_by_key(|peer| peer.round_trip());
-        let Some(successor) = nearest.map(|peer| peer.node) else { return };
+        let nearest = peers.backups(local).filter(is_healthy).min_by_key(|peer| peer.round_trip())?;
 
         // Without the metadata store, the successor could not take over.
         if !local.is_voting() && !local.hears_store(now.mono) {
-            return local.read_configuration(now, effects);
+            local.read_configuration(now, effects);
+            return None;
         }
-        self.begin_hand_over(local, now, Some(successor), effects);
+        Some(nearest.node)
     }
+}
+
+/// The node that has caused the current silence of a peer, if the other peers show that.
+fn cause_of_silence(peers: &Peers, local: &LocalState, now: Mono, silent: &PeerProgress) -> Option<NodeId> {
+    let options = local.options();
+    let began = silent.last_heard();
+    let was_present = |peer: &&PeerProgress| began.since(peer.last_heard()) <= options.silent_after;
+    let mut others = peers.iter().filter(|peer| peer.node != silent.node).filter(was_present).peekable();
+    others.peek()?;
+
+    if others.clone().all(|peer| has_answered_since(peer, began, now, options)) {
+        return Some(silent.node);
+    }
+    let is_same_moment = |at: Mono| at.since(began).max(began.since(at)) <= options.prompt_within();
+    others.all(|peer| is_same_moment(peer.last_gap(now, options).start)).then_some(local.me().node)
 }
 
 /// Whether a silence says nothing about the health of the peer's node. A learner can be busy catching up.

@@ -2,7 +2,8 @@
 //!
 //! A slow primary hands over. A slow `sync` backup is on probation, and [`super::membership`] removes it.
 
-use super::Primary;
+use super::hand_over::HandOver;
+use super::peers::Peers;
 use super::progress::PeerProgress;
 use crate::contract::{Effect, Lapse, Probation, ProbationCause};
 use crate::ordered::limits::majority_of;
@@ -23,13 +24,20 @@ pub(super) struct OwnDisk {
     hand_overs: u32,
 }
 
-impl Primary {
-    /// Finds the replicas that delay commits. A slow primary hands over to the fastest member.
-    pub(super) fn tend_pace(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+impl OwnDisk {
+    /// Finds the replicas that delay commits. If this primary is slow, returns the fastest member as its successor.
+    pub(super) fn tend_pace(
+        &mut self,
+        peers: &mut Peers,
+        hand_over: HandOver,
+        local: &mut LocalState,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> Option<NodeId> {
         let limits = local.options().slow;
-        let usual = self.usual_pace(local, now.mono);
-        self.own_disk.pace.judge(now.mono, usual, &limits);
-        for peer in self.peers.values_mut() {
+        let usual = self.usual_pace(peers, local, now.mono);
+        self.pace.judge(now.mono, usual, &limits);
+        for peer in peers.iter_mut() {
             if local.is_async() {
                 // In `async`, backups do not delay commits. Clear any slow state from before the change to `async`.
                 peer.pace.reset_slow_timer();
@@ -43,34 +51,24 @@ impl Primary {
 
         // Double the wait after each hand-over attempt, because every attempt blocks writes until the successor leads.
         // If the successor cannot take over, writes are blocked for more than one `grace`.
-        let hand_over_after = limits.remove_after * (1 << self.own_disk.hand_overs.min(MAX_DOUBLINGS));
-        if !self.own_disk.pace.is_slow_for(now.mono, hand_over_after) || self.hand_over.is_some() {
-            return;
+        let hand_over_after = limits.remove_after * (1 << self.hand_overs.min(MAX_DOUBLINGS));
+        if !self.pace.is_slow_for(now.mono, hand_over_after) || hand_over.is_active() {
+            return None;
         }
 
-        self.own_disk.pace.reset_slow_timer();
-        if let Some(fastest) = self.fastest_backup(local, now.mono) {
-            self.own_disk.hand_overs = self.own_disk.hand_overs.saturating_add(1);
-            self.begin_hand_over(local, now, Some(fastest), effects);
-        }
-    }
-
-    fn fastest_backup(&self, local: &LocalState, now: Mono) -> Option<NodeId> {
-        let (_, node) = self
-            .backups(local)
-            .filter(|peer| !peer.is_leaving)
-            .filter_map(|peer| Some((peer.pace.recent_average(now, &local.options().slow)?, peer.node)))
-            .min()?;
-        Some(node)
+        self.pace.reset_slow_timer();
+        let fastest = fastest_backup(peers, local, now.mono)?;
+        self.hand_overs = self.hand_overs.saturating_add(1);
+        Some(fastest)
     }
 
     /// Time that the fastest quorum needs to persist an entry. A quorum is more than half of the members, and at least
     /// `min_in_sync`. If too few members were measured, returns `Duration::MAX`, so that no replica counts as slow.
-    fn usual_pace(&self, local: &LocalState, now: Mono) -> Duration {
-        let mut times: Vec<Duration> = self
+    fn usual_pace(&self, peers: &Peers, local: &LocalState, now: Mono) -> Duration {
+        let mut times: Vec<Duration> = peers
             .backups(local)
             .map(|peer| &peer.pace)
-            .chain([&self.own_disk.pace])
+            .chain([&self.pace])
             .filter_map(|pace| pace.recent_average(now, &local.options().slow))
             .collect();
         times.sort_unstable();
@@ -78,6 +76,15 @@ impl Primary {
         let quorum = majority_of(local.configuration().in_sync.len()).max(local.options().min_in_sync);
         times.get(quorum - 1).copied().unwrap_or(Duration::MAX)
     }
+}
+
+fn fastest_backup(peers: &Peers, local: &LocalState, now: Mono) -> Option<NodeId> {
+    let (_, node) = peers
+        .backups(local)
+        .filter(|peer| !peer.is_leaving)
+        .filter_map(|peer| Some((peer.pace.recent_average(now, &local.options().slow)?, peer.node)))
+        .min()?;
+    Some(node)
 }
 
 /// The probation that a backup with this delay earns now.

@@ -7,7 +7,7 @@
 //! A *repair* is a transfer to a peer whose state is damaged. The peer follows the log meanwhile, so the transfer is
 //! not a part of its [`Flow`].
 
-use super::Primary;
+use super::peers::Peers;
 use super::progress::{Flow, PeerProgress};
 use crate::contract::{Effect, Header, TransferId};
 use crate::ordered::local::LocalState;
@@ -19,7 +19,7 @@ use std::time::Duration;
 /// primary's disk, and a newer one may be small enough for the peer.
 const OFFER_WAIT_MAX: Duration = Duration::from_secs(30);
 
-impl Primary {
+impl Peers {
     /// Starts a snapshot transfer to each peer that needs entries which are no longer in the log. Resends unconfirmed
     /// chunks, and ends the transfers that cannot succeed.
     pub(super) fn tend_snapshots(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
@@ -34,12 +34,12 @@ impl Primary {
         let may_restart = local.options().serves_absent_peers();
 
         // A peer that receives a snapshot does not follow the log.
-        let is_sending = self.peers.values().any(|peer| matches!(peer.flow, Flow::Snapshot(_)));
+        let is_sending = self.iter().any(|peer| matches!(peer.flow, Flow::Snapshot(_)));
         // A damaged primary may be unable to finish a snapshot, and the peer may have the last copy of a record.
         let are_receivers_dispensable =
             is_sending && !local.is_state_damaged() && self.has_quorum_on_log(local, now.mono);
 
-        for peer in self.peers.values_mut() {
+        for peer in self.iter_mut() {
             let silence = peer.silence(now.mono);
             let needs_new_snapshot = peer.data.is_some() && peer.needs_entries_after(stored_after).is_none();
             let is_left_behind = peer.is_left_behind();
@@ -69,7 +69,7 @@ impl Primary {
 
     /// Begins a snapshot for a suspended peer that has requested one.
     pub(crate) fn offer_snapshot(&mut self, local: &mut LocalState, now: Mono, to: NodeId, effects: &mut Vec<Effect>) {
-        let Some(peer) = self.peers.get_mut(&to) else { return };
+        let Some(peer) = self.get_mut(to) else { return };
         let is_outdated = peer.data.is_some() && peer.persisted < local.applied();
         if is_outdated && peer.is_suspended(local) && !peer.receives_snapshot() {
             let transfer = local.transfers.next_id();
@@ -79,7 +79,7 @@ impl Primary {
 
     /// Begins to replace a peer's damaged state, unless a snapshot is on its way to that peer.
     pub(crate) fn begin_repair(&self, local: &mut LocalState, now: Mono, to: NodeId, effects: &mut Vec<Effect>) {
-        let Some(peer) = self.peers.get(&to) else { return };
+        let Some(peer) = self.get(to) else { return };
         let is_receiving = matches!(peer.flow, Flow::Snapshot(_))
             || peer.awaited_snapshot.is_some()
             || local.transfers.detached().iter().any(|outgoing| outgoing.receiver() == to);
@@ -96,7 +96,7 @@ impl Primary {
 
     /// The transfer that this primary has begun for a peer.
     pub(crate) fn snapshot_to(&mut self, to: NodeId) -> Option<&mut Outgoing> {
-        match &mut self.peers.get_mut(&to)?.flow {
+        match &mut self.get_mut(to)?.flow {
             Flow::Snapshot(outgoing) => Some(outgoing),
             Flow::Probe { .. } | Flow::Stream => None,
         }
@@ -114,7 +114,7 @@ impl Primary {
         effects: &mut Vec<Effect>,
     ) -> bool {
         // A report on a repair or on a transfer of an earlier epoch does not concern the peer's flow.
-        let Some(peer) = self.peers.get_mut(&from) else { return true };
+        let Some(peer) = self.get_mut(from) else { return true };
         let stall = match &peer.flow {
             Flow::Snapshot(outgoing) if outgoing.matches(from, transfer) => outgoing.stalled_for(now),
             _ => return true,
@@ -134,7 +134,7 @@ impl Primary {
 
     /// Whether writes wait for a peer's snapshot, or an earlier one was too slow. None if the node is not a peer.
     pub(crate) fn needs_snapshot_soon(&self, local: &LocalState, now: Mono, to: NodeId) -> Option<bool> {
-        let peer = self.peers.get(&to)?;
+        let peer = self.get(to)?;
         Some(self.awaits_catch_up(local, now) || peer.snapshot_count() > 1)
     }
 
@@ -162,7 +162,7 @@ impl Primary {
 
     /// Size of the snapshot chunks or evicted entries that a peer has not confirmed, in bytes.
     pub(crate) fn unconfirmed_bytes(&self, local: &LocalState, to: NodeId) -> usize {
-        let Some(peer) = self.peers.get(&to) else { return 0 };
+        let Some(peer) = self.get(to) else { return 0 };
         match &peer.flow {
             Flow::Snapshot(outgoing) => outgoing.unconfirmed_bytes(),
             // A peer under repair confirms its entries only afterwards, so they must not hold back the chunks.

@@ -58,14 +58,15 @@ impl Primary {
         effects: &mut Vec<Effect>,
     ) {
         let has_entry_in_flight = local.applied() < local.log().last().index;
-        if has_entry_in_flight || self.lease_until(local, now.mono).is_none() || !self.accepts_writes(local, now.mono) {
+        let has_lease = self.lease().lease_until(local, now.mono).is_some();
+        if has_entry_in_flight || !has_lease || !self.write_path().accepts_writes(local, now.mono) {
             return;
         }
 
         let entry = next_entry(local, now, Payload::Noop);
         if entry.time >= due {
             local.append(vec![entry], effects);
-            self.replicate(local, now, effects);
+            self.replicator().replicate(local, now, effects);
         }
     }
 }

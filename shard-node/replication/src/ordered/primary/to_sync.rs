@@ -16,14 +16,14 @@
 //! frozen voter that hears no primary makes such a write itself. If it wins, it votes again. If it loses, it reads the
 //! outcome. The next primary starts the change again.
 
-use super::Primary;
+use super::voters::Voters;
 use crate::contract::Effect;
 use crate::ordered::local::LocalState;
 use fulcrum_types::{GroupConfiguration, ModeChange, Mono, Now};
 
 /// The primary's state of a change to `sync`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ChangeToSync {
+pub(crate) struct ChangeToSync {
     /// When the metadata store last accepted a write of this primary.
     store_accepted: Option<Mono>,
     /// The earliest start of the next attempt. An attempt can delay commits, so a failed one is not repeated at once.
@@ -40,17 +40,25 @@ struct Attempt {
     is_proposed: bool,
 }
 
-impl Primary {
+impl ChangeToSync {
     /// Records that the metadata store has accepted a write.
     pub(crate) fn note_record_written(&mut self, now: Mono) {
-        self.to_sync.store_accepted = Some(now);
+        self.store_accepted = Some(now);
     }
+}
 
+impl Voters<'_> {
     /// Takes the first two steps of a requested change to `sync`. No change of the voters may be due or in progress.
-    pub(super) fn begin_change_to_sync(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
-        let Some(change) = local.pending_mode_change() else { return };
-        if !self.are_all_almost_caught_up(local, now.mono) || now.mono < self.to_sync.next_attempt {
-            return;
+    /// Returns the configuration that freezes the voters.
+    pub(super) fn begin_change_to_sync(
+        &mut self,
+        local: &mut LocalState,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> Option<GroupConfiguration> {
+        let change = local.pending_mode_change()?;
+        if !self.commits.are_all_almost_caught_up(self.peers, local, now.mono) || now.mono < self.to_sync.next_attempt {
+            return None;
         }
 
         // Frozen voters depend on the store, so it must have accepted a write just now.
@@ -59,7 +67,10 @@ impl Primary {
             self.to_sync.store_accepted.is_some_and(|at| now.mono.since(at) <= local.options().retry_after);
         let revision = match local.record() {
             Some(record) if is_store_up && record.version == current.version => record.store_version(),
-            _ => return local.write_record(now, effects),
+            _ => {
+                local.write_record(now, effects);
+                return None;
+            }
         };
 
         // Freeze the voters. The configuration names the revision on which the decision will depend.
@@ -69,27 +80,36 @@ impl Primary {
             leaving_votes: true,
             ..current.clone()
         };
-        debug_assert!(!current.leaving_votes && local.commit() >= self.barrier, "the last change must be complete");
+        debug_assert!(
+            !current.leaving_votes && local.commit() >= self.commits.barrier(),
+            "the last change must be complete"
+        );
         self.to_sync.attempt = Some(Attempt { change, since: now.mono, is_proposed: false });
-        self.change_voters(local, now, frozen, effects);
+        Some(frozen)
     }
 
-    /// Proposes `sync` once all voters are frozen, or ends an attempt that cannot succeed.
-    pub(super) fn continue_change_to_sync(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
-        let Some(attempt) = self.to_sync.attempt else { return };
+    /// Proposes `sync` once all voters are frozen, or ends an attempt that cannot succeed. Returns the configuration
+    /// that ends it.
+    pub(super) fn continue_change_to_sync(
+        &mut self,
+        local: &mut LocalState,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> Option<GroupConfiguration> {
+        let attempt = self.to_sync.attempt?;
 
         // The change is cancelled if another write of the record has unfrozen this replica.
         let is_cancelled = !local.is_frozen();
         let is_withdrawn = !attempt.is_proposed && self.should_withdraw(local, now.mono, attempt);
         if is_cancelled || is_withdrawn {
-            return self.end_attempt(local, now, effects);
+            return Some(self.end_attempt(local, now.mono));
         }
 
         // Propose only once the barrier is committed. Repeat the proposal while its outcome is unknown.
-        let are_all_frozen = local.commit() >= self.barrier;
+        let are_all_frozen = local.commit() >= self.commits.barrier();
         let awaits_outcome = attempt.is_proposed && !local.changes().may_try(now.mono);
         if !are_all_frozen || awaits_outcome {
-            return;
+            return None;
         }
 
         debug_assert!(local.is_frozen(), "a cancelled change must not be proposed");
@@ -100,27 +120,27 @@ impl Primary {
             ..local.configuration().clone()
         };
         local.compare_and_swap(now, proposal, effects);
+        None
     }
 
     /// Whether the attempt is no longer wanted, or delays commits or a hand-over for too long.
     fn should_withdraw(&self, local: &LocalState, now: Mono, attempt: Attempt) -> bool {
-        let heard_from_all = self.quorum_value(local, now, attempt.since, |peer| peer.last_heard());
-        let is_unwanted = local.pending_mode_change() != Some(attempt.change) || self.hand_over.is_some();
+        let heard_from_all = self.peers.quorum_value(local, now, attempt.since, |peer| peer.last_heard());
+        let is_unwanted = local.pending_mode_change() != Some(attempt.change) || self.hand_over.is_active();
         let has_silent_voter = now.since(heard_from_all) > local.options().prompt_within();
         let is_overdue = now.since(attempt.since) > local.options().silent_after;
         is_unwanted || has_silent_voter || is_overdue
     }
 
     /// Returns to majorities. The voters stay the same, so this change need not wait for the last barrier.
-    fn end_attempt(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+    fn end_attempt(&mut self, local: &LocalState, now: Mono) -> GroupConfiguration {
         debug_assert!(
             !(local.is_frozen() && self.to_sync.attempt.is_some_and(|attempt| attempt.is_proposed)),
             "only the metadata store can cancel a proposed change"
         );
-        self.to_sync = ChangeToSync { next_attempt: now.mono + local.options().lag_after, ..ChangeToSync::default() };
+        *self.to_sync = ChangeToSync { next_attempt: now + local.options().lag_after, ..ChangeToSync::default() };
 
         let current = local.configuration();
-        let next = GroupConfiguration { version: current.version.next(), leaving_votes: false, ..current.clone() };
-        self.change_voters(local, now, next, effects);
+        GroupConfiguration { version: current.version.next(), leaving_votes: false, ..current.clone() }
     }
 }

@@ -9,28 +9,43 @@
 //! committed, a majority of the new voters therefore knows the configuration and holds everything that was committed
 //! before.
 
-use super::Primary;
-use super::time::next_entry;
+use super::commit::Commits;
+use super::hand_over::HandOver;
+use super::peers::Peers;
+use super::to_sync::ChangeToSync;
 use crate::contract::Effect;
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::timers::PLACEHOLDER_GRACES;
-use fulcrum_types::{GroupConfiguration, Member, Mono, NodeId, Now, Payload};
+use fulcrum_types::{GroupConfiguration, Member, Mono, NodeId, Now};
 use std::collections::BTreeSet;
 
-impl Primary {
-    /// Makes the next configuration change, if one is needed. The target is the requested mode and the list of replicas
-    /// in the metadata store.
-    pub(super) fn tend_voters(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+/// Decides on the changes of the configuration in `raft` and `paxos`.
+pub(super) struct Voters<'a> {
+    pub(super) to_sync: &'a mut ChangeToSync,
+    pub(super) peers: &'a Peers,
+    pub(super) commits: &'a Commits,
+    pub(super) hand_over: &'a HandOver,
+}
+
+impl Voters<'_> {
+    /// Returns the configuration that the primary must adopt now, if any. The target is the requested mode and the list
+    /// of replicas in the metadata store.
+    pub(super) fn tend_voters(
+        &mut self,
+        local: &mut LocalState,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> Option<GroupConfiguration> {
         let current = local.configuration();
         if current.leaving_votes {
             return self.continue_change_to_sync(local, now, effects);
         }
 
         // The next change waits for the barrier of the last one (rule "one voter change").
-        let is_changing = local.commit() < self.barrier;
-        if !self.is_ready || is_changing || self.hand_over.is_some() || !local.is_healthy(now.mono) {
-            return;
+        let is_changing = local.commit() < self.commits.barrier();
+        if !self.commits.is_ready() || is_changing || self.hand_over.is_active() || !local.is_healthy(now.mono) {
+            return None;
         }
 
         // A record can be older than the configuration, if the metadata store was restored from a backup.
@@ -51,40 +66,14 @@ impl Primary {
             return self.begin_change_to_sync(local, now, effects);
         }
 
-        let next = GroupConfiguration {
+        Some(GroupConfiguration {
             version: current.version.next(),
             in_sync: voters.unwrap_or_else(|| current.in_sync.clone()),
             replicas: placement.replicas.clone(),
             replicas_version: placement.store_version(),
             mode_change,
             ..current.clone()
-        };
-        self.change_voters(local, now, next, effects);
-    }
-
-    /// Adopts a new configuration and appends its barrier no-op.
-    pub(super) fn change_voters(
-        &mut self,
-        local: &mut LocalState,
-        now: Now,
-        next: GroupConfiguration,
-        effects: &mut Vec<Effect>,
-    ) {
-        debug_assert!(local.is_voting() && local.mode_of(&next).is_voting(), "other modes need a compare-and-swap");
-        debug_assert!(changed_voters(local.configuration(), &next) <= 1, "old and new majorities must overlap");
-        debug_assert!(
-            next.in_sync == local.configuration().in_sync || local.commit() >= self.barrier,
-            "a change of the voters must wait for the last barrier"
-        );
-
-        // Set the barrier first, so that no other change can begin while the replica adopts this configuration.
-        self.barrier = local.log().last().index.next();
-        local.review_forced_start(&next);
-        self.reconfigure(local, now, next, effects);
-
-        let barrier = next_entry(local, now, Payload::Noop);
-        local.append(vec![barrier], effects);
-        self.replicate(local, now, effects);
+        })
     }
 
     /// Returns the set of voters after the next change, or `None` if no change is needed or possible. The change adds a
@@ -118,22 +107,22 @@ impl Primary {
     fn voter_to_add(&self, local: &LocalState, now: Mono, replicas: &[NodeId]) -> Option<Member> {
         let learner = self
             .peers
-            .values()
+            .iter()
             .filter(|peer| replicas.contains(&peer.node) && !local.configuration().is_in_sync(peer.node))
-            .find(|peer| self.may_join(local, now, peer))?;
+            .find(|peer| self.peers.may_join(self.commits, local, now, peer))?;
         learner.member()
     }
 
     /// Whether the voter's node answers with another data id. A replica that cannot fill its placeholder in time also
     /// counts, so that it joins without the metadata store.
     fn has_lost_data(&self, local: &LocalState, now: Mono, voter: Member) -> bool {
-        let Some(peer) = self.peers.get(&voter.node) else { return false };
+        let Some(peer) = self.peers.get(voter.node) else { return false };
         let may_fill = voter.is_placeholder() && peer.known_for(now) < local.options().grace * PLACEHOLDER_GRACES;
         peer.has_other_data_than(voter) && !may_fill
     }
 
     fn is_voter_alive(&self, local: &LocalState, now: Mono, voter: Member) -> bool {
-        let Some(peer) = self.progress_of(voter) else { return voter == local.me() };
+        let Some(peer) = self.peers.progress_of(voter) else { return voter == local.me() };
         peer.silence(now) <= local.options().prompt_within() && !peer.is_left_behind()
     }
 
@@ -141,7 +130,7 @@ impl Primary {
     /// voters is in progress.
     pub(super) fn report_configuration(&self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
         let current = local.configuration();
-        let is_settled = self.is_ready && local.commit() >= self.barrier;
+        let is_settled = self.commits.is_ready() && local.commit() >= self.commits.barrier();
         let is_recorded = local.record().is_some_and(|record| record.version >= current.version);
 
         // A write would cancel a change to `sync`.
@@ -152,6 +141,6 @@ impl Primary {
 }
 
 /// Number of voters that only one of two configurations has.
-fn changed_voters(old: &GroupConfiguration, new: &GroupConfiguration) -> usize {
+pub(super) fn changed_voters(old: &GroupConfiguration, new: &GroupConfiguration) -> usize {
     BTreeSet::from_iter(&old.in_sync).symmetric_difference(&BTreeSet::from_iter(&new.in_sync)).count()
 }

@@ -188,7 +188,7 @@ impl OrderedReplica {
                     self.local.note_win(record.epoch);
                 }
                 if let Some(primary) = &mut self.primary {
-                    primary.note_record_written(now.mono);
+                    primary.to_sync.note_record_written(now.mono);
                 }
                 self.on_record(now, record, effects);
             }
@@ -268,7 +268,7 @@ impl OrderedReplica {
     /// Begins a forced start. A primary does so only if missing members stop its group.
     pub(super) fn on_force_promotion(&mut self, now: Mono, effects: &mut Vec<Effect>) {
         let Some(primary) = &self.primary else { return self.backup.force_start(&mut self.local, now, effects) };
-        if primary.missing_members(&self.local, now).is_empty() {
+        if primary.peers.missing_members(&self.local, now).is_empty() {
             return;
         }
 

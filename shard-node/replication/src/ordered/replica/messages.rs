@@ -194,7 +194,7 @@ impl OrderedReplica {
         self.backup.note_report(now.mono, from, header, extent);
 
         if let Some(primary) = &mut self.primary {
-            primary.announce_to(&self.local, now, from, effects);
+            primary.replicator().announce_to(&self.local, now, from, effects);
             let eligible = false;
             self.backup.reply_to_probe(&self.local, now, from, header, eligible, effects);
         } else if self.local.is_voting() {

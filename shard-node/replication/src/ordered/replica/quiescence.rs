@@ -21,14 +21,14 @@ impl OrderedReplica {
         // A quiescent replica resumes after this much silence, and in any case before the lease ends.
         let options = local.options();
         let round_trip = match &self.primary {
-            Some(primary) => primary.longest_round_trip(local, now.mono),
+            Some(primary) => primary.peers.longest_round_trip(local, now.mono),
             None => Duration::ZERO,
         };
         let silent_after = (options.heartbeat * SILENT_HEARTBEATS + round_trip * 2).min(options.lease);
 
         if let Some(primary) = &self.primary {
             let silent_at = primary.idle_until(local, now, silent_after)?;
-            return Some(describe_idle(local, local.me().node, primary.peer_nodes(), silent_at, silent_after));
+            return Some(describe_idle(local, local.me().node, primary.peers.nodes(), silent_at, silent_after));
         }
 
         // A backup exchanges heartbeats only with its primary, which it trusts for `grace` after the last one.

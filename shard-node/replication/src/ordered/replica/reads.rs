@@ -39,7 +39,7 @@ impl OrderedReplica {
     pub(super) fn record_lease(&mut self, now: Mono) {
         if let Some(primary) = &self.primary
             && primary.is_ready()
-            && let Some(fresh_as_of) = primary.last_leased(&self.local, now)
+            && let Some(fresh_as_of) = primary.lease().last_leased(&self.local, now)
         {
             self.backup.staleness.prove(fresh_as_of, self.local.commit(), self.local.applied());
         }
@@ -47,7 +47,7 @@ impl OrderedReplica {
 
     /// Permits a bounded read at a primary whose lease is valid, or has ended at most `limit` ago.
     fn permit_at_primary(&mut self, now: Mono, limit: Duration) -> Option<ReadPermit> {
-        if let Some(permit) = self.primary.as_ref()?.permit_by_lease(&self.local, now) {
+        if let Some(permit) = self.primary.as_ref()?.lease().permit_by_lease(&self.local, now) {
             return Some(permit);
         }
 
@@ -61,7 +61,7 @@ impl OrderedReplica {
     /// Permits a read at `at` or later, with the best staleness bound that this replica can prove.
     fn permit_without_bound(&self, now: Mono, at: Index) -> ReadAnswer {
         if let Some(primary) = &self.primary
-            && let Some(permit) = primary.permit_by_lease(&self.local, now)
+            && let Some(permit) = primary.lease().permit_by_lease(&self.local, now)
         {
             return ReadAnswer::Permit(ReadPermit { at: at.max(permit.at), ..permit });
         }

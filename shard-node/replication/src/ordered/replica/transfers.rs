@@ -61,7 +61,7 @@ impl OrderedReplica {
     /// Whether this replica is an intact primary that commits without `peer`.
     fn is_dispensable(&self, now: Mono, peer: NodeId) -> bool {
         let Some(primary) = &self.primary else { return false };
-        !self.local.is_state_damaged() && primary.commits_without(&self.local, now, peer)
+        !self.local.is_state_damaged() && primary.peers.commits_without(&self.local, now, peer)
     }
 
     /// The index through which this log is known to be committed in the history of the current epoch. A failover in
@@ -73,7 +73,7 @@ impl OrderedReplica {
     /// Finds a transfer, in whichever role this replica has begun it.
     fn find_transfer(&mut self, to: NodeId, transfer: TransferId) -> Option<&mut Outgoing> {
         let current = match &mut self.primary {
-            Some(primary) => primary.snapshot_to(to),
+            Some(primary) => primary.peers.snapshot_to(to),
             None => self.backup.supplied_snapshot_mut(),
         };
         current.into_iter().chain(self.local.transfers.detached_mut()).find(|outgoing| outgoing.matches(to, transfer))
@@ -116,7 +116,7 @@ impl OrderedReplica {
             self.local.transfers.end_where(effects, |outgoing| outgoing.matches(from, transfer));
         }
         if let Some(primary) = &mut self.primary {
-            let is_valid = primary.note_snapshot_progress(now.mono, from, header, transfer, next, effects);
+            let is_valid = primary.peers.note_snapshot_progress(now.mono, from, header, transfer, next, effects);
             if !is_valid {
                 return;
             }
@@ -152,7 +152,7 @@ impl OrderedReplica {
             return true;
         }
         if let Some(primary) = &self.primary
-            && let Some(is_needed) = primary.needs_snapshot_soon(local, now, to)
+            && let Some(is_needed) = primary.peers.needs_snapshot_soon(local, now, to)
         {
             return is_needed;
         }
@@ -166,7 +166,7 @@ impl OrderedReplica {
         let others = self.local.transfers.detached().iter().chain(self.backup.supplied_snapshot());
         let mut bytes = others.filter(|outgoing| outgoing.receiver() == to).map(Outgoing::unconfirmed_bytes).sum();
         if let Some(primary) = &self.primary {
-            bytes += primary.unconfirmed_bytes(&self.local, to);
+            bytes += primary.peers.unconfirmed_bytes(&self.local, to);
         }
         bytes
     }

@@ -193,7 +193,7 @@ impl OrderedReplica {
         let is_released = header.epoch == local.epoch().next()
             && given_up_at.is_some_and(|at| backup.promises.are_released_by(at))
             && backup.promises.is_start_grace_over(now);
-        let is_leading = primary.as_ref().is_some_and(|primary| primary.has_contact(local, now));
+        let is_leading = primary.as_ref().is_some_and(|primary| primary.lease().has_contact(local, now));
         let may_replace_primary = !is_leading && (backup.promises.may_replace_primary(now) || is_released);
 
         let is_behind = log_order(last) < log_order(local.log().last()) && !backup.can_supply(local, now, last);
