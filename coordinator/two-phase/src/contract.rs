@@ -9,6 +9,7 @@ mod status;
 pub use effect::{Effect, Ending, Observation, Phase, Reply};
 pub use input::{CallId, Input, RequestId};
 pub use options::Options;
+pub(crate) use plan::TransactionKey;
 pub use plan::{Plan, PlannedPart, PlannedRead, Shape};
 pub use status::Status;
 
@@ -33,5 +34,20 @@ pub trait Coordinate {
     ///
     /// # Errors
     /// The description of the broken invariant.
-    fn check_invariants(&self) -> Result<(), String>;
+    fn check_invariants(&self) -> Result<(), BrokenInvariant>;
 }
+
+/// Describes an invariant that does not hold.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct BrokenInvariant(pub(crate) String);
+
+/// Returns a [`BrokenInvariant`] with this message unless the condition holds.
+macro_rules! ensure {
+    ($holds:expr, $($message:tt)+) => {
+        if !$holds {
+            return Err($crate::contract::BrokenInvariant(format!($($message)+)));
+        }
+    };
+}
+pub(crate) use ensure;

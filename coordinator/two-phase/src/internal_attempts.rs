@@ -11,7 +11,7 @@
 //!   commit of an earlier request.
 
 use crate::contract::{Plan, Reply, Shape};
-use crate::core::is_final;
+use crate::responses::is_final;
 use fulcrum_types::{AbortCause, Decision, GroupId, Mutation, Priority, RequestError, TransactionState};
 use std::time::Duration;
 

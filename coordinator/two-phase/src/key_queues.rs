@@ -19,7 +19,7 @@ mod tests;
 
 pub use key::{HashedKey, WrittenKeys};
 
-use crate::contract::{PlannedRead, Reply, RequestId};
+use crate::contract::{BrokenInvariant, PlannedRead, Reply, RequestId, ensure};
 use fulcrum_types::{AbortCause, ClientId, Mono, Priority, RequestError, Reservation};
 use queue::Queue;
 use std::collections::{BTreeMap, BTreeSet};
@@ -259,17 +259,13 @@ impl KeyQueues {
     ///
     /// # Errors
     /// The description of the broken invariant.
-    pub fn check_invariants(&self, now: Mono) -> Result<(), String> {
+    pub fn check_invariants(&self, now: Mono) -> Result<(), BrokenInvariant> {
         for (ticket, read) in &self.waiting {
-            if !self.is_blocked(now, *ticket, &read.keys) {
-                return Err(format!("{ticket:?} waits for free keys"));
-            }
+            ensure!(self.is_blocked(now, *ticket, &read.keys), "{ticket:?} waits for free keys");
         }
         for (key, queue) in &self.queues {
             let is_known = |holder| self.contenders.get(holder).is_some_and(|known| known.reserved.contains_key(key));
-            if !queue.holders.iter().all(is_known) {
-                return Err(format!("{key:?} is reserved for a transaction that has ended"));
-            }
+            ensure!(queue.holders.iter().all(is_known), "{key:?} is reserved for a transaction that has ended");
         }
         Ok(())
     }

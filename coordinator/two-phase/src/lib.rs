@@ -18,34 +18,33 @@
 //! therefore asks that slot's current owner for the decision. If a group no longer owns a key, the core aborts the
 //! attempt. If nothing can have been applied, it returns `WrongGroup` instead, and the caller plans again.
 //!
-//! **Files.** `core` has the fields and dispatches inputs. `transaction` is the state of one transaction. `votes` is
-//! the first phase, `home` the second, and `resolve` notifies the participants. `reads` handles read-only transactions,
-//! `look_up` finds the outcome of earlier ones. `timers` is the queue of timeouts, and `outbox` tracks the calls. `cut`
-//! makes the consistent cuts. `internal_attempts` repeats commits of increments. `invariants` checks the
-//! state after every step. `planning` has [`plan()`], which splits a client's request by group.
+//! **Files.** `core` dispatches the inputs. `core::votes` is the first phase, `core::home` the second, and
+//! `core::resolve` notifies the participants. `transaction` is the state of one transaction. `reads` handles read-only
+//! transactions, and `look_up` finds the outcome of earlier ones. All share the `context`, with its `timers` and its
+//! `outbox`. `cut` makes the consistent cuts. `internal_attempts` repeats commits of increments. `planning` has
+//! [`plan()`], which splits a client's request by group.
 //! `key_queues` orders the transactions on contended keys before their reads reach the core.
 //!
 //! **Out of scope.** The plan names the group of each key, and the caller's routing finds the group's primary. The core
 //! has no durable state. It does not commit across groups in one round.
 
+mod context;
 pub mod contract;
 mod core;
 pub mod cut;
-mod home;
 mod internal_attempts;
-mod invariants;
 mod key_queues;
 mod look_up;
 mod outbox;
 mod planning;
 mod reads;
-mod resolve;
+mod responses;
 mod timers;
 mod transaction;
-mod votes;
 
 pub use contract::*;
-pub use core::{TwoPhase, is_final};
+pub use core::TwoPhase;
 pub use internal_attempts::{AfterAttempt, InternalAttempts, unknown_outcome};
 pub use key_queues::{HashedKey, KeyQueues, Ticket, WrittenKeys};
 pub use planning::{plan, session_position};
+pub use responses::is_final;

@@ -5,14 +5,16 @@
 //! transaction answers `Promised` and names the home group, which becomes a candidate too and whose answer decides.
 //! Otherwise the answer with the highest [`Weight`] is the result.
 
+use crate::context::Context;
 use crate::contract::{Reply, RequestId};
-use crate::core::{GroupResponse, TwoPhase, is_final, record_retry_reason, unexpected_response};
 use crate::outbox::PendingCall;
+use crate::responses::{GroupResponse, is_final, record_retry_reason, unexpected_response};
 use crate::timers::{Timer, Wait};
 use fulcrum_types::{
     AbortCause, Decide, Decision, Participant, Receipt, RequestError, Slot, TransactionAnswer, TransactionId,
     TransactionOperation, TransactionState,
 };
+use std::collections::BTreeMap;
 
 /// A lookup in flight.
 #[derive(Clone, Debug)]
@@ -156,7 +158,13 @@ impl PendingLookUp {
     }
 }
 
-impl TwoPhase {
+/// Runs the lookups. It cannot reach the transactions.
+pub(crate) struct OutcomeFinder<'a> {
+    pub(crate) look_ups: &'a mut BTreeMap<RequestId, PendingLookUp>,
+    pub(crate) context: &'a mut Context,
+}
+
+impl OutcomeFinder<'_> {
     /// Asks all candidates at once.
     pub(crate) fn begin_look_up(&mut self, request: RequestId, look_up: PendingLookUp) {
         let count = look_up.candidates.len();
@@ -176,10 +184,11 @@ impl TwoPhase {
     }
 
     pub(crate) fn call_candidate(&mut self, request: RequestId, index: usize) {
-        let Some(deadline) = self.deadline_of(request) else { return };
+        let Some(deadline) = self.context.deadline_of(request) else { return };
         let Some(look_up) = self.look_ups.get_mut(&request) else { return };
         let to = look_up.candidates[index].participant;
-        let call = self.outbox.call(to, look_up.operation(index), deadline, PendingCall::LookUp(request, index));
+        let call =
+            self.context.outbox.call(to, look_up.operation(index), deadline, PendingCall::LookUp(request, index));
         look_up.candidates[index].wait = Wait::Answer(call);
     }
 
@@ -203,8 +212,7 @@ impl TwoPhase {
             }
             Err(error) if !is_final(&error) => {
                 record_retry_reason(&mut look_up.last_error, error);
-                look_up.candidates[index].wait =
-                    self.timers.retry_at(self.now + self.options.pause, Timer::LookUp(request, index));
+                look_up.candidates[index].wait = self.context.retry_later(Timer::LookUp(request, index));
             }
             response => self.record_state(request, index, response),
         }
@@ -247,13 +255,13 @@ impl TwoPhase {
 
     fn end_look_up(&mut self, request: RequestId, result: Result<Reply, RequestError>) {
         self.drop_look_up(request);
-        self.reply(request, result);
+        self.context.reply(request, result);
     }
 
     pub(crate) fn drop_look_up(&mut self, request: RequestId) {
         let Some(mut look_up) = self.look_ups.remove(&request) else { return };
         for (index, candidate) in look_up.candidates.iter_mut().enumerate() {
-            candidate.wait.cancel(Timer::LookUp(request, index), &mut self.timers, &mut self.outbox);
+            self.context.cancel(&mut candidate.wait, Timer::LookUp(request, index));
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The effects of the current step, and the calls to groups that still need a response.
 
-use crate::contract::{CallId, Effect, Observation, Reply, RequestId};
-use crate::timers::TransactionKey;
+use crate::contract::{CallId, Effect, Observation, Reply, RequestId, TransactionKey};
 use fulcrum_types::{Mono, Participant, RequestError, TransactionId, TransactionOperation, Verdict};
 use std::collections::BTreeMap;
 

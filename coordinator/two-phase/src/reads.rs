@@ -12,16 +12,17 @@
 
 mod intents;
 
+use crate::context::Context;
 use crate::contract::{CallId, Ending, Observation, Phase, Plan, PlannedPart, PlannedRead, Reply, RequestId};
-use crate::core::{GroupResponse, TwoPhase, is_final, record_retry_reason, unexpected_response};
-use crate::outbox::{Outbox, PendingCall};
-use crate::timers::{Timer, Timers, Wait};
+use crate::outbox::PendingCall;
+use crate::responses::{GroupResponse, is_final, record_retry_reason, unexpected_response};
+use crate::timers::{Timer, Wait};
 use bytes::Bytes;
 use fulcrum_types::{
     AbortCause, GroupId, LogPosition, Mono, Observations, Participant, RangeCheck, RangeQuery, ReadCheck, Receipt,
     RequestError, Reservation, TransactionAnswer, TransactionId, TransactionOperation, Validation,
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A request ends as `Aborted` after this many failed validations, so that its caller can lock the keys.
 const FAILED_VALIDATIONS_MAX: u32 = 4;
@@ -169,12 +170,12 @@ impl MultiGroupRead {
     }
 
     /// Stops all calls and timers of the read.
-    fn cancel_waits(&mut self, request: RequestId, timers: &mut Timers, outbox: &mut Outbox) {
+    fn cancel_waits(&mut self, request: RequestId, context: &mut Context) {
         for (index, part) in self.parts.iter_mut().enumerate() {
             for call in std::mem::take(&mut part.intent_calls) {
-                outbox.end_call(call);
+                context.outbox.end_call(call);
             }
-            part.wait.cancel(Timer::Read(request, index), timers, outbox);
+            context.cancel(&mut part.wait, Timer::Read(request, index));
         }
     }
 
@@ -243,7 +244,13 @@ impl ReadPart {
     }
 }
 
-impl TwoPhase {
+/// Runs the reads. It cannot reach the transactions.
+pub(crate) struct Reader<'a> {
+    pub(crate) reads: &'a mut BTreeMap<RequestId, MultiGroupRead>,
+    pub(crate) context: &'a mut Context,
+}
+
+impl Reader<'_> {
     pub(crate) fn begin_read(&mut self, request: RequestId, read: MultiGroupRead) {
         self.reads.insert(request, read);
         self.call_all_parts(request);
@@ -259,11 +266,11 @@ impl TwoPhase {
 
     /// Sends a group the call of the current round.
     pub(crate) fn call_read(&mut self, request: RequestId, index: usize) {
-        let Some(deadline) = self.deadline_of(request) else { return };
+        let Some(deadline) = self.context.deadline_of(request) else { return };
         let Some(read) = self.reads.get_mut(&request) else { return };
         let part = &mut read.parts[index];
         let operation = part.operation(read.id.begun_at_ms);
-        let call = self.outbox.call(part.participant, operation, deadline, PendingCall::Read(request, index));
+        let call = self.context.outbox.call(part.participant, operation, deadline, PendingCall::Read(request, index));
         part.wait = Wait::Answer(call);
     }
 
@@ -306,7 +313,7 @@ impl TwoPhase {
     fn retry_read(&mut self, request: RequestId, index: usize, error: RequestError) {
         let Some(read) = self.reads.get_mut(&request) else { return };
         record_retry_reason(&mut read.parts[index].obstacle, error);
-        read.parts[index].wait = self.timers.retry_at(self.now + self.options.pause, Timer::Read(request, index));
+        read.parts[index].wait = self.context.retry_later(Timer::Read(request, index));
     }
 
     /// Answers the client or begins the second round, once all groups have completed the current one.
@@ -318,8 +325,8 @@ impl TwoPhase {
 
         let is_validated = read.parts.iter().all(|part| part.round == Round::Validate);
         if is_validated {
-            let took = self.now.since(read.validation_began);
-            self.outbox.observe(Observation::Passed { phase: Phase::Validate, took });
+            let took = self.context.now.since(read.validation_began);
+            self.context.outbox.observe(Observation::Passed { phase: Phase::Validate, took });
         }
 
         // The last round answers the client. Otherwise the validation begins.
@@ -327,7 +334,7 @@ impl TwoPhase {
             let response = read.take_response();
             self.end_read(request, response, Ending::Committed);
         } else {
-            read.validation_began = self.now;
+            read.validation_began = self.context.now;
             read.begin_round(Round::Validate);
             self.call_all_parts(request);
         }
@@ -337,7 +344,7 @@ impl TwoPhase {
     fn end_if_too_large(&mut self, request: RequestId) {
         let Some(read) = self.reads.get(&request) else { return };
         let bytes: usize = read.parts.iter().filter(|part| part.is_done).map(|part| part.bytes).sum();
-        let limit = self.options.read_bytes_max;
+        let limit = self.context.options.read_bytes_max;
         if bytes > limit {
             let reason = format!("the values exceed the limit of {limit} bytes; read fewer keys or rows per request");
             self.end_read(request, Err(RequestError::Invalid { reason }), Ending::Refused);
@@ -354,8 +361,8 @@ impl TwoPhase {
 
         // Start over with the first round. The first restart follows at once.
         read.restarts += 1;
-        self.outbox.observe(Observation::ReadRestarted { times: read.restarts });
-        read.cancel_waits(request, &mut self.timers, &mut self.outbox);
+        self.context.outbox.observe(Observation::ReadRestarted { times: read.restarts });
+        read.cancel_waits(request, self.context);
         read.begin_round(Round::Read);
         if read.restarts == 1 {
             return self.call_all_parts(request);
@@ -363,7 +370,7 @@ impl TwoPhase {
 
         // The pause keeps reads of frequently written keys from retrying in a tight loop.
         for (index, part) in read.parts.iter_mut().enumerate() {
-            part.wait = self.timers.retry_at(self.now + self.options.pause, Timer::Read(request, index));
+            part.wait = self.context.retry_later(Timer::Read(request, index));
         }
     }
 
@@ -375,23 +382,35 @@ impl TwoPhase {
     /// Answers the client. If the request was a commit, this also reports the end of its transaction.
     fn end_read(&mut self, request: RequestId, mut result: Result<Reply, RequestError>, mut how: Ending) {
         let Some(mut read) = self.reads.remove(&request) else { return };
-        read.cancel_waits(request, &mut self.timers, &mut self.outbox);
+        read.cancel_waits(request, self.context);
 
         let id = read.id;
-        let took = self.now.since(read.began);
+        let took = self.context.now.since(read.began);
         match &read.purpose {
             Purpose::Values { .. } => {}
             // The caller plans the commit again, so it has not ended.
             Purpose::Validity if matches!(result, Err(RequestError::WrongGroup { .. })) => {}
             Purpose::Validity => {
-                self.outbox.observe(Observation::Ended { id, how, participants: read.parts.len(), rounds: 0, took });
+                self.context.outbox.observe(Observation::Ended {
+                    id,
+                    how,
+                    participants: read.parts.len(),
+                    rounds: 0,
+                    took,
+                });
             }
             Purpose::FailedCondition(failed) => {
                 (how, result) = end_of_failed_condition(id, result, read.refused_by);
-                self.outbox.observe(Observation::Ended { id, how, participants: failed.participants, rounds: 1, took });
+                self.context.outbox.observe(Observation::Ended {
+                    id,
+                    how,
+                    participants: failed.participants,
+                    rounds: 1,
+                    took,
+                });
             }
         }
-        self.reply(request, result);
+        self.context.reply(request, result);
     }
 
     /// Ends a read at its deadline. No locks need to be released.
@@ -407,7 +426,7 @@ impl TwoPhase {
     /// Removes a cancelled read without a reply.
     pub(crate) fn drop_read(&mut self, request: RequestId) {
         if let Some(mut read) = self.reads.remove(&request) {
-            read.cancel_waits(request, &mut self.timers, &mut self.outbox);
+            read.cancel_waits(request, self.context);
         }
     }
 }

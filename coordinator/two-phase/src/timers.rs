@@ -2,19 +2,9 @@
 //!
 //! A timer is identified by its time and its purpose. Its owner remembers that time, often in a [`Wait`], to clear it.
 
-use crate::contract::{CallId, RequestId};
-use crate::outbox::Outbox;
-use fulcrum_types::{Fingerprint, Mono, Participant, TransactionId};
+use crate::contract::{CallId, RequestId, TransactionKey};
+use fulcrum_types::{Mono, Participant};
 use std::collections::BTreeSet;
-
-/// Identifies a transaction in flight. If a client uses an id twice, the fingerprint distinguishes the two
-/// transactions. The coordinator runs both and lets the groups reject one, because it cannot know whether either has
-/// already committed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct TransactionKey {
-    pub(crate) id: TransactionId,
-    pub(crate) fingerprint: Fingerprint,
-}
 
 /// The purpose of a timer. A `usize` is the index of a part, or of a candidate in a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,12 +35,6 @@ pub(crate) struct Timers {
 impl Timers {
     pub(crate) fn set(&mut self, at: Mono, timer: Timer) {
         self.queue.insert((at, timer));
-    }
-
-    /// Sets a timer that repeats a call, and returns the wait for it.
-    pub(crate) fn retry_at(&mut self, at: Mono, timer: Timer) -> Wait {
-        self.set(at, timer);
-        Wait::Until(at)
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -90,17 +74,4 @@ pub(crate) enum Wait {
     Answer(CallId),
     /// The time at which the call is repeated.
     Until(Mono),
-}
-
-impl Wait {
-    /// Stops waiting for the call, or clears `timer`, which would repeat it.
-    pub(crate) fn cancel(&mut self, timer: Timer, timers: &mut Timers, outbox: &mut Outbox) {
-        match std::mem::take(self) {
-            Wait::Nothing => {}
-            Wait::Answer(call) => {
-                outbox.end_call(call);
-            }
-            Wait::Until(at) => timers.clear(at, timer),
-        }
-    }
 }

@@ -248,9 +248,9 @@ impl World {
     }
 
     /// Records a violation if the check failed.
-    pub(crate) fn require(&mut self, property: &'static str, verdict: Result<(), String>) {
+    pub(crate) fn require(&mut self, property: &'static str, verdict: Result<(), impl ToString>) {
         if let Err(reason) = verdict {
-            self.fail(property, reason);
+            self.fail(property, reason.to_string());
         }
     }
 

@@ -1,6 +1,5 @@
 //! A client's request, split by group. The caller builds the plan from the request and the cluster map.
 
-use crate::timers::TransactionKey;
 use bytes::Bytes;
 use fulcrum_types::{
     AbortCause, Fingerprint, LogPosition, Observed, Part, Participant, PrepareRequest, Priority, RangeCheck,
@@ -124,4 +123,13 @@ impl Plan {
             Shape::Spanning
         }
     }
+}
+
+/// Identifies a transaction in flight. If a client uses an id twice, the fingerprint distinguishes the two
+/// transactions. The coordinator runs both and lets the groups reject one, because it cannot know whether either has
+/// already committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TransactionKey {
+    pub(crate) id: TransactionId,
+    pub(crate) fingerprint: Fingerprint,
 }

@@ -7,19 +7,20 @@
 //! 2. Send each decision to the blocked group, which applies or discards the intent.
 //! 3. Repeat the validation when all these calls have ended. Pause first if a decision is still unknown.
 
+use super::Reader;
 use crate::contract::{CallId, RequestId};
-use crate::core::{GroupResponse, TwoPhase};
 use crate::outbox::PendingCall;
+use crate::responses::GroupResponse;
 use crate::timers::Timer;
 use fulcrum_types::{
     AbortCause, Decision, IntentSeen, RequestError, Resolution, TransactionAnswer, TransactionId, TransactionOperation,
     TransactionState, Verdict,
 };
 
-impl TwoPhase {
+impl Reader<'_> {
     /// Looks up each intent at its home group.
     pub(super) fn on_intents(&mut self, request: RequestId, index: usize, intents: Vec<IntentSeen>) {
-        let Some(deadline) = self.deadline_of(request) else { return };
+        let Some(deadline) = self.context.deadline_of(request) else { return };
         let Some(read) = self.reads.get_mut(&request) else { return };
         let is_starving = read.is_starving(index);
         let part = &mut read.parts[index];
@@ -48,7 +49,7 @@ impl TwoPhase {
         // `validate_again` waits for these calls.
         for IntentSeen { id, home } in intents {
             let operation = TransactionOperation::LookUp(id);
-            let call = self.outbox.call(home, operation, deadline, PendingCall::Intent(request, index, id));
+            let call = self.context.outbox.call(home, operation, deadline, PendingCall::Intent(request, index, id));
             part.intent_calls.insert(call);
         }
         self.validate_again(request, index);
@@ -63,7 +64,7 @@ impl TwoPhase {
         id: TransactionId,
         result: GroupResponse,
     ) {
-        let deadline = self.call_deadline();
+        let deadline = self.context.call_deadline();
         let Some(read) = self.reads.get_mut(&request) else { return };
         let part = &mut read.parts[index];
         part.intent_calls.remove(&call);
@@ -76,8 +77,12 @@ impl TwoPhase {
         if let Some(verdict) = verdict {
             part.obstacle.take_if(|error| *error == RequestError::Locked { by: id });
             let operation = TransactionOperation::Resolve(vec![Resolution { id, verdict }]);
-            let call =
-                self.outbox.call(part.participant, operation, deadline, PendingCall::ResolveIntent(request, index));
+            let call = self.context.outbox.call(
+                part.participant,
+                operation,
+                deadline,
+                PendingCall::ResolveIntent(request, index),
+            );
             part.intent_calls.insert(call);
         } else {
             part.has_undecided_intent = true;
@@ -103,7 +108,7 @@ impl TwoPhase {
 
         if part.has_undecided_intent {
             part.has_undecided_intent = false;
-            part.wait = self.timers.retry_at(self.now + self.options.pause, Timer::Read(request, index));
+            part.wait = self.context.retry_later(Timer::Read(request, index));
         } else {
             self.call_read(request, index);
         }

@@ -8,10 +8,11 @@
 //! commit record as long as a participant may still ask for it. `Forget` tells it that all have confirmed. Both calls
 //! only speed this up: without a coordinator, the groups finish a transaction themselves.
 
-use crate::contract::{CallId, Observation, Phase};
-use crate::core::{GroupResponse, TwoPhase};
+use super::TwoPhase;
+use crate::contract::{CallId, Observation, Phase, TransactionKey};
 use crate::outbox::PendingCall;
-use crate::timers::{Timer, TransactionKey};
+use crate::responses::GroupResponse;
+use crate::timers::Timer;
 use crate::transaction::Stage;
 use fulcrum_types::{
     Mono, Participant, Receipt, RequestError, Resolution, TransactionAnswer, TransactionId, TransactionOperation,
@@ -26,7 +27,7 @@ const RESOLVES_AT_ONCE: usize = 8;
 
 /// Work queued or in flight for one group.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ResolveQueue {
+pub(super) struct ResolveQueue {
     /// Decisions to send.
     decisions: BTreeMap<TransactionKey, Verdict>,
     /// `Resolve` calls in flight.
@@ -46,15 +47,15 @@ impl ResolveQueue {
     }
 
     /// Returns whether a `Resolve` is in flight or waits for its retry.
-    pub(crate) fn is_resolving(&self) -> bool {
+    pub(super) fn is_resolving(&self) -> bool {
         !self.resolving.is_empty() || self.resolve_after.is_some()
     }
 
-    pub(crate) fn awaits(&self, call: CallId) -> bool {
+    pub(super) fn awaits(&self, call: CallId) -> bool {
         self.resolving.contains(&call) || self.forgetting == Some(call)
     }
 
-    pub(crate) fn paused_until(&self) -> Option<Mono> {
+    pub(super) fn paused_until(&self) -> Option<Mono> {
         self.resolve_after
     }
 
@@ -80,7 +81,7 @@ impl ResolveQueue {
 
 impl TwoPhase {
     /// Sends a decision to participants.
-    pub(crate) fn send_resolve(&mut self, key: TransactionKey, verdict: Verdict, others: BTreeSet<Participant>) {
+    pub(super) fn send_resolve(&mut self, key: TransactionKey, verdict: Verdict, others: BTreeSet<Participant>) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.verdict = Some(verdict);
         transaction.unresolved.clone_from(&others);
@@ -92,18 +93,18 @@ impl TwoPhase {
 
     /// Sends the queued decisions of a group, as far as its queue allows calls.
     fn flush_decisions(&mut self, to: Participant) {
-        let deadline = self.call_deadline();
+        let deadline = self.context.call_deadline();
         let Some(queue) = self.resolve_queues.get_mut(&to) else { return };
         while let Some(batch) = queue.next_batch() {
             let resolutions = batch.iter().map(|&(key, verdict)| Resolution { id: key.id, verdict }).collect();
             let operation = TransactionOperation::Resolve(resolutions);
-            let call = self.outbox.call(to, operation, deadline, PendingCall::Resolve(to, batch));
+            let call = self.context.outbox.call(to, operation, deadline, PendingCall::Resolve(to, batch));
             queue.resolving.insert(call);
         }
     }
 
     /// Ends the pause after a failed `Resolve`, and sends the queued decisions.
-    pub(crate) fn retry_resolve(&mut self, to: Participant) {
+    pub(super) fn retry_resolve(&mut self, to: Participant) {
         if let Some(queue) = self.resolve_queues.get_mut(&to) {
             queue.resolve_after = None;
         }
@@ -112,7 +113,7 @@ impl TwoPhase {
     }
 
     /// Handles the response to a `Resolve`. It confirms all decisions of its batch, or none.
-    pub(crate) fn on_resolve_response(
+    pub(super) fn on_resolve_response(
         &mut self,
         to: Participant,
         call: CallId,
@@ -148,9 +149,9 @@ impl TwoPhase {
         }
 
         if queue.resolve_after.is_none() {
-            let retry_at = self.now + self.options.pause;
+            let retry_at = self.context.now + self.context.options.pause;
             queue.resolve_after = Some(retry_at);
-            self.timers.set(retry_at, Timer::Resolve(to));
+            self.context.timers.set(retry_at, Timer::Resolve(to));
         }
     }
 
@@ -171,7 +172,7 @@ impl TwoPhase {
 
     /// Ends a transaction once the home group has decided and all other participants have confirmed that they applied
     /// the decision.
-    pub(crate) fn remove_if_resolved(&mut self, key: TransactionKey) {
+    pub(super) fn remove_if_resolved(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get(&key) else { return };
         if transaction.stage != Stage::Resolving || !transaction.unresolved.is_empty() {
             return;
@@ -179,8 +180,8 @@ impl TwoPhase {
 
         // A transaction in one group has no second phase to measure.
         if transaction.plan.parts.len() > 1 {
-            let took = self.now.since(transaction.stage_began);
-            self.outbox.observe(Observation::Passed { phase: Phase::Resolve, took });
+            let took = self.context.now.since(transaction.stage_began);
+            self.context.outbox.observe(Observation::Passed { phase: Phase::Resolve, took });
         }
 
         let home = transaction.plan.home;
@@ -192,13 +193,13 @@ impl TwoPhase {
     }
 
     /// Removes a transaction with its calls and timers. Its remaining callers receive `Unknown`.
-    pub(crate) fn remove_transaction(&mut self, key: TransactionKey) {
+    pub(super) fn remove_transaction(&mut self, key: TransactionKey) {
         self.stop_voting(key);
         let Some(mut transaction) = self.transactions.remove(&key) else { return };
 
-        transaction.home_wait.cancel(Timer::Home(key), &mut self.timers, &mut self.outbox);
+        self.context.cancel(&mut transaction.home_wait, Timer::Home(key));
         if let Some(at) = transaction.abandon_at {
-            self.timers.clear(at, Timer::Abandon(key));
+            self.context.timers.clear(at, Timer::Abandon(key));
         }
 
         // Its queued decisions are no longer sent. The participants ask the home group instead.
@@ -210,37 +211,37 @@ impl TwoPhase {
 
         for request in transaction.callers {
             let reason = "the coordinator stopped tracking the transaction".into();
-            self.reply(request, Err(RequestError::Unknown { reason }));
+            self.context.reply(request, Err(RequestError::Unknown { reason }));
         }
     }
 
     /// Stops tracking a transaction after [`Options::linger`](crate::Options::linger). The groups finish the
     /// transaction themselves.
-    pub(crate) fn abandon(&mut self, key: TransactionKey) {
+    pub(super) fn abandon(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get(&key) else { return };
         let unresolved = match transaction.stage {
             Stage::Resolving => transaction.unresolved.len(),
             _ => transaction.plan.parts.len(),
         };
-        self.outbox.observe(Observation::TransactionAbandoned { id: key.id, unresolved });
+        self.context.outbox.observe(Observation::TransactionAbandoned { id: key.id, unresolved });
         self.remove_transaction(key);
     }
 
     /// Queues a commit that all participants have resolved, so that the home group can forget it.
-    pub(crate) fn queue_forget(&mut self, home: Participant, id: TransactionId) {
-        let until = self.now + self.options.linger;
+    pub(super) fn queue_forget(&mut self, home: Participant, id: TransactionId) {
+        let until = self.context.now + self.context.options.linger;
         let queue = self.resolve_queues.entry(home).or_default();
 
         // If the queue is full, the home group finds out by asking the participants.
-        if queue.forgets.len() < self.options.open_max {
+        if queue.forgets.len() < self.context.options.open_max {
             queue.forgets.insert(id, until);
         }
-        if queue.forgets.len() >= self.options.forget_batch {
+        if queue.forgets.len() >= self.context.options.forget_batch {
             self.send_forget(home);
         }
     }
 
-    pub(crate) fn send_all_forgets(&mut self) {
+    pub(super) fn send_all_forgets(&mut self) {
         let waiting = self.resolve_queues.iter().filter(|(_, queue)| !queue.forgets.is_empty());
         let homes: Vec<_> = waiting.map(|(home, _)| *home).collect();
         for home in homes {
@@ -250,7 +251,7 @@ impl TwoPhase {
 
     /// Sends the next batch of `Forget` to a home group, unless one is in flight.
     fn send_forget(&mut self, home: Participant) {
-        let deadline = self.call_deadline();
+        let deadline = self.context.call_deadline();
         let Some(queue) = self.resolve_queues.get_mut(&home) else { return };
         if queue.forgetting.is_some() {
             return;
@@ -263,18 +264,18 @@ impl TwoPhase {
             batch.push(entry);
         }
         let operation = TransactionOperation::Forget(batch.iter().map(|(id, _)| *id).collect());
-        queue.forgetting = Some(self.outbox.call(home, operation, deadline, PendingCall::Forget(home, batch)));
+        queue.forgetting = Some(self.context.outbox.call(home, operation, deadline, PendingCall::Forget(home, batch)));
     }
 
     /// Handles the answer to a `Forget`. The coordinator adds the transactions of a failed call to the next batch,
     /// until the retry deadline. After that, the home group contacts the participants itself.
-    pub(crate) fn on_forget_response(
+    pub(super) fn on_forget_response(
         &mut self,
         home: Participant,
         batch: Vec<(TransactionId, Mono)>,
         result: &GroupResponse,
     ) {
-        let now = self.now;
+        let now = self.context.now;
         let Some(queue) = self.resolve_queues.get_mut(&home) else { return };
         queue.forgetting = None;
         if !matches!(result, Ok((TransactionAnswer::Done, _))) {

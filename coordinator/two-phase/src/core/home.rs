@@ -7,10 +7,11 @@
 //! participants, which apply or discard their prepared writes. Every abort that it announces needs [`Evidence`] that
 //! the attempt can no longer commit.
 
-use crate::contract::{Observation, Phase};
-use crate::core::{GroupResponse, TwoPhase, is_final};
+use super::TwoPhase;
+use crate::contract::{Observation, Phase, TransactionKey};
 use crate::outbox::PendingCall;
-use crate::timers::{Timer, TransactionKey, Wait};
+use crate::responses::{GroupResponse, is_final};
+use crate::timers::{Timer, Wait};
 use crate::transaction::{Evidence, LookUpCause, Outcome, Stage, Transaction};
 use fulcrum_types::{
     AbortCause, CommittedPart, Decision, Receipt, RequestError, TransactionAnswer, TransactionState, Verdict,
@@ -19,7 +20,7 @@ use std::collections::BTreeSet;
 
 impl TwoPhase {
     /// Asks the home group to commit. All other participants have voted yes.
-    pub(crate) fn request_commit(&mut self, key: TransactionKey) {
+    pub(super) fn request_commit(&mut self, key: TransactionKey) {
         let Some(home) = self.transactions.get(&key).and_then(Transaction::home_part) else { return };
         self.enter_stage(key, Stage::Deciding);
         self.request_vote(key, home);
@@ -27,7 +28,7 @@ impl TwoPhase {
 
     /// Stops the attempt to commit, and asks the home group to record an abort.
     /// Clients and participants are notified only after the abort is recorded.
-    pub(crate) fn request_abort(&mut self, key: TransactionKey, cause: AbortCause, error: Option<RequestError>) {
+    pub(super) fn request_abort(&mut self, key: TransactionKey, cause: AbortCause, error: Option<RequestError>) {
         self.stop_voting(key);
         self.enter_stage(key, Stage::Aborting { cause, error });
         self.call_home(key);
@@ -35,14 +36,14 @@ impl TwoPhase {
 
     /// Looks up the decision in the home group instead of requesting an abort right away. The coordinator calls this
     /// when a participant's vote suggests that a decision may already exist.
-    pub(crate) fn look_up_decision(&mut self, key: TransactionKey, cause: LookUpCause) {
+    pub(super) fn look_up_decision(&mut self, key: TransactionKey, cause: LookUpCause) {
         self.stop_voting(key);
         self.enter_stage(key, Stage::Finding(cause));
         self.call_home(key);
     }
 
-    pub(crate) fn enter_stage(&mut self, key: TransactionKey, stage: Stage) {
-        let now = self.now;
+    pub(super) fn enter_stage(&mut self, key: TransactionKey, stage: Stage) {
+        let now = self.context.now;
         if let Some(transaction) = self.transactions.get_mut(&key) {
             transaction.stage = stage;
             transaction.stage_began = now;
@@ -50,15 +51,15 @@ impl TwoPhase {
     }
 
     /// Sends the home group the call of the current stage.
-    pub(crate) fn call_home(&mut self, key: TransactionKey) {
-        let deadline = self.call_deadline();
+    pub(super) fn call_home(&mut self, key: TransactionKey) {
+        let deadline = self.context.call_deadline();
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let Some(operation) = transaction.home_operation() else { return };
-        let call = self.outbox.call(transaction.plan.home, operation, deadline, PendingCall::Home(key));
+        let call = self.context.outbox.call(transaction.plan.home, operation, deadline, PendingCall::Home(key));
         transaction.home_wait = Wait::Answer(call);
     }
 
-    pub(crate) fn on_home_response(&mut self, key: TransactionKey, result: GroupResponse) {
+    pub(super) fn on_home_response(&mut self, key: TransactionKey, result: GroupResponse) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.home_wait = Wait::Nothing;
         match result {
@@ -75,7 +76,7 @@ impl TwoPhase {
     /// Repeats the call after a pause, until the home group answers or the coordinator abandons the transaction.
     fn call_home_again(&mut self, key: TransactionKey) {
         if let Some(transaction) = self.transactions.get_mut(&key) {
-            transaction.home_wait = self.timers.retry_at(self.now + self.options.pause, Timer::Home(key));
+            transaction.home_wait = self.context.retry_later(Timer::Home(key));
         }
     }
 
@@ -109,7 +110,7 @@ impl TwoPhase {
     }
 
     /// Handles the home group's decision, or its answer that the transaction is too old to be decided.
-    pub(crate) fn on_decision(&mut self, key: TransactionKey, decision: Decision, receipt: Receipt) {
+    pub(super) fn on_decision(&mut self, key: TransactionKey, decision: Decision, receipt: Receipt) {
         self.stop_voting(key);
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         if transaction.evidence == Some(Evidence::NoVote) {
@@ -121,7 +122,7 @@ impl TwoPhase {
         }
 
         // A decision that a lookup or an early vote has revealed took no round of its own.
-        let took = self.now.since(transaction.stage_began);
+        let took = self.context.now.since(transaction.stage_began);
         let was_requested = matches!(transaction.stage, Stage::Deciding | Stage::Aborting { .. });
         if was_requested {
             transaction.rounds += 1;
@@ -148,7 +149,7 @@ impl TwoPhase {
         }
 
         if was_requested {
-            self.outbox.observe(Observation::Passed { phase: Phase::Decide, took });
+            self.context.outbox.observe(Observation::Passed { phase: Phase::Decide, took });
         }
         self.enter_stage(key, Stage::Resolving);
         self.remove_if_resolved(key);

@@ -3,36 +3,37 @@
 //! Debug builds check all of them after every step. Release builds check those whose cost does not grow with the work
 //! in flight.
 
-use crate::contract::{CallId, Effect, RequestId};
-use crate::core::{Subject, TwoPhase};
+use super::TwoPhase;
+use super::resolve::ResolveQueue;
+use crate::context::Subject;
+use crate::contract::{BrokenInvariant, CallId, Effect, RequestId, TransactionKey, ensure};
 use crate::outbox::PendingCall;
 use crate::reads::ReadPart;
-use crate::resolve::ResolveQueue;
-use crate::timers::{Timer, TransactionKey, Wait};
+use crate::timers::{Timer, Wait};
 use crate::transaction::{Evidence, Outcome, Stage, Transaction};
 use fulcrum_types::{RequestError, Verdict};
 use std::collections::BTreeSet;
 
 /// Stops the coordinator if a step has broken an invariant. The effects of that step never run.
-pub(crate) fn enforce(core: &TwoPhase) {
+pub(super) fn enforce(core: &TwoPhase) {
     panic_if_broken(if cfg!(debug_assertions) { check(core) } else { counts_match(core) });
 }
 
 /// The same for the decision of one transaction, after a group's response has changed it.
-pub(crate) fn enforce_for(core: &TwoPhase, key: TransactionKey) {
+pub(super) fn enforce_for(core: &TwoPhase, key: TransactionKey) {
     if let Some(transaction) = core.transactions.get(&key) {
         panic_if_broken(decisions_are_proved(transaction));
     }
 }
 
-fn panic_if_broken(result: Result<(), String>) {
+fn panic_if_broken(result: Result<(), BrokenInvariant>) {
     if let Err(broken) = result {
         panic!("coordinator invariant violated: {broken}");
     }
 }
 
 /// Checks all invariants.
-pub(crate) fn check(core: &TwoPhase) -> Result<(), String> {
+pub(super) fn check(core: &TwoPhase) -> Result<(), BrokenInvariant> {
     counts_match(core)?;
     every_request_has_one_owner(core)?;
     every_call_is_waited_for(core)?;
@@ -43,24 +44,23 @@ pub(crate) fn check(core: &TwoPhase) -> Result<(), String> {
 }
 
 /// Checks by their numbers that each read and lookup has a request, and each request and transaction a timer.
-fn counts_match(core: &TwoPhase) -> Result<(), String> {
-    let requests = core.requests.len();
+fn counts_match(core: &TwoPhase) -> Result<(), BrokenInvariant> {
+    let requests = core.context.requests.len();
     let readers = core.reads.len() + core.look_ups.len();
-    if readers > requests {
-        return Err(format!("{readers} reads and lookups for {requests} requests"));
-    }
+    ensure!(readers <= requests, "{readers} reads and lookups for {requests} requests");
 
     let transactions = core.transactions.len();
-    let timers = core.timers.count();
-    if timers < requests.max(transactions) {
-        return Err(format!("{timers} timers for {requests} requests and {transactions} transactions"));
-    }
+    let timers = core.context.timers.count();
+    ensure!(
+        timers >= requests.max(transactions),
+        "{timers} timers for {requests} requests and {transactions} transactions"
+    );
     Ok(())
 }
 
 /// Checks that each open request has a deadline, and belongs to exactly one transaction, read or lookup.
-fn every_request_has_one_owner(core: &TwoPhase) -> Result<(), String> {
-    for (request, open) in &core.requests {
+fn every_request_has_one_owner(core: &TwoPhase) -> Result<(), BrokenInvariant> {
+    for (request, open) in &core.context.requests {
         let belongs = match open.subject {
             Subject::Transaction(key) => {
                 core.transactions.get(&key).is_some_and(|transaction| transaction.callers.contains(request))
@@ -68,28 +68,20 @@ fn every_request_has_one_owner(core: &TwoPhase) -> Result<(), String> {
             Subject::Read => core.reads.contains_key(request),
             Subject::LookUp => core.look_ups.contains_key(request),
         };
-        if !belongs {
-            return Err(format!("{request:?} belongs to no transaction, read or lookup"));
-        }
-        if !core.timers.has(open.deadline, Timer::Deadline(*request)) {
-            return Err(format!("{request:?} has no deadline"));
-        }
+        ensure!(belongs, "{request:?} belongs to no transaction, read or lookup");
+        ensure!(core.context.timers.has(open.deadline, Timer::Deadline(*request)), "{request:?} has no deadline");
     }
 
     // Each request has an owner, so equal numbers show that no owner has a request that is closed.
     let callers: usize = core.transactions.values().map(|transaction| transaction.callers.len()).sum();
     let owners = callers + core.reads.len() + core.look_ups.len();
-    if owners != core.requests.len() {
-        return Err(format!("{owners} owners for {} requests", core.requests.len()));
-    }
+    ensure!(owners == core.context.requests.len(), "{owners} owners for {} requests", core.context.requests.len());
     Ok(())
 }
 
-fn every_call_is_waited_for(core: &TwoPhase) -> Result<(), String> {
-    for (call, pending) in core.outbox.pending_calls() {
-        if !is_waited_for(core, *call, pending) {
-            return Err(format!("no owner for the response of {call:?}: {pending:?}"));
-        }
+fn every_call_is_waited_for(core: &TwoPhase) -> Result<(), BrokenInvariant> {
+    for (call, pending) in core.context.outbox.pending_calls() {
+        ensure!(is_waited_for(core, *call, pending), "no owner for the response of {call:?}: {pending:?}");
     }
     Ok(())
 }
@@ -115,7 +107,7 @@ fn is_waited_for(core: &TwoPhase, call: CallId, pending: &PendingCall) -> bool {
 /// Returns what the owner of a timer waits for, or `None` if the timer has no owner.
 fn wait_of(core: &TwoPhase, timer: Timer) -> Option<Wait> {
     Some(match timer {
-        Timer::Deadline(request) => Wait::Until(core.deadline_of(request)?),
+        Timer::Deadline(request) => Wait::Until(core.context.deadline_of(request)?),
         Timer::Votes(key) => Wait::Until(core.transactions.get(&key)?.votes_until),
         Timer::Vote(key, part) => core.transactions.get(&key)?.votes.get(part)?.wait,
         Timer::Home(key) => core.transactions.get(&key)?.home_wait,
@@ -130,39 +122,39 @@ fn read_part(core: &TwoPhase, request: RequestId, part: usize) -> Option<&ReadPa
     core.reads.get(&request)?.parts.get(part)
 }
 
-fn every_timer_is_waited_for(core: &TwoPhase) -> Result<(), String> {
-    for (at, timer) in core.timers.iter() {
-        if wait_of(core, timer) != Some(Wait::Until(at)) {
-            return Err(format!("no owner for {timer:?} at {at}"));
-        }
+fn every_timer_is_waited_for(core: &TwoPhase) -> Result<(), BrokenInvariant> {
+    for (at, timer) in core.context.timers.iter() {
+        ensure!(wait_of(core, timer) == Some(Wait::Until(at)), "no owner for {timer:?} at {at}");
     }
     Ok(())
 }
 
 /// Checks that everything in flight has a pending call or timer, so that nothing can get stuck.
-fn nothing_is_stuck(core: &TwoPhase) -> Result<(), String> {
+fn nothing_is_stuck(core: &TwoPhase) -> Result<(), BrokenInvariant> {
     for (key, transaction) in &core.transactions {
         let id = transaction.plan.id;
-        if !can_advance(core, *key, transaction) {
-            return Err(format!("{id} is stuck in {:?}: no timer or call advances it", transaction.stage));
-        }
-        if transaction.callers.is_empty() && transaction.abandon_at.is_none() {
-            return Err(format!("{id} has no clients and no timer that removes it"));
-        }
+        ensure!(
+            can_advance(core, *key, transaction),
+            "{id} is stuck in {:?}: no timer or call advances it",
+            transaction.stage
+        );
+        let will_end = !transaction.callers.is_empty() || transaction.abandon_at.is_some();
+        ensure!(will_end, "{id} has no clients and no timer that removes it");
     }
 
     // An unfinished part of a read waits for its group, for a retry, or for the lookup of an intent.
     for (request, read) in &core.reads {
-        if read.parts.iter().any(|part| !part.is_done && part.wait == Wait::Nothing && part.intent_calls.is_empty()) {
-            return Err(format!("{request:?} is stuck: one of its parts has neither a timer nor a call"));
-        }
+        let advances = |part: &ReadPart| part.is_done || part.wait != Wait::Nothing || !part.intent_calls.is_empty();
+        ensure!(
+            read.parts.iter().all(advances),
+            "{request:?} is stuck: one of its parts has neither a timer nor a call"
+        );
     }
 
     // So does each group that a lookup has asked.
     for (request, look_up) in &core.look_ups {
-        if look_up.candidates.iter().any(|candidate| candidate.response.is_none() && candidate.wait == Wait::Nothing) {
-            return Err(format!("{request:?} is stuck: one of its groups has neither a timer nor a call"));
-        }
+        let advances = look_up.candidates.iter().all(|group| group.response.is_some() || group.wait != Wait::Nothing);
+        ensure!(advances, "{request:?} is stuck: one of its groups has neither a timer nor a call");
     }
     Ok(())
 }
@@ -171,7 +163,7 @@ fn nothing_is_stuck(core: &TwoPhase) -> Result<(), String> {
 fn can_advance(core: &TwoPhase, key: TransactionKey, transaction: &Transaction) -> bool {
     let stage_advances = match transaction.stage {
         Stage::Preparing | Stage::Deciding => {
-            core.timers.has(transaction.votes_until, Timer::Votes(key)) && awaits_missing_votes(transaction)
+            core.context.timers.has(transaction.votes_until, Timer::Votes(key)) && awaits_missing_votes(transaction)
         }
         Stage::Finding(_) | Stage::Aborting { .. } => transaction.home_wait != Wait::Nothing,
         Stage::Resolving => !transaction.unresolved.is_empty(),
@@ -189,17 +181,17 @@ fn awaits_missing_votes(transaction: &Transaction) -> bool {
 }
 
 /// Checks that a requested commit has all votes, that an abort has evidence, and that the outcome matches the evidence.
-fn decisions_are_proved(transaction: &Transaction) -> Result<(), String> {
+fn decisions_are_proved(transaction: &Transaction) -> Result<(), BrokenInvariant> {
     let id = transaction.plan.id;
 
     // What the coordinator has sent must be justified.
-    if transaction.stage == Stage::Deciding && !transaction.has_all_votes() {
-        return Err(format!("{id} requests the commit without the votes of all other participants"));
-    }
+    let has_votes = transaction.stage != Stage::Deciding || transaction.has_all_votes();
+    ensure!(has_votes, "{id} requests the commit without the votes of all other participants");
     let abort_is_sent = matches!(transaction.verdict, Some(Verdict::Abort { .. }));
-    if abort_is_sent && transaction.evidence.is_none() {
-        return Err(format!("{id}: participants received an abort without evidence for it"));
-    }
+    ensure!(
+        !abort_is_sent || transaction.evidence.is_some(),
+        "{id}: participants received an abort without evidence for it"
+    );
 
     // So must the outcome that it reports. An abort needs a no vote, or the record of the home group.
     let matches_evidence = match &transaction.outcome {
@@ -212,25 +204,18 @@ fn decisions_are_proved(transaction: &Transaction) -> Result<(), String> {
         }
         Some(Outcome::Rejected(_)) => transaction.evidence.is_some(),
     };
-    if matches_evidence {
-        Ok(())
-    } else {
-        Err(format!(
-            "{id}: outcome {:?} in stage {:?} does not match the evidence {:?}",
-            transaction.outcome, transaction.stage, transaction.evidence
-        ))
-    }
+    let Transaction { outcome, stage, evidence, .. } = transaction;
+    ensure!(matches_evidence, "{id}: outcome {outcome:?} in stage {stage:?} does not match the evidence {evidence:?}");
+    Ok(())
 }
 
 /// Checks that this step answers each request at most once, and closes it.
-fn no_request_is_answered_twice(core: &TwoPhase) -> Result<(), String> {
+fn no_request_is_answered_twice(core: &TwoPhase) -> Result<(), BrokenInvariant> {
     let mut answered = BTreeSet::new();
-    for effect in core.outbox.effects() {
+    for effect in core.context.outbox.effects() {
         let Effect::Reply { request, .. } = effect else { continue };
         let is_first_reply = answered.insert(*request);
-        if !is_first_reply || core.requests.contains_key(request) {
-            return Err(format!("{request:?} is answered twice"));
-        }
+        ensure!(is_first_reply && !core.context.requests.contains_key(request), "{request:?} is answered twice");
     }
     Ok(())
 }

@@ -14,17 +14,19 @@
 //! A one-group transaction has no second phase: the group's vote is the decision. The *callers* of a transaction are
 //! the client requests that wait for it. There can be several, because clients retry.
 
-use crate::contract::{Ending, Observation, Phase, Plan, PlannedPart, RequestId};
-use crate::core::{GroupResponse, Subject, TwoPhase, is_final, record_retry_reason, unexpected_response};
+use super::TwoPhase;
+use crate::context::Subject;
+use crate::contract::{Ending, Observation, Phase, Plan, PlannedPart, RequestId, TransactionKey};
 use crate::outbox::PendingCall;
 use crate::reads::{FailedCondition, MultiGroupRead};
-use crate::timers::{Timer, TransactionKey, Wait};
+use crate::responses::{GroupResponse, is_final, record_retry_reason, unexpected_response};
+use crate::timers::{Timer, Wait};
 use crate::transaction::{Evidence, LookUpCause, Outcome, Stage, Transaction, abort_response};
 use fulcrum_types::{AbortCause, Mono, Receipt, RequestError, TransactionAnswer, Verdict, Version, Vote};
 
 impl TwoPhase {
     /// Starts a transaction. If the same attempt is already in flight, the request joins it.
-    pub(crate) fn begin_commit(&mut self, request: RequestId, plan: Plan, deadline: Mono) {
+    pub(super) fn begin_commit(&mut self, request: RequestId, plan: Plan, deadline: Mono) {
         let key = plan.key();
         let votes_until = self.votes_until(&plan, deadline);
         if self.transactions.contains_key(&key) {
@@ -33,11 +35,11 @@ impl TwoPhase {
         }
 
         let parts = plan.parts.len();
-        let mut transaction = Transaction::new(plan, self.now, votes_until);
+        let mut transaction = Transaction::new(plan, self.context.now, votes_until);
         transaction.callers.insert(request);
         let home = transaction.home_part();
         self.transactions.insert(key, transaction);
-        self.timers.set(votes_until, Timer::Votes(key));
+        self.context.timers.set(votes_until, Timer::Votes(key));
 
         // The home group is asked only after all others have voted yes.
         for part in (0..parts).filter(|part| home != Some(*part)) {
@@ -50,12 +52,12 @@ impl TwoPhase {
     /// transaction holds no locks, so only the client's deadline limits it.
     fn votes_until(&self, plan: &Plan, deadline: Mono) -> Mono {
         // Reserve time for the decision, but leave at least half of the time for the votes.
-        let half = self.now + deadline.since(self.now) / 2;
-        let until = half.max(deadline - self.options.decide_reserve);
+        let half = self.context.now + deadline.since(self.context.now) / 2;
+        let until = half.max(deadline - self.context.options.decide_reserve);
         if plan.parts.len() == 1 {
             return until;
         }
-        until.min(self.now + self.options.prepare_max)
+        until.min(self.context.now + self.context.options.prepare_max)
     }
 
     /// Adds a repeated request to the callers of a transaction in flight.
@@ -63,20 +65,20 @@ impl TwoPhase {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.callers.insert(request);
         if let Some(at) = transaction.abandon_at.take() {
-            self.timers.clear(at, Timer::Abandon(key));
+            self.context.timers.clear(at, Timer::Abandon(key));
         }
 
         // A later deadline extends the time for the votes.
         if transaction.collects_votes() {
-            let longest = transaction.began + self.options.prepare_max;
-            let mut until = deadline - self.options.decide_reserve;
+            let longest = transaction.began + self.context.options.prepare_max;
+            let mut until = deadline - self.context.options.decide_reserve;
             if !transaction.is_of_one_group() {
                 until = until.min(longest);
             }
             if until > transaction.votes_until {
-                self.timers.clear(transaction.votes_until, Timer::Votes(key));
+                self.context.timers.clear(transaction.votes_until, Timer::Votes(key));
                 transaction.votes_until = until;
-                self.timers.set(until, Timer::Votes(key));
+                self.context.timers.set(until, Timer::Votes(key));
             }
         }
 
@@ -84,25 +86,25 @@ impl TwoPhase {
     }
 
     /// Asks one participant to prepare its part.
-    pub(crate) fn request_vote(&mut self, key: TransactionKey, part: usize) {
+    pub(super) fn request_vote(&mut self, key: TransactionKey, part: usize) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let Some((to, operation)) = transaction.vote_operation(part) else { return };
         let deadline = transaction.votes_until;
-        let call = self.outbox.call(to, operation, deadline, PendingCall::Vote(key, part));
+        let call = self.context.outbox.call(to, operation, deadline, PendingCall::Vote(key, part));
         transaction.votes[part].wait = Wait::Answer(call);
     }
 
     /// Cancels the calls and timers for votes, and frees the reads, conditions and writes of the plan.
-    pub(crate) fn stop_voting(&mut self, key: TransactionKey) {
+    pub(super) fn stop_voting(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
-        self.timers.clear(transaction.votes_until, Timer::Votes(key));
+        self.context.timers.clear(transaction.votes_until, Timer::Votes(key));
         transaction.drop_parts();
         for (part, vote_state) in transaction.votes.iter_mut().enumerate() {
-            vote_state.wait.cancel(Timer::Vote(key, part), &mut self.timers, &mut self.outbox);
+            self.context.cancel(&mut vote_state.wait, Timer::Vote(key, part));
         }
     }
 
-    pub(crate) fn on_vote_response(&mut self, key: TransactionKey, part: usize, result: GroupResponse) {
+    pub(super) fn on_vote_response(&mut self, key: TransactionKey, part: usize, result: GroupResponse) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.votes[part].wait = Wait::Nothing;
         match result {
@@ -142,8 +144,8 @@ impl TwoPhase {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.votes[part].yes = Some(version);
         if transaction.has_all_votes() {
-            let took = self.now.since(transaction.began);
-            self.outbox.observe(Observation::Passed { phase: Phase::Prepare, took });
+            let took = self.context.now.since(transaction.began);
+            self.context.outbox.observe(Observation::Passed { phase: Phase::Prepare, took });
             self.request_commit(key);
         }
     }
@@ -194,15 +196,15 @@ impl TwoPhase {
         let reply = abort_response(key.id, cause, receipt);
         let participants = transaction.plan.parts.len();
         let failed = FailedCondition { reply, participants };
-        let read = MultiGroupRead::of_failed_condition(key.id, failed, reads, transaction.began, self.now);
+        let read = MultiGroupRead::of_failed_condition(key.id, failed, reads, transaction.began, self.context.now);
 
         // The validation, not this transaction, emits `Observation::Ended`.
         transaction.is_end_reported = true;
         for request in std::mem::take(&mut transaction.callers) {
-            if let Some(open) = self.requests.get_mut(&request) {
+            if let Some(open) = self.context.requests.get_mut(&request) {
                 open.subject = Subject::Read;
             }
-            self.begin_read(request, read.clone());
+            self.reader().begin_read(request, read.clone());
         }
         self.on_last_caller_gone(key, Ending::Aborted(cause));
     }
@@ -252,12 +254,12 @@ impl TwoPhase {
         if has_waited {
             self.request_vote(key, part);
         } else {
-            vote_state.wait = self.timers.retry_at(self.now + self.options.pause, Timer::Vote(key, part));
+            vote_state.wait = self.context.retry_later(Timer::Vote(key, part));
         }
     }
 
     /// Asks the home group for an abort, because the time for the votes is over.
-    pub(crate) fn on_vote_timeout(&mut self, key: TransactionKey) {
+    pub(super) fn on_vote_timeout(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get(&key) else { return };
         if !transaction.collects_votes() {
             return;
@@ -267,7 +269,7 @@ impl TwoPhase {
     }
 
     /// Ends a transaction with an error. No participant needs to be notified.
-    pub(crate) fn end_with_error(&mut self, key: TransactionKey, error: RequestError) {
+    pub(super) fn end_with_error(&mut self, key: TransactionKey, error: RequestError) {
         if let Some(transaction) = self.transactions.get_mut(&key) {
             transaction.outcome = Some(Outcome::Rejected(error));
             self.answer_callers(key);
@@ -277,7 +279,7 @@ impl TwoPhase {
 
     /// Sends the outcome to all waiting client requests. Does nothing while the outcome or a required receipt is
     /// missing.
-    pub(crate) fn answer_callers(&mut self, key: TransactionKey) {
+    pub(super) fn answer_callers(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let Some(result) = transaction.response() else { return };
         let how = match &transaction.outcome {
@@ -291,25 +293,25 @@ impl TwoPhase {
             return;
         }
         for request in callers {
-            self.reply(request, result.clone());
+            self.context.reply(request, result.clone());
         }
         self.on_last_caller_gone(key, how);
     }
 
     /// Answers a caller after its deadline passed without a known outcome.
-    pub(crate) fn on_caller_deadline(&mut self, key: TransactionKey, request: RequestId) {
+    pub(super) fn on_caller_deadline(&mut self, key: TransactionKey, request: RequestId) {
         let mut reason = "the deadline passed before the home group confirmed the outcome".to_owned();
         if let Some(error) = self.transactions.get(&key).and_then(|transaction| transaction.home_error.as_ref()) {
             reason = format!("{reason}; last error: {}", error.why());
         }
-        self.reply(request, Err(RequestError::Unknown { reason }));
+        self.context.reply(request, Err(RequestError::Unknown { reason }));
         self.remove_caller(key, request, Ending::Unknown);
     }
 
     /// Handles a caller that stopped waiting. When no caller is left, the coordinator aborts the transaction, unless it
     /// already asked the home group to commit. In both cases, it keeps tracking the transaction for at most
     /// [`Options::linger`](crate::Options::linger).
-    pub(crate) fn remove_caller(&mut self, key: TransactionKey, request: RequestId, how: Ending) {
+    pub(super) fn remove_caller(&mut self, key: TransactionKey, request: RequestId, how: Ending) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.callers.remove(&request);
         if !transaction.callers.is_empty() {
@@ -331,11 +333,11 @@ impl TwoPhase {
 
     /// Limits how long the coordinator keeps a transaction without callers, and reports its end once.
     fn on_last_caller_gone(&mut self, key: TransactionKey, how: Ending) {
-        let abandon_at = self.now + self.options.linger;
+        let abandon_at = self.context.now + self.context.options.linger;
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         if transaction.abandon_at.is_none() {
             transaction.abandon_at = Some(abandon_at);
-            self.timers.set(abandon_at, Timer::Abandon(key));
+            self.context.timers.set(abandon_at, Timer::Abandon(key));
         }
 
         if transaction.is_end_reported {
@@ -347,8 +349,8 @@ impl TwoPhase {
             how,
             participants: transaction.plan.parts.len(),
             rounds: transaction.rounds,
-            took: self.now.since(transaction.began),
+            took: self.context.now.since(transaction.began),
         };
-        self.outbox.observe(ended);
+        self.context.outbox.observe(ended);
     }
 }
