@@ -35,10 +35,11 @@ use super::pace::Pace;
 use super::snapshot::{Incoming, Outgoing};
 use crate::contract::{Contact, Effect};
 use crate::ordered::timers::RENEWAL_HEARTBEATS;
-use campaign::Campaign;
+use campaign::{Campaign, Campaigner};
 use fulcrum_types::{Epoch, GroupConfiguration, Index, Mono, NodeId};
 use promises::Promises;
 use read_lease::ReadLease;
+use reports::PeerReports;
 use staleness::Staleness;
 
 /// State as a backup or learner. Most of it is valid only in the current epoch.
@@ -83,6 +84,21 @@ impl Backup {
 
     pub(super) fn leader(&self) -> Option<NodeId> {
         self.leader
+    }
+
+    pub(super) fn reports(&self) -> &PeerReports {
+        &self.campaign.reports
+    }
+
+    pub(super) fn campaigner(&mut self) -> Campaigner<'_> {
+        let Self { campaign, promises, matched, leader_commit, .. } = self;
+        Campaigner { campaign, promises, matched: *matched, leader_commit: *leader_commit }
+    }
+
+    /// Ends any campaign, because the primary is alive.
+    fn end_campaign(&mut self, local: &mut LocalState) {
+        self.campaign.reset();
+        local.cancel_forced_start();
     }
 
     /// Resets all per-epoch state. Promises not to take over stay in force.

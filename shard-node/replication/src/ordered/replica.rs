@@ -84,7 +84,7 @@ impl OrderedReplica {
             // The metadata store.
             (Input::Configuration { configuration }, _) => self.on_store_response(now, configuration, effects),
             (Input::CasOutcome { attempt, outcome }, _) => self.on_cas_outcome(now, attempt, outcome, effects),
-            (Input::LeaseGone { node }, _) => self.backup.note_gone(local, node),
+            (Input::LeaseGone { node }, _) => self.backup.campaigner().note_gone(local, node),
 
             // Operators.
             (Input::Alter { min_in_sync, mode_change, wait_after_restart }, _) => {
@@ -127,8 +127,8 @@ impl OrderedReplica {
         self.campaign(now, effects);
 
         if !self.is_primary() {
-            self.backup.repeat_refused_pre_vote(&self.local, now, effects);
-            self.backup.report_without_primary(&mut self.local, now, effects);
+            self.backup.campaigner().repeat_refused_pre_vote(&self.local, now, effects);
+            self.backup.campaigner().report_without_primary(&mut self.local, now, effects);
         }
     }
 

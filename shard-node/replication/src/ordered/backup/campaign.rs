@@ -8,15 +8,15 @@
 //! the sender's log: its last entry and its commit index. A candidate probes its peers to learn whether it should lead.
 //! Every replica without a primary also probes them once per `grace`, so that the group notices lost data.
 
-use super::Backup;
 use super::in_sync::Failover;
+use super::promises::Promises;
 use super::reports::PeerReports;
 use super::votes::Election;
 use crate::contract::{Effect, Header};
 use crate::ordered::body::{Body, LogExtent};
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;
-use fulcrum_types::{BootId, Epoch, LogPosition, Mono, NodeId, Now};
+use fulcrum_types::{BootId, Epoch, Index, LogPosition, Mono, NodeId, Now};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// State of an election campaign.
@@ -128,7 +128,17 @@ fn rank_in_new_group(local: &LocalState) -> usize {
     (own + size - first) % size
 }
 
-impl Backup {
+/// Campaigns, and answers the probes of other candidates. It cannot change what the backup knows of the primary's log.
+pub(crate) struct Campaigner<'a> {
+    pub(super) campaign: &'a mut Campaign,
+    pub(super) promises: &'a mut Promises,
+    /// See [`super::Backup::matched`].
+    pub(super) matched: Index,
+    /// See [`super::Backup::leader_commit`].
+    pub(super) leader_commit: Index,
+}
+
+impl Campaigner<'_> {
     /// Why this replica should campaign now. None if it has no reason, or must not campaign.
     pub(crate) fn campaign_reason(&self, local: &LocalState, now: Mono) -> Option<CampaignReason> {
         let configuration = local.configuration();
@@ -158,12 +168,6 @@ impl Backup {
             return needs_new_epoch.then_some(CampaignReason::Restarted);
         }
         Some(if self.campaign.is_planned() { CampaignReason::Planned } else { CampaignReason::PrimarySilent })
-    }
-
-    /// Ends any campaign, because the primary is alive.
-    pub(super) fn end_campaign(&mut self, local: &mut LocalState) {
-        self.campaign.reset();
-        local.cancel_forced_start();
     }
 
     /// Prepares a forced start, unless this replica needs none or still trusts a primary.
@@ -208,10 +212,6 @@ impl Backup {
 
     // ---- reports while there is no primary ----
 
-    pub(crate) fn reports(&self) -> &PeerReports {
-        &self.campaign.reports
-    }
-
     pub(crate) fn note_report(&mut self, now: Mono, from: NodeId, header: Header, extent: LogExtent) {
         self.campaign.reports.insert(now, from, header, extent);
     }
@@ -242,7 +242,7 @@ impl Backup {
     /// Reports the extent of this log to all peers, and asks for theirs.
     pub(super) fn exchange_extents(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
         // The reports so far may show that too many disks have reverted, and that this log is the best one left.
-        if self.reports().starter_after_reversion(local) == Some(local.me().node) {
+        if self.campaign.reports.starter_after_reversion(local) == Some(local.me().node) {
             self.force_start(local, now.mono, effects);
         }
 

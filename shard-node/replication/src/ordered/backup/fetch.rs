@@ -58,7 +58,7 @@ impl Backup {
     ) -> CampaignProgress {
         // Accept entries only from a voter of this election, and only if they continue this log.
         let continues_log = is_well_formed(header, previous, entries) && local.log().holds(previous);
-        if !continues_log || !self.has_vote_of(from, header) {
+        if !continues_log || !self.campaign.has_vote_of(from, header) {
             return CampaignProgress::Unchanged;
         }
 

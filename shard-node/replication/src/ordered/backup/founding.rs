@@ -3,15 +3,14 @@
 //! The candidate probes the other replicas, and founds the group with those that answer. A group that began with one
 //! member would depend on that node, and a node that its peers cannot reach could take groups that it cannot serve.
 
-use super::Backup;
-use super::campaign::{ProbeRound, rank};
+use super::campaign::{Campaigner, ProbeRound, rank};
 use super::in_sync::CampaignStep;
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::timers::{SUSPECT_CLOCK_GRACES, TURN_RETRIES};
 use fulcrum_types::{Member, Mono, NodeId, Now};
 
-impl Backup {
+impl Campaigner<'_> {
     /// A candidate waits for its turn, probes the other replicas, and proposes itself if enough of them answer.
     pub(super) fn next_step_of_founding(&self, local: &LocalState, now: Now) -> CampaignStep {
         if now.mono < self.turn_in_new_group(local, now) {
@@ -65,7 +64,7 @@ impl Backup {
     pub(super) fn founders(&self, local: &LocalState) -> Vec<Member> {
         let founder = |node: NodeId| {
             if self.campaign.failover.was_reached(node)
-                && let Some(member) = self.reports().member(node)
+                && let Some(member) = self.campaign.reports.member(node)
             {
                 return Some(member);
             }

@@ -7,8 +7,7 @@
 //!
 //! `raft` and `paxos` use this election only to [found](super::founding) a group and for a forced start.
 
-use super::Backup;
-use super::campaign::{CampaignReason, ProbeRound, rank};
+use super::campaign::{CampaignReason, Campaigner, ProbeRound, rank};
 use super::reverted::compare_extent;
 use crate::contract::{Effect, Header};
 use crate::ordered::body::LogExtent;
@@ -75,7 +74,7 @@ pub(super) enum CampaignStep {
     Defer { reached: Option<BTreeSet<NodeId>>, deferrals: u32 },
 }
 
-impl Backup {
+impl Campaigner<'_> {
     /// Takes the next step of a campaign that a compare-and-swap decides.
     pub(crate) fn campaign_by_compare_and_swap(
         &mut self,
@@ -223,10 +222,9 @@ impl Backup {
     /// confirmed since the restart. The missing entries may have been acknowledged, so the replica must not campaign.
     fn may_lack_acknowledged(&self, local: &LocalState, probe: &ProbeRound) -> bool {
         let own = log_order(local.log().last());
-        let is_behind = probe
-            .answers
-            .iter()
-            .any(|(node, answer)| log_order(answer.extent.last) > own && self.reports().is_intact_member(local, *node));
+        let is_behind = probe.answers.iter().any(|(node, answer)| {
+            log_order(answer.extent.last) > own && self.campaign.reports.is_intact_member(local, *node)
+        });
         is_behind && !local.is_log_confirmed()
     }
 
@@ -287,10 +285,11 @@ impl Backup {
         members.retain(|member| is_me(member) || self.campaign.failover.was_reached(member.node));
 
         // A member with an unconfirmed log could not take over without this replica.
-        let confirmed = members.iter().filter(|member| is_me(member) || self.reports().is_log_confirmed(member.node));
+        let confirmed =
+            members.iter().filter(|member| is_me(member) || self.campaign.reports.is_log_confirmed(member.node));
         if confirmed.count() < local.in_sync_floor() {
             members = current.in_sync.clone();
-            members.retain(|member| !self.reports().lost_its_data(local, *member));
+            members.retain(|member| !self.campaign.reports.lost_its_data(local, *member));
         }
         members
     }
@@ -345,7 +344,7 @@ impl Backup {
         let current = local.configuration();
         let is_gone = self.is_primary_gone(local);
         let has_lost_data =
-            current.listed_primary().is_some_and(|primary| self.reports().lost_its_data(local, primary));
+            current.listed_primary().is_some_and(|primary| self.campaign.reports.lost_its_data(local, primary));
         let is_disconnected = self.promises.disconnected_at().is_some();
 
         now < local.failover_backoff.pause_end() && !is_gone && !has_lost_data && !is_disconnected

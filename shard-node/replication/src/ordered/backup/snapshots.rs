@@ -93,7 +93,7 @@ impl Backup {
 
         // A voter may send only one snapshot, and only while this replica holds its vote. Other chunks of a voter get
         // no answer.
-        if transfer == FROM_VOTER && (is_obsolete || !self.has_vote_of(from, message.header)) {
+        if transfer == FROM_VOTER && (is_obsolete || !self.campaign.has_vote_of(from, message.header)) {
             return;
         }
 

@@ -5,9 +5,7 @@
 //! A *pre-vote* is a round of probes that asks the voters whether they would vote. It begins no epoch, so a voter that
 //! is cut off cannot depose a working primary. The voters take turns by their rank, instead of Raft's random timeouts.
 
-use super::Backup;
-use super::campaign::CampaignProgress;
-use super::campaign::rank;
+use super::campaign::{Campaign, CampaignProgress, Campaigner, rank};
 use crate::contract::{Effect, Header};
 use crate::ordered::body::Body;
 use crate::ordered::limits::majority_of;
@@ -51,7 +49,15 @@ impl Election {
     }
 }
 
-impl Backup {
+impl Campaign {
+    /// Whether this replica is a candidate, and the sender of this header has voted for it.
+    pub(super) fn has_vote_of(&self, node: NodeId, header: Header) -> bool {
+        let Some(election) = &self.election else { return false };
+        election.epoch == header.epoch && election.votes.iter().any(|vote| vote.voter.node == node)
+    }
+}
+
+impl Campaigner<'_> {
     // ---- the pre-vote ----
 
     /// Asks the other voters whether they would vote for this replica. Once a majority agrees, returns the newest epoch
@@ -195,12 +201,6 @@ impl Backup {
         election.votes.retain(|vote| vote.voter != voter);
         election.votes.push(Vote { voter, last });
         CampaignProgress::Advanced
-    }
-
-    /// Whether this replica is a candidate, and the sender of this header has voted for it.
-    pub(super) fn has_vote_of(&self, node: NodeId, header: Header) -> bool {
-        let Some(election) = &self.campaign.election else { return false };
-        election.epoch == header.epoch && election.votes.iter().any(|vote| vote.voter.node == node)
     }
 
     /// Whether a majority has voted for this replica in the current epoch. Its own vote and its log must be durable.

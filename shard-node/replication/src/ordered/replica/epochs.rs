@@ -204,7 +204,7 @@ impl OrderedReplica {
         if self.is_primary() {
             return;
         }
-        let Some(reason) = self.backup.campaign_reason(&self.local, now.mono) else { return };
+        let Some(reason) = self.backup.campaigner().campaign_reason(&self.local, now.mono) else { return };
 
         // Only a restarted primary keeps all members, and thus the holders of its read leases (rule "own grants").
         if reason != CampaignReason::Restarted && now.mono < self.local.earlier_grants_end() {
@@ -216,7 +216,7 @@ impl OrderedReplica {
         if has_voters {
             self.campaign_for_votes(now, effects);
         } else {
-            self.backup.campaign_by_compare_and_swap(&mut self.local, now, reason, effects);
+            self.backup.campaigner().campaign_by_compare_and_swap(&mut self.local, now, reason, effects);
         }
     }
 
@@ -239,7 +239,7 @@ impl OrderedReplica {
         // The claim must be durable before the first entry of the epoch exists.
         if local.has_claimed_epoch() && local.disk().is_hard_state_durable() {
             backup.stop_following();
-            let silent_predecessor = backup.silent_predecessor(local.epoch());
+            let silent_predecessor = backup.campaigner().silent_predecessor(local.epoch());
             self.primary = Some(Primary::lead(local, now, silent_predecessor, effects));
             self.blame_stalled_primary(now, effects);
         }
@@ -267,7 +267,9 @@ impl OrderedReplica {
 
     /// Begins a forced start. A primary does so only if missing members stop its group.
     pub(super) fn on_force_promotion(&mut self, now: Mono, effects: &mut Vec<Effect>) {
-        let Some(primary) = &self.primary else { return self.backup.force_start(&mut self.local, now, effects) };
+        let Some(primary) = &self.primary else {
+            return self.backup.campaigner().force_start(&mut self.local, now, effects);
+        };
         if primary.peers.missing_members(&self.local, now).is_empty() {
             return;
         }

@@ -138,7 +138,7 @@ impl OrderedReplica {
             }
             Body::TakeOver { last, given_up_at } => self.on_take_over(now, from, last, given_up_at, effects),
             Body::Vote { last } => {
-                let progress = self.backup.note_vote(&self.local, from, header, last);
+                let progress = self.backup.campaigner().note_vote(&self.local, from, header, last);
                 self.continue_election(now, progress, effects);
             }
             Body::Fetch { last, epoch_starts } => {
@@ -175,7 +175,7 @@ impl OrderedReplica {
         given_up_at: Mono,
         effects: &mut Vec<Effect>,
     ) {
-        let progress = self.backup.accept_hand_over(&self.local, now, from, last, given_up_at);
+        let progress = self.backup.campaigner().accept_hand_over(&self.local, now, from, last, given_up_at);
         if progress == CampaignProgress::Advanced {
             self.campaign(now, effects);
         }
@@ -191,18 +191,18 @@ impl OrderedReplica {
 
     /// Answers the probe of a replica that knows no primary. A primary announces itself instead of supporting it.
     fn on_probe(&mut self, now: Now, from: NodeId, header: Header, extent: LogExtent, effects: &mut Vec<Effect>) {
-        self.backup.note_report(now.mono, from, header, extent);
+        self.backup.campaigner().note_report(now.mono, from, header, extent);
 
         if let Some(primary) = &mut self.primary {
             primary.replicator().announce_to(&self.local, now, from, effects);
             let eligible = false;
-            self.backup.reply_to_probe(&self.local, now, from, header, eligible, effects);
+            self.backup.campaigner().reply_to_probe(&self.local, now, from, header, eligible, effects);
         } else if self.local.is_voting() {
             self.answer_candidate(now, from, header, extent.last, effects);
         } else {
-            self.backup.answer_rival(&mut self.local, now, from, header, extent, effects);
+            self.backup.campaigner().answer_rival(&mut self.local, now, from, header, extent, effects);
         }
-        self.backup.probe_founder(&self.local, now, from, effects);
+        self.backup.campaigner().probe_founder(&self.local, now, from, effects);
     }
 
     /// Records the extent of a peer's log, and continues the campaign that has asked for it.
@@ -214,7 +214,7 @@ impl OrderedReplica {
         answer: ProbeAnswer,
         effects: &mut Vec<Effect>,
     ) {
-        self.backup.note_report(now.mono, from, header, answer.extent);
+        self.backup.campaigner().note_report(now.mono, from, header, answer.extent);
         self.local.note_answer(from, header, answer.extent);
 
         // The peer may be a new voter that does not have the newest configuration yet.
@@ -225,7 +225,7 @@ impl OrderedReplica {
             compare_extent(&mut self.local, from, header, answer.extent, effects);
         }
 
-        let progress = self.backup.note_probe_answer(&self.local, from, header, answer);
+        let progress = self.backup.campaigner().note_probe_answer(&self.local, from, header, answer);
         if progress == CampaignProgress::Advanced {
             self.campaign(now, effects);
         }

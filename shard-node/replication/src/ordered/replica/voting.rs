@@ -38,17 +38,17 @@ impl OrderedReplica {
         }
 
         // Begin an election, unless one is running.
-        if !self.backup.awaits_votes(now.mono) {
+        if !self.backup.campaigner().awaits_votes(now.mono) {
             // A hand-over needs no pre-vote, because the primary has asked for the election.
-            let newest_epoch = match self.backup.handed_over_at() {
+            let newest_epoch = match self.backup.campaigner().handed_over_at() {
                 Some(_) => Some(self.local.epoch()),
-                None => self.backup.pre_vote(&self.local, now, effects),
+                None => self.backup.campaigner().pre_vote(&self.local, now, effects),
             };
             let Some(newest_epoch) = newest_epoch else { return };
             self.begin_election(now, newest_epoch, effects);
         }
 
-        self.backup.request_votes(&self.local, now, effects);
+        self.backup.campaigner().request_votes(&self.local, now, effects);
         self.count_votes(now, effects);
     }
 
@@ -65,19 +65,19 @@ impl OrderedReplica {
         debug_assert!(self.local.is_member() && !self.local.is_frozen(), "a candidate must be able to vote");
 
         // A new epoch resets the campaign, so this comes first.
-        let given_up_at = self.backup.handed_over_at();
+        let given_up_at = self.backup.campaigner().handed_over_at();
         self.skip_forgotten_epochs(now, self.local.epoch(), self.local.log().last(), effects);
 
         let epoch = newest.max(self.local.epoch()).next();
         self.cast_vote(now, epoch, self.local.me().node, effects);
-        self.backup.become_candidate(&self.local, now.mono, given_up_at);
+        self.backup.campaigner().become_candidate(&self.local, now.mono, given_up_at);
     }
 
     /// Writes a configuration with this replica as primary if a majority of the voters has voted for it. In `paxos`,
     /// first fetches the entries that this replica lacks.
     pub(super) fn count_votes(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let Self { local, backup, primary: None, .. } = self else { return };
-        if !backup.has_won_votes(local) {
+        if !backup.campaigner().has_won_votes(local) {
             return;
         }
 
@@ -124,8 +124,8 @@ impl OrderedReplica {
         if eligible {
             self.skip_forgotten_epochs(now, header.epoch, last, effects);
         }
-        self.backup.reply_to_probe(&self.local, now, from, header, eligible, effects);
-        self.backup.note_candidate(&mut self.local, now, last, effects);
+        self.backup.campaigner().reply_to_probe(&self.local, now, from, header, eligible, effects);
+        self.backup.campaigner().note_candidate(&mut self.local, now, last, effects);
     }
 
     pub(super) fn on_request_vote(
