@@ -75,7 +75,7 @@
 //! | --- | --- | --- |
 //! | `replica` | [`OrderedReplica`] | the three types below; the dispatch of inputs; changes of epoch and role |
 //! | `local` | `LocalState` | what every role has: hard state, log, indexes, the view of the metadata store |
-//! | `primary` | `Primary` | the progress of the peers, proposals, lease, reads, changes of the members |
+//! | `primary` | `Primary` | the state of its jobs: peers, commits, proposals, lease, reads, hand-over |
 //! | `backup` | `Backup` | promises, staleness proofs, campaigns, loss certificates |
 //!
 //! Both roles borrow `LocalState`, and neither knows the other. The remaining modules are their building blocks.
@@ -88,7 +88,7 @@
 //! - A primary that reaches the metadata store but not its peers stays primary, unless another member takes over in
 //!   time.
 //! - A snapshot transfer starts over if its sender or its receiver restarts.
-//! - Not implemented: witnesses, chain replication, and reads at backups by lease.
+//! - Not implemented: witnesses and chain replication. Backups get read leases only in `sync`.
 
 mod backup;
 mod body;

@@ -98,7 +98,7 @@ impl Backup {
     /// Ends any campaign, because the primary is alive.
     fn end_campaign(&mut self, local: &mut LocalState) {
         self.campaign.reset();
-        local.cancel_forced_start();
+        local.claims.cancel_forced_start();
     }
 
     /// Resets all per-epoch state. Promises not to take over stay in force.
@@ -201,7 +201,7 @@ impl Backup {
 
     /// Returns the primary if this backup is idle.
     pub(super) fn idle_leader(&self, local: &LocalState) -> Option<NodeId> {
-        let has_caught_up = local.is_log_confirmed() && self.matched == local.commit();
+        let has_caught_up = local.restart.is_log_confirmed() && self.matched == local.commit();
         if has_caught_up && self.promises.is_binding() && self.supplied_snapshot.is_none() { self.leader } else { None }
     }
 

@@ -1,7 +1,7 @@
 //! The state that a replica has in every role: its identity, hard state, log and indexes.
 //!
-//! The roles read this state freely, but change it only through methods. Each method emits the disk write that belongs
-//! to its change, so memory and disk cannot drift apart.
+//! The roles read this state freely, but change its durable parts only through methods. Each method emits the disk
+//! write that belongs to its change, so memory and disk cannot drift apart.
 //!
 //! The *hard state* is what the disk holds besides the log, such as the epoch, the configuration and the vote. Writes
 //! complete later, so each message has an [`Envelope`] that names the write for which it must wait.
@@ -18,8 +18,6 @@ mod mode_change;
 mod placeholders;
 mod probation;
 mod restart;
-
-pub(super) use mode_change::ModeFencing;
 
 use super::body::Body;
 use super::failover_backoff::FailoverBackoff;
@@ -53,13 +51,14 @@ pub(crate) struct LocalState {
     commit: Index,
     applied: Index,
 
-    health: Health,
-    claims: EpochClaims,
-    metadata: MetadataView,
-    restart: Restart,
     /// See [`LocalState::earlier_grants_end`].
     granted_until: Mono,
 
+    // These parts exist only in memory.
+    pub(super) health: Health,
+    pub(super) claims: EpochClaims,
+    pub(super) metadata: MetadataView,
+    pub(super) restart: Restart,
     pub(super) rooms: Rooms,
     pub(super) probations: Probations,
     pub(super) wall_clocks: WallClocks,
@@ -70,14 +69,14 @@ pub(crate) struct LocalState {
 
 /// Whether this replica can do its work. See [`LocalState::is_healthy`].
 #[derive(Clone, Debug)]
-struct Health {
-    is_disk_healthy: bool,
+pub(super) struct Health {
+    pub(super) is_disk_healthy: bool,
     /// See [`crate::Input::StateDamaged`].
-    is_state_damaged: bool,
+    pub(super) is_state_damaged: bool,
     /// Last time that the applied index advanced, or that there was nothing to apply.
     last_apply: Mono,
     /// Whether this node is about to stop.
-    is_leaving: bool,
+    pub(super) is_leaving: bool,
 }
 
 /// Header of a message, and the write that must be durable before the message leaves.
@@ -130,7 +129,7 @@ impl LocalState {
             applied,
             health: Health { is_disk_healthy: true, is_state_damaged: false, last_apply: now.mono, is_leaving: false },
             claims: EpochClaims::default(),
-            metadata: MetadataView::default(),
+            metadata: MetadataView::new(options.retry_after),
             restart,
             granted_until: if may_have_granted { now.mono + options.lease } else { Mono::default() },
             rooms: Rooms::default(),
@@ -227,26 +226,6 @@ impl LocalState {
     pub(super) fn is_healthy(&self, now: Mono) -> bool {
         let is_stuck = self.applied < self.commit && now.since(self.health.last_apply) >= self.options.silent_after;
         self.health.is_disk_healthy && (!is_stuck || self.health.is_state_damaged)
-    }
-
-    pub(super) fn is_state_damaged(&self) -> bool {
-        self.health.is_state_damaged
-    }
-
-    pub(super) fn note_damaged_state(&mut self) {
-        self.health.is_state_damaged = true;
-    }
-
-    pub(super) fn set_disk_healthy(&mut self, is_healthy: bool) {
-        self.health.is_disk_healthy = is_healthy;
-    }
-
-    pub(super) fn is_leaving(&self) -> bool {
-        self.health.is_leaving
-    }
-
-    pub(super) fn begin_leaving(&mut self) {
-        self.health.is_leaving = true;
     }
 
     // ---- the log and its indexes ----

@@ -190,7 +190,7 @@ impl Primary {
         if !self.peers.missing_members(local, now.mono).is_empty() {
             self.next_read = now.mono + local.options().grace;
         }
-        local.read_configuration(now, effects);
+        local.metadata.read_configuration(now, effects);
     }
 
     /// Whether no majority of the voters has answered this primary for `grace`.

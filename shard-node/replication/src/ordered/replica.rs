@@ -78,7 +78,7 @@ impl OrderedReplica {
             (Input::MakeRoom { from, offer }, None) => self.backup.make_room(local, from, &offer, effects),
             (Input::AbandonSnapshot, _) => self.backup.abandon_snapshot(),
             (Input::DiskChecked { reverted }, _) => self.on_disk_checked(reverted, effects),
-            (Input::StateDamaged, _) => local.note_damaged_state(),
+            (Input::StateDamaged, _) => local.health.is_state_damaged = true,
             (Input::Repair { to }, Some(primary)) => primary.peers.begin_repair(local, now.mono, to, effects),
 
             // The metadata store.
@@ -106,7 +106,7 @@ impl OrderedReplica {
     /// Drives the timers of the current role. A primary without a majority steps down.
     fn on_tick(&mut self, now: Now, disk_healthy: bool, effects: &mut Vec<Effect>) {
         self.record_lease(now.mono);
-        self.local.set_disk_healthy(disk_healthy);
+        self.local.health.is_disk_healthy = disk_healthy;
         self.local.tend_metadata(now, effects);
         self.tend_detached_transfers(now, effects);
 
@@ -137,8 +137,8 @@ impl OrderedReplica {
         self.backup.on_disconnected(now.mono, node);
 
         // A campaign needs a response of the store. It can arrive while the promise to the primary runs out.
-        if self.backup.leader() == Some(node) && !local.is_voting() && !local.hears_store(now.mono) {
-            local.read_configuration(now, effects);
+        if self.backup.leader() == Some(node) && !local.is_voting() && !local.metadata.hears_store(now.mono) {
+            local.metadata.read_configuration(now, effects);
         }
     }
 
@@ -167,7 +167,7 @@ impl OrderedReplica {
 
     /// Prepares for the stop of the node. A primary hands over, and a backup tells its primary at once.
     fn on_leave(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        self.local.begin_leaving();
+        self.local.health.is_leaving = true;
         match &mut self.primary {
             Some(primary) => primary.begin_hand_over(&mut self.local, now, None, effects),
             None => self.backup.acknowledge(&self.local, now, effects),
@@ -235,7 +235,11 @@ impl OrderedReplica {
             compacted: local.log().compacted(),
             staleness: None,
             needs_forced_start: false,
-            waits_for: if trusts_primary { Vec::new() } else { local.waits_for(now) },
+            waits_for: if trusts_primary {
+                Vec::new()
+            } else {
+                local.verification().waits_for(now, local.log().last())
+            },
             missing_members: Vec::new(),
             suspended: Vec::new(),
             peers: Vec::new(),

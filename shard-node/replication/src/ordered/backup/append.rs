@@ -149,7 +149,7 @@ impl Backup {
             if self.must_keep(local, first.index) {
                 // Only a member of the in-sync set must keep the conflicting entries. Reread the configuration, because
                 // this replica may have been removed from the set without knowing it.
-                local.read_configuration(now, effects);
+                local.metadata.read_configuration(now, effects);
                 return false;
             }
             let is_log_usable = self.remove_conflicting(local, first, effects);
@@ -228,8 +228,8 @@ impl Backup {
             round: self.promises.round(),
             own_clock: now.mono,
             wants_read_lease: self.read_lease.is_wanted(local, now.mono),
-            leaving: local.is_leaving(),
-            is_log_confirmed: local.is_log_confirmed(),
+            leaving: local.health.is_leaving,
+            is_log_confirmed: local.restart.is_log_confirmed(),
             awaited_snapshot: self.await_former_snapshot(local, now.mono),
         };
         local.envelope_after_appends(now).send(leader, body, effects);

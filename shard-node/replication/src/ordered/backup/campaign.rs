@@ -148,7 +148,7 @@ impl Campaigner<'_> {
         }
 
         // Only a forced start and the first start need no membership.
-        if local.is_forcing_start() {
+        if local.claims.is_forcing_start() {
             let is_current = local.hard_state().forced == local.next_forced_epoch();
             return is_current.then_some(CampaignReason::Forced);
         }
@@ -180,7 +180,7 @@ impl Campaigner<'_> {
 
         // In `sync` and `async`, a member of the in-sync set needs no forced start, unless it waits for another
         // member after a restart. In `raft` and `paxos`, even a voter needs a forced start if the majority is lost.
-        let can_campaign = local.is_member() && !local.must_wait(local.log().last());
+        let can_campaign = local.is_member() && !local.verification().must_wait(local.log().last());
         if local.is_voting() || (local.has_current_configuration() && !can_campaign) {
             local.prepare_forced_start(effects);
         }
@@ -228,7 +228,7 @@ impl Campaigner<'_> {
         }
 
         if is_primary_silent || is_lost_primary {
-            local.read_configuration(now, effects);
+            local.metadata.read_configuration(now, effects);
             self.exchange_extents(local, now, effects);
         } else if local.epoch() == Epoch::ZERO && local.peers().next().is_some() {
             self.exchange_extents(local, now, effects);
@@ -260,8 +260,8 @@ impl Campaigner<'_> {
             leader_commit: self.leader_commit,
             reverted_from: local.hard_state().reverted_from,
             has_dropped_tail: local.has_dropped_tail(),
-            is_confirmed: local.is_log_confirmed(),
-            waits: local.must_wait(local.log().last()),
+            is_confirmed: local.restart.is_log_confirmed(),
+            waits: local.verification().must_wait(local.log().last()),
             asked_by: BootId::ZERO,
         }
     }
@@ -331,7 +331,7 @@ impl Campaigner<'_> {
 
         // A restarted replica defers to a longer log. An unhealthy peer never campaigns, so it counts as silent.
         let is_longer = log_order(answer.extent.last) > log_order(local.log().last());
-        let would_defer = is_longer && !local.is_log_confirmed() && !local.is_voting();
+        let would_defer = is_longer && !local.restart.is_log_confirmed() && !local.is_voting();
         if would_defer && !answer.healthy {
             return CampaignProgress::Unchanged;
         }

@@ -135,7 +135,7 @@ impl Backup {
 
 /// Whether this replica has led an earlier epoch, and has not reported its losses.
 pub(super) fn has_led_earlier_epoch(local: &LocalState) -> bool {
-    local.last_led_epoch().is_some_and(|epoch| epoch < local.epoch())
+    last_led_epoch(local).is_some_and(|epoch| epoch < local.epoch())
 }
 
 /// Records that no entries were lost from the last epoch that this replica led. This is certain because the replica
@@ -185,4 +185,10 @@ pub(super) fn record_nothing_lost(
         complete: true,
     };
     local.write(LogChange::Diverged(divergence), effects);
+}
+
+/// The last epoch that this replica led. `None` if it never led, or has no more losses to report for that epoch.
+pub(super) fn last_led_epoch(local: &LocalState) -> Option<Epoch> {
+    let led = local.hard_state().led;
+    if led == Epoch::ZERO { None } else { Some(led) }
 }

@@ -36,7 +36,7 @@
 //! history (`Body::History`). The replica records its losses before its node deletes the data.
 
 use super::Backup;
-use super::certificate::{has_led_earlier_epoch, record_nothing_lost};
+use super::certificate::{has_led_earlier_epoch, last_led_epoch, record_nothing_lost};
 use crate::contract::{Divergence, Effect, LogChange, SnapshotMeta};
 use crate::ordered::local::LocalState;
 use fulcrum_types::{Command, Entry, Epoch, Index, LogPosition, NodeId, Payload};
@@ -45,7 +45,8 @@ impl Backup {
     /// Whether the entries from `from` on must be kept for now, although they conflict with the primary's log.
     pub(super) fn must_keep(&self, local: &LocalState, from: Index) -> bool {
         let is_replacement_committed = local.is_voting() && self.leader_commit >= from;
-        let may_be_promoted = (local.is_member() && !is_replacement_committed) || !local.changes().is_settled();
+        let may_be_promoted =
+            (local.is_member() && !is_replacement_committed) || !local.metadata.changes().is_settled();
         from <= local.commit() && may_be_promoted
     }
 
@@ -193,7 +194,7 @@ fn acknowledged_through(local: &LocalState, from: Index) -> Index {
 /// The epoch whose losses the entries from `from` on cover completely, if any. Only the primary of an epoch has all of
 /// its entries, and it can list only those that it has not compacted.
 fn fully_covered_epoch(local: &LocalState, from: Index) -> Option<Epoch> {
-    let led_epoch = local.last_led_epoch()?;
+    let led_epoch = last_led_epoch(local)?;
     let log = local.log();
 
     // Outside `async`, this replica may have led only an earlier epoch than that of the lost entries.
@@ -225,7 +226,7 @@ fn record_divergence(local: &mut LocalState, from: Index, conflicting: Epoch, ef
 
     // Forget the led epoch on disk before the entries are removed. After a crash, the shortened log would
     // otherwise look as if nothing had been lost.
-    if local.last_led_epoch().is_some() {
+    if last_led_epoch(local).is_some() {
         local.forget_led_epoch(effects);
     }
 }

@@ -85,7 +85,7 @@ impl Campaigner<'_> {
     ) {
         // Propose this replica as primary only when the hard state is durable, so that a crash cannot lose what the
         // proposal depends on: the data id, any forced start, and the identity of the deposed primary.
-        if !local.changes().may_try(now.mono) || !local.disk().is_hard_state_durable() {
+        if !local.metadata.changes().may_try(now.mono) || !local.disk().is_hard_state_durable() {
             return;
         }
         if reason == CampaignReason::PrimarySilent && self.must_pause(local, now.mono) {
@@ -96,12 +96,13 @@ impl Campaigner<'_> {
         // peers can wait for hours, so it reads only when it would propose.
         let step = self.next_step(local, now, reason);
         let proposes = matches!(step, CampaignStep::Propose | CampaignStep::ProposeAfterProbe { .. });
-        let is_stuck = self.campaign.failover.deferrals > MAX_DEFERRALS || local.must_wait(local.log().last());
+        let is_stuck =
+            self.campaign.failover.deferrals > MAX_DEFERRALS || local.verification().must_wait(local.log().last());
         let keeps_members = matches!(reason, CampaignReason::Restarted | CampaignReason::Planned);
         // A restarted replica leads only if it hears of its win. Each further blind win would delay the other members.
         let has_unused_win = reason == CampaignReason::Restarted && local.hard_state().led < local.epoch();
-        if (!keeps_members || has_unused_win) && (proposes || !is_stuck) && !local.hears_store(now.mono) {
-            return local.read_configuration(now, effects);
+        if (!keeps_members || has_unused_win) && (proposes || !is_stuck) && !local.metadata.hears_store(now.mono) {
+            return local.metadata.read_configuration(now, effects);
         }
 
         match step {
@@ -173,7 +174,7 @@ impl Campaigner<'_> {
         }
         let reached = if reaches_enough { None } else { Some(followers) };
 
-        if self.may_lack_acknowledged(local, probe) || local.must_wait(local.log().last()) {
+        if self.may_lack_acknowledged(local, probe) || local.verification().must_wait(local.log().last()) {
             // Reset `deferrals`, so that the next probe waits the longest time for answers. The member with the longer
             // log may be restarting and slow to answer.
             return CampaignStep::Defer { reached, deferrals: 0 };
@@ -211,7 +212,7 @@ impl Campaigner<'_> {
     /// members may be restarting too.
     fn answer_timeout(&self, local: &LocalState) -> Duration {
         let options = local.options();
-        if local.is_log_confirmed() || self.campaign.failover.deferrals > 0 {
+        if local.restart.is_log_confirmed() || self.campaign.failover.deferrals > 0 {
             options.retry_after + self.promises.round_trip().min(options.retry_after)
         } else {
             options.grace * RESTART_ANSWER_GRACES
@@ -225,7 +226,7 @@ impl Campaigner<'_> {
         let is_behind = probe.answers.iter().any(|(node, answer)| {
             log_order(answer.extent.last) > own && self.campaign.reports.is_intact_member(local, *node)
         });
-        is_behind && !local.is_log_confirmed()
+        is_behind && !local.restart.is_log_confirmed()
     }
 
     /// Proposes a new epoch with this replica as its primary.
@@ -365,7 +366,7 @@ impl Campaigner<'_> {
 /// replica has restarted, because the primary may have restarted too. A restarted replica compares its log with the
 /// logs of these members to detect whether its own disk is an older copy.
 fn rivals(local: &LocalState) -> Vec<NodeId> {
-    let ignored_primary = if local.is_log_confirmed() { local.configuration().primary } else { None };
+    let ignored_primary = if local.restart.is_log_confirmed() { local.configuration().primary } else { None };
     let nodes = local.configuration().in_sync.iter().map(|member| member.node);
     nodes.filter(|node| *node != local.me().node && Some(*node) != ignored_primary).collect()
 }
@@ -383,6 +384,7 @@ fn other_is_better(local: &LocalState, now: Now, probe: &ProbeRound) -> bool {
 /// Whether this `sync` candidate is known to hold every committed entry. The only member of an in-sync set has no
 /// log to compare with, although former members can hold entries that its disk has lost.
 fn is_log_verified(local: &LocalState) -> bool {
-    let is_last_member = !local.is_log_confirmed() && rivals(local).is_empty() && local.peers().next().is_some();
-    !is_last_member && local.is_verified(local.log().last())
+    let is_last_member =
+        !local.restart.is_log_confirmed() && rivals(local).is_empty() && local.peers().next().is_some();
+    !is_last_member && local.verification().is_verified(local.log().last())
 }

@@ -62,7 +62,7 @@ impl Promises {
         let led_last = local.is_elected()
             && local.hard_state().led == local.epoch()
             && local.configuration().has_member(local.me());
-        let promised_nothing = led_last || local.epoch() == Epoch::ZERO || local.is_log_confirmed();
+        let promised_nothing = led_last || local.epoch() == Epoch::ZERO || local.restart.is_log_confirmed();
         let free_at = if promised_nothing { now } else { now + local.options().grace };
 
         Self {

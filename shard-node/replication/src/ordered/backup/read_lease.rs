@@ -26,7 +26,7 @@ impl ReadLease {
     /// Whether an acknowledgement requests a lease. Until the log is confirmed, the primary could still count a late
     /// acknowledgement of an earlier incarnation.
     pub(super) fn is_wanted(&self, local: &LocalState, now: Mono) -> bool {
-        now < self.wanted_until && may_hold_lease(local) && local.is_log_confirmed()
+        now < self.wanted_until && may_hold_lease(local) && local.restart.is_log_confirmed()
     }
 
     /// Takes the grant of an append, which must have proved that the log is complete.

@@ -99,7 +99,7 @@ impl PeerReports {
         }
 
         // The missing reports may still allow a start without an operator.
-        let is_early = local.uptime(now) <= local.options().grace * REPORTS_DUE_GRACES;
+        let is_early = local.restart.uptime(now) <= local.options().grace * REPORTS_DUE_GRACES;
         if is_early && self.has_too_many_reverted(local) {
             return false;
         }

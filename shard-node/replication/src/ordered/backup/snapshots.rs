@@ -53,9 +53,9 @@ impl Backup {
         let has_outdated_state = last > Index::ZERO && last < meta.position.index;
 
         // The group must be able to do without this replica's data.
-        let may_be_promoted = (local.is_member() && !local.is_voting()) || !local.changes().is_settled();
+        let may_be_promoted = (local.is_member() && !local.is_voting()) || !local.metadata.changes().is_settled();
         // Two damaged voters can each be dispensable, but not both. The runner rebuilds them in turn.
-        let is_damaged_member = local.is_member() && local.is_state_damaged();
+        let is_damaged_member = local.is_member() && local.health.is_state_damaged;
         let is_spare = *is_dispensable && !may_be_promoted && !is_damaged_member;
 
         if is_from_leader && has_outdated_state && is_spare && self.may_install(local, *transfer, meta) {
@@ -138,7 +138,7 @@ impl Backup {
         if let Some(meta) = &chunk.last
             && !self.may_install(local, source.transfer, meta)
         {
-            local.read_configuration(now, effects);
+            local.metadata.read_configuration(now, effects);
             return false;
         }
         true
@@ -198,7 +198,7 @@ impl Backup {
         }
 
         if local.log().holds(position) {
-            if local.is_state_damaged() && position.index >= local.applied() {
+            if local.health.is_state_damaged && position.index >= local.applied() {
                 local.install_snapshot(transfer, meta, effects);
             }
 

@@ -77,7 +77,7 @@ impl Campaigner<'_> {
             }
             Some(_) => {}
         }
-        if local.must_withhold_vote(now.mono, local.log().last()) {
+        if local.verification().must_withhold_vote(now.mono, local.log().last()) {
             return None;
         }
 
@@ -136,7 +136,7 @@ impl Campaigner<'_> {
         }
 
         // A restarted voter needs the extents of the other logs before it can vote.
-        if !local.is_log_confirmed() && self.is_report_due(now.mono) {
+        if !local.restart.is_log_confirmed() && self.is_report_due(now.mono) {
             self.exchange_extents(local, now, effects);
         }
     }

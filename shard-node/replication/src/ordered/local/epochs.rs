@@ -18,7 +18,7 @@ const FORCED_EPOCHS: u64 = 1000;
 
 /// What this incarnation has done to become primary. A restart forgets it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct EpochClaims {
+pub(crate) struct EpochClaims {
     /// The highest epoch that this incarnation has won.
     won: Epoch,
     /// The epoch that this incarnation has written to the hard state as `led`. The write may still be in flight. An
@@ -26,6 +26,25 @@ pub(super) struct EpochClaims {
     claimed: Epoch,
     /// Whether a forced start was requested, and neither a heartbeat nor a new epoch has made it obsolete.
     is_forcing: bool,
+}
+
+impl EpochClaims {
+    pub(crate) fn note_win(&mut self, epoch: Epoch) {
+        self.won = self.won.max(epoch);
+    }
+
+    /// Makes sure that this incarnation does not lead the claimed epoch again.
+    pub(crate) fn give_up_claim(&mut self) {
+        self.claimed = Epoch::ZERO;
+    }
+
+    pub(crate) fn is_forcing_start(&self) -> bool {
+        self.is_forcing
+    }
+
+    pub(crate) fn cancel_forced_start(&mut self) {
+        self.is_forcing = false;
+    }
 }
 
 impl LocalState {
@@ -43,7 +62,7 @@ impl LocalState {
     /// Changes the epoch. The caller must persist the hard state.
     pub(crate) fn set_epoch(&mut self, epoch: Epoch) {
         self.hard.epoch = epoch;
-        self.cancel_forced_start();
+        self.claims.cancel_forced_start();
     }
 
     /// Changes the vote. The caller must persist the hard state.
@@ -64,11 +83,11 @@ impl LocalState {
 
         // The author of `next` may not know yet that a placeholder was filled.
         placeholders::fill(&mut next, &self.hard.configuration.in_sync);
-        if let Some(record) = self.record() {
+        if let Some(record) = self.metadata.record() {
             placeholders::fill(&mut next, &record.in_sync);
         }
 
-        self.forget_attempts();
+        self.metadata.forget_attempts();
         self.failover_backoff.note_change(now, &self.hard.configuration, &next, &self.options);
         self.hard.configuration = next;
         self.persist_hard_state(effects);
@@ -76,15 +95,11 @@ impl LocalState {
 
     // ---- claims ----
 
-    pub(crate) fn note_win(&mut self, epoch: Epoch) {
-        self.claims.won = self.claims.won.max(epoch);
-    }
-
     /// Whether this replica won the current epoch but must not lead it. This applies if its disk may be an older copy
     /// and this incarnation did not see the compare-and-swap succeed. An earlier incarnation may already have led the
     /// epoch, so the replica needs a new one (rule "new epoch").
     pub(crate) fn may_have_led_before_restart(&self) -> bool {
-        !self.is_log_confirmed() && self.claims.won < self.hard.epoch && !self.has_claimed_epoch()
+        !self.restart.is_log_confirmed() && self.claims.won < self.hard.epoch && !self.has_claimed_epoch()
     }
 
     pub(crate) fn has_claimed_epoch(&self) -> bool {
@@ -106,16 +121,6 @@ impl LocalState {
         self.persist_hard_state(effects);
     }
 
-    /// Makes sure that this incarnation does not lead the claimed epoch again.
-    pub(crate) fn give_up_claim(&mut self) {
-        self.claims.claimed = Epoch::ZERO;
-    }
-
-    /// The last epoch that this replica led. `None` if it never led, or has no more losses to report for that epoch.
-    pub(crate) fn last_led_epoch(&self) -> Option<Epoch> {
-        if self.hard.led == Epoch::ZERO { None } else { Some(self.hard.led) }
-    }
-
     /// Records that this replica has no more losses to report for the last epoch that it led.
     pub(crate) fn forget_led_epoch(&mut self, effects: &mut Vec<Effect>) {
         self.hard.led = Epoch::ZERO;
@@ -124,19 +129,11 @@ impl LocalState {
 
     // ---- forced starts ----
 
-    pub(crate) fn is_forcing_start(&self) -> bool {
-        self.claims.is_forcing
-    }
-
     /// Prepares a forced start by persisting its epoch. The replica campaigns once that write is durable.
     pub(crate) fn prepare_forced_start(&mut self, effects: &mut Vec<Effect>) {
         self.hard.forced = self.next_forced_epoch();
         self.claims.is_forcing = true;
         self.persist_hard_state(effects);
-    }
-
-    pub(crate) fn cancel_forced_start(&mut self) {
-        self.claims.is_forcing = false;
     }
 
     /// Persists the epoch of a forced start that the primary has reported.
@@ -162,7 +159,7 @@ impl LocalState {
     /// different in-sync set, whose members may still have their data.
     pub(crate) fn review_forced_start(&mut self, next: &GroupConfiguration) {
         if next.in_sync != self.hard.configuration.in_sync {
-            self.cancel_forced_start();
+            self.claims.cancel_forced_start();
         }
 
         let is_won = next.primary == Some(self.me.node);

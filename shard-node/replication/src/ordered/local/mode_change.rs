@@ -14,19 +14,7 @@
 //! `docs/design/mode-changes.md` states the rules of mode changes.
 
 use super::LocalState;
-use crate::contract::Message;
-use crate::ordered::body::Body;
 use fulcrum_types::{Epoch, GroupConfiguration, Mode, ModeChange};
-
-/// What a replica does with a message after it has compared the modes.
-pub(crate) enum ModeFencing {
-    /// Process the message.
-    Accept,
-    /// Send the configuration to the sender, and process the message.
-    AcceptAndInform,
-    /// Send the configuration to the sender, and drop the message.
-    RejectAndInform,
-}
 
 impl LocalState {
     pub(crate) fn mode(&self) -> Mode {
@@ -73,33 +61,5 @@ impl LocalState {
 
         let is_new = change.number > self.mode_change_number();
         if is_new && self.mode().can_change_to(change.to) { Some(change) } else { None }
-    }
-
-    /// Decides on a message if its sender or this replica has missed a mode change (rule "missed change").
-    ///
-    /// A replica that is still in the old mode would misread the message. For example, a `sync` backup that lacks a
-    /// committed entry concludes that its disk has reverted. In the other modes, it is normal for a backup to lack
-    /// committed entries.
-    pub(crate) fn fence_mode(&self, message: &Message) -> ModeFencing {
-        let header = message.header;
-        if header.mode_change == self.mode_change_number() {
-            return ModeFencing::Accept;
-        }
-
-        // A replica that is behind accepts only the new configuration. It asks for that by sending its old one.
-        let carries_configuration = matches!(message.body, Body::Stale { .. });
-        if header.version > self.hard.configuration.version {
-            return if carries_configuration { ModeFencing::Accept } else { ModeFencing::RejectAndInform };
-        }
-
-        // The sender is behind. If its epoch is higher, it comes from a failed election (rule "failed epochs").
-        let has_failed_epoch = self.hard.configuration.has_left_votes() && header.epoch > self.hard.epoch;
-        if has_failed_epoch {
-            ModeFencing::RejectAndInform
-        } else if carries_configuration {
-            ModeFencing::AcceptAndInform
-        } else {
-            ModeFencing::Accept
-        }
     }
 }

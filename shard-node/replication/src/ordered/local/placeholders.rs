@@ -42,18 +42,18 @@ impl LocalState {
 
     /// Tries to replace this replica's placeholder in the record. The data id must be durable first.
     pub(crate) fn claim_placeholder(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let may_try = self.changes().may_try(now.mono) && self.disk.is_hard_state_durable();
+        let may_try = self.metadata.changes().may_try(now.mono) && self.disk.is_hard_state_durable();
         if !self.has_placeholder_for(self.me.node) || !may_try {
             return;
         }
-        let Some(mut record) = self.record().cloned() else {
-            return self.read_configuration(now, effects);
+        let Some(mut record) = self.metadata.record().cloned() else {
+            return self.metadata.read_configuration(now, effects);
         };
 
         if fill(&mut record, &[self.me]) {
             self.compare_and_swap(now, record, effects);
         } else {
-            self.read_configuration(now, effects);
+            self.metadata.read_configuration(now, effects);
         }
     }
 }

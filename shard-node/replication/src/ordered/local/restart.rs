@@ -39,7 +39,7 @@ use verification::Answers;
 
 /// What a restarted replica knows about its disk and the other members, until its log is confirmed.
 #[derive(Clone, Debug)]
-pub(super) struct Restart {
+pub(crate) struct Restart {
     /// When this incarnation started.
     started: Mono,
     /// Whether the runner has stepped this incarnation.
@@ -71,6 +71,19 @@ impl Restart {
             awaits_disk_check: stored.is_some() && restored.unchecked,
             answers: Answers::default(),
         }
+    }
+
+    pub(crate) fn uptime(&self, now: Mono) -> Duration {
+        now.since(self.started)
+    }
+
+    pub(crate) fn is_log_confirmed(&self) -> bool {
+        self.is_log_confirmed
+    }
+
+    /// Records that the runner has checked the disk version. Returns whether that check was still due.
+    pub(crate) fn finish_disk_check(&mut self) -> bool {
+        std::mem::take(&mut self.awaits_disk_check)
     }
 }
 
@@ -126,14 +139,6 @@ impl LocalState {
         }
     }
 
-    pub(crate) fn uptime(&self, now: Mono) -> Duration {
-        now.since(self.restart.started)
-    }
-
-    pub(crate) fn is_log_confirmed(&self) -> bool {
-        self.restart.is_log_confirmed
-    }
-
     /// Whether a recovery has dropped a tail since the log was last confirmed.
     pub(crate) fn has_dropped_tail(&self) -> bool {
         self.hard.checked_tail != self.restart.dropped_tail_id
@@ -146,11 +151,6 @@ impl LocalState {
             self.hard.checked_tail = self.restart.dropped_tail_id;
             self.persist_hard_state(effects);
         }
-    }
-
-    /// Records that the runner has checked the disk version. Returns whether that check was still due.
-    pub(crate) fn finish_disk_check(&mut self) -> bool {
-        std::mem::take(&mut self.restart.awaits_disk_check)
     }
 
     /// Takes a new data id, because this replica has lost entries that it acknowledged. The replica becomes a learner

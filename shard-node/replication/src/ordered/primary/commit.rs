@@ -89,7 +89,7 @@ impl Commits {
         }
 
         // The group may already be in `sync` (rule "unsettled change").
-        if local.changes().proposals().any(|proposal| local.mode_of(proposal) == Mode::Sync) {
+        if local.metadata.changes().proposals().any(|proposal| local.mode_of(proposal) == Mode::Sync) {
             return true;
         }
 

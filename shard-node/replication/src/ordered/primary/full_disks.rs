@@ -42,8 +42,8 @@ impl OwnRoom {
             return None;
         }
         // Without the metadata store, the successor could not take over, and the attempt would only stop reads.
-        if !local.is_voting() && !local.hears_store(now.mono) {
-            local.read_configuration(now, effects);
+        if !local.is_voting() && !local.metadata.hears_store(now.mono) {
+            local.metadata.read_configuration(now, effects);
             return None;
         }
 

@@ -118,7 +118,8 @@ impl HandOverSteps<'_> {
 
         // In voting groups, a compare-and-swap in flight only copies the configuration to the metadata store, so the
         // hand-over need not wait for it. It waits for the outcome of a change to `sync`.
-        let is_settled = (local.changes().is_settled() || local.is_voting()) && !local.configuration().leaving_votes;
+        let is_settled =
+            (local.metadata.changes().is_settled() || local.is_voting()) && !local.configuration().leaving_votes;
         is_replicated && is_answered && is_settled
     }
 
@@ -148,7 +149,7 @@ pub(super) fn choose_successor(
     // Prefer a successor that may campaign now. A recently restarted one must wait for `grace`, and writes would
     // stall meanwhile. One on probation would stall them again and again.
     let merit = |peer: &&PeerProgress| {
-        let is_reliable = !local.is_on_probation(peer.node, now);
+        let is_reliable = !peer.is_on_probation(local, now);
         (is_reliable, peer.is_past_start_grace(now, local.options()), peer.persisted)
     };
     let best = peers.backups(local).filter(|peer| can_succeed(local, now, peer, requested)).max_by_key(merit);

@@ -75,7 +75,8 @@ impl Primary {
 fn is_fully_placed(local: &LocalState) -> bool {
     let GroupConfiguration { version, replicas, in_sync, .. } = local.configuration();
     let is_complete = replicas.len() == in_sync.len() && in_sync.iter().all(|member| replicas.contains(&member.node));
-    let is_recorded = local.record().is_some_and(|record| record.version >= *version && record.replicas == *replicas);
+    let is_recorded =
+        local.metadata.record().is_some_and(|record| record.version >= *version && record.replicas == *replicas);
     is_complete && (is_recorded || !local.is_voting())
 }
 

@@ -107,12 +107,13 @@ pub(super) struct Membership<'a> {
 impl Membership<'_> {
     /// Proposes a new in-sync set if it should change.
     pub(super) fn tend_in_sync(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
-        if !local.changes().may_try(now.mono) || self.hand_over.stops_changes() || !local.is_healthy(now.mono) {
+        if !local.metadata.changes().may_try(now.mono) || self.hand_over.stops_changes() || !local.is_healthy(now.mono)
+        {
             return;
         }
 
         // An attempt with an unknown outcome is settled only by a newer version, even one with the same members.
-        let is_settled = !local.changes().has_unsettled();
+        let is_settled = !local.metadata.changes().has_unsettled();
 
         // A mode change needs a stable in-sync set. The first check avoids building the set in the usual case.
         if is_settled && self.needs_no_change(local, now.mono) {
@@ -124,9 +125,9 @@ impl Membership<'_> {
         }
 
         let removes_member = local.configuration().in_sync.iter().any(|member| !in_sync.contains(member));
-        if removes_member && !local.hears_store(now.mono) {
+        if removes_member && !local.metadata.hears_store(now.mono) {
             self.read_leases.withhold(now.mono, local.options());
-            return local.read_configuration(now, effects);
+            return local.metadata.read_configuration(now, effects);
         }
 
         debug_assert!(in_sync.contains(&local.me()), "a primary must not remove itself");
@@ -158,7 +159,7 @@ impl Membership<'_> {
     /// Updates the lag of each peer, and lets commits wait for the learners that could then join.
     pub(super) fn track_lag(&mut self, local: &LocalState, now: Mono) {
         let configuration = local.configuration();
-        let may_admit = local.changes().may_try(now) && !self.hand_over.is_active();
+        let may_admit = local.metadata.changes().may_try(now) && !self.hand_over.is_active();
         let needs_learners = self.peers.needs_learners(local, now);
 
         for peer in self.peers.iter_mut() {
@@ -220,7 +221,7 @@ impl Membership<'_> {
         let peers = members.iter().filter_map(|member| self.peers.progress_of(*member)).filter(is_dependable).count();
 
         // A primary that is about to stop counts only without such peers, because a floor of 1 never keeps a member.
-        if local.is_leaving() { peers.max(1) } else { peers + 1 }
+        if local.health.is_leaving { peers.max(1) } else { peers + 1 }
     }
 
     /// The in-sync set under one tolerance, sorted. It always contains this primary.
@@ -254,7 +255,7 @@ impl Membership<'_> {
     /// No other change of the configuration may be unsettled.
     fn propose_mode_change(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
         debug_assert!(!local.is_voting(), "voters change their mode without this compare-and-swap");
-        debug_assert!(local.changes().is_settled(), "a mode change must wait for other changes");
+        debug_assert!(local.metadata.changes().is_settled(), "a mode change must wait for other changes");
         let Some(change) = local.pending_mode_change() else { return };
 
         // A request for the mode that the group already has cancels an earlier request. Such a cancellation must
@@ -323,7 +324,7 @@ impl Peers {
             Some(peer) => {
                 peer.is_responsive(now, local.options()) && !peer.is_leaving && !peer.has_other_data_than(**member)
             }
-            None => !local.is_leaving(),
+            None => !local.health.is_leaving,
         };
         let present = local.configuration().in_sync.iter().filter(is_present);
         present.filter(|member| !local.rooms.of(member.node).is_full()).count() < local.options().min_in_sync
@@ -332,7 +333,7 @@ impl Peers {
 
 /// Whether the group is faster without a peer. That never holds for a voter, because no commit waits for it alone.
 fn is_unreliable(local: &LocalState, now: Mono, peer: &PeerProgress) -> bool {
-    !local.is_voting() && (local.is_on_probation(peer.node, now) || peer.pace.is_slow(now, &local.options().slow))
+    !local.is_voting() && (peer.is_on_probation(local, now) || peer.pace.is_slow(now, &local.options().slow))
 }
 
 /// The entry that the in-sync set has for a node, with any data id.

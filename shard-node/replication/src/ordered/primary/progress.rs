@@ -14,12 +14,13 @@
 
 use super::in_flight::InFlight;
 use super::round_trip::RoundTrip;
-use crate::contract::{Contact, Effect, Header, Options, PeerStatus};
+use crate::contract::{Contact, Effect, Header, Options, PeerStatus, Probation, ProbationCause};
+use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::pace::Pace;
 use crate::ordered::snapshot::Outgoing;
 use crate::ordered::timers::SILENT_HEARTBEATS;
-use fulcrum_types::{BootId, ConfigVersion, DataId, Index, Member, Mono, NodeId, Now};
+use fulcrum_types::{BootId, ConfigVersion, DataId, Index, Member, Mode, Mono, NodeId, Now};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -169,7 +170,7 @@ impl PeerProgress {
             lag_entries: self.missing_entries(local),
             lag: now.since(self.lag.behind_since.unwrap_or(now)),
             snapshot: self.receives_snapshot(),
-            probation: local.probation_left(self.node, now).unwrap_or_default(),
+            probation: self.probation_left(local, now).unwrap_or_default(),
         }
     }
 
@@ -324,9 +325,28 @@ impl PeerProgress {
         self.silence(now) > options.prompt_within() + self.round_trip() * 2
     }
 
+    /// For how much longer this group treats the peer as on probation (rule "probation").
+    fn probation_left(&self, local: &LocalState, now: Mono) -> Option<Duration> {
+        let applies = |probation: &Probation| probation.cause == ProbationCause::Silence || local.mode() == Mode::Sync;
+        let probation_of = |node: NodeId| local.probations.current(node, now).filter(applies);
+        let probation = probation_of(self.node)?;
+        let left = probation.until.since(now);
+
+        // If most replicas lapse, the cause is common, such as overload. This node counts as healthy, because the two
+        // ends of a bad link blame each other. A lapse long before that of the peer has another cause.
+        let is_long_before =
+            |other: Probation| probation.since.since(other.since) > local.options().slow.return_after / 3;
+        let healthy = 1 + local.peers().filter(|node| probation_of(*node).is_none_or(is_long_before)).count();
+        (healthy >= majority_of(1 + local.peers().count())).then_some(left)
+    }
+
+    pub(super) fn is_on_probation(&self, local: &LocalState, now: Mono) -> bool {
+        self.probation_left(local, now).is_some()
+    }
+
     /// Whether the peer lapses during its probation.
     pub(super) fn is_relapsing(&self, local: &LocalState, now: Mono) -> bool {
-        local.is_on_probation(self.node, now) && self.is_lapsing(now, local.options())
+        self.is_on_probation(local, now) && self.is_lapsing(now, local.options())
     }
 
     pub(super) fn round_trip(&self) -> Duration {
@@ -481,7 +501,7 @@ impl PeerProgress {
         if local.is_voting() {
             return !local.configuration().leaving_votes;
         }
-        let mut sets = local.changes().proposals().chain([local.configuration()]);
+        let mut sets = local.metadata.changes().proposals().chain([local.configuration()]);
         !sets.any(|configuration| configuration.is_in_sync(self.node))
     }
 

@@ -30,7 +30,7 @@ impl Peers {
 
         // Without votes, the slowest member decides.
         if !local.is_voting() {
-            let proposed = local.changes().proposals().flat_map(|proposal| &proposal.in_sync);
+            let proposed = local.metadata.changes().proposals().flat_map(|proposal| &proposal.in_sync);
             let others = members.iter().chain(proposed).filter(|member| member.node != local.me().node);
             return others.map(of_member).fold(own, T::min);
         }

@@ -64,7 +64,7 @@ impl ReadLeases {
         }
 
         let wants_change = now < self.withheld_until || lease.hand_over.is_active();
-        if wants_change || !local.changes().is_settled() {
+        if wants_change || !local.metadata.changes().is_settled() {
             return None;
         }
 

@@ -94,8 +94,8 @@ impl Silences {
         let nearest = peers.backups(local).filter(is_healthy).min_by_key(|peer| peer.round_trip())?;
 
         // Without the metadata store, the successor could not take over.
-        if !local.is_voting() && !local.hears_store(now.mono) {
-            local.read_configuration(now, effects);
+        if !local.is_voting() && !local.metadata.hears_store(now.mono) {
+            local.metadata.read_configuration(now, effects);
             return None;
         }
         Some(nearest.node)

@@ -37,7 +37,7 @@ impl Peers {
         let is_sending = self.iter().any(|peer| matches!(peer.flow, Flow::Snapshot(_)));
         // A damaged primary may be unable to finish a snapshot, and the peer may have the last copy of a record.
         let are_receivers_dispensable =
-            is_sending && !local.is_state_damaged() && self.has_quorum_on_log(local, now.mono);
+            is_sending && !local.health.is_state_damaged && self.has_quorum_on_log(local, now.mono);
 
         for peer in self.iter_mut() {
             let silence = peer.silence(now.mono);
@@ -84,7 +84,7 @@ impl Peers {
             || peer.awaited_snapshot.is_some()
             || local.transfers.detached().iter().any(|outgoing| outgoing.receiver() == to);
         // The peer installs no snapshot that is older than its own state.
-        let can_repair = !local.is_state_damaged() && local.applied() >= peer.applied;
+        let can_repair = !local.health.is_state_damaged && local.applied() >= peer.applied;
         if is_receiving || !can_repair || !peer.is_reachable(now, local.options()) {
             return;
         }

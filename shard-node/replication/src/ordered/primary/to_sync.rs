@@ -16,7 +16,7 @@
 //! frozen voter that hears no primary makes such a write itself. If it wins, it votes again. If it loses, it reads the
 //! outcome. The next primary starts the change again.
 
-use super::voters::Voters;
+use super::voters::{Voters, write_record};
 use crate::contract::Effect;
 use crate::ordered::local::LocalState;
 use fulcrum_types::{GroupConfiguration, ModeChange, Mono, Now};
@@ -65,10 +65,10 @@ impl Voters<'_> {
         let current = local.configuration();
         let is_store_up =
             self.to_sync.store_accepted.is_some_and(|at| now.mono.since(at) <= local.options().retry_after);
-        let revision = match local.record() {
+        let revision = match local.metadata.record() {
             Some(record) if is_store_up && record.version == current.version => record.store_version(),
             _ => {
-                local.write_record(now, effects);
+                write_record(local, now, effects);
                 return None;
             }
         };
@@ -107,7 +107,7 @@ impl Voters<'_> {
 
         // Propose only once the barrier is committed. Repeat the proposal while its outcome is unknown.
         let are_all_frozen = local.commit() >= self.commits.barrier();
-        let awaits_outcome = attempt.is_proposed && !local.changes().may_try(now.mono);
+        let awaits_outcome = attempt.is_proposed && !local.metadata.changes().may_try(now.mono);
         if !are_all_frozen || awaits_outcome {
             return None;
         }

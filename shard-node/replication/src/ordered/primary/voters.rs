@@ -49,7 +49,7 @@ impl Voters<'_> {
         }
 
         // A record can be older than the configuration, if the metadata store was restored from a backup.
-        let placement = match local.record() {
+        let placement = match local.metadata.record() {
             Some(record) if record.store_version() >= current.store_version() => record,
             _ => current,
         };
@@ -131,13 +131,26 @@ impl Voters<'_> {
     pub(super) fn report_configuration(&self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
         let current = local.configuration();
         let is_settled = self.commits.is_ready() && local.commit() >= self.commits.barrier();
-        let is_recorded = local.record().is_some_and(|record| record.version >= current.version);
+        let is_recorded = local.metadata.record().is_some_and(|record| record.version >= current.version);
 
         // A write would cancel a change to `sync`.
         if local.is_voting() && is_settled && !is_recorded && !current.leaving_votes {
-            local.write_record(now, effects);
+            write_record(local, now, effects);
         }
     }
+}
+
+/// Copies the configuration to the metadata store, unless an earlier attempt is in flight or too recent.
+pub(super) fn write_record(local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+    if !local.metadata.changes().may_try(now.mono) {
+        return;
+    }
+    let Some(record) = local.metadata.record() else {
+        return local.metadata.read_configuration(now, effects);
+    };
+
+    let copy = GroupConfiguration { replicas: record.replicas.clone(), ..local.configuration().clone() };
+    local.compare_and_swap(now, copy, effects);
 }
 
 /// Number of voters that only one of two configurations has.

@@ -34,7 +34,7 @@ impl OrderedReplica {
         self.begin_epoch(now.mono, epoch, effects);
         self.backup.stop_supplying(effects);
         self.local.persist_hard_state(effects);
-        self.local.allow_next_read(now.mono);
+        self.local.metadata.allow_next_read(now.mono);
     }
 
     /// Leaves the current epoch for a newer one. The caller must persist the hard state.
@@ -109,7 +109,7 @@ impl OrderedReplica {
         self.local.set_epoch(next.epoch);
         self.local.set_vote(None);
         // A primary that stepped down for the failed election must not lead its epoch again.
-        self.local.give_up_claim();
+        self.local.claims.give_up_claim();
         self.backup.enter_epoch(&self.local, now);
     }
 
@@ -117,8 +117,8 @@ impl OrderedReplica {
 
     /// Handles a read or a watch event, and continues a change that has waited for a response of the store.
     pub(super) fn on_store_response(&mut self, now: Now, record: GroupConfiguration, effects: &mut Vec<Effect>) {
-        let may_have_waited = !self.local.hears_store(now.mono);
-        self.local.note_store_response(now.mono);
+        let may_have_waited = !self.local.metadata.hears_store(now.mono);
+        self.local.metadata.note_store_response(now.mono);
         self.on_record(now, record, effects);
 
         if !may_have_waited || self.local.is_voting() {
@@ -133,7 +133,7 @@ impl OrderedReplica {
     /// Handles the group's record, as the metadata store has returned it.
     fn on_record(&mut self, now: Now, record: GroupConfiguration, effects: &mut Vec<Effect>) {
         if self.local.is_voting() || self.local.mode_of(&record).is_voting() {
-            self.local.note_record(&record);
+            self.local.metadata.note_record(&record);
         }
 
         // Placement does not raise the version of a voting group. Without a primary, only the record tells a removed
@@ -150,7 +150,7 @@ impl OrderedReplica {
 
     pub(super) fn on_cas_outcome(&mut self, now: Now, attempt: CasId, outcome: CasOutcome, effects: &mut Vec<Effect>) {
         if !matches!(outcome, CasOutcome::Unknown) {
-            self.local.note_store_response(now.mono);
+            self.local.metadata.note_store_response(now.mono);
         }
 
         if self.local.is_voting() {
@@ -164,14 +164,14 @@ impl OrderedReplica {
     fn on_deciding_cas_outcome(&mut self, now: Now, attempt: CasId, outcome: CasOutcome, effects: &mut Vec<Effect>) {
         match outcome {
             CasOutcome::Won(configuration) => {
-                self.local.note_win(configuration.epoch);
+                self.local.claims.note_win(configuration.epoch);
                 self.adopt(now, configuration, effects);
             }
             CasOutcome::Lost(configuration) => {
-                self.local.forget_attempt(attempt);
+                self.local.metadata.forget_attempt(attempt);
                 self.adopt(now, configuration, effects);
             }
-            CasOutcome::Unknown => self.local.on_unknown_outcome(now, attempt, effects),
+            CasOutcome::Unknown => self.local.metadata.on_unknown_outcome(now, attempt, effects),
         }
     }
 
@@ -179,13 +179,13 @@ impl OrderedReplica {
     fn on_cas_outcome_of_voter(&mut self, now: Now, attempt: CasId, outcome: CasOutcome, effects: &mut Vec<Effect>) {
         // A compare-and-swap that succeeds late is harmless. It stores a configuration that was in force, or creates
         // the group. A primary that has proposed `sync` remembers that itself (`to_sync`).
-        self.local.forget_attempt(attempt);
+        self.local.metadata.forget_attempt(attempt);
 
         match outcome {
             CasOutcome::Won(record) => {
                 // A write that cancels a change to `sync` elects no primary. An earlier incarnation has led that epoch.
                 if record.primary == Some(self.local.me().node) && !record.leaving_votes {
-                    self.local.note_win(record.epoch);
+                    self.local.claims.note_win(record.epoch);
                 }
                 if let Some(primary) = &mut self.primary {
                     primary.to_sync.note_record_written(now.mono);
@@ -193,7 +193,7 @@ impl OrderedReplica {
                 self.on_record(now, record, effects);
             }
             CasOutcome::Lost(record) => self.on_record(now, record, effects),
-            CasOutcome::Unknown => self.local.read_configuration(now, effects),
+            CasOutcome::Unknown => self.local.metadata.read_configuration(now, effects),
         }
     }
 
@@ -258,7 +258,7 @@ impl OrderedReplica {
     pub(super) fn give_up_epoch(&mut self, now: Now, effects: &mut Vec<Effect>) {
         debug_assert!(self.is_primary(), "only a primary can give up its epoch");
         self.step_down("the primary lost the majority", effects);
-        self.local.give_up_claim();
+        self.local.claims.give_up_claim();
 
         // Store what this primary has acknowledged, so that its last entries cause no loss certificate after a crash.
         self.local.persist_hard_state(effects);
@@ -275,13 +275,13 @@ impl OrderedReplica {
         }
 
         self.step_down("an operator forced a start", effects);
-        self.local.give_up_claim();
+        self.local.claims.give_up_claim();
         self.local.prepare_forced_start(effects);
     }
 
     /// Becomes a learner if the postponed check has found that the disk is an older copy.
     pub(super) fn on_disk_checked(&mut self, has_reverted: bool, effects: &mut Vec<Effect>) {
-        let was_unchecked = self.local.finish_disk_check();
+        let was_unchecked = self.local.restart.finish_disk_check();
         if was_unchecked && has_reverted {
             self.step_down("the primary's disk is an older copy", effects);
             self.backup.staleness = Default::default();

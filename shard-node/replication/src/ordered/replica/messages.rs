@@ -12,8 +12,17 @@ use super::transfers::SnapshotProgress;
 use crate::contract::{Effect, Header, Message, Probation};
 use crate::ordered::backup::{CampaignProgress, ProbeAnswer, compare_extent};
 use crate::ordered::body::{Body, LogExtent};
-use crate::ordered::local::ModeFencing;
 use fulcrum_types::{LogPosition, Member, Mono, NodeId, Now};
+
+/// What a replica does with a message after it has compared the modes.
+enum ModeFencing {
+    /// Process the message.
+    Accept,
+    /// Send the configuration to the sender, and process the message.
+    AcceptAndInform,
+    /// Send the configuration to the sender, and drop the message.
+    RejectAndInform,
+}
 
 /// What a replica does with a message after it has compared the epochs.
 enum EpochFencing {
@@ -40,7 +49,7 @@ impl OrderedReplica {
         }
 
         // The message must pass two checks: of the sender's mode, and of its epoch.
-        match self.local.fence_mode(&message) {
+        match self.fence_mode(&message) {
             ModeFencing::Accept => {}
             ModeFencing::AcceptAndInform => self.local.send_configuration(now, from, effects),
             ModeFencing::RejectAndInform => return self.local.send_configuration(now, from, effects),
@@ -67,6 +76,34 @@ impl OrderedReplica {
         };
         if must_send {
             local.send_configuration(now, from, effects);
+        }
+    }
+
+    /// Decides on a message if its sender or this replica has missed a mode change (rule "missed change").
+    ///
+    /// A replica that is still in the old mode would misread the message. For example, a `sync` backup that lacks a
+    /// committed entry concludes that its disk has reverted. In the other modes, it is normal for a backup to lack
+    /// committed entries.
+    fn fence_mode(&self, message: &Message) -> ModeFencing {
+        let header = message.header;
+        if header.mode_change == self.local.mode_change_number() {
+            return ModeFencing::Accept;
+        }
+
+        // A replica that is behind accepts only the new configuration. It asks for that by sending its old one.
+        let carries_configuration = matches!(message.body, Body::Stale { .. });
+        if header.version > self.local.configuration().version {
+            return if carries_configuration { ModeFencing::Accept } else { ModeFencing::RejectAndInform };
+        }
+
+        // The sender is behind. If its epoch is higher, it comes from a failed election (rule "failed epochs").
+        let has_failed_epoch = self.local.configuration().has_left_votes() && header.epoch > self.local.epoch();
+        if has_failed_epoch {
+            ModeFencing::RejectAndInform
+        } else if carries_configuration {
+            ModeFencing::AcceptAndInform
+        } else {
+            ModeFencing::Accept
         }
     }
 
@@ -215,7 +252,7 @@ impl OrderedReplica {
         effects: &mut Vec<Effect>,
     ) {
         self.backup.campaigner().note_report(now.mono, from, header, answer.extent);
-        self.local.note_answer(from, header, answer.extent);
+        self.local.restart.note_answer(self.local.boot(), from, header, answer.extent);
 
         // The peer may be a new voter that does not have the newest configuration yet.
         if self.local.is_voting() && header.version < self.local.configuration().version {

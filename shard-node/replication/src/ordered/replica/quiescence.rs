@@ -55,7 +55,7 @@ fn is_at_rest(local: &LocalState, now: Mono) -> bool {
     let last = local.log().last().index;
     let is_complete = local.disk().persisted() == last && local.commit() == last && local.applied() == last;
     let is_settled = local.has_current_configuration() && local.disk().after_appends().is_none();
-    let stays_member = local.is_member() && local.is_healthy(now) && !local.is_leaving();
+    let stays_member = local.is_member() && local.is_healthy(now) && !local.health.is_leaving;
 
     // The runner may notice a silent peer one heartbeat interval and one tick late. The replica must still resume
     // before any timeout.
@@ -87,6 +87,6 @@ fn describe_idle(
         silent_at,
         silent_after,
         drift_ppm: options.drift_ppm,
-        needs_ticks: keeps_entries || !local.changes().is_settled() || !local.transfers.detached().is_empty(),
+        needs_ticks: keeps_entries || !local.metadata.changes().is_settled() || !local.transfers.detached().is_empty(),
     }
 }

@@ -61,7 +61,7 @@ impl OrderedReplica {
     /// Whether this replica is an intact primary that commits without `peer`.
     fn is_dispensable(&self, now: Mono, peer: NodeId) -> bool {
         let Some(primary) = &self.primary else { return false };
-        !self.local.is_state_damaged() && primary.peers.commits_without(&self.local, now, peer)
+        !self.local.health.is_state_damaged && primary.peers.commits_without(&self.local, now, peer)
     }
 
     /// The index through which this log is known to be committed in the history of the current epoch. A failover in

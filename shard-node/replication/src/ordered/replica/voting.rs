@@ -54,7 +54,7 @@ impl OrderedReplica {
 
     /// Tries to cancel the change, because this frozen voter hears no primary (rule "cancellation").
     fn cancel_change_to_sync(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        if now.mono >= self.backup.promises.election_timeout() && self.local.changes().may_try(now.mono) {
+        if now.mono >= self.backup.promises.election_timeout() && self.local.metadata.changes().may_try(now.mono) {
             self.local.compare_and_swap(now, self.local.configuration().clone(), effects);
         }
     }
@@ -101,7 +101,7 @@ impl OrderedReplica {
             leaving_votes: false,
             ..current.clone()
         };
-        local.note_win(epoch);
+        local.claims.note_win(epoch);
         self.adopt(now, next, effects);
     }
 
@@ -156,7 +156,7 @@ impl OrderedReplica {
 
             // A restarted replica may have voted in this epoch without remembering it.
             self.skip_forgotten_epochs(now, header.epoch.prev(), last, effects);
-            if header.epoch < self.local.epoch() || header.epoch <= self.local.forgettable_epoch() {
+            if header.epoch < self.local.epoch() || header.epoch <= self.local.restart.forgettable_epoch() {
                 return;
             }
             self.cast_vote(now, header.epoch, from, effects);
@@ -197,7 +197,7 @@ impl OrderedReplica {
         let may_replace_primary = !is_leading && (backup.promises.may_replace_primary(now) || is_released);
 
         let is_behind = log_order(last) < log_order(local.log().last()) && !backup.can_supply(local, now, last);
-        is_voter && may_replace_primary && !is_behind && !local.must_withhold_vote(now, last)
+        is_voter && may_replace_primary && !is_behind && !local.verification().must_withhold_vote(now, last)
     }
 
     /// Before a restarted replica takes part in an election, advances its epoch past those that it may have forgotten.
@@ -207,8 +207,8 @@ impl OrderedReplica {
     /// two different entries could have the same position, and no replica would notice. If too few voters have reported
     /// their epochs, the replica skips `FORGOTTEN_EPOCHS`. The winner then marks its epoch as unverified.
     fn skip_forgotten_epochs(&mut self, now: Now, known: Epoch, candidate: LogPosition, effects: &mut Vec<Effect>) {
-        self.observe_epoch(now, self.local.forgettable_epoch(), effects);
-        if !self.local.is_verified(candidate) {
+        self.observe_epoch(now, self.local.restart.forgettable_epoch(), effects);
+        if !self.local.verification().is_verified(candidate) {
             self.local.confirm_log(effects);
             let newest = self.local.epoch().max(known);
             self.observe_epoch(now, Epoch(newest.0.saturating_add(FORGOTTEN_EPOCHS)), effects);

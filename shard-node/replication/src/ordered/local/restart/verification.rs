@@ -2,13 +2,14 @@
 //!
 //! The parent module defines when a log is verified, and how long the replica waits for that.
 
-use crate::contract::Header;
+use super::Restart;
+use crate::contract::{Header, Options};
 use crate::ordered::body::LogExtent;
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;
 use crate::ordered::timers::AWAIT_VOTERS_GRACES;
-use fulcrum_types::{Epoch, LogPosition, Member, Mono, NodeId};
+use fulcrum_types::{BootId, Epoch, GroupConfiguration, LogPosition, Member, Mode, Mono, NodeId};
 use std::collections::BTreeMap;
 
 /// The answers to the probes of this incarnation.
@@ -36,14 +37,14 @@ enum Comparison {
     NotLonger,
 }
 
-impl LocalState {
-    /// Records a peer's answer to a probe of this incarnation.
-    pub(crate) fn note_answer(&mut self, from: NodeId, header: Header, extent: LogExtent) {
-        if self.is_log_confirmed() || extent.asked_by != self.boot {
+impl Restart {
+    /// Records a peer's answer to a probe of the incarnation `boot`.
+    pub(crate) fn note_answer(&mut self, boot: BootId, from: NodeId, header: Header, extent: LogExtent) {
+        if self.is_log_confirmed() || extent.asked_by != boot {
             return;
         }
 
-        let answers = &mut self.restart.answers;
+        let answers = &mut self.answers;
         let is_first = answers.last.insert(from, (header, extent)).is_none();
         if is_first {
             answers.newest_epoch = answers.newest_epoch.max(header.epoch);
@@ -52,17 +53,44 @@ impl LocalState {
 
     /// The newest epoch in which this replica may have voted without remembering it. 0 once the log is confirmed.
     pub(crate) fn forgettable_epoch(&self) -> Epoch {
-        if self.is_log_confirmed() { Epoch::ZERO } else { self.restart.answers.newest_epoch }
+        if self.is_log_confirmed() { Epoch::ZERO } else { self.answers.newest_epoch }
     }
+}
 
+/// Judges the log of a candidate by the answers. It changes nothing.
+pub(crate) struct Verification<'a> {
+    restart: &'a Restart,
+    options: &'a Options,
+    configuration: &'a GroupConfiguration,
+    me: Member,
+    mode: Mode,
+    in_sync_floor: usize,
+    has_dropped_tail: bool,
+}
+
+impl LocalState {
+    pub(crate) fn verification(&self) -> Verification<'_> {
+        Verification {
+            restart: &self.restart,
+            options: &self.options,
+            configuration: self.configuration(),
+            me: self.me,
+            mode: self.mode(),
+            in_sync_floor: self.in_sync_floor(),
+            has_dropped_tail: self.has_dropped_tail(),
+        }
+    }
+}
+
+impl Verification<'_> {
     /// Whether this replica must not help to elect the candidate, however long the other members stay silent.
     pub(crate) fn must_wait(&self, candidate: LogPosition) -> bool {
-        if self.is_async() || !self.is_member() {
+        if self.mode == Mode::Async || !self.configuration.has_member(self.me) {
             return false;
         }
 
-        let always_waits = self.options.wait_after_restart || self.in_sync_floor() > 1;
-        let doubts_own_disk = self.restart.awaits_disk_check || self.has_dropped_tail();
+        let always_waits = self.options.wait_after_restart || self.in_sync_floor > 1;
+        let doubts_own_disk = self.restart.awaits_disk_check || self.has_dropped_tail;
         (always_waits || doubts_own_disk) && !self.is_verified(candidate)
     }
 
@@ -76,8 +104,7 @@ impl LocalState {
     }
 
     /// See [`crate::Status::waits_for`]. Empty in the first seconds after a start, when such a wait is normal.
-    pub(crate) fn waits_for(&self, now: Mono) -> Vec<NodeId> {
-        let last = self.log.last();
+    pub(crate) fn waits_for(&self, now: Mono, last: LogPosition) -> Vec<NodeId> {
         if self.is_soon_after_start(now) || !self.must_wait(last) {
             return Vec::new();
         }
@@ -88,7 +115,7 @@ impl LocalState {
     pub(crate) fn is_verified(&self, candidate: LogPosition) -> bool {
         // A voter's longer log disproves the candidate's. In `sync`, such a member counts as silent.
         let longer = self.count_members(candidate, Comparison::Longer);
-        if longer > 0 && self.is_voting() {
+        if longer > 0 && self.mode.is_voting() {
             return false;
         }
 
@@ -100,8 +127,8 @@ impl LocalState {
 
         // Otherwise every commit quorum must include a member that has answered with an intact log.
         let without_data = self.count_members(candidate, Comparison::DataLost);
-        let members = self.hard.configuration.in_sync.len();
-        let commit_quorum = if self.is_voting() { majority_of(members) } else { members };
+        let members = self.configuration.in_sync.len();
+        let commit_quorum = if self.mode.is_voting() { majority_of(members) } else { members };
         silent + without_data + self.count_suspects(candidate) < commit_quorum
     }
 
@@ -109,7 +136,7 @@ impl LocalState {
     /// copy.
     fn count_suspects(&self, candidate: LogPosition) -> usize {
         let peers = self.count_members(candidate, Comparison::TailDropped);
-        (peers + usize::from(self.has_dropped_tail())).max(1)
+        (peers + usize::from(self.has_dropped_tail)).max(1)
     }
 
     fn count_members(&self, candidate: LogPosition, wanted: Comparison) -> usize {
@@ -124,7 +151,7 @@ impl LocalState {
 
     /// Compares the answer of each other member with a candidate's log. Yields nothing once the log is confirmed.
     fn comparisons(&self, candidate: LogPosition) -> impl Iterator<Item = (NodeId, Comparison)> {
-        let members: &[Member] = if self.is_log_confirmed() { &[] } else { &self.hard.configuration.in_sync };
+        let members: &[Member] = if self.restart.is_log_confirmed { &[] } else { &self.configuration.in_sync };
         members
             .iter()
             .filter(|member| member.node != self.me.node)
@@ -136,7 +163,7 @@ impl LocalState {
         match self.restart.answers.last.get(&member.node) {
             None => Comparison::Silent,
             // A newer configuration can have members that this replica has not asked.
-            Some((header, _)) if header.version > self.hard.configuration.version => Comparison::Silent,
+            Some((header, _)) if header.version > self.configuration.version => Comparison::Silent,
             Some((header, _)) if header.data != member.data => Comparison::DataLost,
             Some((_, extent)) if log_order(extent.last) > log_order(candidate) => Comparison::Longer,
             Some((_, extent)) if extent.has_dropped_tail => Comparison::TailDropped,
@@ -145,6 +172,6 @@ impl LocalState {
     }
 
     fn is_soon_after_start(&self, now: Mono) -> bool {
-        self.uptime(now) < self.options.grace * AWAIT_VOTERS_GRACES
+        self.restart.uptime(now) < self.options.grace * AWAIT_VOTERS_GRACES
     }
 }
