@@ -4,6 +4,7 @@
 
 mod effect;
 mod input;
+mod invariant;
 mod message;
 mod options;
 mod probation;
@@ -16,6 +17,8 @@ pub use input::{
     CasId, CasOutcome, Input, Proposal, ProposalId, ReadId, ReadWanted, RestoredState, SnapshotChunk, SnapshotMeta,
     SnapshotOffer, TransferId,
 };
+pub use invariant::BrokenInvariant;
+pub(crate) use invariant::ensure;
 pub use message::{Header, Message, Seal};
 pub use options::{Options, RETAIN_BYTES, SlowLimits};
 pub(crate) use probation::Lapse;
@@ -63,5 +66,5 @@ pub trait Replica {
     ///
     /// # Errors
     /// Describes the broken invariant.
-    fn check_invariants(&self) -> Result<(), String>;
+    fn check_invariants(&self) -> Result<(), BrokenInvariant>;
 }

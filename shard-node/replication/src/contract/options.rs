@@ -1,5 +1,6 @@
 //! Options of a core: the part of the configuration that replication needs.
 
+use super::invariant::{BrokenInvariant, ensure};
 use fulcrum_types::{GroupId, Mode, ModeChange, NodeId};
 use std::time::Duration;
 
@@ -186,31 +187,23 @@ impl Options {
     ///
     /// # Errors
     /// Names the contradicting options.
-    pub fn validate(&self) -> Result<(), String> {
-        if self.grace <= self.stretched(self.lease) {
-            return Err(format!(
-                "grace ({:?}) must exceed lease x (1 + drift) = {:?}; otherwise two primaries could serve at once",
-                self.grace,
-                self.stretched(self.lease)
-            ));
-        }
-
-        if self.lease < self.heartbeat * 2 {
-            return Err(format!(
-                "lease ({:?}) must be at least two heartbeats ({:?} each)",
-                self.lease, self.heartbeat
-            ));
-        }
-
-        if self.failover_pause > self.failover_pause_max {
-            return Err("failover_pause must not exceed failover_pause_max".into());
-        }
-        if self.slow.return_below > self.slow.remove_above {
-            return Err("slow.return_below must not exceed slow.remove_above; a slow replica would rejoin".into());
-        }
-        if self.min_in_sync == 0 {
-            return Err("min_in_sync must be at least 1, because the primary counts as an in-sync replica".into());
-        }
+    pub fn validate(&self) -> Result<(), BrokenInvariant> {
+        let Self { grace, lease, heartbeat, slow, .. } = *self;
+        let stretched = self.stretched(lease);
+        ensure!(
+            grace > stretched,
+            "grace ({grace:?}) must exceed lease x (1 + drift) = {stretched:?}, or two primaries could serve at once"
+        );
+        ensure!(lease >= heartbeat * 2, "lease ({lease:?}) must be at least two heartbeats ({heartbeat:?} each)");
+        ensure!(self.failover_pause <= self.failover_pause_max, "failover_pause must not exceed failover_pause_max");
+        ensure!(
+            slow.return_below <= slow.remove_above,
+            "slow.return_below must not exceed slow.remove_above; a slow replica would rejoin"
+        );
+        ensure!(
+            self.min_in_sync > 0,
+            "min_in_sync must be at least 1, because the primary counts as an in-sync replica"
+        );
         Ok(())
     }
 }

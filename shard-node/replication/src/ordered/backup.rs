@@ -33,7 +33,7 @@ pub(super) use votes::FORGOTTEN_EPOCHS;
 use super::local::LocalState;
 use super::pace::Pace;
 use super::snapshot::{Incoming, Outgoing};
-use crate::contract::{Contact, Effect};
+use crate::contract::{BrokenInvariant, Contact, Effect, ensure};
 use crate::ordered::timers::RENEWAL_HEARTBEATS;
 use campaign::{Campaign, Campaigner};
 use fulcrum_types::{Epoch, GroupConfiguration, Index, Mono, NodeId};
@@ -175,11 +175,9 @@ impl Backup {
     }
 
     /// Checks that the matched entries are in the log.
-    pub(super) fn check_invariants(&self, local: &LocalState) -> Result<(), String> {
+    pub(super) fn check_invariants(&self, local: &LocalState) -> Result<(), BrokenInvariant> {
         let last = local.log().last().index;
-        if self.matched > last {
-            return Err(format!("matched index {} exceeds last index {last}", self.matched));
-        }
+        ensure!(self.matched <= last, "matched index {} exceeds last index {last}", self.matched);
         Ok(())
     }
 

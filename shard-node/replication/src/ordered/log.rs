@@ -14,6 +14,7 @@
 //! If two logs have an entry with the same epoch and index, all earlier entries are also identical. This holds because
 //! an epoch belongs to one incarnation of one primary (rule "new epoch"), and that primary assigns each index once.
 
+use crate::contract::{BrokenInvariant, ensure};
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, ReplicatedTime};
 use std::collections::VecDeque;
 
@@ -302,16 +303,12 @@ impl Log {
     }
 
     /// Checks the table of epoch starts.
-    pub(super) fn check_epochs(&self) -> Result<(), String> {
-        if !self
-            .starts
-            .is_sorted_by(|(epoch, first), (next_epoch, next_first)| epoch < next_epoch && first < next_first)
-        {
-            return Err(format!("the table of epoch starts is not in ascending order: {:?}", self.starts));
-        }
-        if self.epoch_at(self.last().index) != Some(self.last().epoch) {
-            return Err(format!("the last entry {} is not in the table of epoch starts", self.last()));
-        }
+    pub(super) fn check_epochs(&self) -> Result<(), BrokenInvariant> {
+        let last = self.last();
+        let is_sorted =
+            self.starts.is_sorted_by(|(epoch, first), (next_epoch, next)| epoch < next_epoch && first < next);
+        ensure!(is_sorted, "the table of epoch starts is not in ascending order: {:?}", self.starts);
+        ensure!(self.epoch_at(last.index) == Some(last.epoch), "the table of epoch starts lacks the last entry {last}");
         Ok(())
     }
 }

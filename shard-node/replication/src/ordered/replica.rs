@@ -11,7 +11,7 @@ mod voting;
 use super::backup::Backup;
 use super::local::LocalState;
 use super::primary::{Primary, reject_proposals};
-use crate::contract::{Effect, Idle, Input, Options, ProposalError, Replica, RestoredState, Status};
+use crate::contract::{BrokenInvariant, Effect, Idle, Input, Options, ProposalError, Replica, RestoredState, Status};
 use fulcrum_types::{Index, Mono, NodeId, Now, ReplicatedTime, Role, WriteId};
 use stalled_primary::StalledPrimary;
 use std::time::Duration;
@@ -308,7 +308,7 @@ impl Replica for OrderedReplica {
         self.as_idle(now)
     }
 
-    fn check_invariants(&self) -> Result<(), String> {
+    fn check_invariants(&self) -> Result<(), BrokenInvariant> {
         self.local.check_invariants()?;
         self.backup.check_invariants(&self.local)?;
         if let Some(primary) = &self.primary {

@@ -120,7 +120,7 @@ fn group(words: &[&str]) -> Result<World, String> {
             _ => return Err(format!("unknown option '{word}'")),
         }
     }
-    options.validate()?;
+    options.validate().map_err(|error| error.to_string())?;
     let nodes = number(words.get(1))?;
     Ok(World::new(options, nodes))
 }

@@ -5,7 +5,7 @@ use crate::node::{Boot, Node, NodeSettings};
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
-use fulcrum_replication::{Effect, Input, LogChange, Replica, RestoredState, Status};
+use fulcrum_replication::{BrokenInvariant, Effect, Input, LogChange, Replica, RestoredState, Status};
 use fulcrum_storage::{BatchDone, MemoryDisk, Store};
 use fulcrum_types::*;
 use std::sync::{Arc, Mutex};
@@ -60,7 +60,7 @@ impl Replica for Scripted {
         None
     }
 
-    fn check_invariants(&self) -> Result<(), String> {
+    fn check_invariants(&self) -> Result<(), BrokenInvariant> {
         Ok(())
     }
 }

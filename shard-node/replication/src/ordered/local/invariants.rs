@@ -4,7 +4,7 @@
 //! wrong it is. The other checks also assume correct peers, so only tests and debug builds run them.
 
 use super::LocalState;
-use crate::contract::HardState;
+use crate::contract::{BrokenInvariant, HardState, ensure};
 
 impl LocalState {
     /// Panics unless the indexes and epochs are in order. A replica that continued could apply the wrong entries.
@@ -27,16 +27,15 @@ impl LocalState {
     }
 
     /// Checks the epochs of the log, and that neither they nor `led` exceed the accepted epoch.
-    pub(crate) fn check_invariants(&self) -> Result<(), String> {
+    pub(crate) fn check_invariants(&self) -> Result<(), BrokenInvariant> {
         self.log.check_epochs()?;
 
         let HardState { epoch, led, .. } = self.hard;
         let last = self.log.last();
-        if last.epoch > epoch || led > epoch {
-            return Err(format!(
-                "epoch {epoch} is older than the last log entry ({last}) or the last led epoch ({led})"
-            ));
-        }
+        ensure!(
+            last.epoch <= epoch && led <= epoch,
+            "epoch {epoch} is older than the last log entry ({last}) or the last led epoch ({led})"
+        );
         Ok(())
     }
 }

@@ -5,6 +5,7 @@
 
 use super::Primary;
 use super::progress::PeerProgress;
+use crate::contract::{BrokenInvariant, ensure};
 use crate::ordered::local::LocalState;
 use fulcrum_types::Mode;
 
@@ -25,26 +26,22 @@ impl Primary {
     }
 
     /// Checks that this replica may lead, that no peer is ahead of its log, and that its commits are durable.
-    pub(crate) fn check_invariants(&self, local: &LocalState) -> Result<(), String> {
+    pub(crate) fn check_invariants(&self, local: &LocalState) -> Result<(), BrokenInvariant> {
         let epoch = local.epoch();
         let last = local.log().last();
-        if local.hard_state().led != epoch || !local.is_elected() || !local.is_member() {
-            return Err(format!("leads epoch {epoch} but is not the primary in {:?}", local.configuration()));
-        }
-        if last.epoch != epoch {
-            return Err(format!("leads epoch {epoch} but its log ends with {last}"));
-        }
+        let may_lead = local.hard_state().led == epoch && local.is_elected() && local.is_member();
+        ensure!(may_lead, "leads epoch {epoch} but is not the primary in {:?}", local.configuration());
+        ensure!(last.epoch == epoch, "leads epoch {epoch} but its log ends with {last}");
 
         for &PeerProgress { node, persisted, next, .. } in self.peers.iter() {
-            if persisted > last.index || next > last.index.next() {
-                return Err(format!("the progress of {node} is {persisted}, beyond the end of the log ({last})"));
-            }
+            let is_within_log = persisted <= last.index && next <= last.index.next();
+            ensure!(is_within_log, "the progress of {node} is {persisted}, beyond the end of the log ({last})");
         }
         self.check_commit_is_durable(local)
     }
 
     /// Checks that all members durably hold the entries that the primary committed in its epoch.
-    fn check_commit_is_durable(&self, local: &LocalState) -> Result<(), String> {
+    fn check_commit_is_durable(&self, local: &LocalState) -> Result<(), BrokenInvariant> {
         // Check only `sync` groups. In `raft` and `paxos`, a committed entry may be missing on a voter that has since
         // lost its disk or been replaced.
         let commit = local.commit();
@@ -54,11 +51,10 @@ impl Primary {
 
         let backups = self.peers.backups(local).map(|peer| (peer.node, peer.persisted));
         for (node, persisted) in backups.chain([(local.me().node, local.disk().persisted())]) {
-            if persisted < commit {
-                return Err(format!(
-                    "the commit index is {commit}, but {node} has persisted entries only up to index {persisted}"
-                ));
-            }
+            ensure!(
+                persisted >= commit,
+                "the commit index is {commit}, but {node} has persisted entries only up to index {persisted}"
+            );
         }
         Ok(())
     }

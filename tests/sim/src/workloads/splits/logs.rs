@@ -10,7 +10,7 @@ use crate::world::World;
 use bytes::Bytes;
 use fulcrum_checker::SurvivingLog;
 use fulcrum_node::state_machine::{StateMachine, changes_of, resets_slots, split_of};
-use fulcrum_replication::{Effect, Idle, Input, LogChange, Replica, Status};
+use fulcrum_replication::{BrokenInvariant, Effect, Idle, Input, LogChange, Replica, Status};
 use fulcrum_storage::{
     AnnotatedEntry, Generation, MemoryDisk, Reader, Space, StateKind, Store, annotations, group_range, state_range,
 };
@@ -114,7 +114,7 @@ impl<R: Replica> Replica for TappedCore<R> {
         self.core.idle(now)
     }
 
-    fn check_invariants(&self) -> Result<(), String> {
+    fn check_invariants(&self) -> Result<(), BrokenInvariant> {
         self.core.check_invariants()
     }
 }

@@ -1,0 +1,16 @@
+//! The error of the checks that tests and debug builds run.
+
+/// Describes an invariant that does not hold.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct BrokenInvariant(pub(crate) String);
+
+/// Returns a [`BrokenInvariant`] with this message unless the condition holds.
+macro_rules! ensure {
+    ($holds:expr, $($message:tt)+) => {
+        if !$holds {
+            return Err($crate::contract::BrokenInvariant(format!($($message)+)));
+        }
+    };
+}
+pub(crate) use ensure;
