@@ -2,6 +2,7 @@
 //!
 //! The runner passes each event to [`Replica::step`] as an [`Input`], and executes the resulting [`Effect`]s.
 
+pub(crate) mod body;
 mod effect;
 mod input;
 mod invariant;
@@ -10,21 +11,21 @@ mod options;
 mod probation;
 mod quiescence;
 mod rooms;
+mod snapshot;
 mod status;
 
+pub use body::Seal;
 pub use effect::{Divergence, Effect, LogChange, ProposalError, ReadAnswer, ReadError, ReadPermit};
-pub use input::{
-    CasId, CasOutcome, Input, Proposal, ProposalId, ReadId, ReadWanted, RestoredState, SnapshotChunk, SnapshotMeta,
-    SnapshotOffer, TransferId,
-};
+pub use input::{CasId, CasOutcome, Input, Proposal, ProposalId, ReadId, ReadWanted, RestoredState};
 pub use invariant::BrokenInvariant;
 pub(crate) use invariant::ensure;
-pub use message::{Header, Message, Seal};
+pub use message::{Header, Message};
 pub use options::{Options, RETAIN_BYTES, SlowLimits};
 pub(crate) use probation::Lapse;
 pub use probation::{Probation, ProbationCause, Probations};
 pub use quiescence::{Contact, Idle, IdleState, ListedGroup, NodeHeartbeat};
 pub use rooms::{Room, Rooms};
+pub use snapshot::{SnapshotChunk, SnapshotMeta, SnapshotOffer, TransferId};
 pub use status::{HardState, PeerStatus, ProbedReplica, Status};
 
 use fulcrum_types::{Mono, NodeId, Now, ReplicatedTime};

@@ -12,12 +12,12 @@
 //! A [`Core`] is a function of its inputs and of its [`Store`]. Suggested reading order:
 //!
 //! - `contract` - inputs, effects, options and status.
-//! - `object`, `counter`, `context` and `clock` - the data, and how it merges.
+//! - `object`, its `counter`, `context` and `clock` - the data, and how it merges.
 //! - `core` - the step function, and the procedures that involve several parts: repair, copies, retirement, splits.
 //! - `replica` - what all parts share. It consists of `state`, `actor`, `peers`, `dot_index` and `transfer`.
 //! - `attempts`, `apply`, `mutation` and `writes` - the path of a write.
 //! - `reads` and `read_repair` - the path of a read.
-//! - `marks` and `inquiry` - how all attempts of a write become one write.
+//! - `request`, `marks` and `inquiry` - how all attempts of a write become one write.
 //! - `quorums`, `takeover` and `handover` - which replicas count for a quorum, and how that changes.
 //! - `full_disk` - how a group continues without a replica that has no room.
 //! - `time` - how a group tolerates a wrong wall clock.
@@ -34,7 +34,6 @@ mod collect;
 mod context;
 mod contract;
 mod core;
-mod counter;
 mod dot_index;
 mod forced_start;
 mod full_disk;
@@ -57,6 +56,7 @@ mod reads;
 mod records;
 mod removals;
 mod replica;
+mod request;
 mod scrub;
 mod slot_totals;
 mod state;
@@ -64,7 +64,6 @@ mod step;
 mod takeover;
 mod time;
 mod timeline;
-mod transfer;
 mod writes;
 
 pub use self::core::{Core, PeerTimes, StoredBytes};

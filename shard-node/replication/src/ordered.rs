@@ -91,7 +91,6 @@
 //! - Not implemented: witnesses and chain replication. Backups get read leases only in `sync`.
 
 mod backup;
-mod body;
 mod failover_backoff;
 mod limits;
 mod local;
@@ -105,6 +104,6 @@ mod timers;
 mod wall;
 mod window;
 
-pub use body::{Body, HeartbeatClocks, LogExtent, RangeChecksum, ScrubRange, StateSize};
+pub use crate::contract::body::{Body, HeartbeatClocks, LogExtent, RangeChecksum, ScrubRange, StateSize};
 pub use limits::members_for_writes;
 pub use replica::OrderedReplica;

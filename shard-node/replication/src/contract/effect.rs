@@ -1,7 +1,8 @@
 //! Effects: everything that a core can ask its runner to do.
 
-use super::input::{CasId, ProposalId, ReadId, SnapshotChunk, SnapshotMeta, TransferId};
+use super::input::{CasId, ProposalId, ReadId};
 use super::message::Message;
+use super::snapshot::{SnapshotChunk, SnapshotMeta, TransferId};
 use super::status::HardState;
 use fulcrum_types::{
     Command, ConfigVersion, Entry, Epoch, GroupConfiguration, Index, LogPosition, Member, Mono, NodeId, Payload,

@@ -1,13 +1,13 @@
 //! Inputs: the events that a runner passes to a core.
 
 use super::message::Message;
+use super::snapshot::{SnapshotChunk, TransferId};
 use super::status::HardState;
 use bytes::Bytes;
 use fulcrum_types::{
-    BootId, ConfigVersion, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, ModeChange, NodeId,
-    ReplicatedTime, WriteId,
+    BootId, ConfigVersion, DataId, Entry, GroupConfiguration, Index, LogPosition, ModeChange, NodeId, ReplicatedTime,
+    WriteId,
 };
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Identifies a proposal. The runner chooses it, and the effects refer to it.
@@ -48,10 +48,6 @@ pub struct ReadId(pub u64);
 /// Identifies a compare-and-swap of the configuration. The core chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CasId(pub u64);
-
-/// Identifies a snapshot transfer. The core chooses it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct TransferId(pub u64);
 
 /// Everything that the runner found on disk when the replica started.
 #[derive(Clone, Debug)]
@@ -113,42 +109,6 @@ pub enum CasOutcome {
     Lost(GroupConfiguration),
     /// The outcome is unknown. The change may have taken effect, or may still do so (rule "joint quorum").
     Unknown,
-}
-
-/// Position, time and history of a snapshot.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotMeta {
-    /// Position of the last entry in the snapshot.
-    pub position: LogPosition,
-    /// Replicated time of that entry.
-    pub time: ReplicatedTime,
-    /// First index of each epoch up to `position`. The core fills this in when it sends the last chunk. A receiver
-    /// needs it to compare its own log with the snapshot (rule "session history").
-    pub epoch_starts: Vec<(Epoch, Index)>,
-}
-
-/// A chunk of a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotChunk {
-    /// Position in the transfer, starting at 0.
-    pub number: u64,
-    /// Encoded state. The core does not decode it.
-    pub data: Bytes,
-    /// Set only on the last chunk. Describes the whole snapshot.
-    pub last: Option<SnapshotMeta>,
-    /// Set only on the first chunk of a large snapshot. That chunk has no records.
-    pub offer: Option<Box<SnapshotOffer>>,
-}
-
-/// Announces a snapshot. The receiver's runner drops the chunk until its disk has room.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotOffer {
-    /// The estimated size on the receiver's disk, in bytes.
-    pub bytes: u64,
-    /// The same as in the last chunk.
-    pub meta: SnapshotMeta,
-    /// Whether the primary commits without the receiver now. The core sets this whenever it repeats the chunk.
-    pub is_dispensable: bool,
 }
 
 /// An event that the runner passes to a core.

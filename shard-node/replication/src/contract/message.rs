@@ -1,19 +1,8 @@
 //! Messages between the replicas of a group.
 
-use fulcrum_types::{BootId, ConfigVersion, DataId, Epoch, GroupId, MapVersion};
+use super::body::Body;
+use fulcrum_types::{BootId, ConfigVersion, DataId, Epoch};
 use serde::{Deserialize, Serialize};
-
-/// Names a split whose slots a leaderless replica has stopped serving. The seal of a later split is greater.
-/// The default names no split.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Seal {
-    /// A cluster map that has the plan.
-    pub map_version: MapVersion,
-    /// The group that the split creates.
-    pub child: GroupId,
-    /// The newest child whose keys any replica is known to have dropped.
-    pub dropped: GroupId,
-}
 
 /// Header of every message. Identifies the sender's epoch, configuration, incarnation and data, so that outdated
 /// messages can be recognised (rule "stale acknowledgements").
@@ -40,5 +29,5 @@ pub struct Message {
     /// Identifies the sender.
     pub header: Header,
     /// The content, which depends on the protocol.
-    pub body: crate::ordered::Body,
+    pub body: Body,
 }

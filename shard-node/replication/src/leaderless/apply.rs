@@ -11,12 +11,13 @@
 use super::attempts::Change;
 use super::context::MAX_CONTEXT_ENTRIES;
 use super::contract::Fault;
-use super::counter;
-use super::marks::{self, Mark, Request};
+use super::marks;
 use super::message::{Entry, ListedWrite};
 use super::mutation::mutate;
+use super::object::counter;
 use super::object::{Object, Version};
 use super::replica::{Replica, StoredObject};
+use super::request::{Mark, Request};
 use super::step::Step;
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, Dot, Mutation, QuorumReceipt, WriteOutcome};

@@ -16,9 +16,9 @@
 use super::context::Context;
 use super::contract::{Fault, RequestId};
 use super::inquiry::{Inquiry, MarkSet};
-use super::marks::{Mark, Request};
 use super::object::Object;
 use super::replica::Replica;
+use super::request::{Mark, Request};
 use super::step::Step;
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, Mono, RequestError, WriteOp, WriteRequest};

@@ -17,13 +17,14 @@
 use super::actor::last_dot_below;
 use super::contract::{BackgroundRead, Fault, Table};
 use super::garbage::{Garbage, hiding_dot, removable_after};
-use super::marks::{Mark, MarkSweep, Request};
+use super::marks;
 use super::mutation;
 use super::object::{BEFORE_ANY_EXPIRY, Content, NO_TIMESTAMP, Object, Tombstone, Version};
 use super::records::{
     DOT_BYTES, GARBAGE_PREFIX_BYTES, TIMED_PREFIX_BYTES, UNLISTED, after_dot, dot_key, dot_of, split_timed, timed_key,
 };
 use super::replica::Replica;
+use super::request::{Mark, Request};
 use super::state::State;
 use super::step::{RecordPage, Step};
 use bytes::Bytes;
@@ -286,4 +287,63 @@ fn read_with_objects(
         step.prefetch(page.records.iter().filter_map(|(index_key, _)| index_key.get(prefix_bytes..)))?;
         Ok(page)
     })
+}
+
+/// Progress of the removal of old marks.
+#[derive(Debug)]
+enum MarkSweep {
+    /// The last pass ended at this time.
+    Ended(Mono),
+    /// A pass continues at this key.
+    Running(Bytes),
+}
+
+impl MarkSweep {
+    fn is_running(&self) -> bool {
+        matches!(self, Self::Running(_))
+    }
+
+    /// Examines up to `limit` marks, and removes the old ones. A pass begins every `remember_for`. A replica
+    /// that discards its data removes all.
+    fn advance(&mut self, replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
+        let now = step.now.mono;
+
+        // Begin a pass if one is due, or continue the running one. The step waits if the page needs the disk.
+        let start: &[u8] = match self {
+            Self::Ended(ended_at) if now.since(*ended_at) < replica.options.remember_for => return Ok(()),
+            Self::Ended(_) => &[],
+            Self::Running(key) => key,
+        };
+        let kind = BackgroundRead::Garbage(Table::Marks);
+        let page = step.try_read(kind, |step| step.read_forward(Table::Marks, (start, &[]), limit, usize::MAX))?;
+        let Some(page) = page else {
+            return Ok(());
+        };
+
+        // Remove the marks that no retry can need any more.
+        let until_ms = forget_until_ms(replica, step.own_wall_ms);
+        for (key, record) in page.records {
+            if marks::stored_at_ms(&key, &record)? < until_ms || replica.state.discarding {
+                replica.state.stage(step, Table::Marks, &key, None);
+            }
+        }
+
+        *self = match page.next {
+            Some(key) => Self::Running(key),
+            None => Self::Ended(now),
+        };
+        Ok(())
+    }
+}
+
+/// Marks from before this time are old by the clocks of all replicas. A replica that is down or cut off can hold a
+/// copy, so only a report whose writes this replica has can advance the time.
+fn forget_until_ms(replica: &Replica, own_wall_ms: u64) -> u64 {
+    let mut lowest_ms = own_wall_ms;
+    for node in replica.peers.repair_partners(&replica.state) {
+        let Some(report) = replica.peers.covered_report(node) else { return 0 };
+        lowest_ms = lowest_ms.min(report.wall_ms);
+    }
+    let remember_ms = u64::try_from(replica.options.remember_for.as_millis()).unwrap_or(u64::MAX);
+    lowest_ms.saturating_sub(remember_ms)
 }

@@ -7,8 +7,8 @@
 //! Contexts return from clients, so decoding checks a checksum and the limits.
 
 use super::codec::mix_bytes;
-use super::marks::Request;
 use super::object::{Object, Version};
+use super::request::Request;
 use bytes::Bytes;
 use fulcrum_types::{DataId, Dot, GroupId, MAX_SIBLINGS, VersionVector, codec};
 use serde::{Deserialize, Serialize};

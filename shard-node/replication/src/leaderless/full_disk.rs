@@ -13,7 +13,7 @@
 use super::dot_index::BYTES_PER_DOT;
 use super::message::Report;
 use super::replica::Replica;
-use super::transfer;
+use super::replica::transfer;
 use crate::Room;
 use fulcrum_types::{Dot, Member, Mono, NodeId, VersionVector};
 

@@ -6,7 +6,7 @@
 
 use super::actor::{last_dot_below, last_dot_in_era_of};
 use super::contract::{Fault, Table};
-use super::counter;
+use super::object::counter;
 use super::object::{Content, Object, Version};
 use super::records::{UNLISTED, split_timed, timed_key};
 use super::state::DurableState;

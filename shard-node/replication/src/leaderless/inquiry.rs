@@ -7,9 +7,10 @@
 //! a replaced request. The replica merges the responses into its store, where the request then finds the marks.
 
 use super::contract::Fault;
-use super::marks::{self, Mark};
+use super::marks;
 use super::message::{Body, Entry, KnownMarks};
 use super::replica::Replica;
+use super::request::Mark;
 use super::step::Step;
 use bytes::Bytes;
 use fulcrum_types::{Mono, NodeId};

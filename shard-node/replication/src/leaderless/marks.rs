@@ -10,71 +10,18 @@
 //! - Some reads and writes must not rely on one replica's marks. They first send an `inquiry` to the peers.
 //!
 //! A *dot* is the id of one write. The *floor* is the set of writes that every replica is known to have. A mark is
-//! removed after `remember_for` ([`MarkSweep`]).
+//! removed after `remember_for` ([`super::collect`]).
 
-use super::codec::{mix, mix_bytes};
-use super::contract::{BackgroundRead, Fault, Table};
-use super::counter::{DuplicateIncrement, Increment};
+use super::contract::{Fault, Table};
 use super::message::Entry;
+use super::object::counter::{DuplicateIncrement, Increment};
 use super::object::{Object, Version};
-use super::replica::Replica;
+use super::request::{Mark, Request};
 use super::state::DurableState;
 use super::step::Step;
 use bytes::Bytes;
-use fulcrum_types::{Dot, IdempotencyKey, Mono, VersionVector, WriteFingerprint, codec};
-use serde::{Deserialize, Serialize};
+use fulcrum_types::{Dot, VersionVector, codec};
 use std::cmp::Reverse;
-
-/// Names the write of one key in one client request. It is the same in all attempts, however a batch is split.
-///
-/// Another request under the same idempotency key has another name, and is applied. Rejecting it would not be reliable,
-/// because two replicas can each accept one of the requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Request {
-    /// A hash of the client, the request's fingerprint and the key.
-    #[serde(with = "codec::fixed")]
-    pub hash: u64,
-    /// The sequence number of the idempotency key.
-    pub sequence: u64,
-}
-
-impl Request {
-    /// `earlier` counts the writes of the same key that precede this one in its batch.
-    pub(super) fn new(idempotency: IdempotencyKey, fingerprint: WriteFingerprint, key: &[u8], earlier: u64) -> Self {
-        let hash = mix_bytes([idempotency.client.0, fingerprint.0, earlier].into_iter().fold(0, mix), key);
-        Self { hash, sequence: idempotency.sequence.0 }
-    }
-
-    /// Decodes a key of [`Table::Marks`].
-    fn from_key(key: &[u8]) -> Option<Self> {
-        let (hash, sequence) = key.split_first_chunk()?;
-        Some(Self { hash: u64::from_be_bytes(*hash), sequence: u64::from_be_bytes(sequence.try_into().ok()?) })
-    }
-
-    fn table_key(self) -> [u8; 16] {
-        (u128::from(self.hash) << 64 | u128::from(self.sequence)).to_be_bytes()
-    }
-}
-
-/// States that a request was applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Mark {
-    pub request: Request,
-    /// Whether another write has replaced it.
-    pub is_replaced: bool,
-    /// The amount, if the write that carries the mark is an increment of this request.
-    pub added: Option<i64>,
-}
-
-impl Mark {
-    pub(super) fn applied(request: Request) -> Self {
-        Self { request, is_replaced: false, added: None }
-    }
-
-    pub(super) fn replaced(request: Request) -> Self {
-        Self { is_replaced: true, ..Self::applied(request) }
-    }
-}
 
 /// A record of [`Table::Marks`].
 struct MarkRecord {
@@ -180,62 +127,7 @@ pub(super) fn possible_copies<'a>(
         .filter_map(|version| Some((version, version.request?)))
 }
 
-/// Progress of the removal of old marks.
-#[derive(Debug)]
-pub(super) enum MarkSweep {
-    /// The last pass ended at this time.
-    Ended(Mono),
-    /// A pass continues at this key.
-    Running(Bytes),
-}
-
-impl MarkSweep {
-    pub fn is_running(&self) -> bool {
-        matches!(self, Self::Running(_))
-    }
-
-    /// Examines up to `limit` marks, and removes the old ones. A pass begins every `remember_for`. A replica
-    /// that discards its data removes all.
-    pub fn advance(&mut self, replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
-        let now = step.now.mono;
-
-        // Begin a pass if one is due, or continue the running one. The step waits if the page needs the disk.
-        let start: &[u8] = match self {
-            Self::Ended(ended_at) if now.since(*ended_at) < replica.options.remember_for => return Ok(()),
-            Self::Ended(_) => &[],
-            Self::Running(key) => key,
-        };
-        let kind = BackgroundRead::Garbage(Table::Marks);
-        let page = step.try_read(kind, |step| step.read_forward(Table::Marks, (start, &[]), limit, usize::MAX))?;
-        let Some(page) = page else {
-            return Ok(());
-        };
-
-        // Remove the marks that no retry can need any more.
-        let until_ms = forget_until_ms(replica, step.own_wall_ms);
-        for (key, record) in page.records {
-            let record = MarkRecord::decode(&key, &record).ok_or(Fault::Damaged(Table::Marks))?;
-            if record.stored_at_ms < until_ms || replica.state.discarding {
-                replica.state.stage(step, Table::Marks, &key, None);
-            }
-        }
-
-        *self = match page.next {
-            Some(key) => Self::Running(key),
-            None => Self::Ended(now),
-        };
-        Ok(())
-    }
-}
-
-/// Marks from before this time are old by the clocks of all replicas. A replica that is down or cut off can hold a
-/// copy, so only a report whose writes this replica has can advance the time.
-fn forget_until_ms(replica: &Replica, own_wall_ms: u64) -> u64 {
-    let mut lowest_ms = own_wall_ms;
-    for node in replica.peers.repair_partners(&replica.state) {
-        let Some(report) = replica.peers.covered_report(node) else { return 0 };
-        lowest_ms = lowest_ms.min(report.wall_ms);
-    }
-    let remember_ms = u64::try_from(replica.options.remember_for.as_millis()).unwrap_or(u64::MAX);
-    lowest_ms.saturating_sub(remember_ms)
+/// When a record of [`Table::Marks`] was stored, by the group's time.
+pub(super) fn stored_at_ms(key: &[u8], record: &[u8]) -> Result<u64, Fault> {
+    Ok(MarkRecord::decode(key, record).ok_or(Fault::Damaged(Table::Marks))?.stored_at_ms)
 }

@@ -1,8 +1,7 @@
 //! The configuration of a group, as its replicas store it and pass it to each other.
 
-use super::message::Responder;
-use super::timeline::timeline_of;
-use fulcrum_types::{ConfigVersion, DataId, GroupConfiguration, Member, NodeId};
+use super::codec::RANDOM_BITS;
+use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, Member, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// The replicas of a group.
@@ -65,4 +64,35 @@ impl Membership {
     pub fn counts_for_reads(&self, node: NodeId, responder: Responder) -> bool {
         responder.ready && self.is_member(node, responder.data)
     }
+}
+
+/// The sender's state when it made a response. It decides whether the response counts for a quorum.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Responder {
+    pub version: ConfigVersion,
+    pub data: DataId,
+    /// Whether the sender has taken over the data of its peers.
+    pub ready: bool,
+}
+
+/// The [timelines](super::timeline) that a replica knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Timelines {
+    /// The replica's data belongs to this timeline.
+    #[serde(with = "super::codec::era")]
+    pub admitted: DataId,
+    /// The last timeline that is known to have had a ready member. It is at most `admitted`.
+    #[serde(with = "super::codec::era")]
+    pub active: DataId,
+}
+
+impl Timelines {
+    pub(super) fn is_active(self) -> bool {
+        self.active == self.admitted
+    }
+}
+
+/// The timeline that the epoch of a configuration names.
+fn timeline_of(epoch: Epoch) -> DataId {
+    DataId(epoch.0 << RANDOM_BITS)
 }

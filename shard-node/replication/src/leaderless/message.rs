@@ -14,10 +14,9 @@
 //! was applied or replaced, so that a retry changes nothing.
 
 use super::clock::Clock;
-use super::marks::Mark;
-use super::membership::Membership;
+use super::membership::{Membership, Responder, Timelines};
 use super::removals::Removals;
-use super::timeline::Timelines;
+use super::request::Mark;
 use bytes::Bytes;
 use fulcrum_types::{ConfigVersion, DataId, Direction, Dot, Mono, VersionVector, codec};
 use serde::{Deserialize, Serialize};
@@ -51,15 +50,6 @@ pub(super) struct Header {
     pub forgotten: DataId,
     pub timelines: Timelines,
     pub removals: Removals,
-}
-
-/// The sender's state when it made a response. It decides whether the response counts for a quorum.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Responder {
-    pub version: ConfigVersion,
-    pub data: DataId,
-    /// Whether the sender has taken over the data of its peers.
-    pub ready: bool,
 }
 
 /// A write as clock and dot index list it: its dot and its marks.

@@ -12,7 +12,7 @@
 
 use super::attempts::Change;
 use super::context::{Context, MAX_CONTEXT_ENTRIES};
-use super::counter;
+use super::object::counter;
 use super::object::{Content, Object, Tombstone, Value, Version};
 use super::replica::Replica;
 use super::step::Step;

@@ -13,9 +13,10 @@
 //! | another replica | B1 | A1, B1 |
 //! | merged | B1, C1 | A1, B1, C1 |
 
+pub(super) mod counter;
+
 use super::codec::{mix, mix_bytes};
-use super::counter;
-use super::marks::{Mark, Request};
+use super::request::{Mark, Request};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, DataId, Dot, Sibling, VersionVector, codec};
 use serde::{Deserialize, Serialize};

@@ -20,7 +20,6 @@ use super::clock::Clock;
 use super::contract::PeerStatus;
 use super::message::Report;
 use super::state::State;
-use super::time::Reading;
 use crate::Room;
 use bytes::Bytes;
 use fulcrum_types::{ConfigVersion, Mono, NodeId};
@@ -72,6 +71,14 @@ struct Reports {
 }
 
 /// Messages and reachability.
+/// A reading of a peer's wall clock. The peer took it between two times of this replica's monotonic clock.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reading {
+    pub wall_ms: u64,
+    pub asked: Mono,
+    pub received: Mono,
+}
+
 impl Peer {
     /// Queues a body for the next flush.
     pub fn post(&mut self, body: Bytes) {

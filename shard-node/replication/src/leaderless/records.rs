@@ -14,8 +14,8 @@
 //! replica is known to have.
 
 use super::contract::{Fault, Table};
-use super::marks::Mark;
 use super::object::Object;
+use super::request::Mark;
 use bytes::Bytes;
 use fulcrum_types::{DataId, Dot};
 

@@ -16,25 +16,26 @@
 mod duplicates;
 mod merge;
 mod objects;
+pub(super) mod transfer;
 
 use super::actor::Actor;
 use super::codec::mix;
 use super::contract::{Counts, Effect, Fault, Options, Slots, Start, Store};
-use super::counter::DuplicateIncrement;
 use super::dot_index::DotIndex;
 use super::garbage::Schedule;
 use super::membership::Membership;
 use super::message::{Body, Entry, Objects, Probe, split_by_size};
+use super::object::counter::DuplicateIncrement;
 use super::peers::Peers;
 use super::quorums::Quorums;
 use super::state::DurableState;
 use super::step::Step;
 use super::time::GroupTime;
-use super::transfer::Transfers;
 use crate::Room;
 use bytes::Bytes;
 use fulcrum_types::{Member, Mono, NodeId, Now, RequestError};
 use std::collections::BTreeMap;
+use transfer::Transfers;
 
 pub(super) use objects::StoredObject;
 

@@ -19,12 +19,11 @@
 
 use super::clock::Clock;
 use super::contract::{Effect, Fault, Options, Start, Store, Table, Totals};
-use super::membership::Membership;
-use super::message::{Header, Responder};
+use super::membership::{Membership, Responder, Timelines};
+use super::message::Header;
 use super::removals::Removals;
 use super::slot_totals::SlotTotals;
 use super::step::Step;
-use super::timeline::Timelines;
 use bytes::Bytes;
 use fulcrum_types::{ConfigVersion, DataId, DataSize, Dot, NodeId, Slot, SlotSet, VersionVector, WriteId, codec};
 use serde::{Deserialize, Serialize};

@@ -3,21 +3,13 @@
 //! Expiry times and the timestamps of `last_writer_wins` depend on this time, so one wrong clock changes neither.
 
 use super::contract::Options;
-use super::peer::Peer;
+use super::peer::{Peer, Reading};
 use super::peers::Peers;
 use fulcrum_types::{Mono, Now};
 use std::cmp::Reverse;
 
 /// A reading and the time since then are each rounded down to milliseconds.
 const ROUNDING_MS: u64 = 2;
-
-/// A reading of a peer's wall clock. The peer took it between two times of this replica's monotonic clock.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Reading {
-    pub wall_ms: u64,
-    pub asked: Mono,
-    pub received: Mono,
-}
 
 /// The earliest and the latest time that a wall clock can show.
 struct Bounds {

@@ -18,29 +18,6 @@ use super::codec::RANDOM_BITS;
 use super::contract::Effect;
 use super::replica::Replica;
 use fulcrum_types::{DataId, Epoch, Member};
-use serde::{Deserialize, Serialize};
-
-/// The timelines that a replica knows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Timelines {
-    /// The replica's data belongs to this timeline.
-    #[serde(with = "super::codec::era")]
-    pub admitted: DataId,
-    /// The last timeline that is known to have had a ready member. It is at most `admitted`.
-    #[serde(with = "super::codec::era")]
-    pub active: DataId,
-}
-
-impl Timelines {
-    pub(super) fn is_active(self) -> bool {
-        self.active == self.admitted
-    }
-}
-
-/// The timeline that the epoch of a configuration names.
-pub(super) fn timeline_of(epoch: Epoch) -> DataId {
-    DataId(epoch.0 << RANDOM_BITS)
-}
 
 /// The effect that admits this replica. `None` while it is unknown whether any member has kept its data.
 pub(super) fn admission(replica: &Replica) -> Option<Effect> {

@@ -11,7 +11,8 @@
 use super::apply::apply;
 use super::attempts::Attempt;
 use super::contract::{Fault, Reply, RequestId};
-use super::message::{Body, Header, Objects, Responder};
+use super::membership::Responder;
+use super::message::{Body, Header, Objects};
 use super::replica::Replica;
 use super::step::Step;
 use bytes::Bytes;

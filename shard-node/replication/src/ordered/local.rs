@@ -19,12 +19,12 @@ mod placeholders;
 mod probation;
 mod restart;
 
-use super::body::Body;
 use super::failover_backoff::FailoverBackoff;
 use super::log::Log;
 use super::replicated_time::GroupTime;
 use super::snapshot::Transfers;
 use super::wall::WallClocks;
+use crate::contract::body::Body;
 use crate::contract::{
     Effect, HardState, Header, LogChange, Message, Options, Probations, RestoredState, Rooms, SnapshotMeta, TransferId,
 };

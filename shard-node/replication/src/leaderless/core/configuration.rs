@@ -8,10 +8,10 @@
 //! discards its own data. The module `timeline` states the rules.
 
 use super::Core;
-use crate::leaderless::membership::Membership;
+use crate::leaderless::membership::{Membership, Timelines};
 use crate::leaderless::message::Header;
 use crate::leaderless::step::Step;
-use crate::leaderless::timeline::{self, Timelines};
+use crate::leaderless::timeline;
 use fulcrum_types::{ConfigVersion, Mono, NodeId};
 
 impl Core {

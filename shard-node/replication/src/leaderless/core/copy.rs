@@ -15,8 +15,8 @@ use crate::leaderless::full_disk;
 use crate::leaderless::marks;
 use crate::leaderless::message::{Header, Page};
 use crate::leaderless::pages::with_absent_keys;
+use crate::leaderless::replica::transfer::{self, CopyPosition};
 use crate::leaderless::step::Step;
-use crate::leaderless::transfer::{self, CopyPosition};
 use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange, Mono, NodeId, VersionVector};
 

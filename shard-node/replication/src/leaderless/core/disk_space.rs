@@ -2,7 +2,8 @@
 
 use super::Core;
 use crate::Room;
-use crate::leaderless::{ClearedState, full_disk, transfer};
+use crate::leaderless::replica::transfer;
+use crate::leaderless::{ClearedState, full_disk};
 use fulcrum_types::{Mono, NodeId};
 
 impl Core {

@@ -10,7 +10,7 @@
 
 use super::Core;
 use crate::leaderless::contract::Slots;
-use crate::leaderless::time::Reading;
+use crate::leaderless::peer::Reading;
 use fulcrum_types::{ConfigVersion, DataSize, Mono, NodeId};
 
 /// What a replica knows about the wall clocks of its peers. It is valid only within one process.

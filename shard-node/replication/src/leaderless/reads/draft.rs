@@ -12,12 +12,13 @@ use super::{GET_BYTES, ReadError};
 use crate::leaderless::attempts::invalid;
 use crate::leaderless::contract::{Fault, Table};
 use crate::leaderless::inquiry::MarkSet;
-use crate::leaderless::marks::{self, Mark};
+use crate::leaderless::marks;
 use crate::leaderless::message::Fetch;
 use crate::leaderless::object::Object;
 use crate::leaderless::pages::digest;
 use crate::leaderless::records::decode_stored;
 use crate::leaderless::replica::Replica;
+use crate::leaderless::request::Mark;
 use crate::leaderless::step::Step;
 use bytes::Bytes;
 use fulcrum_types::{

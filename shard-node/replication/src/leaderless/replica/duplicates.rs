@@ -14,9 +14,10 @@
 
 use super::{Replica, StoredObject};
 use crate::leaderless::contract::Fault;
-use crate::leaderless::counter;
-use crate::leaderless::marks::{self, Mark, Request};
+use crate::leaderless::marks;
+use crate::leaderless::object::counter;
 use crate::leaderless::object::{Content, NO_TIMESTAMP, Object, Tombstone, Version};
+use crate::leaderless::request::{Mark, Request};
 use crate::leaderless::step::Step;
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, Dot};

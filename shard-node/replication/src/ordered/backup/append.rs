@@ -9,8 +9,8 @@
 
 use super::Backup;
 use super::reverted::lacks_acknowledged;
+use crate::contract::body::{Body, HeartbeatClocks};
 use crate::contract::{Effect, Header, Message};
-use crate::ordered::body::{Body, HeartbeatClocks};
 use crate::ordered::local::LocalState;
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, Mono, NodeId, Now};
 

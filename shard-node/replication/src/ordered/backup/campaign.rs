@@ -8,15 +8,13 @@
 //! the sender's log: its last entry and its commit index. A candidate probes its peers to learn whether it should lead.
 //! Every replica without a primary also probes them once per `grace`, so that the group notices lost data.
 
-use super::in_sync::Failover;
 use super::promises::Promises;
 use super::reports::PeerReports;
-use super::votes::Election;
+use crate::contract::body::{Body, LogExtent};
 use crate::contract::{Effect, Header};
-use crate::ordered::body::{Body, LogExtent};
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;
-use fulcrum_types::{BootId, Epoch, Index, LogPosition, Mono, NodeId, Now};
+use fulcrum_types::{BootId, Epoch, Index, LogPosition, Member, Mono, NodeId, Now};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// State of an election campaign.
@@ -35,6 +33,42 @@ pub(super) struct Campaign {
     pub(super) reports: PeerReports,
     /// Earliest time at which this replica reports its log to all peers again.
     next_report: Mono,
+}
+
+/// An election in which this replica is a candidate.
+#[derive(Clone, Debug)]
+pub(super) struct Election {
+    pub(super) epoch: Epoch,
+    /// The time at which the old primary gave up its lease. Set only in a planned hand-over.
+    pub(super) given_up_at: Option<Mono>,
+    /// The votes of the other voters, in the order of their arrival.
+    pub(super) votes: Vec<Vote>,
+    /// When to ask the other voters again.
+    pub(super) next_request: Mono,
+}
+
+/// A vote for this replica.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Vote {
+    pub(super) voter: Member,
+    /// End of the voter's log.
+    pub(super) last: LogPosition,
+}
+
+/// What a candidate remembers between its rounds of probes.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Failover {
+    /// How often the candidate has let other members campaign first.
+    pub(super) deferrals: u32,
+    /// Set in a new group, and if too few peers answered the probe. Contains those that answered with a working disk.
+    pub(super) reached: Option<BTreeSet<NodeId>>,
+    /// A primary that is known to be gone, with its epoch. A primary is gone if it has restarted or if its node has no
+    /// lease at the metadata store.
+    pub(super) gone_primary: Option<(Epoch, NodeId)>,
+    /// The epoch that this replica last proposed because a primary was silent, and that primary.
+    pub(super) silent_primary: Option<(Epoch, NodeId)>,
+    /// Earliest time at which the candidate asks for the lease of the primary's node again.
+    pub(super) next_lease_read: Mono,
 }
 
 /// Whether a message has brought a replica closer to leading.
@@ -100,7 +134,8 @@ impl Campaign {
     pub(super) fn reset(&mut self) {
         self.given_up_at = None;
         self.election = None;
-        self.failover.reset();
+        self.failover.deferrals = 0;
+        self.failover.reached = None;
         self.probe = None;
         self.is_triggered_by_peer = false;
         self.reports = PeerReports::default();

@@ -16,8 +16,8 @@
 use super::Backup;
 use super::append::is_well_formed;
 use super::campaign::CampaignProgress;
+use crate::contract::body::Body;
 use crate::contract::{Effect, Header};
-use crate::ordered::body::Body;
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;
 use crate::ordered::snapshot::{FROM_VOTER, Incoming, Outgoing};
@@ -39,7 +39,7 @@ impl Backup {
         // voters forever, each time overwriting the entries of one with those of the other.
         let sender = self.incoming.as_ref().and_then(Incoming::sending_voter);
         let best = election
-            .votes()
+            .votes
             .iter()
             .filter(|vote| log_order(vote.last) > log_order(local.log().last()))
             .max_by_key(|vote| (Some(vote.voter.node) == sender, log_order(vote.last)))?;

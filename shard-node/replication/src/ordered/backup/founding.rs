@@ -51,7 +51,7 @@ impl Campaigner<'_> {
         }
 
         // A group that accepts writes with one replica also begins with one, after the others have had their turns.
-        let deferrals = self.campaign.failover.deferrals();
+        let deferrals = self.campaign.failover.deferrals;
         let may_begin_alone = !local.is_voting() && local.in_sync_floor() == 1 && deferrals > 0;
         if has_majority || may_begin_alone {
             return CampaignStep::ProposeAfterProbe { reached: Some(reached) };

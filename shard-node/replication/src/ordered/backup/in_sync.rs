@@ -7,10 +7,10 @@
 //!
 //! `raft` and `paxos` use this election only to [found](super::founding) a group and for a forced start.
 
-use super::campaign::{CampaignReason, Campaigner, ProbeRound, rank};
+use super::campaign::{CampaignReason, Campaigner, Failover, ProbeRound, rank};
 use super::reverted::compare_extent;
+use crate::contract::body::LogExtent;
 use crate::contract::{Effect, Header};
-use crate::ordered::body::LogExtent;
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;
 use crate::ordered::timers::{RESTART_ANSWER_GRACES, TURN_RETRIES};
@@ -23,33 +23,7 @@ use std::time::Duration;
 /// the other members seem unable to take over.
 const MAX_DEFERRALS: u32 = 3;
 
-/// What a candidate remembers between its rounds of probes.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Failover {
-    /// How often the candidate has let other members campaign first.
-    deferrals: u32,
-    /// Set in a new group, and if too few peers answered the probe. Contains those that answered with a working disk.
-    reached: Option<BTreeSet<NodeId>>,
-    /// A primary that is known to be gone, with its epoch. A primary is gone if it has restarted or if its node has no
-    /// lease at the metadata store.
-    gone_primary: Option<(Epoch, NodeId)>,
-    /// The epoch that this replica last proposed because a primary was silent, and that primary.
-    silent_primary: Option<(Epoch, NodeId)>,
-    /// Earliest time at which the candidate asks for the lease of the primary's node again.
-    next_lease_read: Mono,
-}
-
 impl Failover {
-    /// Forgets the results of the probes.
-    pub(super) fn reset(&mut self) {
-        self.deferrals = 0;
-        self.reached = None;
-    }
-
-    pub(super) fn deferrals(&self) -> u32 {
-        self.deferrals
-    }
-
     /// Whether the node stays in the in-sync set after the election. If too few members answered the probe, the silent
     /// members are removed, because commits would wait for them. If enough members answered, the silent members stay,
     /// because they may return soon.

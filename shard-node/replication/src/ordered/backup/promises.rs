@@ -17,7 +17,7 @@
 //! timeouts, and never a promise (rule "closed connections"). A new heartbeat ends the suspicion.
 
 use crate::contract::Options;
-use crate::ordered::body::HeartbeatClocks;
+use crate::contract::body::HeartbeatClocks;
 use crate::ordered::local::LocalState;
 use fulcrum_types::{Epoch, Mono};
 use std::time::Duration;

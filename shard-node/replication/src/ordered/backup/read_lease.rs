@@ -6,8 +6,8 @@
 //! A backup requests leases only after a local read, because they delay changes of the configuration.
 
 use super::Backup;
+use crate::contract::body::HeartbeatClocks;
 use crate::contract::{Effect, ReadAnswer, ReadError, ReadPermit};
-use crate::ordered::body::HeartbeatClocks;
 use crate::ordered::local::LocalState;
 use crate::ordered::timers::READ_LEASE_DEMAND_HEARTBEATS;
 use fulcrum_types::{Mode, Mono, Now, StalenessBasis};

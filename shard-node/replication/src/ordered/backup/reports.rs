@@ -6,8 +6,8 @@
 //! A configuration lists each member with a *data id*. A replica that may have lost acknowledged entries takes a new
 //! id, so a report with another id reveals the loss. A disk has *reverted* if it is an older copy of itself.
 
+use crate::contract::body::LogExtent;
 use crate::contract::{Header, Options, ProbedReplica};
-use crate::ordered::body::LogExtent;
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;

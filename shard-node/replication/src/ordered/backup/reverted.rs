@@ -22,8 +22,8 @@
 //! A reversion goes undetected if the copy was made after the last increment of the disk version and no other holder of
 //! the missing entries answers. `local::restart` covers that case.
 
+use crate::contract::body::{HeartbeatClocks, LogExtent};
 use crate::contract::{Effect, Header};
-use crate::ordered::body::{HeartbeatClocks, LogExtent};
 use crate::ordered::local::LocalState;
 use fulcrum_types::{Index, LogPosition, Member, Mode, NodeId};
 

@@ -10,8 +10,8 @@
 //! | a voter that has elected this replica (`paxos`) | send one snapshot, with the id [`FROM_VOTER`] |
 
 use super::Backup;
+use crate::contract::body::Body;
 use crate::contract::{Effect, Message, SnapshotChunk, SnapshotMeta, SnapshotOffer, TransferId};
-use crate::ordered::body::Body;
 use crate::ordered::local::LocalState;
 use crate::ordered::snapshot::{FROM_VOTER, Incoming, TransferSource};
 use fulcrum_types::{Index, Mono, NodeId, Now};

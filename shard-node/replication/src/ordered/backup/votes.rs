@@ -5,9 +5,9 @@
 //! A *pre-vote* is a round of probes that asks the voters whether they would vote. It begins no epoch, so a voter that
 //! is cut off cannot depose a working primary. The voters take turns by their rank, instead of Raft's random timeouts.
 
-use super::campaign::{Campaign, CampaignProgress, Campaigner, rank};
+use super::campaign::{Campaign, CampaignProgress, Campaigner, Election, Vote, rank};
+use crate::contract::body::Body;
 use crate::contract::{Effect, Header};
-use crate::ordered::body::Body;
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;
@@ -19,31 +19,7 @@ pub(crate) const FORGOTTEN_EPOCHS: u64 = 100;
 /// How often the time for an election can double.
 const MAX_DOUBLINGS: u64 = 3;
 
-/// An election in which this replica is a candidate.
-#[derive(Clone, Debug)]
-pub(super) struct Election {
-    epoch: Epoch,
-    /// The time at which the old primary gave up its lease. Set only in a planned hand-over.
-    given_up_at: Option<Mono>,
-    /// The votes of the other voters, in the order of their arrival.
-    votes: Vec<Vote>,
-    /// When to ask the other voters again.
-    next_request: Mono,
-}
-
-/// A vote for this replica.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Vote {
-    pub(super) voter: Member,
-    /// End of the voter's log.
-    pub(super) last: LogPosition,
-}
-
 impl Election {
-    pub(super) fn votes(&self) -> &[Vote] {
-        &self.votes
-    }
-
     fn has_voted(&self, voter: Member) -> bool {
         self.votes.iter().any(|vote| vote.voter == voter)
     }

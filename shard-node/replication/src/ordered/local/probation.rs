@@ -1,8 +1,8 @@
 //! Records probations, and spreads them (rule "probation").
 
 use super::LocalState;
+use crate::contract::body::Body;
 use crate::contract::{Effect, Probation};
-use crate::ordered::body::Body;
 use fulcrum_types::{NodeId, Now};
 
 impl LocalState {

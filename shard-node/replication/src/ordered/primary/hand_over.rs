@@ -21,8 +21,8 @@ use super::progress::PeerProgress;
 use super::proposals::PendingProposals;
 use super::read_leases::ReadLeases;
 use super::reads::PendingReads;
+use crate::contract::body::Body;
 use crate::contract::{Effect, Options};
-use crate::ordered::body::Body;
 use crate::ordered::local::LocalState;
 use fulcrum_types::{Mono, NodeId, Now};
 

@@ -18,7 +18,7 @@ use super::peers::Peers;
 use super::progress::{Flow, PeerProgress};
 use super::read_leases::{ReadLeases, read_lease_length};
 use crate::contract::Effect;
-use crate::ordered::body::{Body, HeartbeatClocks};
+use crate::contract::body::{Body, HeartbeatClocks};
 use crate::ordered::local::{Envelope, LocalState};
 use fulcrum_types::{Entry, Epoch, Index, Mono, NodeId, Now};
 use std::time::Duration;

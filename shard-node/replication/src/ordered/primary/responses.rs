@@ -5,8 +5,8 @@
 
 use super::Primary;
 use super::progress::{Flow, PeerProgress};
+use crate::contract::body::Body;
 use crate::contract::{Effect, Message};
-use crate::ordered::body::Body;
 use crate::ordered::local::LocalState;
 use fulcrum_types::{Index, NodeId, Now};
 

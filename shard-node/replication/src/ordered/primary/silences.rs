@@ -14,8 +14,8 @@
 use super::hand_over::HandOver;
 use super::peers::Peers;
 use super::progress::PeerProgress;
+use crate::contract::body::Body;
 use crate::contract::{Effect, Lapse, Message, Options, Probation, ProbationCause};
-use crate::ordered::body::Body;
 use crate::ordered::local::LocalState;
 use crate::ordered::timers::OWN_LAPSE_HEARTBEATS;
 use fulcrum_types::{Mono, NodeId, Now};

@@ -9,9 +9,9 @@
 
 use super::OrderedReplica;
 use super::transfers::SnapshotProgress;
+use crate::contract::body::{Body, LogExtent};
 use crate::contract::{Effect, Header, Message, Probation};
 use crate::ordered::backup::{CampaignProgress, ProbeAnswer, compare_extent};
-use crate::ordered::body::{Body, LogExtent};
 use fulcrum_types::{LogPosition, Member, Mono, NodeId, Now};
 
 /// What a replica does with a message after it has compared the modes.

@@ -17,9 +17,9 @@
 //! - A restarted voter may run on an older copy of its disk. It skips the epochs in which it may have voted.
 
 use super::OrderedReplica;
+use crate::contract::body::Body;
 use crate::contract::{Effect, Header};
 use crate::ordered::backup::FORGOTTEN_EPOCHS;
-use crate::ordered::body::Body;
 use crate::ordered::log::log_order;
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, LogPosition, Mono, NodeId, Now};
 

@@ -9,8 +9,8 @@
 //!
 //! If the peer reports a gap, the sender repeats all chunks from there on (go-back-N).
 
+use crate::contract::body::Body;
 use crate::contract::{Effect, SnapshotChunk, TransferId};
-use crate::ordered::body::Body;
 use crate::ordered::local::Envelope;
 use crate::ordered::window::TransferWindow;
 use fulcrum_types::{Index, Mono, NodeId};

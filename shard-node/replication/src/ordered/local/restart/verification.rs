@@ -3,8 +3,8 @@
 //! The parent module defines when a log is verified, and how long the replica waits for that.
 
 use super::Restart;
+use crate::contract::body::LogExtent;
 use crate::contract::{Header, Options};
-use crate::ordered::body::LogExtent;
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;

@@ -13,11 +13,11 @@
 //! floor needs a full copy, and takes over that floor at the end. A *mark* records that a request was applied or
 //! replaced, so that a retry changes nothing.
 
-use super::message::{Body, Fetch};
-use super::peer::Peer;
-use super::replica::Replica;
-use super::step::{MAX_PAGE_BYTES, PAGE_OBJECTS};
+use super::Replica;
 use crate::Room;
+use crate::leaderless::message::{Body, Fetch};
+use crate::leaderless::peer::Peer;
+use crate::leaderless::step::{MAX_PAGE_BYTES, PAGE_OBJECTS};
 use bytes::Bytes;
 use fulcrum_types::{Direction, Mono, NodeId, VersionVector};
 use std::time::Duration;
@@ -31,7 +31,7 @@ const ROUNDS_PER_WAIVER: u32 = 3;
 
 /// The running transfer of a replica, and the reasons to pause it.
 #[derive(Debug, Default)]
-pub(super) struct Transfers {
+pub(in crate::leaderless) struct Transfers {
     request: Option<PageRequest>,
     /// Whether the runner pauses large transfers.
     awaits_admission: bool,
@@ -64,7 +64,7 @@ struct FullCopy {
 
 /// The first key that a full copy still lacks. It copies all marks, and then all objects.
 #[derive(Clone, Debug)]
-pub(super) enum CopyPosition {
+pub(in crate::leaderless) enum CopyPosition {
     Marks(Bytes),
     Objects(Bytes),
 }
@@ -137,13 +137,13 @@ impl Transfers {
 }
 
 /// Asks a peer for the first writes that this replica's clock lacks.
-pub(super) fn pull(replica: &mut Replica, now: Mono, source: NodeId) {
+pub(in crate::leaderless) fn pull(replica: &mut Replica, now: Mono, source: NodeId) {
     let id = replica.next_id();
     send(replica, now, source, id, None);
 }
 
 /// Asks a peer for a page of a full copy. `floor` comes from the first page.
-pub(super) fn fetch(
+pub(in crate::leaderless) fn fetch(
     replica: &mut Replica,
     now: Mono,
     source: NodeId,
@@ -155,7 +155,7 @@ pub(super) fn fetch(
 }
 
 /// Continues after a pause, and repeats or gives up a request that has timed out.
-pub(super) fn retry(replica: &mut Replica, now: Mono) {
+pub(in crate::leaderless) fn retry(replica: &mut Replica, now: Mono) {
     let timeout = replica.options.silent_after;
     let is_due = |request: &mut PageRequest| request.sent_at.is_none_or(|at| now.since(at) >= timeout);
     let Some(PageRequest { source, id, sent_at, copy }) = replica.transfers.request.take_if(is_due) else {
@@ -235,14 +235,14 @@ fn must_pause(replica: &Replica, source: NodeId, copy: Option<&FullCopy>) -> boo
 }
 
 /// For how long the running transfer has waited for room. `None` if it can continue.
-pub(super) fn paused_for(replica: &Replica, now: Mono) -> Option<Duration> {
+pub(in crate::leaderless) fn paused_for(replica: &Replica, now: Mono) -> Option<Duration> {
     let request = replica.transfers.request.as_ref()?;
     let since = replica.transfers.paused_since?;
     must_pause(replica, request.source, request.copy.as_ref()).then(|| now.since(since))
 }
 
-/// See [`super::Core::transfer_growth`].
-pub(super) fn growth(replica: &Replica) -> Option<u64> {
+/// See [`crate::leaderless::Core::transfer_growth`].
+pub(in crate::leaderless) fn growth(replica: &Replica) -> Option<u64> {
     let request = replica.transfers.request.as_ref()?;
     if replica.transfers.is_large(request.copy.as_ref()) { Some(growth_from(replica, request.source)) } else { None }
 }

@@ -17,16 +17,16 @@
 //! | B deletes the counter | | A: 5, B: 2 | none |
 //! | a concurrent increment of A by 1 arrives | A: 6 | A: 5, B: 2 | 1 |
 
-use super::object::{Content, Object, Tombstone, Version, VisibleValue};
+use super::{Content, Object, Tombstone, Version, VisibleValue};
 use fulcrum_types::{Conflicts, DataId, Dot, Sibling, VersionVector};
 use std::collections::BTreeMap;
 
 /// The dot and the amount of one increment.
-pub(super) type Increment = (Dot, i128);
+pub(in crate::leaderless) type Increment = (Dot, i128);
 
 /// Two copies of one increment, ordered by their dots.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct DuplicateIncrement {
+pub(in crate::leaderless) struct DuplicateIncrement {
     pub lower: Increment,
     pub higher: Increment,
 }
@@ -39,17 +39,17 @@ struct RetiredTotal<'a> {
 }
 
 /// Parses a counter's value.
-pub(super) fn parse(value: &[u8]) -> Option<i64> {
+pub(in crate::leaderless) fn parse(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
 /// Whether the counter has a value.
-pub(super) fn exists(object: &Object) -> bool {
+pub(in crate::leaderless) fn exists(object: &Object) -> bool {
     object.stored_values().next().is_some() || summands(object).next().is_some()
 }
 
 /// The counter's value as a number. It is 0 if the counter does not exist.
-pub(super) fn value(object: &Object, wall_ms: u64) -> i64 {
+pub(in crate::leaderless) fn value(object: &Object, wall_ms: u64) -> i64 {
     match object.visible(Conflicts::Counter, wall_ms).first() {
         Some(visible) => parse(&visible.sibling.value).unwrap_or(0),
         None => 0,
@@ -58,7 +58,7 @@ pub(super) fn value(object: &Object, wall_ms: u64) -> i64 {
 
 /// The value that a read returns. `put` is the initial value that a restore has written. Concurrent
 /// increments can exceed the range of `i64`, and the value then stays at the limit.
-pub(super) fn visible(object: &Object, put: Option<VisibleValue>) -> Option<VisibleValue> {
+pub(in crate::leaderless) fn visible(object: &Object, put: Option<VisibleValue>) -> Option<VisibleValue> {
     if summands(object).next().is_none() {
         return put;
     }
@@ -137,7 +137,7 @@ fn cancelled_copies(object: &Object) -> BTreeMap<Dot, i128> {
 
 /// Cancels one of each two copies of an increment. If a delete has seen one copy, it cancels the other. Returns the
 /// tombstone that replaces the earlier lists of cancelled copies, or `None` if nothing changes.
-pub(super) fn cancel(
+pub(in crate::leaderless) fn cancel(
     object: &mut Object,
     floor: &VersionVector,
     duplicates: &[DuplicateIncrement],
@@ -187,14 +187,14 @@ fn last_deleted_part(object: &Object, version: &Version) -> Option<(Dot, i128)> 
 }
 
 /// Whether the counter's value depends on the tombstone.
-pub(super) fn needs_tombstone(object: &Object, tombstone: &Tombstone) -> bool {
+pub(in crate::leaderless) fn needs_tombstone(object: &Object, tombstone: &Tombstone) -> bool {
     object.versions.iter().any(|version| deleted_part(tombstone, version).is_some())
         || retired_totals(object).any(|retired| retired.below <= tombstone.below)
         || tombstone.cancelled.iter().any(|(dot, _)| counts_increment(object, *dot))
 }
 
 /// Removes the total of the dot's actor. Returns the new total, which the caller adds under `dot`.
-pub(super) fn increment(object: &mut Object, dot: Dot, by: i64) -> Content {
+pub(in crate::leaderless) fn increment(object: &mut Object, dot: Dot, by: i64) -> Content {
     let mut sum = i128::from(by);
     let mut first = dot.counter;
     object.versions.retain(|version| match version.content {
@@ -210,7 +210,7 @@ pub(super) fn increment(object: &mut Object, dot: Dot, by: i64) -> Content {
 
 /// Removes all versions, and returns the tombstone. `retired` comes from the replica's clock. No total of an actor
 /// below `forgotten` can arrive any more.
-pub(super) fn delete(object: &mut Object, retired: DataId, forgotten: DataId) -> Tombstone {
+pub(in crate::leaderless) fn delete(object: &mut Object, retired: DataId, forgotten: DataId) -> Tombstone {
     let below = tombstones(object).fold(retired, |below, tombstone| below.max(tombstone.below));
     let mut totals = Vec::new();
     for version in object.versions.drain(..) {
@@ -232,7 +232,7 @@ pub(super) fn delete(object: &mut Object, retired: DataId, forgotten: DataId) ->
 ///
 /// Every replica must have retired these actors, and this replica must have all deletes from before that. A concurrent
 /// delete has then seen all of these totals, so it cancels the whole sum.
-pub(super) fn combine_retired(object: &mut Object, below: DataId) -> Option<Content> {
+pub(in crate::leaderless) fn combine_retired(object: &mut Object, below: DataId) -> Option<Content> {
     let is_old = |version: &Version| match version.content {
         Content::Total { .. } => version.dot.actor < below,
         Content::RetiredTotal { .. } => true,

@@ -2,12 +2,25 @@
 //!
 //! The order of the variants and of their fields is part of the encoding.
 
-use crate::contract::{NodeHeartbeat, ProbationCause, Room, Seal, SnapshotChunk, TransferId};
+use super::{NodeHeartbeat, ProbationCause, Room, SnapshotChunk, TransferId};
 use fulcrum_types::{
-    BootId, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, Mono, NodeId, ReplicatedTime,
+    BootId, DataId, Entry, Epoch, GroupConfiguration, GroupId, Index, LogPosition, MapVersion, Mono, NodeId,
+    ReplicatedTime,
 };
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+
+/// Names a split whose slots a leaderless replica has stopped serving. The seal of a later split is greater.
+/// The default names no split.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Seal {
+    /// A cluster map that has the plan.
+    pub map_version: MapVersion,
+    /// The group that the split creates.
+    pub child: GroupId,
+    /// The newest child whose keys any replica is known to have dropped.
+    pub dropped: GroupId,
+}
 
 /// Clock readings and other heartbeat data. Every [`Body::Append`] carries it, with or without entries. Leases and
 /// staleness bounds depend on it.
