@@ -6,14 +6,14 @@ mod node_scans;
 mod quotas;
 mod requests;
 mod rooms;
-mod settings;
 
 pub(crate) use forks::ForkId;
 pub(crate) use quotas::ReplicaSize;
-pub use settings::{NodeSettings, ScrubSettings};
+pub(crate) use requests::{RequestProgress, quorum_read};
 
 use crate::event::{Observation, Output, RequestId};
 use crate::log::{LogLoad, NodeIo};
+use crate::settings::NodeSettings;
 use forks::Forks;
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_cluster::map::ClusterMap;
@@ -209,4 +209,15 @@ impl NodeContext {
     pub(crate) fn observe(&mut self, observation: Observation) {
         self.io.observe(observation);
     }
+}
+
+/// One tick of the node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tick {
+    /// Whether the disk has completed a sync lately and none is overdue.
+    pub(crate) disk_healthy: bool,
+    /// The number of this tick.
+    pub(crate) number: u64,
+    /// How many replicas the node hosts.
+    pub(crate) replicas: usize,
 }

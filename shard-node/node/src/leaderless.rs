@@ -18,9 +18,9 @@ mod responses;
 mod splits;
 mod status;
 
-use crate::context::NodeContext;
+use crate::context::{NodeContext, RequestProgress, Tick};
 use crate::event::{Observation, Output, RequestId};
-use crate::kv::{HotSlots, RequestProgress, Tick};
+use crate::kv::HotSlots;
 use crate::log::{ReplicaFault, durability};
 use admission::{LargeRequests, PendingRequest};
 use bytes::Bytes;

@@ -1,14 +1,19 @@
 //! The logic of a shard-node, without a clock, threads, a network or async code.
 //!
 //! The program and the simulation drive the same [`Node`]. It reaches its data only through the
-//! [`Store`](fulcrum_storage::Store) that they give it. Reading order:
+//! [`Store`](fulcrum_storage::Store) that they give it. Each module imports only from the rows above its own.
 //!
-//! - [`event`] lists the events that drive a node and the outputs that it produces.
-//! - `node` hosts the replicas, and passes each event to one of them. They share a `context`.
-//! - `log` replicates the log of one group, without knowing keys.
-//! - `kv` serves keys on such a log. Its [`state_machine`] applies the entries.
-//! - `leaderless` serves keys in a group that has no log.
-//! - `timers` has the timers that depend on each other.
+//! | modules | contents |
+//! | --- | --- |
+//! | [`event`], `group_status` | the events that drive a node, its outputs, and the reports of its replicas |
+//! | `timers`, `settings` | the timers that depend on each other, and the [`NodeSettings`] |
+//! | `log` | replicates the log of one group, without knowing keys |
+//! | `context` | what the replicas of a node share: the store, the cluster map and the limits |
+//! | `kv` | serves keys, transactions and watches on such a log. Its [`state_machine`] applies the entries |
+//! | `leaderless` | serves keys in a group that has no log |
+//! | `replicas` | opens, runs and stops replicas of both kinds |
+//! | `splits` | divides their groups |
+//! | `node` | follows the cluster map, manages the disk, and passes each event to the part that handles it |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "some tests use real files"))]
 
@@ -19,12 +24,15 @@ mod kv;
 mod leaderless;
 mod log;
 mod node;
+mod replicas;
+mod settings;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;
+mod splits;
 mod timers;
 
+pub use group_status::{GroupStatus, HistoryStatus, HotKey, ReplicaView, TransactionsStatus};
 pub use kv::state_machine;
-pub use node::{
-    Boot, Cores, DiskUse, GroupStatus, HistoryStatus, HotKey, Node, NodeSettings, NodeStatus, ReplicaView,
-    ScrubSettings, TransactionsStatus, UnfinishedTransactions,
-};
+pub use node::{Boot, DiskUse, Node, NodeStatus, UnfinishedTransactions};
+pub use replicas::Cores;
+pub use settings::{NodeSettings, ScrubSettings};

@@ -15,8 +15,8 @@
 //! The storage reports each completed batch with [`Event::BatchDone`]. The replicas then send the messages that waited
 //! for that batch.
 //!
-//! **Structure.** [`Node`] routes each event to the part that owns its state. `replicas` runs the replicas, `hosting`
-//! decides which ones the node has, `splits` divides their groups, and `disk_space` admits their transfers.
+//! **Structure.** [`Node`] routes each event to the part that owns its state. [`Replicas`] runs the replicas, `hosting`
+//! decides which ones the node has, [`Splits`] divides their groups, and `disk_space` admits their transfers.
 //!
 //! **Faults.** A damaged replica is repaired from its peers (`damage`). A replica that cannot apply an entry stops. A
 //! group goes on without a full disk if it can (`disk_space`). If the node's disk fails, the node answers all
@@ -26,47 +26,35 @@ mod change_history;
 mod damage;
 mod disk_space;
 mod disk_version;
-mod hosted;
 mod hosting;
 mod parked;
-mod quiescence;
 mod quotas;
 mod readiness;
-mod replicas;
-mod restart;
 mod scrub;
-mod splits;
 mod status;
 #[cfg(test)]
 mod tests;
-mod verification;
 
-pub use crate::context::{NodeSettings, ScrubSettings};
-pub use crate::group_status::{GroupStatus, HistoryStatus, HotKey, ReplicaView, TransactionsStatus};
 pub use disk_space::DiskUse;
 pub use status::{NodeStatus, UnfinishedTransactions};
 
-use crate::context::NodeContext;
+use crate::context::{NodeContext, RequestProgress, Tick};
 use crate::event::{CallId, Event, Output, RequestId};
-use crate::kv::{RequestProgress, Tick};
+use crate::replicas::{Cores, HostedReplica, NodeHeartbeats, Opener, Replicas};
+use crate::settings::NodeSettings;
+use crate::splits::{Splits, check_late_fork};
+use damage::Verifications;
 use disk_space::DiskBudget;
 use disk_version::DiskVersion;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::ordered::{Body, OrderedReplica};
-use fulcrum_replication::{Input, Message, Options, Replica, RestoredState};
+use fulcrum_replication::{Input, Message};
 use fulcrum_storage::{BatchDone, BatchId, Durability, Fetch, StorageError, Store};
 use fulcrum_types::{
     Answered, BootId, Fsync, GroupId, GroupRequest, LogPosition, Mono, NodeId, NodeScan, Now, Operation, RequestError,
 };
-use hosted::HostedReplica;
 use hosting::Hosting;
-use replicas::Replicas;
-use restart::Opener;
-use splits::Splits;
 use std::sync::Arc;
-
-/// Creates the protocol core of a replica.
-pub type Cores = Box<dyn Fn(Options, RestoredState, Now) -> Box<dyn Replica + Send> + Send>;
 
 /// Boot parameters of one incarnation of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,7 +77,7 @@ pub struct Node {
     scrubs: scrub::ScrubSchedule,
     sizes: quotas::SizeReporter,
     /// Replicas that read all their data on behalf of a damaged peer.
-    verifications: verification::Verifications,
+    verifications: Verifications,
     /// Requests and messages that wait for the disk.
     parked: parked::ParkedEvents,
 
@@ -175,7 +163,7 @@ impl Node {
             }
             Event::LeaseGone { group, node } => self.control(now, group, Input::LeaseGone { node }),
             Event::Disconnected { node: peer } => {
-                self.resume_peers_of(now, peer);
+                self.heartbeats().resume_peers_of(now, peer);
                 self.replicas.for_each_active(&mut self.context, now, |replica, node| {
                     replica.control(node, now, Input::Disconnected { node: peer })
                 });
@@ -241,6 +229,20 @@ impl Node {
         self.context.reply_shares.clear();
     }
 
+    /// Updates the leases and staleness bounds that quiescent replicas report in their status. They stay quiescent.
+    pub fn update_quiescent(&mut self, now: Now) {
+        self.heartbeats().pass_contacts(now);
+    }
+
+    /// Returns whether any replica was active since the last call. If not, no replica has changed its state.
+    pub fn take_activity(&mut self) -> bool {
+        self.replicas.take_activity()
+    }
+
+    fn heartbeats(&mut self) -> NodeHeartbeats<'_> {
+        NodeHeartbeats::new(&mut self.replicas, &mut self.context)
+    }
+
     /// The id of the open storage batch, which receives newly staged writes.
     pub fn open_batch(&self) -> BatchId {
         self.context.io.store.open_batch()
@@ -275,13 +277,13 @@ impl Node {
         for (from, child, message) in self.splits.take_early_messages(&self.replicas) {
             self.receive(now, from, child, message, Fetch::default());
         }
-        self.splits.follow_map(&mut self.context, &mut self.replicas, &mut self.hosting, now.mono, &map);
+        self.splits.follow_map(&mut self.context, &mut self.replicas, self.hosting.stored_mut(), now.mono, &map);
     }
 
     /// Drives the timers of the requests, of all active replicas, and of the node itself.
     fn tick(&mut self, now: Now, disk_healthy: bool) {
         self.expire_requests(now);
-        self.tick_quiescence(now, disk_healthy);
+        self.heartbeats().tick(now, disk_healthy);
         self.disk_budget.update_rooms(&mut self.context, &mut self.replicas, now);
         self.replicas.measure_logs(&mut self.context);
 
@@ -320,7 +322,9 @@ impl Node {
 
         // These messages concern the node, not the core of a replica.
         match message.body {
-            Body::NodeHeartbeat(heartbeat) => return self.on_node_heartbeat(now, from, message.header, heartbeat),
+            Body::NodeHeartbeat(heartbeat) => {
+                return self.heartbeats().on_node_heartbeat(now, from, message.header, heartbeat);
+            }
             Body::Scrub(range) => return self.scrubs.join(node, replicas, now.mono, group, from, range),
             Body::Scrubbed { range, checksum } => return scrub::note_checksum(replicas, group, from, &range, checksum),
             Body::Damaged { is_halted } => return self.note_damaged_peer(now, group, from, is_halted),
@@ -349,8 +353,12 @@ impl Node {
         // A message from a peer resumes the replica, but does not keep it active.
         let Some(message) = self.prefetch_or_park_message(now.mono, from, group, message, fetch) else { return };
         self.replicas.resume(&mut self.context, now, group);
-        self.replicas
-            .with_replica(&mut self.context, now, group, |replica, node| replica.receive(node, now, from, message));
+        self.replicas.with_replica(&mut self.context, now, group, |replica, node| {
+            if let Some(service) = replica.ordered() {
+                check_late_fork(service, &message)?;
+            }
+            replica.receive(node, now, from, message)
+        });
     }
 
     /// Passes an input from the metadata store or from an operator to a replica.

@@ -4,7 +4,8 @@
 //! the metadata store and the faults. `tests/sim` has the large simulation, which also checks histories.
 
 use crate::event::{Event, Observation, Output, RequestId};
-use crate::{Boot, Node, NodeSettings};
+use crate::settings::NodeSettings;
+use crate::{Boot, Node};
 use fulcrum_replication::CasOutcome;
 use fulcrum_storage::{BatchDone, MemoryBackend, MemoryDisk, Store};
 use fulcrum_types::{Answered, BootId, GroupConfiguration, GroupId, GroupRequest, NodeId, Now, RequestError};

@@ -30,7 +30,7 @@ enum Fork {
 pub(crate) struct Forks {
     by_child: BTreeMap<GroupId, Fork>,
     last_done: BatchId,
-    /// The groups that must keep all their keys until the late forks are durable (`node/hosting/late_forks.rs`).
+    /// The groups that must keep all their keys until the late forks are durable (`splits/late_forks.rs`).
     late_sources: BTreeSet<GroupId>,
 }
 

@@ -1,8 +1,10 @@
 //! Tracks unanswered client requests and in-flight calls to other groups.
 
 use crate::event::{CallId, RequestId};
+use bytes::Bytes;
 use foldhash::fast::RandomState;
-use fulcrum_types::{GroupId, Mono};
+use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_types::{GroupId, IdempotencyKey, Level, Mono, Operation, Query, ReadRequest, TransactionId};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -69,6 +71,33 @@ impl PendingCalls {
     pub(crate) fn close(&mut self, call: CallId) -> Option<GroupId> {
         self.callers.remove(&call)
     }
+}
+
+/// How far a request had progressed when the service removed it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum RequestProgress {
+    /// The request did not enter the log.
+    #[default]
+    NotOrdered,
+    /// The request was waiting for transaction `by` and did not enter the log.
+    Locked { by: TransactionId },
+    /// The request entered the log and may be applied.
+    Ordered,
+}
+
+/// The node tries this many keys to find one that a leaderless group serves.
+const KEYS_TRIED: u32 = 16_384;
+
+/// Returns a request that only a primary with a lease answers, or a read quorum of a leaderless group.
+pub(crate) fn quorum_read(keyspace: &Keyspace, group: GroupId) -> Option<Operation> {
+    let slots = keyspace.slots.set_of(group);
+    let mut keys = (0..KEYS_TRIED).map(|number| Bytes::from(number.to_string()));
+    let key = keys.find(|key| slots.contains(keyspace.slot_of(key)))?;
+    if !keyspace.is_leaderless() {
+        // Only the primary answers a query for the outcome of a write. Any answer suffices, so the key is arbitrary.
+        return Some(Operation::Outcome { key: IdempotencyKey::default(), slot: keyspace.slot_of(&key) });
+    }
+    Some(Operation::Read(ReadRequest::new(Level::Session, Query::Get { keys: vec![key], coalesced: false })))
 }
 
 #[cfg(test)]

@@ -11,7 +11,6 @@
 //! describes their effect on the group. A read carries the id of its reader and the position of the pause, so it never
 //! sees another cut. Pins survive a restart, which renews their lease.
 
-use super::KeyValueService;
 use super::replica::{LocalReplica, invalid, scan_bounds};
 use super::state_machine::{Command, PinnedState};
 use crate::context::NodeContext;
@@ -50,7 +49,7 @@ const UNPINNED_MAX: usize = 64;
 
 /// The pins of a replica.
 #[derive(Default)]
-pub(super) struct Cuts {
+pub(crate) struct Cuts {
     pins: Vec<PinnedCut>,
     /// When the rate for unknown readers will have covered their `Keep` entries.
     keeps_covered_at: Mono,
@@ -146,18 +145,16 @@ impl PinnedCut {
     }
 }
 
-impl KeyValueService {
-    pub(crate) fn pinned_cuts(&self) -> &[PinnedCut] {
-        &self.cuts.pins
+impl Cuts {
+    pub(crate) fn pins(&self) -> &[PinnedCut] {
+        &self.pins
     }
 
     /// Releases pins for their disk space. Their readers continue at other replicas.
     pub(crate) fn release_pins(&mut self, store: &mut Store, ids: &BTreeSet<&PinId>) {
-        self.cuts.release(store, |pin| ids.contains(&pin.id));
+        self.release(store, |pin| ids.contains(&pin.id));
     }
-}
 
-impl Cuts {
     pub(super) fn len(&self) -> usize {
         self.pins.len()
     }

@@ -9,8 +9,8 @@
 
 mod keys;
 
-use super::read_table::{ReadKind, TransactionRead};
 use super::replica::LocalReplica;
+use super::requests::{ReadKind, TransactionRead};
 use crate::group_status::HotKey;
 use bytes::Bytes;
 use foldhash::fast::FixedState;

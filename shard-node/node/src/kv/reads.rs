@@ -9,14 +9,16 @@
 //! `Node::handle` and answered in `Node::end_iteration`, which has a later clock reading. If the lease is still valid
 //! then, it was valid during the evaluation. Otherwise the read asks for a new permit, up to `read_tries` times in all.
 
+mod evaluation;
+
 use super::hot_slots::HotSlots;
-use super::intent_reads::IntentReads;
-use super::read_table::{EvaluatedRead, PermittedRead, Read, ReadKind, Reads};
-use super::replica::{Evaluation, LocalReplica, ReadResult, ServedRequest};
-use super::transaction_tasks::TransactionTasks;
+use super::replica::{LocalReplica, ServedRequest};
+use super::requests::{EvaluatedRead, PermittedRead, Read, ReadKind, ReadResult, Reads};
+use super::transactions::{IntentReads, TransactionTasks};
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
+use evaluation::Evaluation;
 use fulcrum_replication::{ReadAnswer, ReadError, ReadPermit};
 use fulcrum_storage::BYTES_PER_WORK;
 use fulcrum_types::{Answer, Answered, Level, LogPosition, Mono, Now, Query, RequestError, StalenessBasis};

@@ -4,27 +4,23 @@
 //! it.
 
 mod dirty_keys;
-mod evaluation;
-mod intents;
 mod local_reads;
 mod quota_checks;
 mod readiness;
 mod receipts;
 mod request_checks;
 mod slot_checks;
-mod transaction_checks;
 
-pub(super) use evaluation::{Evaluation, ReadResult};
-pub(super) use intents::INTENTS_PER_SCAN;
 pub(super) use receipts::ServedRequest;
 pub(crate) use request_checks::scan_bounds;
 
-use super::state_machine::{StateMachine, Transactions};
+use super::state_machine::{Limits, StateMachine, Transactions};
 use crate::context::NodeContext;
 use crate::log::ReplicatedLog;
 use dirty_keys::DirtyKeys;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::Input;
+use fulcrum_storage::{Generation, StorageError};
 use fulcrum_types::{GroupId, LogPosition, Mode, ModeChange, Participant, RequestError, SlotSet};
 use std::sync::Arc;
 
@@ -152,4 +148,38 @@ impl LocalReplica {
 
 pub(super) fn invalid(reason: String) -> RequestError {
     RequestError::Invalid { reason }
+}
+
+/// Opens a group's state machine, using the given generation of its stored state.
+pub(crate) fn open_machine(
+    node: &NodeContext,
+    group: GroupId,
+    generation: Generation,
+    keyspace: &Keyspace,
+) -> Result<StateMachine, StorageError> {
+    StateMachine::open(&node.io.store, group, generation, limits(keyspace, group), node.cache_share)
+}
+
+/// Opens a state machine without records. It stands in for one that cannot be opened, and must apply nothing.
+pub(crate) fn open_empty_machine(
+    node: &NodeContext,
+    group: GroupId,
+    keyspace: &Keyspace,
+) -> Result<StateMachine, StorageError> {
+    // No stored state has this generation.
+    let unused = Generation(u32::MAX);
+    open_machine(node, group, unused, keyspace)
+}
+
+/// Returns the limits for a keyspace's state machines. All replicas use the same limits, because they derive them from
+/// the same keyspace options.
+fn limits(keyspace: &Keyspace, group: GroupId) -> Limits {
+    Limits {
+        retention: keyspace.options.idempotency_retention,
+        tombstones: keyspace.options.tombstone_retention,
+        partitioning: keyspace.options.partitioning(),
+        version_base: keyspace.version_base,
+        ancestors: keyspace.scaling.lineage(group).skip(1).collect(),
+        ..Limits::default()
+    }
 }

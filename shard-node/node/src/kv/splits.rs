@@ -1,11 +1,11 @@
-//! Splits at one replica of a group with a log. `node/splits.rs` decides when to seal.
+//! Splits at one replica of a group with a log. [`crate::splits`] decides when to seal.
 //!
 //! The primary copies what its cluster map says about the group into the log, and `state_machine/ownership.rs` applies
 //! that. The same step settles a split, and corrects the slots after a forced start.
 
 use super::replica::LocalReplica;
+use super::requests::Writes;
 use super::state_machine::Command;
-use super::write_table::Writes;
 use crate::context::NodeContext;
 use crate::log::StateHealth;
 use fulcrum_storage::LogBase;
@@ -114,5 +114,14 @@ impl<'a> SplitSteps<'a> {
         let keyspace = map.keyspace_of(group)?;
         let plan = keyspace.scaling.plans.get(&group).copied();
         Some(SplitStep { owned: keyspace.slots.set_of(group), map_version: map.version(), plan, seals: false })
+    }
+}
+
+/// Marks the log of a child that has no entry of its own yet.
+pub(super) fn detect_late_fork(replica: &mut LocalReplica) {
+    let history = replica.log.history();
+    let seal_epoch = replica.keyspace().scaling.seal_epochs.get(&replica.id);
+    if seal_epoch.is_some_and(|sealed| history.epoch_of(history.last()) <= *sealed) {
+        replica.log.mark_late_fork();
     }
 }

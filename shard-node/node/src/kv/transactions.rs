@@ -1,189 +1,204 @@
-//! Starts transaction requests. Commands take the write path, and the other requests take the read path.
+//! Transactions and locks in the memory of a replica. The locks, intents and decisions themselves are replicated state
+//! (`state_machine/transactions`).
 //!
-//! The response to a command is the outcome of applying it. `replica/transaction_checks.rs` has the checks.
+//! | modules | job |
+//! | --- | --- |
+//! | [`admission`], [`checks`], [`reads`] | turn requests into commands and reads, and evaluate those reads |
+//! | [`lock_waits`], [`lock_queue`], [`lock_turns`], [`reservations`] | order the requests for contended keys |
+//! | [`intents`], [`intent_reads`], [`pending_reads`] | let reads wait for the decisions of intents |
+//! | [`in_doubt`], [`unresolved`], [`calls`] | end each transaction, even if its coordinator dies |
+//!
+//! This module passes the tasks their inputs: ticks, changes of role, and the events of applied entries. Most tasks run
+//! only on the primary. A new primary rebuilds them from the replicated state.
 
-use super::admission::Arrival;
-use super::hot_slots::HotSlots;
-use super::lock_waits::LockWaits;
-use super::read_table::{Read, ReadKind, TransactionRead};
-use super::replica::{LocalReplica, ServedRequest, invalid};
-use super::state_machine::Command;
-use super::transaction_tasks::TransactionTasks;
-use super::write_table::Writes;
+mod admission;
+mod calls;
+mod checks;
+mod in_doubt;
+mod intent_reads;
+mod intents;
+mod lock_queue;
+mod lock_turns;
+mod lock_waits;
+mod pending_reads;
+mod reads;
+mod reservations;
+mod unresolved;
+
+pub(super) use admission::{TransactionAdmission, knows_decision};
+pub(super) use calls::CallPurpose;
+pub(super) use intent_reads::IntentReads;
+pub(super) use lock_waits::LockWaits;
+
+use super::replica::LocalReplica;
+use super::requests::{Read, Reads, Writes};
+use super::state_machine::{Command, TransactionEvent};
 use crate::context::NodeContext;
-use crate::log::ReplicaFault;
-use fulcrum_cluster::limits::MAX_TRANSACTION_BYTES;
-use fulcrum_types::{
-    Answer, Answered, Level, RequestError, Resolution, TransactionAnswer, TransactionId, TransactionOperation,
-    TransactionState,
-};
+use crate::event::Observation;
+use calls::GroupCalls;
+use fulcrum_types::{GroupId, Now, RequestError};
+use in_doubt::InDoubt;
+use lock_queue::LockQueue;
+use pending_reads::PendingReads;
+use reservations::Reservations;
+use unresolved::UnresolvedCommits;
 
-/// Turns the requests of transactions into commands and reads.
-pub(super) struct TransactionAdmission<'a> {
-    replica: &'a LocalReplica,
-    transactions: &'a mut TransactionTasks,
-    writes: &'a mut Writes,
-    hot_slots: &'a mut HotSlots,
+/// The transaction tasks of a replica. Each of them keeps its own state.
+pub(crate) struct TransactionTasks {
+    /// Requests that wait for locks.
+    pub(super) lock_queue: LockQueue,
+    /// Contended keys, and the reads that wait for them.
+    pub(super) reservations: Reservations<Read>,
+    /// Reads that wait for the decisions of other groups.
+    pub(super) pending_reads: PendingReads,
+    /// Transactions that are prepared here and have no known decision.
+    pub(super) in_doubt: InDoubt,
+    /// Transactions that were committed here and that some participants may not have resolved.
+    pub(super) unresolved: UnresolvedCommits,
+    /// Calls to other groups that are in flight.
+    pub(super) calls: GroupCalls,
 }
 
-impl<'a> TransactionAdmission<'a> {
+impl TransactionTasks {
+    pub(super) fn new(group: GroupId) -> Self {
+        Self {
+            lock_queue: LockQueue::default(),
+            reservations: Reservations::new(),
+            pending_reads: PendingReads::default(),
+            in_doubt: InDoubt::default(),
+            unresolved: UnresolvedCommits::default(),
+            calls: GroupCalls::new(group),
+        }
+    }
+
+    pub(super) fn lock_waits<'a>(&'a mut self, replica: &'a LocalReplica, writes: &'a mut Writes) -> LockWaits<'a> {
+        LockWaits::new(&mut self.lock_queue, &mut self.in_doubt.turns, replica, writes)
+    }
+
+    /// Whether no task is running or waiting.
+    pub(super) fn is_empty(&self) -> bool {
+        self.lock_queue.is_empty()
+            && self.reservations.is_empty()
+            && self.pending_reads.is_empty()
+            && self.in_doubt.is_idle()
+            && self.unresolved.len() == 0
+            && self.calls.is_empty()
+    }
+
+    /// Queues the commands that the tasks have produced in this iteration of the event loop.
+    pub(super) fn queue_commands(&mut self, replica: &LocalReplica, writes: &mut Writes, node: &mut NodeContext) {
+        let resolutions = self.in_doubt.take_resolutions();
+        if !resolutions.is_empty() {
+            writes.queue_resolutions(node, replica.transactions(), resolutions);
+        }
+
+        let finished = self.unresolved.take_finished();
+        if !finished.is_empty() {
+            writes.queue_own(node, &Command::Forget(finished));
+        }
+    }
+}
+
+/// Passes ticks, changes of role and applied entries to the [`TransactionTasks`].
+pub(super) struct TransactionDriver<'a> {
+    replica: &'a mut LocalReplica,
+    transactions: &'a mut TransactionTasks,
+    writes: &'a mut Writes,
+    reads: &'a mut Reads,
+}
+
+impl<'a> TransactionDriver<'a> {
     pub(super) fn new(
-        replica: &'a LocalReplica,
+        replica: &'a mut LocalReplica,
         transactions: &'a mut TransactionTasks,
         writes: &'a mut Writes,
-        hot_slots: &'a mut HotSlots,
+        reads: &'a mut Reads,
     ) -> Self {
-        Self { replica, transactions, writes, hot_slots }
+        Self { replica, transactions, writes, reads }
     }
 
     fn lock_waits(&mut self) -> LockWaits<'_> {
         self.transactions.lock_waits(self.replica, self.writes)
     }
 
-    /// Checks and starts a request. Returns a read that the caller must start, or an error that it must send.
-    pub(super) fn admit(
-        &mut self,
-        node: &mut NodeContext,
-        arrival: &Arrival,
-        operation: TransactionOperation,
-    ) -> Result<Option<Read>, RequestError> {
-        self.replica.check_transaction(node, arrival.now, &operation)?;
+    /// Restarts the transaction tasks after a change of role or epoch.
+    pub(super) fn role_changed(&mut self, node: &mut NodeContext, now: Now) {
+        let hint = self.replica.log.hint(&node.io);
+        self.drop_tasks(node, &RequestError::NotPrimary { hint });
 
-        let now = arrival.now.mono;
-        // Commands that end prepared transactions are exempt from `min_in_sync`, so that locks are always released.
-        let ends_doubt = operation.ends_doubt();
-        let command = match operation {
-            TransactionOperation::Transact(request) => {
-                self.hot_slots.meter(self.replica, now).count_part(&request.part);
-                self.transactions.reservations.begin_commit(now, request.priority, request.id);
-                Command::Transact { at: self.replica.as_participant(), request }
+        // A new primary takes over all open transactions of the replicated state. Those in a fork are its parent's.
+        if self.replica.log.is_primary() && !self.replica.machine.ownership().is_fork() {
+            for (id, _) in self.replica.transactions().prepared() {
+                self.transactions.in_doubt.track(self.replica, &node.settings, now.mono, id);
             }
-            TransactionOperation::Prepare(request) => {
-                if self.transactions.in_doubt.is_out_of_turn(&node.settings, now, &request) {
-                    return Err(RequestError::Overloaded);
+            for (id, _) in self.replica.transactions().unresolved() {
+                self.transactions.unresolved.track(self.replica, now.mono, id);
+            }
+        }
+    }
+
+    /// Ends the transaction tasks of a primary. Requests that wait for locks fail with `error`, because they were not
+    /// applied.
+    pub(super) fn drop_tasks(&mut self, node: &mut NodeContext, error: &RequestError) {
+        self.lock_waits().refuse_all(node, error);
+        for id in self.transactions.reservations.take_all() {
+            node.reply(id, Err(error.clone()));
+        }
+        self.transactions.in_doubt = InDoubt::default();
+        self.transactions.unresolved = UnresolvedCommits::default();
+    }
+
+    /// Runs the transaction tasks that are due: lock wait timeouts, lookup retries, in-doubt checks and commit resends.
+    pub(super) fn tick(&mut self, node: &mut NodeContext, now: Now) {
+        self.lock_waits().end_overdue(node, now);
+
+        let TransactionTasks { pending_reads, in_doubt, unresolved, calls, .. } = &mut self.transactions;
+        pending_reads.retry_lookups(calls, node);
+        if self.replica.log.is_primary() {
+            in_doubt.tick(self.replica, calls, node, now.mono);
+            unresolved.tick(self.replica, calls, node, now.mono);
+        }
+
+        #[cfg(debug_assertions)]
+        self.lock_waits().check_invariants();
+    }
+
+    /// Passes an event of an applied entry to the tasks.
+    pub(super) fn on_event(&mut self, node: &mut NodeContext, now: Now, event: TransactionEvent) {
+        let group = self.replica.id;
+        let TransactionTasks { in_doubt, unresolved, reservations, .. } = &mut self.transactions;
+        if let TransactionEvent::Committed(id)
+        | TransactionEvent::Released { id, .. }
+        | TransactionEvent::Refused(id, _)
+        | TransactionEvent::Aborted(id, _) = event
+        {
+            reservations.end_commit(id);
+        }
+
+        let observation = match event {
+            TransactionEvent::Prepared(id) => return in_doubt.track(self.replica, &node.settings, now.mono, id),
+            TransactionEvent::Unresolved(id) => return unresolved.track(self.replica, now.mono, id),
+            TransactionEvent::Forgotten(id) => return unresolved.remove(id),
+
+            TransactionEvent::Released { id, committed } => {
+                let took = in_doubt.age(id, now.mono).unwrap_or_default();
+                let on_its_own = in_doubt.on_resolved(now.mono, id);
+                self.lock_waits().wake(node, now, id);
+                for (request, read) in self.transactions.pending_reads.take_resolved(id) {
+                    self.reads.ask_permit(&mut self.replica.log, request, read);
                 }
-                self.hot_slots.meter(self.replica, now).count_part(&request.part);
-                if !request.only_locks() {
-                    self.transactions.reservations.begin_commit(now, request.priority, request.id);
-                }
-                let give_way = self.lock_waits().gives_way_to(now, &request);
-                Command::Prepare { at: self.replica.as_participant(), request, give_way }
+                Observation::TransactionResolved { group, took, committed, on_its_own }
             }
-            TransactionOperation::Decide(decide) => Command::Decide(decide),
-            TransactionOperation::Resolve(resolutions) => self.admit_resolve(node, resolutions)?,
-            TransactionOperation::Forget(ids) => Command::Forget(ids),
-
-            // These requests need no log entry.
-            TransactionOperation::Heartbeat(ids) => {
-                self.heartbeat(node, arrival, &ids);
-                return Ok(None);
+            TransactionEvent::Committed(_) => Observation::TransactionCommitted { group },
+            TransactionEvent::Refused(_, cause) | TransactionEvent::Aborted(_, cause) => {
+                Observation::TransactionAborted { group, cause }
             }
-            TransactionOperation::Read { .. } => return self.admit_read(node, arrival, operation),
-            TransactionOperation::LookUp(_)
-            | TransactionOperation::LookUpBySlot { .. }
-            | TransactionOperation::Validate { .. }
-            | TransactionOperation::List { .. } => return read_of(arrival, operation).map(Some),
+            TransactionEvent::InvalidAbort(id) => Observation::InvalidAbort { group, id },
         };
 
-        // A command that must queue behind a lock waits without a log entry. The others go into the next proposal.
-        node.requests.insert(arrival.id, self.replica.id, arrival.deadline);
-        match self.lock_waits().queued_behind(&command) {
-            Some(by) => self.lock_waits().wait_for_lock(node, arrival.now, arrival.id, now, by, &command.encode()),
-            None if ends_doubt => self.writes.queue_ending_doubt(arrival.id, now, command.encode()),
-            None => self.writes.queue(arrival.id, now, command.encode()),
+        // Only the primary reports events, so that each counts once.
+        if self.replica.log.is_primary() {
+            node.observe(observation);
         }
-        Ok(None)
     }
-
-    /// Returns a read of values, unless it must wait for a contended key.
-    fn admit_read(
-        &mut self,
-        node: &mut NodeContext,
-        arrival: &Arrival,
-        mut operation: TransactionOperation,
-    ) -> Result<Option<Read>, RequestError> {
-        let reserved = match &mut operation {
-            TransactionOperation::Read { begun_at_ms, reservation, .. } => reservation.take().zip(Some(*begun_at_ms)),
-            _ => None,
-        };
-        let read = read_of(arrival, operation)?;
-        let Some((mut reservation, begun_at_ms)) = reserved.filter(|_| self.replica.log.is_primary()) else {
-            return Ok(Some(read));
-        };
-
-        // The response must reach the router before its attempt ends.
-        let now = arrival.now.mono;
-        reservation.wait = reservation.wait.min(arrival.deadline.since(now) * 3 / 4);
-        let read = self.transactions.reservations.admit(now, arrival.id, begun_at_ms, *reservation, read);
-        if read.is_none() {
-            node.requests.insert(arrival.id, self.replica.id, arrival.deadline);
-        }
-        Ok(read)
-    }
-
-    /// Returns the command for these resolutions, and remembers their verdicts for reads. If they exceed one log entry,
-    /// queues them as several internal commands instead, and fails.
-    fn admit_resolve(&mut self, node: &mut NodeContext, resolutions: Vec<Resolution>) -> Result<Command, RequestError> {
-        let transactions = self.replica.transactions();
-        let bytes: u64 = resolutions
-            .iter()
-            .filter_map(|resolution| transactions.find_prepared(resolution.id))
-            .map(|prepared| prepared.bytes)
-            .sum();
-
-        // The request is too large, but each resolution is valid. Propose them in several entries. The sender's retry
-        // finds the transactions already resolved.
-        if resolutions.len() > 1 && bytes > MAX_TRANSACTION_BYTES as u64 {
-            self.writes.queue_resolutions(node, transactions, resolutions);
-            return Err(RequestError::Overloaded);
-        }
-
-        for resolution in &resolutions {
-            self.transactions.in_doubt.remember_verdict(self.replica, resolution.id, resolution.verdict);
-            self.transactions.reservations.end_commit(resolution.id);
-        }
-        Ok(Command::Resolve(resolutions))
-    }
-
-    /// Records that the coordinator of these transactions is alive.
-    fn heartbeat(&mut self, node: &mut NodeContext, arrival: &Arrival, ids: &[TransactionId]) {
-        if !self.replica.log.is_primary() {
-            let error = self.replica.not_primary(node);
-            return node.reply(arrival.id, Err(error));
-        }
-
-        let now = arrival.now.mono;
-        self.transactions.in_doubt.heartbeat(ids, now);
-
-        let receipt = self.replica.receipt(node, ServedRequest::Heartbeat, self.replica.applied(), now, now);
-        let answer = Answer::Transaction(TransactionAnswer::Done);
-        node.reply(arrival.id, Ok(Answered { answer, receipt }));
-    }
-}
-
-/// Converts a request that needs no log entry to a linearizable read.
-fn read_of(arrival: &Arrival, operation: TransactionOperation) -> Result<Read, RequestError> {
-    let seen = if let TransactionOperation::Read { seen, .. } = operation { seen } else { None };
-    let wanted = match operation {
-        TransactionOperation::Read { begun_at_ms, keys, ranges, .. } => {
-            TransactionRead::Observe { begun_at_ms, keys, ranges }
-        }
-        TransactionOperation::Validate { begun_at_ms, reads, ranges } => {
-            TransactionRead::Validate { begun_at_ms, reads, ranges }
-        }
-        TransactionOperation::LookUp(id) => TransactionRead::LookUp(id, None),
-        TransactionOperation::LookUpBySlot { id, home_slot } => TransactionRead::LookUp(id, Some(home_slot)),
-        TransactionOperation::List { limit } => TransactionRead::List { limit },
-        other => return Err(invalid(format!("internal error: {} is not a read", other.name()))),
-    };
-
-    let mut read = arrival.read(Level::Linearizable, ReadKind::Transactional(wanted));
-    read.seen = seen;
-    Ok(read)
-}
-
-/// Whether a read looks up a transaction whose decision this replica has applied.
-pub(super) fn knows_decision(replica: &LocalReplica, node: &NodeContext, read: &Read) -> Result<bool, ReplicaFault> {
-    let ReadKind::Transactional(TransactionRead::LookUp(id, _)) = read.kind else { return Ok(false) };
-    Ok(matches!(replica.machine.state_of(&node.io.store, id)?, Some(TransactionState::Decided(_))))
 }

@@ -7,11 +7,10 @@
 //! the core's acknowledgement. Responses to `async` writes therefore wait for `Node::end_iteration`, which checks the
 //! lease with a later clock reading.
 
-use super::lock_waits::LockWaits;
 use super::replica::{LocalReplica, ServedRequest};
+use super::requests::{Acknowledgement, CompleteWrite, PendingWrite, Writes};
 use super::state_machine::{ApplyOutcome, ApplyRejection};
-use super::transaction_tasks::TransactionTasks;
-use super::write_table::{Acknowledgement, CompleteWrite, PendingWrite, Writes};
+use super::transactions::{LockWaits, TransactionTasks};
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::timers::PAUSE_MAX;

@@ -1,4 +1,4 @@
-//! A leaderless replica's part in the splits of its group. `node/splits.rs` decides when to seal and to fork.
+//! A leaderless replica's part in the splits of its group. [`crate::splits`] decides when to seal and to fork.
 //!
 //! 1. The replica *seals*: it stops serving the child's slots. A peer's message can also bring the seal.
 //! 2. It *forks* its state, once it has the writes of all peers.

@@ -6,10 +6,10 @@
 //! `disk_space/reclaim.rs` shortens the history on a filling disk.
 
 use super::disk_space::DiskBudget;
-use super::replicas::{Replicas, inheritance};
 use crate::context::NodeContext;
 use crate::event::Observation;
 use crate::kv::{BackfillMessage, KeyValueService, MissingEntries};
+use crate::replicas::{Replicas, inheritance};
 use fulcrum_storage::Fetch;
 use fulcrum_types::{GroupId, Index, Mono, NodeId, codec};
 use std::collections::{BTreeMap, VecDeque};

@@ -4,7 +4,7 @@
 //! give up their data. Without an intact peer, a replica serves its intact keys until it must *halt*, because an entry
 //! needs an unreadable record.
 //!
-//! The replica tells its peers about the damage, and each peer [verifies](super::verification) its own data.
+//! The replica tells its peers about the damage, and each peer [verifies](verification) its own data.
 //!
 //! **Repair.** An ordered replica whose log works keeps its data id, votes and acknowledges entries.
 //! 1. As primary, it sends the entries that its peers lack, and hands its role to a peer that has reported no damage.
@@ -19,29 +19,22 @@
 //!    quorum.
 //! 3. If the group answers, the node rebuilds the replica. Otherwise it ends the isolation, and tries again later.
 
-mod state;
+mod verification;
 
-pub(super) use state::Damage;
+pub(super) use verification::Verifications;
 
 use super::Node;
 use super::change_history::discard_history;
-use crate::context::NodeContext;
+use crate::context::{NodeContext, quorum_read};
 use crate::event::{CallId, Output};
 use crate::group_status::GroupStatus;
-use bytes::Bytes;
+use crate::replicas::{ANSWER_WITHIN, Damage, Stage};
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Input, Message};
 use fulcrum_storage::{StorageError, is_node_record};
-use fulcrum_types::{
-    Answered, GroupId, IdempotencyKey, Level, Mono, NodeId, Now, Operation, Participant, Query, ReadRequest,
-    RequestError,
-};
-use state::{ANSWER_WITHIN, Stage};
+use fulcrum_types::{Answered, GroupId, Mono, NodeId, Now, Participant, RequestError};
 use std::sync::Arc;
-
-/// The node tries this many keys to find one that a leaderless group serves.
-const KEYS_TRIED: u32 = 16_384;
 
 impl Node {
     pub(super) fn note_damaged_peer(&mut self, now: Now, group: GroupId, peer: NodeId, is_halted: bool) {
@@ -264,16 +257,4 @@ fn has_no_sole_writes(status: &GroupStatus, keyspace: &Keyspace) -> bool {
 
 fn quorums_overlap(keyspace: &Keyspace) -> bool {
     keyspace.options.read_quorum + keyspace.options.write_quorum > keyspace.options.replication_factor
-}
-
-/// Returns a request that only a primary with a lease answers, or a read quorum of a leaderless group.
-pub(super) fn quorum_read(keyspace: &Keyspace, group: GroupId) -> Option<Operation> {
-    let slots = keyspace.slots.set_of(group);
-    let mut keys = (0..KEYS_TRIED).map(|number| Bytes::from(number.to_string()));
-    let key = keys.find(|key| slots.contains(keyspace.slot_of(key)))?;
-    if !keyspace.is_leaderless() {
-        // Only the primary answers a query for the outcome of a write. Any answer suffices, so the key is arbitrary.
-        return Some(Operation::Outcome { key: IdempotencyKey::default(), slot: keyspace.slot_of(&key) });
-    }
-    Some(Operation::Read(ReadRequest::new(Level::Session, Query::Get { keys: vec![key], coalesced: false })))
 }

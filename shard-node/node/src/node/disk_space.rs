@@ -13,8 +13,8 @@ mod snapshots;
 
 pub use priorities::DiskUse;
 
-use super::replicas::Replicas;
 use crate::context::NodeContext;
+use crate::replicas::Replicas;
 use copies::{CopyAdmission, PendingCopy};
 use deleted_data::DeletedData;
 use fulcrum_cluster::space::Fit;

@@ -15,9 +15,9 @@
 //! The version cannot detect a disk copy made after the last increment. Peers detect such a copy, or report
 //! what it has lost (`shard-node/replication/src/ordered/local/restart.rs`).
 
-use super::replicas::Replicas;
 use crate::context::NodeContext;
 use crate::event::Output;
+use crate::replicas::{DiskDoubts, Replicas};
 use fulcrum_replication::Input;
 use fulcrum_storage::{
     BatchId, Durability, LOST_WRITES, StorageError, Store, disk_version, dropped_tail, put_disk_version,
@@ -31,20 +31,6 @@ use std::time::Duration;
 const INCREMENT_EVERY: Duration = Duration::from_millis(500);
 /// Replaces a version that was unreadable, until the node receives the recorded one.
 const UNREADABLE_VERSION: u64 = u64::MAX;
-
-/// The reasons why the disk may lack acknowledged writes.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct DiskDoubts {
-    /// The id of the last recovery that dropped a tail of the journal, or 0 if none did. A new id makes the replicas
-    /// compare their logs with those of their peers.
-    pub(super) dropped_tail_id: u64,
-    /// The disk is an older copy of this node's disk.
-    pub(super) is_reverted: bool,
-    /// A salvage has removed acknowledged writes. Unlike an older copy, such a disk never starts its group by itself.
-    pub(super) has_lost_writes: bool,
-    /// The node opens replicas before it has received the recorded disk version.
-    pub(super) is_unchecked: bool,
-}
 
 /// The disk version of a running node.
 #[derive(Debug, Default)]

@@ -1,31 +1,26 @@
 //! Decides which replicas this node hosts, according to the cluster map.
 //!
 //! For each new map, [`Hosting::follow_map`]
-//! 1. repeats the forks that an old disk has missed ([`late_forks`]),
+//! 1. repeats the forks that an old disk has missed ([`LateForker`]),
 //! 2. removes the replicas that belong elsewhere, unless their groups still need them ([`leaving`]),
-//! 3. does the same with the data that has no replica ([`stored`]),
+//! 3. does the same with the data that has no replica ([`StoredGroups`]),
 //! 4. starts the replicas that the map places here.
 //!
-//! Data that can be the last copy of a group stays until that group serves ([`spares`]).
+//! Data that can be the last copy of a group stays until that group serves ([`Spares`]).
 
-mod late_forks;
 mod leaving;
-mod spares;
-mod stored;
 
-use super::replicas::Replicas;
 use crate::context::NodeContext;
 use crate::event::{Observation, Output};
+use crate::replicas::{Replicas, Spares, StoredGroups};
+use crate::splits::{LateForker, LateForks};
 use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions};
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_storage::{StorageError, Store};
 use fulcrum_types::{GroupId, Mono, NodeId, Now};
-use late_forks::{LateForker, LateForks};
 use leaving::Belonging;
-use spares::Spares;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use stored::StoredGroups;
 
 /// The groups for which this node differs from the cluster map.
 pub(super) struct Hosting {
@@ -88,11 +83,6 @@ impl Hosting {
         self.spares.note_announcement(now, from, group);
     }
 
-    /// Keeps the fork of a planned split until a map places it here or has aborted the split.
-    pub(super) fn keep_fork(&mut self, child: GroupId) {
-        self.stored.add_orphan(child);
-    }
-
     /// Whether a replica must receive no messages and no configurations, because a late fork needs its state.
     pub(super) fn pauses(&self, group: GroupId) -> bool {
         self.late_forks.pauses(group)
@@ -104,6 +94,10 @@ impl Hosting {
 
     pub(super) fn stored(&self) -> &StoredGroups {
         &self.stored
+    }
+
+    pub(super) fn stored_mut(&mut self) -> &mut StoredGroups {
+        &mut self.stored
     }
 
     /// The groups with a complete spare or a returned replica on this node.

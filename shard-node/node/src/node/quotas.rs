@@ -1,7 +1,7 @@
 //! Spreads the sizes of replicas among the nodes of each keyspace with a quota. It resumes no quiescent replica.
 
-use super::replicas::Replicas;
 use crate::context::{NodeContext, ReplicaSize};
+use crate::replicas::Replicas;
 use fulcrum_replication::ordered::Body;
 use fulcrum_types::{GroupId, KeyspaceId, Mono, NodeId, Now, codec};
 use std::collections::{BTreeMap, BTreeSet};

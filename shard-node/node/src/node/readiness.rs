@@ -8,7 +8,7 @@
 //! the store is down.
 
 use super::Node;
-use super::hosted::HostedReplica;
+use crate::replicas::HostedReplica;
 use fulcrum_types::{MapVersion, Now};
 
 impl Node {

@@ -1,10 +1,10 @@
-//! Schedules the scrubs of all ordered replicas of a node. `kv/scrub.rs` has the protocol.
+//! Schedules the scrubs of all ordered replicas of a node. `kv/background/scrub.rs` has the protocol.
 //!
 //! The primaries take turns, so a node leads one comparison at a time. It also joins those of other nodes. One tick runs
 //! one step of one comparison, so the cost does not grow with the number of groups. No step resumes a quiescent replica.
 
-use super::replicas::Replicas;
 use crate::context::NodeContext;
+use crate::replicas::Replicas;
 use fulcrum_replication::ordered::{RangeChecksum, ScrubRange};
 use fulcrum_types::{GroupId, Mono, NodeId, Now};
 use std::collections::VecDeque;

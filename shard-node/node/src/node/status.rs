@@ -1,9 +1,10 @@
 //! What a node reports about itself and its replicas, for status, metrics and checks.
 
-use super::hosted::HostedReplica;
-use super::{DiskUse, GroupStatus, Node, ReplicaView};
+use super::{DiskUse, Node};
+use crate::group_status::{GroupStatus, ReplicaView};
 use crate::kv::KeyValueService;
 use crate::kv::state_machine::VersionBases;
+use crate::replicas::HostedReplica;
 use bytes::Bytes;
 use fulcrum_replication::Status;
 use fulcrum_replication::leaderless::{self, Object, Table};

@@ -7,8 +7,8 @@
 //! - it has an intent, or
 //! - its value expires by the time of the last entry.
 
-use super::{LocalReplica, ReadResult};
-use crate::kv::read_table::{Read, ReadKind};
+use super::LocalReplica;
+use crate::kv::requests::{Read, ReadKind, ReadResult};
 use bytes::Bytes;
 use fulcrum_types::{Answer, LogPosition, Query, ReplicatedTime, Role, VersionedValue};
 

@@ -93,7 +93,7 @@ impl LocalReplica {
     }
 
     /// Checks that the members which would receive these writes have room for them.
-    pub(super) fn check_room<'a>(
+    pub(crate) fn check_room<'a>(
         &self,
         node: &NodeContext,
         mutations: impl Iterator<Item = &'a Mutation>,

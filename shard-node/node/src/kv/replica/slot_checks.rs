@@ -12,7 +12,7 @@
 
 use super::LocalReplica;
 use crate::context::NodeContext;
-use crate::kv::read_table::{Read, ReadKind, TransactionRead};
+use crate::kv::requests::{Read, ReadKind, TransactionRead};
 use bytes::Bytes;
 use fulcrum_types::{ChangesQuery, Level, Query, RequestError, Selection, Slot, SlotSet};
 

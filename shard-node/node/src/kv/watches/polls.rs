@@ -9,8 +9,8 @@
 use super::search::{FoundChanges, first_index_after, search_in_memory};
 use crate::context::NodeContext;
 use crate::event::RequestId;
-use crate::kv::read_table::{Read, ReadKind};
 use crate::kv::replica::LocalReplica;
+use crate::kv::requests::{Read, ReadKind};
 use crate::log::ReplicaFault;
 use fulcrum_cluster::lock_queue::is_watched;
 use fulcrum_storage::Fetch;
@@ -18,7 +18,7 @@ use fulcrum_types::{Change, ChangesQuery, Cursor, Index, LogPosition, Mono, Quer
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A poll that has not found a change yet.
-pub(super) struct WatchPoll {
+pub(crate) struct WatchPoll {
     /// The read that answers the poll.
     read: Read,
     query: ChangesQuery,
@@ -30,13 +30,13 @@ pub(super) struct WatchPoll {
 }
 
 impl WatchPoll {
-    pub(super) fn new(now: Mono, read: Read, query: ChangesQuery) -> Self {
+    pub(crate) fn new(now: Mono, read: Read, query: ChangesQuery) -> Self {
         let searched_through = query.after.map(|after| first_index_after(after).prev()).unwrap_or_default();
         Self { read, wait_until: now + query.wait, query, searched_through, has_change: false }
     }
 
     /// Searches the next part of the log. Returns whether the poll must become a read now.
-    pub(super) fn search(&mut self, replica: &LocalReplica, node: &NodeContext) -> Result<bool, ReplicaFault> {
+    pub(crate) fn search(&mut self, replica: &LocalReplica, node: &NodeContext) -> Result<bool, ReplicaFault> {
         if self.has_change {
             return Ok(true);
         }
@@ -56,7 +56,7 @@ impl WatchPoll {
     }
 
     /// Returns the read that answers the poll. It fails if the replica's history lacks the cursor.
-    pub(super) fn into_read(self) -> Read {
+    pub(crate) fn into_read(self) -> Read {
         let Self { mut read, query, .. } = self;
         if let Some(after) = query.after {
             read.seen = Some(after.position);
@@ -106,7 +106,7 @@ impl Watches {
     }
 
     /// Adds a poll. It joins the index if its cursor equals the shared one.
-    pub(super) fn insert(&mut self, id: RequestId, poll: WatchPoll, applied: LogPosition) {
+    pub(crate) fn insert(&mut self, id: RequestId, poll: WatchPoll, applied: LogPosition) {
         if self.indexed.is_empty() {
             self.shared_cursor = Cursor::behind(applied);
         }
@@ -135,7 +135,7 @@ impl Watches {
     }
 
     /// Searches the new entries once for all indexed polls.
-    pub(super) fn search_for_indexed(
+    pub(crate) fn search_for_indexed(
         &mut self,
         replica: &LocalReplica,
         node: &NodeContext,
@@ -183,13 +183,13 @@ impl Watches {
     }
 
     /// Removes and returns one poll that has applied entries left to search.
-    pub(super) fn take_behind(&mut self, applied: Index) -> Option<(RequestId, WatchPoll)> {
+    pub(crate) fn take_behind(&mut self, applied: Index) -> Option<(RequestId, WatchPoll)> {
         let (_, id) = *self.unindexed.first().filter(|(searched_through, _)| *searched_through < applied)?;
         self.take(id).map(|poll| (id, poll))
     }
 
     /// Removes and returns one poll whose wait time has ended.
-    pub(super) fn take_overdue(&mut self, now: Mono) -> Option<(RequestId, WatchPoll)> {
+    pub(crate) fn take_overdue(&mut self, now: Mono) -> Option<(RequestId, WatchPoll)> {
         let (_, id) = *self.waits.first().filter(|(until, _)| *until <= now)?;
         self.take(id).map(|poll| (id, poll))
     }

@@ -120,7 +120,7 @@ impl<'a> ChangeHistory<'a> {
         self.apply_retention(node, now);
     }
 
-    pub(super) fn note_poll(&mut self, node: &mut NodeContext, now: Mono) {
+    pub(crate) fn note_poll(&mut self, node: &mut NodeContext, now: Mono) {
         self.count_as_watched(node, now, node.settings.watched_for);
         self.watched.owes_notice = true;
         self.notify_watched(node, now);

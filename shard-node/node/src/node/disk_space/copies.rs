@@ -12,8 +12,7 @@
 //!
 //! [snapshots]: super::snapshots
 
-use crate::node::hosted::HostedReplica;
-use crate::node::replicas::Replicas;
+use crate::replicas::{HostedReplica, Replicas};
 use fulcrum_cluster::space;
 use fulcrum_types::GroupId;
 

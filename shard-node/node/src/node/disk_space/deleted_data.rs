@@ -11,7 +11,7 @@
 
 use crate::context::NodeContext;
 use crate::kv::KeyValueService;
-use crate::node::replicas::Replicas;
+use crate::replicas::Replicas;
 use crate::timers::{REPORT_LIFETIME, REPORT_SIZE_EVERY};
 use fulcrum_replication::ordered::{Body, StateSize};
 use fulcrum_storage::Store;

@@ -5,7 +5,7 @@
 //! delete needs space until a merge has removed the old record, so deletes pause while a disk is exhausted.
 
 use crate::context::NodeContext;
-use crate::node::replicas::Replicas;
+use crate::replicas::Replicas;
 use crate::timers::ANNOUNCE_ROOM_EVERY;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Room, Rooms};

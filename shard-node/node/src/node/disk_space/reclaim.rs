@@ -4,7 +4,7 @@ use super::priorities::{CostlyPin, DiskState, DiskUse, PinOwner, decide};
 use crate::context::NodeContext;
 use crate::event::Observation;
 use crate::kv::is_operator_pin;
-use crate::node::replicas::Replicas;
+use crate::replicas::Replicas;
 use fulcrum_storage::{Fullness, GroupStore, PinCosts, PinId, Store};
 use fulcrum_types::{GroupId, Mono};
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -85,7 +85,7 @@ impl Reclaimer {
     fn pause(&self, store: &Store, replicas: &Replicas) -> Duration {
         let is_ample = self.waiting_transfer.is_none() && store.spare_bytes() / AMPLE_RESERVES >= store.reserve_bytes();
         let per_pin = if is_ample { AMPLE_PAUSE_PER_PIN } else { PAUSE_PER_PIN };
-        let pins: usize = replicas.services().map(|service| service.pinned_cuts().len()).sum();
+        let pins: usize = replicas.services().map(|service| service.cuts().pins().len()).sum();
         DECIDE_EVERY.max(per_pin * pins as u32)
     }
 
@@ -134,7 +134,7 @@ fn costly_pins<'a>(store: &Store, replicas: &Replicas, costs: &'a PinCosts) -> V
     let mut pins = Vec::new();
     for service in replicas.services() {
         let keyspace = service.keyspace().id;
-        for cut in service.pinned_cuts() {
+        for cut in service.cuts().pins() {
             let Some((id, spaces)) = costs.by_pin.get_key_value(cut.id()) else { continue };
             let reader = PinOwner::Reader { keyspace, token_id: cut.sole_token_id() };
             let owner = if cut.serves_operator() { PinOwner::Operator } else { reader };
@@ -161,7 +161,7 @@ fn release_pins<'a>(node: &mut NodeContext, replicas: &mut Replicas, ids: impl I
     for (group, ids) in by_group {
         let store = &mut node.io.store;
         match replicas.service_mut(group) {
-            Some(service) => service.release_pins(store, &ids),
+            Some(service) => service.cuts_mut().release_pins(store, &ids),
             None => ids.iter().for_each(|id| store.unpin(group, Some(&id.label))),
         }
         store.want_space();

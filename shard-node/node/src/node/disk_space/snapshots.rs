@@ -18,7 +18,7 @@
 use super::shortage::{ADMIT_TIGHT_AFTER, SHORTAGE_LIFETIME, ShortageTimer};
 use crate::context::NodeContext;
 use crate::event::Observation;
-use crate::node::replicas::Replicas;
+use crate::replicas::Replicas;
 use fulcrum_cluster::space::Fit;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Input, Message, TransferId};

@@ -29,7 +29,7 @@
 
 use crate::context::NodeContext;
 use crate::leaderless::LeaderlessService;
-use crate::node::replicas::Replicas;
+use crate::replicas::Replicas;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::HardState;

@@ -26,7 +26,8 @@ mod weak_reads;
 
 use super::fake::{GROUP, KEYSPACE, at, get, map, options, put, write};
 use crate::event::{CallId, Event, FailoverPhases, Observation, Output, RequestId};
-use crate::node::{Boot, Node, NodeSettings, ScrubSettings};
+use crate::node::{Boot, Node};
+use crate::settings::{NodeSettings, ScrubSettings};
 use crate::simulation::{Cluster, Environment};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_replication::ordered::Body;

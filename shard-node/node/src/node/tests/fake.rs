@@ -1,7 +1,8 @@
 //! Test harness: a node whose protocol cores are scripted fakes.
 
 use crate::event::{Event, Output, RequestId};
-use crate::node::{Boot, Node, NodeSettings};
+use crate::node::{Boot, Node};
+use crate::settings::NodeSettings;
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};

@@ -4,7 +4,8 @@ mod group;
 #[cfg(target_os = "linux")]
 mod power;
 
-use crate::node::{Boot, Node, NodeSettings};
+use crate::node::{Boot, Node};
+use crate::settings::NodeSettings;
 use fulcrum_storage::*;
 use fulcrum_types::*;
 use std::fs;

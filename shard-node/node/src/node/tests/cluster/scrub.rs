@@ -1,7 +1,7 @@
 //! Tests the comparison of the replicas' checksums.
 
 use super::*;
-use crate::node::ScrubSettings;
+use crate::settings::ScrubSettings;
 use bytes::Bytes;
 use fulcrum_storage::{Generation, Reader, Space, StateKind, state_key};
 

@@ -1,8 +1,8 @@
 //! Four whole nodes and a metadata store, in steps of 10 ms. A seed determines all faults.
 
-use super::super::fake::{KEYSPACE, at};
 use crate::event::{CallId, Event, Observation, Output};
-use crate::node::NodeSettings;
+use crate::node::tests::fake::{KEYSPACE, at};
+use crate::settings::NodeSettings;
 use crate::simulation::{Cluster, Environment};
 use fastrand::Rng;
 use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions};

@@ -1,0 +1,234 @@
+//! Checks transaction requests before a command is proposed or a read starts.
+//!
+//! The keyspace must support transactions, the group must own every key, and the request must be within the limits.
+
+use crate::context::NodeContext;
+use crate::kv::replica::{LocalReplica, invalid};
+use crate::kv::state_machine::ApplyRejection;
+use bytes::Bytes;
+use fulcrum_cluster::key::{validate_key, validate_range, validate_range_count, validate_range_limit, validate_value};
+use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
+use fulcrum_types::{
+    Condition, Decide, KeyRange, Mutation, Now, Part, PrepareRequest, ReplicatedTime, RequestError, TransactionId,
+    TransactionOperation,
+};
+use std::collections::BTreeSet;
+
+impl LocalReplica {
+    /// Checks a transaction request. A request that fails was not applied.
+    pub(crate) fn check_transaction(
+        &self,
+        node: &NodeContext,
+        now: Now,
+        operation: &TransactionOperation,
+    ) -> Result<(), RequestError> {
+        self.check_mode(operation)?;
+
+        // Commands, which become log entries.
+        match operation {
+            TransactionOperation::Transact(request) => {
+                self.check_part(node, &request.part)?;
+                self.check_seen(node, request.seen)
+            }
+            TransactionOperation::Prepare(request) => self.check_prepare(node, request),
+            TransactionOperation::Decide(Decide { home_slot: Some(slot), .. }) => self.check_slot(node, *slot),
+            TransactionOperation::Resolve(resolutions) => {
+                check_ids(resolutions.iter().map(|resolution| &resolution.id))
+            }
+            TransactionOperation::Forget(ids) => check_ids(ids.iter()),
+
+            // Reads. Their keys must belong to this group.
+            TransactionOperation::Read { begun_at_ms, keys, ranges, .. } => {
+                self.check_begin_time(now, *begun_at_ms)?;
+                self.check_read_set(node, keys.iter(), ranges.iter().map(|query| &query.range))?;
+                Ok(ranges.iter().try_for_each(validate_range_limit)?)
+            }
+            TransactionOperation::Validate { begun_at_ms, reads, ranges } => {
+                self.check_begin_time(now, *begun_at_ms)?;
+                self.check_read_set(node, reads.iter().map(|read| &read.key), ranges.iter().map(|check| &check.range))
+            }
+            TransactionOperation::LookUpBySlot { home_slot, .. } => self.check_slot(node, *home_slot),
+
+            // These requests name no keys.
+            TransactionOperation::Decide(_)
+            | TransactionOperation::Heartbeat(_)
+            | TransactionOperation::LookUp(_)
+            | TransactionOperation::List { .. } => Ok(()),
+        }
+    }
+
+    /// After a change to `async`, transactions in progress can finish, because the core does not lose transaction
+    /// commands. Transactional reads are rejected: they are not log entries, so they could return values that a
+    /// failover loses.
+    fn check_mode(&self, operation: &TransactionOperation) -> Result<(), RequestError> {
+        let reads_values =
+            matches!(operation, TransactionOperation::Read { .. } | TransactionOperation::Validate { .. });
+        let may_have_open_transactions =
+            self.keyspace().may_hold_transactions() || self.log.last_status().mode_change > 0;
+        if self.mode().may_lose_writes() && (reads_values || !may_have_open_transactions) {
+            return Err(RequestError::NoTransactions { keyspace: self.keyspace().name.clone(), mode: self.mode() });
+        }
+        Ok(())
+    }
+
+    /// Rejects a begin time in the future. The evaluation of the read rejects one that is too old.
+    fn check_begin_time(&self, now: Now, begun_at_ms: u64) -> Result<(), RequestError> {
+        let now = self.machine.time().max(ReplicatedTime(now.wall_ms));
+        match self.machine.check_transaction_age(begun_at_ms, now) {
+            Err(rejection @ ApplyRejection::TransactionOfTheFuture) => Err(rejection.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the keys and ranges of a read or a validation: their number, and that this group owns them.
+    fn check_read_set<'a>(
+        &self,
+        node: &NodeContext,
+        keys: impl ExactSizeIterator<Item = &'a Bytes>,
+        ranges: impl ExactSizeIterator<Item = &'a KeyRange>,
+    ) -> Result<(), RequestError> {
+        let count = keys.len();
+        for key in keys {
+            validate_key(key)?;
+            self.check_owner(node, key)?;
+        }
+
+        if count > MAX_TRANSACTION_KEYS || count + ranges.len() == 0 {
+            return Err(invalid(format!(
+                "the read has {count} keys; the allowed range is 1 to {MAX_TRANSACTION_KEYS}"
+            )));
+        }
+        self.check_ranges(node, ranges)
+    }
+
+    /// Checks this group's part of a transaction.
+    fn check_part(&self, node: &NodeContext, part: &Part) -> Result<(), RequestError> {
+        // A part has at least one operation or range. The coordinator counts the distinct keys of all parts.
+        let operations = part.reads.len() + part.conditions.len() + part.writes.len();
+        let is_too_large = operations > MAX_TRANSACTION_OPS || part.writes.len() > MAX_TRANSACTION_KEYS;
+        if is_too_large || operations + part.ranges.len() == 0 {
+            return Err(invalid(format!(
+                "the transaction has {operations} operations (reads, conditions and writes) in this group; the allowed \
+                 range is 1 to {MAX_TRANSACTION_OPS}, with at most {MAX_TRANSACTION_KEYS} writes"
+            )));
+        }
+        self.check_ranges(node, part.ranges.iter().map(|check| &check.range))?;
+
+        // Keys and values share one limit.
+        let read_keys = part.reads.iter().map(|read| &read.key);
+        let tested_keys = part.conditions.iter().map(|test| &test.key);
+        let written_keys = part.writes.iter().map(|write| &write.key);
+        let mut bytes = 0;
+        for key in read_keys.chain(tested_keys).chain(written_keys.clone()) {
+            validate_key(key)?;
+            self.check_owner(node, key)?;
+            bytes += key.len();
+        }
+        bytes += check_values(part)?;
+        if bytes > MAX_TRANSACTION_BYTES {
+            return Err(invalid(format!(
+                "the keys and values exceed the limit of {MAX_TRANSACTION_BYTES} bytes; split the transaction"
+            )));
+        }
+
+        // A key can have only one intent.
+        let written: BTreeSet<&Bytes> = written_keys.collect();
+        if written.len() < part.writes.len() {
+            return Err(invalid("the transaction writes a key twice; keep only the last write".into()));
+        }
+        self.check_room(node, part.writes.iter().map(|write| &write.mutation))
+    }
+
+    /// Checks that the ranges are within the limits, and that each lies in one slot of this group.
+    fn check_ranges<'a>(
+        &self,
+        node: &NodeContext,
+        mut ranges: impl ExactSizeIterator<Item = &'a KeyRange>,
+    ) -> Result<(), RequestError> {
+        validate_range_count(ranges.len())?;
+        ranges
+            .try_for_each(|range| self.check_slot(node, validate_range(range, self.keyspace().options.partitioning())?))
+    }
+
+    /// Checks the participants, the votes and this group's part.
+    fn check_prepare(&self, node: &NodeContext, request: &PrepareRequest) -> Result<(), RequestError> {
+        let participants = &request.participants;
+        if participants.len() > MAX_PARTICIPANTS {
+            return Err(invalid(format!(
+                "the transaction has {} participants, at most {MAX_PARTICIPANTS} are allowed; split the transaction",
+                participants.len()
+            )));
+        }
+
+        // The list must name this group and the home group.
+        for needed in [self.as_participant(), request.home] {
+            if !participants.contains(&needed) {
+                return Err(invalid(format!("the list of participants lacks group {}", needed.group)));
+            }
+        }
+
+        self.check_votes(request)?;
+        self.check_part(node, &request.part)?;
+        self.check_seen(node, request.seen)
+    }
+
+    /// Checks that the home group's prepare carries the votes of all other participants, and that any other prepare
+    /// carries no votes.
+    fn check_votes(&self, request: &PrepareRequest) -> Result<(), RequestError> {
+        let here = self.as_participant();
+        let voters = request.votes.iter().map(|vote| vote.participant);
+        let others = request.participants.iter().copied().filter(|other| *other != here);
+        let has_expected_votes = if request.home == here {
+            request.only_locks() || (request.decides() && voters.eq(others))
+        } else {
+            request.votes.is_empty()
+        };
+        if has_expected_votes {
+            return Ok(());
+        }
+
+        Err(invalid(format!(
+            "a prepare at the home group ({}) must contain the votes of all other participants; any other prepare must \
+             contain none",
+            request.home.group
+        )))
+    }
+}
+
+/// Checks the values in the conditions and writes of a part. Returns their total size.
+fn check_values(part: &Part) -> Result<usize, RequestError> {
+    let mut bytes = 0;
+    for test in &part.conditions {
+        if let Condition::ValueIs(value) = &test.condition {
+            validate_value(value)?;
+            bytes += value.len();
+        }
+    }
+
+    for write in &part.writes {
+        if matches!(write.mutation, Mutation::Renew { .. }) {
+            return Err(invalid("a transaction cannot renew a value; send the renewal in a batch".into()));
+        }
+        if let Some(value) = write.mutation.value() {
+            validate_value(value)?;
+            bytes += value.len();
+        }
+    }
+    Ok(bytes)
+}
+
+/// Checks that a request names 1 to [`MAX_TRANSACTION_KEYS`] transactions, each once.
+fn check_ids<'a>(ids: impl ExactSizeIterator<Item = &'a TransactionId>) -> Result<(), RequestError> {
+    let count = ids.len();
+    if !(1..=MAX_TRANSACTION_KEYS).contains(&count) {
+        return Err(invalid(format!(
+            "the request names {count} transactions; the allowed range is 1 to {MAX_TRANSACTION_KEYS}"
+        )));
+    }
+
+    let distinct: BTreeSet<&TransactionId> = ids.collect();
+    if distinct.len() < count {
+        return Err(invalid("the request names a transaction twice".into()));
+    }
+    Ok(())
+}

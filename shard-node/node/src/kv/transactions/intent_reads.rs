@@ -1,0 +1,202 @@
+//! Reads that encounter intents (rule "intent reads").
+//!
+//! An intent is a write of a prepared transaction. Only the transaction's home group knows whether the write takes
+//! effect.
+//!
+//! **Guarantees.** If a read's level requires it to see acknowledged writes, the read sees every acknowledged commit,
+//! even one that this group has not resolved yet. A read does not wait for undecided transactions. If the home group
+//! answers "undecided" after the read began, a later commit is ordered after the read. If the home group does not
+//! answer, the read fails with `Locked` at its deadline.
+//!
+//! **Protocol.** The replica evaluates the read on the current values, notes the intents on its keys, and checks that
+//! the lease was valid during the evaluation. If an intent can affect the result at the read's level, the read waits
+//! while the replica asks the home group. One call serves all reads that began to wait before the call was sent. An
+//! older call cannot serve a later read, because the commit may have happened in between. After the last answer,
+//! committed intents replace the old values. No call is needed if this primary already knows the decision.
+//!
+//! **Watches.** The initial rows of a watch ([`Query::Current`]) must show the state at a single log index, so intents
+//! must not replace them. Instead, the read waits until the committed transactions are resolved here, and is evaluated
+//! again.
+//!
+//! **Ranges in transactions** wait in the same way. The second evaluation can reach further before its limit ends it,
+//! so the replica asks about the intents of the whole requested range.
+//!
+//! **Coalesced reads** do not wait. They fail immediately with `Locked`, so that one intent does not delay all keys.
+//! The router retries each get separately.
+
+use super::TransactionTasks;
+use super::in_doubt::verdict_of;
+use super::intents::INTENTS_PER_SCAN;
+use super::pending_reads::PendingRead;
+use crate::context::NodeContext;
+use crate::event::{CallId, RequestId};
+use crate::kv::replica::LocalReplica;
+use crate::kv::requests::{EvaluatedRead, FoundIntent, IntentTarget, Read, ReadKind, Reads, TransactionRead};
+use bytes::Bytes;
+use fulcrum_types::{
+    AbortCause, Answer, Answered, Query, RequestError, ScanQuery, TransactionAnswer, TransactionId, TransactionState,
+    Verdict, VersionedValue,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Completes reads with the decisions of the intents that they have found.
+pub(crate) struct IntentReads<'a> {
+    replica: &'a mut LocalReplica,
+    reads: &'a mut Reads,
+    transactions: &'a mut TransactionTasks,
+}
+
+impl<'a> IntentReads<'a> {
+    pub(crate) fn new(
+        replica: &'a mut LocalReplica,
+        reads: &'a mut Reads,
+        transactions: &'a mut TransactionTasks,
+    ) -> Self {
+        Self { replica, reads, transactions }
+    }
+
+    /// Returns the read if this replica knows the decisions for all intents that the read found. Otherwise parks the
+    /// read until the home groups answer, and returns `None`.
+    pub(crate) fn await_decisions(
+        &mut self,
+        node: &mut NodeContext,
+        evaluated: EvaluatedRead,
+    ) -> Option<EvaluatedRead> {
+        node.requests.insert(evaluated.id, self.replica.id, evaluated.read.deadline);
+
+        let pending = PendingRead::new(evaluated, &self.transactions.in_doubt);
+        if pending.has_all_answers() {
+            return self.apply_decisions(pending);
+        }
+        self.transactions.pending_reads.await_decisions(&mut self.transactions.calls, node, pending);
+        None
+    }
+
+    /// Handles the home group's answer to a lookup, or the failure of that call. The caller must then run the core.
+    pub(crate) fn on_lookup(
+        &mut self,
+        node: &mut NodeContext,
+        call: CallId,
+        transaction: TransactionId,
+        result: Result<Answered, RequestError>,
+    ) {
+        // The answer serves all reads that have waited for this call. Without a verdict, the transaction is undecided.
+        let reads = self.transactions.pending_reads.finish_lookup(call);
+        let state = match result {
+            Ok(Answered { answer: Answer::Transaction(TransactionAnswer::State(state)), .. }) => Some(state),
+            _ => None,
+        };
+
+        let verdict = match state {
+            Some(TransactionState::Decided(decision)) => Some(verdict_of(&decision)),
+            Some(TransactionState::Expired) => Some(Verdict::Abort { of: None, cause: AbortCause::Expired }),
+            Some(TransactionState::NotSeen) => None,
+            // The lookup has failed. A group that answers `Promised` has only prepared the transaction, so it is not
+            // the home group and does not know the decision.
+            Some(TransactionState::Promised { .. }) | None => {
+                for id in reads {
+                    if let Some(read) = self.transactions.pending_reads.on_failure(node, id, transaction) {
+                        self.reads.ask_permit(&mut self.replica.log, id, read);
+                    }
+                }
+                return;
+            }
+        };
+
+        // A primary also resolves the transaction, so that later reads need no lookup.
+        if let Some(verdict) = verdict {
+            self.transactions.in_doubt.queue_verdict(self.replica, transaction, verdict);
+        }
+        for id in reads {
+            let Some(pending) = self.transactions.pending_reads.on_answer(id, transaction, verdict) else { continue };
+            if let Some(complete) = self.apply_decisions(pending) {
+                self.reads.push_evaluated(complete);
+            }
+        }
+    }
+
+    /// Replaces the old values in an answer by committed intents. Returns `None` if the read must be evaluated again.
+    fn apply_decisions(&mut self, pending: PendingRead) -> Option<EvaluatedRead> {
+        let PendingRead { mut evaluated, verdicts, .. } = pending;
+        let saw_all_intents = evaluated.intents.len() < INTENTS_PER_SCAN;
+        let mut committed = std::mem::take(&mut evaluated.intents);
+        committed.retain(|found| verdicts.get(&found.intent.id) == Some(&Verdict::Commit(found.intent.fingerprint)));
+
+        if needs_one_index(&evaluated.read.kind) && !committed.is_empty() {
+            // If the read has seen all intents, the second evaluation may ignore those that remain or are new. Their
+            // transactions had not committed when the read began.
+            evaluated.read.past_intents = saw_all_intents;
+            let transactions = committed.iter().map(|found| found.intent.id).collect();
+            self.wait_until_resolved(evaluated.id, evaluated.read, transactions);
+            return None;
+        }
+
+        if let Ok(answer) = &mut evaluated.answer {
+            merge_intents(answer, &evaluated.read.kind, committed);
+        }
+        evaluated.is_lease_checked = true;
+        Some(evaluated)
+    }
+
+    /// Parks a read until the `committed` transactions are resolved here. The read is then evaluated again.
+    fn wait_until_resolved(&mut self, id: RequestId, read: Read, mut committed: BTreeSet<TransactionId>) {
+        committed.retain(|transaction| self.replica.transactions().find_prepared(*transaction).is_some());
+        if committed.is_empty() {
+            self.reads.ask_permit(&mut self.replica.log, id, read);
+        } else {
+            self.transactions.pending_reads.await_resolution(id, read, committed);
+        }
+    }
+}
+
+/// Whether a read must show the state at a single log index, so that intents must not replace its values.
+fn needs_one_index(kind: &ReadKind) -> bool {
+    match kind {
+        ReadKind::Transactional(TransactionRead::Observe { ranges, .. }) => !ranges.is_empty(),
+        ReadKind::Query(Query::Current(_)) => true,
+        _ => false,
+    }
+}
+
+/// Replaces the old values in an answer by committed intents.
+fn merge_intents(answer: &mut Answer, kind: &ReadKind, committed: Vec<FoundIntent>) {
+    if let ReadKind::Query(Query::Scan(scan)) = kind
+        && let Answer::Rows { rows, next } = answer
+    {
+        return merge_rows(rows, next, scan, committed);
+    }
+
+    for FoundIntent { target, intent } in committed {
+        let IntentTarget::Key(number) = target else { continue };
+        match answer {
+            Answer::Values(values) => values[number] = intent.becomes.value,
+            Answer::Transaction(TransactionAnswer::Observations(found)) => found.observed[number] = intent.becomes,
+            _ => {}
+        }
+    }
+}
+
+/// Merges committed intents into the rows of a scan.
+fn merge_rows(
+    rows: &mut Vec<(Bytes, VersionedValue)>,
+    next: &mut Option<Bytes>,
+    scan: &ScanQuery,
+    committed: Vec<FoundIntent>,
+) {
+    let mut merged: BTreeMap<Bytes, VersionedValue> = std::mem::take(rows).into_iter().collect();
+    for FoundIntent { target, intent } in committed {
+        let IntentTarget::Row(key) = target else { continue };
+        match intent.becomes.value {
+            Some(value) if scan.keys_only => merged.insert(key, VersionedValue { value: Bytes::new(), ..value }),
+            Some(value) => merged.insert(key, value),
+            None => merged.remove(&key),
+        };
+    }
+
+    // New keys can push rows beyond the limit. The next page then begins with those rows.
+    let mut merged = scan.direction.order(merged.into_iter());
+    *rows = merged.by_ref().take(scan.limit as usize).collect();
+    if let Some((key, _)) = merged.next() {
+        *next = Some(scan.direction.before(&key));
+    }
+}
