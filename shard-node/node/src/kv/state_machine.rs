@@ -39,6 +39,7 @@ mod due;
 mod expiry_clock;
 mod interruption;
 mod limits;
+mod moment;
 mod outcome;
 mod ownership;
 mod pinned;
@@ -47,6 +48,7 @@ mod prefetch;
 pub mod queries;
 mod read;
 mod retry;
+mod splits;
 #[cfg(test)]
 mod tests;
 mod transactions;
@@ -330,22 +332,24 @@ impl StateMachine {
         let writer = &mut EntryWriter::new(store, values, ownership, expiry_clock, entry);
         retries.advance_clock(self.time, entry.time);
         if writer.ownership.is_fork() {
-            ownership::begin_child(writer, transactions);
+            splits::begin_child(writer, transactions);
         }
 
         // Pass the command to the part that owns it.
         let outcome = match command {
             None => ApplyOutcome::Noop,
             Some(Command::Write(requests)) => coalesced::apply(writer, retries, transactions, requests)?,
-            Some(Command::Transact { at, request }) => transactions.transact(writer, pauses, *at, request)?,
+            Some(Command::Transact { at, request }) => {
+                transactions.transact(writer, pauses.is_paused(entry.time), *at, request)?
+            }
             Some(Command::Prepare { at, request, give_way }) => {
-                transactions.prepare(writer, pauses, *at, request, *give_way)?
+                transactions.prepare(writer, pauses.is_paused(entry.time), *at, request, *give_way)?
             }
             Some(Command::Decide(decide)) => transactions.decide(writer, decide)?,
             Some(Command::Resolve(resolutions)) => transactions.resolve(writer, resolutions)?,
             Some(Command::Forget(ids)) => transactions.mark_resolved(writer, ids),
             Some(Command::Cut(step)) => pauses.apply(writer, self.place, transactions, step)?,
-            Some(Command::Split(step)) => ownership::apply(writer, transactions, pauses, step),
+            Some(Command::Split(step)) => splits::apply(writer, transactions, pauses, step),
             Some(Command::Sweep { retry_clock_ms }) => {
                 retries.confirm_clock(entry.time, *retry_clock_ms);
                 ApplyOutcome::Noop

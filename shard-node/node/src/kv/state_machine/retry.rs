@@ -28,14 +28,16 @@
 //!
 //! [`Limits::idle_client`]: super::Limits::idle_client
 
+mod outcomes;
 mod prefetch;
 mod recent;
 mod record;
 mod sweep;
 
+pub(super) use outcomes::RequestOutcomes;
 #[cfg(test)]
 pub(super) use recent::RECENT_MAX;
-pub(super) use record::{Client, RequestOutcomes};
+pub(super) use record::Client;
 
 use super::due::{DueIndex, NEVER};
 use super::limits::{Limits, millis};

@@ -5,37 +5,17 @@
 use super::annotation::{CommittedWrite, EntryAnnotation};
 use super::due::DueEntry;
 use super::expiry_clock::{ExpiryClock, lease_ms};
+use super::moment::Moment;
 use super::ownership::Ownership;
 use super::value::{Content, Summary, ValueRecord};
 use super::values::Values;
 use bytes::Bytes;
 use fulcrum_storage::{Space, StorageError, Store, put_annotation};
-use fulcrum_types::{
-    Entry, Epoch, GroupId, Index, LogPosition, Mutation, ReplicatedTime, TransactionId, Version, WriteOp, WriteOutcome,
-    codec,
-};
+use fulcrum_types::{Entry, GroupId, LogPosition, Mutation, TransactionId, Version, WriteOp, WriteOutcome, codec};
 
 /// Shortest and longest delay of an expiry whose slot is sealed, in milliseconds.
 const POSTPONE_MIN_MS: u64 = 500;
 const POSTPONE_MAX_MS: u64 = 10_000;
-
-/// Position and time of the entry that is being applied.
-#[derive(Clone, Copy)]
-pub(crate) struct Moment {
-    pub(super) epoch: Epoch,
-    pub(super) index: Index,
-    pub(super) time: ReplicatedTime,
-    /// The time of the expiry clock. It decides what has expired.
-    pub(super) expiry_time: ReplicatedTime,
-    /// The version of the entry's writes.
-    pub(super) version: Version,
-}
-
-impl Moment {
-    pub(super) fn position(self) -> LogPosition {
-        LogPosition::new(self.epoch, self.index)
-    }
-}
 
 /// The entry that is being applied, with the parts of the state that all commands borrow.
 pub(crate) struct EntryWriter<'a> {

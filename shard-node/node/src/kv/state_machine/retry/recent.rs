@@ -3,7 +3,7 @@
 //! A client library raises its mark above an outcome within milliseconds. A record for each outcome would cost an
 //! insert, a walk and a delete. The outcomes stay encoded, so loading and staging the client only copies them.
 
-use super::record::RequestOutcomes;
+use super::outcomes::RequestOutcomes;
 use bytes::{Buf, Bytes, BytesMut};
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{Slot, WriteFingerprint, WriteOutcome};

@@ -4,31 +4,11 @@
 //! client, deletes its old outcomes, and finally its record.
 
 use super::recent::RecentOutcomes;
-use fulcrum_types::{Slot, WriteFingerprint, WriteOutcome};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
 /// The [`Client::due_ms`] of a client without a scheduled visit.
 pub(super) const NO_VISIT: u64 = 0;
-
-/// What the table stores of an applied request.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RequestOutcomes {
-    pub(super) fingerprint: WriteFingerprint,
-    /// The outcomes of the request's writes, in order, each with the slot of its key.
-    pub(super) writes: Vec<(Slot, WriteOutcome)>,
-}
-
-impl RequestOutcomes {
-    pub(super) fn has_slot(&self, slot: Slot) -> bool {
-        self.writes.iter().any(|(written, _)| *written == slot)
-    }
-
-    /// The outcomes in some slots. After a split, the record can include slots of the other half.
-    pub(crate) fn in_slots(self, is_wanted: impl Fn(&Slot) -> bool) -> Vec<WriteOutcome> {
-        self.writes.into_iter().filter(|(slot, _)| is_wanted(slot)).map(|(_, outcome)| outcome).collect()
-    }
-}
 
 /// What a group knows about a client. All times are on the table's clock, in milliseconds.
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -16,9 +16,9 @@
 use super::conflicts::{LockConflict, LockKeys};
 use super::record::{CommitRecord, PreparedTransaction, TransactionRecord};
 use super::{TransactionEvent, Transactions, decided, vote};
-use crate::kv::state_machine::cut::Pauses;
+use crate::kv::state_machine::moment::Moment;
 use crate::kv::state_machine::ownership::Ownership;
-use crate::kv::state_machine::writer::{EntryWriter, Moment, effect_of};
+use crate::kv::state_machine::writer::{EntryWriter, effect_of};
 use crate::kv::state_machine::{ApplyOutcome, ApplyRejection};
 use bytes::Bytes;
 use fulcrum_storage::StorageError;
@@ -33,7 +33,7 @@ impl Transactions {
     pub(crate) fn transact(
         &mut self,
         writer: &mut EntryWriter<'_>,
-        pauses: &Pauses,
+        is_paused: bool,
         here: Participant,
         request: &Transact,
     ) -> Result<ApplyOutcome, StorageError> {
@@ -45,7 +45,7 @@ impl Transactions {
         }
 
         // These checks leave no record, so a later attempt can pass them.
-        if let Err(rejection) = self.check_time(writer, pauses, id) {
+        if let Err(rejection) = self.check_time(writer, is_paused, id) {
             return Ok(ApplyOutcome::Rejected(rejection));
         }
         let keys = LockKeys::of(&request.part);
@@ -76,26 +76,22 @@ impl Transactions {
     pub(crate) fn prepare(
         &mut self,
         writer: &mut EntryWriter<'_>,
-        pauses: &Pauses,
+        is_paused: bool,
         here: Participant,
         request: &PrepareRequest,
         give_way: Option<TransactionId>,
     ) -> Result<ApplyOutcome, StorageError> {
-        // A transaction with a record here gets the answer that follows from the record.
         let id = request.id;
-        let record = if request.decides() {
+        if request.decides() {
             // Watches must ignore the writes in this command, unless `commit` applies them.
             writer.annotation.has_no_effect = true;
-            self.record(writer.store, id)?
-        } else {
-            self.record(writer.store, id)?
-        };
-        if let Some(record) = record {
+        }
+        if let Some(record) = self.record(writer.store, id)? {
             return Ok(repeated_prepare(record, request, writer.ownership));
         }
 
         // These checks leave no record, so a later attempt can pass them.
-        let keys = match self.admit_prepare(writer, pauses, request) {
+        let keys = match self.admit_prepare(writer, is_paused, request) {
             Ok(keys) => keys,
             Err(rejection) => return Ok(ApplyOutcome::Rejected(rejection)),
         };
@@ -131,10 +127,10 @@ impl Transactions {
     fn admit_prepare(
         &self,
         writer: &EntryWriter<'_>,
-        pauses: &Pauses,
+        is_paused: bool,
         request: &PrepareRequest,
     ) -> Result<LockKeys, ApplyRejection> {
-        self.check_time(writer, pauses, request.id)?;
+        self.check_time(writer, is_paused, request.id)?;
         let takes_locks = !request.decides();
         if takes_locks && self.open.prepared().len() >= self.limits.prepared {
             return Err(ApplyRejection::TooManyPrepared);
@@ -150,8 +146,8 @@ impl Transactions {
     }
 
     /// Checks that the group is not paused for a cut, and that the transaction is neither too old nor too new.
-    fn check_time(&self, writer: &EntryWriter<'_>, pauses: &Pauses, id: TransactionId) -> Result<(), ApplyRejection> {
-        if pauses.is_paused(writer.moment.time) {
+    fn check_time(&self, writer: &EntryWriter<'_>, is_paused: bool, id: TransactionId) -> Result<(), ApplyRejection> {
+        if is_paused {
             return Err(ApplyRejection::TransactionsPaused);
         }
         self.check_age(id.begun_at_ms, writer.moment.time)
