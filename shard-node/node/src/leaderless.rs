@@ -26,7 +26,7 @@ use admission::{LargeRequests, PendingRequest};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_replication::leaderless::{self, ClearedState, Core, Counts, Effect, Fault, Input, Options, Start, Store};
+use fulcrum_replication::leaderless::{self, ClearedState, Core, Effect, Fault, Input, Options, Start, Store};
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Header, Message};
 use fulcrum_storage::{BatchId, Durability, GroupStore, OpenedGroup};
@@ -35,6 +35,7 @@ use membership::Membership;
 use ownership::Ownership;
 use records::Records;
 use responses::EvaluatedRead;
+use status::StatusReporter;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,12 +73,9 @@ pub(crate) struct LeaderlessService {
     effects: Vec<Effect>,
 
     hot_slots: HotSlots,
-    /// The counts of the last report. `None` before the first one.
-    reported: Option<Counts>,
+    reporter: StatusReporter,
     next_check: Mono,
     disk_healthy: bool,
-    /// Whether the last check has found that the group waits for a forced start.
-    has_reported_loss: bool,
     /// The node has not compared its disk version with the metadata store yet.
     is_disk_unchecked: bool,
     /// The node is about to stop.
@@ -100,7 +98,7 @@ impl LeaderlessService {
         let id = storage.group();
         let options = options(node, id, &keyspace, is_disk_unchecked);
         let is_late_fork = opened.hard_state.as_ref().is_some_and(|state| state.data == DataId::ZERO);
-        let membership = Membership::new(start.data, opened.hard_state.unwrap_or_default().configuration);
+        let membership = Membership::new(id, start.data, opened.hard_state.unwrap_or_default().configuration);
         let ownership = Ownership::open(&node.io.store, &storage, &keyspace)?;
         let mut records = Records::new(id, storage.generation(), node.cache_share);
         let mut core = records.with(&mut node.io.store, &keyspace, |store| {
@@ -130,10 +128,9 @@ impl LeaderlessService {
             synced_timeline: DataId::ZERO,
             effects: Vec::new(),
             hot_slots: HotSlots::default(),
-            reported: None,
+            reporter: StatusReporter::default(),
             next_check: now.mono,
             disk_healthy: true,
-            has_reported_loss: false,
             is_disk_unchecked,
             is_stopping: false,
         };
@@ -171,9 +168,8 @@ impl LeaderlessService {
         }
 
         let status = self.core.status(now.mono);
-        self.check_membership(node, now.mono, &status);
-        self.report(node, status.counts);
-        self.report_loss(node, status.needs_forced_start);
+        self.membership.check(node, now.mono, &status, &self.options);
+        self.reporter.report(node, self.id, &status);
         Ok(())
     }
 
@@ -226,7 +222,7 @@ impl LeaderlessService {
 
     /// Handles the notice that storage batch `done` and all earlier batches are durable.
     pub(crate) fn batch_done(&mut self, node: &mut NodeContext, now: Now, done: BatchId) -> Result<(), ReplicaFault> {
-        self.send_proposal(node, done);
+        self.membership.send_proposal(node, done);
 
         // The last durable write stands for all earlier ones.
         let count = self.writes.partition_point(|(_, batch)| *batch <= done);
@@ -275,9 +271,11 @@ impl LeaderlessService {
                 Effect::Send { to, message } => self.send(node, to, message),
                 Effect::Persist(write) => self.persist(node, write),
                 Effect::Reply { id, result } => self.reply(node, now.mono, RequestId(id.0), result),
-                Effect::Admit => self.admit_self(node),
-                Effect::Leave(version) => self.remove_self(node, version),
-                Effect::BeginTimeline { version, epoch, in_sync } => self.begin_timeline(node, version, epoch, in_sync),
+                Effect::Admit => self.membership.admit_self(node),
+                Effect::Leave(version) => self.membership.remove_self(node, version),
+                Effect::BeginTimeline { version, epoch, in_sync } => {
+                    self.membership.begin_timeline(node, version, epoch, in_sync)
+                }
                 Effect::Discarded => node.observe(Observation::DataDiscarded { group: self.id }),
             }
         }

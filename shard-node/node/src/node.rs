@@ -43,7 +43,7 @@ use crate::event::{CallId, Event, Output, RequestId};
 use crate::replicas::{Cores, HostedReplica, NodeHeartbeats, Opener, Replicas};
 use crate::settings::NodeSettings;
 use crate::splits::{Splits, check_late_fork};
-use damage::Verifications;
+use damage::{Repairs, Verifications};
 use disk_space::DiskBudget;
 use disk_version::DiskVersion;
 use fulcrum_cluster::map::ClusterMap;
@@ -223,7 +223,7 @@ impl Node {
     }
 
     fn take_outputs(&mut self, out: &mut Vec<Output>) {
-        self.enforce_isolation();
+        self.repairs().enforce_isolation();
         out.append(&mut self.context.io.out);
         // The responses have left the node, so their memory no longer counts.
         self.context.reply_shares.clear();
@@ -241,6 +241,10 @@ impl Node {
 
     fn heartbeats(&mut self) -> NodeHeartbeats<'_> {
         NodeHeartbeats::new(&mut self.replicas, &mut self.context)
+    }
+
+    fn repairs(&mut self) -> Repairs<'_> {
+        Repairs { replicas: &mut self.replicas, verifications: &mut self.verifications, node: &mut self.context }
     }
 
     /// The id of the open storage batch, which receives newly staged writes.
@@ -295,7 +299,8 @@ impl Node {
         // The tasks of the node itself.
         self.hosting.tick(&mut self.context, &mut self.replicas, now);
         self.splits.tick(&self.replicas, now.mono);
-        self.tick_damage(now);
+        let Self { replicas, verifications, context: node, disk_version, .. } = self;
+        Repairs { replicas, verifications, node }.tick(now, disk_version);
         self.disk_budget.tick(&mut self.context, &mut self.replicas, now);
         self.disk_version.increment_if_due(&mut self.context, now.mono);
         self.sync_if_due(now.mono);
@@ -327,7 +332,7 @@ impl Node {
             }
             Body::Scrub(range) => return self.scrubs.join(node, replicas, now.mono, group, from, range),
             Body::Scrubbed { range, checksum } => return scrub::note_checksum(replicas, group, from, &range, checksum),
-            Body::Damaged { is_halted } => return self.note_damaged_peer(now, group, from, is_halted),
+            Body::Damaged { is_halted } => return self.repairs().note_damaged_peer(now, group, from, is_halted),
             Body::Sizes(encoded) => return quotas::receive(node, now.mono, from, &encoded),
             Body::Spare => return self.hosting.note_spare(now.mono, from, group),
             Body::Split(report) => return self.splits.note_report(now.mono, from, group, &report),
@@ -336,7 +341,7 @@ impl Node {
             }
             _ if self.hosting.pauses(group) => return,
             Body::Backfill(bytes) => return self.history.receive(node, replicas, now.mono, from, group, &bytes),
-            Body::Intact => return self.note_intact_peer(now.mono, group),
+            Body::Intact => return self.repairs().note_intact_peer(now.mono, group),
             Body::Room(room) => return node.room_reports.note(now.mono, from, room),
             Body::StateSize(size) => return self.disk_budget.note_size(node, replicas, now.mono, from, group, size),
             Body::SnapshotRequest => return self.control(now, group, Input::SnapshotRequested { by: from }),
@@ -425,8 +430,8 @@ impl Node {
             return;
         }
 
-        if self.is_quorum_probe(group, call) {
-            self.on_quorum_probe(now, group, &result);
+        if self.repairs().is_quorum_probe(group, call) {
+            self.repairs().on_quorum_probe(now, group, &result);
         } else {
             self.replicas
                 .with_active(&mut self.context, now, group, |replica, node| replica.answered(node, now, call, result));

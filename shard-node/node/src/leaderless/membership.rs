@@ -16,14 +16,15 @@ use super::LeaderlessService;
 use crate::context::NodeContext;
 use crate::event::{Observation, Output};
 use crate::log::{ReplicaFault, durability};
-use fulcrum_replication::leaderless::{Input, Status};
+use fulcrum_replication::leaderless::{Input, Options, Status};
 use fulcrum_replication::{CasId, CasOutcome, HardState, LogChange};
 use fulcrum_storage::{BatchId, Durability};
-use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, Member, Mono, Now};
+use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, GroupId, Member, Mono, Now};
 use std::time::Duration;
 
 /// What a replica knows about its membership.
 pub(super) struct Membership {
+    group: GroupId,
     data: DataId,
     /// The newest known configuration.
     configuration: GroupConfiguration,
@@ -48,9 +49,10 @@ struct HandOver {
 }
 
 impl Membership {
-    pub(super) fn new(data: DataId, configuration: GroupConfiguration) -> Self {
+    pub(super) fn new(group: GroupId, data: DataId, configuration: GroupConfiguration) -> Self {
         debug_assert_ne!(data, DataId::ZERO, "a running replica needs a data id");
-        Self { data, configuration, is_confirmed: false, proposal: None, attempt: None, hand_over: HandOver::default() }
+        let hand_over = HandOver::default();
+        Self { group, data, configuration, is_confirmed: false, proposal: None, attempt: None, hand_over }
     }
 
     pub(super) fn data(&self) -> DataId {
@@ -59,6 +61,91 @@ impl Membership {
 
     pub(super) fn configuration(&self) -> &GroupConfiguration {
         &self.configuration
+    }
+
+    /// Starts to add this replica to the in-sync set.
+    pub(super) fn admit_self(&mut self, node: &mut NodeContext) {
+        let me = Member::new(node.io.node, self.data);
+        let known = &self.configuration;
+        if known.has_member(me) {
+            return;
+        }
+
+        let mut proposal = known.clone();
+        proposal.in_sync.retain(|member| member.node != me.node);
+        proposal.in_sync.push(me);
+        proposal.in_sync.sort_unstable();
+        self.propose(node, proposal);
+    }
+
+    /// Starts to remove this replica from the in-sync set of the configuration `version`.
+    pub(super) fn remove_self(&mut self, node: &mut NodeContext, version: ConfigVersion) {
+        let mut proposal = self.configuration.clone();
+        if proposal.version == version {
+            proposal.in_sync.retain(|member| member.node != node.io.node);
+            self.propose(node, proposal);
+        }
+    }
+
+    /// Starts to replace all members of the configuration `version`, after they have lost their data.
+    pub(super) fn begin_timeline(
+        &mut self,
+        node: &mut NodeContext,
+        version: ConfigVersion,
+        epoch: Epoch,
+        in_sync: Vec<Member>,
+    ) {
+        let known = self.configuration.clone();
+        if known.version == version {
+            self.propose(node, GroupConfiguration { epoch, in_sync, ..known });
+        }
+    }
+
+    /// Syncs the replica's data, whatever the keyspace's `fsync` is. [`Self::send_proposal`] then continues.
+    fn propose(&mut self, node: &mut NodeContext, proposal: GroupConfiguration) {
+        let is_busy = self.proposal.is_some() || self.attempt.is_some();
+        // A replica joins only while placement wants it, and leaves only while placement does not.
+        let follows_placement = proposal.replicas.contains(&node.io.node) == proposal.is_in_sync(node.io.node);
+        if !is_busy && follows_placement {
+            self.proposal = Some((node.io.store.require(Durability::Synced), proposal));
+        }
+    }
+
+    /// Starts the compare-and-swap that has waited for the storage batch `done`.
+    pub(super) fn send_proposal(&mut self, node: &mut NodeContext, done: BatchId) {
+        let Some((_, proposal)) = self.proposal.take_if(|(batch, _)| *batch <= done) else {
+            return;
+        };
+
+        debug_assert!(self.attempt.is_none(), "only one change of the configuration may run");
+
+        // The id is unique on this node, because the outcome can arrive after the replica was opened again.
+        let attempt = CasId(node.next_internal_id().0);
+        node.emit(Output::CompareAndSwap { group: self.group, attempt, expected: proposal.store_version(), proposal });
+        self.attempt = Some(attempt);
+    }
+
+    /// Reads the configuration if it is outdated, and decides whether a removed replica may be deleted.
+    pub(super) fn check(&mut self, node: &mut NodeContext, now: Mono, status: &Status, options: &Options) {
+        // Read the configuration after a start, and whenever a peer or the cluster map suggests a newer one.
+        let known = &self.configuration;
+        let differs_from_map = node.map.as_ref().is_some_and(|map| map.replicas(self.group) != known.replicas);
+        if !self.is_confirmed || status.version > known.version || differs_from_map {
+            node.emit(Output::ReadConfiguration { group: self.group });
+        }
+
+        // The members stop fetching the writes of a removed replica after `hand_over_within` without progress.
+        let is_removed =
+            self.is_confirmed && !known.replicas.contains(&node.io.node) && !known.is_in_sync(node.io.node);
+        let stalled_for = self.hand_over.update_stall(now, status, is_removed);
+        let is_refused = stalled_for > 2 * options.hand_over_within;
+        let is_done = is_removed && (status.handed_over || is_refused);
+
+        // Report once that the replica gives up writes which the members have not fetched.
+        if is_done && !self.hand_over.is_finished && !status.handed_over {
+            node.observe(Observation::DataDiscarded { group: self.group });
+        }
+        self.hand_over.is_finished = is_done;
     }
 }
 
@@ -124,69 +211,6 @@ impl LeaderlessService {
         self.step(node, now, Input::Configuration(configuration))
     }
 
-    /// Starts to add this replica to the in-sync set.
-    pub(super) fn admit_self(&mut self, node: &mut NodeContext) {
-        let me = Member::new(node.io.node, self.membership.data);
-        let known = &self.membership.configuration;
-        if known.has_member(me) {
-            return;
-        }
-
-        let mut proposal = known.clone();
-        proposal.in_sync.retain(|member| member.node != me.node);
-        proposal.in_sync.push(me);
-        proposal.in_sync.sort_unstable();
-        self.propose(node, proposal);
-    }
-
-    /// Starts to remove this replica from the in-sync set of the configuration `version`.
-    pub(super) fn remove_self(&mut self, node: &mut NodeContext, version: ConfigVersion) {
-        let mut proposal = self.membership.configuration.clone();
-        if proposal.version == version {
-            proposal.in_sync.retain(|member| member.node != node.io.node);
-            self.propose(node, proposal);
-        }
-    }
-
-    /// Starts to replace all members of the configuration `version`, after they have lost their data.
-    pub(super) fn begin_timeline(
-        &mut self,
-        node: &mut NodeContext,
-        version: ConfigVersion,
-        epoch: Epoch,
-        in_sync: Vec<Member>,
-    ) {
-        let known = self.membership.configuration.clone();
-        if known.version == version {
-            self.propose(node, GroupConfiguration { epoch, in_sync, ..known });
-        }
-    }
-
-    /// Syncs the replica's data, whatever the keyspace's `fsync` is. [`Self::send_proposal`] then continues.
-    fn propose(&mut self, node: &mut NodeContext, proposal: GroupConfiguration) {
-        let membership = &mut self.membership;
-        let is_busy = membership.proposal.is_some() || membership.attempt.is_some();
-        // A replica joins only while placement wants it, and leaves only while placement does not.
-        let follows_placement = proposal.replicas.contains(&node.io.node) == proposal.is_in_sync(node.io.node);
-        if !is_busy && follows_placement {
-            membership.proposal = Some((node.io.store.require(Durability::Synced), proposal));
-        }
-    }
-
-    /// Starts the compare-and-swap that has waited for the storage batch `done`.
-    pub(super) fn send_proposal(&mut self, node: &mut NodeContext, done: BatchId) {
-        let Some((_, proposal)) = self.membership.proposal.take_if(|(batch, _)| *batch <= done) else {
-            return;
-        };
-
-        debug_assert!(self.membership.attempt.is_none(), "only one change of the configuration may run");
-
-        // The id is unique on this node, because the outcome can arrive after the replica was opened again.
-        let attempt = CasId(node.next_internal_id().0);
-        node.emit(Output::CompareAndSwap { group: self.id, attempt, expected: proposal.store_version(), proposal });
-        self.membership.attempt = Some(attempt);
-    }
-
     /// Handles the outcome of a compare-and-swap. After an unknown outcome, the core asks for another attempt.
     pub(super) fn on_proposal_outcome(
         &mut self,
@@ -206,30 +230,6 @@ impl LeaderlessService {
             CasOutcome::Lost(configuration) => self.adopt(node, now, configuration),
             CasOutcome::Unknown => Ok(()),
         }
-    }
-
-    /// Reads the configuration if it is outdated, and decides whether a removed replica may be deleted.
-    pub(super) fn check_membership(&mut self, node: &mut NodeContext, now: Mono, status: &Status) {
-        // Read the configuration after a start, and whenever a peer or the cluster map suggests a newer one.
-        let membership = &mut self.membership;
-        let known = &membership.configuration;
-        let differs_from_map = node.map.as_ref().is_some_and(|map| map.replicas(self.id) != known.replicas);
-        if !membership.is_confirmed || status.version > known.version || differs_from_map {
-            node.emit(Output::ReadConfiguration { group: self.id });
-        }
-
-        // The members stop fetching the writes of a removed replica after `hand_over_within` without progress.
-        let is_removed =
-            membership.is_confirmed && !known.replicas.contains(&node.io.node) && !known.is_in_sync(node.io.node);
-        let stalled_for = membership.hand_over.update_stall(now, status, is_removed);
-        let is_refused = stalled_for > 2 * self.options.hand_over_within;
-        let is_done = is_removed && (status.handed_over || is_refused);
-
-        // Report once that the replica gives up writes which the members have not fetched.
-        if is_done && !membership.hand_over.is_finished && !status.handed_over {
-            node.observe(Observation::DataDiscarded { group: self.id });
-        }
-        membership.hand_over.is_finished = is_done;
     }
 
     /// Whether the replica was removed and has no write that it can still pass to the group.

@@ -8,7 +8,37 @@ use bytes::Bytes;
 use fulcrum_replication::leaderless::{self, Counts, Object, Table};
 use fulcrum_replication::{PeerStatus, Status};
 use fulcrum_storage::{Record, StorageError, Store};
-use fulcrum_types::{DataId, DataSize, Direction, Epoch, Index, LogPosition, Mode, Now, Role, VersionVector};
+use fulcrum_types::{DataId, DataSize, Direction, Epoch, GroupId, Index, LogPosition, Mode, Now, Role, VersionVector};
+
+/// Reports the changes in the status of a core as observations.
+#[derive(Default)]
+pub(super) struct StatusReporter {
+    /// The counts of the last report. `None` before the first one, which makes the counters of the keyspace visible.
+    counts: Option<Counts>,
+    needs_forced_start: bool,
+}
+
+impl StatusReporter {
+    pub(super) fn report(&mut self, node: &mut NodeContext, group: GroupId, status: &leaderless::Status) {
+        let counts = status.counts;
+        let before = self.counts.replace(counts);
+        if before != Some(counts) {
+            let before = before.unwrap_or_default();
+            node.observe(Observation::LeaderlessCounts {
+                group,
+                dropped_writes: counts.dropped_writes - before.dropped_writes,
+                read_repairs: counts.read_repairs - before.read_repairs,
+                repair_bytes: counts.repair_bytes - before.repair_bytes,
+                scrub_differences: counts.scrub_differences - before.scrub_differences,
+            });
+        }
+
+        if status.needs_forced_start && !self.needs_forced_start {
+            node.observe(Observation::MembersLostData { group });
+        }
+        self.needs_forced_start = status.needs_forced_start;
+    }
+}
 
 impl LeaderlessService {
     pub(crate) fn clock_base(&self) -> VersionVector {
@@ -116,31 +146,6 @@ impl LeaderlessService {
     pub(crate) fn is_served_with_peers(&self) -> bool {
         let has_peers = self.membership.configuration().in_sync.len() > 1;
         has_peers && self.core.is_ready() && self.core.timeline() == DataId::ZERO
-    }
-
-    /// Reports the counts since the last report. The first report makes the counters of the keyspace visible.
-    pub(super) fn report(&mut self, node: &mut NodeContext, counts: Counts) {
-        let before = self.reported.replace(counts);
-        if before == Some(counts) {
-            return;
-        }
-
-        let before = before.unwrap_or_default();
-        node.observe(Observation::LeaderlessCounts {
-            group: self.id,
-            dropped_writes: counts.dropped_writes - before.dropped_writes,
-            read_repairs: counts.read_repairs - before.read_repairs,
-            repair_bytes: counts.repair_bytes - before.repair_bytes,
-            scrub_differences: counts.scrub_differences - before.scrub_differences,
-        });
-    }
-
-    /// Reports once that the group waits for a forced start.
-    pub(super) fn report_loss(&mut self, node: &mut NodeContext, needs_forced_start: bool) {
-        if needs_forced_start && !self.has_reported_loss {
-            node.observe(Observation::MembersLostData { group: self.id });
-        }
-        self.has_reported_loss = needs_forced_start;
     }
 
     /// Reads all records of a table.

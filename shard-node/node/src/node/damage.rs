@@ -23,12 +23,12 @@ mod verification;
 
 pub(super) use verification::Verifications;
 
-use super::Node;
 use super::change_history::discard_history;
+use super::disk_version::DiskVersion;
 use crate::context::{NodeContext, quorum_read};
 use crate::event::{CallId, Output};
 use crate::group_status::GroupStatus;
-use crate::replicas::{ANSWER_WITHIN, Damage, Stage};
+use crate::replicas::{ANSWER_WITHIN, Damage, Replicas, Stage};
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Input, Message};
@@ -36,18 +36,25 @@ use fulcrum_storage::{StorageError, is_node_record};
 use fulcrum_types::{Answered, GroupId, Mono, NodeId, Now, Participant, RequestError};
 use std::sync::Arc;
 
-impl Node {
+/// Repairs and rebuilds the damaged replicas of a node, and verifies the replicas of damaged peers.
+pub(super) struct Repairs<'a> {
+    pub(super) replicas: &'a mut Replicas,
+    pub(super) verifications: &'a mut Verifications,
+    pub(super) node: &'a mut NodeContext,
+}
+
+impl Repairs<'_> {
     pub(super) fn note_damaged_peer(&mut self, now: Now, group: GroupId, peer: NodeId, is_halted: bool) {
         if let Some(damage) = self.replicas.damage_mut(group) {
             return damage.note_damaged_peer(now.mono, peer, is_halted);
         }
         if self.replicas.service(group).is_some_and(|service| service.log().is_primary()) {
-            self.replicas.control(&mut self.context, now, group, Input::Repair { to: peer });
+            self.replicas.control(self.node, now, group, Input::Repair { to: peer });
         }
 
         self.verifications.request(now.mono, group);
         if self.verifications.is_intact(group) && self.replicas.is_running(group) {
-            self.context.notify_peer(peer, group, Body::Intact);
+            self.node.notify_peer(peer, group, Body::Intact);
         }
     }
 
@@ -62,26 +69,26 @@ impl Node {
     }
 
     fn announce_damage(&mut self, now: Mono) {
-        let own = self.context.settings.node;
+        let own = self.node.settings.node;
         let due = self.replicas.damaged().iter().filter(|(_, damage)| damage.is_announcement_due(now));
         for group in Vec::from_iter(due.map(|(group, _)| *group)) {
             self.update_damage(group, |damage| damage.begin_announcement(now));
 
-            let Some(map) = self.context.map.clone() else { continue };
+            let Some(map) = self.node.map.clone() else { continue };
             let is_halted = match self.replicas.get(group) {
                 Some(replica) => replica.ordered().is_some_and(|service| service.log().is_halted()),
                 None => true,
             };
             for &to in map.replicas(group).iter().filter(|peer| **peer != own) {
-                self.context.notify_peer(to, group, Body::Damaged { is_halted });
+                self.node.notify_peer(to, group, Body::Damaged { is_halted });
             }
         }
     }
 
     fn tick_verifications(&mut self, now: Now) {
         self.verifications.remove_obsolete(now.mono, |group| self.replicas.damaged().contains_key(&group));
-        if let Err((group, error)) = self.verifications.step(&self.context.io.store) {
-            self.replicas.note_damage(&mut self.context, now, group, error.to_string());
+        if let Err((group, error)) = self.verifications.step(&self.node.io.store) {
+            self.replicas.note_damage(self.node, now, group, error.to_string());
         }
     }
 
@@ -91,7 +98,7 @@ impl Node {
             return;
         }
 
-        self.context.withdraw_outputs(|output| match output {
+        self.node.withdraw_outputs(|output| match output {
             Output::Send { message: Message { body: Body::Damaged { .. }, .. }, .. } => false,
             Output::Send { group, .. } | Output::CompareAndSwap { group, .. } => self.replicas.is_isolated(*group),
             _ => false,
@@ -99,13 +106,13 @@ impl Node {
     }
 
     /// Collects the damage that the store has found, and takes the steps that are due.
-    pub(super) fn tick_damage(&mut self, now: Now) {
+    pub(super) fn tick(&mut self, now: Now, disk_version: &mut DiskVersion) {
         self.replicas.forget_ended_damage();
 
-        for error in self.context.io.store.take_damage() {
+        for error in self.node.io.store.take_damage() {
             let group = match &error {
                 StorageError::UnreadableEntries { group, entries, .. }
-                    if discard_history(&mut self.context, &mut self.replicas, *group, entries) =>
+                    if discard_history(self.node, self.replicas, *group, entries) =>
                 {
                     continue;
                 }
@@ -113,9 +120,9 @@ impl Node {
                 _ => continue,
             };
             if is_node_record(group) {
-                self.disk_version.repair(&mut self.context.io.store);
+                disk_version.repair(&mut self.node.io.store);
             } else if self.replicas.contains(group) {
-                self.replicas.note_damage(&mut self.context, now, group, error.to_string());
+                self.replicas.note_damage(self.node, now, group, error.to_string());
             }
         }
 
@@ -136,7 +143,7 @@ impl Node {
     fn tend_repair(&mut self, now: Now, group: GroupId) {
         let damage = &self.replicas.damaged()[&group];
         let log = self.replicas.service(group).expect("only a replica with a log is repaired").log();
-        let pauses = log.hint(&self.context.io).is_some_and(|primary| !damage.is_peer_damaged(primary));
+        let pauses = log.hint(&self.node.io).is_some_and(|primary| !damage.is_peer_damaged(primary));
         let changes_pause = !log.is_halted() && pauses != log.awaits_repair();
         // An attempt interrupts the writes, so a primary that still serves makes few.
         let hands_over = log.is_primary() && (log.is_halted() || damage.due_stage(now.mono).is_some());
@@ -145,13 +152,12 @@ impl Node {
             let peers = log.status(now).peers.iter().filter(|peer| peer.in_sync).map(|peer| peer.node).collect();
             // The core takes the first successor that can take over now.
             for to in damage.successors(peers, log.is_halted()) {
-                self.replicas.control(&mut self.context, now, group, Input::HandOver { to: Some(to) });
+                self.replicas.control(self.node, now, group, Input::HandOver { to: Some(to) });
             }
             self.update_damage(group, |damage| damage.keep_serving(now.mono));
         }
         if changes_pause {
-            self.replicas
-                .with_service(&mut self.context, now, group, |service, node| service.set_damaged(node, now, pauses));
+            self.replicas.with_service(self.node, now, group, |service, node| service.set_damaged(node, now, pauses));
         }
     }
 
@@ -168,7 +174,7 @@ impl Node {
     }
 
     fn keyspace_of(&self, group: GroupId) -> Option<Arc<Keyspace>> {
-        self.context.map.as_ref()?.keyspace_of(group).cloned()
+        self.node.map.as_ref()?.keyspace_of(group).cloned()
     }
 
     /// Isolates the replica if its group will probably work without it.
@@ -177,21 +183,19 @@ impl Node {
             debug_assert!(false, "only a damaged replica is isolated");
             return;
         };
-        let own = self.context.settings.node;
+        let own = self.node.settings.node;
 
         let is_dispensable = match self.replicas.get(group).map(|replica| replica.status(now)) {
             // The replica has stopped, so it cannot tell which writes its peers have.
             None => !keyspace.is_leaderless() || quorums_overlap(keyspace),
             Some(status) => {
-                damage.is_turn_of(own)
-                    && has_enough_peers(&self.context, &status)
-                    && has_no_sole_writes(&status, keyspace)
+                damage.is_turn_of(own) && has_enough_peers(self.node, &status) && has_no_sole_writes(&status, keyspace)
             }
         };
 
         if is_dispensable && self.has_intact_peer(now.mono, group) {
             let timing = keyspace.options.timing;
-            self.replicas.keep_active(&mut self.context, now, group);
+            self.replicas.keep_active(self.node, now, group);
             self.update_damage(group, |damage| damage.isolate(now.mono + timing.grace + timing.lease));
         } else {
             self.update_damage(group, |damage| damage.keep_serving(now.mono));
@@ -202,9 +206,9 @@ impl Node {
     fn probe_quorum(&mut self, now: Mono, group: GroupId, keyspace: &Keyspace) {
         let Some(operation) = quorum_read(keyspace, group) else { return self.retry_later(now, group) };
 
-        let call = self.context.calls.open(group);
+        let call = self.node.calls.open(group);
         let to = Participant::new(keyspace.id, group);
-        self.context.emit(Output::Call { call, to, operation, deadline: ANSWER_WITHIN });
+        self.node.emit(Output::Call { call, to, operation, deadline: ANSWER_WITHIN });
         self.update_damage(group, |damage| damage.await_probe(now, call));
     }
 
@@ -222,7 +226,7 @@ impl Node {
             return self.retry_later(now.mono, group);
         }
 
-        self.replicas.rebuild_damaged(&mut self.context, now, group, keyspace);
+        self.replicas.rebuild_damaged(self.node, now, group, keyspace);
     }
 
     /// Ends the isolation.
