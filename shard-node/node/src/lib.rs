@@ -5,7 +5,7 @@
 //!
 //! | modules | contents |
 //! | --- | --- |
-//! | [`event`], `group_status` | the events that drive a node, its outputs, and the reports of its replicas |
+//! | [`event`], `group_status`, `unready` | the events that drive a node, its outputs, and its reports |
 //! | `timers`, `settings` | the timers that depend on each other, and the [`NodeSettings`] |
 //! | `log` | replicates the log of one group, without knowing keys |
 //! | `context` | what the replicas of a node share: the store, the cluster map and the limits |
@@ -30,9 +30,11 @@ mod settings;
 pub mod simulation;
 mod splits;
 mod timers;
+mod unready;
 
 pub use group_status::{GroupStatus, HistoryStatus, HotKey, ReplicaView, TransactionsStatus};
 pub use kv::state_machine;
 pub use node::{Boot, DiskUse, Node, NodeStatus, UnfinishedTransactions};
 pub use replicas::Cores;
 pub use settings::{NodeSettings, ScrubSettings};
+pub use unready::Unready;

@@ -298,7 +298,7 @@ impl EventLoop {
             self.disk.release_set_aside_files();
         }
 
-        let _previous = self.ready.send_replace(self.node.readiness(now, disk_healthy));
+        let _previous = self.ready.send_replace(self.node.readiness(now, disk_healthy).map_err(|why| why.to_string()));
         self.metrics.refresh_node(disk_healthy, has_set_aside_files, &self.status());
         self.metrics.refresh_queues(self.inbox.outstanding(), self.inbox.shed(), self.effects.transport().depths());
     }

@@ -4,6 +4,7 @@ use super::LeaderlessService;
 use crate::context::NodeContext;
 use crate::event::Observation;
 use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
+use crate::unready::Unready;
 use bytes::Bytes;
 use fulcrum_replication::leaderless::{self, Counts, Object, Table};
 use fulcrum_replication::{PeerStatus, Status};
@@ -133,13 +134,9 @@ impl LeaderlessService {
         }
     }
 
-    /// Checks that the replica counts for quorums. Otherwise the error gives the reason.
-    pub(crate) fn readiness(&self) -> Result<(), String> {
-        if self.core.is_ready() {
-            Ok(())
-        } else {
-            Err(format!("{}: the replica on this node is not in sync yet", self.id))
-        }
+    /// Checks that the replica counts for quorums.
+    pub(crate) fn readiness(&self) -> Result<(), Unready> {
+        if self.core.is_ready() { Ok(()) } else { Err(Unready::NotInSync(self.id)) }
     }
 
     /// Whether the replica has caught up with its peers, and the group has never lost the data of all its members.

@@ -84,7 +84,8 @@ impl NodeIo {
 }
 
 /// Why a replica cannot continue.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub(crate) enum ReplicaFault {
     /// The replica's data is damaged. The replica stops and keeps its data. The node rebuilds it under a new data id
     /// (rule "data id") once a peer is intact and the group works without it.

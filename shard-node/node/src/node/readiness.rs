@@ -9,30 +9,31 @@
 
 use super::Node;
 use crate::replicas::HostedReplica;
+use crate::unready::Unready;
 use fulcrum_types::{MapVersion, Now};
 
 impl Node {
     /// Whether the node is ready, or the first reason why not.
-    pub fn readiness(&self, now: Now, disk_healthy: bool) -> Result<(), String> {
+    pub fn readiness(&self, now: Now, disk_healthy: bool) -> Result<(), Unready> {
         if let Some(reason) = self.replicas.fatal() {
-            return Err(format!("the node is stopping: {reason}"));
+            return Err(Unready::Stopping { reason: reason.to_owned() });
         }
 
         // The node must know the cluster, and the cluster must know the node.
         let node = self.context.settings.node;
         let Some(map) = &self.context.map else {
-            return Err("no cluster map yet; waiting for the metadata store".to_owned());
+            return Err(Unready::NoMap);
         };
         if map.version() == MapVersion::ZERO || !map.nodes().contains_key(&node) {
-            return Err(format!("{node} is not registered in the cluster map yet"));
+            return Err(Unready::Unregistered(node));
         }
 
         // Its disk and all its replicas must work.
         if !disk_healthy {
-            return Err("the disk is unhealthy: an fsync is overdue or has failed".to_owned());
+            return Err(Unready::UnhealthyDisk);
         }
         if let Some((group, reason)) = self.replicas.stopped().first_key_value() {
-            return Err(format!("the replica of {group} has stopped: {reason}"));
+            return Err(Unready::Stopped { group: *group, reason: reason.clone() });
         }
 
         // Ignore retained replicas. The cluster map places their groups elsewhere, so clients do not use them.
@@ -45,7 +46,7 @@ impl Node {
                 && replica.ordered().is_some_and(|service| service.expects_history(now.mono))
                 && self.disk_budget.has_room_for_backfills()
             {
-                return Err(format!("{group}: the replica on this node is copying its change history"));
+                return Err(Unready::CopyingHistory(*group));
             }
         }
         Ok(())

@@ -6,6 +6,7 @@ use crate::group_status::GroupStatus;
 use crate::kv::KeyValueService;
 use crate::leaderless::LeaderlessService;
 use crate::log::ReplicaFault;
+use crate::unready::Unready;
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::{Input, Message};
@@ -189,7 +190,7 @@ impl HostedReplica {
     }
 
     /// Returns `Ok` if the replica is serving and has caught up. Otherwise returns the reason.
-    pub(crate) fn readiness(&self, node: NodeId, now: Now) -> Result<(), String> {
+    pub(crate) fn readiness(&self, node: NodeId, now: Now) -> Result<(), Unready> {
         match self {
             Self::Ordered(service) => service.replica().readiness(node, now),
             Self::Leaderless(service) => service.readiness(),

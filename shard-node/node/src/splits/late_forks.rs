@@ -229,7 +229,7 @@ impl LateForker<'_> {
         if let Some(service) = service
             && let Err(fault) = LateForkSource::new(service).extend(self.node, child, applied.position, seal_epoch)
         {
-            let reason = format!("its late fork can lack the last writes of {ancestor}: {fault:?}");
+            let reason = format!("its late fork can lack the last writes of {ancestor}: {fault}");
             self.node.observe(Observation::SplitAbandoned { group: child, reason });
         }
         self.node.io.store.require(Durability::Synced);

@@ -1,6 +1,7 @@
 //! Decides whether a replica counts as ready.
 
 use super::LocalReplica;
+use crate::unready::Unready;
 use fulcrum_replication::Status;
 use fulcrum_types::{NodeId, Now, Role};
 
@@ -9,42 +10,39 @@ use fulcrum_types::{NodeId, Now, Role};
 const SILENT_GRACE_PERIODS: u32 = 2;
 
 impl LocalReplica {
-    /// Checks that the replica is ready: it serves as primary, or it is an in-sync backup. Otherwise the error gives
-    /// the reason.
-    pub(crate) fn readiness(&self, node: NodeId, now: Now) -> Result<(), String> {
+    /// Checks that the replica is ready: it serves as primary, or it is an in-sync backup.
+    pub(crate) fn readiness(&self, node: NodeId, now: Now) -> Result<(), Unready> {
         let status = self.log.status(now);
-        self.check_unblocked(&status)
-            .and_then(|()| self.check_role(node, &status))
-            .map_err(|reason| format!("{}: {reason}", self.id))
+        self.check_unblocked(&status)?;
+        self.check_role(node, &status)
     }
 
     /// Checks that the replica waits for no repair, operator or other member.
-    fn check_unblocked(&self, status: &Status) -> Result<(), String> {
+    fn check_unblocked(&self, status: &Status) -> Result<(), Unready> {
         if self.log.awaits_repair() {
-            return Err("the replica on this node is damaged, and waits for an intact copy".to_owned());
+            return Err(Unready::AwaitsRepair(self.id));
         }
         if status.needs_forced_start {
-            let advice = "an operator must run `fulcrum failover force`";
-            return Err(format!("no replica is known to have all of the group's data; {advice}"));
+            return Err(Unready::NeedsForcedStart(self.id));
         }
-        if let Some(member) = status.waits_for.first() {
-            return Err(format!("the restarted replica waits for {member}, which may hold writes that it lacks"));
+        if let Some(&member) = status.waits_for.first() {
+            return Err(Unready::AwaitsMember { group: self.id, member });
         }
         Ok(())
     }
 
     /// Checks that a primary has taken over, or that a backup is in sync and has heard from its primary recently.
-    fn check_role(&self, node: NodeId, status: &Status) -> Result<(), String> {
+    fn check_role(&self, node: NodeId, status: &Status) -> Result<(), Unready> {
         if status.role == Role::Primary {
-            return if status.ready { Ok(()) } else { Err("this node is taking over as primary".to_owned()) };
+            return if status.ready { Ok(()) } else { Err(Unready::TakingOver(self.id)) };
         }
 
         let heard_within = self.keyspace().options.timing.grace * SILENT_GRACE_PERIODS;
         if status.staleness.is_none_or(|staleness| staleness > heard_within) {
-            return Err("no contact with the primary".to_owned());
+            return Err(Unready::NoPrimary(self.id));
         }
         if !status.configuration.is_in_sync(node) {
-            return Err("the replica on this node is not in sync yet".to_owned());
+            return Err(Unready::NotInSync(self.id));
         }
         Ok(())
     }

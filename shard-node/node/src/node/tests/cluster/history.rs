@@ -210,7 +210,7 @@ fn a_node_is_not_ready_while_it_copies_history() {
     assert!(feed.status(node).kept_after >= Index(140));
     let deadline = feed.world.ms + 5_000;
     while feed.status(node).kept_after > Index::ZERO {
-        assert!(readiness(&feed).unwrap_err().contains("change history"));
+        assert!(readiness(&feed).unwrap_err().to_string().contains("change history"));
         assert!(feed.world.ms < deadline);
         feed.world.pass(20);
     }

@@ -1,14 +1,15 @@
 //! Tests node readiness while peers restart.
 
 use super::*;
+use crate::unready::Unready;
 
 impl World {
-    fn readiness(&self, node: NodeId) -> Result<(), String> {
+    fn readiness(&self, node: NodeId) -> Result<(), Unready> {
         self.nodes[&node].readiness(at(self.ms), true)
     }
 
     fn not_ready(&self, node: NodeId, word: &str) {
-        let reason = self.readiness(node).unwrap_err();
+        let reason = self.readiness(node).unwrap_err().to_string();
         assert!(reason.contains(word), "expected '{word}' in the reason: {reason}");
     }
 }
@@ -20,13 +21,13 @@ fn a_node_without_a_map_or_without_a_disk_is_not_ready() {
     let boot = Boot { id: BootId(1), clean };
     let store = Store::new(Box::new(backend));
     let node = Node::open(NodeSettings::new(NodeId(1)), store, boot, || 7, at(0)).unwrap();
-    assert!(node.readiness(at(0), true).unwrap_err().contains("no cluster map"));
+    assert_eq!(node.readiness(at(0), true), Err(Unready::NoMap));
 
     let mut world = World::new(options(Mode::Sync, Fsync::Always));
     world.until_in_sync(3);
     world.pass(500);
     let stalled = world.nodes[&NodeId(1)].readiness(at(world.ms), false);
-    assert!(stalled.unwrap_err().contains("disk"));
+    assert_eq!(stalled, Err(Unready::UnhealthyDisk));
     assert_eq!(world.readiness(NodeId(1)), Ok(()));
 }
 

@@ -79,7 +79,7 @@ impl Scene {
         let mode = self.world.options.mode;
         assert!(!self.has_primary(), "{mode}");
         let readiness = self.world.nodes[&self.reverted].readiness(at(self.world.ms), true);
-        assert!(readiness.unwrap_err().contains(&format!("waits for {}", self.holder)));
+        assert!(readiness.unwrap_err().to_string().contains(&format!("waits for {}", self.holder)));
         self.assert_errors_name_holder(self.reverted);
         self.world.start(self.holder);
         self.world.pass(5_000);
