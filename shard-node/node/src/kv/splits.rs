@@ -117,7 +117,7 @@ impl<'a> SplitSteps<'a> {
     }
 }
 
-/// Marks the log of a child that has no entry of its own yet.
+/// Marks the log of a child that has no entry of its own yet. `splits/late_forks/ordered.rs` explains the hazard.
 pub(super) fn detect_late_fork(replica: &mut LocalReplica) {
     let history = replica.log.history();
     let seal_epoch = replica.keyspace().scaling.seal_epochs.get(&replica.id);

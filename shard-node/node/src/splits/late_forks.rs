@@ -241,6 +241,9 @@ impl LateForker<'_> {
     fn seal_epoch(&self, child: GroupId, ancestor: GroupId) -> Option<Epoch> {
         let keyspace = self.node.map.as_ref()?.keyspace_of(child).filter(|found| !found.is_leaderless())?;
         let branch = keyspace.scaling.lineage(child).take_while(|group| *group != ancestor).last()?;
-        keyspace.scaling.seal_epochs.get(&branch).copied()
+        let seal_epochs = &keyspace.scaling.seal_epochs;
+        let sealed = seal_epochs.get(&branch);
+        debug_assert!(sealed.is_some() && sealed <= seal_epochs.get(&child), "epochs must grow along a lineage");
+        sealed.copied()
     }
 }

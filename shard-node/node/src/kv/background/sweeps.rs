@@ -6,6 +6,10 @@
 //! The retry table does not trust long gaps between entries, because replicated time can jump. Each replica measures
 //! them on its monotonic clock, and the command carries the primary's result. A restart only delays the removal.
 //!
+//! **Premise.** A sweep discards the gaps that it does not confirm. [`SweepProposer::observe`] must therefore see the
+//! applied state before each [`SweepProposer::tick`], or a sweep without an anchor would discard all of them. An anchor
+//! is taken after its entry was applied, so it can only underestimate the time since that entry.
+//!
 //! A group is quiescent between its sweeps. Its node resumes it once a minute, which is soon enough.
 
 use crate::context::NodeContext;
@@ -73,12 +77,14 @@ impl SweepProposer {
 
     /// Proposes a sweep if one is due.
     pub(crate) fn tick(&mut self, replica: &LocalReplica, writes: &mut Writes, node: &mut NodeContext, now: Now) {
+        debug_assert_eq!(self.anchor.is_some(), replica.machine.retry_clock().is_some(), "`observe` must run first");
         let is_waiting = replica.applied().index < self.awaited && now.mono < self.next_attempt;
         if is_waiting || !self.is_due(replica, now.mono) {
             return;
         }
 
         let status = replica.log.status(now);
+        // Other queued commands can take this index. That only causes a needless sweep.
         self.awaited = status.last.index.next();
         self.next_attempt = now.mono + PROPOSE_EVERY;
 

@@ -3,10 +3,26 @@
 //! The ancestor's log can have acknowledged entries above its commit index. The fork applies them as a forced start
 //! would, up to its seal.
 //!
-//! **Epochs.** A restored ancestor with an old map can write other entries at positions that the child has used.
-//! - A late fork lowers its epochs to that of the seal, so it never outranks an entry of the child.
-//! - Its last position then no longer identifies its history. It therefore takes a snapshot from its primary, and does
-//!   not continue its log.
+//! **Hazard.** Replicas take equal positions as proof of equal histories. A restored ancestor with an old map breaks
+//! that: it writes other entries at positions that the child has used, even in the child's epochs.
+//!
+//! **Guarantee.** A late fork becomes the child's state only by a forced start, or if it is the state at the real seal.
+//!
+//! **Argument.** The *seal epoch* is that of the entry which sealed the child's slots. The cluster map records it, and
+//! the child's own entries all have higher epochs.
+//!
+//! 1. A late fork has no data id, so it is no member, and only a forced start makes it the primary.
+//! 2. [`create_late_fork`] and [`LateForkSource::extend`] lower all its epochs to at most the seal epoch. It thus never
+//!    matches or outranks an entry of the child, and a forced start prefers any replica that has one.
+//! 3. Its positions can now equal those of the real history before the seal, with other contents. `detect_late_fork`
+//!    marks such a log at every start. The mark ends with the first appended entry or installed snapshot.
+//! 4. The core extends a log only after a position at or above the applied one has matched. [`check_late_fork`] finds
+//!    each such append before the core does. The node then rebuilds the replica from the primary, which has a copy.
+//! 5. Any other append changes nothing, or conflicts with an applied entry. The core then deletes the state itself.
+//!
+//! Step 4 exempts a state with the child's own seal, unless the child was forced to start. Each ordinary fork is such a
+//! state. The exemption presumes that an ancestor does not seal for a decided split again. A restarted node abandons
+//! the splits of its first map, and a leader reads from the metadata store before it seals.
 
 use crate::context::NodeContext;
 use crate::kv::state_machine::{Applied, Command, StateMachine};
@@ -36,6 +52,8 @@ impl<'a> LateForkSource<'a> {
         seal_epoch: Epoch,
     ) -> Result<(), ReplicaFault> {
         let mut machine = open_machine(node, child, Generation(0), self.replica.keyspace())?;
+        let base = machine.applied().position;
+        assert!(base.index == forked.index && base.epoch <= seal_epoch, "`create_late_fork` must run first");
         let slots = self.replica.keyspace().slots.set_of(child);
         let tail = self.tail_after(node, forked)?;
         let store = &mut node.io.store;
@@ -68,20 +86,25 @@ impl<'a> LateForkSource<'a> {
     }
 }
 
-/// Fails if the primary would continue the log of a late fork. The core replaces a longer or much shorter one.
+/// Fails if the primary would continue the log of a late fork. Call it before the replica receives the message.
 pub(crate) fn check_late_fork(replica: &KeyValueService, message: &Message) -> Result<(), ReplicaFault> {
     let Body::Append { previous, entries, heartbeat, .. } = &message.body else { return Ok(()) };
     if !replica.log().is_late_fork() || message.header.epoch < replica.log().last_status().epoch {
         return Ok(());
     }
 
+    debug_assert!(has_only_inherited_epochs(replica), "the mark must end with the first entry of the child");
+
     // Without a forced start, the primary has begun at the seal. A state with that seal has the same history.
     // The seal of an ancestor proves nothing, because a group in between can have started by force.
     let has_own_seal = replica.machine().ownership().seal().is_some_and(|seal| seal.child == replica.log().id());
     let is_proven = has_own_seal && heartbeat.forced == Epoch::ZERO;
-    let last = replica.machine().applied().position;
-    let continues = *previous == last || entries.iter().any(|entry| entry.position == last);
-    if is_proven || !continues || last.index == Index::ZERO {
+    let history = replica.log().history();
+    // The log ends at the applied entry, unless a fault has interrupted `extend`.
+    let end = replica.machine().applied().position.index..=history.last();
+    let matches_end = |position: LogPosition| end.contains(&position.index) && history.holds(position);
+    let continues = matches_end(*previous) || entries.iter().any(|entry| matches_end(entry.position));
+    if is_proven || !continues || history.last() == Index::ZERO {
         return Ok(());
     }
     Err(ReplicaFault::BadSnapshot("its late fork can differ from the history of the primary".into()))
@@ -126,4 +149,10 @@ pub(super) fn prepare_source(replica: &mut KeyValueService, node: &mut NodeConte
         replica.stage_applied(node);
     }
     has_keys
+}
+
+fn has_only_inherited_epochs(replica: &KeyValueService) -> bool {
+    let history = replica.log().history();
+    let seal_epoch = replica.keyspace().scaling.seal_epochs.get(&replica.log().id());
+    seal_epoch.is_none_or(|sealed| history.epoch_of(history.last()) <= *sealed)
 }
