@@ -8,11 +8,8 @@
 
 pub(crate) mod advice;
 pub(crate) mod day;
-pub(crate) mod failover;
 pub(crate) mod floors;
 pub(crate) mod growth;
-pub(crate) mod levels;
-pub(crate) mod local_reads;
 pub(crate) mod rebuild;
 pub(crate) mod scale_out;
 pub(crate) mod snapshots;
@@ -67,9 +64,8 @@ pub(crate) struct ClusterOptions {
     /// Path of etcd, which is both a peer and Fulcrum's metadata store.
     #[arg(long, value_name = "FILE", env = "FULCRUM_ETCD", default_value = "etcd")]
     etcd: PathBuf,
-    /// Spread the nodes over zones a, b and c with these round trips: a-b, a-c and b-c, in milliseconds. The scenarios
-    /// `floors`, `levels`, `local-reads` and `failover` have a default of 30,80,60, and the part `far` of `day` of
-    /// 60,60,60. The others run without delays by default.
+    /// Spread the nodes over zones a, b and c with these round trips: a-b, a-c and b-c, in milliseconds. The scenario
+    /// `floors` has a default of 30,80,60, and the part `far` of `day` of 60,60,60. The others run without delays.
     #[arg(long, value_name = "AB,AC,BC")]
     round_trips: Option<RoundTrips>,
     /// The setting `memory` of each shard-node, in MiB. `scale-out` has a default of 32, `day` of 256, and

@@ -10,8 +10,7 @@
 //!
 //! The scenario [`cluster::day`] measures maintenance and clients beside each other.
 //!
-//! The scenarios [`cluster::floors`], [`cluster::levels`] and [`cluster::failover`] measure across zones.
-//! [`cluster::local_reads`] compares routers with and without local reads there.
+//! The scenario [`cluster::floors`] measures latencies across zones.
 //! [`cluster::advice`] compares the predictions and the metrics of such a cluster with its clients' measurements.
 //!
 //! The scenario [`cluster::growth`] measures the storage with many keys.
@@ -29,7 +28,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{advice, day, failover, floors, growth, rebuild, scale_out, snapshots, split};
+use cluster::{advice, day, floors, growth, rebuild, scale_out, snapshots, split};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -45,12 +44,9 @@ struct Options {
     /// Scenario to run. Each except `cost` starts real processes and stores their data in TMPDIR.
     #[arg(long, value_name = "NAME", value_enum, default_value_t = Scenario::Cluster)]
     only: Scenario,
-    /// Number of rounds. The medians of all rounds are reported. `failover` has a default of 3, `local-reads` of 5,
-    /// and `day` of 1.
+    /// Number of rounds. The medians of all rounds are reported. `day` has a default of 1.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
     #[arg(default_value_if("short", "true", "1"))]
-    #[arg(default_value_if("only", "failover", "3"))]
-    #[arg(default_value_if("only", "local-reads", "5"))]
     #[arg(default_value_if("only", "day", "1"))]
     rounds: u32,
     /// Duration of each measurement of a round, in milliseconds. `advice` has a default of 2,500.
@@ -107,14 +103,8 @@ enum Scenario {
     Day,
     /// Compares latencies across three zones with the round trips that each request needs
     Floors,
-    /// Measures which level reads with a target of 20 ms get across three zones, also with a lost zone
-    Levels,
-    /// Measures what local reads gain and cost across three zones, and commits through a near and a far router
-    LocalReads,
     /// Compares `fulcrum advise` and the metrics of staleness with what clients in three zones measure
     Advice,
-    /// Measures the pause of writes after a kill, a freeze, a lost zone and a one-way delay
-    Failover,
     /// Fills one node, and measures CPU time, cold reads, starts, memory and disk writes at several sizes
     Growth,
     /// Counts instructions, allocations, messages and fsyncs per operation. Needs valgrind
@@ -148,8 +138,6 @@ fn main() -> Result<ExitCode> {
             is_correct = verdict.is_correct;
             verdict.rows
         }
-        Scenario::Levels => cluster::levels::run(cluster)?,
-        Scenario::LocalReads => cluster::local_reads::run(plan, cluster)?,
         Scenario::Advice => advice::run(plan, cluster, &options.advice)?,
         Scenario::Day => {
             let verdict = day::run(plan, cluster, &options.day)?;
@@ -157,7 +145,6 @@ fn main() -> Result<ExitCode> {
             verdict.rows
         }
         Scenario::Floors => floors::run(plan, cluster)?,
-        Scenario::Failover => failover::run(plan, cluster)?,
         Scenario::Cost => cost::run(&options.cost)?,
         Scenario::Growth => growth::run(plan, cluster, &options.growth)?,
         Scenario::Rebuild => rebuild::run(plan, cluster)?,
@@ -168,7 +155,7 @@ fn main() -> Result<ExitCode> {
     } else {
         print!("{}", report::table(&rows));
     }
-    let is_enforced = options.enforce || matches!(options.only, Scenario::Floors | Scenario::Levels | Scenario::Cost);
+    let is_enforced = options.enforce || matches!(options.only, Scenario::Floors | Scenario::Cost);
     let missed = is_enforced && rows.iter().any(|row| row.passes() == Some(false));
     Ok(ExitCode::from(u8::from(missed || !is_correct)))
 }
@@ -192,7 +179,7 @@ mod tests {
         assert_eq!(size("bench --peers etcd,redis --work pipelined-put"), (1_000_000, 7));
         assert_eq!(size("bench --short"), (100_000, 1));
         assert_eq!(size("bench --short --rounds 3"), (100_000, 3));
-        assert_eq!(size("bench --only failover"), (1_000_000, 3));
-        assert_eq!(size("bench --only failover --short"), (100_000, 1));
+        assert_eq!(size("bench --only day"), (1_000_000, 1));
+        assert_eq!(size("bench --only day --short"), (100_000, 1));
     }
 }

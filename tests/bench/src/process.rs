@@ -39,14 +39,6 @@ pub(crate) fn cpu_seconds_of(pid: u32) -> Option<f64> {
     Some(ticks? as f64 / TICKS_PER_SECOND)
 }
 
-/// Returns the folder and the CPU time of each thread of a process, in nanoseconds.
-pub(crate) fn cpu_nanos_by_thread(pid: u32) -> impl Iterator<Item = (PathBuf, u64)> {
-    threads(pid).filter_map(|thread| {
-        let nanos = std::fs::read_to_string(thread.join("schedstat")).ok()?.split(' ').next()?.parse().ok()?;
-        Some((thread, nanos))
-    })
-}
-
 /// Returns a counter of the file `io` in the folder of a process or a thread.
 pub(crate) fn io_counter(folder: &Path, name: &str) -> Option<u64> {
     let counters = std::fs::read_to_string(folder.join("io")).ok()?;
@@ -57,9 +49,6 @@ pub(crate) fn io_counter(folder: &Path, name: &str) -> Option<u64> {
 pub(crate) fn threads_named(pid: u32, name: &str) -> impl Iterator<Item = PathBuf> {
     let has_name =
         move |thread: &PathBuf| std::fs::read_to_string(thread.join("comm")).is_ok_and(|it| it.trim() == name);
-    threads(pid).filter(has_name)
-}
-
-fn threads(pid: u32) -> impl Iterator<Item = PathBuf> {
-    std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().map(|thread| thread.path())
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads.map(|thread| thread.path()).filter(has_name)
 }

@@ -4,7 +4,6 @@
 //! Each zone has one replica of every group, and the primaries are in zone a. One client is in zone a and one in zone c,
 //! each beside a router. Only one request is in flight at a time, so that none waits for the CPU.
 
-use super::local_reads::until_local;
 use super::sandbox::until_ready;
 use super::zones::{A, C, RoundTrips, Zone, Zones, zone_name};
 use super::{ClusterOptions, with_delays};
@@ -14,6 +13,7 @@ use crate::scenario::{self, annotate};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use fulcrum_client::{Client, GroupStatus, Keyspace, KeyspaceSpec, Level, Mode, ReplicaStatus};
+use fulcrum_types::StalenessBasis;
 use futures::future::try_join_all;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -119,8 +119,18 @@ impl Cell {
     }
 }
 
+/// Reads until a backup serves the get. The first gets only request the read lease.
+async fn until_local(keyspace: &Keyspace) -> Result<()> {
+    until_ready("the read lease", async || {
+        let got = keyspace.get(scenario::key(0)).at(Level::Linearizable).send().await.map_err(annotate)?;
+        ensure!(got.receipt.basis == StalenessBasis::ReadLease, "the primary serves the gets");
+        Ok(())
+    })
+    .await
+}
+
 /// Returns the duration of each request. Random pauses keep the requests out of step with the timers of the servers.
-pub(super) async fn times_ms(samples: u32, request: impl AsyncFn(u32) -> Result<()>) -> Result<Vec<f64>> {
+async fn times_ms(samples: u32, request: impl AsyncFn(u32) -> Result<()>) -> Result<Vec<f64>> {
     let mut times = Vec::new();
     for number in 0..samples {
         sleep(Duration::from_millis(fastrand::u64(5..25))).await;

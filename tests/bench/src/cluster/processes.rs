@@ -104,19 +104,8 @@ impl Processes {
 
     /// Starts another router, and waits until it reaches all nodes. Returns a client of that router.
     pub(super) async fn add_router(&mut self, sandbox: &Sandbox, zone: Option<Zone>) -> Result<Client> {
-        self.add_router_with(sandbox, zone, &[]).await
-    }
-
-    /// Like [`Self::add_router`], with further environment variables.
-    pub(super) async fn add_router_with(
-        &mut self,
-        sandbox: &Sandbox,
-        zone: Option<Zone>,
-        settings: &[(&'static str, &str)],
-    ) -> Result<Client> {
         let router = Member::Router(self.clients.len() as u64 + 1);
         let server = self.add(sandbox, router, zone).await?;
-        server.environment.extend(settings.iter().map(|&(name, value)| (name, value.into())));
         let mut config = Config::new(server.address()).deadline(DEADLINE);
         if let Some(credentials) = &self.credentials {
             config = credentials.of_operator(config)?;
@@ -127,15 +116,6 @@ impl Processes {
         let client = until_ready("Fulcrum", async || connect_to_complete_cluster(&config, count).await).await?;
         self.clients.push(client.clone());
         Ok(client)
-    }
-
-    /// Returns a client in `zone` of the first router, which is in zone a. All such clients must be in one zone.
-    pub(super) async fn connect_from(&mut self, zone: Zone) -> Result<Client> {
-        let router = self.router_address().parse()?;
-        let proxies = &mut self.zones.as_mut().context("the cluster has no delays")?.proxies;
-        proxies.set_process(zone, std::process::id());
-        let proxy = proxies.add(A, router).await?;
-        Ok(Client::connect(Config::new(proxy.to_string()).deadline(DEADLINE)).await?)
     }
 
     /// Kills a member if it runs, and starts it. The proxies learn the zone of the new process.
