@@ -17,7 +17,6 @@ use clap::{Args, ValueEnum};
 use fulcrum_test_support::process::search_path;
 
 use crate::chaos::PORCUPINE;
-use crate::cluster::UpArgs;
 use crate::etcd::{self, Etcd};
 use crate::process::{run_silently, succeeds};
 use crate::python::{self, Python};
@@ -59,10 +58,6 @@ pub(crate) struct ClientsArgs {
     /// Use the programs that `cargo test` has built in this folder, and do not run cargo
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
-    /// Port of the first router of `survival`. The other processes use ports up to 200 above it
-    #[arg(long, default_value_t = 17_600, value_name = "PORT")]
-    #[arg(value_parser = clap::value_parser!(u16).range(1024..=60_000))]
-    base_port: u16,
     /// Repeat the faults of `survival` for at least this many seconds
     #[arg(long, default_value_t = 0, value_name = "SECONDS")]
     survive_for: u64,
@@ -178,10 +173,8 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<u8> {
     shell.run(&mut report, &builds(args, has_go))?;
     shell.run(&mut report, &tests(args, has_go))?;
     if args.has_any(&[Part::Survival]) {
-        let base_port = Some(args.base_port);
-        let cluster = UpArgs { routers: Some(2), base_port, programs: Some(programs), ..UpArgs::default() };
         let at_least = Duration::from_secs(args.survive_for);
-        report.step("survival", || survival::run(&shell, cluster, at_least, has_go).map(|()| 0))?;
+        report.step("survival", || survival::run(&shell, programs, at_least, has_go).map(|()| 0))?;
     }
     Ok(report.finish())
 }

@@ -22,18 +22,13 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use fulcrum_test_support::process::on_path;
 
-use crate::cluster::{self, UpArgs};
 use crate::debian_fetch::{self, Package, Tools};
 use crate::report::Report;
-use crate::workspace::root;
-use crate::{console, npm, process};
+use crate::workspace::{self, root};
+use crate::{cluster, console, npm, process};
 use prometheus::Prometheus;
 
 const PACKAGE: Package = Package { name: "prometheus", program: "usr/bin/prometheus" };
-const BASE_PORT: u16 = 17_400;
-/// Offset of Prometheus's port from the base port. No process of the cluster uses that port.
-const PROMETHEUS_AT: u16 = 190;
-const GRAFANA_AT: u16 = 191;
 
 #[derive(Args)]
 pub(crate) struct DashboardsArgs {
@@ -55,9 +50,9 @@ struct CheckArgs {
     /// Use the programs in this folder instead of building them
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
-    /// Port of the router. The other processes use ports up to 200 above it
-    #[arg(long, default_value_t = BASE_PORT, value_parser = clap::value_parser!(u16).range(1024..=60_000), value_name = "PORT")]
-    base_port: u16,
+    /// Port of Prometheus. Grafana uses the next one
+    #[arg(long, default_value_t = 17_590, value_parser = clap::value_parser!(u16).range(1024..=60_000))]
+    port: u16,
     /// Also open the dashboards in a Grafana server. Needs docker on Linux, and Chromium
     #[arg(long)]
     grafana: bool,
@@ -76,10 +71,13 @@ pub(crate) fn run(args: &DashboardsArgs) -> Result<u8> {
     let program = prometheus_program(root())?;
 
     let mut report = Report::new("dashboards check");
-    let up = UpArgs { base_port: Some(args.base_port), programs: args.programs.clone(), ..UpArgs::default() };
-    let mut cluster = cluster::start(&folder.join("cluster"), &up)?;
+    let programs = match &args.programs {
+        Some(built) => built.canonicalize().with_context(|| format!("cannot open {}", built.display()))?,
+        None => workspace::programs(false)?,
+    };
+    let mut cluster = cluster::start(&folder.join("cluster"), programs, 1)?;
     scenario::give_router_a_zone(&mut cluster)?;
-    let address = format!("127.0.0.1:{}", args.base_port + PROMETHEUS_AT);
+    let address = format!("127.0.0.1:{}", args.port);
     let prometheus = Prometheus::start(&program, &folder.join("prometheus"), &address, &cluster)?;
     report.step("commands in the runbooks", || runbooks::check(root(), &cluster.programs.join("fulcrum")))?;
     let begun = prometheus.now()?;
@@ -116,7 +114,7 @@ fn test_command(args: &CheckArgs, folder: &Path) -> Result<Command> {
         crate::image::ensure_docker()?;
         let browser = console::browser().context("Chromium is missing; install it, or set FULCRUM_CHROMIUM")?;
         command.arg(tests.join("server.test.js")).env("FULCRUM_CHROMIUM", browser);
-        command.env("FULCRUM_GRAFANA_PORT", (args.base_port + GRAFANA_AT).to_string());
+        command.env("FULCRUM_GRAFANA_PORT", (args.port + 1).to_string());
         command.env("FULCRUM_PICTURES", folder.join("pictures"));
     }
     Ok(command)

@@ -114,7 +114,6 @@ enum Command {
         cargo xtask bench --only day --short           maintenance beside clients, with a plot in target/day\n  \
         cargo xtask bench --only scale-out --enforce   grow from 3 to 12 nodes, and fail if a bound is missed\n  \
         cargo xtask bench --only floors                latencies across three zones, against their round trips\n  \
-        cargo xtask bench --only levels                the levels of reads with a latency target, across three zones\n  \
         cargo xtask bench --only advice --enforce      the advice and the staleness metrics, against clients\n  \
         cargo xtask bench -- --help                    all flags")]
     Bench(PassThrough),
@@ -129,13 +128,6 @@ enum Command {
         cargo xtask chaos --scenario kill-primary --runs 20      20 runs with new seeds\n  \
         cargo xtask chaos -- --help                              all flags and exit codes")]
     Chaos(PassThrough),
-    /// Start, show or stop a cluster of processes on this machine
-    #[command(after_help = "Examples:\n  \
-        cargo xtask cluster up                    start etcd, 3 shard-nodes, a router and a coordinator\n  \
-        cargo xtask cluster status                show each process, its address and its state\n  \
-        cargo xtask cluster up                    a second time: restart killed processes\n  \
-        cargo xtask cluster down                  stop all processes. Data and logs stay in target/cluster")]
-    Cluster(cluster::ClusterArgs),
     /// Start and test deploy/compose.yaml. Needs docker
     #[command(after_help = compose::HELP)]
     Compose,
@@ -215,7 +207,6 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Bench(args) => bench::run(&args.flags),
         Command::Cost(args) => bench::cost(&args.flags),
         Command::Chaos(args) => chaos::run(&args.flags),
-        Command::Cluster(args) => cluster::run(&args),
         Command::Compose => compose::run(),
         Command::Console(args) => console::run(&args),
         Command::Dashboards(args) => dashboards::run(&args),

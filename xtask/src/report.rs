@@ -56,7 +56,8 @@ impl Report {
     }
 
     fn table(&self) -> String {
-        let mut table = plain_table();
+        let mut table = Table::new();
+        table.load_style(NOTHING);
         for step in &self.steps {
             let took = Cell::new(seconds(step.took)).set_alignment(CellAlignment::Right);
             table.add_row([Cell::new(&step.name), Cell::new(verdict(step.code)), took]);
@@ -67,13 +68,6 @@ impl Report {
         let total = seconds(self.started.elapsed());
         format!("{}\n{}: {passed} of {} steps passed in {total}", table.trim_fmt(), self.command, self.steps.len())
     }
-}
-
-/// Creates a table without borders.
-pub(crate) fn plain_table() -> Table {
-    let mut table = Table::new();
-    table.load_style(NOTHING);
-    table
 }
 
 fn verdict(code: u8) -> &'static str {

@@ -1,4 +1,4 @@
-//! The harness for clusters of real processes. `cargo xtask cluster`, the benchmarks, the chaos tool and the
+//! The harness for clusters of real processes. The commands of xtask, the benchmarks, the chaos tool and the
 //! end-to-end tests all use it.
 //!
 //! A caller adds each [`Member`] to a [`Cluster`], adjusts its [`ServerConfig`], and starts it. The cluster owns the

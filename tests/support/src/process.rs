@@ -72,11 +72,6 @@ impl Process {
         }
     }
 
-    /// Lets the process outlive this value.
-    pub fn detach(mut self) {
-        self.is_owned = false;
-    }
-
     /// The standard error of all starts.
     pub fn log(&self) -> String {
         read(&self.log)

@@ -4,6 +4,7 @@
 //! equal the number of writes that its worker saw acknowledged.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use fulcrum_test_support::wait::{TIMEOUT, until};
 use serde_json::Value;
 
 use super::{GO, PYTHON, Shell, TYPESCRIPT};
-use crate::cluster::{self, UpArgs};
+use crate::cluster;
 use crate::process::{Background, output_of, succeeds};
 use crate::report::now;
 
@@ -40,8 +41,8 @@ struct Survival {
 }
 
 /// Causes each fault once, and repeats them all until `at_least` has passed.
-pub(super) fn run(shell: &Shell, args: UpArgs, at_least: Duration, has_go: bool) -> Result<()> {
-    let mut survival = Survival::start(shell, args, has_go)?;
+pub(super) fn run(shell: &Shell, programs: PathBuf, at_least: Duration, has_go: bool) -> Result<()> {
+    let mut survival = Survival::start(shell, programs, has_go)?;
     let began = now();
     for groups in 4..=1024 {
         survival.cause_faults(&groups.to_string())?;
@@ -61,8 +62,8 @@ pub(super) fn run(shell: &Shell, args: UpArgs, at_least: Duration, has_go: bool)
 }
 
 impl Survival {
-    fn start(shell: &Shell, args: UpArgs, has_go: bool) -> Result<Self> {
-        let cluster = cluster::start(&shell.out.join("cluster"), &args)?;
+    fn start(shell: &Shell, programs: PathBuf, has_go: bool) -> Result<Self> {
+        let cluster = cluster::start(&shell.out.join("cluster"), programs, 2)?;
         let routers = cluster.router_addresses().join(",");
         let mut survival = Self { workloads: Vec::new(), cluster, routers };
         survival.fulcrum(&["keyspace", "create", "survival", "--groups", "3", "--idempotency-retention", "1m"])?;

@@ -1,8 +1,5 @@
 //! Runs `xtask`, and checks its calls of Cargo, exit codes and signal handling.
 
-#[cfg(target_os = "linux")]
-mod cluster;
-
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Output, Stdio};
@@ -96,8 +93,7 @@ fn a_signal_stops_the_grandchildren_too() {
 fn help_names_every_command() {
     let help = Xtask::new(&["--help"]).output().stdout;
     let help = String::from_utf8(help).unwrap();
-    for command in ["test", "verify", "nightly", "fix", "sim", "conformance", "mutants", "bench", "cluster", "dataset"]
-    {
+    for command in ["test", "verify", "nightly", "fix", "sim", "conformance", "mutants", "bench", "chaos", "dataset"] {
         assert!(help.contains(&format!("\n  {command} ")), "{command} in {help}");
     }
 }
