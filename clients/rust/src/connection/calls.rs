@@ -12,10 +12,8 @@
 
 mod driver;
 mod kinds;
-mod responses;
 
 pub(crate) use kinds::{KeyCalls, StreamKind, TransactionCalls};
-pub(crate) use responses::EncodedResponse;
 
 use crate::connection::rpc::Telemetry;
 use crate::connection::transport::Transport;
@@ -53,7 +51,7 @@ pub(crate) trait QueuedCall<K: StreamKind>: Send + 'static {
     fn encode(&mut self, id: u64, deadline_ms: u32, message: &mut BatchBuilder<K::Request>);
 
     /// Takes the result of the attempt. It runs in the driver's task, so it must not block.
-    fn complete(self, result: Result<EncodedResponse<'_>, AttemptError>);
+    fn complete(self, result: CallResult<K>);
 }
 
 /// Room for [`UNANSWERED_MAX`] calls. Callers get it in the order of their arrival.
@@ -198,9 +196,9 @@ impl<K: StreamKind> QueuedCall<K> for Box<AwaitedCall<K>> {
         }
     }
 
-    fn complete(self, result: Result<EncodedResponse<'_>, AttemptError>) {
+    fn complete(self, result: CallResult<K>) {
         // Ignore a send error, because the caller may have stopped waiting.
-        let _ = self.caller.send(result.and_then(EncodedResponse::decode::<K>));
+        let _ = self.caller.send(result);
     }
 }
 

@@ -2,14 +2,13 @@
 //!
 //! The sender encodes each item as it arrives, and the receiver decodes each item as it processes it. This avoids a
 //! growing vector of large structs. The wire format is the same as for `message { repeated Item items = 1; }`.
+//!
+//! The items use the generated code. Hand-written code that shared their receipts saved at most 0.8 µs per request,
+//! which is 4 % of the CPU time of a pipelined get and 1 % of that of a put.
 
 mod builder;
-mod nested;
-mod views;
 
 pub use builder::{BatchBuilder, BatchMeter};
-pub use nested::SharedReceipt;
-pub use views::{AnswerView, leading_id};
 
 use super::v1::pipeline_op::Op;
 use super::{Malformed, internal, v1};

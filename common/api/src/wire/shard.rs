@@ -5,7 +5,6 @@
 use super::batch::BatchBuilder;
 use super::types::check_idempotency;
 use super::{Malformed, internal};
-use bytes::Bytes;
 use fulcrum_types::{Answered, GroupRequest, Operation, RequestError, TraceContext, codec};
 use std::time::Duration;
 
@@ -24,18 +23,16 @@ pub fn push_traced_request(
     allowance: usize,
     one_way: Duration,
 ) {
+    // Round down to whole milliseconds. A node then rejects a write with less time left, instead of applying it late.
+    let deadline = Duration::new(request.deadline.as_secs(), request.deadline.subsec_millis() * 1_000_000);
     let is_read = matches!(request.operation, Operation::Read(_));
-    let envelope = internal::Request {
+    batch.push(&internal::Request {
         id,
-        encoded: Bytes::new(),
+        encoded: codec::encode_versioned(&GroupRequest { deadline, ..*request }),
         trace: super::trace::to_wire(trace),
         allowance: u32::try_from(allowance).unwrap_or(u32::MAX),
         one_way_us: if is_read { 0 } else { u32::try_from(one_way.as_micros()).unwrap_or(u32::MAX) },
-    };
-
-    // Round down to whole milliseconds. A node then rejects a write with less time left, instead of applying it late.
-    let deadline = Duration::new(request.deadline.as_secs(), request.deadline.subsec_millis() * 1_000_000);
-    batch.push_in_envelope(&envelope, &GroupRequest { deadline, ..*request });
+    });
 }
 
 /// Decodes the request in an envelope.

@@ -1,7 +1,7 @@
 //! Collects the responses of a pipeline until its task sends them.
 
 use super::coalesce::{PipelinedCall, Recipient};
-use fulcrum_api::wire::batch::{BatchBuilder, PipelineResponse, SharedReceipt};
+use fulcrum_api::wire::batch::{BatchBuilder, PipelineResponse};
 use fulcrum_api::wire::kv::{KeyValues, mismatch};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::v1::pipeline_answer::Answer;
@@ -73,7 +73,7 @@ impl Outbox {
 
     /// Like [`Self::deliver_coalesced`]. Adds nothing unless the response has one result per operation.
     fn deliver_each(&self, recipients: &[Recipient], reply: Answered) -> Result<Vec<usize>, RequestError> {
-        let receipt = SharedReceipt::from(reply.receipt);
+        let receipt = v1::Receipt::from(reply.receipt);
         let count = recipients.len();
         match reply.answer {
             GroupAnswer::Values(found) if found.len() == count => self.deliver_gets(recipients, found, &receipt),
@@ -86,10 +86,11 @@ impl Outbox {
         Ok(Vec::new())
     }
 
-    fn deliver_gets(&self, recipients: &[Recipient], found: Vec<impl Into<KeyValues>>, receipt: &SharedReceipt) {
+    fn deliver_gets(&self, recipients: &[Recipient], found: Vec<impl Into<KeyValues>>, receipt: &v1::Receipt) {
         self.fill(recipients.len(), |batch| {
             for (recipient, values) in recipients.iter().zip(found) {
-                batch.push_get(recipient.call.id, values.into(), receipt);
+                let response = values.into().into_response(Some(receipt.clone()));
+                batch.push(&v1::PipelineAnswer { id: recipient.call.id, answer: Some(Answer::Get(response)) });
             }
         });
     }
@@ -99,7 +100,7 @@ impl Outbox {
         &self,
         recipients: &[Recipient],
         results: Vec<Result<Vec<WriteOutcome>, RequestError>>,
-        receipt: &SharedReceipt,
+        receipt: &v1::Receipt,
     ) -> Vec<usize> {
         let to_resend: Vec<usize> =
             (0..results.len()).filter(|position| results[*position].as_ref().is_err_and(may_resend)).collect();
@@ -107,7 +108,7 @@ impl Outbox {
         self.fill(recipients.len() - to_resend.len(), |batch| {
             for (recipient, result) in recipients.iter().zip(results) {
                 match result.map(|mut outcomes| outcomes.pop()) {
-                    Ok(Some(outcome)) => batch.push_write(recipient.call.id, outcome.into(), receipt),
+                    Ok(Some(outcome)) => batch.push(&write_answer(recipient.call.id, outcome, receipt)),
                     Ok(None) => batch.push(&error_answer(recipient.call.id, &mismatch())),
                     Err(error) if may_resend(&error) => {}
                     Err(error) => batch.push(&error_answer(recipient.call.id, &error)),
@@ -133,6 +134,11 @@ impl Outbox {
 /// An operation that may have been applied is not resent, because it could be a leaderless increment.
 pub(super) fn may_resend(error: &RequestError) -> bool {
     error.action() != ErrorAction::CheckOutcome
+}
+
+fn write_answer(id: u64, outcome: WriteOutcome, receipt: &v1::Receipt) -> v1::PipelineAnswer {
+    let response = v1::WriteResponse { outcome: Some(outcome.into()), receipt: Some(receipt.clone()) };
+    v1::PipelineAnswer { id, answer: Some(Answer::Write(response)) }
 }
 
 fn error_answer(id: u64, error: &RequestError) -> v1::PipelineAnswer {

@@ -11,12 +11,11 @@
 //! - One timer covers the deadlines of all calls.
 
 use super::kinds::{Responses, StreamKind};
-use super::responses::{EncodedResponse, LastReceipt};
 use super::{Order, QueuedCall, no_response};
 use crate::connection::rpc;
 use crate::connection::transport::{Connection, PROXY_REQUEST_BYTES, Transport};
 use fulcrum_api::in_flight_table::InFlightTable;
-use fulcrum_api::wire::batch::{Batch, BatchBuilder, item_id, leading_id};
+use fulcrum_api::wire::batch::{Batch, BatchBuilder, item_id};
 use fulcrum_api::wire::{Malformed, status};
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
 use fulcrum_types::{AttemptError, RequestError};
@@ -281,16 +280,12 @@ impl<K: StreamKind, C: QueuedCall<K>> Driver<K, C> {
     /// Completes the calls that a message answers.
     fn deliver(&mut self, message: Batch<K::Response>) -> Result<(), Malformed> {
         let mut items = message.items();
-        let mut last_receipt = LastReceipt::default();
         while let Some(item) = items.next_encoded() {
             let item = item?;
-            let id = match leading_id(&item) {
-                Some(id) => id,
-                None => item_id(&item)?.id,
-            };
+            let id = item_id(&item)?.id;
             // The call is missing if it has expired.
             if let Some(call) = self.in_flight.remove(id) {
-                call.complete(Ok(EncodedResponse { item, last_receipt: &mut last_receipt }));
+                call.complete(K::decode(item));
             }
         }
         Ok(())

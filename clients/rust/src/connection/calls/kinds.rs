@@ -4,9 +4,10 @@
 use super::CallResult;
 use crate::connection::rpc::{self, Telemetry};
 use crate::connection::transport::Transport;
+use bytes::Bytes;
 use fulcrum_api::wire::batch::Batch;
 use fulcrum_api::wire::v1::{self, pipeline_answer, pipeline_op, transaction_answer, transaction_call};
-use fulcrum_api::wire::{status, trace};
+use fulcrum_api::wire::{Malformed, status, trace};
 use fulcrum_types::AttemptError;
 use prost::Message;
 use tokio_stream::wrappers::ReceiverStream;
@@ -38,6 +39,14 @@ pub(crate) trait StreamKind: Sized + 'static {
 
     /// Returns the error in a response, or else the response.
     fn result(response: Box<Self::Response>) -> CallResult<Self>;
+
+    /// Decodes a response. A malformed one fails only its call.
+    fn decode(item: Bytes) -> CallResult<Self> {
+        // Decoding into the box saves copies of the response.
+        let mut response = Box::<Self::Response>::default();
+        response.merge(item).map_err(|error| AttemptError::Lost(Malformed(error.to_string()).to_string()))?;
+        Self::result(response)
+    }
 }
 
 /// Gets, puts, deletes, increments and short scans.

@@ -3,7 +3,6 @@
 //! The stream's task decodes a [`KeyAnswer`] and records it in the session. The caller's task expands the resulting
 //! [`KeyResult`].
 
-use crate::connection::calls::EncodedResponse;
 use crate::dispatch::repeats::WriteKinds;
 use crate::dispatch::retry::Retries;
 use crate::handles::options::Observers;
@@ -14,12 +13,10 @@ use crate::values::client_id::IdempotencyKeyGuard;
 use crate::values::error::Error;
 use bytes::Bytes;
 use fulcrum_api::wire::Malformed;
-use fulcrum_api::wire::batch::AnswerView;
 use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::{IdempotencyKey, Receipt, RequestError, WriteOutcome};
 use prost::Message;
-use std::sync::Arc;
 
 /// What a request needs for its answer.
 pub(crate) enum SentRequest {
@@ -95,49 +92,39 @@ fn keyspace_of(write: &[u8]) -> String {
 
 /// A recorded answer. It has the type of its request.
 pub(crate) enum KeyResult {
-    Get(KeyValues, Arc<Receipt>),
-    Write(WriteOutcome, Arc<Receipt>, IdempotencyKey),
+    Get(KeyValues, Box<Receipt>),
+    Write(WriteOutcome, Box<Receipt>, IdempotencyKey),
 }
 
 impl KeyResult {
     pub(crate) fn into_get(self, key: &[u8]) -> Result<GetResult, Error> {
         let Self::Get(found, receipt) = self else { unreachable!("the request was a get") };
-        GetResult::from_wire(Bytes::copy_from_slice(key), found, Receipt::clone(&receipt))
+        GetResult::from_wire(Bytes::copy_from_slice(key), found, *receipt)
     }
 
     pub(crate) fn into_written(self) -> WriteResult {
         let Self::Write(outcome, receipt, idempotency) = self else { unreachable!("the request was a write") };
-        WriteResult { outcome, receipt: Receipt::clone(&receipt), idempotency }
+        WriteResult { outcome, receipt: *receipt, idempotency }
     }
 }
 
-/// The answer to a get or a write. Requests that the router has coalesced share their receipt.
+/// The answer to a get or a write.
 pub(super) enum KeyAnswer {
-    Get(KeyValues, Arc<Receipt>),
-    Write(v1::WriteOutcome, Arc<Receipt>),
+    Get(KeyValues, Box<Receipt>),
+    Write(v1::WriteOutcome, Box<Receipt>),
     /// The answer is of another type.
     Unexpected,
 }
 
 impl KeyAnswer {
-    /// Returns `None` if only [`EncodedResponse::decode`] can decode the response.
-    pub(super) fn with_shared_receipt(response: &mut EncodedResponse<'_>) -> Option<Self> {
-        Some(match AnswerView::of(&response.item)? {
-            AnswerView::Get(value, receipt) => {
-                Self::Get(KeyValues { value, ..KeyValues::default() }, response.last_receipt.decode(receipt)?)
-            }
-            AnswerView::Write(outcome, receipt) => Self::Write(outcome, response.last_receipt.decode(receipt)?),
-        })
-    }
-
     pub(super) fn from_wire(answer: Option<Answer>) -> Result<Self, Error> {
         Ok(match answer {
             Some(Answer::Get(v1::GetResponse { value, receipt: wire, siblings, context })) => {
-                Self::Get(KeyValues { value, siblings, context }, Arc::new(receipt(wire)?))
+                Self::Get(KeyValues { value, siblings, context }, Box::new(receipt(wire)?))
             }
             Some(Answer::Write(response)) => {
                 let outcome = response.outcome.ok_or_else(|| Malformed::missing("outcome"))?;
-                Self::Write(outcome, Arc::new(receipt(response.receipt)?))
+                Self::Write(outcome, Box::new(receipt(response.receipt)?))
             }
             _ => Self::Unexpected,
         })

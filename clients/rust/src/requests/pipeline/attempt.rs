@@ -4,7 +4,7 @@ use super::PipelineInner;
 use super::answers::{KeyAnswer, decode_op};
 use super::block::RequestSlot;
 use super::order::Turn;
-use crate::connection::calls::{EncodedResponse, KeyCalls, QueuedCall};
+use crate::connection::calls::{CallResult, KeyCalls, QueuedCall};
 use crate::dispatch::client_inner::ActiveCall;
 use crate::dispatch::history::CallHistory;
 use crate::dispatch::repeats::WriteKinds;
@@ -13,7 +13,6 @@ use crate::values::error::Error;
 use fulcrum_api::wire::batch::BatchBuilder;
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::{AttemptError, ClientId, RequestError};
-use prost::Message;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -149,23 +148,14 @@ impl QueuedCall<KeyCalls> for Attempt {
     }
 
     fn encode(&mut self, id: u64, deadline_ms: u32, message: &mut BatchBuilder<v1::PipelineOp>) {
-        if self.call.is_none() {
-            return self.slot.with(|_, op| message.push_attempt(id, op, deadline_ms));
-        }
-
-        // Two encoded messages in a row are one message with the fields of both.
-        let history = v1::PipelineOp { history: self.history.to_wire(), ..Default::default() }.encode_to_vec();
-        self.slot.with(|_, op| message.push_attempt(id, &[op, &history].concat(), deadline_ms));
+        // Only a retry has a history.
+        let history = if self.call.is_some() { self.history.to_wire() } else { None };
+        let header = v1::PipelineOp { id, deadline_ms, history, ..Default::default() };
+        self.slot.with(|_, op| message.push_merged(&header, op));
     }
 
-    fn complete(self, mut result: Result<EncodedResponse<'_>, AttemptError>) {
-        if let Ok(response) = &mut result
-            && let Some(answer) = KeyAnswer::with_shared_receipt(response)
-        {
-            return self.answer(Ok(answer));
-        }
-
-        match result.and_then(EncodedResponse::decode::<KeyCalls>) {
+    fn complete(self, result: CallResult<KeyCalls>) {
+        match result {
             Ok(response) => self.answer(KeyAnswer::from_wire(response.answer)),
             Err(failure) => self.spawn_retry(failure),
         }

@@ -183,7 +183,7 @@ impl Drop for RequestSlot {
     }
 }
 
-/// Builds the caller's result from a key. Until then, a result needs no copy of its receipt.
+/// Builds the caller's result from a key.
 pub(crate) type BuildResult<T> = fn(KeyResult, &[u8]) -> Result<T, Error>;
 
 /// The response to a pipelined request. Await it. If it is dropped, the request is still executed.

@@ -68,8 +68,15 @@ impl<M: Message> BatchBuilder<M> {
         item.encode_raw(self.begin_item(item.encoded_len()));
     }
 
+    /// Adds one item with the fields of both arguments. Protobuf merges messages that follow each other.
+    pub fn push_merged(&mut self, item: &M, encoded: &[u8]) {
+        let buffer = self.begin_item(item.encoded_len() + encoded.len());
+        item.encode_raw(buffer);
+        buffer.extend_from_slice(encoded);
+    }
+
     /// Starts an item. The caller must append exactly `length` bytes to the returned buffer.
-    pub(super) fn begin_item(&mut self, length: usize) -> &mut BytesMut {
+    fn begin_item(&mut self, length: usize) -> &mut BytesMut {
         if !self.current.is_empty() && self.current.len() + length > self.batch_bytes_max {
             let sealed = self.seal();
             self.sealed_bytes += sealed.len();

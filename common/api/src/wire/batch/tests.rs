@@ -1,8 +1,6 @@
 //! Batches must have the same encoding as ordinary protobuf messages.
 
 use super::*;
-use crate::wire::kv::KeyValues;
-use fulcrum_types::{Level, Receipt, WriteOutcome};
 
 fn op(id: u64, key: &'static str) -> v1::PipelineOp {
     let get = v1::GetRequest { keyspace: "orders".into(), key: key.into(), options: None };
@@ -36,32 +34,13 @@ fn a_batch_is_encoded_like_a_message_with_a_repeated_field() {
 }
 
 #[test]
-fn responses_that_share_a_receipt_decode_like_ordinary_ones() {
-    let level = Some(Level::Session.into());
-    let receipt = v1::Receipt { mode: 1, role: 1, asked: level, achieved: level, ..Default::default() };
-    let receipt = Receipt::try_from(receipt).unwrap();
-    let value = v1::Value { value: vec![7; 300].into(), ..Default::default() };
-    let found = KeyValues { value: Some(value), siblings: Vec::new(), context: "context".into() };
-    let outcome = v1::WriteOutcome::from(WriteOutcome::ConditionFailed { current: None });
-
-    let shared = SharedReceipt::from(receipt.clone());
-    let mut builder = BatchBuilder::<v1::PipelineAnswer>::default();
-    builder.push_write(300, outcome.clone(), &shared);
-    builder.push_get(0, found.clone(), &shared);
-
-    let receipt = Some(v1::Receipt::from(receipt));
-    let written = v1::WriteResponse { outcome: Some(outcome), receipt: receipt.clone() };
-    let expected = [
-        (300, v1::pipeline_answer::Answer::Write(written)),
-        (0, v1::pipeline_answer::Answer::Get(found.into_response(receipt))),
-    ];
-    let expected = expected.map(|(id, answer)| v1::PipelineAnswer { id, answer: Some(answer) });
-    let batch = builder.take();
-    let encoded: Vec<EncodedAnswer> = batch.clone().encoded_answers().map(Result::unwrap).collect();
-    let again: PipelineResponse =
-        encoded.iter().map(|answer| v1::PipelineAnswer::decode(&answer.encode_to_vec()[..]).unwrap()).collect();
-    assert_eq!(again.items().collect::<Result<Vec<_>, _>>(), Ok(expected.to_vec()));
-    assert_eq!(batch.items().collect::<Result<Vec<_>, _>>(), Ok(expected.to_vec()));
+fn a_merged_item_has_the_fields_of_both_parts() {
+    let whole = op(300, "a");
+    let header = v1::PipelineOp { op: None, ..whole.clone() };
+    let rest = v1::PipelineOp { op: whole.op.clone(), ..Default::default() };
+    let mut builder = BatchBuilder::default();
+    builder.push_merged(&header, &rest.encode_to_vec());
+    assert_eq!(builder.take().items().collect::<Result<Vec<_>, _>>(), Ok(vec![whole]));
 }
 
 #[test]
