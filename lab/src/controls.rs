@@ -12,8 +12,9 @@ mod tests;
 
 use crate::lab::{Lab, LabError, require_loopback};
 use crate::local_cluster::Zone;
+use crate::mutex::lock;
 use crate::scenarios::{self, Report};
-use crate::{lock, tradeoff};
+use crate::tradeoff;
 use access::LabKey;
 use axum::http::StatusCode;
 use fulcrum_console::assets::Asset;

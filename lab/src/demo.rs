@@ -5,7 +5,7 @@
 //! 1. Import a real data set into three keyspaces: `sync`, `async` and `raft` (`setup`).
 //! 2. Let clients read and write there (`load`), and move money between two more keyspaces (`bank`). Meanwhile, a node
 //!    with primaries and then the coordinator crash.
-//! 3. Check everything that the clients observed ([`crate::recorded::judge`]), and return the results (`results`).
+//! 3. Check everything that the clients observed ([`crate::checked_load::judge`]), and return the results (`results`).
 //!
 //! The crashes come at fixed times, not at chosen steps of a protocol. The simulation covers the other cases.
 
@@ -18,11 +18,11 @@ mod story;
 pub use results::DemoResults;
 pub use story::Story;
 
+use crate::checked_load::bank::Bank;
+use crate::checked_load::health::{LossCertificates, until_healthy};
+use crate::checked_load::judge::{self, final_reads};
+use crate::checked_load::{ClientRecords, LoadContext};
 use crate::lab::Lab;
-use crate::recorded::bank::Bank;
-use crate::recorded::health::{LossCertificates, until_healthy};
-use crate::recorded::judge::{self, final_reads};
-use crate::recorded::{ClientRecords, LoadContext};
 use crate::tradeoff::{self, Matrix};
 use anyhow::{Context, Result};
 use fulcrum_api::platform;

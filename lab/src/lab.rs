@@ -1,12 +1,17 @@
 //! Starts and stops the lab's cluster, and waits until its groups are healthy.
 //!
-//! A [`Lab`] is a [`LocalCluster`] with one keyspace per mode, a recorder of its messages, faults and a workload. The
-//! modules for faults and for the workload add their own methods to it.
+//! A [`Lab`] is a [`LocalCluster`] with one keyspace per mode, a recorder of its messages, faults and a workload.
+//! Its submodules add their own methods to it. `setup` creates the keyspaces, and `faults` breaks and heals the cluster.
+//! `workload` sends requests through the router, and `direct` sends requests to a chosen node.
 
-use crate::faults::Faults;
+pub(crate) mod direct;
+pub(crate) mod faults;
+mod setup;
+pub(crate) mod workload;
+
 use crate::local_cluster::{LocalCluster, LocalClusterOptions, Topology, Zone};
-use crate::recorder::Recorder;
-use crate::workload::Workload;
+use crate::message_recorder::Recorder;
+use faults::Faults;
 use fulcrum_client::{Client, ClusterStatus, Config, GroupStatus, KeyspaceSpec};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::ClusterStore;
@@ -19,6 +24,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
+use workload::Workload;
 
 /// The keyspaces of the workload, one for each mode.
 pub const KEYSPACES: [(&str, Mode); 5] = [
@@ -31,7 +37,7 @@ pub const KEYSPACES: [(&str, Mode); 5] = [
 
 /// Time limit for the groups to become healthy. After a drain, a leaderless replica can wait 60 s for a removed one.
 const SETTLE_WITHIN: Duration = Duration::from_secs(90);
-pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(50);
+const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// Why an operation of the lab failed.
 #[derive(Clone, Debug, Error)]
@@ -72,24 +78,23 @@ impl Default for LabOptions {
 /// A cluster in this process, with its faults and its workload. Clones refer to the same cluster.
 #[derive(Clone)]
 pub struct Lab {
-    pub(crate) inner: Arc<LabInner>,
+    inner: Arc<LabInner>,
 }
 
 /// The state that all clones of a [`Lab`] share.
-pub(crate) struct LabInner {
+struct LabInner {
     /// `None` after [`Lab::stop`].
     cluster: Mutex<Option<LocalCluster>>,
     nodes: Vec<NodeId>,
     /// Number of groups with which each of the [`KEYSPACES`] is created.
-    pub(crate) groups: u32,
+    groups: u32,
     router: SocketAddr,
     store: ClusterStore,
     client: Client,
     recorder: Recorder,
-    pub(crate) faults: Faults,
-    pub(crate) workload: Workload,
-    /// A scenario's keyspace before and after its split. The ring still shows it after the keyspace was dropped.
-    pub(crate) shown_split: std::sync::Mutex<Option<[fulcrum_cluster::Keyspace; 2]>>,
+    faults: Faults,
+    workload: Workload,
+    shown_split: std::sync::Mutex<Option<[fulcrum_cluster::Keyspace; 2]>>,
 }
 
 impl Lab {
@@ -179,6 +184,11 @@ impl Lab {
     #[must_use]
     pub fn recorder(&self) -> &Recorder {
         &self.inner.recorder
+    }
+
+    /// A scenario's keyspace before and after its split. The ring still shows it after the keyspace was dropped.
+    pub(crate) fn shown_split(&self) -> &std::sync::Mutex<Option<[fulcrum_cluster::Keyspace; 2]>> {
+        &self.inner.shown_split
     }
 
     /// The status of all nodes and groups. The call takes 2 s while a node is paused.

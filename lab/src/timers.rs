@@ -20,7 +20,7 @@ const _: () = assert!(FAILOVER_WAIT_MIN.as_millis() < FAILOVER_WAIT_MAX.as_milli
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::recorded::bank;
+    use crate::checked_load::bank;
     use fulcrum_cluster::Timing;
 
     #[test]

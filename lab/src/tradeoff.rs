@@ -22,11 +22,11 @@ mod table;
 pub use figures::{Latency, Matrix, ModeFigures, ReadFigures};
 pub use table::render;
 
+use crate::lab::workload::{Sample, Workload, levels};
 use crate::lab::{KEYSPACES, Lab, LabError, LabOptions};
 use crate::local_cluster::{Topology, Zone, ZoneFault};
 use crate::timers::FAILOVER_WAIT_MAX;
 use crate::timers::FAILOVER_WAIT_MIN;
-use crate::workload::{Sample, Workload, levels};
 use figures::{acknowledged, writes_during_fault};
 use fulcrum_advice::{CutOff, Writes};
 use fulcrum_client::Client;

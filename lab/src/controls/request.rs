@@ -1,6 +1,6 @@
 //! The JSON bodies of the requests below `lab/`, and their limits.
 
-use crate::faults::Link;
+use crate::lab::faults::Link;
 use crate::local_cluster::Topology;
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
@@ -123,7 +123,7 @@ impl LinksBody {
         let selects = |from: NodeId, to: NodeId| {
             self.from.is_none_or(|number| number == from.0) && self.to.is_none_or(|number| number == to.0)
         };
-        let mut links = crate::faults::all_links(nodes);
+        let mut links = crate::lab::faults::all_links(nodes);
         links.retain(|&(from, to)| selects(from, to) || (self.both && selects(to, from)));
 
         if links.is_empty() {

@@ -12,8 +12,9 @@ use super::request::{
 use super::{Controls, return_primaries};
 use crate::lab::LabError;
 use crate::local_cluster::ZoneFault;
+use crate::mutex::lock;
 use crate::ring::Ring;
-use crate::{lock, scenarios};
+use crate::scenarios;
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
@@ -158,7 +159,7 @@ async fn write(controls: State<Controls>, JsonBody(body): JsonBody<WriteBody>) -
 async fn ring(controls: State<Controls>, JsonBody(body): JsonBody<RingBody>) -> JsonResult {
     let added = check_range("added", body.added, &ADDED)?;
     let key = parse_key(&body.key)?;
-    if let Some([before, after]) = &*lock(&controls.lab.inner.shown_split)
+    if let Some([before, after]) = &*lock(controls.lab.shown_split())
         && after.name == body.keyspace
     {
         return Ok(Json(json!(Ring::between(before, after, &key))));

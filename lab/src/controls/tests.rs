@@ -228,7 +228,7 @@ async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
 
 #[fulcrum_simulator::test]
 async fn a_write_is_recorded_from_the_router_to_every_replica_in_each_mode() {
-    use crate::recorder::{Kind, Party};
+    use crate::message_recorder::{Kind, Party};
     let controls = start().await;
     let (lab, map) = (&controls.lab, controls.lab.map().await.unwrap());
     for (keyspace, mode) in crate::KEYSPACES {

@@ -4,9 +4,9 @@
 //! router. The demo checks that transfers are atomic, and that no transaction stays in doubt after the load.
 
 use super::{Demo, TIMEOUT, connect};
-use crate::recorded::bank::{Account, Bank, Statement};
-use crate::recorded::health::{TransactionStage, until_decided};
-use crate::recorded::judge::Check;
+use crate::checked_load::bank::{Account, Bank, Statement};
+use crate::checked_load::health::{TransactionStage, until_decided};
+use crate::checked_load::judge::Check;
 use anyhow::Result;
 use bytes::Bytes;
 use fulcrum_client::Config;

@@ -3,10 +3,10 @@
 
 use super::setup::Record;
 use super::{Demo, RECOVER_WITHIN};
+use crate::checked_load::bank::Bank;
+use crate::checked_load::traffic::{OperationMix, Pace, Traffic, levels_of};
+use crate::checked_load::{ClientRecords, DEADLINE, PlacedKey};
 use crate::local_cluster::Zone;
-use crate::recorded::bank::Bank;
-use crate::recorded::traffic::{OperationMix, Pace, Traffic, levels_of};
-use crate::recorded::{ClientRecords, DEADLINE, PlacedKey};
 use crate::ycsb::KeyDistribution;
 use anyhow::{Result, ensure};
 use fulcrum_client::GroupStatus;

@@ -2,7 +2,7 @@
 
 use super::RECOVER_WITHIN;
 use super::story::{COLUMNS, Story};
-use crate::recorded::judge::Check;
+use crate::checked_load::judge::Check;
 use crate::tradeoff::Matrix;
 use fulcrum_terminal::{Paint, count, number_of, wrap};
 use serde_json::{Value, json};

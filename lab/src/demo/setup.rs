@@ -1,9 +1,9 @@
 //! Creates the keyspaces and imports the data set into each. The import is the start of each history.
 
 use super::{Demo, MODES, keyspace_of};
+use crate::checked_load::health::create_keyspaces;
+use crate::checked_load::{ClientRecords, now, outcome_of_failure, spec};
 use crate::local_cluster::Zone;
-use crate::recorded::health::create_keyspaces;
-use crate::recorded::{ClientRecords, now, outcome_of_failure, spec};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use flate2::read::GzDecoder;

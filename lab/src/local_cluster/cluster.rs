@@ -7,7 +7,7 @@ use crate::local_cluster::node_faults::NodeFaults;
 use crate::local_cluster::options::{LocalClusterOptions, loopback};
 use crate::local_cluster::topology::{LATENCY_GOAL, Zone};
 use crate::local_cluster::zone_network::ZoneNetwork;
-use crate::recorder::{Party, PartyTap, Recorder};
+use crate::message_recorder::{Party, PartyTap, Recorder};
 use fulcrum_api::platform;
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::error::StartError;

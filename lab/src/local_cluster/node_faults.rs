@@ -1,6 +1,6 @@
 //! One node's view of the clock and of the metadata store, with faults that affect only this node.
 
-use crate::recorder::PartyTap;
+use crate::message_recorder::PartyTap;
 use async_trait::async_trait;
 use fulcrum_metadata::{
     Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchStream,

@@ -1,7 +1,7 @@
 //! Options of a one-process cluster.
 
 use crate::local_cluster::topology::Topology;
-use crate::recorder::Recorder;
+use crate::message_recorder::Recorder;
 use fulcrum_metadata::error::StartError;
 use fulcrum_metadata::{EmbeddedMetadata, Metadata};
 use fulcrum_server::audit::AuditConfig;

@@ -4,7 +4,7 @@ use super::stage::{Failure, Stage, Wait};
 use super::words::{self, span};
 use super::{Chapter, Scenario};
 use crate::lab::spec;
-use crate::recorder::{Kind, Message};
+use crate::message_recorder::{Kind, Message};
 use crate::ring::Ring;
 use fulcrum_client::{Keyspace, KeyspaceSpec};
 use fulcrum_types::{GroupId, Mode};

@@ -4,7 +4,7 @@ use super::bank::{Accounts, B, KEYSPACE, OPENING_BALANCE};
 use super::stage::{Failure, Stage};
 use super::words::{self, span};
 use super::{Chapter, Scenario};
-use crate::recorder::{Kind, Message};
+use crate::message_recorder::{Kind, Message};
 use fulcrum_types::Level;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -4,8 +4,8 @@ use super::bank::{Accounts, B};
 use super::stage::{Failure, Stage};
 use super::words::span;
 use super::{Chapter, Scenario};
-use crate::Link;
-use crate::recorder::{Kind, Message};
+use crate::lab::faults::Link;
+use crate::message_recorder::{Kind, Message};
 use std::time::Duration;
 use tokio::time::Instant;
 

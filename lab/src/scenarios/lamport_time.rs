@@ -5,7 +5,7 @@ use super::stage::{Failure, Stage};
 use super::words::list;
 use super::{Chapter, Scenario};
 use crate::lab::spec;
-use crate::recorder::{Kind, Message, Party};
+use crate::message_recorder::{Kind, Message, Party};
 use fulcrum_types::{DataId, Level, Mode, NodeId, Receipt, VersionVector};
 
 pub(super) const SCENARIO: Scenario = Scenario {

@@ -7,7 +7,7 @@ use super::stage::{Failure, Stage, Wait};
 use super::target::Target;
 use super::words::{self, list};
 use super::{Chapter, Scenario};
-use crate::Link;
+use crate::lab::faults::Link;
 use fulcrum_client::{Certificate, GroupStatus};
 use fulcrum_types::{Mode, NodeId, Role};
 use futures::future::try_join_all;

@@ -3,8 +3,8 @@
 use super::stage::{Failure, Stage};
 use super::words::{self, span};
 use super::{Chapter, Scenario};
-use crate::Link;
-use crate::recorder::{Kind, Message, Party};
+use crate::lab::faults::Link;
+use crate::message_recorder::{Kind, Message, Party};
 use crate::timers::OLD_EPOCH_DELAY;
 use fulcrum_types::{Level, Role};
 use std::time::Duration;

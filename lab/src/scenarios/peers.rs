@@ -6,7 +6,7 @@
 use super::stage::{Failure, Stage, Wait};
 use super::target::{REQUEST_WITHIN, new_key};
 use super::words::list;
-use crate::direct::put_request;
+use crate::lab::direct::put_request;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_client::{Error, SiblingsResult};

@@ -7,9 +7,9 @@
 use super::stage::{Failure, Stage};
 use super::words::{self, list, span};
 use super::{Chapter, Scenario};
-use crate::Link;
+use crate::lab::faults::Link;
 use crate::lab::spec;
-use crate::recorder::{Kind, Message};
+use crate::message_recorder::{Kind, Message};
 use fulcrum_client::KeyspaceSpec;
 use fulcrum_types::{Mode, Role};
 use std::time::Duration;

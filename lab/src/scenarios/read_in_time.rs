@@ -4,7 +4,7 @@ use super::stage::{Caller, Failure, Stage, Wait};
 use super::target::{POLL, Target};
 use super::words::{self, span};
 use super::{Chapter, Scenario};
-use crate::{Topology, Zone, ZoneFault};
+use crate::local_cluster::{Topology, Zone, ZoneFault};
 use fulcrum_client::{Error, GetResult};
 use fulcrum_types::{Level, LoweredBy, Role};
 use std::time::Duration;

@@ -7,8 +7,10 @@
 //!   `conclude` label a line, and `open_diagram_here` selects the time that the page shows first.
 
 use super::{Curve, Outcome, Report, Scenario, StepReport, Verdict};
-use crate::recorder::{Message, Party};
-use crate::{Lab, LabError, Zone, lock};
+use crate::lab::{Lab, LabError};
+use crate::local_cluster::Zone;
+use crate::message_recorder::{Message, Party};
+use crate::mutex::lock;
 use fulcrum_client::{Client, KeyspaceSpec};
 use fulcrum_cluster::Keyspace;
 use fulcrum_types::GroupId;
@@ -167,7 +169,7 @@ impl Stage<'_> {
 
     /// Makes the ring show the slots that have changed their group between two states of a keyspace.
     pub(super) fn draw_ring(&self, before: &Keyspace, after: &Keyspace) {
-        *lock(&self.lab.inner.shown_split) = Some([before.clone(), after.clone()]);
+        *lock(self.lab.shown_split()) = Some([before.clone(), after.clone()]);
     }
 
     /// Makes the page open the diagram at the present moment.

@@ -4,7 +4,7 @@ use super::stage::{Failure, Stage};
 use super::target::Target;
 use super::words::{self, span};
 use super::{Chapter, Scenario};
-use crate::Link;
+use crate::lab::faults::Link;
 use fulcrum_types::{Level, NodeId, Role};
 use std::time::Duration;
 

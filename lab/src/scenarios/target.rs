@@ -7,7 +7,7 @@
 
 use super::stage::{Failure, Stage, Wait};
 use super::words::{self, list};
-use crate::Lab;
+use crate::lab::Lab;
 use crate::timers::FAILOVER_WITHIN;
 use fulcrum_client::{ClusterStatus, Error, GetResult, GroupStatus, Session};
 use fulcrum_cluster::ClusterMap;

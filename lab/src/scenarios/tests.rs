@@ -2,7 +2,8 @@
 //! share the work.
 
 use super::*;
-use crate::{Lab, LabOptions, Link, Topology, lock};
+use crate::mutex::lock;
+use crate::{Lab, LabOptions, Link, Topology};
 use fulcrum_client::KeyspaceSpec;
 use fulcrum_types::{NodeId, Role};
 use futures::future::join_all;

@@ -2,8 +2,8 @@
 //!
 //! The *near* client is in zone a, beside the primaries. The *far* client is in zone c.
 
+use crate::lab::workload::Sample;
 use crate::local_cluster::Zone;
-use crate::workload::Sample;
 use fulcrum_advice::{Choice, CutOff, Request, Writes};
 use fulcrum_types::{Level, Mode, Receipt};
 use serde::Serialize;

@@ -2,8 +2,8 @@
 //!
 //! The `near` client is beside the primary. The `far` client is a round trip of 80 ms away from it.
 
+use crate::lab::workload::{DEADLINE, levels, with_fresh_reads};
 use crate::lab::{KEYSPACES, LabError};
-use crate::workload::{DEADLINE, levels, with_fresh_reads};
 use fulcrum_advice::{Advice, Choice};
 use fulcrum_client::{Client, Error, Session};
 use fulcrum_types::{ErrorAction, Level, Mode, StalenessBasis};

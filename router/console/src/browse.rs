@@ -1,7 +1,7 @@
 //! The reads that a page requests: keys, one value, the lost entries of a group, and advice. The router checks the
 //! caller's rights for each of them.
 
-use crate::Inspector;
+use crate::inspector::Inspector;
 use crate::json;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;

@@ -13,7 +13,7 @@ pub(crate) mod slots;
 mod traffic;
 pub(crate) mod verdicts;
 
-use crate::Inspector;
+use crate::inspector::Inspector;
 use crate::model::{Cluster, InDoubt, Snapshot};
 use crate::options::ConsoleOptions;
 use crate::timers::{ANSWER_WAIT, SILENCE_TIMEOUT};

@@ -3,9 +3,9 @@
 //! The page and the runbooks are public, because they contain nothing about the cluster. Everything below `api/` needs
 //! a token. [`security`] has the checks.
 
-use crate::Inspector;
 use crate::assets::ASSETS;
 use crate::browse::{self, Parameters};
+use crate::inspector::Inspector;
 use crate::options::ConsoleOptions;
 use crate::poll::Feed;
 use crate::reply::{HttpError, JsonResult};

@@ -2,7 +2,7 @@
 //!
 //! The checks run in this order: the `Host` header, the method, and for `api/` the calling site and the token.
 
-use crate::Inspector;
+use crate::inspector::Inspector;
 use crate::reply::HttpError;
 use axum::Extension;
 use axum::extract::{Request, State};

@@ -1,6 +1,6 @@
 //! Starts a console on its own thread. The thread keeps the encoding of events away from the router's requests.
 
-use crate::Inspector;
+use crate::inspector::Inspector;
 use crate::options::ConsoleOptions;
 use crate::poll::{Feed, Source};
 use crate::routes;

@@ -12,7 +12,7 @@ use crate::run::{RunResult, Stall, run};
 use crate::scenario::{ALL, PlanParameters, Requirements, Scenario};
 use crate::site::Site;
 use anyhow::{Context, Result, bail};
-use fulcrum_lab::recorded::now;
+use fulcrum_lab::checked_load::now;
 use fulcrum_terminal::{Paint, Table, span};
 use fulcrum_types::Mode;
 use tokio::signal::unix::{SignalKind, signal};

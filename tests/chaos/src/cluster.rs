@@ -4,7 +4,7 @@ use crate::backend::process::folder::Folder;
 use crate::backend::{Backend, Condition, Member, Setup};
 use anyhow::{Context, Result, bail};
 use fulcrum_client::{Client, Config, PlacementChange};
-use fulcrum_lab::recorded::{nanos, now};
+use fulcrum_lab::checked_load::{nanos, now};
 use std::path::Path;
 use std::time::Duration;
 

@@ -24,7 +24,7 @@ mod processes;
 use crate::backend::{Backend, Condition, Link, MachineFault, Member};
 use anyhow::{Context, Result, bail};
 use fulcrum_client::Admin;
-use fulcrum_lab::recorded::now;
+use fulcrum_lab::checked_load::now;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -332,7 +332,7 @@ impl FaultInjector<'_> {
         within: Duration,
         mut so: impl AsyncFnMut(&mut dyn Backend) -> Result<bool>,
     ) -> Result<()> {
-        let until = now() + fulcrum_lab::recorded::nanos(within);
+        let until = now() + fulcrum_lab::checked_load::nanos(within);
         loop {
             if so(self.backend).await? {
                 return Ok(());

@@ -1,5 +1,5 @@
 //! The checks that only chaos runs need: loss certificates, lists, local reads and Porcupine. The
-//! others are in [`fulcrum_lab::recorded::judge`].
+//! others are in [`fulcrum_lab::checked_load::judge`].
 
 mod certificates;
 #[cfg(test)]
@@ -9,7 +9,7 @@ pub use certificates::certified;
 
 use anyhow::{Context, Result, bail};
 use fulcrum_checker::{History, TransactionHistory, serializability};
-use fulcrum_lab::recorded::judge::Check;
+use fulcrum_lab::checked_load::judge::Check;
 use fulcrum_types::StalenessBasis;
 use std::path::Path;
 use std::process::Stdio;

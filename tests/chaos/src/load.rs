@@ -5,11 +5,11 @@
 //! - *Probes* write one key per group in a tight loop. They measure the time to the first acknowledged write after a
 //!   fault, and the longest gap between acknowledged writes.
 //! - *Clients* run all operations on a few hot keys of two keyspaces, at every consistency level. Each has a session.
-//! - *Tellers* transfer money and read all balances ([`fulcrum_lab::recorded::bank`]).
+//! - *Tellers* transfer money and read all balances ([`fulcrum_lab::checked_load::bank`]).
 //! - *Appenders* read lists and append to them ([`lists`]).
 //! - With `--zones`, *readers* in each zone send linearizable gets without a session token.
 //! - With `--mode leaderless`, further clients replace values and increment counters
-//!   ([`fulcrum_lab::recorded::leaderless`]).
+//!   ([`fulcrum_lab::checked_load::leaderless`]).
 //!
 //! Each client waits for a response or its deadline before the next request.
 //!
@@ -21,8 +21,8 @@ pub mod lists;
 pub mod setup;
 
 use fulcrum_client::Keyspace;
-use fulcrum_lab::recorded::traffic::{OperationMix, Pace, Traffic, levels_of};
-use fulcrum_lab::recorded::{ClientRecords, LoadContext, PlacedKey, RecordingClient, sleep_about};
+use fulcrum_lab::checked_load::traffic::{OperationMix, Pace, Traffic, levels_of};
+use fulcrum_lab::checked_load::{ClientRecords, LoadContext, PlacedKey, RecordingClient, sleep_about};
 use fulcrum_types::{Level, Mode};
 use std::sync::Arc;
 use std::time::Duration;

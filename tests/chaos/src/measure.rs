@@ -2,7 +2,7 @@
 
 use crate::backend::Member;
 use crate::faults::InjectedFault;
-use fulcrum_lab::recorded::{OperationKind, Sample};
+use fulcrum_lab::checked_load::{OperationKind, Sample};
 use fulcrum_types::GroupId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -9,7 +9,7 @@ use crate::measure::{Availability, Share};
 use crate::run::{Evidence, RunResult};
 use crate::scenario::{ALL, Scenario};
 use anyhow::{Context, Result};
-use fulcrum_lab::recorded::judge::Check;
+use fulcrum_lab::checked_load::judge::Check;
 use fulcrum_terminal::{Paint, Table, percent, span};
 use serde::{Deserialize, Serialize};
 use std::fmt::Write;

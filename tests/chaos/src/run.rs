@@ -11,11 +11,13 @@ use crate::measure::{Measurements, measure};
 use crate::scenario::{PARTIAL_LINKS_LAST, Plan, PlanParameters, Scenario};
 use anyhow::{Context, Result};
 use fulcrum_checker::History;
-use fulcrum_lab::recorded::bank::{BankRecords, Statement};
-use fulcrum_lab::recorded::health::{ClusterHealth, LossCertificates, TransactionStage, until_decided, until_healthy};
-use fulcrum_lab::recorded::judge::{self as shared_judge, Check, KeyspaceChecks, final_reads};
-use fulcrum_lab::recorded::leaderless::{self, LeaderlessClient};
-use fulcrum_lab::recorded::{ClientRecords, DEADLINE, LoadContext, between, nanos, now, sleep_until};
+use fulcrum_lab::checked_load::bank::{BankRecords, Statement};
+use fulcrum_lab::checked_load::health::{
+    ClusterHealth, LossCertificates, TransactionStage, until_decided, until_healthy,
+};
+use fulcrum_lab::checked_load::judge::{self as shared_judge, Check, KeyspaceChecks, final_reads};
+use fulcrum_lab::checked_load::leaderless::{self, LeaderlessClient};
+use fulcrum_lab::checked_load::{ClientRecords, DEADLINE, LoadContext, between, nanos, now, sleep_until};
 use fulcrum_types::{ClientId, GroupId, Mode};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

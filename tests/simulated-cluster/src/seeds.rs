@@ -14,7 +14,7 @@ mod writers;
 
 use crate::parallel;
 use crate::site::{Site, Zone, ms};
-use fulcrum_lab::recorded::judge::Check;
+use fulcrum_lab::checked_load::judge::Check;
 use fulcrum_simulator::{REPLAYS, elapsed};
 use load::Load;
 use plan::{Event, Plan};

@@ -12,8 +12,8 @@ pub use fulcrum_lab::local_cluster::Zone;
 pub use routers::{SERVICE, address_of};
 
 use fulcrum_client::{Client, Config, KeyspaceSpec, Mode, NodeId};
+use fulcrum_lab::checked_load::{health, spec};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
-use fulcrum_lab::recorded::{health, spec};
 use fulcrum_router::RouterConfig;
 use fulcrum_server::memory::ByteSize;
 use fulcrum_simulator::{Host, Link};

@@ -15,7 +15,7 @@ mod updates;
 
 use crate::site::{Part, Zone, ms};
 use fulcrum_client::{Client, Config};
-use fulcrum_lab::recorded::inserts::{InsertOptions, Inserter};
+use fulcrum_lab::checked_load::inserts::{InsertOptions, Inserter};
 use fulcrum_simulator::elapsed;
 use parking_lot::Mutex;
 use std::sync::Arc;

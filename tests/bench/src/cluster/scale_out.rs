@@ -20,7 +20,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, value_parser};
 use fulcrum_api::config::duration;
 use fulcrum_client::{Client, Keyspace, KeyspaceSpec, Mutation, PlacementChange, WriteOp};
-use fulcrum_lab::recorded::judge::Check;
+use fulcrum_lab::checked_load::judge::Check;
 use fulcrum_test_support::cluster::Member;
 use fulcrum_test_support::process::wrapped;
 use futures::{StreamExt, stream};

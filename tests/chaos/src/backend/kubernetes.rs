@@ -43,7 +43,7 @@ use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use command::output;
 use disks::Volume;
-use fulcrum_lab::recorded::{nanos, now};
+use fulcrum_lab::checked_load::{nanos, now};
 use fulcrum_types::NodeId;
 use futures::future::try_join_all;
 use network::Network;

@@ -7,7 +7,7 @@
 use super::LOOK_EVERY;
 use crate::backend::{Ability, Backend, Condition, Link, Member, Signal};
 use anyhow::{Context, Result, bail};
-use fulcrum_lab::recorded::{nanos, now};
+use fulcrum_lab::checked_load::{nanos, now};
 use fulcrum_types::NodeId;
 use std::time::Duration;
 

@@ -4,7 +4,7 @@ use super::links::{among, around, between};
 use super::{Direction, FaultInjector, InjectedFault, PartitionPeers};
 use crate::backend::{Condition, Member, Signal};
 use anyhow::{Context, Result, bail};
-use fulcrum_lab::recorded::{nanos, now, sleep_until};
+use fulcrum_lab::checked_load::{nanos, now, sleep_until};
 use fulcrum_types::NodeId;
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Splits groups or alters the keyspaces of a run, one change after another, while the faults are present.
 
 use fulcrum_client::{Admin, KeyspaceInfo, KeyspaceSpec, Mode};
-use fulcrum_lab::recorded::LoadContext;
-use fulcrum_lab::recorded::judge::Check;
+use fulcrum_lab::checked_load::LoadContext;
+use fulcrum_lab::checked_load::judge::Check;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

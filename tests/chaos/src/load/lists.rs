@@ -11,8 +11,8 @@ use fulcrum_checker::transactions::{
     Element, Step, TransactionHistory, TransactionKey, TransactionLog, TransactionOutcome as Outcome,
 };
 use fulcrum_client::{Client, Error};
-use fulcrum_lab::recorded::bank::{DEADLINE, find_outcome};
-use fulcrum_lab::recorded::{Failures, LoadContext, nanos, now, sleep_about};
+use fulcrum_lab::checked_load::bank::{DEADLINE, find_outcome};
+use fulcrum_lab::checked_load::{Failures, LoadContext, nanos, now, sleep_about};
 use fulcrum_types::{ClientId, KeyspaceId};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

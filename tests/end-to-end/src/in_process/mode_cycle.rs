@@ -6,8 +6,8 @@
 use crate::in_process::alter::{alter, to_mode, until_changed};
 use crate::in_process::support::{TIMEOUT, World};
 use fulcrum_client::Client;
-use fulcrum_lab::recorded::LoadContext;
-use fulcrum_lab::recorded::inserts::Inserter;
+use fulcrum_lab::checked_load::LoadContext;
+use fulcrum_lab::checked_load::inserts::Inserter;
 use fulcrum_types::{Mode, NodeId};
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,7 +4,7 @@ use super::load::{ROWS, Workload};
 use crate::site::ms;
 use bytes::Bytes;
 use fulcrum_client::{ChangeKind, Error, Range, Snapshot, VersionedValue, Watch, WatchEvent, WriteOp};
-use fulcrum_lab::recorded::judge::Check;
+use fulcrum_lab::checked_load::judge::Check;
 use fulcrum_types::Change;
 use futures::TryStreamExt;
 use futures::future::join_all;

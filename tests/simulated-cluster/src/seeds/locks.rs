@@ -3,7 +3,7 @@
 use super::load::{ROWS, Workload, client_in};
 use crate::site::{Zone, ms};
 use fulcrum_client::{Lock, Version};
-use fulcrum_lab::recorded::judge::Check;
+use fulcrum_lab::checked_load::judge::Check;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -4,7 +4,7 @@
 //! tasks of a crashed host in an order that depends on their numbers. A search could then find what no replay shows.
 
 use super::{Outcome, simulate};
-use fulcrum_lab::recorded::judge::Check;
+use fulcrum_lab::checked_load::judge::Check;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};

@@ -4,7 +4,7 @@ use super::load::{ROWS, Workload};
 use crate::site::ms;
 use bytes::Bytes;
 use fulcrum_client::{Client, Error, Keyspace, Level, Mutation, Range, WriteOp};
-use fulcrum_lab::recorded::judge::Check;
+use fulcrum_lab::checked_load::judge::Check;
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 use tokio::time::sleep;

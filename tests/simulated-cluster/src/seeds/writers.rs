@@ -3,8 +3,8 @@
 use super::load::{RECOVERY, ROWS, Workload};
 use crate::site::ms;
 use fulcrum_client::{Error, Keyspace, Level, Range, Session, WatchEvent, WatchEvents, WriteOp, WriteOutcome};
-use fulcrum_lab::recorded::judge::Check;
-use fulcrum_lab::recorded::ledger::{Ledger, WriteKind};
+use fulcrum_lab::checked_load::judge::Check;
+use fulcrum_lab::checked_load::ledger::{Ledger, WriteKind};
 use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
 use futures::future::join_all;

@@ -2,7 +2,7 @@
 
 use crate::site::{Part, Site, Zone, listing_routers, ms};
 use fulcrum_client::{Client, Error, Mode};
-use fulcrum_lab::recorded::spec;
+use fulcrum_lab::checked_load::spec;
 use fulcrum_simulator::elapsed;
 use fulcrum_types::{CutId, CutRetention};
 use futures::future::join_all;

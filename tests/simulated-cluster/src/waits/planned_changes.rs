@@ -3,7 +3,7 @@
 use super::Application;
 use crate::site::{Part, Site, Zone, listing_routers, ms, name_of, node_in};
 use fulcrum_client::Mode;
-use fulcrum_lab::recorded::spec;
+use fulcrum_lab::checked_load::spec;
 use fulcrum_simulator::elapsed;
 use fulcrum_test_support::eventually;
 use std::time::Duration;

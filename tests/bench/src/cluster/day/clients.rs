@@ -1,7 +1,7 @@
 //! The applications of the day. They use the default deadline, and repeat no request themselves.
 //!
 //! Writes begin at fixed times, even if earlier ones have not ended. A stall therefore shows in all requests that it
-//! would delay. The requests and their checks come from [`fulcrum_lab::recorded`].
+//! would delay. The requests and their checks come from [`fulcrum_lab::checked_load`].
 
 use super::observations::{Observations, RequestKind, Sample};
 use super::site::Site;
@@ -10,8 +10,8 @@ use crate::scenario::{VALUE_BYTES, annotate};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use fulcrum_client::{Client, Config, Keyspace, Lock, Mode, Session, WatchEvent, WatchEvents};
-use fulcrum_lab::recorded::bank::{Account, Bank, OPENING_BALANCE, TransactionLimits, Transfer};
-use fulcrum_lab::recorded::inserts::{InsertOptions, Inserter, WatchedKeys};
+use fulcrum_lab::checked_load::bank::{Account, Bank, OPENING_BALANCE, TransactionLimits, Transfer};
+use fulcrum_lab::checked_load::inserts::{InsertOptions, Inserter, WatchedKeys};
 use fulcrum_lab::ycsb::random_text;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};

@@ -7,7 +7,7 @@ use crate::cluster::plot::{Axis, BLUE, GREEN, Panel, Plot};
 use crate::load::{Load, with_latencies};
 use crate::report::{Bar, Row};
 use fulcrum_api::wire::v1::status_response::Node;
-use fulcrum_lab::recorded::judge::Check;
+use fulcrum_lab::checked_load::judge::Check;
 use std::time::Duration;
 
 const NODES: u64 = *NEW_NODES.end();

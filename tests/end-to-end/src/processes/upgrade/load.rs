@@ -2,13 +2,13 @@
 
 use crate::processes::support::TIMEOUT;
 use fulcrum_client::Client;
-use fulcrum_lab::recorded::bank::{Account, Bank, Statement, TransactionLimits};
-use fulcrum_lab::recorded::health::{
+use fulcrum_lab::checked_load::bank::{Account, Bank, Statement, TransactionLimits};
+use fulcrum_lab::checked_load::health::{
     LossCertificates, TransactionStage, create_keyspaces, until_decided, until_healthy,
 };
-use fulcrum_lab::recorded::inserts::Inserter;
-use fulcrum_lab::recorded::traffic::{OperationMix, Pace, Traffic};
-use fulcrum_lab::recorded::{ClientRecords, LoadContext, PlacedKey, between, judge, spec};
+use fulcrum_lab::checked_load::inserts::Inserter;
+use fulcrum_lab::checked_load::traffic::{OperationMix, Pace, Traffic};
+use fulcrum_lab::checked_load::{ClientRecords, LoadContext, PlacedKey, between, judge, spec};
 use fulcrum_types::{GroupId, Level, Mode};
 use std::sync::Arc;
 use std::time::Duration;

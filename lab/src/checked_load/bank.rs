@@ -7,7 +7,7 @@
 
 use super::judge::Check;
 use super::{Failures, LoadContext, between, now, sleep_about};
-use crate::lock;
+use crate::mutex::lock;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use fastrand::Rng;

@@ -6,7 +6,7 @@
 use super::describe;
 use super::event::Party;
 use super::tracker::{Route, Tracker, groups_of};
-use crate::lock;
+use crate::mutex::lock;
 use fulcrum_metadata::{Op, TxnOutcome};
 use fulcrum_node::Node;
 use fulcrum_node::event::{Event, Output};

@@ -4,7 +4,7 @@
 //! therefore also works in a leaderless keyspace, and across changes of the mode.
 
 use super::{Failures, LoadContext, between, now};
-use crate::lock;
+use crate::mutex::lock;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use fulcrum_client::{Certificate, Error, Keyspace, Range};

@@ -1,7 +1,7 @@
 //! A second router, whose coordinator the lab can kill. The first router serves the page and must survive.
 
 use crate::lab::{KEYSPACES, Lab, LabError, connect};
-use crate::lock;
+use crate::mutex::lock;
 use fulcrum_client::Client;
 use fulcrum_os::{Clock, SystemClock};
 use futures::StreamExt;

@@ -1,7 +1,7 @@
 //! The faults that are in effect, their labels, and the history of the labels for the console's time line.
 
 use crate::local_cluster::{Zone, ZoneFault};
-use crate::recorder;
+use crate::message_recorder;
 use fulcrum_types::NodeId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,8 +103,8 @@ impl FaultState {
     }
 
     /// The faults as the diagram shows them.
-    pub(crate) fn for_recording(&self, nodes: &[NodeId]) -> recorder::Faults {
-        recorder::Faults {
+    pub(crate) fn for_recording(&self, nodes: &[NodeId]) -> message_recorder::Faults {
+        message_recorder::Faults {
             labels: self.labels(nodes),
             killed: self.killed.iter().copied().collect(),
             paused: self.paused.iter().copied().collect(),

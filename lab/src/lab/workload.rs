@@ -5,7 +5,7 @@
 //! requests are reads. The others each write a new key, so that reading the keys back finds every lost write.
 
 use crate::lab::{KEYSPACES, Lab, LabError};
-use crate::lock;
+use crate::mutex::lock;
 use fulcrum_client::{Client, Error, Keyspace, Session};
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
 use fulcrum_types::{Level, Mode, Receipt, RequestError};

@@ -1,7 +1,7 @@
 //! Tests that the checks detect violations in histories.
 
 use super::*;
-use crate::recorded::health::problem_of;
+use crate::checked_load::health::problem_of;
 use fulcrum_checker::{Call, ClientLog, Facts, Outcome, ValueId};
 use fulcrum_client::{ClusterStatus, GroupStatus, ReplicaStatus};
 use fulcrum_types::{GroupId, Index, LogPosition, NodeId, Role, StalenessBasis};

@@ -23,7 +23,7 @@ pub(crate) use event::Faults;
 pub use event::{Kind, Message, Party, Stamp};
 pub(crate) use taps::PartyTap;
 
-use crate::lock;
+use crate::mutex::lock;
 use event::Event;
 use fulcrum_types::GroupId;
 use serde_json::Value;

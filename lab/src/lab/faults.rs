@@ -12,7 +12,7 @@ pub(crate) use state::all_links;
 
 use crate::lab::{Lab, LabError};
 use crate::local_cluster::{LocalCluster, Network, NodeFaults, Topology, Zone, ZoneFault, ZoneNetwork};
-use crate::lock;
+use crate::mutex::lock;
 use fulcrum_metadata::EmbeddedMetadata;
 use fulcrum_os::{Clock, SystemClock};
 use fulcrum_types::NodeId;
