@@ -38,3 +38,22 @@ pub use manifest::Manifest;
 
 #[cfg(test)]
 mod tests;
+
+use local::LocalDirectory;
+use std::path::Path;
+use storage::Directory;
+
+/// Returns the directory for a path or for `s3://BUCKET/PREFIX`, without accessing it.
+///
+/// # Errors
+/// The URL or the settings of the object storage are invalid.
+pub fn open(location: &Path) -> Result<Directory, String> {
+    match location.to_str().and_then(|text| text.split_once("://")) {
+        None => Ok(LocalDirectory::at(location)),
+        #[cfg(feature = "s3")]
+        Some(("s3", rest)) => s3::open(rest),
+        #[cfg(not(feature = "s3"))]
+        Some(("s3", _)) => Err("this build lacks the feature `s3`; use a build of `cargo programs`".to_owned()),
+        Some((scheme, _)) => Err(format!("{scheme}:// is not supported; use a directory or s3://BUCKET/PREFIX")),
+    }
+}

@@ -1,7 +1,7 @@
 //! Encodings for bytes on the command line and in output: text, hexadecimal, or base64 (RFC 4648).
 
-use crate::render::visible;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use fulcrum_terminal::visible;
 use std::fmt::Write;
 
 /// Encoding of bytes as text.

@@ -1,8 +1,17 @@
 //! Arguments of `fulcrum setup`.
 
-use crate::commands::setup::Machine;
 use clap::{Args, Subcommand, value_parser};
+use fulcrum_api::tls::check_server_name;
+use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
+use std::str::FromStr;
+
+/// The folder of the certificate authorities. No machine can have this name.
+pub(crate) const AUTHORITY: &str = "authority";
+/// The folder of the client. No machine can have this name.
+pub(crate) const CLIENT: &str = "client";
+/// Maximum length of a host or zone. It is that of a DNS name.
+const NAME_BYTES_MAX: usize = 253;
 
 /// Subcommands of `fulcrum setup`.
 #[derive(Debug, Subcommand)]
@@ -40,4 +49,38 @@ pub struct SetupMachinesArgs {
     /// Number of shard-nodes on each of these machines. A node uses about one core
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u16).range(1..=48))]
     pub nodes_per_machine: u16,
+}
+
+/// A machine, written `HOST=ZONE` on the command line.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Machine {
+    /// DNS name or IPv4 address. It also names the machine's folder.
+    pub(crate) host: String,
+    pub(crate) zone: String,
+}
+
+impl FromStr for Machine {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (host, zone) = text.split_once('=').ok_or("write HOST=ZONE, for example db1.example.com=a")?;
+        let host = host.trim_end_matches('.').to_ascii_lowercase();
+
+        if !is_plain_name(&host) || check_server_name("host", Some(&host)).is_err() {
+            return Err("the host must be a DNS name or an IPv4 address, without a port".to_owned());
+        }
+        if host == AUTHORITY || host == CLIENT {
+            return Err(format!("another folder is named '{host}'; use the machine's full DNS name or its address"));
+        }
+        if !is_plain_name(zone) {
+            return Err(format!("the zone must have 1 to {NAME_BYTES_MAX} letters, digits, '.', '-' or '_'"));
+        }
+        Ok(Self { host, zone: zone.to_owned() })
+    }
+}
+
+/// Whether a name needs no escaping in settings and shell scripts.
+fn is_plain_name(name: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
 }

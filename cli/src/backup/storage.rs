@@ -1,12 +1,10 @@
 //! The place that holds a backup: a directory on a disk, or a prefix in object storage.
 
-use super::local::LocalDirectory;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
 use std::io;
 use std::ops::Range;
-use std::path::Path;
 use std::sync::Arc;
 
 /// A directory on a disk, or a prefix in object storage.
@@ -75,21 +73,6 @@ pub trait Storage: Debug + Display + Send + Sync {
 
     /// Makes the files that were written since [`Storage::reserve`] appear in this directory.
     fn publish(&self) -> io::Result<()>;
-}
-
-/// Returns the directory for a path or for `s3://BUCKET/PREFIX`, without accessing it.
-///
-/// # Errors
-/// The URL or the settings of the object storage are invalid.
-pub fn open(location: &Path) -> Result<Directory, String> {
-    match location.to_str().and_then(|text| text.split_once("://")) {
-        None => Ok(LocalDirectory::at(location)),
-        #[cfg(feature = "s3")]
-        Some(("s3", rest)) => super::s3::open(rest),
-        #[cfg(not(feature = "s3"))]
-        Some(("s3", _)) => Err("this build lacks the feature `s3`; use a build of `cargo programs`".to_owned()),
-        Some((scheme, _)) => Err(format!("{scheme}:// is not supported; use a directory or s3://BUCKET/PREFIX")),
-    }
 }
 
 /// Returns the error for a directory that a new backup cannot use.

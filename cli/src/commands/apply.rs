@@ -12,8 +12,7 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use super::keyspace::{LIST, POLL_INTERVAL};
-use super::scale;
+use super::keyspace::{LIST, POLL_INTERVAL, scale};
 use crate::args::ApplyArgs;
 use crate::context::{CommandResult, Context, confirm, note, print};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};

@@ -18,7 +18,7 @@ use crate::backup::check::ProblemKind;
 use crate::backup::increment::Moment;
 use crate::backup::manifest::KeyspaceEntry;
 use crate::backup::series::show_time;
-use crate::backup::storage::{self, Directory};
+use crate::backup::storage::Directory;
 use crate::backup::{Manifest, Problem};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit};
@@ -51,7 +51,7 @@ fn page_deadline(context: &Context) -> Duration {
 }
 
 fn open(location: &Path) -> Result<Directory, CliError> {
-    storage::open(location).map_err(|why| CliError::usage(format!("cannot use {}", location.display()), why))
+    crate::backup::open(location).map_err(|why| CliError::usage(format!("cannot use {}", location.display()), why))
 }
 
 /// Runs operations on the storage in another thread, so that the command still handles signals.

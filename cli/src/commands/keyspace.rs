@@ -4,7 +4,9 @@
 //! clients can rely on, and `KeyspaceInfo::becoming` the requested options. `fulcrum apply` and `fulcrum backup` share
 //! the descriptions of options at the end of this file.
 
-use super::{advise, scale};
+pub(super) mod scale;
+
+use super::advise;
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, show_option};
 use crate::context::{CommandResult, Context, confirm, note, show_plan};
 use crate::exit::{CliError, OrFail, OrFailChange};

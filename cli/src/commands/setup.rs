@@ -13,10 +13,8 @@ mod inventory;
 mod settings;
 mod tls;
 
-pub use inventory::Machine;
-
 use super::token::{hash_text, random_secret};
-use crate::args::{SetupArgs, SetupCommand, SetupMachinesArgs};
+use crate::args::{AUTHORITY, CLIENT, Machine, SetupArgs, SetupCommand, SetupMachinesArgs};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::CliError;
 use folder::Folder;
@@ -24,10 +22,6 @@ use fulcrum_api::secret::{INTERNAL, ROOT};
 use inventory::{ETCD_MEMBERS, Inventory};
 use serde_json::json;
 use tls::Authorities;
-
-// The folders that belong to no machine.
-const AUTHORITY: &str = "authority";
-const CLIENT: &str = "client";
 
 // The files that each machine receives from the folder `authority`.
 const INTERNAL_SECRET: &str = "internal-secret";

@@ -6,6 +6,7 @@
 
 mod disk_use;
 mod history;
+mod hot_slots;
 mod quotas;
 mod routers;
 mod summary;
@@ -15,7 +16,8 @@ mod verdict;
 mod tests;
 
 use super::failover_risks::{self, Risk};
-use super::{hot_slots, node, scale, upgrade};
+use super::keyspace::scale;
+use super::{node, upgrade};
 use crate::args::StatusArgs;
 use crate::context::{CommandResult, Context};
 use crate::exit::OrFail;
@@ -34,6 +36,7 @@ use std::time::Duration;
 /// Minimum share of free disk space. Nodes below it are shown in red. The alert `FulcrumDiskAlmostFull` uses the same
 /// limit.
 const FREE_DISK_MIN: f64 = 0.15;
+const COLUMNS_MAX: usize = 100;
 
 /// Formats a list of groups, whole or shortened.
 type GroupNames = fn(&[u64]) -> String;
@@ -183,8 +186,18 @@ fn machine_table(status: &ClusterStatus, paint: Paint) -> String {
 }
 
 /// Formats a table after an empty line. A table without rows is omitted.
-pub(super) fn section(table: &Table, paint: Paint) -> String {
+fn section(table: &Table, paint: Paint) -> String {
     if table.is_empty() { String::new() } else { format!("\n{}", table.render(paint)) }
+}
+
+/// The width of the text, also in a pipe.
+fn columns(paint: Paint) -> usize {
+    paint.columns().unwrap_or(COLUMNS_MAX).min(COLUMNS_MAX)
+}
+
+/// The line after a shortened list. Empty if the list is whole.
+fn omitted(number: usize, paint: Paint) -> String {
+    if number == 0 { String::new() } else { paint.dim(&format!("and {} more", count(number as u64))) + "\n" }
 }
 
 /// Total data size of a node's replicas. Includes only keyspaces that the caller may see.

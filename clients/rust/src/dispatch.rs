@@ -9,7 +9,6 @@ pub(crate) mod contexts;
 mod current_id;
 pub(crate) mod history;
 pub(crate) mod pages;
-mod planned_changes;
 pub(crate) mod repeats;
 pub(crate) mod retry;
 pub(crate) mod unary;

@@ -72,12 +72,12 @@ pub use features::admin::{Admin, Certificate, FailoverReport, KeyspaceInfo, Lost
 pub use features::backup::{Cut, CutGroup, CutPages};
 pub use features::lease::Lease;
 pub use features::lock::{Lock, LockRequest};
-pub use features::snapshot::{Snapshot, SnapshotKeyspace, TypedSnapshotKeyspace};
+pub use features::snapshot::{Snapshot, SnapshotKeyspace};
 pub use features::transaction::{
     Commit, ConditionFailed, Increment, PhaseTimes, Put, Transaction, TransactionLookUp, TransactionResult,
     TransactionScan, TransactionSnapshot, Transactions, TypedTransaction,
 };
-pub use features::typed::{Entry, Typed, TypedEvent, TypedEvents, TypedKeyspace, TypedPage};
+pub use features::typed::{Entry, Typed, TypedEvent, TypedEvents, TypedKeyspace, TypedPage, TypedSnapshotKeyspace};
 pub use features::watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
 pub use fulcrum_keys::{IntoBytes, InvalidTuple, KeyPart, Part, Partition, TupleKey};
 pub use handles::client::Client;

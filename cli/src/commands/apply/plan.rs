@@ -12,8 +12,8 @@
 //! The whole plan is refused if a step changes a fixed option, weakens durability, or exceeds the cluster's capacity.
 
 use super::file::Declaration;
+use crate::commands::keyspace::scale::final_groups;
 use crate::commands::keyspace::{options_of, state, summary, target_of, weakenings};
-use crate::commands::scale::final_groups;
 use fulcrum_client::{ClusterStatus, KeyspaceInfo};
 use fulcrum_cluster::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES};
 use fulcrum_cluster::placement::count_machines;

@@ -14,7 +14,7 @@ use crate::args::{AbsentKeys, BackupRestoreArgs};
 use crate::backup::Manifest;
 use crate::backup::manifest::KeyspaceEntry;
 use crate::commands::keyspace::options_of;
-use crate::commands::scale::final_groups;
+use crate::commands::keyspace::scale::final_groups;
 use crate::context::{Context, confirm, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::LoadedValues;

@@ -1,55 +1,17 @@
 //! The machines of a cluster that `fulcrum setup` has written: their zones, their node numbers, and which run etcd.
 
 use super::folder::Folder;
-use super::{AUTHORITY, CLIENT};
+use crate::args::Machine;
 use crate::exit::CliError;
-use fulcrum_api::tls::check_server_name;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::str::FromStr;
 
 /// Number of machines that run etcd. Three members survive the loss of one.
 pub(super) const ETCD_MEMBERS: usize = 3;
 /// The nodes of the first machine are numbered from 100, those of the second from 200, and so on.
 const NUMBERS_PER_MACHINE: usize = 100;
-/// Maximum length of a host or zone. It is that of a DNS name.
-const NAME_BYTES_MAX: usize = 253;
 /// The file in the setup folder that stores the [`Inventory`].
 const FILE: &str = "machines.json";
-
-/// A machine, written `HOST=ZONE` on the command line.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
-    /// DNS name or IPv4 address. It also names the machine's folder.
-    pub(super) host: String,
-    pub(super) zone: String,
-}
-
-impl FromStr for Machine {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (host, zone) = text.split_once('=').ok_or("write HOST=ZONE, for example db1.example.com=a")?;
-        let host = host.trim_end_matches('.').to_ascii_lowercase();
-
-        if !is_plain_name(&host) || check_server_name("host", Some(&host)).is_err() {
-            return Err("the host must be a DNS name or an IPv4 address, without a port".to_owned());
-        }
-        if host == AUTHORITY || host == CLIENT {
-            return Err(format!("another folder is named '{host}'; use the machine's full DNS name or its address"));
-        }
-        if !is_plain_name(zone) {
-            return Err(format!("the zone must have 1 to {NAME_BYTES_MAX} letters, digits, '.', '-' or '_'"));
-        }
-        Ok(Self { host, zone: zone.to_owned() })
-    }
-}
-
-/// Whether a name needs no escaping in settings and shell scripts.
-fn is_plain_name(name: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
-}
 
 /// All machines of a cluster.
 #[derive(Default, Serialize, Deserialize)]

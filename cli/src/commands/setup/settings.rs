@@ -1,7 +1,8 @@
 //! The settings and scripts that `fulcrum setup` writes. Their text is in `templates`, with placeholders like `@HOST@`.
 
 use super::folder::Folder;
-use super::inventory::{Inventory, Machine};
+use super::inventory::Inventory;
+use crate::args::Machine;
 use crate::exit::CliError;
 use std::net::Ipv4Addr;
 

@@ -4,7 +4,7 @@
 //! With a common authority, any client could write to etcd, and create a token there.
 
 use super::folder::Folder;
-use super::inventory::Machine;
+use crate::args::Machine;
 use crate::certificates::{Authority, Identity, LOCAL_NAMES};
 use crate::exit::CliError;
 use fulcrum_server::tls::TlsConfig;

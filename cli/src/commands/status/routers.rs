@@ -1,7 +1,7 @@
 //! The sections of `fulcrum status` on the routers and their busiest clients.
 
+use super::hot_slots::rough_share;
 use super::zone_name;
-use crate::commands::hot_slots::rough_share;
 use crate::render::{Paint, Table, count, span, visible};
 use fulcrum_client::ClusterStatus;
 use std::time::Duration;

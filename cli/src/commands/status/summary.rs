@@ -3,10 +3,11 @@
 //! Each table begins with the rows that need attention, so that its limit omits healthy rows first.
 
 use super::{
-    absent_replicas, data_on_node, failover_section, group_state, live_members, metadata_problems, node_state,
-    placement_section, routers, section, verdict, zone_name,
+    absent_replicas, columns, data_on_node, failover_section, group_state, hot_slots, live_members, metadata_problems,
+    node_state, omitted, placement_section, routers, section, verdict, zone_name,
 };
-use crate::commands::{hot_slots, scale, upgrade};
+use crate::commands::keyspace::scale;
+use crate::commands::upgrade;
 use crate::ids::group_names;
 use crate::render::{Paint, Table, bytes, count, names, number_of, shorten, visible, wrap};
 use fulcrum_api::wire::types::mode;
@@ -16,7 +17,6 @@ use fulcrum_types::{DataSize, GroupId, Mode};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-const COLUMNS_MAX: usize = 100;
 /// Limit of the nodes, of the routers and of the keyspaces.
 const ROWS_MAX: usize = 20;
 const PROBLEMS_PER_KIND: usize = 3;
@@ -54,16 +54,6 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
     ];
     // Wrapping keeps a long word whole.
     sections.concat().lines().map(|line| shorten(line, columns(paint)) + "\n").collect()
-}
-
-/// The width of the text, also in a pipe.
-pub(super) fn columns(paint: Paint) -> usize {
-    paint.columns().unwrap_or(COLUMNS_MAX).min(COLUMNS_MAX)
-}
-
-/// The line after a shortened list. Empty if the list is whole.
-pub(super) fn omitted(number: usize, paint: Paint) -> String {
-    if number == 0 { String::new() } else { paint.dim(&format!("and {} more", count(number as u64))) + "\n" }
 }
 
 fn limited(mut table: Table, rows: usize, paint: Paint) -> String {
@@ -222,6 +212,7 @@ fn reason(group: &GroupStatus, status: &ClusterStatus) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::COLUMNS_MAX;
     use super::super::tests::sample;
     use super::*;
     use crate::render::width;

@@ -1,6 +1,6 @@
 //! The first lines of `fulcrum status`: the headline and the problems. The router words them with the console's code.
 
-use super::summary::{columns, omitted};
+use super::{columns, omitted};
 use crate::render::{Paint, visible, wrap};
 use fulcrum_client::ClusterStatus;
 use fulcrum_client::v1::status_response::Problem;

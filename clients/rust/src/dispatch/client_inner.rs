@@ -3,6 +3,8 @@
 //! [`ClientInner::call`] opens the span, and runs an [`ActiveCall`]. The [`ActiveCall`] sends attempts. After each
 //! failure, [`Retries`] decides whether and where to try again.
 
+mod planned_changes;
+
 use crate::connection::config::Config;
 use crate::connection::routers::{ChosenRouter, Routers, may_be_router_fault};
 use crate::connection::rpc::Telemetry;
@@ -10,7 +12,6 @@ use crate::dispatch::backoff;
 use crate::dispatch::contexts::KnownKeyspaces;
 use crate::dispatch::current_id::{CurrentId, IdState};
 use crate::dispatch::history::CallHistory;
-use crate::dispatch::planned_changes::PlannedChanges;
 use crate::dispatch::repeats::{RepeatRules, WriteKinds};
 use crate::dispatch::retry::{FinalError, Retries, RetryDecision};
 use crate::dispatch::unary::{ItemErrors, Unary};
@@ -21,6 +22,7 @@ use fulcrum_api::trace::{self, Span, SpanSide};
 use fulcrum_api::wire::v1;
 use fulcrum_types::{AttemptError, RequestError, TransactionId};
 use futures::future::BoxFuture;
+use planned_changes::PlannedChanges;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -31,9 +33,9 @@ pub(crate) struct ClientInner {
     pub(crate) routers: Routers,
     pub(crate) current_id: CurrentId,
     pub(crate) keyspaces: KnownKeyspaces,
-    pub(super) planned: PlannedChanges,
+    planned: PlannedChanges,
     /// For the tasks in `planned`.
-    pub(super) this: Weak<Self>,
+    this: Weak<Self>,
 }
 
 impl ClientInner {

@@ -1,12 +1,10 @@
 //! Snapshots: gets and scans of whole keyspaces at one moment.
 
-use crate::features::typed::{Typed, TypedKeyspace};
 use crate::handles::client::Client;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::OpenSnapshot;
 use crate::requests::get::{BatchGet, Get};
 use crate::requests::scan::{Range, Scan};
-use crate::values::codec::Codec;
 use crate::values::error::Error;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
@@ -40,11 +38,7 @@ pub struct Snapshot {
 
 /// One keyspace of a [`Snapshot`]. Its reads ignore consistency levels.
 #[derive(Clone)]
-pub struct SnapshotKeyspace(Keyspace);
-
-/// A [`SnapshotKeyspace`] that decodes its values.
-#[derive(Clone)]
-pub struct TypedSnapshotKeyspace<C>(TypedKeyspace<C>);
+pub struct SnapshotKeyspace(pub(super) Keyspace);
 
 impl Client {
     /// Takes a snapshot of these keyspaces.
@@ -86,12 +80,6 @@ impl Snapshot {
         SnapshotKeyspace(keyspace)
     }
 
-    /// Like [`Snapshot::keyspace`], with the name and the codec of a handle.
-    #[must_use]
-    pub fn typed<C: Codec>(&self, keyspace: &TypedKeyspace<C>) -> TypedSnapshotKeyspace<C> {
-        TypedSnapshotKeyspace(self.keyspace(keyspace.name()).0.with_codec(keyspace.codec.clone()))
-    }
-
     /// The token for [`v1::ReadOptions::snapshot`].
     #[must_use]
     pub fn token(&self) -> &Bytes {
@@ -119,23 +107,6 @@ impl SnapshotKeyspace {
 
     /// Like [`Keyspace::scan`].
     pub fn scan(&self, range: Range) -> Scan {
-        self.0.scan(range)
-    }
-}
-
-impl<C: Codec> TypedSnapshotKeyspace<C> {
-    /// Like [`TypedKeyspace::get`].
-    pub fn get(&self, key: impl IntoBytes) -> Typed<Get<'_>, C> {
-        self.0.get(key)
-    }
-
-    /// Like [`TypedKeyspace::batch_get`].
-    pub fn batch_get<K: IntoBytes>(&self, keys: impl IntoIterator<Item = K>) -> Typed<BatchGet<'_>, C> {
-        self.0.batch_get(keys)
-    }
-
-    /// Like [`TypedKeyspace::scan`].
-    pub fn scan(&self, range: Range) -> Typed<Scan, C> {
         self.0.scan(range)
     }
 }

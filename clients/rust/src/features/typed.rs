@@ -1,8 +1,10 @@
 //! Typed values. A [`TypedKeyspace`] sends the requests of a [`Keyspace`], and converts their values with a codec.
 
 mod reads;
+mod snapshot;
 
 pub use reads::{Typed, TypedEvent, TypedEvents, TypedPage};
+pub use snapshot::TypedSnapshotKeyspace;
 
 use crate::features::watch::Watch;
 use crate::handles::keyspace::Keyspace;

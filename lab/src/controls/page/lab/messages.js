@@ -1,8 +1,8 @@
 // Turns the events of a recording into the messages of one diagram, and decides which of them the diagram shows.
 //
-// `message_recorder/event.rs` defines the events.
-// A party is a node such as "n2", a router, "client" or "store". A lane is a
-// vertical line of the diagram. The `fate` of a message is "in flight", "arrived", "lost", or "rejected" for its epoch.
+// `message_recorder/event.rs` defines the events. A party is a node such as "n2", a router, "client" or "store".
+// A lane is a vertical line of the diagram. The `fate` of a message is "in flight", "arrived", "lost", or "rejected" for
+// its epoch.
 
 /** A message that has not arrived after this time counts as lost. The slowest link of a scenario takes 3 s. */
 const LOST_AFTER_US = 3_500_000;

@@ -28,7 +28,7 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
             table.row(cells(format!("hot slot {} in {group}", slot.0), rate));
         }
     }
-    super::status::section(&table, paint)
+    super::section(&table, paint)
 }
 
 /// Table of the hot slots, busiest first. Each has its hottest key, and that key's share of its requests.

@@ -5,10 +5,10 @@
 //!
 //! The tasks refer to the client weakly while they wait, and end with it.
 
+use super::ClientInner;
 use crate::connection::routers::ChosenRouter;
 use crate::connection::rpc::Telemetry;
 use crate::connection::transport::Connection;
-use crate::dispatch::client_inner::ClientInner;
 use crate::dispatch::unary::Unary;
 use crate::timers::{AVOID_TIME, DEFAULT_DEADLINE, RETIREMENT_LEAD, RETURN_INTERVAL};
 use crate::values::client_id::IssuedId;
@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 /// The background tasks of a client.
 #[derive(Default)]
-pub(crate) struct PlannedChanges {
+pub(super) struct PlannedChanges {
     renewal: SingleTask,
     before_retirement: SingleTask,
     return_to_first: SingleTask,

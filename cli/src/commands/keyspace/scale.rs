@@ -2,7 +2,7 @@
 //!
 //! The cluster splits the groups itself. This command only sets their number, and polls.
 
-use super::keyspace::{LIST, POLL_INTERVAL};
+use super::{LIST, POLL_INTERVAL};
 use crate::args::KeyspaceScaleArgs;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
@@ -83,7 +83,7 @@ fn stopped_waiting(name: &str) -> CliError {
 
 /// Polls until a keyspace has this many groups, or its scale has ended with fewer. Ignores outages, because the scale
 /// continues without this client.
-pub(super) async fn wait_for_groups(
+pub(in crate::commands) async fn wait_for_groups(
     context: &Context,
     admin: &Admin,
     name: &str,
@@ -116,12 +116,12 @@ pub(super) async fn wait_for_groups(
 }
 
 /// Returns the number of groups after the scale in progress, or else the present number.
-pub(super) fn final_groups(keyspace: &KeyspaceInfo) -> u32 {
+pub(in crate::commands) fn final_groups(keyspace: &KeyspaceInfo) -> u32 {
     keyspace.target_groups.unwrap_or(keyspace.options.groups)
 }
 
 /// Describes the scale in progress in a few words.
-pub(super) fn heading(keyspace: &KeyspaceInfo) -> Option<String> {
+pub(in crate::commands) fn heading(keyspace: &KeyspaceInfo) -> Option<String> {
     Some(format!("scaling from {} to {} groups", keyspace.options.groups, keyspace.target_groups?))
 }
 
@@ -135,7 +135,7 @@ fn progress_lines(status: &ClusterStatus) -> impl Iterator<Item = String> {
 }
 
 /// Formats the section of `fulcrum status` with the scales and splits in progress.
-pub(super) fn render(status: &ClusterStatus) -> String {
+pub(in crate::commands) fn render(status: &ClusterStatus) -> String {
     let mut lines: Vec<String> = progress_lines(status).collect();
     if let Some(placement) = status.placement.as_ref().filter(|placement| !placement.splitting.is_empty()) {
         lines.push(format!("splitting: {}", group_names(&placement.splitting)));
