@@ -175,3 +175,8 @@ test("a page that loses its router says how old its data is, and recovers", asyn
   dev = await startCluster("dev", new URL(dev.url).host);
   await shows(page, "#replicas", /No keyspace exists yet/);
 });
+
+test("empty cards and their links are hidden", async () => {
+  assert.deepEqual(await page.locator("nav a").allTextContents(), ["Replicas"]);
+  for (const card of ["#costs", "#advice", "#keys", "#failovers"]) assert.ok(await page.isHidden(card), card);
+});

@@ -31,7 +31,7 @@ async function ask(keyspace) {
 export function advice({ keyspaces }) {
   const header = { title: "Advice", note: "which mode suits this traffic" };
   const names = keyspaces.map(({ name }) => name).filter((name) => !view.keyspace || name === view.keyspace);
-  if (!names.length) return card("advice", header, el("p.none", null, "No keyspace exists yet."));
+  if (!names.length) return card("advice", header);
 
   const keyspace = names.includes(form.keyspace) ? form.keyspace : names[0];
   return card("advice", { ...header, tools: question(names, keyspace) }, answer(keyspace));

@@ -3,7 +3,7 @@
 // `history.js` keeps the states and `view.js` the user's choices. Each card is a function of these two.
 
 import { follow, isTokenRejected } from "./api.js";
-import { draw, el } from "./dom.js";
+import { draw, el, hiddenCards } from "./dom.js";
 import { gate, restoreTheme, topBar } from "./frame.js";
 import { health } from "./health.js";
 import { filtered, History } from "./history.js";
@@ -63,7 +63,7 @@ function page(layout) {
 
   const { id, version, router } = live.cluster;
   return [
-    topBar(live, layout, lost),
+    topBar(live, layout, lost, hiddenCards(content)),
     el("main", { id: "main", tabindex: -1, class: lost && "old" }, content),
     el("footer", null, `Fulcrum ${version}, cluster ${id}, router ${router}. `, layout.footer),
   ];

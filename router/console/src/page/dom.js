@@ -36,10 +36,21 @@ export function remembered() {
   };
 }
 
-/** A titled section of the page. `note` and `tools` follow the title. */
+/**
+ * A titled section of the page. `note` and `tools` follow the title.
+ *
+ * A card without children is hidden. It keeps its place, so that the cards after it keep their focus and input.
+ */
 export function card(id, { title, note, tools }, ...children) {
   const header = el("header", null, el("h2", null, title), el("span.note", null, note), tools);
-  return el("section.card", { id, key: id }, header, children);
+  return el("section.card", { id, key: id, hidden: !present(children).length }, header, children);
+}
+
+/** The ids of the hidden cards in these descriptions. */
+export function hiddenCards(content) {
+  return present(content).flatMap(({ tag, attributes, children }) =>
+    tag === "section" && attributes.hidden ? [attributes.id] : tag === "div" ? hiddenCards(children) : [],
+  );
 }
 
 /** A line drawing of 20 by 20 units. */

@@ -17,8 +17,7 @@ export function failovers(state) {
   const [shown, more] = shortened("failovers", state.failovers, 3);
   const items = shown.map((record) => failover(record, state.time_ms));
   const header = { title: "Failovers", note: "time until a backup took over" };
-  const none = el("p.none", null, "None since the nodes started.");
-  return card("failovers", header, items.length ? el("ol.records", null, items) : none, more);
+  return card("failovers", header, items.length > 0 && el("ol.records", null, items), more);
 }
 
 function failover(record, now) {

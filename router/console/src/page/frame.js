@@ -1,7 +1,7 @@
-// What surrounds the cards: the bar at the top, the glossary, and the login form.
+// What surrounds the cards: the bar at the top and the login form.
 
 import { hasToken, isTokenRejected, useToken } from "./api.js";
-import { card, el, icon, select } from "./dom.js";
+import { el, icon, select } from "./dom.js";
 import { age } from "./format.js";
 import { showLive } from "./timeline.js";
 import { change, view } from "./view.js";
@@ -33,8 +33,8 @@ function brand(level) {
   );
 }
 
-/** `lost` is null while events arrive. */
-export function topBar({ cluster, headline, keyspaces, time_ms }, layout, lost) {
+/** `lost` is null while events arrive. `hidden` has the ids of the cards that get no link. */
+export function topBar({ cluster, headline, keyspaces, time_ms }, layout, lost, hidden) {
   const theme = {
     id: "theme",
     "aria-label": "Switch between light and dark",
@@ -55,17 +55,16 @@ export function topBar({ cluster, headline, keyspaces, time_ms }, layout, lost) 
     el("a.skip", { href: "#main" }, "Skip to content"),
     brand(headline.level),
     layout.badge(cluster),
-    navigation(layout, cluster),
+    navigation(layout, cluster, hidden),
     el("div.tools", null, tools),
   );
 }
 
-function navigation(layout, cluster) {
+function navigation(layout, cluster, hidden) {
   const sections = Object.entries(layout.sections);
   if (cluster.values) sections.push(["keys", "Keys"]);
-  sections.push(["terms", "Terms"]);
 
-  const links = sections.map(([id, text]) => el("a", { href: `#${id}` }, text));
+  const links = sections.filter(([id]) => !hidden.includes(id)).map(([id, text]) => el("a", { href: `#${id}` }, text));
   return el("nav", { "aria-label": "Sections" }, links);
 }
 
@@ -88,34 +87,6 @@ function freshness(now, lost) {
   if (view.moment !== null) return indicator("past", `${age(now - view.moment)} ago`);
   return indicator(null, "Live");
 }
-
-const TERMS = [
-  ["Keyspace", "A named set of keys, like a table. Its replication mode decides what a write waits for."],
-  ["Group", "A shard: one part of the keys of a keyspace. It has its own replicas and fails over on its own."],
-  ["Node, replica", "A node is a server process. A replica is the copy of one group on one node."],
-  ["Primary, backup", "The primary of a group orders its writes. The other replicas are backups and copy them."],
-  ["Failover, epoch", "In a failover, a backup becomes the primary. Each election raises the epoch of the group."],
-  ["Acknowledged", "The client received a success. A write counts as lost only if it was acknowledged."],
-  ["Router", "The server that clients connect to. It forwards requests to the nodes, and serves this page."],
-  ["Metadata store", "The service, normally etcd, that records the members of the cluster and its groups."],
-  ["Stale", "A read is stale if it misses an acknowledged write. The staleness is the age of that write."],
-  ["Weak read", "A read below the level linearizable. A near replica can serve it, and it can be stale."],
-  ["Visibility delay", "The time from the acknowledgement until a replica serves a write, for 99 % of the samples."],
-  ["Lease", "A time in which no other replica can become the primary. The primary then answers reads alone."],
-  ["Fenced", "A primary is fenced if it cannot prove that it is still the primary. It then rejects requests."],
-  ["Coordinator", "The process that commits a transaction across groups, by two-phase commit (2PC)."],
-];
-
-/** The glossary. It never changes, so redraws skip it. */
-export const terms = card(
-  "terms",
-  { title: "Terms" },
-  el(
-    "dl",
-    null,
-    TERMS.map(([term, text]) => el("div", null, el("dt", null, term), el("dd", null, text))),
-  ),
-);
 
 /** The page without data: it waits for the router, or asks for a token. */
 export function gate(error) {

@@ -41,7 +41,7 @@ export function keys(live, sendWrite = null) {
   // The card ignores `view.focus`, because its reads would disturb what the page observes there.
   const { keyspaces } = filtered(live, chosenKeyspaces());
   const keyspace = keyspaces.find(({ name }) => name === browser.keyspace) ?? keyspaces[0];
-  if (!keyspace) return card("keys", { title: "Keys" }, el("p.none", null, "No keyspace exists yet."));
+  if (!keyspace) return card("keys", { title: "Keys" });
   if (keyspace.name !== browser.keyspace) open(keyspace);
 
   const left = el("div", null, searchForm(), keyList());

@@ -3,7 +3,6 @@
 import { advice } from "./advice.js";
 import { el } from "./dom.js";
 import { certificates, failovers } from "./failovers.js";
-import { terms } from "./frame.js";
 import { keys } from "./keys.js";
 import { replicas } from "./replicas.js";
 import { costs, inDoubt, sizes, slots } from "./tables.js";
@@ -26,6 +25,6 @@ export const operations = {
     const charts = [replicas(state, widths.replicas), timeline(state, history, widths.timeline)];
     const wide = [charts, costs(state), advice(live), keys(live)];
     const rail = [slots(state), failovers(state), certificates(state), inDoubt(state), sizes(state)];
-    return [el("div.columns", null, el("div.wide", null, wide), el("div.rail", null, rail)), terms];
+    return el("div.columns", null, el("div.wide", null, wide), el("div.rail", null, rail));
   },
 };

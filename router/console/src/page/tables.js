@@ -52,12 +52,11 @@ export function costs(state, remark) {
     title: "What each choice costs",
     note: "latency and rate of the last 5 s; success and staleness of the last minute",
   };
-  if (!state.keyspaces.length) return card("costs", header, el("p.none", null, "No keyspace exists yet."));
 
   const levels = Object.keys(PROMISES);
   const isActive = (keyspace, level) => hasFigures(state, keyspace, level);
   const active = state.keyspaces.filter((keyspace) => levels.some((level) => isActive(keyspace, level)));
-  if (!active.length) return card("costs", header, el("p.none", null, "No requests in the last minute."));
+  if (!active.length) return card("costs", header);
 
   const [keyspaces, more] = shortened("costs", active, 8);
   const columns = levels.filter((level) => active.some((keyspace) => isActive(keyspace, level)));

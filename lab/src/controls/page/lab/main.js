@@ -6,7 +6,6 @@ import { advice } from "../advice.js";
 import { start } from "../app.js";
 import { el, remembered } from "../dom.js";
 import { certificates, failovers } from "../failovers.js";
-import { terms } from "../frame.js";
 import { keys } from "../keys.js";
 import { replicas } from "../replicas.js";
 import { costs, inDoubt, primaryZones, sizes } from "../tables.js";
@@ -50,7 +49,6 @@ function cards({ state, history, widths, lost }) {
     !isAboutRing(lab) && ring(live),
     tradeoff(lab, busy),
     el("div.columns", null, keys(live, write), sizes(state)),
-    terms,
     notices(),
   ];
 }

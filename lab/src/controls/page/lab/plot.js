@@ -23,7 +23,7 @@ const MARKERS = [
 export function plot(run, width) {
   const header = { title: "Current reads after a write", note: "eventual reads, in equal parts in regions a, b and c" };
   const curves = run?.steps.flatMap((step) => step.curves) ?? [];
-  if (!curves.length) return card("plot", header, el("p.none", null, "The first step measures the curves."));
+  if (!curves.length) return card("plot", header);
 
   const times = curves[0].points.map(({ after_ms }) => after_ms);
   const scale = {
