@@ -60,10 +60,10 @@ pub fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
     Cli::from_arg_matches(&matches)
 }
 
-/// Heading of the global options for tokens and encryption.
+/// Heading of the global options for tokens and encryption. `-h` omits them.
 const SECURITY: &str = "Global options for security";
 
-/// End of `fulcrum --help`.
+/// End of `fulcrum -h`. `--help` adds the exit codes.
 const FIRST_STEPS: &str = "\
 First steps, after `fulcrum dev` in another terminal:
   fulcrum keyspace create users
@@ -77,7 +77,8 @@ First steps, after `fulcrum dev` in another terminal:
 #[command(
     name = "fulcrum",
     version,
-    after_help = [FIRST_STEPS, EXIT_CODES].join("\n\n"),
+    after_help = FIRST_STEPS,
+    after_long_help = [FIRST_STEPS, EXIT_CODES].join("\n\n"),
     propagate_version = true
 )]
 pub struct Cli {
@@ -128,22 +129,28 @@ pub struct Global {
     pub trace: Option<String>,
     /// File that contains the authentication token. It is read again when it changes [default: the token in
     /// FULCRUM_TOKEN]
-    #[arg(long, global = true, env = "FULCRUM_TOKEN_FILE", value_name = "FILE", help_heading = SECURITY)]
+    #[arg(long, global = true, env = "FULCRUM_TOKEN_FILE", value_name = "FILE")]
+    #[arg(help_heading = SECURITY, hide_short_help = true)]
     pub token_file: Option<PathBuf>,
     /// Send the token to other machines over unencrypted connections, where others can intercept it
-    #[arg(long, global = true, help_heading = SECURITY)]
+    #[arg(long, global = true)]
+    #[arg(help_heading = SECURITY, hide_short_help = true)]
     pub token_in_clear: bool,
     /// Encrypt connections and accept only servers with a certificate from this authority (PEM)
-    #[arg(long, global = true, env = "FULCRUM_TLS_CA", value_name = "FILE", help_heading = SECURITY)]
+    #[arg(long, global = true, env = "FULCRUM_TLS_CA", value_name = "FILE")]
+    #[arg(help_heading = SECURITY, hide_short_help = true)]
     pub tls_ca: Option<PathBuf>,
     /// Client certificate for servers that require one (PEM)
-    #[arg(long, global = true, env = "FULCRUM_TLS_CERT", value_name = "FILE", help_heading = SECURITY)]
+    #[arg(long, global = true, env = "FULCRUM_TLS_CERT", value_name = "FILE")]
+    #[arg(help_heading = SECURITY, hide_short_help = true)]
     pub tls_cert: Option<PathBuf>,
     /// Private key of the client certificate (PEM)
-    #[arg(long, global = true, env = "FULCRUM_TLS_KEY", value_name = "FILE", help_heading = SECURITY)]
+    #[arg(long, global = true, env = "FULCRUM_TLS_KEY", value_name = "FILE")]
+    #[arg(help_heading = SECURITY, hide_short_help = true)]
     pub tls_key: Option<PathBuf>,
     /// Name in the servers' certificates [default: the host in the router address]
-    #[arg(long, global = true, env = "FULCRUM_TLS_SERVER_NAME", value_name = "NAME", help_heading = SECURITY)]
+    #[arg(long, global = true, env = "FULCRUM_TLS_SERVER_NAME", value_name = "NAME")]
+    #[arg(help_heading = SECURITY, hide_short_help = true)]
     pub tls_server_name: Option<String>,
 }
 
@@ -394,6 +401,17 @@ mod tests {
         assert!(place("--router") < place("Global options for security:"), "{help}");
         assert!(place("Global options for security:") < place("--tls-ca"), "{help}");
         assert!(place("--tls-ca") < place("Example:"), "{help}");
+    }
+
+    #[test]
+    fn only_the_long_help_shows_exit_codes_and_options_for_security() {
+        for (command, text) in [("fulcrum", "Exit codes:"), ("fulcrum", "--tls-ca"), ("fulcrum get", "--token-file")] {
+            let shows = |flag| {
+                let words = Vec::from_iter(command.split(' ').chain([flag]).map(OsString::from));
+                parse(&words).unwrap_err().to_string().contains(text)
+            };
+            assert_eq!(["-h", "--help"].map(shows), [false, true], "{command}: {text}");
+        }
     }
 
     #[test]

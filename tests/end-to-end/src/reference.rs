@@ -60,7 +60,7 @@ fn command_sections(command: &Command, inherited: &[&str]) -> String {
         text += "\n| argument | meaning |\n| --- | --- |\n";
         text.extend(own.iter().copied().map(argument_row));
     }
-    text += &format!("\n```text\n{}\n```\n", command.get_after_help().unwrap());
+    text += &format!("\n```text\n{}\n```\n", command.get_after_long_help().or(command.get_after_help()).unwrap());
     let global = own.iter().filter(|own| own.is_global_set()).map(|own| own.get_id().as_str());
     let inherited: Vec<_> = global.chain(inherited.iter().copied()).collect();
     let subcommands = command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help");
