@@ -35,6 +35,7 @@ pub use txn::*;
 
 use crate::exit::EXIT_CODES;
 use crate::value::Encoding;
+use anyhow::bail;
 use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use fulcrum_api::config::duration;
@@ -47,9 +48,9 @@ use std::time::Duration;
 const LAST: usize = 100;
 
 /// Parses a duration that must be longer than 0.
-pub(crate) fn positive(text: &str) -> Result<Duration, String> {
-    match duration::parse(text)? {
-        Duration::ZERO => Err("must be longer than 0".to_owned()),
+pub(crate) fn positive(text: &str) -> anyhow::Result<Duration> {
+    match duration::parse(text).map_err(anyhow::Error::msg)? {
+        Duration::ZERO => bail!("must be longer than 0"),
         time => Ok(time),
     }
 }

@@ -39,6 +39,7 @@ pub use manifest::Manifest;
 #[cfg(test)]
 mod tests;
 
+use anyhow::bail;
 use local::LocalDirectory;
 use std::path::Path;
 use storage::Directory;
@@ -47,13 +48,13 @@ use storage::Directory;
 ///
 /// # Errors
 /// The URL or the settings of the object storage are invalid.
-pub fn open(location: &Path) -> Result<Directory, String> {
+pub fn open(location: &Path) -> anyhow::Result<Directory> {
     match location.to_str().and_then(|text| text.split_once("://")) {
         None => Ok(LocalDirectory::at(location)),
         #[cfg(feature = "s3")]
         Some(("s3", rest)) => s3::open(rest),
         #[cfg(not(feature = "s3"))]
-        Some(("s3", _)) => Err("this build lacks the feature `s3`; use a build of `cargo programs`".to_owned()),
-        Some((scheme, _)) => Err(format!("{scheme}:// is not supported; use a directory or s3://BUCKET/PREFIX")),
+        Some(("s3", _)) => bail!("this build lacks the feature `s3`; use a build of `cargo programs`"),
+        Some((scheme, _)) => bail!("{scheme}:// is not supported; use a directory or s3://BUCKET/PREFIX"),
     }
 }

@@ -23,6 +23,7 @@ mod writer;
 pub use reader::{ReadError, RecordReader};
 pub use writer::RecordWriter;
 
+use anyhow::bail;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES, MIN_EXPIRES_AT_MS};
@@ -36,7 +37,7 @@ use thiserror::Error;
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + 1024;
 
 /// A record, or the reason why it is malformed.
-type ParsedRecord = Result<KeyValueRecord, String>;
+type ParsedRecord = anyhow::Result<KeyValueRecord>;
 
 /// A record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,20 +64,18 @@ impl KeyValueRecord {
     }
 
     /// Creates a record if its key, value and expiry are within the limits of the store.
-    fn checked(key: Vec<u8>, value: Vec<u8>, expires_at_ms: u64) -> Result<Self, String> {
+    fn checked(key: Vec<u8>, value: Vec<u8>, expires_at_ms: u64) -> anyhow::Result<Self> {
         if key.is_empty() {
-            return Err("the key is empty".to_owned());
+            bail!("the key is empty");
         }
         if key.len() > MAX_KEY_BYTES {
-            return Err(format!("the key has {} bytes; at most {MAX_KEY_BYTES} are allowed", key.len()));
+            bail!("the key has {} bytes; at most {MAX_KEY_BYTES} are allowed", key.len());
         }
         if value.len() > MAX_VALUE_BYTES {
-            return Err(format!("the value has {} bytes; at most {MAX_VALUE_BYTES} are allowed", value.len()));
+            bail!("the value has {} bytes; at most {MAX_VALUE_BYTES} are allowed", value.len());
         }
         if (1..MIN_EXPIRES_AT_MS).contains(&expires_at_ms) {
-            return Err(format!(
-                "expires_at_ms {expires_at_ms} is decades in the past; use milliseconds since the Unix epoch"
-            ));
+            bail!("expires_at_ms {expires_at_ms} is decades in the past; use milliseconds since the Unix epoch");
         }
         Ok(KeyValueRecord { key: key.into(), value: value.into(), expires_at_ms })
     }
@@ -147,11 +146,16 @@ pub enum Quoting {
     Multiline,
 }
 
-fn parse_delimiter(text: &str) -> Result<u8, String> {
-    match unescape(text.as_bytes())?[..] {
+fn parse_delimiter(text: &str) -> anyhow::Result<u8> {
+    match unescape(text.as_bytes()).map_err(anyhow::Error::msg)?[..] {
         [byte] if byte.is_ascii() && !b"\"\r\n".contains(&byte) => Ok(byte),
-        _ => Err("must be one ASCII character other than a quote or a line break".to_owned()),
+        _ => bail!("must be one ASCII character other than a quote or a line break"),
     }
+}
+
+/// Lists the names of columns or fields. Quotes and escapes reveal spaces and invisible characters in them.
+fn quoted_names<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    Vec::from_iter(names.into_iter().map(|name| format!("{name:?}"))).join(", ")
 }
 
 #[cfg(test)]
@@ -191,13 +195,15 @@ mod tests {
         let tsv = tsv::parse(b"k\tv\texpires_at_ms=1766000000");
         let json = json_lines::parse(br#"{"key":"k","value":"v","expires_at_ms":1766000000}"#);
         for parsed in [tsv, json] {
-            assert!(parsed.unwrap_err().contains("use milliseconds"));
+            assert!(parsed.unwrap_err().to_string().contains("use milliseconds"));
         }
     }
 
     #[test]
     fn size_errors_state_the_limit() {
-        let error = |key: usize, value: usize| KeyValueRecord::checked(vec![b'k'; key], vec![0; value], 0).unwrap_err();
+        let error = |key: usize, value: usize| {
+            KeyValueRecord::checked(vec![b'k'; key], vec![0; value], 0).unwrap_err().to_string()
+        };
         assert_eq!(error(0, 1), "the key is empty");
         assert!(error(MAX_KEY_BYTES + 1, 0).contains("at most 4096"));
         assert!(error(1, MAX_VALUE_BYTES + 1).contains("at most 1048576"));

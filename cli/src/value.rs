@@ -1,5 +1,6 @@
 //! Encodings for bytes on the command line and in output: text, hexadecimal, or base64 (RFC 4648).
 
+use anyhow::{anyhow, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use fulcrum_terminal::visible;
 use std::fmt::Write;
@@ -18,11 +19,11 @@ pub enum Encoding {
 
 impl Encoding {
     /// Decodes bytes from text.
-    pub fn decode(self, text: &str) -> Result<Vec<u8>, String> {
+    pub fn decode(self, text: &str) -> anyhow::Result<Vec<u8>> {
         match self {
             Encoding::Text => Ok(text.as_bytes().to_vec()),
             Encoding::Hex => from_hex(text),
-            Encoding::Base64 => BASE64_STANDARD.decode(text).map_err(|error| format!("not base64: {error}")),
+            Encoding::Base64 => BASE64_STANDARD.decode(text).map_err(|error| anyhow!("not base64: {error}")),
         }
     }
 
@@ -52,13 +53,13 @@ fn to_hex(bytes: &[u8]) -> String {
     text
 }
 
-fn from_hex(text: &str) -> Result<Vec<u8>, String> {
+fn from_hex(text: &str) -> anyhow::Result<Vec<u8>> {
     let digits: Option<Vec<u32>> = text.chars().map(|c| c.to_digit(16)).collect();
     let Some(digits) = digits else {
-        return Err("not hexadecimal: only 0-9 and a-f are allowed".to_owned());
+        bail!("not hexadecimal: only 0-9 and a-f are allowed");
     };
     if !digits.len().is_multiple_of(2) {
-        return Err(format!("not hexadecimal: {} digits, but each byte needs two", digits.len()));
+        bail!("not hexadecimal: {} digits, but each byte needs two", digits.len());
     }
 
     let bytes = digits.chunks_exact(2).map(|pair| (pair[0] * 16 + pair[1]) as u8);
@@ -76,10 +77,10 @@ mod tests {
             [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg=="), ("foobar", "Zm9vYmFy")]
         {
             assert_eq!(Encoding::Base64.encode(plain.as_bytes()), coded);
-            assert_eq!(Encoding::Base64.decode(coded).as_deref(), Ok(plain.as_bytes()));
+            assert_eq!(Encoding::Base64.decode(coded).unwrap(), plain.as_bytes());
         }
         assert_eq!(Encoding::Hex.encode(b"foobar"), "666f6f626172");
-        assert_eq!(Encoding::Hex.decode("666F6f626172").as_deref(), Ok(b"foobar".as_slice()));
+        assert_eq!(Encoding::Hex.decode("666F6f626172").unwrap(), b"foobar");
     }
 
     #[test]
@@ -98,7 +99,7 @@ mod tests {
         for length in 0..200 {
             let bytes: Vec<u8> = (0..length).map(|_| rng.u8(..)).collect();
             for encoding in [Encoding::Hex, Encoding::Base64] {
-                assert_eq!(encoding.decode(&encoding.encode(&bytes)).as_ref(), Ok(&bytes));
+                assert_eq!(encoding.decode(&encoding.encode(&bytes)).unwrap(), bytes);
                 let _ = encoding.decode(&String::from_utf8_lossy(&bytes));
             }
         }

@@ -1,6 +1,7 @@
 //! Arguments of `fulcrum backup`.
 
 use super::positive;
+use anyhow::{Context, bail};
 use clap::{Args, Subcommand, ValueEnum, value_parser};
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
@@ -146,16 +147,16 @@ pub enum AbsentKeys {
 }
 
 /// Parses `OLD=NEW` into the old and the new name.
-fn parse_renaming(text: &str) -> Result<(String, String), String> {
+fn parse_renaming(text: &str) -> anyhow::Result<(String, String)> {
     match text.split_once('=') {
         Some((old, new)) if !old.is_empty() && !new.is_empty() => Ok((old.to_owned(), new.to_owned())),
-        _ => Err("expected both names, for example orders=orders-restored".to_owned()),
+        _ => bail!("expected both names, for example orders=orders-restored"),
     }
 }
 
 /// Parses a time in UTC into milliseconds since the Unix epoch.
-fn parse_time(text: &str) -> Result<u64, String> {
+fn parse_time(text: &str) -> anyhow::Result<u64> {
     let time = humantime::parse_rfc3339(text).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    let time = time.ok_or("expected a time in UTC, for example 2027-01-02T14:31:00Z")?;
+    let time = time.context("expected a time in UTC, for example 2027-01-02T14:31:00Z")?;
     Ok(time.as_millis() as u64)
 }

@@ -2,6 +2,7 @@
 
 use super::{EncodingArgs, KeyArgs, ReadArgs, positive};
 use crate::value::Encoding;
+use anyhow::anyhow;
 use bytes::Bytes;
 use clap::{Args, value_parser};
 use fulcrum_api::config::duration;
@@ -59,9 +60,9 @@ pub struct CausalArgs {
     pub write_quorum: Option<u32>,
 }
 
-fn parse_context(text: &str) -> Result<Bytes, String> {
+fn parse_context(text: &str) -> anyhow::Result<Bytes> {
     let context = Encoding::Hex.decode(text).map(Bytes::from);
-    context.map_err(|why| format!("{why}; use the context that `fulcrum get` printed"))
+    context.map_err(|why| anyhow!("{why}; use the context that `fulcrum get` printed"))
 }
 
 /// Arguments of `fulcrum increment`.

@@ -1,6 +1,7 @@
 //! Arguments of `fulcrum lab` and `fulcrum tradeoff`. None of them can name an existing cluster or data directory.
 
 use super::LabCommand;
+use anyhow::{anyhow, bail};
 use clap::Args;
 use fulcrum_api::config::duration;
 use fulcrum_lab::Topology;
@@ -36,16 +37,15 @@ pub struct TradeoffArgs {
     pub duration: Duration,
 }
 
-fn topology(text: &str) -> Result<Topology, String> {
-    text.parse().map_err(|_| "must be one-room, three-zones or three-regions".to_owned())
+fn topology(text: &str) -> anyhow::Result<Topology> {
+    text.parse().map_err(|_| anyhow!("must be one-room, three-zones or three-regions"))
 }
 
 /// A shorter time has too few requests for a median.
-fn measuring_time(text: &str) -> Result<Duration, String> {
-    let time = duration::parse(text)?;
-    if (Duration::from_secs(3)..=Duration::from_secs(60)).contains(&time) {
-        Ok(time)
-    } else {
-        Err("must be between 3s and 60s".to_owned())
+fn measuring_time(text: &str) -> anyhow::Result<Duration> {
+    let time = duration::parse(text).map_err(anyhow::Error::msg)?;
+    if !(Duration::from_secs(3)..=Duration::from_secs(60)).contains(&time) {
+        bail!("must be between 3s and 60s");
     }
+    Ok(time)
 }

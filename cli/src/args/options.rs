@@ -1,6 +1,7 @@
 //! The options of a keyspace as text: as flags, in the file of `fulcrum apply`, and in the output.
 
 use crate::render::visible;
+use anyhow::anyhow;
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use fulcrum_api::config::duration;
@@ -62,13 +63,13 @@ impl<const IS_ALTER: bool> FromArgMatches for OptionFlags<IS_ALTER> {
 }
 
 /// Parses the value of an option into a spec.
-pub(crate) fn set_option(spec: &mut KeyspaceSpec, option: &KeyspaceOption, text: &str) -> Result<(), String> {
-    let is_not = |expected: &str| format!("'{text}' is not {expected}");
+pub(crate) fn set_option(spec: &mut KeyspaceSpec, option: &KeyspaceOption, text: &str) -> anyhow::Result<()> {
+    let is_not = |expected: &str| anyhow!("'{text}' is not {expected}");
     match (option.field)(spec) {
         SpecField::Text(field) => *field = Some(text.to_owned()),
         SpecField::Count(field) => *field = Some(text.parse().map_err(|_| is_not("a number from 0 to 2^32"))?),
         SpecField::Flag(field) => *field = Some(text.parse().map_err(|_| is_not("true or false"))?),
-        SpecField::Time(field) => *field = Some(duration::parse(text)?),
+        SpecField::Time(field) => *field = Some(duration::parse(text).map_err(anyhow::Error::msg)?),
         SpecField::Size(field) => {
             let ByteSize(bytes) = text.parse().map_err(|_| is_not("a size; use for example 500MiB or 10GB"))?;
             *field = Some(bytes);

@@ -1,5 +1,6 @@
 //! Arguments of `fulcrum setup`.
 
+use anyhow::{Context, bail};
 use clap::{Args, Subcommand, value_parser};
 use fulcrum_api::tls::check_server_name;
 use serde::{Deserialize, Serialize};
@@ -60,20 +61,20 @@ pub struct Machine {
 }
 
 impl FromStr for Machine {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (host, zone) = text.split_once('=').ok_or("write HOST=ZONE, for example db1.example.com=a")?;
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        let (host, zone) = text.split_once('=').context("write HOST=ZONE, for example db1.example.com=a")?;
         let host = host.trim_end_matches('.').to_ascii_lowercase();
 
         if !is_plain_name(&host) || check_server_name("host", Some(&host)).is_err() {
-            return Err("the host must be a DNS name or an IPv4 address, without a port".to_owned());
+            bail!("the host must be a DNS name or an IPv4 address, without a port");
         }
         if host == AUTHORITY || host == CLIENT {
-            return Err(format!("another folder is named '{host}'; use the machine's full DNS name or its address"));
+            bail!("another folder is named '{host}'; use the machine's full DNS name or its address");
         }
         if !is_plain_name(zone) {
-            return Err(format!("the zone must have 1 to {NAME_BYTES_MAX} letters, digits, '.', '-' or '_'"));
+            bail!("the zone must have 1 to {NAME_BYTES_MAX} letters, digits, '.', '-' or '_'");
         }
         Ok(Self { host, zone: zone.to_owned() })
     }

@@ -13,6 +13,7 @@ use super::manifest::{FORMAT, FileEntry, GroupEntry, MANIFEST, MANIFEST_SUM, Man
 use super::reader::{DataFile, FileReader};
 use super::storage::{CLAIM, Directory, Entry, INCREMENTS, Listing};
 use crate::key::show_key;
+use anyhow::bail;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read};
@@ -284,11 +285,11 @@ struct GroupCheckState {
 
 impl GroupCheckState {
     /// Counts the next record. Fails if its key is out of order.
-    fn add(&mut self, record: &KeyValueRecord) -> Result<(), String> {
+    fn add(&mut self, record: &KeyValueRecord) -> anyhow::Result<()> {
         if let Some(last_key) = &self.last_key {
             let is_sibling = self.has_siblings && record.key == *last_key;
             if record.key <= *last_key && !is_sibling {
-                return Err(format!("the keys are out of order at '{}'", show_key(&record.key)));
+                bail!("the keys are out of order at '{}'", show_key(&record.key));
             }
         }
 
@@ -318,7 +319,7 @@ fn check_file(
     let mut file = DataFile::open(input, group, number).map_err(problem_of)?;
     while let Some(records) = file.next_block().map_err(problem_of)? {
         for record in &records {
-            state.add(record).map_err(mismatch)?;
+            state.add(record).map_err(|why| mismatch(why.to_string()))?;
         }
         on_block(records.len() as u64);
     }

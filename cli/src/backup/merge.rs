@@ -11,6 +11,7 @@ use super::reader::{GroupRecords, MergedRecords};
 use super::storage::Directory;
 use super::writer::GroupWriter;
 use super::{KeyValueRecord, Problem, scratch};
+use anyhow::anyhow;
 use bytes::Bytes;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +32,7 @@ pub enum MergeError {
     Increment(Problem),
     /// Another file cannot be read.
     #[error("{0}")]
-    Read(String),
+    Read(anyhow::Error),
     /// The local disk has failed.
     #[error("cannot write to {folder}: {0}; set TMPDIR to a folder with room", folder = scratch::folder().display())]
     Scratch(#[from] io::Error),
@@ -119,7 +120,7 @@ fn combine(
     while let Some((source, record)) = merged.next_record().map_err(MergeError::Read)? {
         let is_change = source >= first_run;
         let change = if is_change {
-            KeyChange::of(&record).ok_or_else(|| MergeError::Read("a temporary file is damaged".into()))?
+            KeyChange::of(&record).ok_or_else(|| MergeError::Read(anyhow!("a temporary file is damaged")))?
         } else {
             KeyChange::Put(record.value, record.expires_at_ms)
         };

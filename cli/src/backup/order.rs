@@ -15,6 +15,7 @@ use super::KeyValueRecord;
 use super::manifest::GroupEntry;
 use super::reader::GroupRecords;
 use super::storage::Directory;
+use anyhow::bail;
 
 /// Identifies the order. Raise it with any change, because the positions of unfinished restores then mean nothing.
 pub const VERSION: u32 = 2;
@@ -29,7 +30,7 @@ pub fn read(
     groups: &[GroupEntry],
     resume_after: u64,
     mut visit: impl FnMut(u64, KeyValueRecord) -> bool,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let mut position = 0;
     for groups in groups.chunks(GROUPS_AT_ONCE) {
         let mut readers = GroupRecords::of_groups(directory, groups);
@@ -51,7 +52,7 @@ pub fn read(
 
             for _ in restored..records {
                 let Some(record) = reader.next_record()? else {
-                    return Err(format!("group {} has fewer records than the manifest lists", groups[group].id));
+                    bail!("group {} has fewer records than the manifest lists", groups[group].id);
                 };
                 position += 1;
                 if !visit(position, record) {

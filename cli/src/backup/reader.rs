@@ -7,6 +7,7 @@ use super::KeyValueRecord;
 use super::file::{self, Block, Damage, HEADER_BYTES};
 use super::manifest::{FileEntry, GroupEntry, KeyspaceEntry};
 use super::storage::Directory;
+use anyhow::anyhow;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -151,7 +152,7 @@ impl GroupRecords {
     }
 
     /// Skips the first records of the group. It reads only the file in which they end.
-    pub(super) fn skip_first(&mut self, mut records: u64) -> Result<(), String> {
+    pub(super) fn skip_first(&mut self, mut records: u64) -> anyhow::Result<()> {
         // Skip whole files by their key counts in the manifest.
         while let Some((_, file)) = self.files.as_slice().first()
             && file.keys <= records
@@ -167,8 +168,8 @@ impl GroupRecords {
     }
 
     /// Returns the next record, or `None` after the last one. An error names the damaged file.
-    pub fn next_record(&mut self) -> Result<Option<KeyValueRecord>, String> {
-        let damaged = |name: &str, damage: Damage| format!("{}/{name}: {damage}", self.directory);
+    pub fn next_record(&mut self) -> anyhow::Result<Option<KeyValueRecord>> {
+        let damaged = |name: &str, damage: Damage| anyhow!("{}/{name}: {damage}", self.directory);
         loop {
             // Try the current block, then the next block of the open file, and then the next file.
             if let Some(record) = self.block.next() {
@@ -201,7 +202,7 @@ pub struct MergedRecords {
 
 impl MergedRecords {
     /// Reads the first block of each source.
-    pub fn open(sources: Vec<GroupRecords>) -> Result<Self, String> {
+    pub fn open(sources: Vec<GroupRecords>) -> anyhow::Result<Self> {
         let mut merged = Self { sources, heads: BTreeMap::new() };
         for number in 0..merged.sources.len() {
             merged.advance(number)?;
@@ -210,13 +211,13 @@ impl MergedRecords {
     }
 
     /// Returns the next record, and the number of its source.
-    pub fn next_record(&mut self) -> Result<Option<(usize, KeyValueRecord)>, String> {
+    pub fn next_record(&mut self) -> anyhow::Result<Option<(usize, KeyValueRecord)>> {
         let Some(((_, number), record)) = self.heads.pop_first() else { return Ok(None) };
         self.advance(number)?;
         Ok(Some((number, record)))
     }
 
-    fn advance(&mut self, number: usize) -> Result<(), String> {
+    fn advance(&mut self, number: usize) -> anyhow::Result<()> {
         if let Some(head) = self.sources[number].next_record()? {
             self.heads.insert((head.key.clone(), number), head);
         }

@@ -9,6 +9,7 @@
 mod retries;
 
 use super::storage::{CLAIM, Directory, Entry, Listing, Storage, already_exists};
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use fulcrum_os::entropy::random_u64;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -45,20 +46,20 @@ struct Prefix {
 }
 
 /// Returns the directory for `BUCKET/PREFIX`. The `AWS_*` variables configure the client.
-pub(super) fn open(location: &str) -> Result<Directory, String> {
+pub(super) fn open(location: &str) -> anyhow::Result<Directory> {
     let (bucket, path) = location.split_once('/').unwrap_or((location, ""));
     if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)) {
-        return Err(format!("'{bucket}' is not the name of a bucket; use s3://BUCKET/PREFIX"));
+        bail!("'{bucket}' is not the name of a bucket; use s3://BUCKET/PREFIX");
     }
-    let path = Path::parse(path).map_err(|error| error.to_string())?;
+    let path = Path::parse(path)?;
 
     let store = build_client(bucket)?;
-    let runtime = start_runtime().map_err(|error| format!("cannot start the S3 client: {error}"))?;
+    let runtime = start_runtime().map_err(|error| anyhow!("cannot start the S3 client: {error}"))?;
     Ok(Arc::new(Prefix { store, runtime, bucket: bucket.to_owned(), path, credentials_check: Arc::default() }))
 }
 
 /// Creates a client that trusts the certificate authorities of the system, or those in `SSL_CERT_FILE`.
-fn build_client(bucket: &str) -> Result<AmazonS3, String> {
+fn build_client(bucket: &str) -> anyhow::Result<AmazonS3> {
     // The HTTP client uses the default provider of the process. The call fails only if one is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
 
@@ -77,7 +78,7 @@ fn build_client(bucket: &str) -> Result<AmazonS3, String> {
         None => false,
         Some(endpoint) if endpoint.starts_with("https://") => false,
         Some(endpoint) if endpoint.starts_with("http://") => true,
-        Some(endpoint) => return Err(format!("AWS_ENDPOINT is '{endpoint}', but must start with https:// or http://")),
+        Some(endpoint) => bail!("AWS_ENDPOINT is '{endpoint}', but must start with https:// or http://"),
     };
 
     // The builder fails on a system without certificate authorities, although plain HTTP needs none.
@@ -85,7 +86,7 @@ fn build_client(bucket: &str) -> Result<AmazonS3, String> {
     if client.is_err() && is_plain_http {
         client = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true").build();
     }
-    client.map_err(|error| format!("{}; check the AWS_* variables", describe(&error)))
+    client.map_err(|error| anyhow!("{}; check the AWS_* variables", describe(&error)))
 }
 
 /// Describes an error with its root cause, which the HTTP client omits. Adds the remedy for a wrong TLS setting.
@@ -122,7 +123,7 @@ fn explain_wrong_setting(bucket: &str, error: &object_store::Error) -> Option<St
 }
 
 /// Checks that the variables, the pod or the machine provide credentials.
-async fn check_credentials(store: &AmazonS3) -> Result<(), String> {
+async fn check_credentials(store: &AmazonS3) -> anyhow::Result<()> {
     // Unsigned requests need no credentials.
     let skip_signature = AmazonS3Builder::from_env().get_config_value(&AmazonS3ConfigKey::SkipSignature);
     if skip_signature.as_deref() == Some("true") {
@@ -134,9 +135,9 @@ async fn check_credentials(store: &AmazonS3) -> Result<(), String> {
         Ok(Err(error)) => root_cause(&error).split_whitespace().collect::<Vec<_>>().join(" "),
         Err(_) => format!("no response within {} s", CREDENTIALS_TIMEOUT.as_secs()),
     };
-    Err(format!(
+    bail!(
         "the pod or machine provides no credentials for S3 ({reason}); set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-    ))
+    )
 }
 
 /// Starts a runtime that runs until the process ends. A request can outlive the runtime of an interrupted command.

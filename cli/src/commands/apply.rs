@@ -126,7 +126,7 @@ async fn converge(context: &Context, admin: &Admin, step: &Step<'_>, no_wait: bo
 
 /// Returns what is still to do for a keyspace. Fails if it can no longer reach its declaration.
 fn remaining_step<'a>(declaration: &'a Declaration, keyspace: &KeyspaceInfo) -> Result<Step<'a>, Error> {
-    Step::change(declaration, keyspace).map_err(invalid)
+    Step::change(declaration, keyspace).map_err(|why| invalid(why.to_string()))
 }
 
 fn invalid(reason: String) -> Error {

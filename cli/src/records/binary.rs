@@ -1,5 +1,6 @@
 //! Recognises input that is not text in UTF-8, and names its format.
 
+use anyhow::bail;
 use memchr::memchr_iter;
 
 pub(super) const NOT_UTF_8: &str = "the text is UTF-16 or UTF-32; convert it, for example with \
@@ -28,9 +29,9 @@ const SIGNATURES: [(usize, &[u8], &str, &str); 15] = [
 ];
 
 /// Checks the first bytes of the uncompressed input.
-pub(super) fn check_text(start: &[u8]) -> Result<(), String> {
+pub(super) fn check_text(start: &[u8]) -> anyhow::Result<()> {
     if start.starts_with(b"\xff\xfe") || start.starts_with(b"\xfe\xff") {
-        return Err(NOT_UTF_8.to_owned());
+        bail!(NOT_UTF_8);
     }
     // A key can begin like a signature, so only input with control characters is binary.
     if !start.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace()) {
@@ -38,17 +39,17 @@ pub(super) fn check_text(start: &[u8]) -> Result<(), String> {
     }
     for (offset, signature, name, remedy) in SIGNATURES {
         if start.get(offset..).is_some_and(|rest| rest.starts_with(signature)) {
-            return Err(format!("it is {name}; {remedy}"));
+            bail!("it is {name}; {remedy}");
         }
     }
 
     let is_wide = has_wide_separator(start);
     if is_wide && (is_wide_text(start, u16::from_le_bytes) || is_wide_text(start, u16::from_be_bytes)) {
-        return Err(NOT_UTF_8.to_owned());
+        bail!(NOT_UTF_8);
     }
     let is_invalid = str::from_utf8(start).is_err_and(|error| error.error_len().is_some());
     if is_wide || (is_invalid && start.contains(&0)) {
-        return Err(format!("it is a binary file; {CONVERT} in UTF-8, without zero bytes"));
+        bail!("it is a binary file; {CONVERT} in UTF-8, without zero bytes");
     }
     Ok(())
 }
@@ -83,9 +84,9 @@ mod tests {
             (b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR\0\0\0\0\x08\x06", "binary"),
             (&random, "binary"),
         ] {
-            let error = check_text(start).unwrap_err();
+            let error = check_text(start).unwrap_err().to_string();
             assert!(error.contains(name) && !error.contains("UTF-16"), "{error}");
         }
-        assert_eq!(check_text(b"PAR1\ta gene\r\n"), Ok(()));
+        check_text(b"PAR1\ta gene\r\n").unwrap();
     }
 }

@@ -4,9 +4,10 @@
 //! the same forms as in arguments.
 
 use super::csv_rows::{Row, RowReader};
-use super::{KeyValueRecord, Layout, ParsedRecord, Quoting};
+use super::{KeyValueRecord, Layout, ParsedRecord, Quoting, quoted_names};
 use crate::key::{is_literal, parse_key, show_key};
 use crate::value::Encoding;
+use anyhow::{anyhow, bail};
 use serde::Serializer;
 use std::collections::BTreeSet;
 use std::io::{self, BufRead};
@@ -44,24 +45,24 @@ impl CsvReader {
         Ok(reader)
     }
 
-    fn select_columns(&mut self, layout: &Layout) -> Result<(), String> {
+    fn select_columns(&mut self, layout: &Layout) -> anyhow::Result<()> {
         let selected = [layout.key_column.as_deref(), layout.value_column.as_deref()];
         let mut used =
             self.header.iter().filter(|name| layout.value_column.is_none() || selected.contains(&Some(name.as_str())));
         let mut seen = BTreeSet::new();
         if let Some(name) = used.find(|name| !seen.insert(*name)) {
-            return Err(format!("the header has two columns with the name {name:?}; rename one"));
+            bail!("the header has two columns with the name {name:?}; rename one");
         }
 
-        let names = &self.header;
+        let names = quoted_names(&self.header);
         let find = |wanted: &str| {
-            let index = names.iter().position(|name| *name == wanted);
-            index.ok_or_else(|| format!("no column {wanted:?} among {names:?}; check the name and --delimiter"))
+            let index = self.header.iter().position(|name| *name == wanted);
+            index.ok_or_else(|| anyhow!("no column {wanted:?} among {names}; check the name and --delimiter"))
         };
         self.key_column = match &layout.key_column {
             Some(name) => find(name)?,
             None if self.header.iter().eq(HEADER.split(',')) => return Ok(()),
-            None => return Err(format!("the key column is unknown; add --key-column with one of {names:?}")),
+            None => bail!("the key column is unknown; add --key-column with one of {names}"),
         };
         self.value = match &layout.value_column {
             Some(name) => ValueSource::Column(find(name)?),
@@ -81,21 +82,21 @@ impl CsvReader {
         if first_line == last_line {
             return record;
         }
-        record.map_err(|why| format!("{why} (quotes extend this row to line {last_line})"))
+        record.map_err(|why| anyhow!("{why} (quotes extend this row to line {last_line})"))
     }
 
     fn record_of(&self, row: &[String]) -> ParsedRecord {
         if row.len() != self.header.len() {
-            return Err(format!("the header has {} fields, but this row has {}", self.header.len(), row.len()));
+            bail!("the header has {} fields, but this row has {}", self.header.len(), row.len());
         }
 
-        let key = parse_key(&row[self.key_column], Encoding::Text).map_err(|why| format!("the key is {why}"))?;
+        let key = parse_key(&row[self.key_column], Encoding::Text).map_err(|why| anyhow!("the key is {why}"))?;
         let value = match self.value {
             ValueSource::Export => return parse_exported(key.into(), row),
             ValueSource::Column(index) => row[index].as_str().into(),
             ValueSource::WholeRow => {
                 let mut json = serde_json::Serializer::new(Vec::new());
-                json.collect_map(self.header.iter().zip(row)).map_err(|error| error.to_string())?;
+                json.collect_map(self.header.iter().zip(row))?;
                 json.into_inner()
             }
         };
@@ -103,25 +104,25 @@ impl CsvReader {
     }
 }
 
-fn text_of(row: Row) -> Result<Vec<String>, String> {
+fn text_of(row: Row) -> anyhow::Result<Vec<String>> {
     if let Some(fault) = row.fault {
-        return Err(fault);
+        bail!(fault);
     }
     let remedy = "convert the file, for example with `iconv -f WINDOWS-1252 -t UTF-8`";
     let texts = row.fields.into_iter().map(String::from_utf8).enumerate();
-    texts.map(|(index, text)| text.map_err(|_| format!("field {} is not UTF-8; {remedy}", index + 1))).collect()
+    texts.map(|(index, text)| text.map_err(|_| anyhow!("field {} is not UTF-8; {remedy}", index + 1))).collect()
 }
 
 /// Parses a row with the columns of [`HEADER`].
 fn parse_exported(key: Vec<u8>, row: &[String]) -> ParsedRecord {
     let value = match (row[1].as_str(), row[2].as_str()) {
         (text, "") => text.into(),
-        ("", base64) => Encoding::Base64.decode(base64).map_err(|why| format!("value_base64: {why}"))?,
-        _ => return Err("both value and value_base64 are set; use only one of them".to_owned()),
+        ("", base64) => Encoding::Base64.decode(base64).map_err(|why| anyhow!("value_base64: {why}"))?,
+        _ => bail!("both value and value_base64 are set; use only one of them"),
     };
     let expires_at_ms = match row[3].as_str() {
         "" => 0,
-        number => number.parse().map_err(|error| format!("expires_at_ms: {error}"))?,
+        number => number.parse().map_err(|error| anyhow!("expires_at_ms: {error}"))?,
     };
     KeyValueRecord::checked(key, value, expires_at_ms)
 }
@@ -198,7 +199,7 @@ mod tests {
     #[test]
     fn a_wrong_header_or_an_open_quote_ends_the_input() {
         for (text, layout, why) in [
-            ("id,v\n1,a\n", Layout::default(), r#"--key-column with one of ["id", "v"]"#),
+            ("id,v\n1,a\n", Layout::default(), r#"--key-column with one of "id", "v""#),
             ("id;v\n1;a\n", by_id(), "--delimiter"),
             ("id,v,v\n1,a,b\n", by_id(), "two columns"),
             ("id,v\n1,a\n2,\"b\n3,c\n", by_id(), "the quote on line 3 lacks its closing quote"),

@@ -5,6 +5,7 @@
 //! the next row is then unknown.
 
 use super::{MAX_LINE_BYTES, Quoting};
+use anyhow::bail;
 use std::io::{self, BufRead};
 
 /// So many whole rows in one field are an error. Fewer are only suspect, because an address can resemble rows.
@@ -131,7 +132,7 @@ impl RowReader {
 
     /// Looks for a field whose lines would be rows without its quotes. Two stray quotes in one column are well-formed,
     /// so only the number of delimiters in each line reveals them.
-    fn check_stray_pairs(&mut self, row: &Row) -> Result<(), String> {
+    fn check_stray_pairs(&mut self, row: &Row) -> anyhow::Result<()> {
         let per_row = row.fields.len() - 1;
         let delimiters = |line: &[u8]| memchr::memchr_iter(self.delimiter, line).count();
         let mut is_suspect = false;
@@ -146,11 +147,12 @@ impl RowReader {
             let rows = inner.clone().filter(|line| delimiters(line) == per_row).count();
             let others = inner.count() - rows;
             if rows >= ENCLOSED_ROWS_LIMIT && others == 0 {
-                return Err(format!(
+                bail!(
                     "quotes from line {} to line {} enclose {rows} whole rows; correct the quotes, or add \
                      `--quoting multiline` if these lines are one field",
-                    row.first_line, row.last_line
-                ));
+                    row.first_line,
+                    row.last_line
+                );
             }
             is_suspect |= rows >= others;
         }

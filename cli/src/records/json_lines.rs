@@ -6,10 +6,11 @@
 //!
 //! In any other file, the user names the field of the key. No number is parsed, so none is rounded.
 
-use super::{KeyValueRecord, ParsedRecord};
+use super::{KeyValueRecord, ParsedRecord, quoted_names};
 use crate::key::parse_tuple;
 use crate::render::bytes_field;
 use crate::value::Encoding;
+use anyhow::{anyhow, bail};
 use fulcrum_client::TupleKey;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -61,33 +62,28 @@ impl<'a> Deserialize<'a> for Fields<'a> {
 }
 
 impl Fields<'_> {
-    fn get(&self, wanted: &str) -> Result<&RawValue, String> {
+    fn get(&self, wanted: &str) -> anyhow::Result<&RawValue> {
         let mut found = self.0.iter().filter(|(name, _)| name == wanted);
         match (found.next(), found.next()) {
             (Some((_, value)), None) => Ok(value),
-            (Some(_), Some(_)) => Err(format!("duplicate field {wanted:?}")),
-            (None, _) => {
-                let names: Vec<&String> = self.0.iter().map(|(name, _)| name).collect();
-                Err(format!("no field {wanted:?} among {names:?}"))
-            }
+            (Some(_), Some(_)) => bail!("duplicate field {wanted:?}"),
+            (None, _) => bail!("no field {wanted:?} among {}", quoted_names(self.0.iter().map(|(name, _)| name))),
         }
     }
 }
 
-fn parse_object<'a, T: Deserialize<'a>>(line: &'a [u8]) -> Result<T, String> {
-    let text = std::str::from_utf8(line).map_err(|error| format!("not UTF-8 at byte {}", error.valid_up_to()))?;
+fn parse_object<'a, T: Deserialize<'a>>(line: &'a [u8]) -> anyhow::Result<T> {
+    let text = std::str::from_utf8(line).map_err(|error| anyhow!("not UTF-8 at byte {}", error.valid_up_to()))?;
     // Reject anything but a JSON object here, because serde would also accept an array of the field values.
     if !text.trim_start().starts_with('{') {
-        return Err(
-            "not a JSON object; convert an array of objects to lines, for example with `jq -c '.[]'`".to_owned()
-        );
+        bail!("not a JSON object; convert an array of objects to lines, for example with `jq -c '.[]'`");
     }
 
     serde_json::from_str(text).map_err(|error| {
         let why = error.to_string().replace(" at line 1 column ", " at column ");
         let remedy =
             if error.is_data() { "name the key's field with --key-column" } else { "write one object per line" };
-        format!("invalid JSON record: {why}; {remedy}")
+        anyhow!("invalid JSON record: {why}; {remedy}")
     })
 }
 
@@ -96,7 +92,7 @@ pub(super) fn parse_by_name(line: &[u8], key_field: &str, value_field: Option<&s
     let fields: Fields = parse_object(line)?;
     let key = fields.get(key_field)?;
     if !key.get().starts_with(|first: char| matches!(first, '"' | '-' | '0'..='9')) {
-        return Err(format!("the key in {key_field:?} is neither a string nor a number"));
+        bail!("the key in {key_field:?} is neither a string nor a number");
     }
     let value = match value_field {
         Some(name) => value_text(fields.get(name)?)?.into_bytes(),
@@ -110,8 +106,8 @@ pub(super) fn parse(line: &[u8]) -> ParsedRecord {
     let fields: JsonRecord = parse_object(line)?;
     let key = match (fields.key_tuple, fields.key, fields.key_base64) {
         (None, plain, base64) => text_or_base64("key", plain, base64)?,
-        (Some(tuple), None, None) => parse_tuple(&tuple).map_err(|why| format!("\"key_tuple\": {why}"))?,
-        _ => return Err("both \"key_tuple\" and another form of the key are set; use only one of them".to_owned()),
+        (Some(tuple), None, None) => parse_tuple(&tuple).map_err(|why| anyhow!("\"key_tuple\": {why}"))?,
+        _ => bail!("both \"key_tuple\" and another form of the key are set; use only one of them"),
     };
     let plain_value = fields.value.map(value_text).transpose()?;
     let value = text_or_base64("value", plain_value, fields.value_base64)?;
@@ -119,21 +115,21 @@ pub(super) fn parse(line: &[u8]) -> ParsedRecord {
 }
 
 /// Returns the content of a JSON string, or the JSON text of any other value.
-fn value_text(value: &RawValue) -> Result<String, String> {
+fn value_text(value: &RawValue) -> anyhow::Result<String> {
     let text = value.get();
     if !text.starts_with('"') {
         return Ok(text.to_owned());
     }
-    serde_json::from_str(text).map_err(|error| format!("invalid JSON string: {error}"))
+    serde_json::from_str(text).map_err(|error| anyhow!("invalid JSON string: {error}"))
 }
 
 /// Decodes the field `name`, which must have exactly one of its two forms.
-fn text_or_base64(name: &str, plain: Option<String>, base64: Option<String>) -> Result<Vec<u8>, String> {
+fn text_or_base64(name: &str, plain: Option<String>, base64: Option<String>) -> anyhow::Result<Vec<u8>> {
     match (plain, base64) {
-        (None, None) => Err(format!("missing field: set \"{name}\" or \"{name}_base64\"")),
-        (Some(_), Some(_)) => Err(format!("both \"{name}\" and \"{name}_base64\" are set; use only one of them")),
+        (None, None) => bail!("missing field: set \"{name}\" or \"{name}_base64\""),
+        (Some(_), Some(_)) => bail!("both \"{name}\" and \"{name}_base64\" are set; use only one of them"),
         (Some(text), None) => Ok(text.into_bytes()),
-        (None, Some(text)) => Encoding::Base64.decode(&text).map_err(|why| format!("\"{name}_base64\": {why}")),
+        (None, Some(text)) => Encoding::Base64.decode(&text).map_err(|why| anyhow!("\"{name}_base64\": {why}")),
     }
 }
 
@@ -172,10 +168,10 @@ mod tests {
         assert_eq!(read("name", Some("z")).unwrap(), ["é", "1.10"]);
         for (key, value, why) in [("none", None, "neither"), ("two", None, "duplicate"), ("id", Some("x"), "no field")]
         {
-            assert!(read(key, value).unwrap_err().contains(why), "{why}");
+            assert!(read(key, value).unwrap_err().to_string().contains(why), "{why}");
         }
-        assert!(parse_by_name(br#"{"id":1}{"id":2}"#, "id", None).unwrap_err().contains("trailing"));
-        assert!(parse(line.as_bytes()).unwrap_err().contains("--key-column"));
+        assert!(parse_by_name(br#"{"id":1}{"id":2}"#, "id", None).unwrap_err().to_string().contains("trailing"));
+        assert!(parse(line.as_bytes()).unwrap_err().to_string().contains("--key-column"));
     }
 
     #[test]
@@ -194,7 +190,7 @@ mod tests {
             (b"{\"key\":\"k\",\"value\":\"v\",\"ttl\":1}", "unknown field `ttl`"),
             (b"{\"key\":\"\xff\"}", "not UTF-8 at byte 8"),
         ] {
-            let error = parse(line).unwrap_err();
+            let error = parse(line).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
         }
     }

@@ -7,6 +7,7 @@ use super::binary::{NOT_UTF_8, check_text, has_wide_separator};
 use super::csv_file::{self, CsvReader};
 use super::{Format, KeyValueRecord, Layout, LineError, MAX_LINE_BYTES, ParsedRecord, json_lines, tsv};
 use crate::render::number_of;
+use anyhow::anyhow;
 use flate2::read::MultiGzDecoder;
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
@@ -120,7 +121,7 @@ impl RecordReader {
 }
 
 /// Returns a line without its line break, or the reason why it is malformed.
-fn next_line(input: &mut impl BufRead) -> io::Result<Option<Result<Vec<u8>, String>>> {
+fn next_line(input: &mut impl BufRead) -> io::Result<Option<anyhow::Result<Vec<u8>>>> {
     // Read one byte more than the maximum, to detect a longer line without holding all of it.
     let mut line = Vec::new();
     input.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
@@ -131,12 +132,12 @@ fn next_line(input: &mut impl BufRead) -> io::Result<Option<Result<Vec<u8>, Stri
         if !line.ends_with(b"\n") {
             input.skip_until(b'\n')?;
         }
-        return Ok(Some(Err(format!("the line is longer than {MAX_LINE_BYTES} bytes, the maximum for a record"))));
+        return Ok(Some(Err(anyhow!("the line is longer than {MAX_LINE_BYTES} bytes, the maximum for a record"))));
     }
 
     // Some shells append UTF-16 to a file in UTF-8.
     if has_wide_separator(&line) {
-        return Ok(Some(Err(NOT_UTF_8.to_owned())));
+        return Ok(Some(Err(anyhow!(NOT_UTF_8))));
     }
     line.pop_if(|last| *last == b'\n');
     line.pop_if(|last| *last == b'\r');
@@ -186,7 +187,7 @@ impl Iterator for RecordReader {
         match self.next_record().transpose()? {
             Ok((line, parsed)) => {
                 self.line = line;
-                Some(Ok(parsed.map_err(|reason| LineError { line, reason })))
+                Some(Ok(parsed.map_err(|reason| LineError { line, reason: reason.to_string() })))
             }
             Err(source) => {
                 self.failed = true;

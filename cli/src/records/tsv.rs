@@ -7,6 +7,7 @@
 
 use super::KeyValueRecord;
 use crate::key::{parse_tuple, resembles_tuple};
+use anyhow::{Context, anyhow};
 use fulcrum_client::TupleKey;
 use fulcrum_keys::text::unescape;
 use memchr::memchr_iter;
@@ -15,10 +16,10 @@ use memchr::memchr_iter;
 const EXPIRY: &str = "expires_at_ms=";
 
 /// Parses a line without its line break.
-pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
+pub(super) fn parse(line: &[u8]) -> anyhow::Result<KeyValueRecord> {
     let mut fields = fields(line);
     let key = fields.next().unwrap_or_default();
-    let value = fields.next().ok_or("no tab: expected key<TAB>value; for a file with a header, add --key-column")?;
+    let value = fields.next().context("no tab: expected key<TAB>value; for a file with a header, add --key-column")?;
 
     let expires_at_ms = match fields.next() {
         Some(field) => parse_expiry(field).ok_or_else(too_many_tabs)?,
@@ -29,10 +30,10 @@ pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
     }
 
     let key = match tuple_text(key) {
-        Some(text) => parse_tuple(text).map_err(|why| format!("the key is {why}; in a plain key, write ( as \\x28"))?,
-        None => unescape(key)?,
+        Some(text) => parse_tuple(text).map_err(|why| anyhow!("the key is {why}; in a plain key, write ( as \\x28"))?,
+        None => unescape(key).map_err(anyhow::Error::msg)?,
     };
-    KeyValueRecord::checked(key, unescape(value)?, expires_at_ms)
+    KeyValueRecord::checked(key, unescape(value).map_err(anyhow::Error::msg)?, expires_at_ms)
 }
 
 /// Returns the field of a key as text, if it stands for a tuple.
@@ -51,8 +52,8 @@ fn fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-fn too_many_tabs() -> String {
-    format!("more than one tab: a third field must be {EXPIRY}N; write a tab as \\t, or add --key-column for a header")
+fn too_many_tabs() -> anyhow::Error {
+    anyhow!("more than one tab: a third field must be {EXPIRY}N; write a tab as \\t, or add --key-column for a header")
 }
 
 fn parse_expiry(field: &[u8]) -> Option<u64> {
@@ -128,7 +129,7 @@ mod tests {
             (b"a\tb\\x7", "two hexadecimal digits"),
             (b"a\tb\\", "a backslash at the end"),
         ] {
-            let error = parse(line).unwrap_err();
+            let error = parse(line).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
         }
     }

@@ -1,8 +1,8 @@
 //! Selects the next operation according to the core workloads of YCSB.
 
 use super::keys::KeyDistribution;
+use anyhow::anyhow;
 use fastrand::Rng;
-use std::fmt;
 use std::str::FromStr;
 
 /// Type of an operation.
@@ -35,7 +35,7 @@ impl WorkloadOperation {
 }
 
 /// YCSB's core workloads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 pub enum Mix {
     /// Update heavy: 50 % reads, 50 % updates.
     A,
@@ -80,20 +80,14 @@ impl Mix {
     }
 }
 
-impl fmt::Display for Mix {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{self:?}")
-    }
-}
-
 impl FromStr for Mix {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> anyhow::Result<Self> {
         [Mix::A, Mix::B, Mix::C, Mix::D, Mix::E, Mix::F]
             .into_iter()
             .find(|mix| mix.to_string().eq_ignore_ascii_case(text))
-            .ok_or_else(|| format!("unknown workload '{text}': use a letter from A to F"))
+            .ok_or_else(|| anyhow!("unknown workload '{text}': use a letter from A to F"))
     }
 }
 
@@ -109,7 +103,7 @@ mod tests {
             let mut rng = Rng::with_seed(5);
             let drawn = (0..10_000).filter(|_| mix.draw(&mut rng) == first).count() as u64;
             assert!(drawn.abs_diff(share * 100) < 200, "{mix}: {drawn}");
-            assert_eq!(mix.to_string().to_lowercase().parse(), Ok(mix));
+            assert_eq!(mix.to_string().to_lowercase().parse::<Mix>().unwrap(), mix);
         }
         assert!("G".parse::<Mix>().is_err());
         assert!("".parse::<Mix>().is_err());

@@ -5,6 +5,7 @@ use crate::backup::chain::{Chain, Span};
 use crate::backup::increment::Moment;
 use crate::backup::merge::merge;
 use crate::backup::storage::INCREMENTS;
+use anyhow::anyhow;
 use std::collections::BTreeMap;
 
 struct TestChain {
@@ -56,10 +57,10 @@ impl TestChain {
     }
 
     /// Each block becomes a run of its own.
-    fn restore(&self, at_ms: u64) -> Result<Vec<KeyValueRecord>, String> {
+    fn restore(&self, at_ms: u64) -> anyhow::Result<Vec<KeyValueRecord>> {
         let chain = self.open();
-        let path = chain.path(chain.last_moment(at_ms).unwrap()).map_err(|problem| problem.reason)?;
-        let (directory, manifest) = merge(&chain, &path, &[1].into(), 1, |_| {}).map_err(|error| error.to_string())?;
+        let path = chain.path(chain.last_moment(at_ms).unwrap()).map_err(|problem| anyhow!(problem.reason))?;
+        let (directory, manifest) = merge(&chain, &path, &[1].into(), 1, |_| {})?;
 
         let mut group = GroupRecords::of_keyspace(&directory, &manifest.keyspaces[0]).remove(0);
         let records = Vec::from_iter(std::iter::from_fn(|| group.next_record().unwrap()));
@@ -101,7 +102,7 @@ fn each_moment_of_a_branching_chain_merges_to_the_state_of_a_model() {
     }
 
     for (moment, state) in states {
-        assert_eq!(chain.restore(moment.time_ms + 999), Ok(state.into_values().collect()), "{moment}");
+        assert_eq!(chain.restore(moment.time_ms + 999).unwrap(), Vec::from_iter(state.into_values()), "{moment}");
     }
 }
 
@@ -116,7 +117,7 @@ fn a_new_keyspace_has_nothing_of_an_earlier_one_with_its_id() {
     });
 
     assert_eq!(chain.restore(2_000).unwrap().len(), 21);
-    assert_eq!(chain.restore(3_000), Ok(vec![record(32)]));
+    assert_eq!(chain.restore(3_000).unwrap(), [record(32)]);
 }
 
 #[test]
@@ -155,7 +156,7 @@ fn an_increment_of_another_backup_is_named_as_such() {
 
     let (problems, moments) = chain.open().check();
     assert_eq!((problems.len(), moments), (1, [chain.first()].into()));
-    assert_eq!(chain.restore(2_000), Err("the increment belongs to another backup".to_owned()));
+    assert_eq!(chain.restore(2_000).unwrap_err().to_string(), "the increment belongs to another backup");
 }
 
 #[test]

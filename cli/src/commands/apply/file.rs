@@ -2,6 +2,7 @@
 
 use crate::args::{set_option, show_option};
 use crate::exit::{CliError, OrFail};
+use anyhow::{anyhow, bail};
 use fulcrum_cluster::keyspace::{OPTIONS, validate_name};
 use fulcrum_cluster::{KeyspaceOptions, KeyspaceSpec};
 use serde::Deserialize;
@@ -44,34 +45,32 @@ pub(super) fn read(path: &Path) -> Result<Vec<Declaration>, CliError> {
         _ => (path.display().to_string(), std::fs::read_to_string(path)),
     };
     let text = text.or_fail(format!("cannot read {name}"))?;
-    parse(&text).map_err(|why| CliError::usage(format!("{name} is invalid; nothing was applied"), why.trim_end()))
+    parse(&text)
+        .map_err(|why| CliError::usage(format!("{name} is invalid; nothing was applied"), why.to_string().trim_end()))
 }
 
 /// Parses JSON if the text starts with `{`, and otherwise TOML. Each keyspace must be valid in an empty cluster.
-pub(super) fn parse(text: &str) -> Result<Vec<Declaration>, String> {
-    let file: File = if text.trim_start().starts_with('{') {
-        serde_json::from_str(text).map_err(|error| error.to_string())?
-    } else {
-        toml::from_str(text).map_err(|error| error.to_string())?
-    };
+pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Declaration>> {
+    let file: File =
+        if text.trim_start().starts_with('{') { serde_json::from_str(text)? } else { toml::from_str(text)? };
 
     let mut declarations = Vec::new();
     for (name, values) in file.keyspaces {
-        validate_name(&name).map_err(|error| error.to_string())?;
-        let spec = parse_options(values).map_err(|why| format!("keyspace '{name}': {why}"))?;
-        let options = spec.resolve().map_err(|error| format!("keyspace '{name}': {error}"))?;
+        validate_name(&name)?;
+        let spec = parse_options(values).map_err(|why| anyhow!("keyspace '{name}': {why}"))?;
+        let options = spec.resolve().map_err(|error| anyhow!("keyspace '{name}': {error}"))?;
         declarations.push(Declaration { name, spec, options });
     }
     Ok(declarations)
 }
 
 /// Reads each value by the rules of its flag. A null omits the option.
-fn parse_options(values: BTreeMap<String, Value>) -> Result<KeyspaceSpec, String> {
+fn parse_options(values: BTreeMap<String, Value>) -> anyhow::Result<KeyspaceSpec> {
     let mut spec = KeyspaceSpec::default();
     for (name, value) in values {
         let Some(option) = OPTIONS.iter().find(|option| option.name == name) else {
             let known = Vec::from_iter(OPTIONS.iter().map(|option| option.name)).join("`, `");
-            return Err(format!("unknown field `{name}`, expected one of `{known}`"));
+            bail!("unknown field `{name}`, expected one of `{known}`");
         };
 
         let text = match value {
@@ -79,7 +78,7 @@ fn parse_options(values: BTreeMap<String, Value>) -> Result<KeyspaceSpec, String
             Value::String(text) => text,
             other => other.to_string(),
         };
-        set_option(&mut spec, option, &text).map_err(|why| format!("{name}: {why}"))?;
+        set_option(&mut spec, option, &text).map_err(|why| anyhow!("{name}: {why}"))?;
     }
     Ok(spec)
 }

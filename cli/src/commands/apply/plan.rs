@@ -14,6 +14,7 @@
 use super::file::Declaration;
 use crate::commands::keyspace::scale::final_groups;
 use crate::commands::keyspace::{options_of, state, summary, target_of, weakenings};
+use anyhow::bail;
 use fulcrum_client::{ClusterStatus, KeyspaceInfo};
 use fulcrum_cluster::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES};
 use fulcrum_cluster::placement::count_machines;
@@ -121,14 +122,14 @@ impl<'a> Step<'a> {
         declaration: &'a Declaration,
         current: Option<&KeyspaceInfo>,
         status: &ClusterStatus,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let step = match current {
             Some(keyspace) => Step::change(declaration, keyspace)?,
             None => Step::create(declaration),
         };
 
         if let Some(unreadable) = status.unreadable_keyspaces.iter().find(|keyspace| keyspace.name == step.name) {
-            return Err(format!("its metadata is unreadable: {}; see `fulcrum status`", unreadable.reason));
+            bail!("its metadata is unreadable: {}; see `fulcrum status`", unreadable.reason);
         }
         step.check_nodes(current, status)?;
         step.check_primary_zone(current, status)?;
@@ -147,17 +148,17 @@ impl<'a> Step<'a> {
     }
 
     /// Compares a declaration with the options that its keyspace has or is changing to.
-    pub fn change(declaration: &'a Declaration, keyspace: &KeyspaceInfo) -> Result<Self, String> {
+    pub fn change(declaration: &'a Declaration, keyspace: &KeyspaceInfo) -> anyhow::Result<Self> {
         if keyspace.dropping {
-            return Err(MapError::Dropping(keyspace.name.clone()).to_string());
+            bail!(MapError::Dropping(keyspace.name.clone()));
         }
 
         // Compute the target as the cluster would: an alter changes the options, and a scale the groups.
         let groups = final_groups(keyspace);
         let before = KeyspaceOptions { groups, ..target_of(keyspace).clone() };
-        let altered = altered(&before, &declaration.alteration()).map_err(|error| error.to_string())?;
+        let altered = altered(&before, &declaration.alteration())?;
         let target = KeyspaceOptions { groups: declaration.spec.groups.unwrap_or(0).max(groups), ..altered };
-        target.validate().map_err(|error| error.to_string())?;
+        target.validate()?;
         check_fixed_options(declaration, &target)?;
         check_durability(keyspace, &before, &target)?;
 
@@ -192,7 +193,7 @@ impl<'a> Step<'a> {
     }
 
     /// Checks that the cluster has enough machines for the step, as the metadata store will.
-    fn check_nodes(&self, current: Option<&KeyspaceInfo>, status: &ClusterStatus) -> Result<(), String> {
+    fn check_nodes(&self, current: Option<&KeyspaceInfo>, status: &ClusterStatus) -> anyhow::Result<()> {
         let replication_factor = self.target.replication_factor;
         let usable = status.nodes.iter().filter(|node| !node.draining);
 
@@ -200,13 +201,13 @@ impl<'a> Step<'a> {
         let adds_replicas = current.is_none_or(|keyspace| target_of(keyspace).replication_factor < replication_factor);
         let machines = count_machines(usable.map(|node| node.machine.as_deref()));
         if adds_replicas && machines < replication_factor as usize {
-            return Err(MapError::TooFewNodes { replication_factor, nodes: machines }.to_string());
+            bail!(MapError::TooFewNodes { replication_factor, nodes: machines });
         }
         Ok(())
     }
 
     /// Checks a declared primary zone against a cluster map that has only the nodes.
-    fn check_primary_zone(&self, current: Option<&KeyspaceInfo>, status: &ClusterStatus) -> Result<(), String> {
+    fn check_primary_zone(&self, current: Option<&KeyspaceInfo>, status: &ClusterStatus) -> anyhow::Result<()> {
         let sends_options = current.is_none() || self.needs_alter();
         if !sends_options || !self.declaration.sets("primary_zone") {
             return Ok(());
@@ -219,31 +220,31 @@ impl<'a> Step<'a> {
                 NodeInfo { address: node.address.clone(), zone: Some(node.zone.clone()), machine: None },
             );
         }
-        map.check_primary_zone(&self.target).map_err(|error| error.to_string())
+        Ok(map.check_primary_zone(&self.target)?)
     }
 }
 
 /// Fails if a declared option differs from `target`, the result of the alter and the scale. It can never change.
-fn check_fixed_options(declaration: &Declaration, target: &KeyspaceOptions) -> Result<(), String> {
+fn check_fixed_options(declaration: &Declaration, target: &KeyspaceOptions) -> anyhow::Result<()> {
     let declared = KeyspaceOptions { groups: target.groups, ..declaration.options.clone() };
     if let Some(fixed) = differences(target, &declared).find(|fixed| declaration.sets(fixed.option)) {
         let Change { option, from, to } = fixed;
-        return Err(format!(
+        bail!(
             "{option} cannot change from {from} to {to}; declare {from}, or copy the keys to a new keyspace with \
              `fulcrum export` and `fulcrum import`"
-        ));
+        );
     }
     Ok(())
 }
 
 /// Fails if `target` is less durable than both the current options and `before`, to which a change in progress leads.
 /// Cancelling such a change is allowed, because clients cannot rely on its guarantees yet.
-fn check_durability(keyspace: &KeyspaceInfo, before: &KeyspaceOptions, target: &KeyspaceOptions) -> Result<(), String> {
+fn check_durability(keyspace: &KeyspaceInfo, before: &KeyspaceOptions, target: &KeyspaceOptions) -> anyhow::Result<()> {
     let weaker = weakenings(&keyspace.options, target);
     if !weaker.is_empty() && !weakenings(before, target).is_empty() {
         let weaker = weaker.join("; ");
         let name = &keyspace.name;
-        return Err(format!("{weaker}; if you accept that, make the change with `fulcrum keyspace alter {name}`"));
+        bail!("{weaker}; if you accept that, make the change with `fulcrum keyspace alter {name}`");
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use super::file::parse;
 use super::plan::{Action, Plan};
+use anyhow::anyhow;
 use fulcrum_client::{ClusterStatus, GroupStatus, KeyspaceInfo, NodeStatus};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_cluster::limits::MAX_CLUSTER_GROUPS;
@@ -26,13 +27,13 @@ fn five_nodes() -> ClusterStatus {
 }
 
 /// Plans a file that gives the keyspace `a` these options.
-fn plan_in(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], options: &str) -> Result<(Action, String), String> {
+fn plan_in(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], options: &str) -> anyhow::Result<(Action, String)> {
     let file = parse(&format!("keyspaces.a = {{ {options} }}"))?;
-    let plan = Plan::new(&file, keyspaces, status).map_err(|reasons| reasons.concat())?;
+    let plan = Plan::new(&file, keyspaces, status).map_err(|reasons| anyhow!(reasons.concat()))?;
     Ok((plan.steps[0].action, plan.to_string().trim_end().to_owned()))
 }
 
-fn plan(keyspace: &KeyspaceInfo, options: &str) -> Result<(Action, String), String> {
+fn plan(keyspace: &KeyspaceInfo, options: &str) -> anyhow::Result<(Action, String)> {
     plan_in(&five_nodes(), std::slice::from_ref(keyspace), options)
 }
 
@@ -55,7 +56,7 @@ fn an_invalid_file_is_rejected_with_the_reason() {
         ("[keyspaces.Orders]", "use 'orders'"),
         ("[keyspaces.a]\nmode = 'raft'\nreplication_factor = 4", "keyspace 'a': mode = raft and replication_factor"),
     ] {
-        let error = parse(text).unwrap_err();
+        let error = parse(text).unwrap_err().to_string();
         assert!(error.contains(reason), "{text}: {error}");
     }
 }
@@ -85,11 +86,11 @@ fn impossible_and_weakening_changes_are_refused() {
         (Mode::Sync, "replication_factor = 7", "only 5 are registered"),
         (Mode::Sync, "primary_zone = 'east'", "use one of west"),
     ] {
-        let error = plan(&existing(mode), options).unwrap_err();
+        let error = plan(&existing(mode), options).unwrap_err().to_string();
         assert!(error.contains(reason), "{options}: {error}");
     }
     let dropping = KeyspaceInfo { dropping: true, ..existing(Mode::Sync) };
-    assert!(plan(&dropping, "").unwrap_err().contains("is being dropped"));
+    assert!(plan(&dropping, "").unwrap_err().to_string().contains("is being dropped"));
 }
 
 #[test]
@@ -99,7 +100,12 @@ fn wait_after_restart_is_set_but_never_cleared() {
         assert_eq!(plan(&keyspace, "wait_after_restart = true").unwrap().1, "~ a: wait_after_restart false -> true");
         keyspace.options.wait_after_restart = true;
         assert_eq!(plan(&keyspace, "").unwrap().0, Action::Keep);
-        assert!(plan(&keyspace, "wait_after_restart = false").unwrap_err().contains("can lose acknowledged writes"));
+        assert!(
+            plan(&keyspace, "wait_after_restart = false")
+                .unwrap_err()
+                .to_string()
+                .contains("can lose acknowledged writes")
+        );
     }
 }
 
@@ -108,7 +114,7 @@ fn only_new_groups_need_room() {
     let (mut status, keyspaces) = (five_nodes(), [existing(Mode::Sync)]);
     status.groups = vec![GroupStatus::default(); MAX_CLUSTER_GROUPS - 1];
     assert!(plan_in(&status, &keyspaces, "groups = 9").is_ok());
-    assert!(plan_in(&status, &[], "groups = 2").unwrap_err().contains("would have 10001 groups"));
+    assert!(plan_in(&status, &[], "groups = 2").unwrap_err().to_string().contains("would have 10001 groups"));
     assert!(plan_in(&status, &keyspaces, "groups = 4").is_ok());
 }
 
@@ -136,7 +142,7 @@ fn groups_is_a_minimum_and_max_groups_a_limit() {
     assert_eq!(plan(&keyspace, "groups = 2").unwrap().0, Action::Keep);
     assert_eq!(plan(&keyspace, "groups = 12, max_groups = 16").unwrap().1, "~ a: groups 8 -> 12, max_groups 10 -> 16");
     for refused in ["groups = 12", "max_groups = 4"] {
-        assert!(plan(&keyspace, refused).unwrap_err().contains("use max_groups >= groups"));
+        assert!(plan(&keyspace, refused).unwrap_err().to_string().contains("use max_groups >= groups"));
     }
 }
 

@@ -125,7 +125,7 @@ pub(super) async fn compare(
     continued_from: Option<Version>,
 ) -> Result<Differences, CliError> {
     let name = keyspace.name();
-    let damaged = |why: String| CliError::file(format!("cannot compare '{name}' with its backup"), why);
+    let damaged = |why: anyhow::Error| CliError::file(format!("cannot compare '{name}' with its backup"), why);
     let unreadable =
         |error: fulcrum_client::Error| CliError::client(format!("cannot read keyspace '{name}' back"), &error);
     let progress = ProgressDisplay::start(&format!("read back '{name}'"), Some(entry.keys));
@@ -190,7 +190,7 @@ fn order_of_heads(record: Option<&KeyValueRecord>, row: Option<&Row>, has_siblin
     }
 }
 
-fn next_batch(merged: &mut MergedRecords) -> Result<Vec<KeyValueRecord>, String> {
+fn next_batch(merged: &mut MergedRecords) -> anyhow::Result<Vec<KeyValueRecord>> {
     let mut batch = Vec::new();
     let mut bytes = 0;
     while bytes < BATCH_BYTES {
@@ -202,9 +202,9 @@ fn next_batch(merged: &mut MergedRecords) -> Result<Vec<KeyValueRecord>, String>
 }
 
 /// Returns the records. Another thread reads them, because the storage blocks.
-fn into_stream(merged: MergedRecords) -> impl Stream<Item = Result<KeyValueRecord, String>> {
+fn into_stream(merged: MergedRecords) -> impl Stream<Item = anyhow::Result<KeyValueRecord>> {
     let batches = stream::try_unfold(merged, |mut merged| {
-        blocking(move || -> Result<_, String> {
+        blocking(move || -> anyhow::Result<_> {
             let batch = next_batch(&mut merged)?;
             if batch.is_empty() { Ok(None) } else { Ok(Some((batch, merged))) }
         })
@@ -254,6 +254,6 @@ mod tests {
             assert_eq!(record.key, format!("key {number:04}"));
             assert!(open_in(&folder) <= 1, "{} files are open", open_in(&folder));
         }
-        assert_eq!(merged.next_record(), Ok(None));
+        assert_eq!(merged.next_record().unwrap(), None);
     }
 }

@@ -78,7 +78,7 @@ impl Token {
     /// The file cannot be read or does not contain a token.
     pub fn from_file(path: impl Into<PathBuf>) -> Result<Self, Error> {
         let path = path.into();
-        let loaded = LoadedToken::read(&path).map_err(|reason| Error::Config { reason })?;
+        let loaded = LoadedToken::read(&path)?;
         Ok(Self(TokenSource::File(Arc::new(TokenFile { path, loaded: Mutex::new(loaded) }))))
     }
 
@@ -147,17 +147,18 @@ impl TokenFile {
 }
 
 impl LoadedToken {
-    fn read(path: &Path) -> Result<Self, String> {
+    fn read(path: &Path) -> Result<Self, Error> {
         // Read the time before the content. If the file changes between the two reads, the next check reloads it.
         let modified_at = modification_time(path);
         let name = path.display();
-        let text =
-            std::fs::read_to_string(path).map_err(|error| format!("cannot read the token file {name}: {error}"))?;
+        let text = std::fs::read_to_string(path)
+            .map_err(|error| Error::Config { reason: format!("cannot read the token file {name}: {error}") })?;
 
         let Some(header) = parse_header(&text) else {
-            return Err(format!(
+            let reason = format!(
                 "the token file {name} does not contain a valid token; expected one line: fulcrum_<id>_<secret>"
-            ));
+            );
+            return Err(Error::Config { reason });
         };
         Ok(Self { header, modified_at, checked_at: Instant::now() })
     }

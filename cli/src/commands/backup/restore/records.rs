@@ -88,7 +88,7 @@ pub(super) async fn write_records(
     read.map(|expired| (loaded, expired)).map_err(|why| damaged_error(target, why))
 }
 
-pub(super) fn damaged_error(target: &Target<'_>, why: String) -> CliError {
+pub(super) fn damaged_error(target: &Target<'_>, why: anyhow::Error) -> CliError {
     let failure = CliError::file(format!("keyspace '{}' is only partly restored", target.keyspace.name()), why);
     failure.remedy(format!("run `fulcrum backup verify`; if it succeeds, {CONTINUE}"))
 }
@@ -136,7 +136,7 @@ fn read_records(
     omitted: &Omitted,
     stop: &CancellationToken,
     mut sender: BatchSender,
-) -> Result<u64, String> {
+) -> anyhow::Result<u64> {
     let mut expired = 0;
     let read = order::read(directory, groups, done, |line, record| {
         if stop.is_cancelled() {
