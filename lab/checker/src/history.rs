@@ -237,6 +237,19 @@ impl Operation {
     }
 }
 
+/// `tests/chaos/porcupine` parses this form, including the debug form of the condition.
+impl fmt::Display for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Call::Get(level) => write!(f, "get at {level}"),
+            Call::Put(value) => write!(f, "put {value}"),
+            Call::Delete => f.write_str("delete"),
+            Call::CompareAndSet { condition, value: Some(value) } => write!(f, "cas if {condition:?} put {value}"),
+            Call::CompareAndSet { condition, value: None } => write!(f, "cas if {condition:?} delete"),
+        }
+    }
+}
+
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The client and the interval, for example `c1 [10..25]`. An unknown end is `?`.
@@ -246,19 +259,7 @@ impl fmt::Display for Operation {
             None => f.write_str("?] ")?,
         }
 
-        // The request.
-        match &self.call {
-            Call::Get(level) => write!(f, "get at {level}")?,
-            Call::Put(value) => write!(f, "put {value}")?,
-            Call::Delete => f.write_str("delete")?,
-            Call::CompareAndSet { condition, value } => {
-                write!(f, "cas if {condition:?} ")?;
-                match value {
-                    Some(value) => write!(f, "put {value}")?,
-                    None => f.write_str("delete")?,
-                }
-            }
-        }
+        write!(f, "{}", self.call)?;
 
         // The response.
         match &self.outcome {

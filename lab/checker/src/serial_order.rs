@@ -58,7 +58,7 @@ impl Fact {
     ///
     /// # Errors
     /// A row is outside the range, out of order, or beyond the limit.
-    pub fn of_range(keys: &[Key], limit: usize, rows: &[(Key, i64)]) -> Result<Vec<Self>, String> {
+    pub fn of_range(keys: &[Key], limit: usize, rows: &[(Key, i64)]) -> Result<Vec<Self>, Violation> {
         let mut facts = Vec::new();
         let mut used = 0;
         for key in keys {
@@ -74,8 +74,11 @@ impl Fact {
             }
         }
 
-        if used < rows.len() {
-            return Err(format!("a read of the keys {keys:?} with the limit {limit} returned the rows {rows:?}"));
+        if let Some((key, value)) = rows.get(used) {
+            let keys = Vec::from_iter(keys.iter().map(Key::to_string)).join(" ");
+            let why =
+                format!("a read of the keys {keys} with the limit {limit} returned key {key} = {value} as row {used}");
+            return Err(Violation::new("range", Vec::new(), why));
         }
         Ok(facts)
     }

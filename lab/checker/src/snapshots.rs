@@ -12,6 +12,7 @@ use crate::transactions::{Element, Step, Transaction, TransactionHistory, Transa
 use crate::{SurvivingLog, Violation};
 use fulcrum_types::{GroupId, Index, KeyspaceId, LogPosition, VersionedValue};
 use std::collections::BTreeMap;
+use std::fmt;
 
 /// The result of reading one key of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +28,16 @@ pub struct SnapshotRead {
 impl SnapshotRead {
     fn version(&self) -> Option<Index> {
         self.found.as_ref().map(|found| Index(found.version.0))
+    }
+}
+
+impl fmt::Display for SnapshotRead {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.found {
+            Some(found) => write!(f, "value {} at version {}", ValueId::of(&found.value), found.version.0)?,
+            None => f.write_str("no value")?,
+        }
+        write!(f, " (cut of {} at {})", self.group, self.position)
     }
 }
 
@@ -62,7 +73,7 @@ impl Snapshot {
         if first == read {
             return Ok(());
         }
-        let why = format!("returned {first:?}, and later {read:?}");
+        let why = format!("returned {first}, and later {read}");
         Err(self.violation("unrepeatable read", None, &why).on_key(&key.key))
     }
 
@@ -96,11 +107,7 @@ impl Snapshot {
         let value = read.found.as_ref().map(|found| ValueId::of(&found.value));
         let mut sources = writes.iter().map(|(_, write)| *write).filter(|write| self.may_show(write, value));
         if value.is_some() && sources.next().is_none() {
-            return Err(self.violation(
-                "unwritten value",
-                None,
-                &format!("has {read:?}, which was not written by then"),
-            ));
+            return Err(self.violation("unwritten value", None, &format!("has {read}, which was not written by then")));
         }
 
         // A missing key has no version. It is at most as new as the last delete that can explain it.
@@ -122,10 +129,10 @@ impl Snapshot {
             let is_comparable = !is_cut_lost || (group == read.group && at.epoch >= read.position.epoch);
 
             if is_lacking && is_earlier && is_comparable {
-                return Err(self.violation("missed write", Some(*place), &format!("has only {read:?}")));
+                return Err(self.violation("missed write", Some(*place), &format!("has only {read}")));
             }
             if is_lacking && !is_cut_lost && group == read.group && Some(version) <= newest {
-                let why = format!("has only {read:?}, but a later write of that group");
+                let why = format!("has only {read}, but a later write of that group");
                 return Err(self.violation("mixed cuts", Some(*place), &why));
             }
         }

@@ -231,7 +231,7 @@ impl RecordingClient {
         let Err(error) = receipt else { return };
         let key = target.key.escape_ascii();
         let sent = between(self.context.began, began).as_secs_f64();
-        let request = format!("{call:?} of {key} in {}, sent {sent:.2} s after the start", target.group);
+        let request = format!("{call} of {key} in {}, sent {sent:.2} s after the start", target.group);
         self.records.failures.note(request, error);
         if let Some(RequestError::HistoryLost { .. }) = error.request_error() {
             self.start_new_session();

@@ -6,6 +6,7 @@ mod siblings;
 use super::judge::Check;
 use super::{Failures, LoadContext, sleep_about, spec};
 use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Level, Mode, Session, SiblingsResult, WriteResult};
+use fulcrum_types::Receipt;
 use siblings::{INCREMENTS, ValueLedger, WriteFate, check_counter};
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,7 +108,8 @@ impl LeaderlessClient {
             Some(ledger) => ledger.check(&seen),
             None => check_counter(seen.first().map_or(0, |sum| sum.cast_signed()), &self.counters[place]),
         };
-        self.check.note(verdict.map_err(|why| format!("{key}: {why}; {:?}", read.receipt)));
+        let Receipt { replica, group, achieved, .. } = &read.receipt;
+        self.check.note(verdict.map_err(|why| format!("{key}: {why}; {replica} of {group} served it at {achieved}")));
         Some((read, seen))
     }
 

@@ -9,6 +9,7 @@
 use super::judge::Check;
 use bytes::Bytes;
 use fulcrum_client::{Change, ChangeKind, Condition, Mutation, Version, VersionedValue, WriteOp, WriteOutcome};
+use std::fmt;
 
 /// Size of a value that the ledger creates.
 const VALUE_BYTES: usize = 100;
@@ -43,6 +44,25 @@ struct KeyState {
 impl KeyState {
     fn allows(self, generation: u32) -> bool {
         generation == self.generation || (self.pending.is_some() && generation == self.generation + 1)
+    }
+}
+
+impl fmt::Display for KeyState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let version = self.version.map_or("unknown".to_owned(), |version| version.0.to_string());
+        let value = if self.has_value { "a value" } else { "no value" };
+        let pending = if self.pending.is_some() { ", a pending write" } else { "" };
+        write!(f, "generation {} ({value}, version {version}{pending})", self.generation)
+    }
+}
+
+fn describe(outcome: &WriteOutcome) -> String {
+    match outcome {
+        WriteOutcome::Applied { version, existed: true } => format!("replaced a value at version {}", version.0),
+        WriteOutcome::Applied { version, existed: false } => format!("found no value at version {}", version.0),
+        WriteOutcome::ConditionFailed { current: Some(version) } => format!("failed on version {}", version.0),
+        WriteOutcome::ConditionFailed { current: None } => "failed on a missing value".to_owned(),
+        _ => "got the outcome of another kind of write".to_owned(),
     }
 }
 
@@ -131,7 +151,10 @@ impl Ledger {
                 state.pending = None;
                 self.checks.writes.judged += 1;
             }
-            _ => self.checks.writes.add_violation(format!("a write of key {number} got {outcome:?} after {state:?}")),
+            _ => {
+                let violation = format!("a write of key {number} {} after {state}", describe(outcome));
+                self.checks.writes.add_violation(violation);
+            }
         }
     }
 
@@ -147,7 +170,11 @@ impl Ledger {
         };
 
         if !is_correct {
-            self.checks.reads.add_violation(format!("key {number} has {found:?}; expected {state:?}"));
+            let found = match found {
+                Some(found) => format!("'{}' at version {}", found.value.escape_ascii(), found.version.0),
+                None => "no value".to_owned(),
+            };
+            self.checks.reads.add_violation(format!("key {number} has {found}; expected {state}"));
         }
     }
 
@@ -178,7 +205,13 @@ impl Ledger {
     pub fn check_change(&mut self, change: &Change) {
         match (self.number_of(&change.key), &change.kind) {
             (Some(number), ChangeKind::Put(put)) => self.check_watched_put(number, &put.value),
-            _ => self.checks.changes.add_violation(format!("the watch reported {change:?}")),
+            _ => {
+                let violation = format!(
+                    "the watch reported a change of {} that is no put of the ledger",
+                    change.key.escape_ascii()
+                );
+                self.checks.changes.add_violation(violation);
+            }
         }
     }
 
@@ -207,7 +240,10 @@ impl Ledger {
     pub fn end_watch(&mut self) {
         for (number, state) in self.keys.iter().enumerate() {
             if !state.allows(state.watched_generation) {
-                self.checks.changes.add_violation(format!("the watch missed a write of key {number}: {state:?}"));
+                let watched = state.watched_generation;
+                let violation =
+                    format!("the watch missed a write of key {number} between generation {watched} and {state}");
+                self.checks.changes.add_violation(violation);
             }
         }
     }

@@ -3,13 +3,16 @@
 //! The client reads with a quorum and in a session, and then replaces the values that it has read. Each put has a new
 //! number as its value. Increment `i` of a counter adds `4^i`, so the sum shows how often each increment has counted.
 
+use anyhow::bail;
+use fulcrum_terminal::words;
 use std::collections::BTreeSet;
 
 /// Number of increments per counter. `4^30` still fits into its 63 bits.
 pub const INCREMENTS: u32 = 30;
 
 /// What the client knows about one of its writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum WriteFate {
     /// The write was acknowledged.
     Acknowledged,
@@ -56,17 +59,19 @@ impl ValueLedger {
     ///
     /// # Errors
     /// A description of the violation.
-    pub fn check(&self, seen: &[u64]) -> Result<(), String> {
+    pub fn check(&self, seen: &[u64]) -> anyhow::Result<()> {
         if seen.iter().collect::<BTreeSet<_>>().len() < seen.len() {
-            return Err(format!("one put has become several siblings: {seen:?}"));
+            bail!("one put has become several siblings: {}", words(seen));
         }
         if let Some(value) = seen.iter().find(|value| !self.allowed.contains(value)) {
-            return Err(format!("value {value} was replaced or rejected, but a read returned {seen:?}"));
+            bail!("value {value} was replaced or rejected, but a read returned the values {}", words(seen));
         }
         // A late write may win against an acknowledged one.
         let may_be_dropped = self.last_writer_wins && self.has_unknown;
         match self.required.iter().find(|value| !seen.contains(value)) {
-            Some(value) if !may_be_dropped => Err(format!("acknowledged value {value} is missing in {seen:?}")),
+            Some(value) if !may_be_dropped => {
+                bail!("acknowledged value {value} is missing in a read that returned [{}]", words(seen))
+            }
             _ => Ok(()),
         }
     }
@@ -76,14 +81,14 @@ impl ValueLedger {
 ///
 /// # Errors
 /// A description of the violation.
-pub fn check_counter(sum: i64, increments: &[WriteFate]) -> Result<(), String> {
+pub fn check_counter(sum: i64, increments: &[WriteFate]) -> anyhow::Result<()> {
     if sum >> (2 * increments.len()) != 0 {
-        return Err(format!("the sum {sum} contains an increment that was never sent"));
+        bail!("the sum {sum} contains an increment that was never sent");
     }
     for (number, fate) in increments.iter().enumerate() {
         match (fate, (sum >> (2 * number)) & 3) {
             (WriteFate::Acknowledged, 1) | (WriteFate::Rejected, 0) | (WriteFate::Unknown, 0 | 1) => {}
-            (_, times) => return Err(format!("increment {number} ({fate:?}) has counted {times} times")),
+            (_, times) => bail!("{fate} increment {number} has counted {times} times"),
         }
     }
     Ok(())

@@ -90,7 +90,8 @@ fn facts_of(workload: &Workload, span: &Span, rows: &[(Bytes, VersionedValue)]) 
     if span.reverse {
         keys.reverse();
     }
-    Fact::of_range(&keys, if span.limit == 0 { KEYS } else { span.limit as usize }, &values)
+    let limit = if span.limit == 0 { KEYS } else { span.limit as usize };
+    Fact::of_range(&keys, limit, &values).map_err(|violation| violation.explanation)
 }
 
 impl ActiveJob {
