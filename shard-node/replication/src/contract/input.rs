@@ -220,7 +220,7 @@ pub enum Input {
     MakeRoom {
         /// The sender of the snapshot.
         from: NodeId,
-        /// The message with the [`SnapshotOffer`].
+        /// The message with the [`super::SnapshotOffer`].
         offer: Message,
     },
     /// The snapshot that this replica receives has filled the disk. The core gives it up.

@@ -2,8 +2,8 @@
 //!
 //! Most events only update what the primary knows, and then call [`Primary::advance`], which derives the consequences.
 //!
-//! [`Primary`] only receives the events, and calls the jobs in order. Each job owns its state, or borrows the parts that
-//! it needs ([`parts`]), so its signature shows what it can read and change.
+//! [`Primary`] only receives the events, and calls the jobs in order. Each job owns its state, or borrows the parts
+//! that it needs ([`parts`]), so its signature shows what it can read and change.
 //!
 //! Each `tend_` method checks one duty, and takes its next step if one is due. It is safe to call at any time.
 //!

@@ -15,6 +15,7 @@
 //! acknowledgement. The primaries then remove the node from the in-sync set, so that commits do not wait for a stopped
 //! node. The node stays in the set if `min_in_sync` requires it.
 
+use super::commit::Commits;
 use super::lease::LeaseRenewal;
 use super::peers::Peers;
 use super::progress::PeerProgress;
@@ -75,6 +76,7 @@ pub(super) struct HandOverSteps<'a> {
     pub(super) renewal: &'a mut LeaseRenewal,
     pub(super) reads: &'a mut PendingReads,
     pub(super) read_leases: &'a ReadLeases,
+    pub(super) commits: &'a Commits,
     pub(super) proposals: &'a PendingProposals,
 }
 
@@ -132,7 +134,7 @@ impl HandOverSteps<'_> {
         given_up_at: Mono,
         effects: &mut Vec<Effect>,
     ) {
-        debug_assert!(self.stage.stops_changes(), "a primary must drain before it yields");
+        debug_assert!(self.commits.is_ready() && self.stage.stops_changes(), "a primary must drain before it yields");
         let next_message = now.mono + local.options().heartbeat;
         *self.stage = HandOver::Yielding { successor, given_up_at, next_message };
         local.envelope(now).send(successor, Body::TakeOver { last: local.log().last(), given_up_at }, effects);

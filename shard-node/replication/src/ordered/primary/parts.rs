@@ -35,7 +35,7 @@ impl Primary {
     }
 
     pub(super) fn hand_over_steps(&mut self) -> HandOverSteps<'_> {
-        let Self { hand_over, peers, renewal, reads, read_leases, proposals, .. } = self;
-        HandOverSteps { stage: hand_over, peers, renewal, reads, read_leases, proposals }
+        let Self { hand_over, peers, renewal, reads, read_leases, commits, proposals, .. } = self;
+        HandOverSteps { stage: hand_over, peers, renewal, reads, read_leases, commits, proposals }
     }
 }

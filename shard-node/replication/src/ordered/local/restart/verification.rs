@@ -63,6 +63,7 @@ pub(crate) struct Verification<'a> {
     options: &'a Options,
     configuration: &'a GroupConfiguration,
     me: Member,
+    is_member: bool,
     mode: Mode,
     in_sync_floor: usize,
     has_dropped_tail: bool,
@@ -75,6 +76,7 @@ impl LocalState {
             options: &self.options,
             configuration: self.configuration(),
             me: self.me,
+            is_member: self.is_member(),
             mode: self.mode(),
             in_sync_floor: self.in_sync_floor(),
             has_dropped_tail: self.has_dropped_tail(),
@@ -85,7 +87,7 @@ impl LocalState {
 impl Verification<'_> {
     /// Whether this replica must not help to elect the candidate, however long the other members stay silent.
     pub(crate) fn must_wait(&self, candidate: LogPosition) -> bool {
-        if self.mode == Mode::Async || !self.configuration.has_member(self.me) {
+        if self.mode == Mode::Async || !self.is_member {
             return false;
         }
 
