@@ -10,13 +10,13 @@
 
 use super::batch::Batch;
 use super::error::StorageError;
-use super::health::{Fullness, StorageCounts};
+use super::health::{DiskLimits, Fullness, StorageCounts};
 use super::keys::Generation;
 use super::pins::{PinCosts, PinId, PinRoom};
 use super::reader::Reader;
-use super::snapshot::{IncomingTables, StoredState};
 use super::space::Space;
 use super::splits::Splits;
+use super::transfer::{IncomingTables, StoredState};
 use fulcrum_types::{GroupId, KeyRange};
 use std::fmt;
 use std::sync::Arc;
@@ -56,20 +56,6 @@ pub struct BatchDone {
     pub write: Duration,
     /// Duration of the fsync, if there was one.
     pub sync: Option<Duration>,
-}
-
-/// The sizes that a backend has chosen for its disk.
-#[derive(Clone, Copy, Debug)]
-pub struct DiskLimits {
-    /// The space that no new data may use.
-    pub reserve_bytes: u64,
-    /// The size from which changes need a checkpoint.
-    pub checkpoint_bytes: u64,
-}
-
-impl DiskLimits {
-    /// The sizes for a disk in memory that has no limit.
-    pub(super) const IN_MEMORY: Self = Self { reserve_bytes: 1 << 20, checkpoint_bytes: u64::MAX };
 }
 
 /// Callback for completed batches. The backend calls it from its own thread, so it must not block.

@@ -4,7 +4,8 @@
 //! A batch consists of cleared ranges and of changes to single keys. The clears apply first: clearing a range drops the
 //! earlier changes within it, so all remaining changes are newer.
 
-use super::changes::{Changes, Location, group_of};
+use super::changes::{Changes, Location};
+use super::keys::group_of;
 use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange};

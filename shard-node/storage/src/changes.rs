@@ -15,7 +15,7 @@ mod buffer;
 
 pub use buffer::Location;
 
-use super::keys::{GENERATION_END, GROUP_BYTES, StateKind};
+use super::keys::{GENERATION_END, GROUP_BYTES, StateKind, group_of};
 use buffer::Buffer;
 use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange};
@@ -33,16 +33,6 @@ const SMALL_BYTES: usize = 512;
 const COPIED_CHANGES: usize = 128;
 
 type Bounds = (Bound<Key>, Bound<Key>);
-
-/// Returns the first 8 bytes of a key as a big-endian number, which preserves key order.
-pub(super) fn group_of(key: &[u8]) -> u64 {
-    if let Some(start) = key.first_chunk() {
-        return u64::from_be_bytes(*start);
-    }
-    let mut start = [0; GROUP_BYTES];
-    start[..key.len()].copy_from_slice(key);
-    u64::from_be_bytes(start)
-}
 
 /// A key without its group id. The derived order is the order of the keys' bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -10,24 +10,23 @@
 mod snapshots;
 mod splits;
 
-use super::backend::{Backend, BatchId, DiskLimits, Notifier};
+use super::backend::{Backend, BatchId, Notifier};
 use super::batch::Batch;
 use super::directory::{DataDirectoryOwner, Directory};
-use super::engine::{DiskOptions, Engine};
+use super::engine::{DiskOptions, Engine, Pin};
 use super::error::StorageError;
-use super::health::{Fullness, StorageCounts};
+use super::health::{DiskLimits, Fullness, StorageCounts};
 use super::kept_slots::SlotFilters;
-use super::keys::Generation;
-use super::layers::{get_through, records_through};
+use super::keys::{Generation, TreeId};
+use super::layers::{StoreSnapshot, get_through, records_through};
 use super::os::os;
-use super::pins::{Pin, PinCosts, PinId, PinRoom};
+use super::pins::{PinCosts, PinId, PinRoom};
 use super::reader::{Reader, RecordIter};
 use super::salvage::set_aside_folder;
-use super::snapshot::{IncomingTables, StoredState};
 use super::space::Space;
 use super::splits::Splits;
-use super::store::StoreSnapshot;
-use super::tables::{Table, Tables, TreeId};
+use super::tables::{Table, Tables, slot_filters};
+use super::transfer::{IncomingTables, StoredState};
 use super::writer::{Job, Resumed, StorageThreads};
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
@@ -298,14 +297,14 @@ impl Backend for DiskBackend {
 
     fn written_pin(&self, id: &PinId) -> Option<Box<dyn Reader + Send>> {
         let trees = self.engine.pins.lock().written(id)?.clone();
-        let filters = SlotFilters::of(&trees, std::iter::empty());
+        let filters = slot_filters(&trees, std::iter::empty());
         Some(Box::new(StoreSnapshot::new(Vec::new(), Box::new(self.engine.tables(trees)), filters)))
     }
 
     fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
         let open = |pin: &Pin| -> Box<dyn Reader + Send> {
             let layers = pin.layers.iter().map(|layer| Batch::clone(layer)).collect();
-            let filters = SlotFilters::of(&pin.trees, pin.layers.iter().map(|layer| &**layer));
+            let filters = slot_filters(&pin.trees, pin.layers.iter().map(|layer| &**layer));
             Box::new(StoreSnapshot::new(layers, Box::new(self.engine.tables(pin.trees.clone())), filters))
         };
         let pins = self.engine.pins.lock();

@@ -7,8 +7,8 @@
 //! A second record tells the replicas that a recovery has dropped an unreadable tail of the [journal](super::journal).
 
 use super::batch::Batch;
-use super::changes::group_of;
 use super::error::StorageError;
+use super::keys::group_of;
 use super::reader::Reader;
 use super::record::{decode_record, encode_record};
 use super::space::Space;

@@ -1,6 +1,7 @@
 //! How a running node reaches its data directory. A simulator replaces the real disks by disks in memory.
 
-use crate::{Backend, DataDirectoryOwner, DiskBackend, DiskOptions, DiskSpace, Notifier, StorageError};
+use super::os::DiskSpace;
+use crate::{Backend, DataDirectoryOwner, DiskBackend, DiskOptions, Notifier, StorageError};
 use std::cell::Cell;
 use std::io::{self, Write};
 use std::path::Path;

@@ -3,16 +3,23 @@
 //! Three threads work for a data directory: the `writer` of the journal, `maintenance` of the tables, and the
 //! `deleter`. A fourth receives large snapshots. The [`Engine`] holds their progress and their first failure.
 
+mod forks;
+mod pins;
+
+pub(crate) use forks::{ForkJob, ForkResult};
+pub(crate) use pins::{Pin, PinContents};
+
 use super::directory::Directory;
 use super::error::StorageError;
 use super::fetch::Pool;
-use super::maintenance::ForkQueue;
 use super::os::os;
 use super::pace::{FULL_SPEED, Urgency};
-use super::pins::{PinCosts, Pins};
+use super::pins::PinCosts;
 use super::reserve::{Claim, Reserve};
 use super::tables::{FileSummary, TableFiles, Tables, Trees};
+use forks::ForkQueue;
 use parking_lot::Mutex;
+use pins::Pins;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

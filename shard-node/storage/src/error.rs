@@ -136,9 +136,7 @@ pub enum StorageError {
         reason: String,
     },
     /// A read found a record that cannot be decoded.
-    #[error(
-        "a record in the storage space {space:?} is damaged ({reason}); the replica must be rebuilt from its peers"
-    )]
+    #[error("a record of the {space} is damaged ({reason}); the replica must be rebuilt from its peers")]
     Damaged {
         /// The space of the record.
         space: Space,

@@ -20,7 +20,6 @@
 //! pool:                  +--> loads the block into the cache --wake---+
 //! ```
 
-use super::tables::FileOffset;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -240,7 +239,7 @@ impl Pool {
     fn submit(self: &Arc<Self>, job: Job) {
         // The scheduler of a simulation cannot see a wait for the queue, so each read gets a thread of its own.
         #[cfg(any(test, feature = "simulation"))]
-        if crate::simulation::is_active() {
+        if crate::os::simulated::is_active() {
             let pool = self.clone();
             return drop(crate::os::spawn("storage-reader", move || pool.execute(job)));
         }
@@ -312,6 +311,14 @@ impl Pool {
             self.has_jobs.wait_for(&mut queue, Duration::from_millis(1));
         }
     }
+}
+
+/// A place in the table files. It identifies the block or the table that begins there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct FileOffset {
+    /// The number of the file.
+    pub(crate) file: u64,
+    pub(crate) offset: u64,
 }
 
 #[cfg(test)]

@@ -10,19 +10,20 @@
 //! A *generation* is a number in all state keys. A received snapshot is stored under the next generation, and one small
 //! write then makes it current. The *base* is the last log entry that a compaction or a snapshot has removed.
 
-use super::annotations;
 use super::applied::Applied;
 use super::backend::Durability;
 use super::backlog::{Backlog, Retention};
-use super::certificates::{self, EpochNeverLed, Opening};
+use super::certificates::{EpochNeverLed, Opening};
 use super::error::StorageError;
 use super::keys::{Generation, MetaField, generation_range, group_range, meta_key};
 use super::log::{Log, LogBase};
 use super::reader::Reader;
 use super::record::{decode_record, encode_record};
-use super::snapshot::{Staging, StagingProgress};
+use super::snapshot::Staging;
 use super::space::Space;
 use super::store::Store;
+use super::transfer::StagingProgress;
+use crate::{annotations, certificates};
 use fulcrum_replication::contract::{HardState, LogChange, SnapshotChunk, SnapshotMeta, TransferId};
 use fulcrum_types::{Entry, GroupId, Index};
 use serde::de::DeserializeOwned;

@@ -3,7 +3,6 @@
 use super::os::os;
 use fulcrum_types::Mono;
 use parking_lot::Mutex;
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -74,22 +73,16 @@ impl Counters {
     }
 }
 
-/// Space of the file system that holds the data directory, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DiskSpace {
-    /// Space that this process can still use.
-    pub free: u64,
-    /// Size of the file system.
-    pub size: u64,
+/// The sizes that a backend has chosen for its disk.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskLimits {
+    /// The space that no new data may use.
+    pub reserve_bytes: u64,
+    /// The size from which changes need a checkpoint.
+    pub checkpoint_bytes: u64,
 }
 
-impl DiskSpace {
-    /// Measures the file system that holds `path`.
-    pub fn of(path: &Path) -> std::io::Result<Self> {
-        let stats = rustix::fs::statvfs(path)?;
-        Ok(Self {
-            free: stats.f_bavail.saturating_mul(stats.f_frsize),
-            size: stats.f_blocks.saturating_mul(stats.f_frsize),
-        })
-    }
+impl DiskLimits {
+    /// The sizes for a disk in memory that has no limit.
+    pub(super) const IN_MEMORY: Self = Self { reserve_bytes: 1 << 20, checkpoint_bytes: u64::MAX };
 }

@@ -37,7 +37,8 @@ use super::error::StorageError;
 use super::os::{File, OpenMode, os, scaled};
 use super::record::checksum;
 use super::space::Space;
-use super::watermark::{self, Watermark};
+use super::watermark::Watermark;
+use crate::watermark;
 use bytes::{Buf, BufMut, Bytes};
 use fulcrum_types::KeyRange;
 use fulcrum_types::codec::{self, Malformed};
@@ -511,7 +512,8 @@ fn decode(mut payload: Bytes, changes: &mut Batch) -> Result<(), Malformed> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::simulation::{on_new_machine, scale::engine};
+    use crate::os::simulated::on_new_machine;
+    use crate::simulation::scale::engine;
 
     fn append_mib(journal: &mut Journal, mib: u64) {
         let mut batch = Batch::default();

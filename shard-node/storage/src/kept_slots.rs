@@ -4,10 +4,9 @@
 //! [user key](StateKind::user_key) lies in another slot is *foreign*. It counts as deleted, even if a table has it.
 
 use super::batch::Batch;
-use super::keys::{GENERATION_END, STATE_PREFIX, StateKind};
+use super::keys::{GENERATION_END, STATE_PREFIX, StateKind, TreeId};
 use super::reader::{BYTES_PER_WORK, Record, RecordIter};
 use super::space::Space;
-use super::tables::{TreeId, Trees};
 use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_types::{GroupId, KeyRange, Slot, SlotSet, codec};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -65,14 +64,6 @@ pub struct SlotFilters {
 }
 
 impl SlotFilters {
-    /// Returns the filters of trees with the changes in `layers` above them, newest first.
-    pub(super) fn of<'a>(trees: &Trees, layers: impl DoubleEndedIterator<Item = &'a Batch>) -> Self {
-        let by_state = trees.iter().filter_map(|(id, tree)| Some((*id, tree.kept?))).collect();
-        let mut filters = Self { by_state };
-        layers.rev().for_each(|layer| filters.note_batch(layer));
-        filters
-    }
-
     pub(super) fn get(&self, state: TreeId) -> Option<KeptSlots> {
         self.by_state.get(&state).copied()
     }
@@ -104,7 +95,7 @@ impl SlotFilters {
     }
 
     /// Follows all changes of a batch.
-    fn note_batch(&mut self, batch: &Batch) {
+    pub(super) fn note_batch(&mut self, batch: &Batch) {
         for range in batch.clears_within(Space::State, &[], &[]) {
             self.note_clear(range);
         }

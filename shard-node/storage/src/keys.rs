@@ -8,9 +8,12 @@
 //! | `Certificates` | group (8), epoch (8), record number (8) |
 //! | `Annotations` | group (8), log index (8) |
 
+use super::space::Space;
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::range::after_prefix;
 use fulcrum_types::{Epoch, GroupId, Index, KeyRange};
+use serde::{Deserialize, Serialize};
+use std::ops::RangeInclusive;
 
 /// Length of the group id with which every key begins, in bytes.
 pub(super) const GROUP_BYTES: usize = 8;
@@ -242,4 +245,65 @@ pub(super) fn certificate_key(group: GroupId, epoch: Epoch, sequence: u64) -> By
     buffer.put_u64(epoch.0);
     buffer.put_u64(sequence);
     buffer.freeze()
+}
+
+/// Returns the first 8 bytes of a key as a big-endian number, which preserves key order.
+pub(super) fn group_of(key: &[u8]) -> u64 {
+    if let Some(start) = key.first_chunk() {
+        return u64::from_be_bytes(*start);
+    }
+    let mut start = [0; GROUP_BYTES];
+    start[..key.len()].copy_from_slice(key);
+    u64::from_be_bytes(start)
+}
+
+/// Names the tree that holds a key. The ids have the order of their keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct TreeId {
+    pub(super) space: Space,
+    pub(super) group: GroupId,
+    /// The generation in [`Space::State`], else 0.
+    generation: u32,
+}
+
+impl TreeId {
+    pub(super) fn of(space: Space, key: &[u8]) -> Self {
+        // The bound of a range can end within the generation. The missing bytes count as zeros.
+        let mut generation = [0; GENERATION_END - GROUP_BYTES];
+        if space == Space::State && key.len() > GROUP_BYTES {
+            let present = &key[GROUP_BYTES..key.len().min(GENERATION_END)];
+            generation[..present.len()].copy_from_slice(present);
+        }
+        Self { space, group: GroupId(group_of(key)), generation: u32::from_be_bytes(generation) }
+    }
+
+    pub(super) fn of_generation(group: GroupId, generation: Generation) -> Self {
+        Self { space: Space::State, group, generation: generation.0 }
+    }
+
+    pub(super) fn generation(self) -> Generation {
+        Generation(self.generation)
+    }
+
+    /// The key of the record with the kept slots of this state.
+    pub(super) fn kept_slots_key(self) -> StatePrefix {
+        state_prefix(self.group, self.generation(), StateKind::KeptSlots)
+    }
+
+    /// Returns a key of another state with the group and the generation of this one.
+    pub(super) fn adopt_key(self, key: &[u8]) -> Bytes {
+        [&self.kept_slots_key()[..GENERATION_END], key.get(GENERATION_END..).unwrap_or_default()].concat().into()
+    }
+
+    /// Returns the ids of all generations of a group's state.
+    pub(super) fn of_state(group: GroupId) -> RangeInclusive<Self> {
+        let id = |generation| Self { space: Space::State, group, generation };
+        id(0)..=id(u32::MAX)
+    }
+
+    /// Returns the ids of all trees that can have keys from `start` to `end`. An empty `end` means no end.
+    pub(super) fn within(space: Space, start: &[u8], end: &[u8]) -> RangeInclusive<Self> {
+        let last_key = if end.is_empty() { &[u8::MAX; GENERATION_END] } else { end.max(start) };
+        Self::of(space, start)..=Self::of(space, last_key)
+    }
 }

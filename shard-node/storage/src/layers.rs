@@ -3,9 +3,9 @@
 //! The newest layer that changes or clears a key decides its value. All functions take the batches newest first.
 
 use super::batch::{Batch, ChangeIter};
-use super::changes::group_of;
 use super::error::StorageError;
-use super::keys::without;
+use super::kept_slots::SlotFilters;
+use super::keys::{group_of, without};
 use super::reader::{Reader, Record, RecordIter};
 use super::space::Space;
 use bytes::Bytes;
@@ -129,5 +129,55 @@ impl<C: Iterator<Item = (Bytes, Option<Bytes>)>> Iterator for Overlay<'_, C> {
 
         let (key, value) = self.changes.next()?;
         Some(Ok(Record { overhead, ..Record::new(key, value) }))
+    }
+}
+
+/// An empty bottom layer. A walk above it returns only the changes.
+pub(crate) struct NoRecords;
+
+impl Reader for NoRecords {
+    fn get(&self, _: Space, _: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        Ok(None)
+    }
+
+    fn walk<'a>(&'a self, _: Space, _: &[u8], _: &[u8], _: Direction) -> RecordIter<'a> {
+        Box::new(std::iter::empty())
+    }
+}
+
+/// A consistent view of the store at one moment.
+pub struct StoreSnapshot {
+    /// Newest first.
+    layers: Vec<Batch>,
+    backend: Box<dyn Reader + Send>,
+    filters: SlotFilters,
+}
+
+impl StoreSnapshot {
+    pub(super) fn new(layers: Vec<Batch>, backend: Box<dyn Reader + Send>, filters: SlotFilters) -> Self {
+        Self { layers, backend, filters }
+    }
+
+    pub(super) fn layers(&self) -> &[Batch] {
+        &self.layers
+    }
+
+    /// Releases the backend, so that reads see only the changes above it.
+    pub(super) fn keep_only_layers(&mut self) {
+        self.backend = Box::new(NoRecords);
+    }
+}
+
+impl Reader for StoreSnapshot {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if self.filters.hides(space, key) {
+            return Ok(None);
+        }
+        get_through(self.layers.iter(), &*self.backend, space, key)
+    }
+
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        let records = records_through(self.layers.iter(), &*self.backend, space, start, end, direction);
+        self.filters.hide(records, space, start, end)
     }
 }

@@ -87,40 +87,47 @@ mod store;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod transfer;
 mod watermark;
 mod writer;
 
 pub use annotations::{annotations, put_annotation};
 pub use applied::Applied;
-pub use backend::{Backend, BatchDone, BatchId, DiskLimits, Durability, Notifier};
+pub use backend::{Backend, BatchDone, BatchId, Durability, Notifier};
 pub use backlog::Retention;
 pub use batch::Batch;
 pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
 pub use changes::Location;
 pub use directory::DataDirectoryOwner;
 pub use disk::DiskBackend;
-pub use disk_version::{LOST_WRITES, disk_version, dropped_tail, put_disk_version};
-pub use disk_version::{is_node_record, replace_node_records};
+pub use disk_version::{
+    LOST_WRITES, disk_version, dropped_tail, is_node_record, put_disk_version, replace_node_records,
+};
 pub use engine::DiskOptions;
 pub use error::StorageError;
 pub use fetch::Fetch;
 pub use group::{GroupStore, KeptRecords, OpenedGroup};
-pub use health::{DiskSpace, Fullness, StorageCounts};
+pub use health::{DiskLimits, Fullness, StorageCounts};
 pub use history::{AnnotatedEntry, HistoryPage};
 pub use kept_slots::{KeptSlots, SlotFilters};
-pub use keys::{Generation, StateKind, state_key, state_range};
-pub use keys::{STATE_PREFIX, StatePrefix, generation_range, group_range, state_prefix};
+pub use keys::{
+    Generation, STATE_PREFIX, StateKind, StatePrefix, generation_range, group_range, state_key, state_prefix,
+    state_range,
+};
+pub use layers::StoreSnapshot;
 pub use log::LogBase;
 pub use memory::{MemoryBackend, MemoryDisk, VolumeUsage};
+pub use os::DiskSpace;
 pub use pins::{HeldSpace, PinCosts, PinId, PinRoom};
 pub use reader::{BYTES_PER_WORK, RangeIter, Reader, Record, RecordIter};
 pub use salvage::{salvage, set_aside_folder};
 #[cfg(feature = "simulation")]
 pub use simulation::SimulatedDisk;
-pub use snapshot::{IncomingTables, SNAPSHOT_PART_BYTES, SnapshotSource, StagingProgress, StoredState};
+pub use snapshot::{SNAPSHOT_PART_BYTES, SnapshotSource};
 pub use space::Space;
 pub use splits::{Fork, ForkProgress, Splits};
-pub use store::{SEEK_WORK, Store, StoreSnapshot};
+pub use store::{SEEK_WORK, Store};
+pub use transfer::{IncomingTables, StagingProgress, StoredState};
 
 /// The entry points of the fuzz targets in `tests/fuzz`.
 #[cfg(feature = "simulation")]

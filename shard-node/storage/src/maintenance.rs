@@ -26,20 +26,18 @@ mod rewrite;
 mod scrub;
 
 pub(super) use blocked::Checkpoint;
-pub(super) use checkpoint::{NoRecords, apply_clears};
-pub(super) use fork::{ForkJob, ForkQueue, ForkResult};
 
 use super::batch::Batch;
 use super::deleter::UnusedFile;
-use super::engine::Engine;
+use super::engine::{Engine, Pin};
 use super::error::StorageError;
+use super::fetch::FileOffset;
+use super::keys::TreeId;
 use super::os::{Receiver, os, scaled};
-use super::pins::Pin;
 use super::reserve::{Claim, Reserve};
-use super::tables::{FileOffset, FileSummary, FileWriter, Manifest, ManifestWriter, TreeId, Trees};
+use super::tables::{FileSummary, FileWriter, Manifest, ManifestWriter, Trees};
 use blocked::BlockedCheckpoint;
 use fulcrum_types::Mono;
-use garbage::Growth;
 use merge::MergeId;
 use pinned::PinnedFiles;
 use scrub::Scrub;
@@ -428,5 +426,23 @@ fn unless_damaged<T>(result: Result<T, StorageError>) -> Result<Option<T>, Stora
     match result {
         Err(StorageError::Unreadable { .. }) => Ok(None),
         other => other.map(Some),
+    }
+}
+
+/// The changes of a tree since it was last sampled.
+struct Growth {
+    sampled_at: Mono,
+    changed_at: Mono,
+    /// The lowest size of the tree since then.
+    lowest_bytes: u64,
+}
+
+impl Growth {
+    fn new(changed_at: Mono, lowest_bytes: u64) -> Self {
+        Self { sampled_at: changed_at, changed_at, lowest_bytes }
+    }
+
+    fn note_change(&mut self, now: Mono) {
+        self.changed_at = now;
     }
 }

@@ -16,20 +16,19 @@ mod volume;
 
 pub use volume::VolumeUsage;
 
-use super::backend::{Backend, BatchDone, BatchId, DiskLimits, Notifier};
+use super::backend::{Backend, BatchDone, BatchId, Notifier};
 use super::batch::Batch;
-use super::changes::group_of;
 use super::error::StorageError;
-use super::fetch::{self, PendingRead};
-use super::health::Fullness;
+use super::fetch::{FileOffset, PendingRead};
+use super::health::{DiskLimits, Fullness};
 use super::kept_slots::KeptSlots;
-use super::keys::group_range;
+use super::keys::{group_of, group_range};
 use super::log::record_of;
 use super::pins::{PinCosts, PinId};
 use super::reader::{Reader, Record, RecordIter};
 use super::space::Space;
 use super::splits::Splits;
-use super::tables::FileOffset;
+use crate::fetch;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, Index, KeyRange};
 use parking_lot::{Mutex, MutexGuard};

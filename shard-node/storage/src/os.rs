@@ -1,8 +1,11 @@
 //! What the engine needs from the operating system: files, time, randomness and threads.
 //!
-//! The engine uses them only through this module, so that the module `simulation` can replace them in tests.
+//! The engine uses them only through this module, so that the module `simulated` can replace them in tests.
 
-use super::health::DiskSpace;
+#[cfg(any(test, feature = "simulation"))]
+#[cfg_attr(not(test), allow(dead_code, reason = "only the scenarios of this crate inject most faults"))]
+pub(crate) mod simulated;
+
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
 use std::fs::{self, TryLockError};
@@ -12,7 +15,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 #[cfg(any(test, feature = "simulation"))]
-pub(crate) use crate::simulation::{JoinHandle, Receiver, channel, os, scaled, spawn};
+pub(crate) use simulated::{
+    machine::{os, scaled},
+    threads::{JoinHandle, Receiver, channel, spawn},
+};
 #[cfg(not(any(test, feature = "simulation")))]
 pub(crate) use std::{
     sync::mpsc::{Receiver, channel},
@@ -224,5 +230,25 @@ impl OpenFile for RealFile {
         use rustix::io::{ReadWriteFlags, preadv2};
         let read = preadv2(&self.0, &mut [io::IoSliceMut::new(bytes)], offset, ReadWriteFlags::NOWAIT);
         read == Ok(bytes.len())
+    }
+}
+
+/// Space of the file system that holds the data directory, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// Space that this process can still use.
+    pub free: u64,
+    /// Size of the file system.
+    pub size: u64,
+}
+
+impl DiskSpace {
+    /// Measures the file system that holds `path`.
+    pub fn of(path: &Path) -> std::io::Result<Self> {
+        let stats = rustix::fs::statvfs(path)?;
+        Ok(Self {
+            free: stats.f_bavail.saturating_mul(stats.f_frsize),
+            size: stats.f_blocks.saturating_mul(stats.f_frsize),
+        })
     }
 }

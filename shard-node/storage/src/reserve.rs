@@ -23,11 +23,9 @@
 mod ballast;
 mod spare_inodes;
 
-use super::backend::DiskLimits;
 use super::directory::Directory;
-use super::health::Fullness;
-use super::os::{os, scaled};
-use crate::DiskSpace;
+use super::health::{DiskLimits, Fullness};
+use super::os::{DiskSpace, os, scaled};
 use ballast::Ballast;
 use fulcrum_types::Mono;
 use parking_lot::Mutex;

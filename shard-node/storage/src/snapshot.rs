@@ -6,7 +6,7 @@
 //!
 //! | part | the receiver |
 //! | --- | --- |
-//! | the offer, with the marker | begins [`IncomingTables`] |
+//! | the offer, with the marker | begins [`IncomingTables`](crate::IncomingTables) |
 //! | the stored blocks of each run, oldest first | checks them, and copies them into its own tables |
 //! | the changes in memory, as records | writes one more run |
 //! | the marker | lists the tables in its manifest, and only then confirms the part |
@@ -14,19 +14,8 @@
 //!
 //! If the tables have much garbage or foreign keys, the sender sends the live records instead of its runs.
 
-mod blocks;
-mod incoming;
-mod part;
-mod receiver;
 mod source;
 mod staging;
 
-pub use blocks::StoredState;
-pub(super) use incoming::Arrival;
-pub use incoming::{IncomingTables, StagingProgress};
-pub(super) use receiver::ReceiverThread;
 pub use source::{SNAPSHOT_PART_BYTES, SnapshotSource};
 pub(super) use staging::Staging;
-
-/// The most runs that a snapshot can have. Its tree then has room for a few checkpoints.
-const RUNS_MAX: usize = 20;

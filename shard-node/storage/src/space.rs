@@ -1,6 +1,7 @@
 //! The ordered maps of a node.
 
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// One of a node's ordered maps. All groups share them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -25,5 +26,17 @@ impl Space {
 
     pub(super) fn is_sequential(self) -> bool {
         Self::SEQUENTIAL.contains(&self)
+    }
+}
+
+impl fmt::Display for Space {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Space::Meta => "metadata",
+            Space::Log => "log",
+            Space::State => "state",
+            Space::Certificates => "loss certificates",
+            Space::Annotations => "log annotations",
+        })
     }
 }

@@ -24,14 +24,12 @@ use super::error::StorageError;
 use super::gaps::{Gaps, Walk};
 use super::health::{Fullness, StorageCounts};
 use super::kept_slots::SlotFilters;
-use super::keys::{StatePrefix, generation_range};
-use super::layers::{get_through, records_through};
-use super::maintenance::NoRecords;
+use super::keys::{StatePrefix, TreeId, generation_range};
+use super::layers::{StoreSnapshot, get_through, records_through};
 use super::pins::{PinCosts, PinId, PinRoom};
 use super::reader::{BYTES_PER_WORK, Reader, Record, RecordIter};
-use super::snapshot::{IncomingTables, StoredState};
 use super::space::Space;
-use super::tables::TreeId;
+use super::transfer::{IncomingTables, StoredState};
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange, Version};
 use std::cell::{Cell, RefCell};
@@ -455,11 +453,7 @@ impl Store {
     #[must_use]
     pub fn snapshot_of(&self, group: GroupId) -> StoreSnapshot {
         let layers = self.layers().map(|layer| layer.state_of(group)).collect();
-        StoreSnapshot {
-            layers,
-            backend: self.backend.snapshot(Some(group)),
-            filters: self.filters.copy_of_group(group),
-        }
+        StoreSnapshot::new(layers, self.backend.snapshot(Some(group)), self.filters.copy_of_group(group))
     }
 
     /// Like [`Backend::stored_state`], with the changes that the backend does not have yet.
@@ -485,7 +479,7 @@ impl Store {
     /// The backend waits for `delay` before it writes the pin.
     pub fn pin(&mut self, id: PinId, delay: Duration) -> StoreSnapshot {
         let snapshot = self.snapshot_of(id.group);
-        self.backend.pin(id, snapshot.layers.clone(), delay);
+        self.backend.pin(id, snapshot.layers().to_vec(), delay);
         snapshot
     }
 
@@ -577,38 +571,5 @@ impl Reader for Store {
         let range = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
         let seek = move |rest: &KeyRange| self.walk_all_records(space, &rest.start, &rest.end, direction);
         Box::new(Walk::new(&self.deleted_gaps, range, direction, seek))
-    }
-}
-
-/// A consistent view of the store at one moment.
-pub struct StoreSnapshot {
-    /// Newest first.
-    layers: Vec<Batch>,
-    backend: Box<dyn Reader + Send>,
-    filters: SlotFilters,
-}
-
-impl StoreSnapshot {
-    pub(super) fn new(layers: Vec<Batch>, backend: Box<dyn Reader + Send>, filters: SlotFilters) -> Self {
-        Self { layers, backend, filters }
-    }
-
-    /// Releases the backend, so that reads see only the changes above it.
-    pub(super) fn keep_only_layers(&mut self) {
-        self.backend = Box::new(NoRecords);
-    }
-}
-
-impl Reader for StoreSnapshot {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        if self.filters.hides(space, key) {
-            return Ok(None);
-        }
-        get_through(self.layers.iter(), &*self.backend, space, key)
-    }
-
-    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
-        let records = records_through(self.layers.iter(), &*self.backend, space, start, end, direction);
-        self.filters.hide(records, space, start, end)
     }
 }

@@ -21,23 +21,22 @@ mod table;
 mod tree;
 
 pub(super) use block::Compression;
-pub(super) use file::{FileOffset, FileSummary, FileWriter};
+pub(super) use file::{FileSummary, FileWriter};
 pub(super) use files::{Access, TableFiles};
 pub(super) use manifest::{Manifest, ManifestWriter};
 pub(super) use table::{BlockCursor, ReceivedBlock, Table, TablePiece, TableWriter};
 pub(super) use tree::{Run, Tree, walk_runs};
 
-use super::changes::group_of;
+use super::batch::Batch;
 use super::error::StorageError;
 use super::fetch::Pool;
-use super::keys::{GENERATION_END, GROUP_BYTES, Generation, StateKind, StatePrefix, state_prefix};
+use super::kept_slots::SlotFilters;
+use super::keys::TreeId;
 use super::reader::{Reader, RecordIter};
 use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::Arc;
 use table::Lookup;
@@ -48,57 +47,6 @@ use table::Lookup;
 const READ_AHEAD_BYTES_MAX: usize = 1024 * 1024;
 /// Readers of a log want whole pages, so their walks count as having come this far at their start.
 const SEQUENTIAL_HEAD_START_BYTES: usize = 128 * 1024;
-
-/// Names the tree that holds a key. The ids have the order of their keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct TreeId {
-    pub(super) space: Space,
-    pub(super) group: GroupId,
-    /// The generation in [`Space::State`], else 0.
-    generation: u32,
-}
-
-impl TreeId {
-    pub(super) fn of(space: Space, key: &[u8]) -> Self {
-        // The bound of a range can end within the generation. The missing bytes count as zeros.
-        let mut generation = [0; GENERATION_END - GROUP_BYTES];
-        if space == Space::State && key.len() > GROUP_BYTES {
-            let present = &key[GROUP_BYTES..key.len().min(GENERATION_END)];
-            generation[..present.len()].copy_from_slice(present);
-        }
-        Self { space, group: GroupId(group_of(key)), generation: u32::from_be_bytes(generation) }
-    }
-
-    pub(super) fn of_generation(group: GroupId, generation: Generation) -> Self {
-        Self { space: Space::State, group, generation: generation.0 }
-    }
-
-    pub(super) fn generation(self) -> Generation {
-        Generation(self.generation)
-    }
-
-    /// The key of the record with the kept slots of this state.
-    pub(super) fn kept_slots_key(self) -> StatePrefix {
-        state_prefix(self.group, self.generation(), StateKind::KeptSlots)
-    }
-
-    /// Returns a key of another state with the group and the generation of this one.
-    pub(super) fn adopt_key(self, key: &[u8]) -> Bytes {
-        [&self.kept_slots_key()[..GENERATION_END], key.get(GENERATION_END..).unwrap_or_default()].concat().into()
-    }
-
-    /// Returns the ids of all generations of a group's state.
-    pub(super) fn of_state(group: GroupId) -> RangeInclusive<Self> {
-        let id = |generation| Self { space: Space::State, group, generation };
-        id(0)..=id(u32::MAX)
-    }
-
-    /// Returns the ids of all trees that can have keys from `start` to `end`. An empty `end` means no end.
-    pub(super) fn within(space: Space, start: &[u8], end: &[u8]) -> RangeInclusive<Self> {
-        let last_key = if end.is_empty() { &[u8::MAX; GENERATION_END] } else { end.max(start) };
-        Self::of(space, start)..=Self::of(space, last_key)
-    }
-}
 
 /// The trees that have tables.
 pub(super) type Trees = BTreeMap<TreeId, Arc<Tree>>;
@@ -208,4 +156,28 @@ impl Reader for Tables {
         let trees = std::iter::once(first).chain(trees.map(|(_, tree)| tree));
         Box::new(trees.flat_map(move |tree| self.walk_tree(space, tree, range.clone(), direction)))
     }
+}
+
+/// Removes the cleared ranges from the tables. Returns the trees that they concern.
+pub(crate) fn apply_clears(trees: &mut Trees, changes: &[Arc<Batch>]) -> Vec<TreeId> {
+    let mut changed_trees = Vec::new();
+    for (space, range) in changes.iter().flat_map(|batch| batch.clears()) {
+        for (id, tree) in trees.range_mut(TreeId::within(space, &range.start, &range.end)) {
+            let tree = Arc::make_mut(tree);
+            tree.clear(range);
+            tree.kept.take_if(|_| range.contains(&id.kept_slots_key()));
+            changed_trees.push(*id);
+        }
+    }
+    changed_trees
+}
+
+/// Returns the filters of trees with the changes in `layers` above them, newest first.
+pub(super) fn slot_filters<'a>(trees: &Trees, layers: impl DoubleEndedIterator<Item = &'a Batch>) -> SlotFilters {
+    let mut filters = SlotFilters::default();
+    for (id, kept) in trees.iter().filter_map(|(id, tree)| Some((*id, tree.kept?))) {
+        filters.insert(id, kept);
+    }
+    layers.rev().for_each(|layer| filters.note_batch(layer));
+    filters
 }

@@ -4,12 +4,12 @@
 //! a recovery would otherwise apply it to the snapshot.
 
 use super::DiskBackend;
-use crate::engine::Engine;
-use crate::maintenance::{ForkJob, ForkResult};
-use crate::snapshot::{Arrival, IncomingTables, ReceiverThread};
+use crate::engine::{Engine, ForkJob, ForkResult};
+use crate::keys::TreeId;
 use crate::space::Space;
 use crate::splits::ForkProgress;
-use crate::tables::{TreeId, Trees};
+use crate::tables::Trees;
+use crate::transfer::{Arrival, IncomingTables, ReceiverThread};
 use crate::writer::Job;
 use fulcrum_types::GroupId;
 use std::sync::atomic::Ordering;

@@ -7,13 +7,13 @@
 //! otherwise apply it to the fork.
 
 use super::DiskBackend;
+use crate::engine::{ForkJob, ForkResult};
 use crate::kept_slots::{KeptSlots, SlotFilters};
-use crate::keys::Generation;
-use crate::maintenance::{ForkJob, ForkResult};
+use crate::keys::{Generation, TreeId};
 use crate::os::{os, scaled};
 use crate::pace::FULL_SPEED;
 use crate::splits::{Fork, ForkProgress, Splits};
-use crate::tables::{Table, TreeId};
+use crate::tables::{Table, slot_filters};
 use crate::writer::Job;
 use fulcrum_types::{GroupId, Mono};
 use std::collections::BTreeMap;
@@ -91,7 +91,7 @@ impl DiskBackend {
 
 impl Splits for DiskBackend {
     fn slot_filters(&self) -> SlotFilters {
-        SlotFilters::of(&self.tables.trees, self.layers())
+        slot_filters(&self.tables.trees, self.layers())
     }
 
     fn expect_foreign_keys(&mut self) {

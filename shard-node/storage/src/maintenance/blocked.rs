@@ -5,12 +5,12 @@
 //! batches early, with an edit that writes no table. That is safe, because a recovery repeats these clears in their
 //! place among the batches. Deferred clears must wait, because they depend on the deferred changes.
 
-use super::checkpoint::apply_clears;
 use super::{Maintenance, unless_full};
 use crate::batch::Batch;
 use crate::error::StorageError;
 use crate::os::os;
 use crate::reserve::Claim;
+use crate::tables::apply_clears;
 use fulcrum_types::Mono;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -6,19 +6,19 @@
 //! A [`Pin`] is a snapshot of one group's state that a backup needs, even after a restart. It is written in the same
 //! way, but to its own copy of the group's trees.
 
-use super::garbage::Growth;
-use super::{Edit, Maintenance, unless_full};
+use super::{Edit, Growth, Maintenance, unless_full};
 use crate::batch::Batch;
+use crate::engine::Pin;
 use crate::error::StorageError;
 use crate::kept_slots::KeptSlots;
-use crate::keys::{StateKind, state_key};
-use crate::layers::records_through;
+use crate::keys::{StateKind, TreeId, state_key};
+use crate::layers::{NoRecords, records_through};
 use crate::os::{os, scaled};
-use crate::pins::{Pin, PinId};
-use crate::reader::{Reader, Record, RecordIter};
+use crate::pins::PinId;
+use crate::reader::Record;
 use crate::reserve::Claim;
 use crate::space::Space;
-use crate::tables::{Compression, FileWriter, TableWriter, Tree, TreeId, Trees};
+use crate::tables::{Compression, FileWriter, TableWriter, Tree, Trees, apply_clears};
 use bytes::Bytes;
 use fulcrum_types::{Direction, Mono};
 use std::collections::BTreeMap;
@@ -243,32 +243,5 @@ impl Maintenance {
             changed_trees.push(id);
         }
         Ok(changed_trees)
-    }
-}
-
-/// Removes the cleared ranges from the tables. Returns the trees that they concern.
-pub(crate) fn apply_clears(trees: &mut Trees, changes: &[Arc<Batch>]) -> Vec<TreeId> {
-    let mut changed_trees = Vec::new();
-    for (space, range) in changes.iter().flat_map(|batch| batch.clears()) {
-        for (id, tree) in trees.range_mut(TreeId::within(space, &range.start, &range.end)) {
-            let tree = Arc::make_mut(tree);
-            tree.clear(range);
-            tree.kept.take_if(|_| range.contains(&id.kept_slots_key()));
-            changed_trees.push(*id);
-        }
-    }
-    changed_trees
-}
-
-/// An empty bottom layer. A walk above it returns only the changes.
-pub(crate) struct NoRecords;
-
-impl Reader for NoRecords {
-    fn get(&self, _: Space, _: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        Ok(None)
-    }
-
-    fn walk<'a>(&'a self, _: Space, _: &[u8], _: &[u8], _: Direction) -> RecordIter<'a> {
-        Box::new(std::iter::empty())
     }
 }

@@ -3,67 +3,23 @@
 //! Clients wait for a fork, and a paced edit can take seconds. A fork therefore *interrupts* the running edit, which
 //! changes nothing and is repeated afterwards.
 
-use super::checkpoint::apply_clears;
 use super::{Edit, Maintenance};
-use crate::batch::Batch;
+use crate::engine::ForkJob;
 use crate::error::StorageError;
 use crate::pace::Pacer;
 use crate::reserve::Claim;
 use crate::space::Space;
 use crate::splits::ForkProgress;
-use crate::tables::{TreeId, Trees};
-use parking_lot::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use crate::tables::apply_clears;
+use std::sync::Arc;
 
 /// Forks interrupt one checkpoint at most this many times, because all writes depend on it.
 const INTERRUPTIONS_MAX: usize = 3;
 
-/// How a fork has ended.
-pub(crate) type ForkResult = OnceLock<ForkProgress>;
-
-/// The state of a parent at the moment of its fork.
-pub(crate) struct ForkJob {
-    pub(crate) parent: TreeId,
-    pub(crate) child: TreeId,
-    /// The changes above `trees`, newest first.
-    pub(crate) layers: Vec<Arc<Batch>>,
-    pub(crate) trees: Trees,
-    pub(crate) result: Weak<ForkResult>,
-}
-
-impl ForkJob {
-    pub(crate) fn is_cancelled(&self) -> bool {
-        self.result.strong_count() == 0
-    }
-
-    pub(crate) fn end(&self, progress: ForkProgress) {
-        if let Some(result) = self.result.upgrade() {
-            result.get_or_init(|| progress);
-        }
-    }
-}
-
-/// The forks that wait for the maintenance thread.
-#[derive(Default)]
-pub(crate) struct ForkQueue {
-    jobs: Mutex<Vec<ForkJob>>,
-    /// Number of forks that wait or are being written.
-    unfinished: AtomicUsize,
-}
-
-impl ForkQueue {
-    pub(crate) fn push(&self, fork: ForkJob) {
-        let mut jobs = self.jobs.lock();
-        jobs.push(fork);
-        self.unfinished.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
 impl Maintenance {
     /// Writes all waiting forks in one edit.
     pub(super) fn store_forks(&mut self) -> Result<(), StorageError> {
-        let forks = std::mem::take(&mut *self.engine.forks.jobs.lock());
+        let forks = self.engine.forks.take();
         if forks.is_empty() {
             return Ok(());
         }
@@ -72,7 +28,7 @@ impl Maintenance {
         let result = self.edit_without_interruption(|this, edit| {
             forks.iter().filter(|fork| !fork.is_cancelled()).try_for_each(|fork| this.write_fork(fork, edit))
         });
-        self.engine.forks.unfinished.fetch_sub(forks.len(), Ordering::Relaxed);
+        self.engine.forks.note_finished(forks.len());
         let progress = match result {
             Ok(()) => ForkProgress::Durable,
             Err(StorageError::Full { .. }) => ForkProgress::Failed,
@@ -122,7 +78,7 @@ impl Maintenance {
 
     /// Paces an edit after a record. While a fork is unfinished, the edit is interrupted or runs at full speed.
     pub(super) fn pace(&self, pacer: &mut Pacer) -> Result<(), StorageError> {
-        if self.engine.forks.unfinished.load(Ordering::Relaxed) == 0 {
+        if !self.engine.forks.has_unfinished() {
             pacer.pace();
             return Ok(());
         }

@@ -10,12 +10,13 @@
 
 use super::merge::begin_merge;
 use super::rewrite::Rewrite;
-use super::{FileUsage, Maintenance, unless_damaged};
+use super::{FileUsage, Growth, Maintenance, unless_damaged};
 use crate::error::StorageError;
+use crate::keys::TreeId;
 use crate::os::scaled;
 use crate::reserve::Claim;
 use crate::space::Space;
-use crate::tables::{Run, Tree, TreeId};
+use crate::tables::{Run, Tree};
 use fulcrum_types::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -56,24 +57,6 @@ struct DueTree {
     /// The share of garbage from which the tree is merged.
     merge_percent: u64,
     is_idle: bool,
-}
-
-/// The changes of a tree since it was last sampled.
-pub(super) struct Growth {
-    sampled_at: Mono,
-    changed_at: Mono,
-    /// The lowest size of the tree since then.
-    lowest_bytes: u64,
-}
-
-impl Growth {
-    pub(super) fn new(changed_at: Mono, lowest_bytes: u64) -> Self {
-        Self { sampled_at: changed_at, changed_at, lowest_bytes }
-    }
-
-    pub(super) fn note_change(&mut self, now: Mono) {
-        self.changed_at = now;
-    }
 }
 
 /// Whether a short disk rewrites a file of which the live trees use this much.

@@ -14,9 +14,10 @@
 
 use super::{Edit, Maintenance, unless_damaged};
 use crate::error::StorageError;
+use crate::keys::TreeId;
 use crate::os::scaled;
 use crate::reserve::Claim;
-use crate::tables::{Access, Compression, FileWriter, Run, TableWriter, Tree, TreeId, walk_runs};
+use crate::tables::{Access, Compression, FileWriter, Run, TableWriter, Tree, walk_runs};
 use bytes::Bytes;
 use fulcrum_types::range::successor;
 use fulcrum_types::{Direction, KeyRange};

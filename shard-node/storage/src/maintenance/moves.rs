@@ -11,9 +11,10 @@
 
 use super::Maintenance;
 use crate::error::StorageError;
+use crate::keys::TreeId;
 use crate::os::scaled;
 use crate::space::Space;
-use crate::tables::{Access, Run, Table, TableFiles, Tree, TreeId, walk_runs};
+use crate::tables::{Access, Run, Table, TableFiles, Tree, walk_runs};
 use bytes::Bytes;
 use fulcrum_types::range::successor;
 use fulcrum_types::{Direction, KeyRange};

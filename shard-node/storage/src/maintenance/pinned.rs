@@ -8,9 +8,11 @@
 
 use super::Maintenance;
 use super::garbage::is_sparse_on_short_disk;
+use crate::engine::PinContents;
+use crate::keys::TreeId;
 use crate::os::os;
-use crate::pins::{HeldSpace, PinContents, PinCosts};
-use crate::tables::{Run, TreeId};
+use crate::pins::{HeldSpace, PinCosts};
+use crate::tables::Run;
 use fulcrum_types::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

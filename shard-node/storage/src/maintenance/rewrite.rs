@@ -5,16 +5,22 @@
 //!
 //! Trees with disjoint slots each get their own *part* of the table. Trees whose slots overlap share one part, as a
 //! parent and its child do until both have their kept slots. No user key is therefore ever stored twice.
+//!
+//! **Premises.** A part omits the records that no listing can read, so a rewrite loses data unless these hold:
+//! - The edit changes the trees from which the plan was made. It must find each planned listing exactly once.
+//! - All trees that list a table belong to one keyspace, so their slots have the same partitioning.
+//! - A state never regains a slot or widens a listing. Pins keep their own trees, and thus the old table.
 
-use super::garbage::Growth;
 use super::merge::{RUNS_MAX, Tombstones};
-use super::{Edit, Maintenance, unless_damaged};
+use super::{Edit, Growth, Maintenance, unless_damaged};
 use crate::error::StorageError;
+use crate::fetch::FileOffset;
 use crate::kept_slots::KeptSlots;
+use crate::keys::TreeId;
 use crate::os::os;
 use crate::reader::Record;
 use crate::reserve::Claim;
-use crate::tables::{Access, Compression, FileOffset, FileWriter, Run, Table, TableWriter, TreeId, Trees};
+use crate::tables::{Access, Compression, FileWriter, Run, Table, TableWriter, Trees};
 use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange, Slot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,6 +83,10 @@ impl Rewrite {
     fn add_listing(&mut self, tree: TreeId, table: &Table, kept: Option<KeptSlots>) {
         let keys = table.clone().listed_by(self.tree).keys;
         self.table.keys = span(&self.table.keys, &keys);
+
+        let mut known = self.parts.iter().filter_map(|part| part.kept);
+        let is_comparable = kept.is_none_or(|kept| known.all(|other| other.partitioning == kept.partitioning));
+        assert!(is_comparable, "trees that share a table must have the same partitioning");
 
         let mut part = Part { keys, kept, listings: vec![(tree, table.keys.start.clone())] };
         while let Some(position) = self.parts.iter().position(|other| other.overlaps(&part)) {
@@ -171,15 +181,18 @@ impl Maintenance {
 
         for (part, new) in rewrite.parts.iter().zip(tables) {
             for (id, first_key) in &part.listings {
-                let Some(tree) = edit.manifest.trees.get_mut(id) else { continue };
+                let tree = edit.manifest.trees.get_mut(id).expect("a rewrite must be planned on the edited trees");
+                let mut replaced = 0;
                 Arc::make_mut(tree).replace_tables(|old| {
                     if old.id() != rewrite.table.id() || old.keys.start != first_key {
                         return Some(old);
                     }
+                    replaced += 1;
                     let mut new = new.clone()?.listed_by(*id);
                     new.keys = new.keys.intersect(old.keys);
                     (!new.keys.is_empty()).then_some(new)
                 });
+                debug_assert_eq!(replaced, 1, "the first key must identify a listing within its tree");
             }
         }
         Ok(())
@@ -213,7 +226,6 @@ impl Maintenance {
 
     /// Reads a whole table. It is at most as large as a checkpoint or a step of a merge.
     fn read_into_buffer(&self, rewrite: &Rewrite) -> Result<(Bytes, Vec<BufferedRecord>), StorageError> {
-        // All parts belong to one keyspace, so they have the same partitioning.
         let any_kept = rewrite.parts.iter().find_map(|part| part.kept);
         let mut pacer = self.engine.merge_urgency.pacer();
         let mut buffer = Vec::new();
@@ -226,6 +238,7 @@ impl Maintenance {
             let slot = any_kept.as_ref().and_then(|kept| kept.slot_of(&record.key));
             records.push(BufferedRecord::append(&mut buffer, &record, slot));
         }
+        assert!(u32::try_from(buffer.len()).is_ok(), "the offsets of a buffered table must fit into 32 bits");
         Ok((buffer.into(), records))
     }
 

@@ -144,7 +144,8 @@ impl Maintenance {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::simulation::{on_new_machine, scale::engine};
+    use crate::os::simulated::on_new_machine;
+    use crate::simulation::scale::engine;
     use crate::tables::FileSummary;
 
     /// Returns the MiB that the scrub reads in 10 s, if the manifest lists this many GiB.

@@ -4,14 +4,12 @@
 use super::{Disk, MemoryBackend, MemoryDisk, MemorySnapshot, Undo, UnreadableKey, bounds};
 use crate::backend::BatchId;
 use crate::batch::Batch;
-use crate::changes::group_of;
 use crate::health::Fullness;
 use crate::kept_slots::{KeptSlots, SlotFilters};
-use crate::keys::{GENERATION_END, Generation, StateKind, generation_range, group_range};
+use crate::keys::{GENERATION_END, Generation, StateKind, TreeId, generation_range, group_of, group_range};
 use crate::layers::records_through;
 use crate::space::Space;
 use crate::splits::{Fork, ForkProgress, Splits};
-use crate::tables::TreeId;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange};
 use std::sync::Arc;

@@ -4,9 +4,8 @@
 
 use super::pins::{copies, distinct_bytes};
 use super::{Disk, MemoryDisk, bounds};
-use crate::backend::DiskLimits;
 use crate::batch::Batch;
-use crate::health::Fullness;
+use crate::health::{DiskLimits, Fullness};
 use crate::keys::group_range;
 use crate::pins::PinCosts;
 use crate::reserve;

@@ -1,9 +1,8 @@
 //! Counts what a scan reads from the disk after a start, when no block is in memory.
 
-use super::Machine;
 use super::driver::{Driver, key};
-use super::machine::with_disk;
 use crate::os::os;
+use crate::os::simulated::machine::{Machine, with_disk};
 use crate::{Fetch, Reader, Space, group_range};
 use fulcrum_types::{Direction, GroupId};
 use std::time::Duration;

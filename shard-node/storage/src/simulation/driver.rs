@@ -2,9 +2,9 @@
 //!
 //! A wrong result panics. An error of the store is returned, and the scenario decides whether a fault excuses it.
 
-use super::file_system::{PAGE_BYTES, ROOT, SharedInode};
-use super::machine::with_disk;
 use super::model::{Change, Model, Progress, Records, kept_slots};
+use crate::os::simulated::file_system::{PAGE_BYTES, ROOT, SharedInode};
+use crate::os::simulated::machine::with_disk;
 use crate::os::{Receiver, channel, os};
 use crate::*;
 use bytes::Bytes;

@@ -8,10 +8,10 @@
 //! The scenario `splits` adds forks, their cancellation, and kept slots to the first phase.
 
 use super::driver::{Driver, IDLE_AFTER, Outcome, check_walk, files_in, key, table_bytes};
-use super::file_system::{PAGE_BYTES, ROOT, SharedInode};
-use super::machine::{INJECTED, with_disk};
 use super::model::{Change, Records, kept_slots};
 use crate::os::os;
+use crate::os::simulated::file_system::{PAGE_BYTES, ROOT, SharedInode};
+use crate::os::simulated::machine::{INJECTED, Machine, with_disk};
 use crate::*;
 use fulcrum_cluster::Partitioning;
 use fulcrum_types::{Direction, GroupId, KeyRange, SlotSet};
@@ -303,7 +303,7 @@ fn damage_manifest_log(random: &mut fastrand::Rng) {
 
 #[test]
 fn an_idle_store_repairs_the_log_of_its_manifest() {
-    super::Machine::new(0).enter();
+    Machine::new(0).enter();
     let mut driver = Driver::new();
     driver.start().unwrap();
     (1..30).for_each(|group| driver.put(Space::State, key(group, 0), 10));

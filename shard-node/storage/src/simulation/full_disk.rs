@@ -5,9 +5,9 @@
 //! Like a node, the driver adds no data to a full disk, and deletes nothing on an exhausted one.
 
 use super::driver::{Driver, IDLE_AFTER, key, table_bytes};
-use super::machine::with_disk;
 use super::model::Change;
 use crate::os::os;
+use crate::os::simulated::machine::with_disk;
 use crate::{Durability, Fullness, Space, group_range};
 use bytes::Bytes;
 use fulcrum_types::GroupId;

@@ -3,7 +3,7 @@
 //! The driver writes in numbered *steps*. After a crash, the store must hold the journaled changes up to some step, and
 //! the deferred changes up to the same or an earlier step. It must hold each fork wholly or not at all.
 
-use crate::changes::group_of;
+use crate::keys::group_of;
 use crate::{Generation, KeptSlots, STATE_PREFIX, Space, StateKind, group_range, state_key};
 use bytes::Bytes;
 use fulcrum_types::{GroupId, KeyRange, codec};

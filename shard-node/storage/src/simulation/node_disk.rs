@@ -5,8 +5,8 @@
 //!
 //! One thread plays several nodes, so every call first enters the machine of its own disk.
 
-use super::file_system::ROOT;
-use super::machine::{Machine, with_disk};
+use crate::os::simulated::file_system::ROOT;
+use crate::os::simulated::machine::{Machine, with_disk};
 use crate::os::{Receiver, channel, os};
 use crate::*;
 use bytes::Bytes;

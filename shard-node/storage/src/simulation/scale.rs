@@ -1,13 +1,13 @@
 //! Scale models of a large store. They count the reads of lookups, and the bytes that the manifest writes. Only a
 //! large manifest has a log, so the tests of its damage are here too.
 
-use super::Machine;
-use super::machine::with_disk;
 use crate::directory::{DataDirectoryOwner, Directory};
 use crate::engine::Engine;
+use crate::keys::TreeId;
+use crate::os::simulated::machine::{Machine, with_disk};
 use crate::os::{OpenMode, os};
 use crate::reserve::Claim;
-use crate::tables::{Compression, FileWriter, Manifest, ManifestWriter, Table, TableWriter, Tables, TreeId};
+use crate::tables::{Compression, FileWriter, Manifest, ManifestWriter, Table, TableWriter, Tables};
 use crate::*;
 use bytes::Bytes;
 use fulcrum_types::{GroupId, NodeId};

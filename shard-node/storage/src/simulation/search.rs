@@ -4,8 +4,8 @@
 //! `STORAGE_SCENARIO=full-disk` forces one.
 
 use super::driver::Driver;
-use super::machine::{Machine, os};
 use super::{faults, full_disk, snapshots, steady};
+use crate::os::simulated::machine::{Machine, os};
 use fulcrum_test_support::Rng;
 use fulcrum_types::Mono;
 use std::ops::Range;

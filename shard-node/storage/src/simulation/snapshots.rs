@@ -4,9 +4,9 @@
 //! snapshot, and no file of the others may remain.
 
 use super::driver::{Driver, IDLE_AFTER, Outcome, files_in, key, table_bytes};
-use super::machine::{INJECTED, Machine, with_disk};
 use crate::keys::GENERATION_END;
 use crate::os::os;
+use crate::os::simulated::machine::{INJECTED, Machine, with_disk};
 use crate::record::add_checksum;
 use crate::*;
 use bytes::Bytes;

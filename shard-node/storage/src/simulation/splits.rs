@@ -1,8 +1,8 @@
 //! What a split costs in time, writes and space. `faults` checks splits against crashes.
 
 use super::driver::{Driver, IDLE_AFTER, files_in, key};
-use super::machine::{Machine, with_disk};
 use super::model::Change;
+use crate::os::simulated::machine::{Machine, with_disk};
 use crate::os::{os, scaled};
 use crate::*;
 use fulcrum_replication::contract::{HardState, TransferId};

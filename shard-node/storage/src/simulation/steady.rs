@@ -5,6 +5,7 @@
 
 use super::driver::{DEFERRED_STEP_GROUP, Driver, IDLE_AFTER, JOURNALED_STEP_GROUP, files_in, key, table_bytes};
 use super::model::Change;
+use crate::os::simulated::machine::Machine;
 use crate::os::{os, scaled};
 use crate::{Durability, Space};
 use fulcrum_types::KeyRange;
@@ -111,7 +112,7 @@ fn check_scrub(peak_bytes: usize, reported_age: Duration) {
 
 #[test]
 fn the_counts_show_a_flood_and_its_end() {
-    super::Machine::new(1).enter();
+    Machine::new(1).enter();
     let mut driver = Driver::new();
     driver.options.checkpoint_bytes = CHECKPOINT_BYTES;
     driver.options.cache_bytes = 1 << 20;
@@ -144,7 +145,7 @@ fn the_counts_show_a_flood_and_its_end() {
 
 #[test]
 fn a_long_log_is_not_rewritten_while_it_grows_at_both_ends() {
-    super::Machine::new(1).enter();
+    Machine::new(1).enter();
     let mut driver = Driver::new();
     driver.options.checkpoint_bytes = 8 * CHECKPOINT_BYTES;
     driver.start().unwrap();

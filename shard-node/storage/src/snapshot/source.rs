@@ -1,17 +1,16 @@
 //! The sender of a snapshot. All parts show the state at one applied index while writes continue.
 
-use super::blocks::BlockSource;
-use super::part::{MARKER, put_record};
 use crate::applied::Applied;
 use crate::error::StorageError;
 use crate::fetch::Fetch;
-use crate::keys::{Generation, StateKind, generation_range, state_key};
+use crate::keys::{Generation, StateKind, TreeId, generation_range, state_key};
+use crate::layers::StoreSnapshot;
 use crate::os::scaled;
 use crate::reader::{Reader, Record};
 use crate::record::add_checksum;
 use crate::space::Space;
-use crate::store::{Store, StoreSnapshot};
-use crate::tables::TreeId;
+use crate::store::Store;
+use crate::transfer::{BlockSource, MARKER, put_record};
 use bytes::{Bytes, BytesMut};
 use fulcrum_replication::contract::{SnapshotChunk, SnapshotMeta, SnapshotOffer};
 use fulcrum_types::range::successor;

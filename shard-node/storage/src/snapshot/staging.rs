@@ -1,17 +1,15 @@
 //! Takes the parts of a snapshot on the event loop of its receiver.
 
-use super::incoming::{IncomingTables, StagingProgress};
-use super::part::{Item, MARKER};
 use crate::applied::Applied;
 use crate::backend::Durability;
 use crate::error::StorageError;
-use crate::keys::{Generation, generation_range};
+use crate::keys::{Generation, TreeId, generation_range};
 use crate::log::LogBase;
 use crate::reader::Record;
 use crate::record::strip_checksum;
 use crate::space::Space;
 use crate::store::Store;
-use crate::tables::TreeId;
+use crate::transfer::{IncomingTables, Item, MARKER, StagingProgress};
 use bytes::Bytes;
 use fulcrum_replication::contract::{SnapshotChunk, TransferId};
 use fulcrum_types::GroupId;

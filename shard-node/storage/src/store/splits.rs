@@ -2,11 +2,9 @@
 
 use super::Store;
 use crate::backend::Durability;
-use crate::changes::group_of;
 use crate::kept_slots::KeptSlots;
-use crate::keys::{Generation, generation_range};
+use crate::keys::{Generation, TreeId, generation_range, group_of};
 use crate::splits::{Fork, ForkProgress};
-use crate::tables::TreeId;
 use fulcrum_types::{GroupId, KeyRange, codec};
 
 impl Store {

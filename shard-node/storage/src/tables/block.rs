@@ -264,3 +264,6 @@ impl BlockBuilder {
         result
     }
 }
+
+/// A block ends at this size. A value of this size has a block of its own.
+pub(super) const BLOCK_BYTES: usize = 4096;

@@ -5,9 +5,8 @@
 //!
 //! Logs take up to an eighth in the same way, so that a watch of old changes cannot evict the hot data.
 
-use super::block::Block;
-use super::file::FileOffset;
-use super::table::BLOCK_BYTES;
+use super::block::{BLOCK_BYTES, Block};
+use crate::fetch::FileOffset;
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache, DefaultLifecycle};

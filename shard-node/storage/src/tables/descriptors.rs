@@ -52,8 +52,8 @@ impl Drop for Descriptors {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::os::simulated::on_new_machine;
     use crate::os::{OpenMode, os};
-    use crate::simulation::on_new_machine;
 
     /// This many files of 32 MiB hold 200 GiB.
     const FILES: u64 = 6_400;

@@ -23,14 +23,6 @@ const BUFFER_BYTES: u64 = 256 * 1024;
 /// A writer syncs after this many bytes. An fsync of the journal would otherwise wait for a whole file.
 const SYNC_BYTES: u64 = 512 * 1024;
 
-/// A place in the table files. It identifies the block or the table that begins there.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct FileOffset {
-    /// The number of the file.
-    pub(crate) file: u64,
-    pub(crate) offset: u64,
-}
-
 /// What the manifest records about a file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct FileSummary {

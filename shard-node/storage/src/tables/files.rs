@@ -10,20 +10,34 @@
 use super::block::{Block, Handle};
 use super::cache::{BlockCache, BlockKind};
 use super::descriptors::Descriptors;
-use super::file::{FileOffset, repair};
-use super::table::Table;
+use super::file::repair;
 use crate::directory::Directory;
 use crate::error::StorageError;
-use crate::fetch;
+use crate::fetch::{self, FileOffset};
 use crate::health::Counters;
 use crate::os::{File, OpenMode, os};
 use bytes::Bytes;
+use fulcrum_types::GroupId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// Where a table begins, and the group that lists it.
+#[derive(Clone, Copy)]
+pub(super) struct TableLocation {
+    pub(super) id: FileOffset,
+    pub(super) group: GroupId,
+}
+
+impl TableLocation {
+    /// Turns an offset within the table into one within its file.
+    fn locate(self, block: Handle) -> Handle {
+        Handle { offset: block.offset.saturating_add(self.id.offset), ..block }
+    }
+}
 
 /// On whose behalf a block is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,7 +55,7 @@ pub(crate) enum Access {
 pub(crate) struct Damage {
     /// The files that maintenance must rewrite.
     pub(crate) files: BTreeSet<u64>,
-    /// The tables that parity cannot restore, by [`Table::id`].
+    /// The tables that parity cannot restore, by [`TableLocation::id`].
     pub(crate) tables: BTreeSet<FileOffset>,
     /// Those of them that the node has not been told about.
     pub(crate) unreported: BTreeMap<FileOffset, DamageReport>,
@@ -107,13 +121,13 @@ impl TableFiles {
     /// Returns a block from the cache, or reads it.
     pub(super) fn block(
         &self,
-        table: &Table,
+        table: TableLocation,
         handle: Handle,
         kind: BlockKind,
         access: Access,
     ) -> Result<Block, StorageError> {
         let handle = table.locate(handle);
-        let id = FileOffset { file: table.file, offset: handle.offset };
+        let id = FileOffset { file: table.id.file, offset: handle.offset };
         let cached = self.blocks.get(kind, id);
         if access == Access::Request {
             let counter = if cached.is_some() { &self.counters.cache_hits } else { &self.counters.cache_misses };
@@ -140,11 +154,11 @@ impl TableFiles {
     }
 
     /// Reads a block on the event loop. It waits for the disk only if no attempt can be repeated instead.
-    fn read_for_request(&self, table: &Table, handle: Handle) -> Result<Vec<u8>, StorageError> {
-        if let Some(stored) = self.read_page_cache(table.file, handle) {
+    fn read_for_request(&self, table: TableLocation, handle: Handle) -> Result<Vec<u8>, StorageError> {
+        if let Some(stored) = self.read_page_cache(table.id.file, handle) {
             return Ok(stored);
         }
-        if !fetch::must_wait(FileOffset { file: table.file, offset: handle.offset }) {
+        if !fetch::must_wait(FileOffset { file: table.id.file, offset: handle.offset }) {
             return Err(StorageError::NotInMemory);
         }
 
@@ -161,11 +175,11 @@ impl TableFiles {
     }
 
     /// Returns consecutive data blocks as they are stored. Intact blocks need only one read together.
-    pub(super) fn read_adjacent(&self, table: &Table, blocks: &[Handle]) -> Result<Vec<Bytes>, StorageError> {
+    pub(super) fn read_adjacent(&self, table: TableLocation, blocks: &[Handle]) -> Result<Vec<Bytes>, StorageError> {
         let (Some(&first), Some(last)) = (blocks.first(), blocks.last()) else { return Ok(Vec::new()) };
         let mut all = vec![0; last.end().saturating_sub(first.offset) as usize];
         fetch::note_read(all.len());
-        let result = self.open(table.file).and_then(|file| file.read_exact_at(&mut all, table.locate(first).offset));
+        let result = self.open(table.id.file).and_then(|file| file.read_exact_at(&mut all, table.locate(first).offset));
         // After an error, the reads of the single blocks repair or report it.
         let all = if result.is_ok() { Bytes::from(all) } else { Bytes::new() };
 
@@ -179,8 +193,8 @@ impl TableFiles {
     }
 
     /// Reads a block from the disk. If it is damaged, restores it from the parity.
-    fn read(&self, table: &Table, handle: Handle) -> Result<Vec<u8>, StorageError> {
-        let file = self.open(table.file).map_err(|error| match error.kind() {
+    fn read(&self, table: TableLocation, handle: Handle) -> Result<Vec<u8>, StorageError> {
+        let file = self.open(table.id.file).map_err(|error| match error.kind() {
             ErrorKind::NotFound => self.report_unreadable(table, "the file is missing"),
             _ => self.directory.io_error(error),
         })?;
@@ -199,7 +213,7 @@ impl TableFiles {
 
         // The block is damaged. Restore it for this read, and let maintenance rewrite the whole file.
         let reason = format!("block at byte {}: {reason}", handle.offset);
-        self.mark_for_rewrite(table.file, &reason);
+        self.mark_for_rewrite(table.id.file, &reason);
         repair(&file, handle).ok_or_else(|| self.report_unreadable(table, &reason))
     }
 
@@ -213,13 +227,13 @@ impl TableFiles {
     }
 
     /// Records that a table cannot be read, and returns the error.
-    pub(super) fn report_unreadable(&self, table: &Table, reason: &str) -> StorageError {
-        let file = self.path(table.file).display().to_string();
-        let error = StorageError::Unreadable { group: table.group(), file: file.clone(), reason: reason.to_owned() };
+    pub(super) fn report_unreadable(&self, table: TableLocation, reason: &str) -> StorageError {
+        let file = self.path(table.id.file).display().to_string();
+        let error = StorageError::Unreadable { group: table.group, file: file.clone(), reason: reason.to_owned() };
 
         let mut damage = self.damage.lock();
-        if damage.tables.insert(table.id()) {
-            damage.unreported.insert(table.id(), DamageReport { file, reason: reason.to_owned() });
+        if damage.tables.insert(table.id) {
+            damage.unreported.insert(table.id, DamageReport { file, reason: reason.to_owned() });
         }
         error
     }

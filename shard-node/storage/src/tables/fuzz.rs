@@ -2,11 +2,12 @@
 
 use super::block::{Block, BlockBuilder, Compression, Handle, may_hold};
 use super::manifest::{Delta, compress_delta};
-use super::{FileWriter, Manifest, TableWriter, Tree, TreeId};
+use super::{FileWriter, Manifest, TableWriter, Tree};
 use crate::directory::{DataDirectoryOwner, Directory};
+use crate::keys::TreeId;
+use crate::os::simulated::on_new_machine;
 use crate::reader::Record;
 use crate::reserve::{Claim, Reserve};
-use crate::simulation::on_new_machine;
 use crate::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{NodeId, codec};

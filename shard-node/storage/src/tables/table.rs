@@ -18,15 +18,14 @@ mod transfer;
 
 pub(crate) use transfer::{BlockCursor, ReceivedBlock, TablePiece};
 
-use super::TreeId;
-use super::block::{Block, BlockBuilder, Compression, Handle, may_hold};
+use super::block::{BLOCK_BYTES, Block, BlockBuilder, Compression, Handle, may_hold};
 use super::cache::BlockKind;
-use super::file::{FileOffset, FileWriter};
-use super::files::{Access, TableFiles};
-use crate::changes::group_of;
+use super::file::FileWriter;
+use super::files::{Access, TableFiles, TableLocation};
 use crate::error::StorageError;
+use crate::fetch::FileOffset;
 use crate::kept_slots::KeptSlots;
-use crate::keys::{GENERATION_END, StateKind};
+use crate::keys::{GENERATION_END, StateKind, TreeId, group_of};
 use crate::reader::Record;
 use crate::space::Space;
 use bytes::{Bytes, BytesMut};
@@ -39,8 +38,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A block ends at this size. A value of this size has a block of its own.
-pub(super) const BLOCK_BYTES: usize = 4096;
 /// An index block has at least this many children, even if their keys are long.
 const CHILDREN_MIN: usize = 8;
 /// The level of the index blocks that have filters.
@@ -118,11 +115,6 @@ impl Table {
         self.bookkeeping_bytes.min(self.bytes())
     }
 
-    /// Returns the place of a block in the file.
-    pub(super) fn locate(&self, block: Handle) -> Handle {
-        Handle { offset: block.offset.saturating_add(self.start), ..block }
-    }
-
     /// Returns a key within the bounds of the table as the blocks store it.
     fn stored_key<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         &key[self.prefix_bytes..]
@@ -145,8 +137,8 @@ impl Table {
         self.root.end()
     }
 
-    pub(super) fn group(&self) -> GroupId {
-        GroupId(group_of(&self.keys.start))
+    fn location(&self) -> TableLocation {
+        TableLocation { id: self.id(), group: GroupId(group_of(&self.keys.start)) }
     }
 
     /// Returns a block of this level.
@@ -157,7 +149,7 @@ impl Table {
             FILTER_LEVEL.. => BlockKind::Filter,
             _ => BlockKind::Data,
         };
-        files.block(self, handle, kind, access)
+        files.block(self.location(), handle, kind, access)
     }
 
     /// Looks up a key within the bounds of the table.
@@ -199,7 +191,7 @@ impl Table {
         index
             .value(position)
             .and_then(Handle::decode)
-            .ok_or_else(|| files.report_unreadable(self, "an index block is malformed"))
+            .ok_or_else(|| files.report_unreadable(self.location(), "an index block is malformed"))
     }
 
     /// Size of the blocks before the first key that reads can see.

@@ -17,12 +17,11 @@
 //! The output stores only the number of its inputs, so these runs must stay together. For that reason, only the methods
 //! of [`Tree`] can add or remove runs.
 
-use super::TreeId;
 use super::files::{Access, TableFiles};
 use super::table::{Lookup, Table};
 use crate::error::StorageError;
 use crate::kept_slots::KeptSlots;
-use crate::keys::without;
+use crate::keys::{TreeId, without};
 use crate::os::scaled;
 use crate::reader::{BYTES_PER_WORK, Record, RecordIter};
 use fulcrum_types::{Direction, KeyRange};

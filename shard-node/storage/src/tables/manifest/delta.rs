@@ -3,8 +3,9 @@
 //! A whole manifest is stored as its difference from the empty one.
 
 use super::Manifest;
+use crate::keys::TreeId;
 use crate::pins::PinId;
-use crate::tables::{FileSummary, Table, Tree, TreeId, Trees};
+use crate::tables::{FileSummary, Table, Tree, Trees};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -6,10 +6,10 @@
 use super::{Table, TableWriter};
 use crate::error::StorageError;
 use crate::kept_slots::KeptSlots;
-use crate::keys::{GENERATION_END, StateKind};
+use crate::keys::{GENERATION_END, StateKind, TreeId};
 use crate::reader::Record;
 use crate::tables::block::{Block, Handle};
-use crate::tables::{Access, FileWriter, TableFiles, TreeId};
+use crate::tables::{Access, FileWriter, TableFiles};
 use bytes::{Bytes, BytesMut};
 use std::io;
 
@@ -60,7 +60,7 @@ impl BlockCursor {
         }
 
         let count = before_last.partition_point(|block| block.end() <= first.offset + limit_bytes).max(1);
-        let stored = files.read_adjacent(&self.table, &before_last[..count])?;
+        let stored = files.read_adjacent(self.table.location(), &before_last[..count])?;
         self.next += count;
         Ok(Some(TablePiece::Blocks(stored)))
     }

@@ -1,10 +1,10 @@
 //! The event loop's handle of the tables that a large snapshot becomes.
 
 use super::part::MARKER;
-use super::receiver::Job;
-use crate::maintenance::ForkResult;
+use crate::engine::ForkResult;
+use crate::keys::TreeId;
 use crate::splits::ForkProgress;
-use crate::tables::{Tree, TreeId};
+use crate::tables::Tree;
 use bytes::Bytes;
 use fulcrum_types::codec::Malformed;
 use parking_lot::Mutex;
@@ -72,7 +72,7 @@ impl IncomingTables {
     }
 
     /// Queues the content of a part. None may follow the marker.
-    pub(super) fn add(&mut self, content: Bytes) -> Result<(), Malformed> {
+    pub(crate) fn add(&mut self, content: Bytes) -> Result<(), Malformed> {
         if self.is_complete {
             return Err(Malformed::Invalid);
         }
@@ -83,7 +83,7 @@ impl IncomingTables {
         Ok(())
     }
 
-    pub(super) fn progress(&self) -> StagingProgress {
+    pub(crate) fn progress(&self) -> StagingProgress {
         match self.arrival.result.get() {
             Some(ForkProgress::Durable) => StagingProgress::Ready,
             Some(_) => StagingProgress::Failed,
@@ -100,4 +100,11 @@ impl Drop for IncomingTables {
         // If the thread has ended, it has deleted its open files, and the next start deletes the others.
         let _ = self.jobs.send(Job::Release { id: self.id });
     }
+}
+
+/// Work for the thread. The queue counts towards [`Store::pending_bytes`](crate::Store::pending_bytes).
+pub(super) enum Job {
+    Write { id: u64, arrival: Arc<Arrival>, content: Bytes },
+    Release { id: u64 },
+    Stop,
 }

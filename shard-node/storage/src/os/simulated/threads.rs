@@ -1,84 +1,16 @@
-//! Simulated time, threads and channels.
-//!
-//! The threads are real, but only one runs at a time. It runs until it waits: for the disk, a timer, a channel or
-//! another thread. The clock advances only while all threads wait. A thread must therefore hold no lock while it waits.
-//!
-//! Outside a simulation, the types of this module behave like those of the standard library.
+//! Simulated threads and channels. Outside a simulation, they behave like those of the standard library.
 
 use super::machine::Machine;
-use fastrand::Rng;
-use fulcrum_types::Mono;
 use parking_lot::Mutex;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender, TryRecvError};
-use std::thread::{self, Thread, ThreadId};
+use std::thread;
 use std::time::Duration;
 
 /// A wait without a timeout counts as a deadlock after this time.
 const FOREVER: Duration = Duration::from_secs(3_600);
-
-/// Decides which thread runs.
-pub(super) struct Scheduler(Mutex<Schedule>);
-
-struct Schedule {
-    now: Mono,
-    random: Rng,
-    running: ThreadId,
-    waiters: Vec<Waiter>,
-}
-
-struct Waiter {
-    thread: Thread,
-    deadline: Mono,
-    is_ready: Box<dyn Fn() -> bool + Send>,
-}
-
-impl Scheduler {
-    pub(super) fn new(random: Rng) -> Self {
-        Self(Mutex::new(Schedule { now: Mono(0), random, running: thread::current().id(), waiters: Vec::new() }))
-    }
-
-    pub(super) fn now(&self) -> Mono {
-        self.0.lock().now
-    }
-
-    /// Lets the other threads run until the condition holds or the time is over.
-    pub(super) fn wait(&self, timeout: Duration, is_ready: impl Fn() -> bool + Send + 'static) {
-        self.add_waiter(thread::current(), timeout, is_ready);
-        self.pass_turn();
-        self.await_turn();
-    }
-
-    fn add_waiter(&self, thread: Thread, timeout: Duration, is_ready: impl Fn() -> bool + Send + 'static) {
-        let deadline = self.now() + timeout;
-        self.0.lock().waiters.push(Waiter { thread, deadline, is_ready: Box::new(is_ready) });
-    }
-
-    /// Wakes the thread that is due first. Chance decides between threads that are due together.
-    fn pass_turn(&self) {
-        let mut schedule = self.0.lock();
-        let Schedule { now, random, running, waiters } = &mut *schedule;
-        for waiter in waiters.iter_mut().filter(|waiter| (waiter.is_ready)()) {
-            waiter.deadline = *now;
-        }
-        let first = (0..waiters.len()).min_by_key(|index| (waiters[*index].deadline, random.u32(..)));
-        let Some(first) = first else { return };
-
-        let next = waiters.swap_remove(first);
-        *now = next.deadline;
-        *running = next.thread.id();
-        drop(schedule);
-        next.thread.unpark();
-    }
-
-    fn await_turn(&self) {
-        while self.0.lock().running != thread::current().id() {
-            thread::park();
-        }
-    }
-}
 
 pub(crate) struct JoinHandle<T> {
     thread: thread::JoinHandle<thread::Result<T>>,

@@ -6,10 +6,10 @@ use crate::batch::Batch;
 use crate::error::StorageError;
 use crate::fetch::{Fetch, Pool};
 use crate::kept_slots::SlotFilters;
-use crate::maintenance::apply_clears;
+use crate::keys::TreeId;
+use crate::layers::StoreSnapshot;
 use crate::record::build_record;
-use crate::store::StoreSnapshot;
-use crate::tables::{BlockCursor, Table, TableFiles, TablePiece, Tables, TreeId};
+use crate::tables::{BlockCursor, Table, TableFiles, TablePiece, Tables, apply_clears};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -26,7 +26,7 @@ pub struct StoredState {
 impl StoredState {
     /// Returns readers of the tables and of all records, unless the state has no tables or too many runs. It must have
     /// no foreign keys.
-    pub(super) fn into_readers(self, state: TreeId) -> Option<(BlockSource, StoreSnapshot)> {
+    pub(crate) fn into_readers(self, state: TreeId) -> Option<(BlockSource, StoreSnapshot)> {
         let Self { layers, mut tables } = self;
         apply_clears(&mut tables.trees, &layers);
         let tree = tables.trees.get(&state).filter(|tree| tree.runs().len() < RUNS_MAX)?;
@@ -40,7 +40,7 @@ impl StoredState {
 }
 
 /// The event loop's handle of a [`TableReader`].
-pub(super) struct BlockSource {
+pub(crate) struct BlockSource {
     pool: Arc<Pool>,
     reader: Arc<Mutex<TableReader>>,
 }
@@ -50,7 +50,7 @@ type ReadResult = Result<Option<Bytes>, StorageError>;
 
 impl BlockSource {
     /// Returns the part that the pool has read, or makes it read the next one.
-    pub(super) fn poll(&self, fetch: &mut Fetch, part_bytes: usize) -> Poll<ReadResult> {
+    pub(crate) fn poll(&self, fetch: &mut Fetch, part_bytes: usize) -> Poll<ReadResult> {
         // The pool holds the lock while it waits for the disk.
         if fetch.is_pending() {
             return Poll::Pending;

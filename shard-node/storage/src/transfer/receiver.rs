@@ -4,31 +4,25 @@
 //! manifest lists the files before the snapshot is complete, so the start after a crash deletes them.
 
 use super::RUNS_MAX;
-use super::incoming::{Arrival, IncomingTables};
+use super::incoming::{Arrival, IncomingTables, Job};
 use super::part::{Item, MARKER};
 use crate::engine::Engine;
 use crate::error::StorageError;
 use crate::kept_slots::KeptSlots;
+use crate::keys::TreeId;
 use crate::maintenance::step_bytes;
 use crate::os::{JoinHandle, Receiver, channel, spawn};
 use crate::reader::Record;
 use crate::reserve::Claim;
 use crate::space::Space;
 use crate::splits::ForkProgress;
-use crate::tables::{Compression, FileWriter, TableWriter, Tree, TreeId};
+use crate::tables::{Compression, FileWriter, TableWriter, Tree};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
-
-/// Work for the thread. The queue counts towards [`Store::pending_bytes`](crate::Store::pending_bytes).
-pub(super) enum Job {
-    Write { id: u64, arrival: Arc<Arrival>, content: Bytes },
-    Release { id: u64 },
-    Stop,
-}
 
 /// Handle of the thread. Dropping it ends the thread.
 pub(crate) struct ReceiverThread {

@@ -12,28 +12,28 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The folder that always exists.
-pub(super) const ROOT: &str = "/data";
-pub(super) const PAGE_BYTES: usize = 4096;
+pub(crate) const ROOT: &str = "/data";
+pub(crate) const PAGE_BYTES: usize = 4096;
 const SECTOR_BYTES: usize = 512;
 
-pub(super) type SharedInode = Arc<Mutex<Inode>>;
+pub(crate) type SharedInode = Arc<Mutex<Inode>>;
 type Names = BTreeMap<PathBuf, SharedInode>;
 
 /// The content of a file. That of a folder is empty.
 #[derive(Default)]
-pub(super) struct Inode {
+pub(crate) struct Inode {
     /// What reads see.
-    pub(super) bytes: Vec<u8>,
+    pub(crate) bytes: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<FileChange>,
     /// The bytes that take no space. The padding and parity of a table would dominate such small files.
     pub(super) uncounted_bytes: u64,
-    pub(super) is_damaged: bool,
+    pub(crate) is_damaged: bool,
     /// When the file was created, or last read to its end. Only the scrub reads the end of an intact table file.
-    pub(super) checked_at: Mono,
+    pub(crate) checked_at: Mono,
 }
 
-pub(super) enum FileChange {
+pub(crate) enum FileChange {
     Write { offset: usize, bytes: Vec<u8> },
     Resize(usize),
 }
@@ -82,19 +82,19 @@ impl Inode {
         (self.bytes.len() as u64).saturating_sub(self.uncounted_bytes)
     }
 
-    pub(super) fn change(&mut self, change: FileChange) {
+    pub(crate) fn change(&mut self, change: FileChange) {
         change.apply(&mut self.bytes);
         self.unsynced.push(change);
     }
 
-    pub(super) fn sync(&mut self) {
+    pub(crate) fn sync(&mut self) {
         for change in self.unsynced.drain(..) {
             change.apply(&mut self.durable);
         }
     }
 
     /// Changes all bytes of a random, aligned part of this length.
-    pub(super) fn damage(&mut self, length: usize, random: &mut Rng) {
+    pub(crate) fn damage(&mut self, length: usize, random: &mut Rng) {
         self.sync();
         let start = random.usize(..self.bytes.len().max(1)) / length * length;
         for byte in self.bytes.iter_mut().skip(start).take(length) {
@@ -105,7 +105,7 @@ impl Inode {
     }
 }
 
-pub(super) enum NameChange {
+pub(crate) enum NameChange {
     Create(PathBuf, SharedInode),
     Remove(PathBuf),
     /// Both names are in the same folder.
@@ -133,18 +133,18 @@ impl NameChange {
 }
 
 #[derive(Default)]
-pub(super) struct FileSystem {
+pub(crate) struct FileSystem {
     names: Names,
     durable: Names,
     unsynced: Vec<NameChange>,
 }
 
 impl FileSystem {
-    pub(super) fn find(&self, path: &Path) -> io::Result<SharedInode> {
+    pub(crate) fn find(&self, path: &Path) -> io::Result<SharedInode> {
         self.names.get(path).cloned().ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    pub(super) fn list(&self, folder: &Path) -> impl Iterator<Item = (&PathBuf, &SharedInode)> {
+    pub(crate) fn list(&self, folder: &Path) -> impl Iterator<Item = (&PathBuf, &SharedInode)> {
         self.names.iter().filter(move |(path, _)| path.parent() == Some(folder))
     }
 
@@ -152,7 +152,7 @@ impl FileSystem {
         self.names.values().map(|inode| inode.lock().used_bytes()).sum()
     }
 
-    pub(super) fn change(&mut self, change: NameChange) {
+    pub(crate) fn change(&mut self, change: NameChange) {
         change.apply(&mut self.names);
         self.unsynced.push(change);
     }
@@ -164,7 +164,7 @@ impl FileSystem {
     }
 
     /// Keeps a random subset of the unsynced changes, and discards the others.
-    pub(super) fn lose_power(&mut self, random: &mut Rng) {
+    pub(crate) fn lose_power(&mut self, random: &mut Rng) {
         let percent = random.choice([0, 50, 50, 90]).unwrap();
         let mut survives = || random.u32(..100) < percent;
 

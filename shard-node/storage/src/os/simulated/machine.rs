@@ -1,9 +1,8 @@
 //! The simulated operating system. Each operation of its disk takes a random time, and can fail.
 
 use super::file_system::{FileChange, FileSystem, Inode, NameChange, ROOT, SharedInode};
-use super::threads::Scheduler;
-use crate::DiskSpace;
-use crate::os::{File, OpenFile, OpenMode, Os, RealOs};
+use super::scheduler::Scheduler;
+use crate::os::{DiskSpace, File, OpenFile, OpenMode, Os, RealOs};
 use fastrand::Rng;
 use fulcrum_types::Mono;
 use parking_lot::Mutex;
@@ -15,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The message of every injected I/O error.
-pub(super) const INJECTED: &str = "injected fault";
+pub(crate) const INJECTED: &str = "injected fault";
 /// A simulation divides the sizes that the engine marks with [`scaled`] by this number.
 const SIZE_DIVISOR: u64 = 128;
 /// The size of the disk, unless a scenario limits it.
@@ -38,28 +37,28 @@ pub(crate) fn scaled(bytes: u64) -> u64 {
 }
 
 /// One simulated computer: its threads, its clock and its disk.
-pub(super) struct Machine {
+pub(crate) struct Machine {
     pub(super) scheduler: Scheduler,
     disk: Mutex<Disk>,
 }
 
 impl Machine {
-    pub(super) fn new(seed: u64) -> Arc<Self> {
+    pub(crate) fn new(seed: u64) -> Arc<Self> {
         let mut random = Rng::with_seed(seed);
         let disk = Disk { latency_ns: random.u64(50_000..300_000), random: random.fork(), ..Disk::default() };
         Arc::new(Self { scheduler: Scheduler::new(random), disk: Mutex::new(disk) })
     }
 
-    pub(super) fn current() -> Option<Arc<Self>> {
+    pub(crate) fn current() -> Option<Arc<Self>> {
         CURRENT.with_borrow(Clone::clone)
     }
 
     /// Makes this thread use the machine.
-    pub(super) fn enter(self: &Arc<Self>) {
+    pub(crate) fn enter(self: &Arc<Self>) {
         CURRENT.set(Some(self.clone()));
     }
 
-    pub(super) fn leave() {
+    pub(crate) fn leave() {
         CURRENT.set(None);
     }
 }
@@ -68,23 +67,23 @@ fn machine() -> Arc<Machine> {
     Machine::current().expect("the thread must belong to a simulation")
 }
 
-pub(super) fn with_disk<T>(access: impl FnOnce(&mut Disk) -> T) -> T {
+pub(crate) fn with_disk<T>(access: impl FnOnce(&mut Disk) -> T) -> T {
     access(&mut machine().disk.lock())
 }
 
 /// The files, and the faults that await them.
 #[derive(Default)]
-pub(super) struct Disk {
-    pub(super) files: FileSystem,
+pub(crate) struct Disk {
+    pub(crate) files: FileSystem,
     random: Rng,
     /// The longest time of an operation other than a sync.
     latency_ns: u64,
     /// Number of operations so far.
     operations: u64,
     /// The bytes that reads have asked for so far.
-    pub(super) read_bytes: u64,
+    pub(crate) read_bytes: u64,
     /// The bytes that writes have passed so far.
-    pub(super) written_bytes: u64,
+    pub(crate) written_bytes: u64,
     /// This operation fails.
     error_at: Option<u64>,
     /// From this operation on, the process is dead, so none has an effect.
@@ -97,11 +96,11 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    pub(super) fn fail_after(&mut self, operations: u64) {
+    pub(crate) fn fail_after(&mut self, operations: u64) {
         self.error_at = Some(self.operations + operations);
     }
 
-    pub(super) fn crash_after(&mut self, operations: u64) {
+    pub(crate) fn crash_after(&mut self, operations: u64) {
         if !self.has_crashed() {
             self.crash_at = Some(self.operations + operations);
         }
@@ -112,7 +111,7 @@ impl Disk {
     }
 
     /// Leaves `free_bytes` for some time. In half of the cases, the space of the ballast is lost too, as under a quota.
-    pub(super) fn fill(&mut self, free_bytes: u64, duration: Duration) {
+    pub(crate) fn fill(&mut self, free_bytes: u64, duration: Duration) {
         let ballast = self.files.find(&Path::new(ROOT).join("ballast"));
         let lost_bytes = if self.random.bool() { ballast.map_or(0, |file| file.lock().bytes.len() as u64) } else { 0 };
         self.full_until = os().now() + duration;
@@ -120,18 +119,18 @@ impl Disk {
     }
 
     /// Sets the size of the disk. Another program takes all but `free_bytes` of its free space, and keeps them.
-    pub(super) fn limit(&mut self, size: u64, free_bytes: u64) {
+    pub(crate) fn limit(&mut self, size: u64, free_bytes: u64) {
         self.size = Some(size);
         self.full_until = Mono(u64::MAX);
         self.bytes_while_full = self.files.used_bytes() + free_bytes;
     }
 
-    pub(super) fn was_ever_full(&self) -> bool {
+    pub(crate) fn was_ever_full(&self) -> bool {
         self.full_until > Mono(0)
     }
 
     /// Cancels the injected error and crash, and frees a disk that was full for a time. A [limit](Self::limit) stays.
-    pub(super) fn end_faults(&mut self) {
+    pub(crate) fn end_faults(&mut self) {
         self.error_at = None;
         self.crash_at = None;
         if self.size.is_none() {

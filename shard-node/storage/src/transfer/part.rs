@@ -8,26 +8,26 @@
 //!
 //! Keys omit the group and the generation, which the receiver chooses.
 
-use crate::keys::{GENERATION_END, STATE_PREFIX, StateKind, state_key};
+use crate::keys::{GENERATION_END, STATE_PREFIX, StateKind, TreeId, state_key};
 use crate::reader::Record;
-use crate::tables::{ReceivedBlock, TreeId};
+use crate::tables::ReceivedBlock;
 use bytes::{BufMut, Bytes};
 use fulcrum_types::codec::{self, Malformed};
 
 /// The content of the parts before and after the tables of a large snapshot.
-pub(super) const MARKER: &[u8] = &[255];
+pub(crate) const MARKER: &[u8] = &[255];
 const BLOCK: u8 = 254;
 const TOMBSTONE: u8 = 253;
 
 /// A checked item of a received part.
-pub(super) enum Item {
+pub(crate) enum Item {
     Record(Record),
     Block(ReceivedBlock),
 }
 
 impl Item {
     /// Decodes the next item, with the keys of `state`.
-    pub(super) fn take(rest: &mut Bytes, state: TreeId) -> Result<Self, Malformed> {
+    pub(crate) fn take(rest: &mut Bytes, state: TreeId) -> Result<Self, Malformed> {
         match codec::take(rest)? {
             BLOCK => ReceivedBlock::check(codec::take_bytes(rest)?, state).map(Self::Block).ok_or(Malformed::Invalid),
             TOMBSTONE => {
@@ -49,7 +49,7 @@ fn take_key(rest: &mut Bytes, kind: u8, state: TreeId) -> Result<Bytes, Malforme
     if u16::try_from(key.len()).is_ok() { Ok(key) } else { Err(Malformed::Invalid) }
 }
 
-pub(super) fn put_record(content: &mut impl BufMut, record: &Record) {
+pub(crate) fn put_record(content: &mut impl BufMut, record: &Record) {
     if record.value.is_none() {
         content.put_u8(TOMBSTONE);
     }
