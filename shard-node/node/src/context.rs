@@ -103,12 +103,11 @@ impl NodeContext {
     /// Runs the checks that do not depend on the request's group: map version, keyspace, deadline and the node's load.
     pub(crate) fn admit(&self, request: &GroupRequest) -> Result<(), RequestError> {
         // The sender's map must not be newer than this node's, and must name a keyspace that exists.
-        let map_version = self.map_version();
         let Some(map) = &self.map else {
             return Err(RequestError::NotReady);
         };
-        if request.map_version > map_version {
-            return Err(RequestError::WrongGroup { map_version });
+        if request.map_version > map.version() {
+            return Err(self.wrong_group());
         }
         if map.keyspace(request.keyspace).is_none() {
             return Err(RequestError::UnknownKeyspace { keyspace: request.keyspace.to_string() });
@@ -131,6 +130,11 @@ impl NodeContext {
 
     pub(crate) fn map_version(&self) -> MapVersion {
         self.map.as_ref().map_or(MapVersion::ZERO, |map| map.version())
+    }
+
+    /// The error for a request that was routed by another cluster map than this node's.
+    pub(crate) fn wrong_group(&self) -> RequestError {
+        RequestError::WrongGroup { map_version: self.map_version() }
     }
 
     /// Returns this node's zone, for a receipt.

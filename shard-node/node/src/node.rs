@@ -240,7 +240,7 @@ impl Node {
     }
 
     fn heartbeats(&mut self) -> NodeHeartbeats<'_> {
-        NodeHeartbeats::new(&mut self.replicas, &mut self.context)
+        NodeHeartbeats { replicas: &mut self.replicas, node: &mut self.context }
     }
 
     fn repairs(&mut self) -> Repairs<'_> {
@@ -254,7 +254,7 @@ impl Node {
 
     /// The log position of an unanswered write or transaction step.
     pub fn ordered_at(&self, group: GroupId, id: RequestId) -> Option<LogPosition> {
-        self.replicas.get(group)?.ordered()?.ordered_at(id)
+        self.replicas.service(group)?.ordered_at(id)
     }
 
     /// Closes the store cleanly. Everything staged becomes durable, and the next start trusts the data.
@@ -412,7 +412,7 @@ impl Node {
         if !self.replicas.is_running(request.group) {
             return Err(match self.replicas.stopped().get(&request.group) {
                 Some(reason) => RequestError::Stopped { reason: reason.clone() },
-                None => RequestError::WrongGroup { map_version: self.context.map_version() },
+                None => self.context.wrong_group(),
             });
         }
         if self.replicas.is_isolated(request.group) {

@@ -4,6 +4,7 @@
 //! its data, and receives no events. Both kinds can be [damaged](damage).
 //!
 //! This file finds replicas and passes work to them. [`lifecycle`] starts and stops them, and handles their faults.
+//! [`stored`] and [`spares`] track the data on the disk that has no replica.
 
 mod clocks;
 mod damage;

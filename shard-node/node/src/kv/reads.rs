@@ -26,22 +26,13 @@ use std::time::Duration;
 
 /// Evaluates the permitted reads of a replica, and answers them.
 pub(super) struct ReadPath<'a> {
-    replica: &'a mut LocalReplica,
-    reads: &'a mut Reads,
-    transactions: &'a mut TransactionTasks,
-    hot_slots: &'a mut HotSlots,
+    pub(super) replica: &'a mut LocalReplica,
+    pub(super) reads: &'a mut Reads,
+    pub(super) transactions: &'a mut TransactionTasks,
+    pub(super) hot_slots: &'a mut HotSlots,
 }
 
-impl<'a> ReadPath<'a> {
-    pub(super) fn new(
-        replica: &'a mut LocalReplica,
-        reads: &'a mut Reads,
-        transactions: &'a mut TransactionTasks,
-        hot_slots: &'a mut HotSlots,
-    ) -> Self {
-        Self { replica, reads, transactions, hot_slots }
-    }
-
+impl ReadPath<'_> {
     /// Handles the answer of the core to [`Reads::ask_permit`].
     pub(super) fn on_permit(
         &mut self,
@@ -186,7 +177,9 @@ impl<'a> ReadPath<'a> {
                 // separately, so only the gets that encounter an intent wait.
                 return node.reply(evaluated.id, Err(RequestError::Locked { by: found.intent.id }));
             }
-            match IntentReads::new(self.replica, self.reads, self.transactions).await_decisions(node, evaluated) {
+            let mut intent_reads =
+                IntentReads { replica: self.replica, reads: self.reads, transactions: self.transactions };
+            match intent_reads.await_decisions(node, evaluated) {
                 Some(decided) => evaluated = decided,
                 None => return,
             }

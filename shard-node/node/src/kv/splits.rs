@@ -51,16 +51,12 @@ pub(super) struct SplitTimers {
 
 /// Seals, forks and settles the splits of a replica.
 pub(crate) struct SplitSteps<'a> {
-    replica: &'a mut LocalReplica,
-    writes: &'a mut Writes,
-    timers: &'a mut SplitTimers,
+    pub(super) replica: &'a mut LocalReplica,
+    pub(super) writes: &'a mut Writes,
+    pub(super) timers: &'a mut SplitTimers,
 }
 
-impl<'a> SplitSteps<'a> {
-    pub(super) fn new(replica: &'a mut LocalReplica, writes: &'a mut Writes, timers: &'a mut SplitTimers) -> Self {
-        Self { replica, writes, timers }
-    }
-
+impl SplitSteps<'_> {
     /// Proposes the seal. A repetition retries after locks, and tells the backups that the seal is committed.
     pub(crate) fn seal(&mut self, node: &mut NodeContext, now: Mono) {
         if now >= self.timers.next_seal

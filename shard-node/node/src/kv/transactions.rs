@@ -72,7 +72,7 @@ impl TransactionTasks {
     }
 
     pub(super) fn lock_waits<'a>(&'a mut self, replica: &'a LocalReplica, writes: &'a mut Writes) -> LockWaits<'a> {
-        LockWaits::new(&mut self.lock_queue, &mut self.in_doubt.turns, replica, writes)
+        LockWaits { queue: &mut self.lock_queue, turns: &mut self.in_doubt.turns, replica, writes }
     }
 
     /// Whether no task is running or waiting.
@@ -101,22 +101,13 @@ impl TransactionTasks {
 
 /// Passes ticks, changes of role and applied entries to the [`TransactionTasks`].
 pub(super) struct TransactionDriver<'a> {
-    replica: &'a mut LocalReplica,
-    transactions: &'a mut TransactionTasks,
-    writes: &'a mut Writes,
-    reads: &'a mut Reads,
+    pub(super) replica: &'a mut LocalReplica,
+    pub(super) transactions: &'a mut TransactionTasks,
+    pub(super) writes: &'a mut Writes,
+    pub(super) reads: &'a mut Reads,
 }
 
-impl<'a> TransactionDriver<'a> {
-    pub(super) fn new(
-        replica: &'a mut LocalReplica,
-        transactions: &'a mut TransactionTasks,
-        writes: &'a mut Writes,
-        reads: &'a mut Reads,
-    ) -> Self {
-        Self { replica, transactions, writes, reads }
-    }
-
+impl TransactionDriver<'_> {
     fn lock_waits(&mut self) -> LockWaits<'_> {
         self.transactions.lock_waits(self.replica, self.writes)
     }

@@ -19,20 +19,12 @@ use fulcrum_types::{Answer, Answered, Entry, Index, Mono, Now, Payload, RequestE
 
 /// Follows the proposed writes of a replica, and answers them.
 pub(super) struct WritePath<'a> {
-    replica: &'a mut LocalReplica,
-    writes: &'a mut Writes,
-    transactions: &'a mut TransactionTasks,
+    pub(super) replica: &'a mut LocalReplica,
+    pub(super) writes: &'a mut Writes,
+    pub(super) transactions: &'a mut TransactionTasks,
 }
 
-impl<'a> WritePath<'a> {
-    pub(super) fn new(
-        replica: &'a mut LocalReplica,
-        writes: &'a mut Writes,
-        transactions: &'a mut TransactionTasks,
-    ) -> Self {
-        Self { replica, writes, transactions }
-    }
-
+impl WritePath<'_> {
     fn lock_waits(&mut self) -> LockWaits<'_> {
         self.transactions.lock_waits(self.replica, self.writes)
     }

@@ -193,7 +193,7 @@ impl LeaderlessService {
 
     fn check_request(&self, node: &NodeContext, request: &GroupRequest) -> Result<(), RequestError> {
         if self.keyspace.id != request.keyspace || self.ownership.has_outdated_map() {
-            return Err(wrong_group(node));
+            return Err(node.wrong_group());
         }
         self.keyspace.check_operation(&request.operation)?;
 
@@ -324,7 +324,7 @@ impl LeaderlessService {
         } else if self.ownership.mapped().contains(slot) {
             Err(RequestError::SlotMoving)
         } else {
-            Err(wrong_group(node))
+            Err(node.wrong_group())
         }
     }
 
@@ -348,7 +348,7 @@ impl LeaderlessService {
         } else if is_within(self.ownership.mapped()) {
             Err(RequestError::SlotMoving)
         } else {
-            Err(wrong_group(node))
+            Err(node.wrong_group())
         }
     }
 }
@@ -356,8 +356,4 @@ impl LeaderlessService {
 /// Whether a read may use sealed slots. Other levels, and any quorum, promise writes that only the child may have.
 fn may_pass_seal(request: &ReadRequest) -> bool {
     request.level == Level::Eventual && request.quorum <= 1
-}
-
-fn wrong_group(node: &NodeContext) -> RequestError {
-    RequestError::WrongGroup { map_version: node.map_version() }
 }

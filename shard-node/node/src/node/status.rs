@@ -78,6 +78,7 @@ impl Node {
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         let settings = &self.context.settings;
+        let damaged = self.replicas.damaged().iter();
         NodeStatus {
             node: settings.node,
             boot: self.context.boot,
@@ -85,12 +86,7 @@ impl Node {
             replicas: self.replicas.running().len(),
             quiescent: self.replicas.quiescence().len(),
             stopped: self.replicas.stopped().clone(),
-            damaged: self
-                .replicas
-                .damaged()
-                .iter()
-                .map(|(group, damage)| (*group, damage.reason().to_owned()))
-                .collect(),
+            damaged: damaged.map(|(group, damage)| (*group, damage.reason().to_owned())).collect(),
             spares: self.hosting.spares().collect(),
             spares_elsewhere: self.hosting.spares_elsewhere().collect(),
             has_undecided_fork: self.splits.has_undecided_fork(settings.node),
@@ -111,19 +107,19 @@ impl Node {
     /// The last entry that the replica of an ordered group has applied.
     #[must_use]
     pub fn applied_position(&self, group: GroupId) -> Option<LogPosition> {
-        Some(self.replicas.get(group)?.ordered()?.machine().applied().position)
+        Some(self.replicas.service(group)?.machine().applied().position)
     }
 
     /// The writes that the replica of a leaderless group has, up to the first gap of each actor.
     #[must_use]
     pub fn clock_base(&self, group: GroupId) -> Option<VersionVector> {
-        Some(self.replicas.get(group)?.leaderless()?.clock_base())
+        Some(self.replicas.leaderless(group)?.clock_base())
     }
 
     /// Whether this node is the group's primary, and has a lease or is quiescent. Silence of a peer ends quiescence.
     #[must_use]
     pub fn leads(&self, group: GroupId, now: Now) -> bool {
-        let Some(service) = self.replicas.get(group).and_then(HostedReplica::ordered) else { return false };
+        let Some(service) = self.replicas.service(group) else { return false };
         let status = service.core_status(now);
         status.role == Role::Primary
             && status.ready

@@ -16,15 +16,11 @@ const NO_GROUP: GroupId = GroupId::ZERO;
 
 /// Sends and answers the heartbeats of a node.
 pub(crate) struct NodeHeartbeats<'a> {
-    replicas: &'a mut Replicas,
-    node: &'a mut NodeContext,
+    pub(crate) replicas: &'a mut Replicas,
+    pub(crate) node: &'a mut NodeContext,
 }
 
-impl<'a> NodeHeartbeats<'a> {
-    pub(crate) fn new(replicas: &'a mut Replicas, node: &'a mut NodeContext) -> Self {
-        Self { replicas, node }
-    }
-
+impl NodeHeartbeats<'_> {
     fn resume_all(&mut self, now: Now) {
         while let Some(group) = self.replicas.quiescence.quiescent.keys().next().copied() {
             self.replicas.keep_active(self.node, now, group);

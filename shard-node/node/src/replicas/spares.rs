@@ -5,7 +5,7 @@
 //! node makes the spare a replica.
 //!
 //! A replica that was relocated before the node started can be a last copy too. The node announces such a *returned*
-//! replica like a spare. If `leaving` removes it before its group has answered, it loses its data id and becomes one.
+//! replica like a spare. If the node removes it before its group has answered, it loses its data id and becomes one.
 
 use crate::context::{NodeContext, quorum_read};
 use crate::event::Output;

@@ -24,7 +24,7 @@ use fulcrum_storage::{
     Applied, Durability, ForkProgress, Generation, GroupStore, KeptRecords, Reader, Space, group_range,
 };
 use fulcrum_types::{DataId, Epoch, GroupId, Now};
-use ordered::{LateForkSource, create_late_fork};
+use ordered::{create_late_fork, extend_late_fork};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -227,7 +227,7 @@ impl LateForker<'_> {
         create_late_fork(store, child, applied, starts, seal_epoch);
 
         if let Some(service) = service
-            && let Err(fault) = LateForkSource::new(service).extend(self.node, child, applied.position, seal_epoch)
+            && let Err(fault) = extend_late_fork(service, self.node, child, applied.position, seal_epoch)
         {
             let reason = format!("its late fork can lack the last writes of {ancestor}: {fault}");
             self.node.observe(Observation::SplitAbandoned { group: child, reason });

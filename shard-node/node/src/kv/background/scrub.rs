@@ -144,15 +144,11 @@ impl Comparison {
 
 /// Runs the [`Scrub`] on the state of a replica.
 pub(crate) struct Scrubber<'a> {
-    replica: &'a mut LocalReplica,
-    scrub: &'a mut Scrub,
+    pub(in crate::kv) replica: &'a mut LocalReplica,
+    pub(in crate::kv) scrub: &'a mut Scrub,
 }
 
-impl<'a> Scrubber<'a> {
-    pub(crate) fn new(replica: &'a mut LocalReplica, scrub: &'a mut Scrub) -> Self {
-        Self { replica, scrub }
-    }
-
+impl Scrubber<'_> {
     /// Begins the next range if this replica is the primary and the range is due. Returns whether the replica leads a
     /// comparison.
     pub(crate) fn lead(&mut self, node: &mut NodeContext, now: Now) -> bool {

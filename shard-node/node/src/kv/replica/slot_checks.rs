@@ -30,7 +30,7 @@ impl LocalReplica {
 
     /// Checks at admission that the cluster map assigns a slot to the group.
     pub(super) fn check_mapped(&self, node: &NodeContext, slot: Slot) -> Result<(), RequestError> {
-        if self.mapped_slots.contains(slot) { Ok(()) } else { Err(wrong_group(node)) }
+        if self.mapped_slots.contains(slot) { Ok(()) } else { Err(node.wrong_group()) }
     }
 
     /// Runs [`LocalReplica::check_slot`] for the slot of a key.
@@ -40,7 +40,7 @@ impl LocalReplica {
 
     /// Checks at admission that the cluster map assigns all these slots to the group.
     pub(crate) fn check_slots(&self, node: &NodeContext, slots: &SlotSet) -> Result<(), RequestError> {
-        if slots.is_subset(&self.mapped_slots) { Ok(()) } else { Err(wrong_group(node)) }
+        if slots.is_subset(&self.mapped_slots) { Ok(()) } else { Err(node.wrong_group()) }
     }
 
     /// The slots whose rows a scan returns. `None` if the state holds no other keys.
@@ -117,9 +117,4 @@ impl LocalReplica {
             ReadKind::Query(Query::Changes(_)) | ReadKind::Transactional(_) => return None,
         })
     }
-}
-
-fn wrong_group(node: &NodeContext) -> RequestError {
-    let map_version = node.map_version();
-    RequestError::WrongGroup { map_version }
 }

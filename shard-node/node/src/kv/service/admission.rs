@@ -1,6 +1,6 @@
 //! The entrance for requests. The service checks each request, and passes it to the write path or the read path.
 //!
-//! A request that fails a check was not applied. The checks themselves are in `replica`.
+//! A request that fails a check was not applied. The checks themselves are in `kv/replica`.
 
 use super::KeyValueService;
 use crate::context::NodeContext;
@@ -32,8 +32,7 @@ impl KeyValueService {
         // the write, such a router would expect a stronger receipt than `async` gives and would withhold the response.
         // `WrongGroup` makes the router wait and retry instead.
         if self.replica.keyspace().id != request.keyspace || self.replica.map_lacks_switch_to_async() {
-            let map_version = node.map_version();
-            return arrival.reject(node, RequestError::WrongGroup { map_version });
+            return arrival.reject(node, node.wrong_group());
         }
 
         if let Err(error) = self.check_state(node) {

@@ -20,31 +20,46 @@ impl KeyValueService {
     }
 
     pub(super) fn write_path(&mut self) -> WritePath<'_> {
-        WritePath::new(&mut self.replica, &mut self.writes, &mut self.transactions)
+        WritePath { replica: &mut self.replica, writes: &mut self.writes, transactions: &mut self.transactions }
     }
 
     pub(super) fn read_path(&mut self) -> ReadPath<'_> {
-        ReadPath::new(&mut self.replica, &mut self.reads, &mut self.transactions, &mut self.hot_slots)
+        ReadPath {
+            replica: &mut self.replica,
+            reads: &mut self.reads,
+            transactions: &mut self.transactions,
+            hot_slots: &mut self.hot_slots,
+        }
     }
 
     pub(crate) fn intent_reads(&mut self) -> IntentReads<'_> {
-        IntentReads::new(&mut self.replica, &mut self.reads, &mut self.transactions)
+        IntentReads { replica: &mut self.replica, reads: &mut self.reads, transactions: &mut self.transactions }
     }
 
     pub(super) fn transaction_driver(&mut self) -> TransactionDriver<'_> {
-        TransactionDriver::new(&mut self.replica, &mut self.transactions, &mut self.writes, &mut self.reads)
+        TransactionDriver {
+            replica: &mut self.replica,
+            transactions: &mut self.transactions,
+            writes: &mut self.writes,
+            reads: &mut self.reads,
+        }
     }
 
     pub(super) fn transaction_admission(&mut self) -> TransactionAdmission<'_> {
-        TransactionAdmission::new(&self.replica, &mut self.transactions, &mut self.writes, &mut self.hot_slots)
+        TransactionAdmission {
+            replica: &self.replica,
+            transactions: &mut self.transactions,
+            writes: &mut self.writes,
+            hot_slots: &mut self.hot_slots,
+        }
     }
 
     pub(crate) fn split_steps(&mut self) -> SplitSteps<'_> {
-        SplitSteps::new(&mut self.replica, &mut self.writes, &mut self.split_timers)
+        SplitSteps { replica: &mut self.replica, writes: &mut self.writes, timers: &mut self.split_timers }
     }
 
     pub(crate) fn scrubber(&mut self) -> Scrubber<'_> {
-        Scrubber::new(&mut self.replica, &mut self.scrub)
+        Scrubber { replica: &mut self.replica, scrub: &mut self.scrub }
     }
 
     pub(crate) fn history_transfer(&mut self) -> HistoryTransfer<'_> {

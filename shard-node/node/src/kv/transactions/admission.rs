@@ -18,22 +18,13 @@ use fulcrum_types::{
 
 /// Turns the requests of transactions into commands and reads.
 pub(crate) struct TransactionAdmission<'a> {
-    replica: &'a LocalReplica,
-    transactions: &'a mut TransactionTasks,
-    writes: &'a mut Writes,
-    hot_slots: &'a mut HotSlots,
+    pub(in crate::kv) replica: &'a LocalReplica,
+    pub(in crate::kv) transactions: &'a mut TransactionTasks,
+    pub(in crate::kv) writes: &'a mut Writes,
+    pub(in crate::kv) hot_slots: &'a mut HotSlots,
 }
 
-impl<'a> TransactionAdmission<'a> {
-    pub(crate) fn new(
-        replica: &'a LocalReplica,
-        transactions: &'a mut TransactionTasks,
-        writes: &'a mut Writes,
-        hot_slots: &'a mut HotSlots,
-    ) -> Self {
-        Self { replica, transactions, writes, hot_slots }
-    }
-
+impl TransactionAdmission<'_> {
     fn lock_waits(&mut self) -> LockWaits<'_> {
         self.transactions.lock_waits(self.replica, self.writes)
     }

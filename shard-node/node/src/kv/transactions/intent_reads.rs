@@ -41,20 +41,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Completes reads with the decisions of the intents that they have found.
 pub(crate) struct IntentReads<'a> {
-    replica: &'a mut LocalReplica,
-    reads: &'a mut Reads,
-    transactions: &'a mut TransactionTasks,
+    pub(in crate::kv) replica: &'a mut LocalReplica,
+    pub(in crate::kv) reads: &'a mut Reads,
+    pub(in crate::kv) transactions: &'a mut TransactionTasks,
 }
 
-impl<'a> IntentReads<'a> {
-    pub(crate) fn new(
-        replica: &'a mut LocalReplica,
-        reads: &'a mut Reads,
-        transactions: &'a mut TransactionTasks,
-    ) -> Self {
-        Self { replica, reads, transactions }
-    }
-
+impl IntentReads<'_> {
     /// Returns the read if this replica knows the decisions for all intents that the read found. Otherwise parks the
     /// read until the home groups answer, and returns `None`.
     pub(crate) fn await_decisions(

@@ -43,22 +43,13 @@ use std::time::Duration;
 
 /// Moves requests between the lock queue and the write path, according to the locks in the replica's state.
 pub(crate) struct LockWaits<'a> {
-    queue: &'a mut LockQueue,
-    turns: &'a mut LockTurns,
-    replica: &'a LocalReplica,
-    writes: &'a mut Writes,
+    pub(super) queue: &'a mut LockQueue,
+    pub(super) turns: &'a mut LockTurns,
+    pub(super) replica: &'a LocalReplica,
+    pub(super) writes: &'a mut Writes,
 }
 
-impl<'a> LockWaits<'a> {
-    pub(super) fn new(
-        queue: &'a mut LockQueue,
-        turns: &'a mut LockTurns,
-        replica: &'a LocalReplica,
-        writes: &'a mut Writes,
-    ) -> Self {
-        Self { queue, turns, replica, writes }
-    }
-
+impl LockWaits<'_> {
     /// Returns the transaction to which a new prepare must yield, if any.
     pub(super) fn gives_way_to(&self, now: Mono, request: &PrepareRequest) -> Option<TransactionId> {
         // The home group's prepare decides immediately and keeps no locks, so it cannot delay waiting requests.

@@ -12,7 +12,7 @@
 //! the child's own entries all have higher epochs.
 //!
 //! 1. A late fork has no data id, so it is no member, and only a forced start makes it the primary.
-//! 2. [`create_late_fork`] and [`LateForkSource::extend`] lower all its epochs to at most the seal epoch. It thus never
+//! 2. [`create_late_fork`] and [`extend_late_fork`] lower all its epochs to at most the seal epoch. It thus never
 //!    matches or outranks an entry of the child, and a forced start prefers any replica that has one.
 //! 3. Its positions can now equal those of the real history before the seal, with other contents. `detect_late_fork`
 //!    marks such a log at every start. The mark ends with the first appended entry or installed snapshot.
@@ -33,86 +33,19 @@ use fulcrum_replication::{HardState, LogChange, Message};
 use fulcrum_storage::{Generation, GroupStore, LogBase, StorageError, Store};
 use fulcrum_types::{Entry, Epoch, GroupId, Index, LogPosition, Payload, SlotSet};
 
-/// A replica as the ancestor from which a late fork takes its state.
-pub(crate) struct LateForkSource<'a> {
-    replica: &'a KeyValueService,
-}
-
-impl<'a> LateForkSource<'a> {
-    pub(crate) fn new(replica: &'a KeyValueService) -> Self {
-        Self { replica }
+/// Returns whether a replica has the keys of `slots`, and stages its state if so.
+pub(super) fn prepare_source(replica: &mut KeyValueService, node: &mut NodeContext, slots: &SlotSet) -> bool {
+    let owns_slots = replica.machine().ownership().owned_slots().is_none_or(|owned| slots.is_subset(&owned));
+    let has_keys = owns_slots && replica.log().history().last() > Index::ZERO && !replica.log().is_halted();
+    if has_keys {
+        replica.stage_applied(node);
     }
-
-    /// Gives a late fork the entries that follow its state, which had the position `forked` in this replica.
-    pub(crate) fn extend(
-        &self,
-        node: &mut NodeContext,
-        child: GroupId,
-        forked: LogPosition,
-        seal_epoch: Epoch,
-    ) -> Result<(), ReplicaFault> {
-        let mut machine = open_machine(node, child, Generation(0), self.replica.keyspace())?;
-        let base = machine.applied().position;
-        assert!(base.index == forked.index && base.epoch <= seal_epoch, "`create_late_fork` must run first");
-        let slots = self.replica.keyspace().slots.set_of(child);
-        let tail = self.tail_after(node, forked)?;
-        let store = &mut node.io.store;
-        let mut storage = GroupStore::open(store, child)?.storage;
-
-        for mut entry in tail {
-            if self.has_sealed(&machine) || gives_up(&entry, &slots) {
-                break;
-            }
-            entry.position.epoch = entry.position.epoch.min(seal_epoch);
-            storage.change(store, &LogChange::Append(vec![entry.clone()]))?;
-            machine.apply(store, &entry)?;
-            storage.note_applied(store, entry.position.index);
-        }
-        Ok(())
-    }
-
-    fn tail_after(&self, node: &NodeContext, position: LogPosition) -> Result<Vec<Entry>, StorageError> {
-        let log = self.replica.log();
-        let last = log.history().last();
-        if !log.history().holds(position) || !(log.kept_after()..last).contains(&position.index) {
-            return Ok(Vec::new());
-        }
-        log.entries(&node.io, position.index.next(), last)?.map(|stored| Ok(stored?.entry)).collect()
-    }
-
-    /// Whether a late fork has applied the entry with which this group has sealed its slots.
-    fn has_sealed(&self, fork: &StateMachine) -> bool {
-        fork.ownership().is_fork() && fork.ownership().seal().is_some_and(|seal| seal.child > self.replica.log().id())
-    }
-}
-
-/// Fails if the primary would continue the log of a late fork. Call it before the replica receives the message.
-pub(crate) fn check_late_fork(replica: &KeyValueService, message: &Message) -> Result<(), ReplicaFault> {
-    let Body::Append { previous, entries, heartbeat, .. } = &message.body else { return Ok(()) };
-    if !replica.log().is_late_fork() || message.header.epoch < replica.log().last_status().epoch {
-        return Ok(());
-    }
-
-    debug_assert!(has_only_inherited_epochs(replica), "the mark must end with the first entry of the child");
-
-    // Without a forced start, the primary has begun at the seal. A state with that seal has the same history.
-    // The seal of an ancestor proves nothing, because a group in between can have started by force.
-    let has_own_seal = replica.machine().ownership().seal().is_some_and(|seal| seal.child == replica.log().id());
-    let is_proven = has_own_seal && heartbeat.forced == Epoch::ZERO;
-    let history = replica.log().history();
-    // The log ends at the applied entry, unless a fault has interrupted `extend`.
-    let end = replica.machine().applied().position.index..=history.last();
-    let matches_end = |position: LogPosition| end.contains(&position.index) && history.holds(position);
-    let continues = matches_end(*previous) || entries.iter().any(|entry| matches_end(entry.position));
-    if is_proven || !continues || history.last() == Index::ZERO {
-        return Ok(());
-    }
-    Err(ReplicaFault::BadSnapshot("its late fork can differ from the history of the primary".into()))
+    has_keys
 }
 
 /// Stores a hard state without a data id, for an empty log that follows `applied`. `starts` has the first index of each
 /// epoch of the ancestor.
-pub(crate) fn create_late_fork(
+pub(super) fn create_late_fork(
     store: &mut Store,
     child: GroupId,
     mut applied: Applied,
@@ -135,24 +68,82 @@ pub(crate) fn create_late_fork(
     GroupStore::create(store, child, LogBase { position, time }, &hard_state);
 }
 
+/// Gives a late fork the entries that follow its state, which had the position `forked` in the ancestor.
+pub(super) fn extend_late_fork(
+    ancestor: &KeyValueService,
+    node: &mut NodeContext,
+    child: GroupId,
+    forked: LogPosition,
+    seal_epoch: Epoch,
+) -> Result<(), ReplicaFault> {
+    let mut machine = open_machine(node, child, Generation(0), ancestor.keyspace())?;
+    let base = machine.applied().position;
+    assert!(base.index == forked.index && base.epoch <= seal_epoch, "`create_late_fork` must run first");
+    let slots = ancestor.keyspace().slots.set_of(child);
+    let tail = tail_after(ancestor, node, forked)?;
+    let store = &mut node.io.store;
+    let mut storage = GroupStore::open(store, child)?.storage;
+
+    for mut entry in tail {
+        if has_sealed(ancestor, &machine) || gives_up(&entry, &slots) {
+            break;
+        }
+        entry.position.epoch = entry.position.epoch.min(seal_epoch);
+        storage.change(store, &LogChange::Append(vec![entry.clone()]))?;
+        machine.apply(store, &entry)?;
+        storage.note_applied(store, entry.position.index);
+    }
+    Ok(())
+}
+
+fn tail_after(
+    ancestor: &KeyValueService,
+    node: &NodeContext,
+    position: LogPosition,
+) -> Result<Vec<Entry>, StorageError> {
+    let log = ancestor.log();
+    let last = log.history().last();
+    if !log.history().holds(position) || !(log.kept_after()..last).contains(&position.index) {
+        return Ok(Vec::new());
+    }
+    log.entries(&node.io, position.index.next(), last)?.map(|stored| Ok(stored?.entry)).collect()
+}
+
+/// Whether a late fork has applied the entry with which the ancestor has sealed its slots.
+fn has_sealed(ancestor: &KeyValueService, fork: &StateMachine) -> bool {
+    fork.ownership().is_fork() && fork.ownership().seal().is_some_and(|seal| seal.child > ancestor.log().id())
+}
+
 /// Whether an entry would drop keys of `slots`. After a forced start, no seal precedes such an entry.
 fn gives_up(entry: &Entry, slots: &SlotSet) -> bool {
     let Payload::Command(bytes) = &entry.payload else { return false };
     matches!(Command::decode(bytes), Ok(Command::Split(step)) if !slots.is_subset(&step.owned))
 }
 
-/// Returns whether a replica has the keys of `slots`, and stages its state if so.
-pub(super) fn prepare_source(replica: &mut KeyValueService, node: &mut NodeContext, slots: &SlotSet) -> bool {
-    let owns_slots = replica.machine().ownership().owned_slots().is_none_or(|owned| slots.is_subset(&owned));
-    let has_keys = owns_slots && replica.log().history().last() > Index::ZERO && !replica.log().is_halted();
-    if has_keys {
-        replica.stage_applied(node);
+/// Fails if the primary would continue the log of a late fork. Call it before the replica receives the message.
+pub(crate) fn check_late_fork(replica: &KeyValueService, message: &Message) -> Result<(), ReplicaFault> {
+    let Body::Append { previous, entries, heartbeat, .. } = &message.body else { return Ok(()) };
+    if !replica.log().is_late_fork() || message.header.epoch < replica.log().last_status().epoch {
+        return Ok(());
     }
-    has_keys
-}
 
-fn has_only_inherited_epochs(replica: &KeyValueService) -> bool {
     let history = replica.log().history();
     let seal_epoch = replica.keyspace().scaling.seal_epochs.get(&replica.log().id());
-    seal_epoch.is_none_or(|sealed| history.epoch_of(history.last()) <= *sealed)
+    debug_assert!(
+        seal_epoch.is_none_or(|sealed| history.epoch_of(history.last()) <= *sealed),
+        "the mark must end with the first entry of the child"
+    );
+
+    // Without a forced start, the primary has begun at the seal. A state with that seal has the same history.
+    // The seal of an ancestor proves nothing, because a group in between can have started by force.
+    let has_own_seal = replica.machine().ownership().seal().is_some_and(|seal| seal.child == replica.log().id());
+    let is_proven = has_own_seal && heartbeat.forced == Epoch::ZERO;
+    // The log ends at the applied entry, unless a fault has interrupted `extend_late_fork`.
+    let end = replica.machine().applied().position.index..=history.last();
+    let matches_end = |position: LogPosition| end.contains(&position.index) && history.holds(position);
+    let continues = matches_end(*previous) || entries.iter().any(|entry| matches_end(entry.position));
+    if is_proven || !continues || history.last() == Index::ZERO {
+        return Ok(());
+    }
+    Err(ReplicaFault::BadSnapshot("its late fork can differ from the history of the primary".into()))
 }
