@@ -11,8 +11,8 @@
 //! 3. The leader seals the child's slots, and each replica forks. Leaderless replicas first exchange writes.
 //! 4. When all have forked, the leader asks the store to decide the split.
 //!
-//! The services execute the steps at their replicas (`kv/splits.rs`, `leaderless/splits.rs`). [`late_forks`] repeats the
-//! forks that an old disk has missed.
+//! The services execute the steps at their replicas (`kv/splits.rs`, `leaderless/splits.rs`). [`late_forks`] repeats
+//! the forks that an old disk has missed.
 //!
 //! **Faults.** This state is only in memory. A replica asks the store to abort the split if it has restarted or is
 //! about to stop, or if a stage takes too long. Placement then plans another one.

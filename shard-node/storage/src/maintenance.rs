@@ -61,7 +61,7 @@ pub(super) enum Job {
     Checkpoint(Checkpoint),
     /// Announces the clears of a synced batch that follows the last checkpoint.
     Clear(Batch),
-    /// Announces that the [`ForkQueue`] has a new fork.
+    /// Announces that [`Engine::forks`] has a new fork.
     Forks,
     /// Drops values that the event loop no longer needs. That would block the loop for tens of milliseconds.
     Free(Box<dyn Send>),

@@ -10,7 +10,7 @@
 //! at once and writes are queued. [`KeyValueService::end_iteration`] then releases reads and `async` writes if the
 //! lease still holds, and proposes the queued commands together.
 //!
-//! **Parts.** `LocalReplica` holds the log and the state machine. Each kind of waiting work has a type with private state:
+//! **Parts.** [`LocalReplica`] holds the log and the state. Each kind of waiting work has a type with private state:
 //! `Writes`, `Reads`, `Watches`, `Cuts` and the transaction tasks. The service passes requests and events between them.
 //! A job that needs several of them has a type that borrows only these ([`parts`]). Only the service runs the core.
 
