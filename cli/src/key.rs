@@ -15,7 +15,7 @@ pub(crate) use fulcrum_keys::text::{is_literal, parse_tuple, resembles_tuple};
 /// Decodes a key, a prefix or a bound.
 pub fn parse_key(text: &str, encoding: Encoding) -> anyhow::Result<Bytes> {
     match encoding {
-        Encoding::Text => fulcrum_keys::text::parse_key(text).map_err(anyhow::Error::msg),
+        Encoding::Text => Ok(fulcrum_keys::text::parse_key(text)?),
         _ => encoding.decode(text).map(Bytes::from),
     }
 }

@@ -48,6 +48,7 @@ pub fn invalid(key: impl Into<String>, reason: impl Into<String>) -> ConfigError
 
 /// Durations such as `250ms`, `2s`, `10m` and `1h`, for `#[serde(with = "...")]`.
 pub mod duration {
+    use fulcrum_types::InvalidInput;
     use serde::{Deserialize, Deserializer, Serializer, de};
     use std::time::Duration;
 
@@ -73,21 +74,23 @@ pub mod duration {
     }
 
     /// Parses a duration in the syntax of `humantime`, as in `7d` and `1m30s`. Also used for flags.
-    pub fn parse(text: &str) -> Result<Duration, String> {
+    pub fn parse(text: &str) -> Result<Duration, InvalidInput> {
         let Ok(time) = humantime::parse_duration(text) else {
-            return Err(format!("'{text}' is not a duration; use for example 250ms, 2s, 1m30s, 12h or 7d"));
+            return Err(InvalidInput(format!(
+                "'{text}' is not a duration; use for example 250ms, 2s, 1m30s, 12h or 7d"
+            )));
         };
 
         // The library reads `5M` as five months, but the user probably means minutes.
         if text.contains('M') {
-            return Err(format!("'{text}' is ambiguous; write m for minutes, or d for days"));
+            return Err(InvalidInput(format!("'{text}' is ambiguous; write m for minutes, or d for days")));
         }
 
         // The API carries milliseconds. A time to live of 500us would become 0, which means "never expires".
         match u64::try_from(time.as_millis()) {
             Ok(millis) if Duration::from_millis(millis) == time => Ok(time),
-            Ok(_) => Err(format!("'{text}' is too precise; use whole milliseconds")),
-            Err(_) => Err(format!("'{text}' is too long; use a shorter duration")),
+            Ok(_) => Err(InvalidInput(format!("'{text}' is too precise; use whole milliseconds"))),
+            Err(_) => Err(InvalidInput(format!("'{text}' is too long; use a shorter duration"))),
         }
     }
 }

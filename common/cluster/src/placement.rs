@@ -79,6 +79,7 @@ mod copies;
 mod core;
 mod disks;
 mod effect;
+mod members;
 mod overheads;
 mod shortage;
 mod splits;
@@ -97,7 +98,7 @@ pub use cluster_state::{
 };
 pub use core::Placement;
 pub(crate) use disks::Disks;
-pub use effect::{Effect, Reason, RebuildBlocked, SplitProposal, SplitReason};
+pub use effect::{Effect, Reason, RebuildBlocked, SplitObstacle, SplitProposal, SplitReason};
 pub use shortage::DiskShortage;
-pub use splits::{ScaleStatus, SplitObstacle};
+pub use splits::ScaleStatus;
 pub use stalls::STALLED_AFTER;

@@ -1,7 +1,7 @@
 //! Authorization. [`authorize`] makes all decisions and is a pure function.
 
 use crate::limits::MAX_NAME_BYTES;
-use fulcrum_types::{RequestError, Right};
+use fulcrum_types::{InvalidInput, RequestError, Right};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
@@ -83,12 +83,14 @@ impl<'de> Deserialize<'de> for Grant {
 }
 
 impl FromStr for Grant {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidInput> {
         match text.rsplit_once(':') {
             Some((scope, right)) if !scope.is_empty() => Ok(Self { scope: Scope::of(scope), right: right.parse()? }),
-            _ => Err(format!("'{text}' is not a valid KEYSPACE:RIGHT pair; use for example orders:read or '*:admin'")),
+            _ => Err(InvalidInput(format!(
+                "'{text}' is not a valid KEYSPACE:RIGHT pair; use for example orders:read or '*:admin'"
+            ))),
         }
     }
 }

@@ -9,6 +9,7 @@
 
 use crate::{IntoBytes, Partition, TupleKey};
 use bytes::Bytes;
+use fulcrum_types::InvalidInput;
 use memchr::memchr;
 use unicode_width::UnicodeWidthChar;
 
@@ -34,16 +35,19 @@ pub fn parse_tuple(text: &str) -> Result<Vec<u8>, &'static str> {
 }
 
 /// Decodes a key, a prefix or a bound.
-pub fn parse_key(text: &str) -> Result<Bytes, String> {
+pub fn parse_key(text: &str) -> Result<Bytes, InvalidInput> {
     if is_literal(text) {
         return Ok(text.into_bytes());
     }
     let Some(quoted) = text.strip_prefix(OPENING) else {
-        return parse_tuple(text).map(Bytes::from).map_err(|why| format!(r#"{why}; enclose a plain key in b"...""#));
+        return parse_tuple(text)
+            .map(Bytes::from)
+            .map_err(|why| InvalidInput(format!(r#"{why}; enclose a plain key in b"...""#)));
     };
 
-    let escaped = quoted.strip_suffix('"').ok_or(r#"incomplete: b" needs a closing quote"#)?;
-    unescape(escaped.as_bytes()).map(Bytes::from).map_err(|why| format!("malformed: {why}"))
+    let escaped =
+        quoted.strip_suffix('"').ok_or_else(|| InvalidInput::new(r#"incomplete: b" needs a closing quote"#))?;
+    unescape(escaped.as_bytes()).map(Bytes::from).map_err(|why| InvalidInput(format!("malformed: {why}")))
 }
 
 /// Formats a key as one line. Every command accepts that line as the key, between the single quotes of a shell.
@@ -117,7 +121,7 @@ fn needs_escape(letter: char, before: &str) -> bool {
 }
 
 /// Replaces the escape sequences `\\`, `\t`, `\n`, `\r` and `\x7f` with their bytes.
-pub fn unescape(mut text: &[u8]) -> Result<Vec<u8>, String> {
+pub fn unescape(mut text: &[u8]) -> Result<Vec<u8>, InvalidInput> {
     let mut plain = Vec::with_capacity(text.len());
     while let Some(backslash) = memchr(b'\\', text) {
         plain.extend_from_slice(&text[..backslash]);
@@ -131,9 +135,10 @@ pub fn unescape(mut text: &[u8]) -> Result<Vec<u8>, String> {
             Some(b'x') => hexadecimal([bytes.next(), bytes.next()])?,
             Some(other) => {
                 let found = other.escape_ascii();
-                return Err(format!("unknown escape '\\{found}': use \\\\, \\t, \\n, \\r or a form such as \\x7f"));
+                let message = format!("unknown escape '\\{found}': use \\\\, \\t, \\n, \\r or a form such as \\x7f");
+                return Err(InvalidInput(message));
             }
-            None => return Err("a backslash at the end: write it as \\\\".to_owned()),
+            None => return Err(InvalidInput::new("a backslash at the end: write it as \\\\")),
         });
         text = bytes.as_slice();
     }
@@ -142,11 +147,11 @@ pub fn unescape(mut text: &[u8]) -> Result<Vec<u8>, String> {
 }
 
 /// Decodes the two hexadecimal digits after `\x`.
-fn hexadecimal(digits: [Option<&u8>; 2]) -> Result<u8, String> {
+fn hexadecimal(digits: [Option<&u8>; 2]) -> Result<u8, InvalidInput> {
     let digit = |digit: Option<&u8>| char::from(*digit?).to_digit(16);
     match digits.map(digit) {
         [Some(high), Some(low)] => Ok((high * 16 + low) as u8),
-        _ => Err("\\x needs two hexadecimal digits, as in \\x7f".to_owned()),
+        _ => Err(InvalidInput::new("\\x needs two hexadecimal digits, as in \\x7f")),
     }
 }
 

@@ -186,7 +186,7 @@ impl ClusterStore {
 
     /// Replaces the placement timeouts. If two calls run concurrently, the last write wins.
     pub async fn set_placement_settings(&self, settings: &PlacementTimeouts) -> Result<(), StoreError> {
-        settings.validate().map_err(MapError::Placement)?;
+        settings.validate().map_err(|error| MapError::Placement(error.into()))?;
         let key = self.settings_key();
         let value = encode(&key, settings)?;
         self.metadata.txn(Vec::new(), vec![Op::put(key, value)]).await?;

@@ -1,6 +1,7 @@
 //! The amount of memory that this process may use, and sizes such as `512MiB` in configuration files.
 
 use fulcrum_api::config::{ConfigError, invalid};
+use fulcrum_types::InvalidInput;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
@@ -122,21 +123,21 @@ impl From<ByteSize> for String {
 }
 
 impl TryFrom<String> for ByteSize {
-    type Error = String;
+    type Error = InvalidInput;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, InvalidInput> {
         text.parse()
     }
 }
 
 impl FromStr for ByteSize {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidInput> {
         match text.parse() {
             // The parser saturates if the size overflows.
             Ok(bytesize::ByteSize(bytes)) if bytes < u64::MAX => Ok(ByteSize(bytes)),
-            _ => Err(format!("'{text}' is not a size; use for example 512MiB or 4GiB")),
+            _ => Err(InvalidInput(format!("'{text}' is not a size; use for example 512MiB or 4GiB"))),
         }
     }
 }

@@ -9,8 +9,8 @@
 //! `docs/design/backups.md` gives the reasons.
 
 use crate::{
-    Fingerprint, GroupId, KeyspaceId, LogPosition, MapVersion, Operation, Participant, Query, ReplicatedTime,
-    RequestError, SlotSet, TransactionId, Version, codec,
+    Fingerprint, GroupId, KeyspaceId, LogPosition, MapVersion, Participant, Query, ReplicatedTime, RequestError,
+    SlotSet, TransactionId, Version, codec,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -155,10 +155,10 @@ impl SnapshotToken {
 
     /// Returns the read of a group at the cut, or `None` if the cut lacks that group.
     #[must_use]
-    pub fn read(&self, group: GroupId, slots: Option<SlotSet>, query: Query) -> Option<Operation> {
+    pub fn read(&self, group: GroupId, slots: Option<SlotSet>, query: Query) -> Option<CutOperation> {
         let cut = self.groups.get(&group)?.clone();
         let read = CutRead { reader: self.id, cut, slots, query, is_background: false };
-        Some(Operation::Cut(CutOperation::Read(Box::new(read))))
+        Some(CutOperation::Read(Box::new(read)))
     }
 }
 

@@ -14,8 +14,8 @@
 //! - [`heavy_hitters`] - the most frequent items of a stream.
 //! - [`write`](mod@write) - the write of one key, and versions.
 //! - [`operation`], [`transaction`] and [`error`]: requests to a group, and why they fail.
+//! - [`query`] - what a read asks for.
 //! - [`range`] - ranges of keys, and the direction of a scan.
-//! - [`node_scan`] - one request that scans several groups of a node.
 //! - [`receipt`] and [`session`]: the proof in a response, and the token that a client carries.
 //! - [`watch`] - watch requests and their responses.
 //! - [`slots`] and [`split`]: sets of slots, and how a new group takes them over.
@@ -44,14 +44,14 @@ pub mod entry;
 pub mod error;
 pub mod heavy_hitters;
 pub mod in_doubt;
+mod invalid_input;
 pub mod mode;
-pub mod node_scan;
 pub mod operation;
+pub mod query;
 pub mod range;
 pub mod range_read;
 pub mod receipt;
 pub mod release;
-mod reservation;
 pub mod right;
 pub mod session;
 mod size;
@@ -81,17 +81,17 @@ pub use data_size::{DataSize, SlotSizes};
 pub use entry::{Entry, LogPosition, Payload};
 pub use error::{ErrorAction, RequestError};
 pub use ids::*;
+pub use invalid_input::InvalidInput;
 pub use mode::{Conflicts, Feature, Fsync, Level, Mode};
-pub use node_scan::{GroupPage, NodeScan, ScanSource, ScannedGroup};
+pub use operation::node_scan::{GroupPage, NodeScan, ScanSource, ScannedGroup};
 pub use operation::{
-    Answer, Answered, ChangesQuery, GroupRequest, IdempotencyKey, Operation, Query, ReadRequest, RecordedOutcome,
-    ScanQuery, WriteRequest,
+    Answer, Answered, GroupRequest, IdempotencyKey, Operation, ReadRequest, RecordedOutcome, WriteRequest,
 };
+pub use query::{ChangesQuery, Query, ScanQuery};
 pub use range::{Direction, KeyRange};
 pub use range_read::{ObservedRange, RangeCheck, RangeQuery, RangeRead, RangeRows};
 pub use receipt::{LoweredBy, QuorumReceipt, Receipt, Role, StalenessBasis};
 pub use release::{ClusterVersion, Release, UnsupportedVersion};
-pub use reservation::Reservation;
 pub use right::Right;
 pub use session::SessionToken;
 pub use slots::SlotSet;
@@ -101,9 +101,9 @@ pub use trace::TraceContext;
 pub use traffic::{Rate, Traffic};
 pub use transaction::{
     AbortCause, CommittedPart, Decide, Decision, Fingerprint, IntentSeen, KeyCondition, KeyWrite, Observations,
-    Observed, Part, Participant, Pending, PrepareRequest, Priority, ReadCheck, Resolution, Resolved, Transact,
-    TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation, TransactionState, Validation, Verdict,
-    Vote,
+    Observed, Part, Participant, Pending, PrepareRequest, Priority, ReadCheck, Reservation, Resolution, Resolved,
+    Transact, TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation, TransactionState, Validation,
+    Verdict, Vote,
 };
 pub use transaction_request::{
     CommitOutcome, CommitRequest, Committed, InDoubt, InKeyspace, KeyspaceReadCheck, ListInDoubt, Locking, NamedKey,

@@ -1,5 +1,6 @@
 //! Replication modes, durability settings and consistency levels.
 
+use crate::InvalidInput;
 use crate::codec::millis;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -10,7 +11,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[derive(strum::IntoStaticStr, strum::Display, strum::EnumString)]
 #[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_mode)]
+#[strum(serialize_all = "snake_case", parse_err_ty = InvalidInput, parse_err_fn = unknown_mode)]
 pub enum Mode {
     /// A write is acknowledged when it is durable on every in-sync replica. Linearizable.
     Sync,
@@ -31,7 +32,7 @@ pub enum Mode {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[derive(strum::IntoStaticStr, strum::Display, strum::EnumString)]
 #[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_conflicts)]
+#[strum(serialize_all = "snake_case", parse_err_ty = InvalidInput, parse_err_fn = unknown_conflicts)]
 pub enum Conflicts {
     /// Keeps all of them as siblings, until a write with their causal context replaces them.
     #[default]
@@ -67,7 +68,7 @@ pub enum Feature {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[derive(strum::IntoStaticStr, strum::Display, strum::EnumString)]
 #[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_fsync)]
+#[strum(serialize_all = "snake_case", parse_err_ty = InvalidInput, parse_err_fn = unknown_fsync)]
 pub enum Fsync {
     /// Before the acknowledgement.
     #[default]
@@ -117,10 +118,10 @@ impl fmt::Display for Level {
 }
 
 impl FromStr for Level {
-    type Err = String;
+    type Err = InvalidInput;
 
     /// Parses a level that a read can request. A bound can also have another unit, as in `bounded:2s`.
-    fn from_str(s: &str) -> Result<Self, String> {
+    fn from_str(s: &str) -> Result<Self, InvalidInput> {
         match s {
             "linearizable" => return Ok(Level::Linearizable),
             "session" => return Ok(Level::Session),
@@ -129,11 +130,11 @@ impl FromStr for Level {
         }
         let time = s.strip_prefix("bounded:");
         if time.is_some_and(|time| time.parse::<u64>().is_ok()) {
-            return Err(format!("the unit is missing in '{s}'; use {s}ms or {s}s"));
+            return Err(InvalidInput(format!("the unit is missing in '{s}'; use {s}ms or {s}s")));
         }
-        time.and_then(parse_bound)
-            .map(Level::Bounded)
-            .ok_or_else(|| format!("unknown level '{s}'; use linearizable, bounded:500ms, session or eventual"))
+        time.and_then(parse_bound).map(Level::Bounded).ok_or_else(|| {
+            InvalidInput(format!("unknown level '{s}'; use linearizable, bounded:500ms, session or eventual"))
+        })
     }
 }
 
@@ -194,8 +195,8 @@ impl Mode {
     }
 }
 
-fn unknown_mode(text: &str) -> String {
-    format!("unknown mode '{text}'; use sync, async, raft, paxos or leaderless")
+fn unknown_mode(text: &str) -> InvalidInput {
+    InvalidInput(format!("unknown mode '{text}'; use sync, async, raft, paxos or leaderless"))
 }
 
 impl Conflicts {
@@ -206,8 +207,8 @@ impl Conflicts {
     }
 }
 
-fn unknown_conflicts(text: &str) -> String {
-    format!("unknown conflicts '{text}'; use siblings, last_writer_wins or counter")
+fn unknown_conflicts(text: &str) -> InvalidInput {
+    InvalidInput(format!("unknown conflicts '{text}'; use siblings, last_writer_wins or counter"))
 }
 
 impl Feature {
@@ -253,8 +254,8 @@ impl Fsync {
     }
 }
 
-fn unknown_fsync(text: &str) -> String {
-    format!("unknown fsync '{text}'; use always, interval or never")
+fn unknown_fsync(text: &str) -> InvalidInput {
+    InvalidInput(format!("unknown fsync '{text}'; use always, interval or never"))
 }
 
 #[cfg(test)]
@@ -272,6 +273,6 @@ mod tests {
         for bad in ["", "strong", "bounded", "bounded:", "bounded(5ms)", "bounded:-1ms", "bounded:500us"] {
             assert!(bad.parse::<Level>().is_err(), "{bad}");
         }
-        assert!("bounded:5".parse::<Level>().unwrap_err().starts_with("the unit is missing"));
+        assert!("bounded:5".parse::<Level>().unwrap_err().0.starts_with("the unit is missing"));
     }
 }

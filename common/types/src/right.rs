@@ -1,12 +1,13 @@
 //! Rights of a token in a keyspace.
 
+use crate::InvalidInput;
 use serde::{Deserialize, Serialize};
 
 /// A right in one keyspace or in all keyspaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[derive(strum::IntoStaticStr, strum::Display, strum::EnumString)]
 #[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_right)]
+#[strum(serialize_all = "snake_case", parse_err_ty = InvalidInput, parse_err_fn = unknown_right)]
 pub enum Right {
     /// Read the keyspace's settings and data.
     Read,
@@ -33,8 +34,8 @@ impl Right {
     }
 }
 
-fn unknown_right(text: &str) -> String {
-    format!("'{text}' is not a right; use read, write or admin")
+fn unknown_right(text: &str) -> InvalidInput {
+    InvalidInput(format!("'{text}' is not a right; use read, write or admin"))
 }
 
 #[cfg(test)]
@@ -54,6 +55,6 @@ mod tests {
         for right in Right::ALL {
             assert_eq!(right.to_string().parse(), Ok(right));
         }
-        assert!("Read".parse::<Right>().unwrap_err().contains("admin"));
+        assert!("Read".parse::<Right>().unwrap_err().0.contains("admin"));
     }
 }

@@ -5,8 +5,9 @@
 
 use crate::causal::Siblings;
 use crate::cut::CutOperation;
-use crate::node_scan::{ScanSource, ScannedGroup};
-use crate::operation::{Answer, Operation, Query};
+use crate::operation::node_scan::{ScanSource, ScannedGroup};
+use crate::operation::{Answer, Operation};
+use crate::query::Query;
 use crate::range::KeyRange;
 use crate::transaction::{Part, TransactionAnswer, TransactionOperation};
 use crate::watch::{Change, ChangeKind};

@@ -9,8 +9,11 @@
 //! receives a [`Resolution`]. `docs/design/transactions.md` lists the preconditions and effects of each command.
 
 mod internal_attempt;
+mod reservation;
 
-use crate::Reservation;
+pub use reservation::Reservation;
+
+use crate::InvalidInput;
 use crate::entry::LogPosition;
 use crate::ids::{ClientId, GroupId, KeyspaceId, Sequence, Slot};
 use crate::range_read::{ObservedRange, RangeCheck, RangeQuery};
@@ -52,11 +55,13 @@ impl fmt::Display for TransactionId {
 }
 
 impl FromStr for TransactionId {
-    type Err = String;
+    type Err = InvalidInput;
 
     /// Parses the output of `Display`.
-    fn from_str(s: &str) -> Result<Self, String> {
-        let malformed = || format!("'{s}' is not a transaction id; use three numbers, for example 1764073860123-7-42");
+    fn from_str(s: &str) -> Result<Self, InvalidInput> {
+        let malformed = || {
+            InvalidInput(format!("'{s}' is not a transaction id; use three numbers, for example 1764073860123-7-42"))
+        };
         let mut numbers = s.split('-').map(|part| part.parse::<u64>().map_err(|_| malformed()));
         let mut next = || numbers.next().unwrap_or_else(|| Err(malformed()));
         let id = TransactionId::new(next()?, next()?, next()?);

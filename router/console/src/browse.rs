@@ -56,8 +56,8 @@ impl Parameters {
     }
 }
 
-fn invalid(reason: String) -> RequestError {
-    RequestError::Invalid { reason }
+fn invalid(reason: impl Into<String>) -> RequestError {
+    RequestError::Invalid { reason: reason.into() }
 }
 
 /// Returns the advice for a keyspace, as figures and in words.

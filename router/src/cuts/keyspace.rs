@@ -9,7 +9,7 @@ use crate::dispatch::{Dispatch, RoutedRequest};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_routing::RequestKind;
-use fulcrum_types::{GroupId, Query, RequestError, SlotSet, SnapshotToken};
+use fulcrum_types::{GroupId, Operation, Query, RequestError, SlotSet, SnapshotToken};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -86,6 +86,6 @@ pub(crate) fn request_at(
     query: Query,
     until: Instant,
 ) -> RoutedRequest {
-    let operation = token.read(owner, None, query).expect("the token contains each owner");
+    let operation = Operation::Cut(token.read(owner, None, query).expect("the token contains each owner"));
     RoutedRequest::new(name, RequestKind::of(&operation), keyspace, owner, operation, until)
 }

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use fulcrum_cluster::limits::MIN_EXPIRES_AT_MS;
 use fulcrum_cluster::rights::{Grant, Scope};
 use fulcrum_types::{
-    ClientId, Condition, Epoch, Fsync, GroupId, IdempotencyKey, Index, Level, LogPosition, LoweredBy, MapVersion, Mode,
-    Mutation, NodeId, Receipt, Role, Sequence, SessionToken, StalenessBasis, Version, VersionedValue, WriteOp,
-    WriteOutcome,
+    ClientId, Condition, Epoch, Fsync, GroupId, IdempotencyKey, Index, InvalidInput, Level, LogPosition, LoweredBy,
+    MapVersion, Mode, Mutation, NodeId, Receipt, Role, Sequence, SessionToken, StalenessBasis, Version, VersionedValue,
+    WriteOp, WriteOutcome,
 };
 use std::time::Duration;
 
@@ -472,9 +472,9 @@ impl From<&Grant> for v1::TokenRight {
 }
 
 impl TryFrom<&v1::TokenRight> for Grant {
-    type Error = String;
+    type Error = InvalidInput;
 
-    fn try_from(wire: &v1::TokenRight) -> Result<Self, String> {
+    fn try_from(wire: &v1::TokenRight) -> Result<Self, InvalidInput> {
         Ok(Self { scope: Scope::of(&wire.keyspace), right: wire.right.parse()? })
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{MAX_GROUPS, OptionsError, invalid_value, majority};
 use fulcrum_types::codec::millis;
-use fulcrum_types::{Conflicts, Fsync, Level, Mode};
+use fulcrum_types::{Conflicts, Fsync, InvalidInput, Level, Mode};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -72,7 +72,7 @@ pub enum SpecField<'a> {
 trait OptionValue<Spec>: Sized {
     const FIELD: fn(&mut Option<Spec>) -> SpecField<'_>;
 
-    fn from_spec(spec: &Spec) -> Result<Self, String>;
+    fn from_spec(spec: &Spec) -> Result<Self, InvalidInput>;
 
     /// Returns `None` for a value that means "unset".
     fn to_spec(&self) -> Option<Spec>;
@@ -83,8 +83,8 @@ macro_rules! option_values {
         impl OptionValue<$spec> for $type {
             const FIELD: fn(&mut Option<$spec>) -> SpecField<'_> = |field| SpecField::$field(field);
 
-            fn from_spec(spec: &$spec) -> Result<Self, String> {
-                let convert: fn(&$spec) -> Result<Self, String> = $from_spec;
+            fn from_spec(spec: &$spec) -> Result<Self, InvalidInput> {
+                let convert: fn(&$spec) -> Result<Self, InvalidInput> = $from_spec;
                 convert(spec)
             }
 
@@ -104,7 +104,7 @@ option_values! {
     Mode, Level, Fsync, Conflicts => Text(String), |text| text.parse(), |value| Some(value.to_string());
     Option<String> => Text(String), |text| Ok((!text.is_empty()).then(|| text.clone())), Clone::clone;
     Option<char> => Text(String),
-        |text| text.parse().map(Some).map_err(|_| "use one visible ASCII character".to_owned()),
+        |text| text.parse().map(Some).map_err(|_| InvalidInput::new("use one visible ASCII character")),
         |letter| letter.map(String::from);
 }
 

@@ -12,10 +12,11 @@
 
 mod search;
 
-use crate::placement::assessment::{Rebuild, electable_members, living_members};
+use crate::placement::assessment::Rebuild;
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
 use crate::placement::disks::Disks;
-use crate::placement::effect::{Effect, Reason};
+use crate::placement::effect::{Effect, Reason, Shift};
+use crate::placement::members::{electable_members, living_members};
 use crate::placement::turn::Turn;
 use crate::placement::weights::{Totals, Weight, Weights};
 use fulcrum_types::{GroupId, KeyspaceId, Mono, NodeId};
@@ -26,14 +27,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A disk that was overfull receives no relocation for this many times `rebalance_after`. A replica's log and its
 /// merges also take space, so a small disk can seem to have room for the replica that it has just given up.
 const OVERFULL_PERIODS: u32 = 10;
-
-/// A replica or a primary role that changes its node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Shift {
-    pub(crate) group: GroupId,
-    pub(crate) from: NodeId,
-    pub(crate) to: NodeId,
-}
 
 /// The weights of the primaries on each node.
 #[derive(Default)]

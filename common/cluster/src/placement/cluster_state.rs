@@ -10,7 +10,7 @@
 
 use crate::placement::choose::{Load, count_machines};
 use fulcrum_types::codec::millis;
-use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, NodeId, Rate, SlotSet, Traffic};
+use fulcrum_types::{GroupConfiguration, GroupId, InvalidInput, KeyspaceId, NodeId, Rate, SlotSet, Traffic};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -288,31 +288,35 @@ impl PlacementTimeouts {
     ///
     /// # Errors
     /// Returns a message that names the invalid setting and suggests a valid value.
-    pub fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), InvalidInput> {
         // Lower limits. The other times may be 0.
         if self.rebuild_after < Duration::from_secs(1) {
-            return Err(
-                "rebuild_after: below 1s, a node's replicas would be rebuilt whenever it restarts; use 1s or more"
-                    .into(),
-            );
+            return Err(InvalidInput::new(
+                "rebuild_after: below 1s, a node's replicas would be rebuilt whenever it restarts; use 1s or more",
+            ));
         }
 
         if self.rebuilds == 0 {
-            return Err("rebuilds: with 0, lost replicas are never replaced; use 1 or more".into());
+            return Err(InvalidInput::new("rebuilds: with 0, lost replicas are never replaced; use 1 or more"));
         }
 
         for (setting, value) in [("split_min_bytes", self.split_min_bytes), ("split_load", self.split_load)] {
             if value == 0 {
-                return Err(format!("{setting}: use 1 or more; the keyspace option max_groups prevents splits"));
+                return Err(InvalidInput(format!(
+                    "{setting}: use 1 or more; the keyspace option max_groups prevents splits"
+                )));
             }
         }
 
         // Upper limits.
         if self.split_min_bytes > self.split_max_bytes {
-            return Err(format!("split_min_bytes: use at most split_max_bytes, which is {}", self.split_max_bytes));
+            return Err(InvalidInput(format!(
+                "split_min_bytes: use at most split_max_bytes, which is {}",
+                self.split_max_bytes
+            )));
         }
         if self.rebuilds > REBUILDS_MAX {
-            return Err("rebuilds: use at most 10000".into());
+            return Err(InvalidInput::new("rebuilds: use at most 10000"));
         }
 
         for (setting, time) in [
@@ -322,7 +326,7 @@ impl PlacementTimeouts {
             ("rebalance_after", self.rebalance_after),
         ] {
             if time > TIMEOUT_MAX {
-                return Err(format!("{setting}: use at most 3650 days"));
+                return Err(InvalidInput(format!("{setting}: use at most 3650 days")));
             }
         }
         Ok(())

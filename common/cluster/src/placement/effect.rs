@@ -1,7 +1,9 @@
 //! The results of a step of placement.
 
+use crate::limits::MAX_CLUSTER_GROUPS;
 use fulcrum_types::{ConfigVersion, GroupId, NodeId, SlotSet};
 use std::collections::BTreeSet;
+use thiserror::Error;
 
 /// A change that the caller must carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +41,43 @@ pub enum Effect {
         /// The planned group.
         child: GroupId,
     },
+}
+
+/// A replica or a primary role that changes its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Shift {
+    pub(crate) group: GroupId,
+    pub(crate) from: NodeId,
+    pub(crate) to: NodeId,
+}
+
+/// Why a group cannot split now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum SplitObstacle {
+    /// The options of the keyspace are changing.
+    #[error("the options of the keyspace are changing")]
+    Altering,
+    /// The cluster map has no room for another group.
+    #[error("the cluster has reached its limit of {MAX_CLUSTER_GROUPS} groups")]
+    MapFull,
+    /// A node of the group has no lease, or is isolated.
+    #[error("{0} has a replica on {1}, which is down")]
+    NodeDown(GroupId, NodeId),
+    /// A node of the group has no space for a fork.
+    #[error("{0} has a replica on {1}, whose disk is full")]
+    DiskFull(GroupId, NodeId),
+    /// A replica is outside the in-sync set.
+    #[error("the replica of {0} on {1} is not in sync")]
+    NotInSync(GroupId, NodeId),
+    /// A rebuild, a drain or a relocation is in progress or due.
+    #[error("{0} must first complete a change of its replicas")]
+    ChangingReplicas(GroupId),
+    /// A disk has too little space for another copy of the group's bookkeeping.
+    #[error("{1} has no room to copy the records of retries and transactions of {0}; add space, or let them expire")]
+    NoRoomForRecords(GroupId, NodeId),
+    /// Recent splits have already copied much bookkeeping of the keyspace.
+    #[error("the records of retries and transactions that {0} has from its last split must first expire")]
+    InheritedRecords(GroupId),
 }
 
 /// A split that the cluster map should plan.

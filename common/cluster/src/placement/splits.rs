@@ -7,11 +7,11 @@ mod bookkeeping;
 mod obstacles;
 mod rules;
 
+pub use obstacles::ScaleStatus;
 pub(crate) use obstacles::running_scales;
-pub use obstacles::{ScaleStatus, SplitObstacle};
 
 use crate::placement::cluster_state::ClusterState;
-use crate::placement::effect::{Effect, SplitProposal, SplitReason};
+use crate::placement::effect::{Effect, SplitObstacle, SplitProposal, SplitReason};
 use crate::placement::turn::Turn;
 use crate::ring::split_slots;
 use bookkeeping::{CopiedBookkeeping, inherited_for};

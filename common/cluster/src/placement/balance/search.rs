@@ -9,10 +9,10 @@
 //!
 //! No use undoes a higher one, so relocations end. The last replica with the pin of a cut leaves only an overfull disk.
 
-use super::Shift;
 use crate::placement::choose::{Load, Neighbours};
 use crate::placement::cluster_state::GroupEntry;
 use crate::placement::disks::Disk;
+use crate::placement::effect::Shift;
 use crate::placement::turn::Turn;
 use crate::placement::weights::{Total, Totals, Weight};
 use crate::space::Fit;

@@ -10,10 +10,10 @@
 //! 3. **Blocking:** a lost or stalled learner, or a leaving member, takes up the place that a new replica needs.
 
 use super::{EXTRA_REPLICAS_MAX, Turn};
-use crate::placement::assessment::{learners, living_members};
 use crate::placement::choose::{shares_machine, zone_counts};
 use crate::placement::cluster_state::GroupEntry;
 use crate::placement::effect::{Effect, Reason};
+use crate::placement::members::{learners, living_members};
 use fulcrum_types::{GroupId, NodeId};
 
 /// Orders the removable replicas of a group. The fields are compared in this order, and the highest rank goes first.

@@ -109,7 +109,7 @@ pub(super) fn split_beside_a_snapshot(tenant: &mut Tenant) -> Verdict {
     tenant.world.pass(2 * SEC)?;
 
     let read = snapshot.read(tenant.group, None, Query::get(vec![key_of(0)])).expect("the cut has its own group");
-    let found = tenant.attempt(tenant.group, read).map(drop);
+    let found = tenant.attempt(tenant.group, Operation::Cut(read)).map(drop);
     ensure(found.is_ok(), "disk space (a split ends no snapshot)", || format!("{found:?}"))?;
     release(tenant, &[snapshot])?;
     tenant.world.record.count(Situation::SplitBesideSnapshot);

@@ -14,8 +14,8 @@ use fulcrum_checker::TransactionKey;
 use fulcrum_checker::snapshots::{Snapshot, SnapshotRead};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{
-    Answer, Answered, Cut, CutId, CutStep, Direction, KeyRange, MapVersion, NodeId, Participant, Query, RequestError,
-    ScanQuery, SlotSet, SnapshotToken, VersionedValue,
+    Answer, Answered, Cut, CutId, CutStep, Direction, KeyRange, MapVersion, NodeId, Operation, Participant, Query,
+    RequestError, ScanQuery, SlotSet, SnapshotToken, VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -122,7 +122,7 @@ impl World {
         let router = &mut self.cuts.routers[number];
         router.phase = Some(Phase::Reading(readers));
         let owner = Owner::Cut(number, router.attempt);
-        self.call_group(owner, at, read, STEP_WITHIN);
+        self.call_group(owner, at, Operation::Cut(read), STEP_WITHIN);
     }
 
     fn draw_query(&mut self, number: usize, readers: &Readers) -> Query {

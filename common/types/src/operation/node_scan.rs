@@ -3,12 +3,13 @@
 //! The node runs an ordinary read in each group. It returns a page for each read that has succeeded, even without rows.
 //! A group without a page has failed, and the sender must read it again.
 
+use super::{Answer, Answered, Operation, ReadRequest};
 use crate::causal::{Siblings, VersionVector};
 use crate::cut::{CutId, CutOperation, CutRead, GroupCut};
 use crate::entry::LogPosition;
 use crate::ids::GroupId;
 use crate::mode::Level;
-use crate::operation::{Answer, Answered, Operation, Query, ReadRequest, ScanQuery};
+use crate::query::{Query, ScanQuery};
 use crate::receipt::Receipt;
 use crate::slots::SlotSet;
 use crate::write::VersionedValue;

@@ -1,6 +1,6 @@
 //! How a coordinator asks a primary for its turn on contended keys.
 
-use crate::Priority;
+use super::Priority;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
