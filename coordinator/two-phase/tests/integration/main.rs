@@ -1,6 +1,7 @@
-//! Scripts and a simulation of the coordinator core.
+//! Scripts, a simulation and an exhaustive search of the coordinator core, with the real participants.
 
 mod golden;
+mod model_check;
 mod property;
 mod script;
 mod simulation;

@@ -3,25 +3,34 @@
 //! | command | effect |
 //! | --- | --- |
 //! | `groups N [max_age=MS] [open=N]` | N groups and coordinator `a`; options: maximum transaction age, load limit |
+//! | `groups N eager` | the same, but coordinators retry without a pause, and tick after every input |
 //! | `coordinator b` | starts another coordinator |
 //! | `commit A R T ITEM... [deadline=MS] [as=T]` | request R: commits T at A; `as` names the first attempt |
 //! | `read A R T g1.x ... [consistent] [deadline=MS]` | request R: reads keys, or prefixes such as `g1.p*` |
+//! | `cut R g1.x ...` | request R: the caller `router` makes a cut, and reads keys from it |
 //! | `lookup A R T g1 ... [settle] [deadline=MS]` | request R: looks up T; `settle` aborts it unless decided |
 //! | `cancel A R` | the client of request R stops waiting |
 //! | `deliver A g1` | g1 executes the oldest call of A, and the response arrives |
 //! | `apply A g1`, `pass A g1` | g1 executes the call; its response arrives |
 //! | `again A g1` | g1 executes the call a second time, and the first response counts |
+//! | `repeat A g1` | like `deliver`, but a duplicate of the call stays in flight |
 //! | `overtake A g1` | the newest call of A to g1 overtakes all others |
 //! | `lose A g1`, `loseanswer A g1` | the call is lost; its response is lost |
 //! | `refuse A g1 CODE [T]` | the call fails with an error and has no effect |
 //! | `crash A`, `start A` | a coordinator crashes; it restarts without state |
 //! | `crash A after N` | a coordinator crashes after N more effects |
 //! | `down g1`, `up g1` | a group loses its primary; it has a primary again |
+//! | `failover g1` | a new primary opens the state machine from the store |
+//! | `recover g1 T` | a group finishes T without waiting for its timeout |
 //! | `ahead g1 MS` | a group's replicated time runs ahead |
+//! | `jump A MS`, `jump g1 MS` | time passes for one coordinator; for one group, which appends an entry |
 //! | `settle` | all calls and responses arrive, until none is in flight |
 //! | `run MS [silently]` | time passes, and all calls and responses arrive |
 //! | `stand MS` | time passes, and nothing arrives |
 //! | `records`, `flights`, `status A`, `value g1.x` | print records, calls in flight, a coordinator's status, a value |
+//! | `check` | prints `BROKEN` if work remains, or if the responses and values violate a guarantee |
+//!
+//! With `skip=N`, a command that names a call passes over the N oldest ones.
 //!
 //! With the word `by_slot`, a commit or lookup names its home slot, as it must wherever groups can split.
 //!
@@ -29,19 +38,22 @@
 //! - a write: `g1.x=v`, or `g1.x+1` for an increment of a value that is not a counter
 //! - a condition: `g1.x?absent`, `g1.x?exists`, `g1.x?v@3` (version) or `g1.x?=v` (value)
 //! - an earlier read: `g1.x@3` (version 3) or `g1.x@0` (the key was absent)
-//! - an earlier range read: `g1.p*@3` (the versions of the keys with prefix `p` add up to 3)
+//! - an earlier range read: `g1.p*@3` (the keys with prefix `p`, as of the log index 3)
 
-use crate::world::group::{Record, place};
-use crate::world::{Source, World, show};
+use crate::world::replica::{Response, place};
+use crate::world::shared::Shared;
+use crate::world::{Flight, Request, Source, World, show};
 use bytes::Bytes;
+use fulcrum_node::state_machine::TransactionRecord;
 use fulcrum_test_support::golden;
 use fulcrum_two_phase::{Coordinate, Input, Plan, PlannedPart, PlannedRead, RequestId};
 use fulcrum_types::{
     AbortCause, Condition, Fingerprint, KeyCondition, KeyRange, KeyWrite, MapVersion, Mutation, Part, Priority,
-    RangeCheck, RangeQuery, ReadCheck, RequestError, Slot, TransactionId, Version,
+    RangeQuery, ReadCheck, RequestError, Slot, TransactionId, Version,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
 
 type Lines = Result<Vec<String>, String>;
 
@@ -89,6 +101,10 @@ impl golden::Script for Script {
             if let Some(most) = option(rest, "open") {
                 world.options.open_max = usize::try_from(plain(Some(&most))?).unwrap_or_default();
             }
+            if rest.contains(&"eager") {
+                world.is_eager = true;
+                world.options.pause = Duration::ZERO;
+            }
             self.world = Some(world);
             self.world()?.start('a');
             return Ok(Vec::new());
@@ -96,21 +112,23 @@ impl golden::Script for Script {
         if let Some(lines) = self.look(verb, rest)? {
             return Ok(lines);
         }
-        if !self.request(verb, rest)? && !self.carry(verb, rest)? && !self.disturb(verb, rest)? {
+        if ["commit", "read", "cut"].contains(verb) {
+            let request = self.parse_request(line)?;
+            self.world()?.request(request);
+        } else if !self.inquire(verb, rest)? && !self.carry(verb, rest)? && !self.disturb(verb, rest)? {
             return Err("unknown command".into());
         }
         let silently = rest.last() == Some(&"silently");
         let world = self.world()?;
         let mut lines = std::mem::take(&mut world.trace);
         lines.retain(|line| !silently || line.starts_with("BROKEN"));
-        let groups = world.groups.values_mut();
-        lines.extend(groups.flat_map(|group| group.history.broken.drain(..)).map(|b| format!("BROKEN: {b}")));
+        lines.extend(world.broken.drain(..).map(|broken| format!("BROKEN: {broken}")));
         Ok(lines)
     }
 }
 
 impl Script {
-    fn world(&mut self) -> Result<&mut World, String> {
+    pub fn world(&mut self) -> Result<&mut World, String> {
         self.world.as_mut().ok_or_else(|| "a script must start with `groups`".into())
     }
 
@@ -122,26 +140,38 @@ impl Script {
         Ok(*self.ids.entry(number).or_insert(id))
     }
 
-    /// Commands that send client requests.
-    fn request(&mut self, verb: &str, rest: &[&str]) -> Result<bool, String> {
-        let asks = ["commit", "read", "lookup", "cancel"];
-        if !asks.contains(&verb) {
+    /// Parses a command `commit`, `read` or `cut`.
+    pub fn parse_request(&mut self, line: &str) -> Result<Request, String> {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let (verb, rest) = words.split_first().ok_or("empty command")?;
+        let deadline = self.world()?.deadline(deadline(rest)?);
+        let (at, id) = if *verb == "cut" {
+            (Source::Router, RequestId(number('r', rest.first())?))
+        } else {
+            let name = name(rest.first())?;
+            let incarnation = self.world()?.cores.get(&name).ok_or("unknown coordinator")?.incarnation;
+            (Source::Core(name, incarnation), RequestId(number('r', rest.get(1))?))
+        };
+
+        let input = if *verb == "commit" {
+            Input::Commit { request: id, plan: self.plan(rest)?, deadline }
+        } else {
+            let reader = if *verb == "read" { self.id(rest.get(2))? } else { TransactionId::default() };
+            let consistent = rest.contains(&"consistent");
+            Input::Read { request: id, id: reader, parts: reads(rest)?, consistent, deadline }
+        };
+        Ok(Request { id, at, input: Shared::new(input), predecessors: 0 })
+    }
+
+    /// Commands that look up a transaction or cancel a request.
+    fn inquire(&mut self, verb: &str, rest: &[&str]) -> Result<bool, String> {
+        if !["lookup", "cancel"].contains(&verb) {
             return Ok(false);
         }
         let core = name(rest.first())?;
         let request = RequestId(number('r', rest.get(1))?);
         let input = match verb {
             "cancel" => Input::Cancelled { request },
-            "commit" => {
-                let plan = self.plan(rest)?;
-                let deadline = self.world()?.deadline(deadline(rest)?);
-                Input::Commit { request, plan, deadline }
-            }
-            "read" => {
-                let id = self.id(rest.get(2))?;
-                let deadline = self.world()?.deadline(deadline(rest)?);
-                Input::Read { request, id, parts: reads(rest)?, consistent: rest.contains(&"consistent"), deadline }
-            }
             _ => {
                 let id = self.id(rest.get(2))?;
                 let deadline = self.world()?.deadline(deadline(rest)?);
@@ -167,7 +197,7 @@ impl Script {
         let mut parts: BTreeMap<u64, Part> = BTreeMap::new();
         let (mut written, mut first) = (None, None);
         for word in words.iter().skip(3).filter(|word| word.starts_with('g')) {
-            let group = item(word, &mut parts)?;
+            let group = item(self.world()?, word, &mut parts)?;
             first.get_or_insert(group);
             if word.contains('=') && !word.contains('?') {
                 written.get_or_insert(group);
@@ -208,36 +238,27 @@ impl Script {
                 let oldest = self.flight(rest, false)?;
                 let world = self.world()?;
                 let first = world.flights.get(oldest).ok_or("no such call is in flight")?;
-                let same = |flight: &crate::world::Flight| flight.from == first.from && flight.to == first.to;
+                let same = |flight: &Flight| flight.from == first.from && flight.to == first.to;
                 let newest = world.flights.iter().rposition(same).ok_or("no such call is in flight")?;
                 let overtaking = world.flights.remove(newest);
                 world.flights.insert(oldest, overtaking);
             }
-            "deliver" | "apply" | "pass" | "again" | "lose" | "loseanswer" | "refuse" => {
+            "deliver" | "apply" | "pass" | "again" | "repeat" | "lose" | "loseanswer" | "refuse" => {
                 let error = if verb == "refuse" { Some(self.request_error(rest)?) } else { None };
                 let answered = matches!(verb, "pass" | "again" | "loseanswer");
                 let at = self.flight(rest, answered)?;
                 let world = self.world()?;
-                let flight = world.flights.get_mut(at).ok_or("no such call is in flight")?;
                 match verb {
                     "apply" => world.apply(at),
                     "pass" => world.pass(at),
                     "deliver" => world.deliver(at),
-                    "again" => {
-                        let first = flight.clone();
-                        world.apply(at);
-                        if let Some(flight) = world.flights.get_mut(at) {
-                            *flight = first;
-                        }
-                    }
+                    "again" => world.apply_again(at),
+                    "repeat" => world.repeat(at),
                     "refuse" => {
-                        flight.answer = error.map(Err);
+                        world.flights[at].response = error.map(Response::failed);
                         world.pass(at);
                     }
-                    _ => {
-                        flight.answer = None;
-                        world.pass(at);
-                    }
+                    _ => world.lose(at),
                 }
             }
             _ => return Ok(false),
@@ -246,13 +267,10 @@ impl Script {
     }
 
     fn flight(&mut self, words: &[&str], answered: bool) -> Result<usize, String> {
-        let from = words.first().ok_or("missing argument: the sender of the call")?.to_string();
+        let from = words.first().ok_or("missing argument: the sender of the call")?;
         let to = number('g', words.get(1))?;
-        let fits = |flight: &crate::world::Flight| {
-            let source = show::source(flight.from);
-            source == from && flight.to == to && flight.answer.is_some() == answered
-        };
-        let at = self.world()?.flights.iter().position(fits);
+        let skip = option(words, "skip").map_or(Ok(0), |count| plain(Some(&count)))?;
+        let at = calls(self.world()?, from, to, answered).nth(skip as usize);
         at.ok_or_else(|| "no such call is in flight".into())
     }
 
@@ -282,6 +300,15 @@ impl Script {
             "crash" if rest.get(1) == Some(&"after") => self.world()?.effects_left = Some(plain(rest.get(2))? + 1),
             "crash" => self.world()?.crash(name(rest.first())?),
             "start" | "coordinator" => self.world()?.start(name(rest.first())?),
+            "failover" => self.world()?.fail_over(number('g', rest.first())?),
+            "recover" => {
+                let id = self.id(rest.get(1))?;
+                self.world()?.recover(number('g', rest.first())?, id);
+            }
+            "jump" => match number('g', rest.first()) {
+                Ok(group) => self.world()?.jump_group(group, plain(rest.get(1))?),
+                Err(_) => self.world()?.jump_core(name(rest.first())?, plain(rest.get(1))?),
+            },
             "down" | "up" | "ahead" => {
                 let number = number('g', rest.first())?;
                 let group = self.world()?.groups.get_mut(&number).ok_or("unknown group")?;
@@ -297,14 +324,16 @@ impl Script {
     }
 
     fn look(&mut self, verb: &str, rest: &[&str]) -> Result<Option<Vec<String>>, String> {
+        let ids = self.ids.values().copied().collect();
         let world = self.world()?;
         Ok(Some(match verb {
-            "records" => records(world),
+            "records" => records(world, &ids),
+            "check" => Vec::from_iter(world.check().err().map(|broken| format!("BROKEN: {broken}"))),
             "flights" => {
-                let line = |flight: &crate::world::Flight| {
+                let line = |flight: &Flight| {
                     let from = match flight.from {
                         Source::Core(name, incarnation) => format!("{name} (incarnation {incarnation})"),
-                        Source::Group(number, _) => show::group(number),
+                        other => show::source(other),
                     };
                     format!("{from} to g{}: {}", flight.to, show::operation(&flight.operation))
                 };
@@ -312,33 +341,52 @@ impl Script {
             }
             "status" => {
                 let core = world.cores.get(&name(rest.first())?);
-                let status = core.and_then(|core| core.two_phase.as_ref()).map(Coordinate::status);
+                let status = core.and_then(|core| core.two_phase.as_ref()).map(|core| core.status());
                 vec![format!("{:?}", status.ok_or("the coordinator is not running")?)]
             }
             "value" => {
                 let (group, key) =
                     rest.first().and_then(|word| word.split_once('.')).ok_or("missing argument: a key such as g1.x")?;
                 let group = world.groups.get(&number('g', Some(&group))?).ok_or("unknown group")?;
-                let (version, value) = group.values.get(key.as_bytes()).cloned().unwrap_or_default();
-                let value = value.map_or("none".to_owned(), |value| value.escape_ascii().to_string());
-                vec![format!("{value}@{}", version.0)]
+                let seen = group.replica.value(&Bytes::copy_from_slice(key.as_bytes()));
+                let value = seen.value.map_or("none".to_owned(), |found| found.value.escape_ascii().to_string());
+                vec![format!("{value}@{}", seen.version.0)]
             }
             _ => return Ok(None),
         }))
     }
 }
 
-fn records(world: &World) -> Vec<String> {
+/// Returns the indexes of the calls between a caller and a group, oldest first.
+fn calls(world: &World, from: &str, to: u64, answered: bool) -> impl Iterator<Item = usize> {
+    (0..world.flights.len()).filter(move |at| {
+        let flight = &world.flights[*at];
+        show::source(flight.from) == from && flight.to == to && flight.response.is_some() == answered
+    })
+}
+
+/// Returns the words by which a command names the call at index `at`.
+pub fn flight_name(world: &World, at: usize) -> String {
+    let Flight { from, to, response, .. } = &world.flights[at];
+    let from = show::source(*from);
+    match calls(world, &from, *to, response.is_some()).take_while(|older| *older < at).count() {
+        0 => format!("{from} g{to}"),
+        older => format!("{from} g{to} skip={older}"),
+    }
+}
+
+fn records(world: &World, ids: &BTreeSet<TransactionId>) -> Vec<String> {
     let mut lines = Vec::new();
     for (number, group) in &world.groups {
-        for (id, record) in &group.records {
+        for id in ids {
+            let Some(record) = group.replica.record(*id) else { continue };
             let what = match record {
-                Record::Prepared(held) => format!("prepared@{}", held.version.0),
-                Record::Refused(cause) => format!("refused ({})", cause.name()),
-                Record::Resolved(_, version) => format!("resolved@{}", version.0),
-                Record::Committed { unresolved: true, .. } => "committed, unresolved".into(),
-                Record::Committed { .. } => "committed".into(),
-                Record::Aborted(cause) => format!("aborted ({})", cause.name()),
+                TransactionRecord::Prepared(held) => format!("prepared@{}", held.version.0),
+                TransactionRecord::Refused(cause) => format!("refused ({})", cause.name()),
+                TransactionRecord::Resolved { version, .. } => format!("resolved@{}", version.0),
+                TransactionRecord::Committed(commit) if commit.unresolved => "committed, unresolved".into(),
+                TransactionRecord::Committed(_) => "committed".into(),
+                TransactionRecord::Aborted(cause) => format!("aborted ({})", cause.name()),
             };
             lines.push(format!("{} has {} {what}", show::group(*number), show::id(*id)));
         }
@@ -350,7 +398,7 @@ fn records(world: &World) -> Vec<String> {
 }
 
 /// Adds one item of a transaction to its group's part.
-fn item(word: &str, parts: &mut BTreeMap<u64, Part>) -> Result<u64, String> {
+fn item(world: &World, word: &str, parts: &mut BTreeMap<u64, Part>) -> Result<u64, String> {
     let (group, what) = word.split_once('.').ok_or("an item must look like g1.x=v")?;
     let group = number('g', Some(&group))?;
     let part = parts.entry(group).or_default();
@@ -373,9 +421,10 @@ fn item(word: &str, parts: &mut BTreeMap<u64, Part>) -> Result<u64, String> {
         part.writes.push(KeyWrite { key, mutation });
     } else if let Some(key) = what.strip_suffix("+1") {
         part.writes.push(KeyWrite::new(bytes(key), Mutation::increment(1)));
-    } else if let Some((prefix, sum)) = what.split_once("*@") {
-        let (range, digest) = (KeyRange::prefix(prefix.as_bytes()), plain(Some(&sum))?.into());
-        part.ranges.push(RangeCheck { range, digest, ..RangeCheck::default() });
+    } else if let Some((prefix, index)) = what.split_once("*@") {
+        let replica = &world.groups.get(&group).ok_or("unknown group")?.replica;
+        let check = replica.range_at(plain(Some(&index))? as usize, KeyRange::prefix(prefix.as_bytes()));
+        part.ranges.push(check.ok_or("the group has no such log index")?);
     } else if let Some((key, version)) = what.split_once('@') {
         let version = Version(plain(Some(&version))?);
         part.reads.push(ReadCheck { key: bytes(key), version, exists: version > Version(0) });
@@ -387,7 +436,7 @@ fn item(word: &str, parts: &mut BTreeMap<u64, Part>) -> Result<u64, String> {
 
 fn reads(words: &[&str]) -> Result<Vec<PlannedRead>, String> {
     let mut parts: BTreeMap<u64, (Vec<Bytes>, Vec<RangeQuery>)> = BTreeMap::new();
-    for word in words.iter().skip(3).filter(|word| word.starts_with('g')) {
+    for word in words.iter().filter(|word| word.starts_with('g')) {
         let (group, key) = word.split_once('.').ok_or("a key must look like g1.x")?;
         let (keys, ranges) = parts.entry(number('g', Some(&group))?).or_default();
         match key.strip_suffix('*') {

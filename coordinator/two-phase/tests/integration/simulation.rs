@@ -2,7 +2,7 @@
 
 mod judge;
 
-use crate::world::group::place;
+use crate::world::replica::place;
 use crate::world::{Source, World};
 use bytes::Bytes;
 use fulcrum_test_support::Rng;
@@ -220,7 +220,7 @@ impl Simulation {
             let Some(group) = self.world.groups.get(&number_of_group) else {
                 continue;
             };
-            let seen = group.value(&key);
+            let seen = group.replica.value(&key);
             let next = number(value_of(&seen).as_ref()) + 1;
             let mut part = Part { reads: vec![seen.check(key.clone())], ..Part::default() };
             part.writes.push(KeyWrite::new(key.clone(), Mutation::put(Bytes::from(next.to_string()))));
@@ -257,7 +257,7 @@ impl Simulation {
         let read_at = *groups.get(first)?;
         let tested_at = *groups.get((first + 1) % groups.len())?;
         let key = key(counter);
-        let seen = self.world.groups.get(&read_at)?.value(&key);
+        let seen = self.world.groups.get(&read_at)?.replica.value(&key);
         let condition = value_of(&seen).map_or(Condition::Absent, Condition::ValueIs);
         self.sequence += 1;
         let id = TransactionId::new(self.world.now_ms, 3, self.sequence);
@@ -372,32 +372,20 @@ impl Simulation {
     /// Advances, loses or duplicates one random call in flight.
     fn travel(&mut self) {
         let at = self.rng.index(self.world.flights.len());
-        let Some(flight) = self.world.flights.get_mut(at) else {
+        let Some(flight) = self.world.flights.get(at) else {
             return;
         };
+        let is_answered = flight.response.is_some();
         match self.rng.below(100) {
-            0..6 => {
-                flight.answer = None;
-                self.world.pass(at);
-            }
+            0..6 => self.world.lose(at),
             // Duplicates the call. The copy can arrive at any later time, and its response is discarded.
             6..10 => {
-                let mut copy = flight.clone();
-                if let Source::Core(name, _) = copy.from {
-                    copy.from = Source::Core(name, 0);
-                    copy.answer = None;
-                    copy.deadline_ms += self.rng.below(3_000);
-                    self.world.flights.push(copy);
+                if let Source::Core(..) = flight.from {
+                    self.world.copy(at).deadline_ms += self.rng.below(3_000);
                 }
             }
-            10..14 if flight.answer.is_some() => {
-                let first = flight.clone();
-                self.world.apply(at);
-                if let Some(flight) = self.world.flights.get_mut(at) {
-                    *flight = first;
-                }
-            }
-            _ if flight.answer.is_some() => self.world.pass(at),
+            10..14 if is_answered => self.world.apply_again(at),
+            _ if is_answered => self.world.pass(at),
             _ => self.world.apply(at),
         }
     }
@@ -420,7 +408,7 @@ impl Simulation {
         }
         self.pass_time(20);
         for (name, core) in &self.world.cores {
-            let status = core.two_phase.as_ref().map(Coordinate::status).unwrap_or_default();
+            let status = core.two_phase.as_ref().map(|core| core.status()).unwrap_or_default();
             if status != fulcrum_two_phase::Status::default() {
                 self.broken.push(format!("{name} still has work in flight: {status:?}"));
             }
@@ -451,7 +439,7 @@ impl Simulation {
         for planned in &mut plan.parts {
             let key = key(counter);
             let group = self.world.groups.get(&planned.participant.group.0);
-            let seen = group.map(|group| group.value(&key)).unwrap_or_default();
+            let seen = group.map(|group| group.replica.value(&key)).unwrap_or_default();
             let next = Bytes::from((number(value_of(&seen).as_ref()) + 1).to_string());
             planned.part.reads = vec![seen.check(key.clone())];
             planned.part.conditions.clear();
@@ -472,6 +460,7 @@ impl Simulation {
     /// Checks new responses to clients. Checks that need the final state run at the end of the simulation.
     fn listen(&mut self) {
         while let Some((request, result)) = self.world.reported.get(self.seen).cloned() {
+            let result = &*result;
             self.seen += 1;
             let Some(known) = self.requests.get_mut(&request) else {
                 continue;
@@ -479,17 +468,17 @@ impl Simulation {
             if std::mem::replace(&mut known.reported, true) || known.cancelled {
                 self.broken.push(format!("{request:?} received an unexpected response: {result:?}"));
             }
-            if let (Asked::Validity(values), Ok(Reply::Committed { .. })) = (&known.asked, &result)
+            if let (Asked::Validity(values), Ok(Reply::Committed { .. })) = (&known.asked, result)
                 && values.windows(2).any(|two| two.first() != two.last())
             {
                 self.broken.push(format!("{request:?} validated inconsistent values: {values:?}"));
             }
-            if let (Asked::Values { counter, consistent }, Ok(Reply::Values { parts, .. })) = (&known.asked, &result) {
+            if let (Asked::Values { counter, consistent }, Ok(Reply::Values { parts, .. })) = (&known.asked, result) {
                 let (counter, consistent) = (*counter, *consistent);
                 self.figures.reads += 1;
                 self.values_read(request, counter, consistent, parts);
             }
-            match &result {
+            match result {
                 Ok(Reply::Committed { parts, .. }) if !parts.is_empty() => self.figures.committed += 1,
                 Err(RequestError::Aborted { .. }) | Ok(Reply::ConditionFailed { .. }) => self.figures.aborted += 1,
                 Err(RequestError::Unknown { .. }) => self.figures.unknown += 1,

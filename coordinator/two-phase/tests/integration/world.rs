@@ -1,64 +1,145 @@
-//! Simulated coordinators and groups, and the calls between them. A script or a seed decides which calls are lost,
-//! delayed, duplicated or reordered.
+//! Coordinators, groups and a router, and the calls between them. A script, a seed or the exhaustive search decides
+//! which calls are lost, delayed, duplicated or reordered.
 
-pub mod group;
+mod checks;
+pub mod cut;
+mod primary;
+pub mod replica;
+pub mod shared;
 pub mod show;
 
-use fulcrum_two_phase::{CallId, Coordinate, Effect, Input, Options, Reply, RequestId, TwoPhase};
+use cut::{CutOutput, RunningCut};
+use fulcrum_two_phase::cut::CutAttempt;
+use fulcrum_two_phase::{CallId, Coordinate, Effect, Input, Observation, Options, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
-    AbortCause, Answer, Answered, Decide, Decision, Epoch, Index, Level, MapVersion, Mode, Mono, NodeId, Receipt,
-    RequestError, Resolution, Resolved, Role, StalenessBasis, TransactionAnswer, TransactionId, TransactionOperation,
-    TransactionState, Verdict, in_doubt,
+    Answered, Epoch, Index, Level, MapVersion, Mode, Mono, NodeId, Receipt, RequestError, Role, StalenessBasis,
+    TransactionId,
 };
-use group::{Group, Outcome, Record, intended, place, values};
+use primary::Group;
+use replica::{Operation, Replica, Response, place};
+use shared::{Shared, Transitions, hash};
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
-/// The timeouts of the groups, in milliseconds.
-const IN_DOUBT_TIMEOUT: u64 = in_doubt::IN_DOUBT_TIMEOUT.as_millis() as u64;
-const IN_DOUBT_MAX: u64 = in_doubt::IN_DOUBT_MAX.as_millis() as u64;
-const HOME_TIMEOUT: u64 = in_doubt::RESEND_COMMIT_AFTER.as_millis() as u64;
 /// The time at which a simulation starts, in milliseconds.
 const EPOCH_MS: u64 = 1_000_000;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub type ClientResult = Result<Reply, RequestError>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     /// A coordinator, with the number of its incarnation.
     Core(char, u32),
     /// A group that calls another one, and the transaction that the call is about.
     Group(u64, TransactionId),
+    /// The router that makes a cut.
+    Router,
 }
 
-/// A call in flight, with the group's answer once there is one.
-#[derive(Clone, Debug)]
+/// A call in flight, with the group's response once there is one.
+#[derive(Clone)]
 pub struct Flight {
     pub from: Source,
     pub call: CallId,
     pub to: u64,
-    pub operation: TransactionOperation,
+    pub operation: Shared<Operation>,
     pub deadline_ms: u64,
-    pub answer: Option<Outcome>,
-    /// The group's log index when it answered.
-    pub index: u64,
+    pub response: Option<Shared<Response>>,
+    /// Whether the call is a duplicate, whose response is discarded.
+    pub is_copy: bool,
 }
 
-#[derive(Default)]
+impl Flight {
+    fn new(from: Source, call: CallId, to: u64, operation: Shared<Operation>, deadline_ms: u64) -> Self {
+        Self { from, call, to, operation, deadline_ms, response: None, is_copy: false }
+    }
+
+    /// Omits the deadline, because the exhaustive search can lose a call at any time.
+    fn key(&self) -> u64 {
+        let caller = match self.from {
+            _ if self.is_copy => 0,
+            Source::Core(name, incarnation) => hash(&[1, name.into(), incarnation.into(), self.call.0]),
+            Source::Group(number, id) => hash(&[2, number, id.sequence.0]),
+            Source::Router => hash(&[3, self.call.0]),
+        };
+        hash(&[caller, self.to, self.operation.key(), self.response.as_ref().map_or(0, Shared::key)])
+    }
+}
+
+#[derive(Clone, Default)]
 pub struct Core {
-    pub two_phase: Option<TwoPhase>,
+    pub two_phase: Option<Shared<TwoPhase>>,
     pub incarnation: u32,
+    /// How far the coordinator's clock is ahead of the simulation's clock, in milliseconds.
+    pub ahead_ms: u64,
 }
 
+/// An effect of a coordinator, in a form that is cheap to copy.
+#[derive(Clone)]
+pub enum Output {
+    Call { call: CallId, to: u64, operation: Shared<Operation>, deadline_ms: u64 },
+    Reply(RequestId, Shared<ClientResult>),
+    Observed(Observation),
+}
+
+impl From<Effect> for Output {
+    fn from(effect: Effect) -> Self {
+        match effect {
+            Effect::Call { call, to, operation, deadline, request: _ } => {
+                let operation = Shared::new(Operation::Transaction(operation));
+                Self::Call { call, to: to.group.0, operation, deadline_ms: deadline.0 / 1_000_000 }
+            }
+            Effect::Reply { request, result } => Self::Reply(request, Shared::new(result)),
+            Effect::Observed(observation) => Self::Observed(observation),
+        }
+    }
+}
+
+/// A client's request that [`World::check`] judges.
+#[derive(Clone)]
+pub struct Request {
+    /// Below 64.
+    pub id: RequestId,
+    pub at: Source,
+    /// A commit or a read. The router serves a read from a cut.
+    pub input: Shared<Input>,
+    /// A bit for each request that had succeeded when this one began.
+    pub predecessors: u64,
+}
+
+/// The transitions that the copies of a world have computed.
+#[derive(Default)]
+pub struct Cache {
+    cores: Transitions<TwoPhase, Rc<[Output]>>,
+    replicas: Transitions<Replica, Shared<Response>>,
+    cuts: Transitions<CutAttempt, CutOutput>,
+}
+
+#[derive(Clone)]
 pub struct World {
     pub now_ms: u64,
     pub cores: BTreeMap<char, Core>,
     pub groups: BTreeMap<u64, Group>,
+    pub cut: Option<RunningCut>,
     pub flights: Vec<Flight>,
     pub options: Options,
+    /// Whether a coordinator ticks after every input.
+    pub is_eager: bool,
+    pub cache: Option<Rc<Cache>>,
+
+    // What has happened.
+    pub requests: Vec<Request>,
+    /// The responses to clients.
+    pub reported: Vec<(RequestId, Shared<ClientResult>)>,
+    /// The guarantees that groups have broken.
+    pub broken: Vec<String>,
+    /// The names of notable events.
+    pub situations: Vec<&'static str>,
     pub trace: Vec<String>,
     /// Disables the trace.
     pub silent: bool,
-    /// The responses to clients.
-    pub reported: Vec<(RequestId, Result<Reply, RequestError>)>,
+
     /// If set, the number of effects left until a coordinator crashes.
     pub effects_left: Option<u64>,
     /// Number of coordinator crashes just before each kind of effect.
@@ -71,15 +152,44 @@ impl World {
             now_ms: EPOCH_MS,
             cores: BTreeMap::new(),
             groups: (1..=groups).map(|g| (g, Group::new(g, max_age_ms))).collect(),
+            cut: None,
             flights: Vec::new(),
             // Scripts expect a `Forget` with the next tick.
-            options: Options { forget_every: std::time::Duration::ZERO, ..Options::default() },
+            options: Options { forget_every: Duration::ZERO, ..Options::default() },
+            is_eager: false,
+            cache: None,
+            requests: Vec::new(),
+            reported: Vec::new(),
+            broken: Vec::new(),
+            situations: Vec::new(),
             trace: Vec::new(),
             silent: false,
-            reported: Vec::new(),
             effects_left: None,
             crashes: BTreeMap::new(),
         }
+    }
+
+    /// Hashes all that affects later steps and checks while the clock stands still. The order of calls does not count.
+    pub fn key(&self) -> u64 {
+        let mut sum = self.cut.as_ref().map_or(0, |cut| cut.attempt.key());
+        let mut add = |key: u64| sum = sum.wrapping_add(key);
+        for (name, core) in &self.cores {
+            let state = core.two_phase.as_ref().map_or(0, |state| state.key() ^ core.ahead_ms);
+            add(hash(&[(*name).into(), core.incarnation.into(), state]));
+        }
+        for group in self.groups.values() {
+            add(group.key());
+        }
+        for flight in &self.flights {
+            add(flight.key());
+        }
+        for request in &self.requests {
+            add(hash(&[request.input.key(), request.predecessors]));
+        }
+        for (request, result) in &self.reported {
+            add(hash(&[request.0, result.key()]));
+        }
+        sum
     }
 
     fn note(&mut self, line: impl FnOnce() -> String) {
@@ -88,12 +198,8 @@ impl World {
         }
     }
 
-    pub fn mono(&self) -> Mono {
-        Mono(self.now_ms * 1_000_000)
-    }
-
     pub fn start(&mut self, name: char) {
-        let two_phase = TwoPhase::new(self.options);
+        let two_phase = Shared::new(TwoPhase::new(self.options));
         let core = self.cores.entry(name).or_default();
         core.two_phase = Some(two_phase);
         core.incarnation += 1;
@@ -106,80 +212,110 @@ impl World {
         }
     }
 
-    /// Feeds one input to a coordinator and executes its effects. The simulation may crash the coordinator between two
-    /// effects.
+    /// Returns `false` for a coordinator that has crashed, even if it has restarted since.
+    pub fn is_running(&self, source: Source) -> bool {
+        let Source::Core(name, incarnation) = source else { return true };
+        self.cores.get(&name).is_some_and(|core| core.incarnation == incarnation && core.two_phase.is_some())
+    }
+
+    /// Sends a client's request, and remembers it for [`World::check`].
+    pub fn request(&mut self, mut request: Request) {
+        let succeeded = self.reported.iter().filter(|(_, result)| result.is_ok());
+        request.predecessors = succeeded.fold(0, |bits, (id, _)| bits | 1 << id.0);
+        match (request.at, &*request.input) {
+            (Source::Core(name, _), input) => self.step_with(name, || request.input.key(), || input.clone()),
+            (_, Input::Read { parts, .. }) => self.begin_cut(request.id, parts),
+            (_, input) => unreachable!("only a coordinator handles {input:?}"),
+        }
+        self.requests.push(request);
+    }
+
+    /// Feeds one input to a coordinator and executes its effects.
     pub fn step(&mut self, name: char, input: Input) {
-        let now = self.mono();
+        let input = Shared::new(input);
+        self.step_with(name, || input.key(), || Input::clone(&input));
+    }
+
+    /// Builds the input only if the cache lacks the step. The simulation may crash the coordinator between two effects.
+    fn step_with(&mut self, name: char, input_key: impl FnOnce() -> u64, input: impl FnOnce() -> Input) {
         let Some(core) = self.cores.get_mut(&name) else { return };
-        let incarnation = core.incarnation;
         let Some(two_phase) = &mut core.two_phase else { return };
-        let mut effects = Vec::new();
-        two_phase.step(now, input, &mut effects);
-        for effect in effects {
+        let from = Source::Core(name, core.incarnation);
+        let now = Mono((self.now_ms + core.ahead_ms) * 1_000_000);
+        let cache = self.cache.as_ref().map(|cache| &cache.cores);
+        let input_key = || hash(&[now.0, input_key()]);
+        let outputs = two_phase.change(cache, input_key, |two_phase| {
+            let mut effects = Vec::new();
+            two_phase.step(now, input(), &mut effects);
+            if self.is_eager {
+                two_phase.step(now, Input::Tick, &mut effects);
+            }
+            effects.into_iter().map(Output::from).collect()
+        });
+
+        for output in outputs.iter() {
             if let Some(left) = &mut self.effects_left {
                 *left = left.saturating_sub(1);
                 if *left == 0 {
                     self.effects_left = None;
-                    *self.crashes.entry(show::kind(&effect)).or_default() += 1;
-                    self.crash(name);
-                    return;
+                    *self.crashes.entry(show::kind(output)).or_default() += 1;
+                    return self.crash(name);
                 }
             }
-            self.run(name, incarnation, effect);
-        }
-    }
-
-    fn run(&mut self, name: char, incarnation: u32, effect: Effect) {
-        self.trace.extend(if self.silent { None } else { show::effect(name, &effect) });
-        match effect {
-            Effect::Call { call, to, operation, deadline, request: _ } => self.flights.push(Flight {
-                from: Source::Core(name, incarnation),
-                call,
-                to: to.group.0,
-                operation,
-                deadline_ms: deadline.0 / 1_000_000,
-                answer: None,
-                index: 0,
-            }),
-            Effect::Reply { request, result } => self.reported.push((request, result)),
-            Effect::Observed(_) => {}
+            if !self.silent {
+                self.trace.extend(show::output(name, output));
+            }
+            match output.clone() {
+                Output::Call { call, to, operation, deadline_ms } => {
+                    self.flights.push(Flight::new(from, call, to, operation, deadline_ms));
+                }
+                Output::Reply(request, result) => self.reported.push((request, result)),
+                Output::Observed(_) => {}
+            }
         }
     }
 
     /// Executes a call at its group. The call stays in flight until [`Self::pass`] delivers the response.
     pub fn apply(&mut self, at: usize) {
-        if at >= self.flights.len() {
-            return;
-        }
-        let mut flight = self.flights.remove(at);
-        let answer = self.execute(flight.to, &flight.operation);
-        self.note(|| {
-            let (from, to) = (show::source(flight.from), show::group(flight.to));
-            format!("{to} answers {from} with {}", show::answer(&answer))
-        });
-        flight.index = self.groups.get(&flight.to).map_or(0, |group| group.index);
-        flight.answer = Some(answer);
-        self.flights.insert(at, flight);
+        let Flight { from, to, operation, .. } = self.flights[at].clone();
+        let response = self.execute(to, &operation);
+        self.note(|| format!("g{to} answers {} with {}", show::source(from), show::answer(&response.result)));
+        self.flights[at].response = Some(response);
+    }
+
+    /// Returns the response of the replica to a call, without executing the call.
+    pub fn preview(&self, flight: &Flight) -> Shared<Response> {
+        let group = &self.groups[&flight.to];
+        execute(&self.cache, &mut group.replica.clone(), &flight.operation, self.now_ms + group.ahead_ms)
+    }
+
+    /// Executes an answered call a second time. The first response counts.
+    pub fn apply_again(&mut self, at: usize) {
+        let first = self.flights[at].response.take();
+        self.apply(at);
+        self.flights[at].response = first;
     }
 
     /// Delivers the response of the call at index `at` to its caller. If the call has no response, the caller receives
     /// `UNKNOWN`.
     pub fn pass(&mut self, at: usize) {
-        if at >= self.flights.len() {
+        let mut flight = self.flights.remove(at);
+        if flight.is_copy || !self.is_running(flight.from) {
             return;
         }
-        let mut flight = self.flights.remove(at);
-        let unknown = || Err(RequestError::Unknown { reason: "no response".into() });
-        let answer = flight.answer.take().unwrap_or_else(unknown);
+        let unknown = || Response::failed(RequestError::Unknown { reason: "no response".into() });
+        let response = flight.response.take().unwrap_or_else(unknown);
         match flight.from {
-            Source::Core(name, incarnation) => {
-                if self.cores.get(&name).is_some_and(|core| core.incarnation == incarnation) {
-                    let receipt = receipt(flight.to, flight.index);
-                    let result = answer.map(|answer| Answered { answer: Answer::Transaction(answer), receipt });
-                    self.step(name, Input::Answered { call: flight.call, result });
-                }
+            Source::Core(name, _) => {
+                let input = || {
+                    let receipt = receipt(flight.to, response.index);
+                    let result = response.result.clone().map(|answer| Answered { answer, receipt });
+                    Input::Answered { call: flight.call, result }
+                };
+                self.step_with(name, || hash(&[flight.call.0, flight.to, response.key()]), input);
             }
-            Source::Group(group, id) => self.group_answered(group, id, &flight, answer),
+            Source::Group(number, id) => self.group_answered(number, id, flight.to, &response),
+            Source::Router => self.router_answered(&flight, &response),
         }
     }
 
@@ -188,201 +324,88 @@ impl World {
         self.pass(at);
     }
 
-    /// Delivers all calls and responses until none is in flight.
+    /// Loses a call or its response.
+    pub fn lose(&mut self, at: usize) {
+        self.flights[at].response = None;
+        self.pass(at);
+    }
+
+    /// Adds a duplicate of a call, and returns it.
+    pub fn copy(&mut self, at: usize) -> &mut Flight {
+        let copy = Flight { response: None, is_copy: true, ..self.flights[at].clone() };
+        self.flights.push_mut(copy)
+    }
+
+    /// Delivers a call and its response, and leaves a duplicate in flight.
+    pub fn repeat(&mut self, at: usize) {
+        self.copy(at);
+        self.deliver(at);
+    }
+
+    /// Delivers all calls and responses until none is in flight. A call that meets a lock is repeated at once, so the
+    /// number of calls has a limit.
     pub fn settle(&mut self) {
-        let mut steps = 0;
-        while !self.flights.is_empty() && steps < 10_000 {
-            let at = 0;
-            if self.flights.first().is_some_and(|flight| flight.answer.is_some()) {
-                self.pass(at);
-            } else {
-                self.deliver(at);
+        for _ in 0..100 {
+            match self.flights.first() {
+                Some(Flight { response: Some(_), .. }) => self.pass(0),
+                Some(_) => self.deliver(0),
+                None => return,
             }
-            steps += 1;
         }
     }
 
     /// Advances time by 25 ms: expires calls, ticks the coordinators and checks the groups' timeouts.
     pub fn tick(&mut self) {
         self.now_ms += 25;
-        let late = |flight: &Flight, now: u64| flight.deadline_ms <= now;
-        while let Some(at) = self.flights.iter().position(|flight| late(flight, self.now_ms)) {
-            if let Some(flight) = self.flights.get_mut(at) {
-                flight.answer = None;
-            }
-            self.pass(at);
+        while let Some(at) = self.flights.iter().position(|flight| flight.deadline_ms <= self.now_ms) {
+            self.lose(at);
         }
-        let names: Vec<_> = self.cores.keys().copied().collect();
-        for name in names {
+        for name in Vec::from_iter(self.cores.keys().copied()) {
             self.step(name, Input::Tick);
         }
-        let groups: Vec<_> = self.groups.keys().copied().collect();
-        for group in groups {
-            self.check_timeouts(group);
+        for number in 1..=self.groups.len() as u64 {
+            self.sweep(number);
+            self.check_timeouts(number);
         }
     }
 
-    /// Starts the calls that a group makes when transactions have been in doubt or unresolved for too long.
-    fn check_timeouts(&mut self, number: u64) {
-        let now = self.now_ms;
-        let mut calls = Vec::new();
-        let Some(group) = self.groups.get_mut(&number) else {
-            return;
-        };
-        group.sweep(now);
-        if !group.up {
-            return;
-        }
-        for (id, record) in &group.records {
-            if !record.is_open() || group.asking.contains(id) {
-                continue;
-            }
-            match record {
-                Record::Prepared(held) if now >= (held.heard_ms + IN_DOUBT_TIMEOUT).min(held.at_ms + IN_DOUBT_MAX) => {
-                    let decide = Decide {
-                        id: *id,
-                        fingerprint: Some(held.fingerprint),
-                        cause: AbortCause::Abandoned,
-                        home_slot: None,
-                    };
-                    calls.push((*id, held.home, TransactionOperation::Decide(decide)));
-                }
-                Record::Committed { fingerprint, parts, unresolved: true, at_ms } if now >= at_ms + HOME_TIMEOUT => {
-                    let all = parts.iter().map(|part| part.participant).filter(|p| *p != group.me);
-                    let others = group.unresolved.entry(*id).or_insert_with(|| all.collect());
-                    for other in others.iter() {
-                        let verdict = Verdict::Commit(*fingerprint);
-                        let operation = TransactionOperation::Resolve(vec![Resolution { id: *id, verdict }]);
-                        calls.push((*id, *other, operation));
-                    }
-                }
-                _ => {}
-            }
-        }
-        group.asking.extend(calls.iter().map(|(id, ..)| *id));
-        for (id, to, operation) in calls {
-            self.note(|| format!("g{number} asks g{} to {}", to.group.0, show::operation(&operation)));
-            self.flights.push(Flight {
-                from: Source::Group(number, id),
-                call: CallId(0),
-                to: to.group.0,
-                operation,
-                deadline_ms: now + 500,
-                answer: None,
-                index: 0,
-            });
-        }
+    /// Advances only the clock of one coordinator, and ticks it.
+    pub fn jump_core(&mut self, name: char, ms: u64) {
+        self.cores.entry(name).or_default().ahead_ms += ms;
+        self.step(name, Input::Tick);
     }
 
-    fn group_answered(&mut self, number: u64, id: TransactionId, flight: &Flight, answer: Outcome) {
-        let now = self.now_ms;
-        let Some(group) = self.groups.get_mut(&number) else {
-            return;
-        };
-        group.asking.remove(&id);
-        if !group.up {
-            return;
-        }
-        match (&flight.operation, answer) {
-            (TransactionOperation::Decide(decide), Ok(TransactionAnswer::Decision(decision))) => {
-                let verdict = match decision {
-                    Decision::Committed { fingerprint, .. } => Verdict::Commit(fingerprint),
-                    Decision::Aborted(cause) => Verdict::Abort { of: decide.fingerprint, cause },
-                };
-                group.resolve(&Resolution { id, verdict }, now);
-            }
-            (TransactionOperation::Resolve(_), Ok(TransactionAnswer::Resolved(_))) => {
-                let others = group.unresolved.entry(id).or_default();
-                others.remove(&place(flight.to));
-                if others.is_empty() {
-                    group.unresolved.remove(&id);
-                    group.forget(id);
-                }
-            }
-            _ => {}
-        }
-    }
-
-    fn execute(&mut self, number: u64, operation: &TransactionOperation) -> Outcome {
-        let now = self.now_ms;
-        if let TransactionOperation::Read { keys, ranges, .. } = operation {
-            return self.read(number, keys, ranges);
-        }
-        let group = self.groups.get_mut(&number).ok_or(RequestError::NotReady)?;
-        if !group.up {
-            return Err(RequestError::NotReady);
-        }
-        if !operation.is_read() {
-            group.index += 1;
-        }
-        group.sweep(now);
-        match operation {
-            TransactionOperation::Transact(transact) => group.transact(transact, now),
-            TransactionOperation::Prepare(prepare) => group.prepare(prepare, now),
-            TransactionOperation::Decide(decide) => group.decide(decide, now),
-            TransactionOperation::Resolve(batch) => {
-                let found: Vec<Resolved> = batch.iter().map(|one| group.resolve(one, now)).collect();
-                Ok(TransactionAnswer::Resolved(found))
-            }
-            TransactionOperation::Forget(ids) => {
-                ids.iter().for_each(|id| group.forget(*id));
-                Ok(TransactionAnswer::Done)
-            }
-            TransactionOperation::Heartbeat(ids) => {
-                for id in ids {
-                    if let Some(Record::Prepared(held)) = group.records.get_mut(id) {
-                        held.heard_ms = now;
-                    }
-                }
-                Ok(TransactionAnswer::Done)
-            }
-            TransactionOperation::LookUp(id) | TransactionOperation::LookUpBySlot { id, .. } => {
-                group.look_up(*id, now).map(TransactionAnswer::State)
-            }
-            TransactionOperation::Validate { reads, ranges, .. } => {
-                Ok(TransactionAnswer::Validation(group.validate(reads, ranges)))
-            }
-            TransactionOperation::Read { .. } | TransactionOperation::List { .. } => Err(RequestError::NotReady),
-        }
-    }
-
-    /// Reads keys in group `number`. If a key has an intent, looks up the decision in the home group of the intent's
-    /// transaction.
-    fn read(&mut self, number: u64, keys: &[bytes::Bytes], ranges: &[fulcrum_types::RangeQuery]) -> Outcome {
-        let group = self.groups.get(&number).filter(|group| group.up).ok_or(RequestError::NotReady)?;
-        let mut observed: Vec<_> = keys.iter().map(|key| group.value(key)).collect();
-        let intents = group.intents(|key| keys.contains(key));
-        let found_intents = !intents.is_empty();
-        for (id, held) in intents {
-            let home = self.groups.get(&held.home.group.0).filter(|home| home.up);
-            let state = home.ok_or(RequestError::Locked { by: id })?.look_up(id, self.now_ms)?;
-            let TransactionState::Decided(Decision::Committed { fingerprint, .. }) = state else {
-                continue;
-            };
-            if fingerprint != held.fingerprint {
-                continue;
-            }
-            for (key, seen) in keys.iter().zip(&mut observed) {
-                if let Some(value) = intended(held, key) {
-                    *seen = value;
-                }
-            }
-        }
-        Ok(values(observed, ranges.iter().map(|query| group.range(&query.range)).collect(), found_intents))
+    /// Advances only the replicated time of one group, with an entry that removes the expired records.
+    pub fn jump_group(&mut self, number: u64, ms: u64) {
+        self.group(number).ahead_ms += ms;
+        self.execute(number, &Shared::new(Operation::Sweep));
     }
 
     /// Returns transactions that are in doubt or unresolved in any group.
     pub fn unfinished(&self) -> BTreeSet<TransactionId> {
-        let records = self.groups.values().flat_map(|group| &group.records);
-        records.filter(|(_, record)| record.is_open()).map(|(id, _)| *id).collect()
+        self.groups.values().flat_map(|group| &group.replica.open).map(|open| open.id).collect()
     }
 
     pub fn deadline(&self, ms: u64) -> Mono {
-        self.mono() + Duration::from_millis(ms)
+        Mono((self.now_ms + ms) * 1_000_000)
     }
 }
 
-pub fn receipt(group: u64, index: u64) -> Receipt {
+fn execute(
+    cache: &Option<Rc<Cache>>,
+    replica: &mut Shared<Replica>,
+    operation: &Shared<Operation>,
+    now_ms: u64,
+) -> Shared<Response> {
+    let cache = cache.as_ref().map(|cache| &cache.replicas);
+    replica.change(
+        cache,
+        || hash(&[now_ms, operation.key()]),
+        |replica| Shared::new(replica.execute(operation, now_ms)),
+    )
+}
+
+fn receipt(group: u64, index: u64) -> Receipt {
     Receipt {
         mode: Mode::Sync,
         asked: Level::Linearizable,

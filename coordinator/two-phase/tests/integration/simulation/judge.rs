@@ -1,30 +1,16 @@
 //! Checks a finished simulation: everything that the groups applied, and every response to the clients.
 
 use super::{Asked, Simulation, key, number, value_of};
-use crate::world::group::place;
+use crate::world::replica::place;
 use fulcrum_two_phase::{Plan, Reply};
-use fulcrum_types::{CommittedPart, Decision, Fingerprint, Receipt, RequestError, TransactionId, TransactionState};
+use fulcrum_types::{Decision, RequestError, TransactionId, TransactionState};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Simulation {
-    fn applied(&self, id: TransactionId, fingerprint: Fingerprint) -> BTreeSet<u64> {
-        let groups = self.world.groups.iter();
-        let applied = groups.filter(|(_, group)| group.history.applied.contains_key(&(id, fingerprint)));
-        applied.map(|(number, _)| *number).collect()
-    }
-
     pub(super) fn judge(&mut self) {
-        let groups = self.world.groups.values_mut();
-        self.broken.extend(groups.flat_map(|group| group.history.broken.drain(..)));
-        let mut broken = Vec::new();
+        let mut broken = std::mem::take(&mut self.world.broken);
         let plans: BTreeMap<_, _> = self.plans.iter().map(|plan| ((plan.id, plan.fingerprint), plan)).collect();
-        for plan in plans.values() {
-            let applied = self.applied(plan.id, plan.fingerprint);
-            let all: BTreeSet<_> = plan.parts.iter().map(|planned| planned.participant.group.0).collect();
-            if !applied.is_empty() && applied != all {
-                broken.push(format!("{} was applied only in groups {applied:?} of {all:?}", plan.id));
-            }
-        }
+        broken.extend(plans.values().filter_map(|plan| self.world.check_atomic(plan).err()));
         for (request, result) in &self.world.reported {
             let Some(known) = self.requests.get(request) else {
                 continue;
@@ -42,39 +28,10 @@ impl Simulation {
     }
 
     fn judge_commit(&self, plan: &Plan, result: &Result<Reply, RequestError>) -> Option<String> {
-        let id = plan.id;
-        let applied = self.applied(id, plan.fingerprint);
-        match result {
-            Ok(Reply::Committed { parts, receipts, .. }) => self.judge_parts(plan, parts, receipts),
-            Ok(Reply::ConditionFailed { .. }) if self.tests.contains(&id) => {
-                Some(format!("{id} received {result:?}, but its read was already stale"))
-            }
-            Ok(Reply::ConditionFailed { .. })
-            | Err(
-                RequestError::Aborted { .. } | RequestError::TransactionIdReused { .. } | RequestError::Invalid { .. },
-            ) if !applied.is_empty() => {
-                Some(format!("{id} received {result:?}, but was applied in groups {applied:?}"))
-            }
-            _ => None,
+        if matches!(result, Ok(Reply::ConditionFailed { .. })) && self.tests.contains(&plan.id) {
+            return Some(format!("{} received {result:?}, but its read was already stale", plan.id));
         }
-    }
-
-    fn judge_parts(&self, plan: &Plan, parts: &[CommittedPart], receipts: &[Receipt]) -> Option<String> {
-        let id = plan.id;
-        for planned in &plan.parts {
-            let group = planned.participant.group;
-            let history = &self.world.groups.get(&group.0)?.history;
-            let version = history.applied.get(&(id, plan.fingerprint));
-            let reported = parts.iter().find(|part| part.participant == planned.participant);
-            if version.is_none() || reported.map(|part| &part.version) != version {
-                return Some(format!("{id} received {parts:?}, but {group} applied {version:?}"));
-            }
-            let proof = receipts.iter().find(|receipt| receipt.group == group);
-            if proof.map(|receipt| receipt.index.0) < version.map(|version| version.0) {
-                return Some(format!("{id} has no receipt from {group} that covers {version:?}"));
-            }
-        }
-        None
+        self.world.check_response(plan, result).err()
     }
 
     fn judge_look_up(&self, id: TransactionId, group: u64, result: &Result<Reply, RequestError>) -> Option<String> {
@@ -83,13 +40,13 @@ impl Simulation {
         };
         match state {
             TransactionState::Decided(Decision::Committed { fingerprint, .. }) => {
-                let nowhere = self.applied(id, *fingerprint).is_empty();
+                let nowhere = self.world.applied(id, *fingerprint).is_empty();
                 nowhere.then(|| format!("the lookup of {id} returned committed, but no group applied it"))
             }
             TransactionState::Decided(Decision::Aborted(cause)) => {
                 let meant = self.plans.iter().filter(|plan| plan.id == id);
                 let here = meant.filter(|plan| plan.parts.iter().any(|p| p.participant == place(group)));
-                let mut applied = here.filter(|plan| !self.applied(id, plan.fingerprint).is_empty());
+                let mut applied = here.filter(|plan| !self.world.applied(id, plan.fingerprint).is_empty());
                 applied.next().map(|plan| {
                     format!(
                         "the lookup of {id} in g{group} returned aborted ({cause}), but it was applied; home group {:?}",
@@ -122,10 +79,10 @@ impl Simulation {
                 let applied = self.plans.iter().filter(|plan| {
                     let here = plan.parts.iter().find(|p| p.participant == place(*number_of_group));
                     let writes = here.is_some_and(|p| p.part.writes.iter().any(|w| w.key == key));
-                    writes && group.history.applied.contains_key(&(plan.id, plan.fingerprint))
+                    writes && group.replica.history.applied.contains_key(&(plan.id, plan.fingerprint))
                 });
                 let plans: BTreeSet<_> = applied.map(|plan| (plan.id, plan.fingerprint)).collect();
-                let counted = number(value_of(&group.value(&key)).as_ref());
+                let counted = number(value_of(&group.replica.value(&key)).as_ref());
                 if counted != plans.len() as u64 {
                     let applied = plans.len();
                     broken.push(format!(

@@ -1,11 +1,12 @@
 //! Formats the trace.
 
-use super::Source;
-use super::group::Outcome;
-use fulcrum_two_phase::{Effect, Observation, Reply};
+use super::replica::Operation;
+use super::{ClientResult, Output, Source};
+use fulcrum_two_phase::{Observation, Reply};
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decision, Observations, RequestError, Resolution, Resolved, TransactionAnswer,
-    TransactionId, TransactionOperation, TransactionState, Validation, Verdict, Vote,
+    AbortCause, Answer, CommittedPart, CutAnswer, CutStep, CutVerdict, Decision, Observations, RequestError,
+    Resolution, Resolved, TransactionAnswer, TransactionId, TransactionOperation, TransactionState, Validation,
+    Verdict, Vote,
 };
 
 pub fn group(number: u64) -> String {
@@ -16,6 +17,7 @@ pub fn source(source: Source) -> String {
     match source {
         Source::Core(name, _) => name.to_string(),
         Source::Group(number, _) => group(number),
+        Source::Router => "router".into(),
     }
 }
 
@@ -61,7 +63,17 @@ fn resolution(resolution: &Resolution) -> String {
     }
 }
 
-pub fn operation(operation: &TransactionOperation) -> String {
+pub fn operation(operation: &Operation) -> String {
+    match operation {
+        Operation::Transaction(operation) => transaction_operation(operation),
+        Operation::Cut(CutStep::Pause(_)) => "pause".into(),
+        Operation::Cut(CutStep::Resume { .. }) => "resume".into(),
+        Operation::Cut(CutStep::End { .. }) => "end the cut".into(),
+        other => format!("{other:?}"),
+    }
+}
+
+fn transaction_operation(operation: &TransactionOperation) -> String {
     match operation {
         TransactionOperation::Transact(transact) => format!("transact {}", id(transact.id)),
         TransactionOperation::Prepare(prepare) if prepare.decides() => {
@@ -112,13 +124,29 @@ fn values(values: &Observations) -> String {
     values.observed.iter().map(value).chain(ranges).collect::<Vec<_>>().join(" ") + intents
 }
 
-pub fn answer(answer: &Outcome) -> String {
+pub fn answer(result: &Result<Answer, RequestError>) -> String {
+    match result {
+        Ok(Answer::Transaction(answer)) => transaction_answer(answer),
+        Ok(Answer::Cut(CutAnswer::Paused(group))) => {
+            format!("paused@{} with {} prepared", group.point.position.index.0, group.prepared.len())
+        }
+        Ok(Answer::Cut(CutAnswer::Resumed { verdicts, .. })) => {
+            let committed = verdicts.iter().filter(|verdict| matches!(verdict, CutVerdict::Committed(_)));
+            format!("resumed with {} committed", committed.count())
+        }
+        Ok(Answer::Cut(CutAnswer::Lapsed)) => "lapsed".into(),
+        Ok(_) => "done".into(),
+        Err(error) => refused(error),
+    }
+}
+
+fn transaction_answer(answer: &TransactionAnswer) -> String {
     match answer {
-        Ok(TransactionAnswer::Vote(Vote::Prepared { version })) => format!("prepared@{}", version.0),
-        Ok(TransactionAnswer::Vote(Vote::Refused(why))) => format!("refused: {}", cause(*why)),
-        Ok(TransactionAnswer::Vote(Vote::Resolved { version })) => format!("resolved@{}", version.0),
-        Ok(TransactionAnswer::Vote(Vote::Decided(known)) | TransactionAnswer::Decision(known)) => decision(known),
-        Ok(TransactionAnswer::Resolved(found)) => {
+        TransactionAnswer::Vote(Vote::Prepared { version }) => format!("prepared@{}", version.0),
+        TransactionAnswer::Vote(Vote::Refused(why)) => format!("refused: {}", cause(*why)),
+        TransactionAnswer::Vote(Vote::Resolved { version }) => format!("resolved@{}", version.0),
+        TransactionAnswer::Vote(Vote::Decided(known)) | TransactionAnswer::Decision(known) => decision(known),
+        TransactionAnswer::Resolved(found) => {
             let word = |found: &Resolved| match found {
                 Resolved::Now => "now",
                 Resolved::Before => "before",
@@ -126,21 +154,20 @@ pub fn answer(answer: &Outcome) -> String {
             };
             found.iter().map(word).collect::<Vec<_>>().join(" ")
         }
-        Ok(TransactionAnswer::Done) => "done".into(),
-        Ok(TransactionAnswer::State(known)) => state(known),
-        Ok(TransactionAnswer::Observations(seen)) => values(seen),
-        Ok(TransactionAnswer::Validation(Validation::Valid)) => "valid".into(),
-        Ok(TransactionAnswer::Validation(Validation::Invalidated { read })) => format!("read {read} has changed"),
-        Ok(TransactionAnswer::Validation(Validation::Intents(seen))) => {
+        TransactionAnswer::Done => "done".into(),
+        TransactionAnswer::State(known) => state(known),
+        TransactionAnswer::Observations(seen) => values(seen),
+        TransactionAnswer::Validation(Validation::Valid) => "valid".into(),
+        TransactionAnswer::Validation(Validation::Invalidated { read }) => format!("read {read} has changed"),
+        TransactionAnswer::Validation(Validation::Intents(seen)) => {
             let intent = |seen: &fulcrum_types::IntentSeen| format!("{} of home g{}", id(seen.id), seen.home.group.0);
             format!("intents: {}", seen.iter().map(intent).collect::<Vec<_>>().join(", "))
         }
-        Ok(TransactionAnswer::List(list)) => format!("{} pending", list.len()),
-        Err(error) => refused(error),
+        TransactionAnswer::List(list) => format!("{} pending", list.len()),
     }
 }
 
-pub fn refused(error: &RequestError) -> String {
+fn refused(error: &RequestError) -> String {
     match error {
         RequestError::Aborted { id: one, cause: why } => format!("ABORTED {}: {}", id(*one), cause(*why)),
         RequestError::Unknown { reason } => format!("UNKNOWN: {reason}"),
@@ -164,33 +191,35 @@ fn reply(reply: &Reply) -> String {
         Reply::ConditionFailed { group, condition, .. } => format!("condition {condition} of g{} failed", group.0),
         Reply::Values { parts: all, receipts } => {
             let all = all.iter().map(values).collect::<Vec<_>>().join(", ");
-            format!("{all}; proved by {}", proofs(receipts))
+            if receipts.is_empty() { all } else { format!("{all}; proved by {}", proofs(receipts)) }
         }
         Reply::State { state: known, .. } => state(known),
     }
 }
 
-pub fn kind(effect: &Effect) -> &'static str {
-    match effect {
-        Effect::Call { operation, .. } => operation.name(),
-        Effect::Reply { .. } => "reply",
-        Effect::Observed(_) => "observed",
+pub fn client_result(result: &ClientResult) -> String {
+    result.as_ref().map_or_else(refused, reply)
+}
+
+pub fn kind(output: &Output) -> &'static str {
+    match output {
+        Output::Call { operation, .. } => match &**operation {
+            Operation::Transaction(operation) => operation.name(),
+            _ => "other",
+        },
+        Output::Reply(..) => "reply",
+        Output::Observed(_) => "observed",
     }
 }
 
-pub fn effect(name: char, effect: &Effect) -> Option<String> {
-    Some(match effect {
-        Effect::Call { to, operation: asked, .. } => {
-            format!("{name} asks {} to {}", group(to.group.0), operation(asked))
-        }
-        Effect::Reply { request, result } => {
-            let reported = result.as_ref().map_or_else(refused, reply);
-            format!("{name} answers r{}: {reported}", request.0)
-        }
-        Effect::Observed(Observation::TransactionAbandoned { id: one, unresolved }) => {
+pub fn output(name: char, output: &Output) -> Option<String> {
+    Some(match output {
+        Output::Call { to, operation: asked, .. } => format!("{name} asks g{to} to {}", operation(asked)),
+        Output::Reply(request, result) => format!("{name} answers r{}: {}", request.0, client_result(result)),
+        Output::Observed(Observation::TransactionAbandoned { id: one, unresolved }) => {
             format!("{name} abandons {}, {unresolved} unresolved", id(*one))
         }
-        Effect::Observed(Observation::ReadRestarted { times }) => format!("{name} restarts the read ({times})"),
-        Effect::Observed(_) => return None,
+        Output::Observed(Observation::ReadRestarted { times }) => format!("{name} restarts the read ({times})"),
+        Output::Observed(_) => return None,
     })
 }
