@@ -110,6 +110,16 @@ impl IntentReads<'_> {
     /// Replaces the old values in an answer by committed intents. Returns `None` if the read must be evaluated again.
     fn apply_decisions(&mut self, pending: PendingRead) -> Option<EvaluatedRead> {
         let PendingRead { mut evaluated, verdicts, .. } = pending;
+
+        // An expired transaction without a record may have committed, and have been resolved and forgotten since the
+        // evaluation. Only this group's log tells that from an abort.
+        let expired: BTreeSet<_> =
+            verdicts.iter().filter(|(_, verdict)| is_expiry(verdict)).map(|(id, _)| *id).collect();
+        if !expired.is_empty() {
+            self.wait_until_resolved(evaluated.id, evaluated.read, expired);
+            return None;
+        }
+
         let saw_all_intents = evaluated.intents.len() < INTENTS_PER_SCAN;
         let mut committed = std::mem::take(&mut evaluated.intents);
         committed.retain(|found| verdicts.get(&found.intent.id) == Some(&Verdict::Commit(found.intent.fingerprint)));
@@ -130,15 +140,19 @@ impl IntentReads<'_> {
         Some(evaluated)
     }
 
-    /// Parks a read until the `committed` transactions are resolved here. The read is then evaluated again.
-    fn wait_until_resolved(&mut self, id: RequestId, read: Read, mut committed: BTreeSet<TransactionId>) {
-        committed.retain(|transaction| self.replica.transactions().find_prepared(*transaction).is_some());
-        if committed.is_empty() {
+    /// Parks a read until these transactions are resolved here. The read is then evaluated again.
+    fn wait_until_resolved(&mut self, id: RequestId, read: Read, mut awaited: BTreeSet<TransactionId>) {
+        awaited.retain(|transaction| self.replica.transactions().find_prepared(*transaction).is_some());
+        if awaited.is_empty() {
             self.reads.ask_permit(&mut self.replica.log, id, read);
         } else {
-            self.transactions.pending_reads.await_resolution(id, read, committed);
+            self.transactions.pending_reads.await_resolution(id, read, awaited);
         }
     }
+}
+
+fn is_expiry(verdict: &Verdict) -> bool {
+    matches!(verdict, Verdict::Abort { cause: AbortCause::Expired, .. })
 }
 
 /// Whether a read must show the state at a single log index, so that intents must not replace its values.

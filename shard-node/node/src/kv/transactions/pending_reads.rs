@@ -4,8 +4,8 @@
 //! has committed. The read then waits in up to two stages:
 //!
 //! 1. As a [`PendingRead`], until a *lookup* at the home group has answered for each transaction.
-//! 2. As a [`BlockedRead`], if it must show the state at one log index. It waits until this group has *resolved* the
-//!    committed transactions, which turns their intents into values.
+//! 2. As a [`BlockedRead`], if it must show the state at one log index, or if a transaction has expired. It waits
+//!    until this group has *resolved* the transactions, which turns committed intents into values.
 //!
 //! Reads share a lookup only until it is sent. An earlier lookup could miss a commit that precedes the read.
 //! `intent_reads` drives these stages.

@@ -115,6 +115,18 @@ fn an_aborted_or_unknown_transaction_leaves_the_old_value() {
     }
 }
 
+/// After a long outage of the participant, the home group removes its record as soon as the commit is resolved.
+#[test]
+fn a_read_sees_a_commit_that_the_home_group_forgets_during_the_lookup() {
+    let (mut world, primary, id, _) = key_with_intent();
+    let read = world.begin(primary, linearizable("a"));
+    let (node, call) = looked_up(&mut world, id);
+
+    world.ask(primary, commit(id)).unwrap();
+    world.other_answers(node, call, TransactionAnswer::State(TransactionState::Expired));
+    assert_eq!(values(world.reply(read).unwrap()), one("new"));
+}
+
 #[test]
 fn a_commit_with_another_fingerprint_counts_as_an_abort() {
     let (mut world, primary, id, _) = key_with_intent();
