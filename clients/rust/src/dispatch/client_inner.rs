@@ -13,7 +13,7 @@ use crate::dispatch::contexts::KnownKeyspaces;
 use crate::dispatch::current_id::{CurrentId, IdState};
 use crate::dispatch::history::CallHistory;
 use crate::dispatch::repeats::{RepeatRules, WriteKinds};
-use crate::dispatch::retry::{FinalError, Retries, RetryDecision};
+use crate::dispatch::retry::{FinalError, Retries, RetryDecision, describe_failure};
 use crate::dispatch::unary::{ItemErrors, Unary};
 use crate::timers::{TIME_LIMIT_MAX, TRIAL_TIME};
 use crate::values::client_id::{self, IdempotencyKeyGuard, IssuedId};
@@ -236,7 +236,7 @@ impl ActiveCall {
         writes: Option<WriteKinds<'_>>,
     ) -> Result<(), FinalError> {
         let failed_at = Instant::now();
-        self.span.event(|| format!("attempt failed: {failure:?}").into());
+        self.span.event(|| describe_failure(&failure).into());
         client.observe_failure(router, &failure, self.until);
 
         // Give up now if the pause would outlast the deadline.

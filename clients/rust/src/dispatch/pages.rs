@@ -11,7 +11,7 @@ use crate::connection::transport::Transport;
 use crate::dispatch::backoff;
 use crate::dispatch::client_inner::ClientInner;
 use crate::dispatch::history::CallHistory;
-use crate::dispatch::retry::{FinalError, Retries, RetryDecision};
+use crate::dispatch::retry::{FinalError, Retries, RetryDecision, describe_failure};
 use crate::dispatch::unary::needs_own_call;
 use crate::values::error::Error;
 use fulcrum_api::trace::Span;
@@ -138,7 +138,7 @@ impl<T> Pages<T> {
             inner.observe_failure(router, &failure, self.until);
         }
 
-        self.span.event(|| format!("attempt failed: {failure:?}").into());
+        self.span.event(|| describe_failure(&failure).into());
 
         // Give up at once if the pause would reach the deadline.
         let pause = backoff::pause_after(self.retries.failures() + 1);

@@ -214,6 +214,15 @@ fn is_worth_repeating(error: &RequestError) -> bool {
     !replicas_missing && matches!(error.action(), ErrorAction::Retry | ErrorAction::Redirect)
 }
 
+/// Describes a failed attempt for the span of its call.
+pub(crate) fn describe_failure(failure: &AttemptError) -> String {
+    match failure {
+        AttemptError::Rejected(error) => format!("attempt failed: {error}"),
+        AttemptError::NotSent(reason) => format!("attempt failed: not sent: {reason}"),
+        AttemptError::Lost(reason) => format!("attempt failed: no response: {reason}"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

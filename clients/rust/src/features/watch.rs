@@ -10,7 +10,7 @@
 use crate::connection::routers::ChosenRouter;
 use crate::connection::rpc;
 use crate::dispatch::backoff;
-use crate::dispatch::retry::{FinalError, Retries, RetryDecision};
+use crate::dispatch::retry::{FinalError, Retries, RetryDecision, describe_failure};
 use crate::features::snapshot::Snapshot;
 use crate::handles::keyspace::Keyspace;
 use crate::requests::scan::Row;
@@ -373,7 +373,7 @@ impl ActiveWatch {
         };
 
         // End the span with the failure. The caller decides whether to try again.
-        span.event(|| format!("attempt failed: {failure:?}").into());
+        span.event(|| describe_failure(&failure).into());
         let final_error = match &failure {
             AttemptError::Rejected(error) => FinalError::Rejected(error.clone()),
             AttemptError::NotSent(reason) | AttemptError::Lost(reason) => FinalError::Unreachable(reason.clone()),
