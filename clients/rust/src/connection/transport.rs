@@ -209,7 +209,7 @@ impl Server {
     }
 
     /// Connects, or shares the result of the attempt that is in progress.
-    async fn connect_shared(self: &Arc<Self>) -> Result<StreamSlot, String> {
+    async fn connect_shared(self: &Arc<Self>) -> Result<StreamSlot, ConnectError> {
         let failures_before = self.failures.load(Ordering::Relaxed);
         let mut current = self.attempt.lock().await;
 
@@ -220,7 +220,7 @@ impl Server {
         if self.failures.load(Ordering::Relaxed) != failures_before
             && let Some(reason) = self.last_error.lock().clone()
         {
-            return Err(reason);
+            return Err(ConnectError(reason.into()));
         }
 
         // Continue the attempt of a cancelled caller if it still has time. Otherwise begin a new one.
@@ -237,7 +237,7 @@ impl Server {
             let reason = format!("{}: {}", self.endpoint.authority, causes.describe());
             *self.last_error.lock() = Some(reason.clone());
             self.failures.fetch_add(1, Ordering::Relaxed);
-            reason
+            ConnectError(reason.into())
         })
     }
 
@@ -278,7 +278,7 @@ impl Transport {
 
         let mut slot = match self.server.free_slot() {
             Some(slot) => slot,
-            None => self.server.connect_shared().await.map_err(|reason| ConnectError(reason.into()))?,
+            None => self.server.connect_shared().await?,
         };
         let response = slot.sender.try_send_request(request).await.map_err(|mut error| -> BoxError {
             // The connection has received a GOAWAY, or has closed, before the request was sent.
