@@ -15,9 +15,10 @@ use fulcrum_server::audit::Audit;
 use fulcrum_server::auth::needs::Needs;
 use fulcrum_server::auth::{Caller, Verb};
 use fulcrum_server::call::{begin_for, end, respond};
-use fulcrum_server::listener::{Retirement, StreamMessages};
+use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::metrics::{CallMetrics, RequestMetrics};
 use fulcrum_server::pools::Account;
+use fulcrum_server::tls::ConnectionInfo;
 use fulcrum_types::{
     CommitRequest, OutcomeRequest, Receipt, RequestError, ResolveRequest, TraceContext, TransactionOutcome,
     TransactionRead,
@@ -212,7 +213,7 @@ impl Transactions for TransactionsService {
         let (answers, outbound) = mpsc::channel(MESSAGES_AHEAD);
         let caller = Caller::of(&request)?;
         let messages = StreamMessages::of(&request);
-        let retirement = Retirement::of(&request);
+        let retirement = ConnectionInfo::retirement_of(&request);
         let requests = messages.requests(request.into_inner());
         Account::current().spawn(pipeline::serve(self.clone(), caller, retirement, requests, answers));
         Ok(Response::new(messages.responses(ReceiverStream::new(outbound))))

@@ -25,7 +25,7 @@ mod primary_change;
 mod routers;
 mod spares;
 mod tokens;
-mod verdict;
+pub(crate) mod verdict;
 mod visible;
 
 use crate::dispatch::Dispatch;

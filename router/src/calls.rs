@@ -1,6 +1,7 @@
 //! What a client's call needs before it reaches a group: a deadline, memory, and a version of the cluster map.
 
 use fulcrum_api::wire::{timeout, v1};
+use fulcrum_server::auth::Caller;
 use fulcrum_server::pools::Account;
 use fulcrum_types::{MapVersion, RequestError};
 use std::time::Duration;
@@ -30,4 +31,12 @@ pub(crate) fn session_map_version(session: Option<&v1::SessionToken>) -> MapVers
 /// Returns the newest map version that the session of a read has seen.
 pub(crate) fn read_map_version(options: Option<&v1::ReadOptions>) -> MapVersion {
     session_map_version(options.and_then(|options| options.session.as_ref()))
+}
+
+/// Creates a request as the authentication check would pass it on.
+pub(crate) fn request_from<T>(caller: Caller, message: T, deadline: Duration) -> Request<T> {
+    let mut request = Request::new(message);
+    request.extensions_mut().insert(caller);
+    request.set_timeout(deadline);
+    request
 }

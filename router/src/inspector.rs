@@ -5,6 +5,8 @@
 use crate::admin::AdminService;
 use crate::admin::cluster_status::status_response;
 use crate::admin::placement::placement_status;
+use crate::admin::verdict::list_in_doubt;
+use crate::calls::request_from;
 use crate::kv::KvService;
 use crate::timers::CONSOLE_DEADLINE;
 use async_trait::async_trait;
@@ -13,11 +15,9 @@ use fulcrum_advice::Advice;
 use fulcrum_api::wire::status::error_from_status;
 use fulcrum_api::wire::v1::admin_server::Admin;
 use fulcrum_api::wire::v1::kv_server::Kv;
-use fulcrum_api::wire::v1::transactions_server::Transactions;
 use fulcrum_api::wire::{NodeAnswers, internal, v1};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_console::Inspector;
-use fulcrum_coordinator::TransactionsService;
 use fulcrum_metadata::PlacementView;
 use fulcrum_routing::{IsolatedNodes, RoutingView};
 use fulcrum_server::auth::{Caller, Guard};
@@ -25,13 +25,9 @@ use fulcrum_server::tls::{Acceptor, Port, Tls};
 use fulcrum_types::{NodeId, RequestError};
 use futures::StreamExt;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Request, Response, Status};
-
-/// Deadline of a list of transactions. A group without a primary delays the list by half of this time.
-const LIST_DEADLINE: Duration = Duration::from_secs(1);
+use tonic::{Response, Status};
 
 /// Read-only access to a router. After the router has stopped, every call fails.
 #[derive(Clone)]
@@ -150,17 +146,4 @@ impl RouterInspector {
         let response = in_time.map_err(|_| RequestError::DeadlineExceeded)?;
         response.map(Response::into_inner).map_err(|status| error_from_status(&status))
     }
-}
-
-/// Lists the transactions in doubt of all keyspaces.
-pub(crate) async fn list_in_doubt(service: TransactionsService) -> Result<Response<v1::ListInDoubtResponse>, Status> {
-    service.list_in_doubt(request_from(Caller::anyone(), v1::ListInDoubtRequest::default(), LIST_DEADLINE)).await
-}
-
-/// Creates a request as the authentication check would pass it on.
-fn request_from<T>(caller: Caller, message: T, deadline: Duration) -> Request<T> {
-    let mut request = Request::new(message);
-    request.extensions_mut().insert(caller);
-    request.set_timeout(deadline);
-    request
 }

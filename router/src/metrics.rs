@@ -56,7 +56,7 @@ fulcrum_server::declare_metrics! {
         receipts_violated_total: IntCounterVec = violation_counters(registry),
         calls: Arc<CallMetrics> = calls,
         requests: Arc<RequestMetrics> = requests,
-        usage: Usage = Usage::default(),
+        usage: Arc<Usage> = Arc::default(),
         watch_lags: WatchLags = WatchLags::default(),
     }
 }
@@ -101,7 +101,7 @@ impl Metrics {
     }
 
     /// The recent traffic of each keyspace.
-    pub(crate) fn usage(&self) -> &Usage {
+    pub(crate) fn usage(&self) -> &Arc<Usage> {
         &self.usage
     }
 

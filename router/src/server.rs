@@ -11,6 +11,7 @@ use crate::inspector::RouterInspector;
 use crate::kv::KvService;
 use crate::metrics::Metrics;
 use crate::staleness::{Measurement, SampledGroups};
+use crate::usage::TransactionUsage;
 use fulcrum_api::wire::v1::admin_server::AdminServer;
 use fulcrum_api::wire::v1::backup_server::BackupServer;
 use fulcrum_api::wire::v1::kv_server::KvServer;
@@ -64,8 +65,9 @@ impl Router {
 fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, RouterInspector) {
     let dispatch = start_dispatch(config, &context);
     let groups = Arc::new(SampledGroups::new(context.groups.clone(), dispatch.sampler.clone()));
+    let usage = TransactionUsage { usage: dispatch.metrics.usage().clone(), table: context.table.clone() };
     let transactions = TransactionsService::start(&context, groups, config.transactions_max, config.default_deadline)
-        .with_observer(dispatch.clone());
+        .with_observer(Arc::new(usage));
     let backup = start_backup(&context, &dispatch);
     let admin = start_admin(config, &context, &dispatch, transactions.clone());
     let meter = Arc::new(ClientMeter::default());

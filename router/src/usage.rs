@@ -7,6 +7,7 @@ mod samples;
 mod transactions;
 
 pub(crate) use samples::{Round, Sample, access_of, call_of, layout_of};
+pub(crate) use transactions::TransactionUsage;
 
 use bytes::Bytes;
 use foldhash::HashMap;

@@ -15,12 +15,14 @@ mod metadata;
 mod runtime;
 pub mod server;
 mod service;
+mod stop_signals;
 mod telemetry;
 pub mod timers;
 mod transport;
 
 pub use config::ShardNodeConfig;
 pub use config::memory::default_memory;
-pub use server::{RunningShardNode, ShardNode, StartFacts};
+pub use runtime::startup::StartFacts;
+pub use server::{RunningShardNode, ShardNode};
 pub use telemetry::tap::Tap;
 pub use transport::Network;

@@ -24,8 +24,8 @@ use async_trait::async_trait;
 use claim::{Claim, ClaimOutcome, Claimant, Location};
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::{
-    Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreError,
-    StoreSpace, TxnOutcome, WatchStream, cluster_name,
+    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreError, StoreSpace, TxnOutcome,
+    WatchStream, cluster_name,
 };
 use fulcrum_os::durable_file;
 use fulcrum_os::entropy::random_u64;
@@ -369,8 +369,8 @@ impl Metadata for OwnCluster {
         self.metadata.needs_random_ids()
     }
 
-    fn guarded(&self) -> Option<GuardedMetadata> {
-        self.metadata.guarded()
+    fn wrapped(&self) -> Option<&dyn Metadata> {
+        Some(&*self.metadata)
     }
 }
 

@@ -17,36 +17,17 @@ use crate::runtime::event_loop::{EventLoop, LoopExit};
 use crate::runtime::failpoints::FailpointWatcher;
 use crate::runtime::inbox::{Inbox, Notice};
 use crate::service::listen::failure;
+use crate::stop_signals::StopSignals;
 use crate::transport::Network;
 use fulcrum_server::metrics_server::MetricsServer;
 use fulcrum_types::NodeId;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Timeout for revoking the node's lease.
 const LEAVE_WITHIN: Duration = Duration::from_secs(1);
-
-/// Shutdown and crash signals for the node's thread. Cancelling a token gives the signal.
-#[derive(Clone, Default)]
-pub(crate) struct StopSignals {
-    pub(crate) shutdown: CancellationToken,
-    pub(crate) crash: CancellationToken,
-    /// Set before `shutdown` if all nodes stop, so that none of them can take over a role.
-    pub(crate) keep_roles: CancellationToken,
-    failure: Arc<OnceLock<String>>,
-}
-
-impl StopSignals {
-    /// Shuts the node down cleanly, and makes it end with this error.
-    pub(crate) fn fail(&self, reason: String) {
-        // An error of the shutdown itself would otherwise hide the reason.
-        tracing::error!(%reason, "the node is stopping because of a failure");
-        self.failure.get_or_init(|| reason);
-        self.shutdown.cancel();
-    }
-}
 
 /// Everything that the node runs except the event loop. Dropping it aborts the tasks.
 struct NodeTasks {
@@ -99,10 +80,7 @@ async fn run_until_stopped(
         LoopExit::Shutdown => {
             tasks.inbox.close("the node has stopped".to_owned());
             node.close().map_err(|error| error.to_string())?;
-            match signals.failure.get() {
-                Some(reason) => Err(reason.clone()),
-                None => Ok(()),
-            }
+            signals.failure().map_or(Ok(()), Err)
         }
         LoopExit::Fatal(reason) => {
             tracing::error!(%reason, "the node is stopping because of a failure");

@@ -10,8 +10,8 @@
 //! - A node stops by itself if its storage or gRPC server has failed, or if it does not support the cluster version.
 
 use crate::config::ShardNodeConfig;
-use crate::runtime::StopSignals;
-use crate::runtime::startup::{self, NodeEndpoints};
+use crate::runtime::startup::{self, NodeEndpoints, StartFacts};
+use crate::stop_signals::StopSignals;
 use crate::transport::Network;
 use fulcrum_api::config::Validate;
 use fulcrum_metadata::{Metadata, StartError};
@@ -80,17 +80,6 @@ impl ShardNode {
             Ok(RunningShardNode { node, endpoints, signals, thread })
         })
     }
-}
-
-/// What distinguishes a process from a clone of it. A node knows this once it has opened its port and its data.
-#[derive(Clone, Debug)]
-pub struct StartFacts {
-    /// The address of its port.
-    pub listen: SocketAddr,
-    /// The address at which other processes call it.
-    pub advertised: String,
-    /// The version of its disk. `None` if that record is unreadable.
-    pub disk_version: Option<u64>,
 }
 
 /// A started shard-node. Dropping this handle crashes the node.

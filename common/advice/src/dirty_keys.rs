@@ -1,21 +1,11 @@
 //! Estimates the share of gets that find their key dirty. It compares samples of the read and the written keys, so it
 //! also works for a keyspace that has no local reads yet.
 
-use crate::observations::{Clients, Observations};
-use serde::{Deserialize, Serialize};
+use crate::observations::{Clients, KeySample, Observations};
 use std::collections::BTreeMap;
 
 /// A key with fewer sampled writes has no rate of its own. All such keys get their mean rate.
 const HOT_SAMPLES_MIN: u32 = 3;
-
-/// The newest keys that one router has read or written.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct KeySample {
-    /// The rate of all such keys.
-    pub per_second: f64,
-    /// One hash for each use of a key.
-    pub hashes: Vec<u32>,
-}
 
 impl KeySample {
     /// Each hash with the rate for which it stands.

@@ -1,7 +1,6 @@
 //! The model of the latencies of one healthy group. A replica is an index into the group's layout.
 
-use crate::observations::{Clients, Disk, Layout, Observations, Request};
-use crate::paths::Access;
+use crate::observations::{Access, Clients, Disk, Layout, Observations, Request};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_types::{Conflicts, Fsync, Mode};
 

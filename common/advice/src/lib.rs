@@ -22,8 +22,8 @@ mod report;
 mod tests;
 
 pub use choices::{Advice, Choice, CommitRouter, advise};
-pub use dirty_keys::KeySample;
 pub use faults::{CutOff, Writes};
-pub use observations::{ByZone, Clients, Demand, Disk, Layout, Observations, Request, UsedFeature, median};
-pub use paths::{Access, Call, Path};
+pub use observations::{
+    Access, ByZone, Call, Clients, Demand, Disk, KeySample, Layout, Observations, Path, Request, UsedFeature, median,
+};
 pub use report::{Report, Statement};

@@ -1,7 +1,5 @@
 //! The input of the model: distances, disks, the places of the replicas, and the recent traffic of one keyspace.
 
-use crate::dirty_keys::KeySample;
-use crate::paths::{Call, Path};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_types::{KeyspaceId, Level, Mode};
 use serde::{Deserialize, Serialize};
@@ -126,6 +124,61 @@ impl Clients {
             demand.per_second += more.per_second;
         }
     }
+}
+
+/// What a request needs from one group, in any mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Access {
+    /// A write or a prepare.
+    Write,
+    /// A `linearizable` read that only the primary serves.
+    Linearizable,
+    /// A `linearizable` get that can be a local read in `sync`.
+    Local,
+    /// A `bounded` read.
+    Bounded,
+    /// A `session` read without a position in its group. No backup serves it.
+    NewSession,
+    /// Any other `session` read.
+    Session,
+    /// An `eventual` read.
+    Eventual,
+}
+
+/// A call to a group. The model does not distinguish the groups of a keyspace that have the same layout.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Call {
+    /// What the call needs.
+    pub access: Access,
+    /// The present layout of the group.
+    pub layout: Layout,
+    /// The keyspace of the group, if a transaction leaves the advised one. No choice affects such a call.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_keyspace: Option<KeyspaceId>,
+}
+
+/// The calls for which a request has waited.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Path {
+    /// The parallel calls of each round, and the number of such rounds.
+    pub rounds: Vec<(BTreeSet<Call>, u32)>,
+    /// The number of keys that a local read needs. One dirty key makes the request wait for a primary.
+    pub keys: u32,
+}
+
+impl Path {
+    pub(crate) fn calls(&self) -> impl Iterator<Item = &Call> {
+        self.rounds.iter().flat_map(|(calls, _)| calls)
+    }
+}
+
+/// The newest keys that one router has read or written.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct KeySample {
+    /// The rate of all such keys.
+    pub per_second: f64,
+    /// One hash for each use of a key.
+    pub hashes: Vec<u32>,
 }
 
 /// The successful requests of one kind.

@@ -1,61 +1,15 @@
-//! The paths of requests through the groups. Routers record them, and the model replays them under each choice.
+//! Replays the recorded paths of requests through the groups under the options of one choice.
 
 use crate::dirty_keys::WriteRates;
 use crate::latency::GroupModel;
-use crate::observations::{Clients, Layout, Observations, Request, median};
+use crate::observations::{Access, Call, Clients, Layout, Observations, Path, Request, median};
 use fulcrum_cluster::KeyspaceOptions;
-use fulcrum_types::KeyspaceId;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The assumed round trip between a client and the router of its zone, which the cluster cannot measure.
 const CLIENT_MS: f64 = 0.3;
 
-/// What a request needs from one group, in any mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Access {
-    /// A write or a prepare.
-    Write,
-    /// A `linearizable` read that only the primary serves.
-    Linearizable,
-    /// A `linearizable` get that can be a local read in `sync`.
-    Local,
-    /// A `bounded` read.
-    Bounded,
-    /// A `session` read without a position in its group. No backup serves it.
-    NewSession,
-    /// Any other `session` read.
-    Session,
-    /// An `eventual` read.
-    Eventual,
-}
-
-/// A call to a group. The model does not distinguish the groups of a keyspace that have the same layout.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Call {
-    /// What the call needs.
-    pub access: Access,
-    /// The present layout of the group.
-    pub layout: Layout,
-    /// The keyspace of the group, if a transaction leaves the advised one. No choice affects such a call.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub other_keyspace: Option<KeyspaceId>,
-}
-
-/// The calls for which a request has waited.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Path {
-    /// The parallel calls of each round, and the number of such rounds.
-    pub rounds: Vec<(BTreeSet<Call>, u32)>,
-    /// The number of keys that a local read needs. One dirty key makes the request wait for a primary.
-    pub keys: u32,
-}
-
 impl Path {
-    pub(crate) fn calls(&self) -> impl Iterator<Item = &Call> {
-        self.rounds.iter().flat_map(|(calls, _)| calls)
-    }
-
     /// Adds the time of the slowest call of each round.
     fn latency(&self, time: impl Fn(&Call) -> f64) -> f64 {
         let slowest = |calls: &BTreeSet<Call>| calls.iter().map(&time).fold(0.0, f64::max);

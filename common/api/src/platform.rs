@@ -5,12 +5,13 @@
 
 mod system;
 
-use crate::sockets::{Port, Socket};
 use futures::future::{BoxFuture, LocalBoxFuture};
 use std::cell::Cell;
+use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
 
 thread_local! {
@@ -28,6 +29,39 @@ pub struct Thread {
     pub main: Box<dyn FnOnce() -> LocalBoxFuture<'static, Job> + Send>,
     /// How long the thread waits at its end for blocking work.
     pub blocking_wait: Duration,
+}
+
+/// An open connection.
+pub type Socket = Box<dyn ByteStream>;
+
+/// Both directions of a connection.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+/// A platform's part of a [`ReservedPort`](crate::sockets::ReservedPort).
+pub trait Port: Debug + Send + Sync {
+    /// Returns the bound address.
+    fn address(&self) -> io::Result<SocketAddr>;
+
+    /// Begins to accept connections.
+    fn listen(self: Box<Self>) -> io::Result<Box<dyn Listener>>;
+}
+
+/// A port that accepts connections.
+pub trait Listener: Send + Sync {
+    /// Waits for the next connection. A cancelled wait loses none.
+    fn accept(&self) -> BoxFuture<'_, io::Result<Accepted>>;
+}
+
+/// An accepted connection. No runtime has registered it yet, so any thread can serve it.
+pub struct Accepted {
+    /// The address of the client.
+    pub peer: SocketAddr,
+    /// See [`fulcrum_os::open_files::leaves_reserve`].
+    pub leaves_reserve: bool,
+    /// Registers the connection with the current runtime.
+    pub open: Box<dyn FnOnce() -> io::Result<Socket> + Send>,
 }
 
 /// Provides sockets and threads.

@@ -1,51 +1,15 @@
 //! TCP connections and ports of the current [platform].
 
-use crate::platform;
+use crate::platform::{self, Listener, Port, Socket};
 use futures::StreamExt;
-use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{ToSocketAddrs, lookup_host};
 
 /// Time after which the next address of a name is tried, while earlier ones are silent. RFC 8305 recommends it.
 pub const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
-
-/// An open connection.
-pub type Socket = Box<dyn ByteStream>;
-
-/// Both directions of a connection.
-pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
-
-/// A platform's part of a [`ReservedPort`].
-pub trait Port: Debug + Send + Sync {
-    /// Returns the bound address.
-    fn address(&self) -> io::Result<SocketAddr>;
-
-    /// Begins to accept connections.
-    fn listen(self: Box<Self>) -> io::Result<Box<dyn Listener>>;
-}
-
-/// A port that accepts connections.
-pub trait Listener: Send + Sync {
-    /// Waits for the next connection. A cancelled wait loses none.
-    fn accept(&self) -> BoxFuture<'_, io::Result<Accepted>>;
-}
-
-/// An accepted connection. No runtime has registered it yet, so any thread can serve it.
-pub struct Accepted {
-    /// The address of the client.
-    pub peer: SocketAddr,
-    /// See [`fulcrum_os::open_files::leaves_reserve`].
-    pub leaves_reserve: bool,
-    /// Registers the connection with the current runtime.
-    pub open: Box<dyn FnOnce() -> io::Result<Socket> + Send>,
-}
 
 /// Connects to the first address of `name` that answers.
 ///

@@ -15,13 +15,12 @@
 //! ([`GroupConfiguration::store_version`]). One transaction creates a keyspace together with the first configurations
 //! of its groups.
 
-use super::format::{decode_configuration, decode_tokens, encode};
+use super::format::{Process, configuration_from, encode, tokens_from};
 use super::store_error::StoreError;
 use super::stored_map::{MapKeys, MapReader, changes, put_head};
 use super::timers::{START_RETRY, START_TIMEOUT};
-use super::upgrade::put_process;
-use super::{Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
-use crate::{StoreMember, StoreSpace, TokenTable, cluster_name};
+use super::{Compare, GuardedMetadata, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
+use crate::{LossStore, Repair, StoreMember, StoreSpace, TokenStore, TokenTable, UntrustedMetadata, cluster_name};
 use fulcrum_api::recipient::ClusterCredentials;
 use fulcrum_api::secret::Internal;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
@@ -156,6 +155,51 @@ impl ClusterStore {
         }
     }
 
+    /// Returns the access to the API tokens.
+    #[must_use]
+    pub fn tokens(&self) -> TokenStore {
+        TokenStore { metadata: self.metadata.clone(), key: TokenTable::key_under(&self.prefix) }
+    }
+
+    /// Returns the access to the lost writes of the groups.
+    #[must_use]
+    pub fn losses(&self) -> LossStore {
+        LossStore { metadata: self.metadata.clone(), prefix: format!("{}losses/", self.prefix) }
+    }
+
+    /// Returns an explanation if the store was restored from an older state.
+    #[must_use]
+    pub fn rollback(&self) -> Option<String> {
+        self.metadata.rollback()
+    }
+
+    /// Repairs a store that was restored from an older state, by writing the newest known state back. `force` skips the
+    /// check that all shard-nodes have reported their copies of the metadata.
+    ///
+    /// # Errors
+    /// - [`MetadataError::Invalid`] - some nodes have not reported, or the store is more than 1,000,000 revisions
+    ///   behind.
+    /// - [`MetadataError::RolledBack`] - the store belongs to another cluster.
+    /// - Any other error: the repair was not completed and can be repeated.
+    pub async fn repair(&self, force: bool) -> Result<Repair, MetadataError> {
+        self.metadata.repair(force).await
+    }
+
+    /// The store below this typed layer.
+    #[must_use]
+    pub fn untyped(&self) -> Arc<dyn Metadata> {
+        self.metadata.clone()
+    }
+
+    /// Checks that this process trusts its metadata. An embedded store is always trusted.
+    ///
+    /// # Errors
+    /// The shard-nodes have not vouched for it yet.
+    pub fn check_trusted(&self) -> Result<(), UntrustedMetadata> {
+        let is_trusted = self.metadata.guarded().is_none_or(|guarded| guarded.is_trusted());
+        if is_trusted { Ok(()) } else { Err(UntrustedMetadata) }
+    }
+
     pub(super) fn configuration_key(&self, group: GroupId) -> String {
         format!("{}groups/{}/configuration", self.prefix, group.0)
     }
@@ -183,12 +227,13 @@ impl ClusterStore {
             if let Some(guarded) = self.metadata.guarded().filter(GuardedMetadata::serves_from_copy) {
                 let copy = guarded.start_using_copy();
                 let map = self.read_listed(&copy, MapReader::map)?;
-                let tokens = copy.entries.iter().find(|found| found.key == self.tokens_key());
+                let key = self.tokens().key;
+                let tokens = copy.entries.iter().find(|found| found.key == key);
                 let tokens = tokens.map(tokens_from).transpose()?.unwrap_or_default();
                 return Ok((Arc::new(map), Arc::new(tokens)));
             }
 
-            match async { Ok((self.load_map().await?, self.tokens().await?)) }.await {
+            match async { Ok((self.load_map().await?, self.tokens().load().await?)) }.await {
                 Err(StoreError::Unavailable(_) | StoreError::Unknown(_)) if Instant::now() < give_up => {
                     tokio::time::sleep(START_RETRY).await;
                 }
@@ -475,14 +520,12 @@ impl ClusterStore {
     }
 }
 
+/// Returns the operation that stores this process's release for the duration of a lease.
+pub(super) fn put_process(key: String, name: String, lease: LeaseId) -> Result<Op, StoreError> {
+    let value = encode(&key, &Process { name, release: Release::current() })?;
+    Ok(Op::Put { key, value, lease: Some(lease) })
+}
+
 pub(super) fn map_is_busy() -> StoreError {
     StoreError::Unavailable("the change was not applied, because the cluster map kept changing; retry".to_owned())
-}
-
-pub(super) fn configuration_from(found: &KeyValue) -> Result<GroupConfiguration, StoreError> {
-    decode_configuration(&found.key, &found.value, ConfigVersion(found.mod_revision.0))
-}
-
-pub(super) fn tokens_from(found: &KeyValue) -> Result<TokenTable, StoreError> {
-    decode_tokens(&found.key, &found.value, Revision(found.mod_revision.0))
 }

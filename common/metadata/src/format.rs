@@ -3,12 +3,12 @@
 //! The names of fields are part of the format, and durations are in milliseconds. `testdata/` has one value of each
 //! kind. A change that older processes cannot read needs a new cluster version and a new [`FORMAT`].
 
-use super::Revision;
+use super::KeyValue;
 use super::store_error::StoreError;
 use crate::TokenTable;
 use bytes::Bytes;
 use fulcrum_cluster::map::MapError;
-use fulcrum_types::{ConfigVersion, GroupConfiguration};
+use fulcrum_types::{ConfigVersion, GroupConfiguration, Release};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,15 @@ const FORMAT: u32 = 3;
 struct Envelope<T> {
     format: u32,
     value: Option<T>,
+}
+
+/// A running process. Every release must be able to read this value, so later releases may only add fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Process {
+    /// The id of a node, or the kind and address of another process.
+    pub name: String,
+    /// The release of its program.
+    pub release: Release,
 }
 
 /// Encodes a value, and checks that it decodes again. An undecodable value in the store could not be read or changed.
@@ -55,16 +64,16 @@ pub(super) fn corrupt(key: &str, detail: impl ToString) -> StoreError {
 }
 
 /// Decodes a stored configuration. `revision` is the revision of its key.
-pub(super) fn decode_configuration(
-    key: &str,
-    bytes: &[u8],
-    revision: ConfigVersion,
-) -> Result<GroupConfiguration, StoreError> {
+fn decode_configuration(key: &str, bytes: &[u8], revision: ConfigVersion) -> Result<GroupConfiguration, StoreError> {
     Ok(decode::<GroupConfiguration>(key, bytes)?.stored_in(revision))
 }
 
-pub(super) fn decode_tokens(key: &str, bytes: &[u8], revision: Revision) -> Result<TokenTable, StoreError> {
-    Ok(TokenTable { revision, tokens: decode(key, bytes)? })
+pub(super) fn configuration_from(found: &KeyValue) -> Result<GroupConfiguration, StoreError> {
+    decode_configuration(&found.key, &found.value, ConfigVersion(found.mod_revision.0))
+}
+
+pub(super) fn tokens_from(found: &KeyValue) -> Result<TokenTable, StoreError> {
+    Ok(TokenTable { revision: found.mod_revision, tokens: decode(&found.key, &found.value)? })
 }
 
 #[cfg(test)]

@@ -55,19 +55,22 @@ mod watcher;
 pub use cluster_store::{CasResult, ClusterEvent, ClusterStore, NodeLease};
 pub use embedded::EmbeddedMetadata;
 pub use error::StartError;
+pub use format::Process;
+pub use losses::LossStore;
 pub use peers::{MetadataPeerService, Occupant, Peers, UnsavedTokens, UntrustedMetadata};
 pub use placing::{Leader, PlacementView, Replacement};
-pub use rollback::{GuardedMetadata, Repair};
+pub use rollback::GuardedMetadata;
 pub use scaling::SplitEnd;
 pub use store_error::StoreError;
 pub use token_table::{NotAToken, TOKENS_MAX, TokenRecord, TokenTable};
-pub use upgrade::Process;
+pub use tokens::TokenStore;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use fulcrum_cluster::limits::MAX_TXN_OPS;
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
@@ -327,6 +330,19 @@ pub struct StoreSpace {
     pub quota_bytes: u64,
 }
 
+/// Result of a repair.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Repair {
+    /// Whether the store was rolled back. If not, all other fields are 0.
+    pub was_needed: bool,
+    /// Revision of the saved state that was restored.
+    pub revision: u64,
+    /// Number of keys that were written back.
+    pub written: u64,
+    /// Number of keys that were deleted because the saved state lacks them.
+    pub removed: u64,
+}
+
 /// Decodes a counter that is stored as a key.
 fn counter_in(found: Option<&KeyValue>) -> Result<u64, MetadataError> {
     let Some(found) = found else { return Ok(0) };
@@ -336,7 +352,7 @@ fn counter_in(found: Option<&KeyValue>) -> Result<u64, MetadataError> {
 
 /// A metadata store.
 #[async_trait]
-pub trait Metadata: Send + Sync + 'static {
+pub trait Metadata: Any + Send + Sync {
     /// Reads a key. The read is linearizable: it sees all transactions that were acknowledged before.
     async fn get(&self, key: &str) -> Result<Option<KeyValue>, MetadataError>;
 
@@ -403,9 +419,8 @@ pub trait Metadata: Send + Sync + 'static {
         false
     }
 
-    /// Returns the process's copy of the metadata and its routes to the store. `None` for an embedded store, which no
-    /// process can lose.
-    fn guarded(&self) -> Option<GuardedMetadata> {
+    /// Returns the store that this one wraps, so that callers find a [`GuardedMetadata`] below it.
+    fn wrapped(&self) -> Option<&dyn Metadata> {
         None
     }
 

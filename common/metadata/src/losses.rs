@@ -3,45 +3,46 @@
 //! Each group with such a certificate has one value, under `/fulcrum/<cluster>/losses/<group>`. The copy keeps a loss in
 //! the reports while the node with the certificate is down, and after that node or the group was removed.
 
-use super::cluster_store::ClusterStore;
 use super::store_error::StoreError;
-use super::{Compare, KeyValue, Op, Revision, TxnOutcome};
+use super::{Compare, KeyValue, Metadata, Op, Revision, TxnOutcome};
 use fulcrum_api::wire::internal::GroupLosses;
 use fulcrum_types::GroupId;
 use prost::Message;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 type StoredLosses = BTreeMap<GroupId, (GroupLosses, Revision)>;
 
-impl ClusterStore {
-    fn losses_prefix(&self) -> String {
-        format!("{}losses/", self.prefix)
-    }
+/// Reads and changes the losses of one cluster.
+pub struct LossStore {
+    pub(super) metadata: Arc<dyn Metadata>,
+    pub(super) prefix: String,
+}
 
+impl LossStore {
     /// Returns the losses of all groups, each with the revision of its key. A value that cannot be decoded counts as
     /// empty, so the routers replace it with what they and the nodes know.
     ///
     /// # Errors
     /// The store is unavailable.
-    pub async fn losses(&self) -> Result<StoredLosses, StoreError> {
-        Ok(self.decode_losses(&self.metadata.list(&self.losses_prefix()).await?.entries))
+    pub async fn load(&self) -> Result<StoredLosses, StoreError> {
+        Ok(self.decode(&self.metadata.list(&self.prefix).await?.entries))
     }
 
-    /// Like [`Self::losses`], but from this process's copy of the metadata, which the watch keeps current.
+    /// Like [`Self::load`], but from this process's copy of the metadata, which the watch keeps current.
     ///
     /// # Errors
     /// The store is embedded, so the process has no copy, and it is unavailable.
-    pub async fn known_losses(&self) -> Result<StoredLosses, StoreError> {
+    pub async fn known(&self) -> Result<StoredLosses, StoreError> {
         match self.metadata.guarded() {
-            Some(guarded) => Ok(self.decode_losses(&guarded.copy_of(&self.losses_prefix()))),
-            None => self.losses().await,
+            Some(guarded) => Ok(self.decode(&guarded.copy_of(&self.prefix))),
+            None => self.load().await,
         }
     }
 
-    fn decode_losses(&self, entries: &[KeyValue]) -> StoredLosses {
-        let prefix = self.losses_prefix();
+    fn decode(&self, entries: &[KeyValue]) -> StoredLosses {
         let decode = |found: &KeyValue| {
-            let group = GroupId(found.key.strip_prefix(&prefix)?.parse().ok()?);
+            let group = GroupId(found.key.strip_prefix(&self.prefix)?.parse().ok()?);
             let losses = GroupLosses::decode(found.value.clone()).unwrap_or_default();
             Some((group, (losses, found.mod_revision)))
         };
@@ -53,13 +54,13 @@ impl ClusterStore {
     ///
     /// # Errors
     /// The store is unavailable, or the key has changed. Read the losses again, and retry.
-    pub async fn replace_losses(
+    pub async fn replace(
         &self,
         group: GroupId,
         read: Revision,
         losses: Option<&GroupLosses>,
     ) -> Result<(), StoreError> {
-        let key = format!("{}{}", self.losses_prefix(), group.0);
+        let key = format!("{}{}", self.prefix, group.0);
         let unchanged = Compare::new(key.clone(), read);
         let change = match losses {
             Some(losses) => Op::put(key, losses.encode_to_vec()),

@@ -10,8 +10,8 @@
 //! configuration lists the members of the group. One transaction changes both. It fails if the map, the configuration
 //! or the placement leader has changed since they were read.
 
-use super::cluster_store::{ClusterStore, NodeLease, configuration_from};
-use super::format::{decode, encode};
+use super::cluster_store::{ClusterStore, NodeLease};
+use super::format::{configuration_from, decode, encode};
 use super::rollback::retire_witness;
 use super::store_error::StoreError;
 use super::stored_map::{MapReader, changes};

@@ -25,7 +25,6 @@ mod file;
 mod frozen;
 mod guard;
 mod host;
-mod keeper;
 mod own_claim;
 mod repair;
 mod saved;
@@ -36,39 +35,10 @@ mod tests;
 
 pub(super) use exchange::Stamp;
 pub use guard::GuardedMetadata;
-pub use repair::Repair;
 
-use super::cluster_store::ClusterStore;
-use super::{KeyValue, Listing, Metadata, MetadataError, Op, Revision};
+use super::{KeyValue, Listing, Metadata, MetadataError, Op, Revision, TokenTable};
 use fulcrum_cluster::map::ClusterId;
 use fulcrum_types::NodeId;
-use std::sync::Arc;
-
-impl ClusterStore {
-    /// Returns an explanation if the store was restored from an older state.
-    #[must_use]
-    pub fn rollback(&self) -> Option<String> {
-        self.metadata.rollback()
-    }
-
-    /// Repairs a store that was restored from an older state, by writing the newest known state back. `force` skips the
-    /// check that all shard-nodes have reported their copies of the metadata.
-    ///
-    /// # Errors
-    /// - [`MetadataError::Invalid`] - some nodes have not reported, or the store is more than 1,000,000 revisions
-    ///   behind.
-    /// - [`MetadataError::RolledBack`] - the store belongs to another cluster.
-    /// - Any other error: the repair was not completed and can be repeated.
-    pub async fn repair(&self, force: bool) -> Result<Repair, MetadataError> {
-        self.metadata.repair(force).await
-    }
-
-    /// The store below this typed layer.
-    #[must_use]
-    pub fn untyped(&self) -> Arc<dyn Metadata> {
-        self.metadata.clone()
-    }
-}
 
 /// Names of the cluster's keys that this module uses.
 #[derive(Clone, Debug)]
@@ -114,7 +84,7 @@ impl Keys {
 
     /// The key of the token table.
     fn tokens(&self) -> String {
-        crate::tokens::key_under(&self.root)
+        TokenTable::key_under(&self.root)
     }
 
     /// The key that counts the completed repairs.

@@ -96,6 +96,11 @@ impl TokenRecord {
 }
 
 impl TokenTable {
+    /// Returns the key of the table, for the cluster whose keys begin with `prefix`.
+    pub(super) fn key_under(prefix: &str) -> String {
+        format!("{prefix}tokens")
+    }
+
     /// Adds a token.
     ///
     /// # Errors

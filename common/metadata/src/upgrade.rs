@@ -7,33 +7,16 @@
 //! The check protects availability, not safety. A process that it has missed stops when it reads the new map, because
 //! `stored_map` gives no process a map with an unsupported version.
 
-use super::cluster_store::{ClusterStore, MAP_ATTEMPTS, NodeLease, map_is_busy};
-use super::format::{decode, encode};
+use super::cluster_store::{ClusterStore, MAP_ATTEMPTS, NodeLease, map_is_busy, put_process};
+use super::format::{Process, decode};
 use super::store_error::StoreError;
-use super::{LeaseId, Op};
 use fulcrum_cluster::map::{ClusterMap, MapError};
 use fulcrum_types::{ClusterVersion, Release};
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// An error names at most this many processes.
 const REASONS_MAX: usize = 5;
-
-/// A running process. Every release must be able to read this value, so later releases may only add fields.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Process {
-    /// The id of a node, or the kind and address of another process.
-    pub name: String,
-    /// The release of its program.
-    pub release: Release,
-}
-
-/// Returns the operation that stores this process's release for the duration of a lease.
-pub(super) fn put_process(key: String, name: String, lease: LeaseId) -> Result<Op, StoreError> {
-    let value = encode(&key, &Process { name, release: Release::current() })?;
-    Ok(Op::Put { key, value, lease: Some(lease) })
-}
 
 impl ClusterStore {
     /// Registers a router or coordinator. It renews and ends its lease like a node.

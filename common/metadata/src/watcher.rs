@@ -4,7 +4,7 @@
 //! Each source has its own [`Watcher`] task, and both send to one channel. The task for the store lists all keys,
 //! watches from that revision, and starts over after an interruption.
 
-use super::cluster_store::{configuration_from, tokens_from};
+use super::format::{configuration_from, tokens_from};
 use super::stored_map::MapReader;
 use super::{ClusterEvent, ClusterStore, GuardedMetadata, KeyValue, Listing, Revision, WatchError, WatchEvent};
 use crate::{StoreError, TokenTable, WatchStream};
@@ -183,7 +183,7 @@ impl Watcher {
         // Check that the store was not restored from a snapshot since the listing. A restored store has a lower
         // revision than the listing, so the watch would report nothing until the store reached the listing's revision
         // again.
-        match self.store.metadata.list(&self.store.tokens_key()).await {
+        match self.store.metadata.list(&self.store.tokens().key).await {
             Ok(now) if now.revision < listing.revision => {
                 return Ok("the metadata store was restored to an earlier state".to_owned());
             }
@@ -197,7 +197,7 @@ impl Watcher {
     /// Forgets the keys that a complete listing lacks, and reports a token table that has vanished.
     async fn forget_deleted_keys(&mut self, listing: &Listing, source: Source) -> Result<(), ReceiverDropped> {
         let is_listed = |key: &str| listing.entries.binary_search_by(|entry| entry.key.as_str().cmp(key)).is_ok();
-        let tokens_key = self.store.tokens_key();
+        let tokens_key = self.store.tokens().key;
 
         // The token table vanishes if an operator deletes its key, or the store is restored to a state before the first
         // token. All previously reported tokens are then invalid. If the map is missing too, the store has lost all its
@@ -235,7 +235,7 @@ impl Watcher {
                     self.report(&found, Source::Watch).await?;
                 }
                 // Start over, because only a listing can tell whether the tokens are gone or the whole store is empty.
-                Some(Ok(WatchEvent::Delete { key, .. })) if key == self.store.tokens_key() => {
+                Some(Ok(WatchEvent::Delete { key, .. })) if key == self.store.tokens().key => {
                     *pauses = retry_pauses();
                     return Ok("the metadata key that stores the tokens was deleted".to_owned());
                 }
@@ -262,7 +262,7 @@ impl Watcher {
 
     /// Sends the event for a value, unless it was reported before.
     async fn report(&mut self, found: &KeyValue, source: Source) -> Result<(), ReceiverDropped> {
-        let is_of_tokens = found.key == self.store.tokens_key();
+        let is_of_tokens = found.key == self.store.tokens().key;
         // Listed tokens are always reported, because a restored store can hold an older table.
         let is_listed_tokens = is_of_tokens && matches!(source, Source::Listing { .. });
         if self.is_reported(found) && !is_listed_tokens {

@@ -2,11 +2,13 @@
 //!
 //! The estimate assumes that both directions of the link are equally fast. Use it for metrics, never for a guarantee.
 
-use crate::node_table::SAMPLES_KEPT;
 use fulcrum_types::Mono;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// Number of readings that a process keeps of each node.
+const READINGS_KEPT: usize = 8;
 
 /// A reading of a node's clock, with the middle of the probe that returned it.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +48,7 @@ impl ClockReadings {
         let reading = NodeClock { local: sent_at + one_way, remote, one_way };
         self.0.retain(|earlier| earlier.agrees_with(&reading));
         self.0.push_front(reading);
-        self.0.truncate(SAMPLES_KEPT);
+        self.0.truncate(READINGS_KEPT);
     }
 
     /// Returns the reading that has spent the least time in queues.

@@ -21,7 +21,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 /// A round-trip time is the shortest of this many measurements. Longer ones include time in queues.
-pub(crate) const SAMPLES_KEPT: usize = 8;
+const SAMPLES_KEPT: usize = 8;
 /// A round-trip time is unknown until it has this many measurements. The first one includes the time to connect.
 pub(crate) const SAMPLES_NEEDED: usize = 4;
 /// Number of silences in a row from which a node is flapping.

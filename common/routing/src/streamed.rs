@@ -3,9 +3,13 @@
 //! A transaction's decision is stored with its **home slot**. After a split, a call for the decision follows that slot
 //! to the child. Every other call for the child's keys ends with `WrongGroup`.
 
+mod in_flight;
+
+pub use in_flight::RequestOwner;
+
 use crate::{
-    Attempts, Backends, GroupCall, GroupClient, Prober, RequestKind, RequestOwner, ResponseCallback, RoutedRequest,
-    RoutingTable, home_slot,
+    Attempts, Backends, GroupCall, GroupClient, Prober, RequestKind, ResponseCallback, RoutedRequest, RoutingTable,
+    home_slot,
 };
 use async_trait::async_trait;
 use fulcrum_api::wire::shard::Reply;

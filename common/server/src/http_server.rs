@@ -5,7 +5,8 @@
 
 use crate::tls::Acceptor;
 use axum::Router;
-use fulcrum_api::sockets::{Listener, ReservedPort, Socket};
+use fulcrum_api::platform::{Listener, Socket};
+use fulcrum_api::sockets::ReservedPort;
 use fulcrum_metadata::StartError;
 use futures::future::select_all;
 use http::Request;

@@ -24,7 +24,7 @@ pub use retirement::{Retirement, RetirementPolicy, StreamEnd, end_retired_pipeli
 pub use stream_messages::{Batches, StreamMessages};
 
 use crate::tls::{Acceptor, Connection, accepted, connections};
-use fulcrum_api::sockets::Listener;
+use fulcrum_api::platform::Listener;
 use fulcrum_api::wire::DESCRIPTORS;
 use futures::{Stream, StreamExt};
 use std::io;

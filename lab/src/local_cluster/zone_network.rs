@@ -198,7 +198,8 @@ impl Caller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_api::sockets::{ReservedPort, Socket};
+    use fulcrum_api::platform::Socket;
+    use fulcrum_api::sockets::ReservedPort;
     use tokio::time::timeout;
 
     /// Connects a service in zone a to a node in `zone`.

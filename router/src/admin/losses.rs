@@ -83,7 +83,7 @@ impl LossLedger {
 
     /// Merges the ledger and the metadata store in both directions. Deletes the losses of dropped keyspaces.
     pub(crate) async fn synchronize(&self, map: &ClusterMap) -> Result<(), StoreError> {
-        let mut stored = self.store.known_losses().await?;
+        let mut stored = self.store.losses().known().await?;
         for (group, (losses, _)) in &stored {
             self.add(*group, losses);
         }
@@ -97,14 +97,14 @@ impl LossLedger {
 
             // The router's own map can be older than the keyspace, so confirm the drop with the newest map.
             if is_dropped(map) && is_dropped(&*self.store.load_map().await?) {
-                self.store.replace_losses(group, revision, None).await?;
+                self.store.losses().replace(group, revision, None).await?;
                 self.copies.lock().remove(&group);
                 continue;
             }
 
             let has_grown = merge_losses(&mut losses, &known);
             if has_grown {
-                self.store.replace_losses(group, revision, Some(&losses)).await?;
+                self.store.losses().replace(group, revision, Some(&losses)).await?;
             }
         }
         Ok(())
@@ -112,7 +112,7 @@ impl LossLedger {
 
     /// Closes losses of a group. Returns `false`, and changes nothing, if the group does not have one of them.
     pub(crate) async fn close(&self, group: GroupId, ids: &[u64]) -> Result<bool, StoreError> {
-        let stored = self.store.losses().await?.remove(&group);
+        let stored = self.store.losses().load().await?.remove(&group);
         let (mut losses, revision): (GroupLosses, Revision) = stored.unwrap_or_default();
         if let Some(known) = self.copies.lock().get(&group) {
             merge_losses(&mut losses, known);
@@ -124,7 +124,7 @@ impl LossLedger {
         }
 
         append_new(&mut losses.closed, ids, |id| *id);
-        self.store.replace_losses(group, revision, Some(&losses)).await?;
+        self.store.losses().replace(group, revision, Some(&losses)).await?;
         self.add(group, &losses);
         Ok(true)
     }
@@ -305,15 +305,15 @@ mod tests {
 
         let older = ClusterMap::new(store.cluster_id().clone());
         assert_eq!(reported(&store, &older, &[]).await, []);
-        assert_eq!(store.losses().await.unwrap().len(), 1, "an old map deletes nothing");
+        assert_eq!(store.losses().load().await.unwrap().len(), 1, "an old map deletes nothing");
         let dropped = store.drop_keyspace("feed").await.unwrap();
         let mut unreadable = ClusterMap::clone(&dropped);
         let keyspace = UnreadableKeyspace { name: "feed".to_owned(), reason: String::new(), groups: Vec::new() };
         unreadable.insert_unreadable(map.keyspace_of(GROUP).unwrap().id, keyspace);
         reported(&store, &unreadable, &[]).await;
-        assert_eq!(store.losses().await.unwrap().len(), 1, "the keyspace may be repaired");
+        assert_eq!(store.losses().load().await.unwrap().len(), 1, "the keyspace may be repaired");
         assert_eq!(reported(&store, &dropped, &[]).await, []);
-        assert!(store.losses().await.unwrap().is_empty());
+        assert!(store.losses().load().await.unwrap().is_empty());
     }
 
     #[tokio::test]
@@ -334,7 +334,7 @@ mod tests {
         let (store, map) = cluster().await;
         let is_open = async || {
             let ledger = LossLedger::new(store.clone());
-            ledger.add(GROUP, &store.known_losses().await.unwrap()[&GROUP].0);
+            ledger.add(GROUP, &store.losses().known().await.unwrap()[&GROUP].0);
             ledger.known_certificates(&map).iter().any(|loss| loss.acknowledged_lost > 0 && !loss.closed)
         };
         reported(&store, &map, &[loss(1, 5)]).await;

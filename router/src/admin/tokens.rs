@@ -33,13 +33,13 @@ impl AdminService {
             expires_ms: request.expires_in_ms.map(|time| now.saturating_add(time)),
         };
 
-        let table = self.store.create_token(id, record.clone(), now).await.map_err(store_error)?;
+        let table = self.store.tokens().create(id, record.clone(), now).await.map_err(store_error)?;
         self.guard.learn(&table);
         Ok(v1::CreateTokenResponse { token: Some(token_to_wire(id, &record)), text: secret.to_text(&id.to_string()) })
     }
 
     pub(crate) async fn all_tokens(&self) -> Result<v1::ListTokensResponse, Status> {
-        let table = self.store.tokens().await.map_err(store_error)?;
+        let table = self.store.tokens().load().await.map_err(store_error)?;
         let tokens = table.tokens.iter().map(|(id, record)| token_to_wire(*id, record));
         Ok(v1::ListTokensResponse { tokens: tokens.collect() })
     }
@@ -51,7 +51,7 @@ impl AdminService {
         until: Instant,
     ) -> Result<v1::Token, Status> {
         let grants = grants(&request.rights)?;
-        let changed = self.store.set_token_rights(&request.token, &grants).await;
+        let changed = self.store.tokens().set_rights(&request.token, &grants).await;
         let (id, table) = changed.map_err(store_error)?;
         self.enforce(&table, until).await?;
 
@@ -62,15 +62,15 @@ impl AdminService {
 
     /// Revokes a token. Waits until `until` for a majority of the nodes to store the change.
     pub(crate) async fn revoke(&self, token: &str, until: Instant) -> Result<v1::RevokeTokenResponse, Status> {
-        match self.store.revoke_token(token).await {
+        match self.store.tokens().revoke(token).await {
             Ok((id, table)) => {
                 self.enforce(&table, until).await?;
                 Ok(v1::RevokeTokenResponse { id: id.to_string() })
             }
             // The request may repeat an unfinished revocation. "No token" must mean that the token cannot return.
             Err(error @ StoreError::Token(NotAToken::Unknown(_))) => {
-                let table = self.store.tokens().await.map_err(store_error)?;
-                let saved = self.store.wait_for_saved_tokens(table.revision, until).await;
+                let table = self.store.tokens().load().await.map_err(store_error)?;
+                let saved = self.store.tokens().wait_until_saved(table.revision, until).await;
                 saved.map_err(|unsaved| unfinished(format!("no token '{token}'; if it was revoked, {unsaved}")))?;
                 Err(store_error(error))
             }
@@ -81,7 +81,7 @@ impl AdminService {
     /// Applies a changed table at this router, and waits until a start without the metadata store cannot undo it.
     async fn enforce(&self, table: &TokenTable, until: Instant) -> Result<(), Status> {
         self.guard.learn(table);
-        let saved = self.store.wait_for_saved_tokens(table.revision, until).await;
+        let saved = self.store.tokens().wait_until_saved(table.revision, until).await;
         saved.map_err(|unsaved| unfinished(format!("the request has taken effect, but {unsaved}")))
     }
 }

@@ -14,7 +14,7 @@ use fulcrum_routing::RoutingView;
 use fulcrum_server::auth::Caller;
 use fulcrum_server::auth::needs::{Needs, permitted};
 use fulcrum_server::call::{begin_for, end};
-use fulcrum_server::listener::{Retirement, StreamMessages};
+use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::pools::Account;
 use fulcrum_server::tls::ConnectionInfo;
 use fulcrum_types::{Answered, MapVersion, RequestError};
@@ -88,7 +88,7 @@ impl v1::kv_server::Kv for KvService {
         self.clock.refreshed().await;
         let (client, issued_at_ms) = self.dispatch.key_issuer.for_client();
         let not_ready = !self.dispatch.backends.contact().is_ready();
-        let retires_in_ms = Retirement::of(&request).time_left().as_millis() as u64;
+        let retires_in_ms = ConnectionInfo::retirement_of(&request).time_left().as_millis() as u64;
         Ok(Response::new(v1::OpenSessionResponse { client: client.0, issued_at_ms, not_ready, retires_in_ms }))
     }
 
@@ -195,7 +195,7 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/Watch", &request);
         let ends = timeout::asked(&request).map(|time| Instant::now() + time);
         let messages = StreamMessages::of(&request);
-        let retirement = Retirement::of(&request);
+        let retirement = ConnectionInfo::retirement_of(&request);
         let opened = self.watches.open(permitted(request)?, ends, retirement, span.context()).await;
         end(span, opened.map(|changes| messages.responses(changes)))
     }
@@ -220,7 +220,7 @@ impl v1::kv_server::Kv for KvService {
         let caller = Caller::of(&request)?;
         let (answers, stream) = mpsc::channel(MESSAGES_AHEAD);
         let messages = StreamMessages::of(&request);
-        let retirement = Retirement::of(&request);
+        let retirement = ConnectionInfo::retirement_of(&request);
         let requests = messages.requests(request.into_inner());
         let pipeline = pipeline::Pipeline::new(self.dispatch.clone(), self.default_deadline, caller);
         Account::current().spawn(pipeline::serve(pipeline, retirement, requests, answers));

@@ -5,8 +5,8 @@
 //! unknown, before the first cluster map starts any replica.
 
 use super::{BACKOFF, with_deadline};
-use crate::runtime::StopSignals;
 use crate::runtime::inbox::Inbox;
+use crate::stop_signals::StopSignals;
 use crate::timers::STORE_PAUSE_MAX;
 use backon::BackoffBuilder;
 use fulcrum_cluster::ClusterId;

@@ -3,7 +3,7 @@
 //! [`start`] reserves the port first, so that a wrong address fails before the recovery of the data. It listens only
 //! after the data is open. All components reach the event loop through one [`Inbox`].
 
-use super::{NodeTasks, StopSignals, run_until_stopped};
+use super::{NodeTasks, run_until_stopped};
 use crate::config::ShardNodeConfig;
 use crate::config::memory::MemoryShares;
 use crate::metadata::version_file::VersionFile;
@@ -13,9 +13,9 @@ use crate::runtime::effects::{Effects, GroupCaller};
 use crate::runtime::event_loop::EventLoop;
 use crate::runtime::failpoints::Failpoints;
 use crate::runtime::inbox::{Bounds, Inbox};
-use crate::server::StartFacts;
 use crate::service::listen::serve;
 use crate::service::{Measurements, RequestBudgets, ServiceContext};
+use crate::stop_signals::StopSignals;
 use crate::telemetry::metrics::{NodeMetrics, PlacementMetrics};
 use crate::timers::{TICK_MAX, TICKS_PER_HEARTBEAT};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
@@ -45,6 +45,17 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// Bytes that may wait to be sent to one peer, unless the node has little memory.
 const QUEUED_BYTES_PER_PEER: usize = 32 * 1024 * 1024;
+
+/// What distinguishes a process from a clone of it. A node knows this once it has opened its port and its data.
+#[derive(Clone, Debug)]
+pub struct StartFacts {
+    /// The address of its port.
+    pub listen: SocketAddr,
+    /// The address at which other processes call it.
+    pub advertised: String,
+    /// The version of its disk. `None` if that record is unreadable.
+    pub disk_version: Option<u64>,
+}
 
 /// Addresses and metrics of a started node.
 pub(crate) struct NodeEndpoints {

@@ -1,7 +1,8 @@
 //! The simulator's faults must have their documented effects. Otherwise, the other tests would prove nothing.
 
 use crate::site::ms;
-use fulcrum_api::sockets::{self, ReservedPort, Socket};
+use fulcrum_api::platform::Socket;
+use fulcrum_api::sockets::{self, ReservedPort};
 use fulcrum_simulator::{Host, Link, LinkState, elapsed, set_endpoints};
 use std::io::ErrorKind;
 use std::net::SocketAddr;

@@ -2,8 +2,7 @@
 
 use crate::host::Host;
 use crate::{disks, logs, sockets, world};
-use fulcrum_api::platform::{self, Job, Platform, Thread};
-use fulcrum_api::sockets::{Port, Socket};
+use fulcrum_api::platform::{self, Job, Platform, Port, Socket, Thread};
 use futures::future::{BoxFuture, LocalBoxFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};

@@ -3,7 +3,7 @@
 use crate::host::Host;
 use crate::network::{Network, PipeId, PortState, Segment, wake};
 use crate::world;
-use fulcrum_api::sockets::{Accepted, Listener, Port, Socket};
+use fulcrum_api::platform::{Accepted, Listener, Port, Socket};
 use futures::future::BoxFuture;
 use std::collections::VecDeque;
 use std::future::poll_fn;

@@ -1,7 +1,8 @@
 //! A fake server for client tests. A test decides whether it answers, returns errors, loses responses or breaks
 //! streams. It records all requests.
 
-use fulcrum_api::sockets::{Listener, ReservedPort};
+use fulcrum_api::platform::Listener;
+use fulcrum_api::sockets::ReservedPort;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::v1::admin_server::{Admin, AdminServer};
 use fulcrum_api::wire::v1::kv_server::{Kv, KvServer};

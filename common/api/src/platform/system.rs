@@ -1,7 +1,6 @@
 //! The sockets and threads of the operating system.
 
-use super::{Job, Platform, Thread};
-use crate::sockets::{Accepted, Listener, Port, Socket};
+use super::{Accepted, Job, Listener, Platform, Port, Socket, Thread};
 use fulcrum_os::open_files;
 use futures::future::BoxFuture;
 use std::io;

@@ -5,7 +5,7 @@
 //! of its first read to a callback.
 
 use super::explain::not_connected;
-use crate::sockets::Socket;
+use crate::platform::Socket;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use std::io::{self, IoSlice};

@@ -6,7 +6,7 @@
 //! Nodes count that majority in their own copies. If two of three nodes are down while two more join, the two still take
 //! themselves for a majority. The wait then needs one of them, too.
 
-use crate::{ClusterStore, GuardedMetadata, Metadata, Revision};
+use crate::{GuardedMetadata, Metadata, Revision, TokenStore};
 use fulcrum_types::NodeId;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -28,12 +28,12 @@ pub struct UnsavedTokens {
     pub nodes: usize,
 }
 
-impl ClusterStore {
+impl TokenStore {
     /// Waits until a majority of the shard-nodes has saved the token table of this revision, or a later one.
     ///
     /// # Errors
     /// That has not happened by `until`. The other nodes save the table when they reach the store or a peer.
-    pub async fn wait_for_saved_tokens(&self, revision: Revision, until: Instant) -> Result<(), UnsavedTokens> {
+    pub async fn wait_until_saved(&self, revision: Revision, until: Instant) -> Result<(), UnsavedTokens> {
         // The nodes of an embedded store keep no copies.
         let Some(guarded) = self.metadata.guarded() else { return Ok(()) };
         if revision == Revision::ABSENT {

@@ -354,9 +354,9 @@ async fn a_node_at_the_address_of_a_dead_one_does_not_count_twice() {
     let mut router = Process::start(&store, None, false).await;
     router.follow_peers(&[]);
 
-    let change = router.store.restore_tokens(&[], 0).await.unwrap().revision;
+    let change = router.store.tokens().restore(&[], 0).await.unwrap().revision;
     until(|| node.guarded.saved_tokens() == change && router.guarded.known_tokens() == change).await;
-    let saved = router.store.wait_for_saved_tokens(change, tokio::time::Instant::now() + ROUND_EVERY).await;
+    let saved = router.store.tokens().wait_until_saved(change, tokio::time::Instant::now() + ROUND_EVERY).await;
     assert!(saved.is_err(), "n1 has answered for n2");
 }
 
@@ -374,10 +374,11 @@ async fn a_change_of_tokens_counts_only_on_the_disks_of_a_majority() {
     let mut router = Process::start(&store, None, false).await;
     router.follow_peers(&[]);
 
-    let change = async || router.store.restore_tokens(&[], 0).await.unwrap().revision;
+    let change = async || router.store.tokens().restore(&[], 0).await.unwrap().revision;
     let (first, second) = (change().await, change().await);
     until(|| healthy.guarded.saved_tokens() == second && failing.guarded.known_tokens() == second).await;
-    let wait = |revision, time| router.store.wait_for_saved_tokens(revision, tokio::time::Instant::now() + time);
+    let tokens = router.store.tokens();
+    let wait = |revision, time| tokens.wait_until_saved(revision, tokio::time::Instant::now() + time);
     assert_eq!(wait(second, ROUND_EVERY).await.unwrap_err().nodes, 3);
 
     std::fs::remove_dir(copy_file(&machines[1])).unwrap();
@@ -443,9 +444,10 @@ async fn a_change_of_tokens_waits_for_nodes_that_are_a_majority_in_their_old_cop
     let third = Process::start(&store, Some((3, &machines[2])), false).await;
     router.follow_peers(&[]);
 
-    let change = router.store.restore_tokens(&[], 0).await.unwrap().revision;
+    let change = router.store.tokens().restore(&[], 0).await.unwrap().revision;
     until(|| [&second, &third].iter().all(|node| node.guarded.saved_tokens() == change)).await;
-    let wait = |time| router.store.wait_for_saved_tokens(change, tokio::time::Instant::now() + time);
+    let tokens = router.store.tokens();
+    let wait = |time| tokens.wait_until_saved(change, tokio::time::Instant::now() + time);
     assert!(wait(ROUND_EVERY).await.is_err());
     assert!(second.passes_copy_to(&first).await);
     assert_eq!(wait(LONG).await, Ok(()));

@@ -9,7 +9,7 @@
 
 use super::Network;
 use crate::timers::{ROUND_EVERY, TRUST_RETRY};
-use crate::{ClusterStore, GuardedMetadata, Metadata};
+use crate::{GuardedMetadata, Metadata};
 use fulcrum_api::wire::internal::{DescribeRequest, DescribeResponse};
 use fulcrum_types::{NodeId, RequestError};
 use futures::future::join_all;
@@ -33,17 +33,6 @@ pub struct UntrustedMetadata;
 impl From<UntrustedMetadata> for RequestError {
     fn from(error: UntrustedMetadata) -> Self {
         Self::Unreachable { reason: error.to_string() }
-    }
-}
-
-impl ClusterStore {
-    /// Checks that this process trusts its metadata. An embedded store is always trusted.
-    ///
-    /// # Errors
-    /// The shard-nodes have not vouched for it yet.
-    pub fn check_trusted(&self) -> Result<(), UntrustedMetadata> {
-        let is_trusted = self.metadata.guarded().is_none_or(|guarded| guarded.is_trusted());
-        if is_trusted { Ok(()) } else { Err(UntrustedMetadata) }
     }
 }
 

@@ -10,9 +10,9 @@
 //! Both must belong to the same **instance**: a random id distinguishes clusters with the same name.
 
 use super::copy::{CopyVersion, StoreCopy};
+use super::guard::keeper::{save_copy, witnessed_cluster_size};
 use super::guard::{GuardedMetadata, KnownState};
-use super::keeper::{save_copy, witnessed_cluster_size};
-use crate::cluster_store::tokens_from;
+use crate::format::tokens_from;
 use crate::peers::Relay;
 use crate::stored_map::MapKeys;
 use crate::{Compare, KeyValue, Listing, Revision, StoreError, TokenTable};

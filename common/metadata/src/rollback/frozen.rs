@@ -22,7 +22,7 @@
 use super::copy::StoreCopy;
 use super::saved::{Mark, SavedCopy};
 use super::{Keys, key_of, revision_of};
-use crate::cluster_store::configuration_from;
+use crate::format::configuration_from;
 use crate::timers::MARK_RETRY;
 use crate::{
     Compare, KeyValue, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchEvent, WatchStream,

@@ -16,19 +16,19 @@
 
 mod check;
 mod fence;
+pub(super) mod keeper;
 
 use super::copy::StoreCopy;
 use super::frozen::Rollback;
 use super::host::{Host, SystemHost};
-use super::keeper::Keeper;
 use super::own_claim::OwnClaim;
-use super::repair::{Repair, repair};
+use super::repair::repair;
 use super::{Keys, find, revision_of};
 use crate::peers::Relay;
 use crate::timers::MARK_RETRY;
 use crate::{
-    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreMember, StoreSpace, TxnOutcome,
-    WatchError, WatchEvent, WatchStream,
+    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Repair, Revision, StoreMember, StoreSpace,
+    TxnOutcome, WatchError, WatchEvent, WatchStream,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -36,7 +36,9 @@ use fulcrum_cluster::map::ClusterId;
 use fulcrum_types::NodeId;
 use futures::StreamExt;
 use futures::stream;
+use keeper::Keeper;
 use parking_lot::Mutex;
+use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -321,6 +323,16 @@ impl GuardState {
     }
 }
 
+impl dyn Metadata {
+    /// Returns the process's copy of the metadata and its routes to the store. `None` for an embedded store, which no
+    /// process can lose.
+    #[must_use]
+    pub fn guarded(&self) -> Option<GuardedMetadata> {
+        let any: &dyn Any = self;
+        any.downcast_ref().cloned().or_else(|| self.wrapped()?.guarded())
+    }
+}
+
 #[async_trait]
 impl Metadata for GuardedMetadata {
     async fn get(&self, key: &str) -> Result<Option<KeyValue>, MetadataError> {
@@ -443,10 +455,6 @@ impl Metadata for GuardedMetadata {
 
     fn needs_random_ids(&self) -> bool {
         true
-    }
-
-    fn guarded(&self) -> Option<GuardedMetadata> {
-        Some(self.clone())
     }
 
     async fn repair(&self, force: bool) -> Result<Repair, MetadataError> {

@@ -15,7 +15,7 @@ use super::copy::StoreCopy;
 use super::saved::{OPS_IN_A_TRANSACTION, SavedCopy, find_saved, remove_leftovers};
 use super::{Keys, REMOVED, find, key_of, parse_counter};
 use crate::timers::{REPAIR_LEASE, REPAIR_RENEWAL};
-use crate::{Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
+use crate::{Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Repair, Revision, TxnOutcome};
 use futures::future::try_join_all;
 
 /// Safety margin in revisions. The repair raises the store's revision this far above the highest one in the saved copy,
@@ -27,19 +27,6 @@ const MAX_RAISE: u64 = 1_000_000;
 const RAISES_AT_A_TIME: u64 = 64;
 /// A transaction that writes keys back has at most this size, unless a single key is larger.
 const BYTES_IN_A_TRANSACTION: usize = 1024 * 1024;
-
-/// Result of a repair.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Repair {
-    /// Whether the store was rolled back. If not, all other fields are 0.
-    pub was_needed: bool,
-    /// Revision of the saved state that was restored.
-    pub revision: u64,
-    /// Number of keys that were written back.
-    pub written: u64,
-    /// Number of keys that were deleted because the saved state lacks them.
-    pub removed: u64,
-}
 
 /// Repairs the store if it is marked as rolled back. `force` skips the wait for the reports of all nodes.
 pub(super) async fn repair(store: &dyn Metadata, keys: &Keys, force: bool) -> Result<Repair, MetadataError> {

@@ -90,7 +90,7 @@ impl Caller {
     #[inline]
     pub(super) fn count_requests(&self, requests: usize) {
         if let Some((meter, address)) = &self.metered {
-            meter.count(self, *address, requests.max(1) as u32);
+            meter.count(self.token_name(), *address, requests.max(1) as u32);
         }
     }
 

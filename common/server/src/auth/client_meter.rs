@@ -3,7 +3,6 @@
 //! The meter samples requests at random. The first 8 of each period are all samples, then half of the requests, then a
 //! third, and so on. It keeps 64 tokens and 64 addresses. Their number has no limit, so no metric has them.
 
-use super::Caller;
 use foldhash::fast::RandomState;
 use fulcrum_api::wire::v1::status_response::{Client, Clients};
 use fulcrum_types::heavy_hitters::HeavyHitters;
@@ -40,24 +39,24 @@ pub struct ClientMeter {
 impl ClientMeter {
     /// Counts requests of one caller.
     #[inline]
-    pub(super) fn count(&self, caller: &Caller, address: IpAddr, requests: u32) {
+    pub(super) fn count(&self, token_name: Option<&str>, address: IpAddr, requests: u32) {
         let skip = SKIP.get();
         match skip.checked_sub(requests) {
             Some(skip) => SKIP.set(skip),
-            None => self.sample(caller, address, requests - skip - 1),
+            None => self.sample(token_name, address, requests - skip - 1),
         }
     }
 
     /// Counts a sample for a whole gap, and the `rest` of its batch exactly.
     #[cold]
-    fn sample(&self, caller: &Caller, address: IpAddr, rest: u32) {
+    fn sample(&self, token_name: Option<&str>, address: IpAddr, rest: u32) {
         // Gaps with a geometric distribution give each request the same chance, also after a batch.
         let gap = f64::from(self.samples.fetch_add(1, Relaxed) / SAMPLES_PER_STEP + 1);
         SKIP.set((1.0 - fastrand::f64()).log(1.0 - 1.0 / gap) as u32);
 
         let weight = gap + f64::from(rest);
         self.addresses.lock().add(self.hasher.hash_one(address), weight, || address.to_canonical());
-        if let Some(name) = caller.token_name() {
+        if let Some(name) = token_name {
             self.tokens.lock().add(self.hasher.hash_one(name), weight, || name.to_owned());
         }
     }
@@ -88,6 +87,7 @@ fn rates<T: ToString>(weights: &mut HeavyHitters<T, COUNTERS>, period: Duration)
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::auth::Caller;
 
     #[test]
     fn few_samples_find_a_busy_address_and_a_token_with_many_addresses() {
@@ -96,9 +96,9 @@ mod tests {
         let period = Duration::from_secs(10);
         let run_period = || {
             for n in 0..30_000_u32 {
-                meter.count(&Caller::root(), n.to_be_bytes().into(), 1);
+                meter.count(Caller::root().token_name(), n.to_be_bytes().into(), 1);
                 if n % 300 == 0 {
-                    meter.count(&Caller::anyone(), [10, 0, 0, 1].into(), 100);
+                    meter.count(Caller::anyone().token_name(), [10, 0, 0, 1].into(), 100);
                 }
             }
             assert!(meter.samples.load(Relaxed) < 1_500);

@@ -9,7 +9,7 @@ use crate::memory::ByteSize;
 use crate::metrics::{Metrics, gauge};
 use crate::pools::{ClientConnection, Pools};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
-use fulcrum_api::sockets::Accepted;
+use fulcrum_api::platform::Accepted;
 use fulcrum_os::open_files;
 use prometheus::IntCounter;
 use serde::{Deserialize, Serialize};

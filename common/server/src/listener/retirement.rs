@@ -3,7 +3,6 @@
 //! A port **retires** a connection at its maximum age, and while the server is cut off from the shard-nodes. The client
 //! receives a GOAWAY, and its calls continue. Endless streams then end themselves, as they do when the port stops.
 
-use crate::tls::ConnectionInfo;
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_types::RequestError;
 use futures::{Stream, StreamExt};
@@ -11,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tonic::{Request, Status};
+use tonic::Status;
 
 /// A cut-off server keeps a new connection for this long. That limits how often its clients connect.
 const CUT_OFF_AGE: Duration = Duration::from_secs(2);
@@ -78,12 +77,6 @@ impl Retirement {
         let age = policy.map(|policy| policy.max_age.mul_f64(0.75 + fastrand::f64() / 4.0));
         let due = age.and_then(|age| Instant::now().checked_add(age));
         Self(Arc::new(Shared { due, ..Shared::default() }))
-    }
-
-    /// Returns the retirement of the connection that carries `request`.
-    #[must_use]
-    pub fn of<T>(request: &Request<T>) -> Self {
-        request.extensions().get::<ConnectionInfo>().map(|connection| connection.retirement.clone()).unwrap_or_default()
     }
 
     /// Time until the connection reaches its age. It is zero afterwards, and without a maximum age.

@@ -9,6 +9,16 @@
 //! request:   layer --divert_request--> DivertedMessages --requests-------> service
 //! response:  service --responses-----> DivertedMessages --take_response--> layer
 //! ```
+//!
+//! A placeholder has no id, so the detour relies on the order in which tonic works:
+//!
+//! - tonic returns a request before it reads the next frame, and the layer passes one request per frame. Otherwise a
+//!   diverted request would overwrite the previous one.
+//! - tonic returns the placeholders of responses in the poll in which it takes them, and the trailers in a later poll.
+//!   The layer drops that whole frame, and sends all diverted responses before it polls again.
+//!
+//! A service must therefore pass all responses of a call through [`StreamMessages::responses`], or none. A message that
+//! it adds afterwards can share a frame with placeholders, and is then lost.
 
 use crate::pools::{Account, Pool};
 use bytes::{BufMut, Bytes};
@@ -37,7 +47,7 @@ pub struct StreamMessages {
 
 #[derive(Debug, Default)]
 struct DivertedMessages {
-    /// tonic asks for the next message only after it has returned the previous one, so one place is enough.
+    /// The request whose placeholder tonic is decoding.
     request: Option<(Bytes, Account)>,
     /// Encoded responses with their prefixes.
     responses: VecDeque<Bytes>,

@@ -2,7 +2,8 @@
 
 use super::live::Tls;
 use fulcrum_api::error::chain_of;
-use fulcrum_api::sockets::{self, Socket};
+use fulcrum_api::platform::Socket;
+use fulcrum_api::sockets;
 use fulcrum_api::tls::{EncryptedStream, handshake};
 use futures::future::BoxFuture;
 use http::uri::{Authority, Uri};

@@ -47,6 +47,14 @@ pub struct ConnectionInfo {
     pub retirement: Retirement,
 }
 
+impl ConnectionInfo {
+    /// Returns the retirement of the connection that carries `request`.
+    #[must_use]
+    pub fn retirement_of<T>(request: &Request<T>) -> Retirement {
+        request.extensions().get::<Self>().map(|connection| connection.retirement.clone()).unwrap_or_default()
+    }
+}
+
 /// An interceptor that rejects calls unless they come from the cluster's own processes. It protects internal services
 /// that share a port with the client API. It allows all calls on unencrypted connections.
 #[derive(Clone, Debug)]

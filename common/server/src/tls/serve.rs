@@ -12,7 +12,7 @@ use super::material::Port;
 use super::role::{ConnectionInfo, PeerRole};
 use crate::listener::{ConnectionLimits, ConnectionPermit, PrefaceTimeout, Retirement};
 use crate::pools::TICK;
-use fulcrum_api::sockets::{Accepted, Listener, Socket};
+use fulcrum_api::platform::{Accepted, Listener, Socket};
 use fulcrum_api::tls::explain::{self, CROWDED_OUT, TOO_SLOW};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};

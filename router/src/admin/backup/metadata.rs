@@ -22,7 +22,8 @@ impl BackupService {
     /// Returns the cluster-wide settings and the tokens, for a backup.
     pub(super) async fn metadata(&self) -> Result<v1::BackupMetadata, Status> {
         let store = &self.store;
-        let read = tokio::try_join!(store.cluster_instance(), store.placement_settings(), store.tokens());
+        let tokens = store.tokens();
+        let read = tokio::try_join!(store.cluster_instance(), store.placement_settings(), tokens.load());
         let (instance, placement, table) = read.map_err(store_error)?;
         Ok(v1::BackupMetadata {
             instance: instance.unwrap_or_default(),
@@ -47,7 +48,7 @@ impl BackupService {
         };
         let saved: Vec<_> = saved.iter().map(decode).collect::<Result<_, _>>()?;
 
-        let table = self.store.restore_tokens(&saved, self.clock.now().wall_ms).await.map_err(store_error)?;
+        let table = self.store.tokens().restore(&saved, self.clock.now().wall_ms).await.map_err(store_error)?;
         let mut response = v1::RestoreTokensResponse::default();
         for (id, record) in saved {
             let is_valid = table.tokens.get(&id).is_some_and(|found| found.hash == record.hash);

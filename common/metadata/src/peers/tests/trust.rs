@@ -13,7 +13,7 @@ impl Process {
 async fn restored_store(restored: &TempDir, machines: &[Machine; 3], listed: usize) -> (EmbeddedMetadata, Revision) {
     let [stored] = folders();
     let store = new_store(stored.path(), "a").await;
-    ClusterStore::new(Arc::new(store.clone()), cluster()).restore_tokens(&[], 0).await.unwrap();
+    ClusterStore::new(Arc::new(store.clone()), cluster()).tokens().restore(&[], 0).await.unwrap();
     let mut nodes = Vec::new();
     for node in (1..).zip(machines).take(listed) {
         nodes.push(Process::start(&store, Some(node), false).await);
@@ -28,7 +28,7 @@ async fn restored_store(restored: &TempDir, machines: &[Machine; 3], listed: usi
         nodes.push(Process::start(&store, Some(node), false).await);
     }
 
-    let change = nodes[0].store.restore_tokens(&[], 0).await.unwrap().revision;
+    let change = nodes[0].store.tokens().restore(&[], 0).await.unwrap().revision;
     for (node, machine) in nodes.into_iter().zip(machines) {
         until(|| node.guarded.saved_tokens() == change).await;
         node.stop(machine).await;

@@ -134,7 +134,7 @@ async fn change(handle: Handle, guarded: GuardedMetadata, key: usize) {
     // A router acknowledges a change of the tokens only after this wait.
     if let (TOKENS, Ok(TxnOutcome::Succeeded { revision })) = (key, outcome) {
         let store = ClusterStore::new(Arc::new(guarded), cluster());
-        if store.wait_for_saved_tokens(revision, Instant::now() + Duration::from_millis(500)).await.is_ok() {
+        if store.tokens().wait_until_saved(revision, Instant::now() + Duration::from_millis(500)).await.is_ok() {
             handle.world.lock().record_saved_tokens(value);
         }
     }

@@ -2,7 +2,7 @@
 //! restored store.
 
 use super::*;
-use crate::rollback::keeper::{Keeper, write_witness};
+use crate::rollback::guard::keeper::{Keeper, write_witness};
 use crate::{LeaseId, TxnOutcome, WatchStream};
 use async_trait::async_trait;
 use std::sync::Mutex;

@@ -97,10 +97,10 @@ impl World {
     async fn followed(&self) -> (Restorable, ClusterStore) {
         let metadata = Restorable::new(memory());
         let store = open(metadata.clone()).await;
-        store.create_token(APP, self.record(), 0).await.unwrap();
+        store.tokens().create(APP, self.record(), 0).await.unwrap();
         for right in ["a:read", "b:read", "c:read", "orders:read"] {
             let rights = [right.parse().unwrap()];
-            store.set_token_rights("app", &rights).await.unwrap();
+            store.tokens().set_rights("app", &rights).await.unwrap();
         }
         let guard = self.guard.clone();
         let mut events = store.watch();
@@ -137,10 +137,10 @@ async fn a_token_that_was_revoked_after_a_restore_is_rejected() {
     let world = World::new(true);
     let (metadata, store) = world.followed().await;
     let snapshot = memory();
-    open(snapshot.clone()).await.create_token(APP, world.record(), 0).await.unwrap();
-    let before = store.tokens().await.unwrap().revision;
+    open(snapshot.clone()).await.tokens().create(APP, world.record(), 0).await.unwrap();
+    let before = store.tokens().load().await.unwrap().revision;
     metadata.restore(snapshot);
-    let (_, left) = store.revoke_token("app").await.unwrap();
+    let (_, left) = store.tokens().revoke("app").await.unwrap();
     assert!(left.revision < before, "the revocation must have a lower revision than the known tokens");
     world.until(false).await;
 }
@@ -185,7 +185,7 @@ async fn tokens_stay_valid_while_the_store_is_empty_but_not_after_its_restore() 
 async fn repaired_tokens_are_accepted_although_their_revision_is_lower() {
     let world = World::new(true);
     let (metadata, store) = world.followed().await;
-    let before = store.tokens().await.unwrap().revision;
+    let before = store.tokens().load().await.unwrap().revision;
     let snapshot = memory();
     open(snapshot.clone()).await;
     let key = "/fulcrum/test/tokens".to_owned();
@@ -196,11 +196,11 @@ async fn repaired_tokens_are_accepted_although_their_revision_is_lower() {
     assert_eq!(world.unreadable(), "1");
     let none = memory();
     let other = open(none.clone()).await;
-    other.create_token(APP, world.record(), 0).await.unwrap();
-    other.revoke_token("app").await.unwrap();
+    other.tokens().create(APP, world.record(), 0).await.unwrap();
+    other.tokens().revoke("app").await.unwrap();
     let empty = none.get(&key).await.unwrap().unwrap().value;
     metadata.txn(vec![], vec![Op::put(key, empty)]).await.unwrap();
-    assert!(store.tokens().await.unwrap().revision < before);
+    assert!(store.tokens().load().await.unwrap().revision < before);
     world.until(false).await;
     assert_eq!(world.unreadable(), "0");
 }
@@ -217,12 +217,12 @@ async fn known_tokens_stay_valid_while_the_store_has_unreadable_ones() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(world.unreadable(), "1");
     world.until(true).await;
-    store.revoke_token("app").await.expect_err("unreadable tokens must not be changed");
+    store.tokens().revoke("app").await.expect_err("unreadable tokens must not be changed");
 
     metadata.txn(vec![], vec![Op::put(key, readable)]).await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(world.unreadable(), "0");
-    store.revoke_token("app").await.unwrap();
+    store.tokens().revoke("app").await.unwrap();
     world.until(false).await;
 }
 

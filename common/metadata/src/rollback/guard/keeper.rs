@@ -7,9 +7,9 @@
 //! The witness also states the number of nodes in the copy on disk, as in `8 3`. While the node is down, that tells a
 //! revocation how many peers the node needs for a start without the store.
 
-use super::copy::StoreCopy;
-use super::guard::GuardState;
-use super::{parse_counter, revision_of};
+use super::GuardState;
+use crate::rollback::copy::StoreCopy;
+use crate::rollback::{parse_counter, revision_of};
 use crate::timers::{SAVE_PAUSE, WITNESS_PAUSE};
 use crate::{Compare, KeyValue, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use std::sync::Arc;
@@ -35,13 +35,13 @@ const SPREAD_PER_NODE_MS: u64 = 100;
 const SPREAD_MAX_MS: u64 = 10_000;
 
 /// Runs both loops until it is dropped. The drop blocks while it writes an unsaved copy.
-pub(super) struct Keeper {
+pub(in crate::rollback) struct Keeper {
     shared: Arc<GuardState>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Keeper {
-    pub(super) fn start(shared: &Arc<GuardState>) -> Option<Self> {
+    pub(in crate::rollback) fn start(shared: &Arc<GuardState>) -> Option<Self> {
         // Only shard-nodes have a disk and a witness.
         shared.node.as_ref()?;
 
@@ -128,7 +128,7 @@ async fn run_witness_loop(shared: &GuardState) {
 }
 
 /// Returns the number of nodes that a witness states.
-pub(super) fn witnessed_cluster_size(witness: &KeyValue) -> Option<usize> {
+pub(in crate::rollback) fn witnessed_cluster_size(witness: &KeyValue) -> Option<usize> {
     let (_counter, size) = std::str::from_utf8(&witness.value).ok()?.split_once(' ')?;
     size.parse().ok()
 }
@@ -157,7 +157,7 @@ fn random_delay(shared: &GuardState) -> Duration {
 ///
 /// The write is a compare-and-swap. A write that has timed out can still arrive after later ones, for example when a
 /// partition heals. It must not lower the counter, because that would prove a rollback.
-pub(super) async fn write_witness(shared: &GuardState) -> Result<(), MetadataError> {
+pub(in crate::rollback) async fn write_witness(shared: &GuardState) -> Result<(), MetadataError> {
     let Some((node, _)) = &shared.node else { return Ok(()) };
     let key = shared.keys.witness(*node);
     if let Some(rollback) = shared.detect_rollback().await? {
@@ -195,7 +195,7 @@ pub(super) async fn write_witness(shared: &GuardState) -> Result<(), MetadataErr
 }
 
 /// Writes the copy to disk if it has changed, on another thread.
-pub(super) async fn save_copy(shared: &Arc<GuardState>) {
+pub(in crate::rollback) async fn save_copy(shared: &Arc<GuardState>) {
     let state = shared.clone();
     shared.host.run_blocking(Box::new(move || save_copy_blocking(&state))).await;
 }
