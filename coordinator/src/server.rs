@@ -35,6 +35,7 @@ pub async fn start(config: ServerConfig, store: ClusterStore, clock: Arc<dyn Clo
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_api::error::Unreachable;
     use fulcrum_api::wire::batch::TransactionPipelineRequest;
     use fulcrum_api::wire::status::{error_from_status, error_from_wire};
     use fulcrum_api::wire::v1;
@@ -54,7 +55,7 @@ mod tests {
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::health_client::HealthClient;
 
-    async fn connect(address: SocketAddr) -> Result<Channel, String> {
+    async fn connect(address: SocketAddr) -> Result<Channel, Unreachable> {
         Dialer::default().now(&Channel::from_shared(format!("http://{address}")).unwrap()).await
     }
 

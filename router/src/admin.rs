@@ -30,6 +30,7 @@ mod visible;
 
 use crate::dispatch::Dispatch;
 use drops::KeyspaceDrops;
+use fulcrum_api::error::Unreachable;
 use fulcrum_api::wire::{internal, map, status, v1};
 use fulcrum_cluster::{ClusterMap, Keyspace, MapError};
 use fulcrum_console::Verdicts;
@@ -45,7 +46,7 @@ use losses::LossLedger;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
 /// Time limit for one node to answer.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -102,7 +103,7 @@ impl AdminService {
         Ok((view, keyspace))
     }
 
-    fn client(&self, view: &RoutingView, node: NodeId) -> Result<NodeClient, String> {
+    fn client(&self, view: &RoutingView, node: NodeId) -> Result<NodeClient, Unreachable> {
         self.dispatch.backends.client(view, node)
     }
 
@@ -111,10 +112,10 @@ impl AdminService {
         &self,
         view: &RoutingView,
         node: NodeId,
-    ) -> Result<internal::NodeStatusResponse, String> {
+    ) -> Result<internal::NodeStatusResponse, Unreachable> {
         let mut client = self.client(view, node)?;
         let call = client.node_status(node_request(internal::NodeStatusRequest {}));
-        call.await.map(Response::into_inner).map_err(|status| status.message().to_owned())
+        Ok(call.await?.into_inner())
     }
 
     /// Returns the id of the group that an operator has named by its id or number. An unknown group stays as it is.

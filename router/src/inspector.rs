@@ -12,6 +12,7 @@ use crate::timers::CONSOLE_DEADLINE;
 use async_trait::async_trait;
 use bytes::Bytes;
 use fulcrum_advice::Advice;
+use fulcrum_api::error::Unreachable;
 use fulcrum_api::wire::status::error_from_status;
 use fulcrum_api::wire::v1::admin_server::Admin;
 use fulcrum_api::wire::v1::kv_server::Kv;
@@ -56,11 +57,11 @@ impl Inspector for RouterInspector {
         self.admin.dispatch.table.view()
     }
 
-    async fn node_status(&self, node: NodeId) -> Result<internal::NodeStatusResponse, String> {
+    async fn node_status(&self, node: NodeId) -> Result<internal::NodeStatusResponse, Unreachable> {
         let admin = self.admin.clone();
         let view = self.view();
         let asked = self.run(async move { Ok(Response::new(admin.node_status(&view, node).await)) });
-        asked.await.map_err(|error| error.to_string())?
+        asked.await.map_err(Unreachable::new)?
     }
 
     fn merge(&self, view: &RoutingView, answers: &NodeAnswers) -> v1::StatusResponse {

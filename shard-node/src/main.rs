@@ -88,5 +88,5 @@ async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), 
         }
         () = signals.next() => {}
     }
-    signals.while_stopping(node.shutdown()).await?.map_err(ExitReason::Service)
+    signals.while_stopping(node.shutdown()).await?.map_err(|error| ExitReason::Service(format!("{error:#}")))
 }

@@ -229,7 +229,7 @@ async fn follow(
             ClusterEvent::Unsupported(error) => return followers.signals.fail(error.to_string()),
             ClusterEvent::Map(map) => {
                 if let Err(reason) = followers.version_file.raise(map.cluster_version).await {
-                    return followers.signals.fail(reason);
+                    return followers.signals.fail(reason.to_string());
                 }
 
                 // A cluster without tokens has no table. This call has no effect after the first table.

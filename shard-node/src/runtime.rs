@@ -19,6 +19,7 @@ use crate::runtime::inbox::{Inbox, Notice};
 use crate::service::listen::failure;
 use crate::stop_signals::StopSignals;
 use crate::transport::Network;
+use anyhow::bail;
 use fulcrum_server::metrics_server::MetricsServer;
 use fulcrum_types::NodeId;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ struct NodeTasks {
     metadata: Arc<MetadataConnection>,
     /// Makes the server reject new calls.
     closing: CancellationToken,
-    server: AbortOnDropHandle<Result<(), String>>,
+    server: AbortOnDropHandle<anyhow::Result<()>>,
     _tasks: [AbortOnDropHandle<()>; 2],
     _metrics: Option<MetricsServer>,
     _failpoints: Option<FailpointWatcher>,
@@ -49,7 +50,7 @@ async fn run_until_stopped(
     network: &Network,
     node: NodeId,
     hand_over_within: Duration,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let NodeTasks { inbox, metadata, closing, server, .. } = &mut tasks;
 
     // This future never completes. Its last step stops the event loop, and the loop's exit decides the result.
@@ -79,13 +80,13 @@ async fn run_until_stopped(
     match exit {
         LoopExit::Shutdown => {
             tasks.inbox.close("the node has stopped".to_owned());
-            node.close().map_err(|error| error.to_string())?;
-            signals.failure().map_or(Ok(()), Err)
+            node.close().map_err(anyhow::Error::msg)?;
+            signals.failure().map_or(Ok(()), |reason| bail!(reason))
         }
         LoopExit::Fatal(reason) => {
             tracing::error!(%reason, "the node is stopping because of a failure");
             tasks.inbox.close(reason.clone());
-            Err(reason)
+            bail!(reason)
         }
     }
 }

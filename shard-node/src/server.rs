@@ -125,7 +125,7 @@ impl RunningShardNode {
     ///
     /// # Errors
     /// The failure that stopped the node.
-    pub async fn ended(&self) -> Result<(), String> {
+    pub async fn ended(&self) -> anyhow::Result<()> {
         self.thread.ended().await
     }
 
@@ -134,7 +134,7 @@ impl RunningShardNode {
     ///
     /// # Errors
     /// The failure that prevented a clean shutdown.
-    pub async fn shutdown(mut self) -> Result<(), String> {
+    pub async fn shutdown(mut self) -> anyhow::Result<()> {
         self.signals.shutdown.cancel();
         let end = self.ended().await;
         self.join().await;
@@ -145,7 +145,7 @@ impl RunningShardNode {
     ///
     /// # Errors
     /// The failure that prevented a clean shutdown.
-    pub async fn shutdown_with_all(self) -> Result<(), String> {
+    pub async fn shutdown_with_all(self) -> anyhow::Result<()> {
         self.signals.keep_roles.cancel();
         self.shutdown().await
     }

@@ -19,6 +19,7 @@ use crate::node_table::NodeHealth;
 use crate::{AttemptError, NodeContact, RoutedRequest, RoutingView};
 use attempt::OnSilence;
 use foldhash::fast::FixedState;
+use fulcrum_api::error::Unreachable;
 use fulcrum_api::recipient::{CallHeaders, ClusterCredentials};
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::shard;
@@ -149,7 +150,7 @@ impl Backends {
         // The handler of a rejected request may submit another one, so it must run without the lock.
         match self.with_backend(view, node, |backend| backend.outbox.clone()) {
             Ok(outbox) => outbox.submit(handler, attempt, allowance),
-            Err(reason) => handler.answered(Err(AttemptError::NotSent(reason)), Instant::now()),
+            Err(Unreachable(reason)) => handler.answered(Err(AttemptError::NotSent(reason)), Instant::now()),
         }
     }
 
@@ -162,18 +163,18 @@ impl Backends {
     ///
     /// # Errors
     /// The view has no valid address for the node.
-    pub fn client(&self, view: &RoutingView, node: NodeId) -> Result<NodeClient, String> {
+    pub fn client(&self, view: &RoutingView, node: NodeId) -> Result<NodeClient, Unreachable> {
         Ok(self.route(view, node)?.current().client)
     }
 
     /// Returns the route to a node, or the reason why there is none.
-    pub(crate) fn route(&self, view: &RoutingView, node: NodeId) -> Result<Arc<Route>, String> {
+    pub(crate) fn route(&self, view: &RoutingView, node: NodeId) -> Result<Arc<Route>, Unreachable> {
         self.with_backend(view, node, |backend| backend.route.clone())
     }
 
     /// Reads the connection to a node. Creates a new one if there is none, or if `view` has a newer address.
-    fn with_backend<T>(&self, view: &RoutingView, node: NodeId, read: fn(&Backend) -> T) -> Result<T, String> {
-        let health = view.nodes.get(node).ok_or_else(|| format!("{node} is not in the cluster map"))?;
+    fn with_backend<T>(&self, view: &RoutingView, node: NodeId, read: fn(&Backend) -> T) -> Result<T, Unreachable> {
+        let health = view.nodes.get(node).ok_or_else(|| Unreachable(format!("{node} is not in the cluster map")))?;
         let mut nodes = self.nodes.local(Mutex::default).lock();
         if let Some(backend) = nodes.get(&node)
             && (Arc::ptr_eq(&backend.outbox.node, health) || backend.outbox.node.since > health.since)
@@ -186,7 +187,7 @@ impl Backends {
     }
 
     /// Starts the tasks of a connection. The first request opens it.
-    fn start_backend(&self, node: &Arc<NodeHealth>) -> Result<Backend, String> {
+    fn start_backend(&self, node: &Arc<NodeHealth>) -> Result<Backend, Unreachable> {
         let route = Arc::new(Route::new(node.clone(), self.dialer.clone(), self.credentials.clone())?);
         let outbox = Arc::new(Outbox::new(node.clone()));
 

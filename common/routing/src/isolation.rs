@@ -12,6 +12,7 @@
 
 use crate::prober::probe;
 use crate::{Backends, NodeClient, RoutingView};
+use fulcrum_api::error::Unreachable;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::NodeId;
 use futures::future::join_all;
@@ -75,13 +76,13 @@ impl IsolationCheck<'_> {
 
     async fn test_connection(&self, from: NodeId, to: NodeId) {
         let Ok(route) = self.backends.route(self.view, from) else { return };
-        if let Err(reason) = self.probe(route.relaying_client(to)).await {
+        if let Err(Unreachable(reason)) = self.probe(route.relaying_client(to)).await {
             self.results.lock().failures.insert((from, to), reason);
         }
     }
 
     /// Returns the reason if no attempt succeeds within the time limit.
-    async fn probe(&self, client: NodeClient) -> Result<(), String> {
+    async fn probe(&self, client: NodeClient) -> Result<(), Unreachable> {
         let until = Instant::now() + self.time_limit;
         let mut pauses = RETRY_PAUSES.into_iter();
         loop {
@@ -93,7 +94,7 @@ impl IsolationCheck<'_> {
             };
             match pauses.next() {
                 Some(pause) if Instant::now() + pause < until => sleep(pause).await,
-                _ => return Err(reason),
+                _ => return Err(Unreachable(reason)),
             }
         }
     }

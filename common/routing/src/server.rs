@@ -8,6 +8,7 @@ mod supervise;
 
 use crate::timers::{DRAIN_TIMEOUT, FIRST_TRUST_TIMEOUT};
 use crate::{Backends, ClusterClock, Prober, RequestTap, RoutingTable, StreamedGroupClient, follow};
+use anyhow::{anyhow, bail};
 use fulcrum_api::sockets::ReservedPort;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::{ClusterStore, StartError};
@@ -177,9 +178,9 @@ impl<T: Send + 'static> Server<T> {
                 }
                 served.map_err(|error| {
                     tracing::error!(%error, "the {name} stopped after an error");
-                    format!("the {name}'s gRPC server failed: {error}; restart the {name}")
+                    anyhow!("the {name}'s gRPC server failed: {error}; restart the {name}")
                 })?;
-                lifecycle.failure().map_or(Ok(()), Err)
+                lifecycle.failure().map_or(Ok(()), |reason| bail!(reason))
             };
             Ok((services, serving))
         };
@@ -221,7 +222,7 @@ impl<T: Send + 'static> Server<T> {
     ///
     /// # Errors
     /// The failure that stopped the server. The caller should restart the server.
-    pub async fn ended(&self) -> Result<(), String> {
+    pub async fn ended(&self) -> anyhow::Result<()> {
         self.thread.ended().await
     }
 
@@ -255,7 +256,7 @@ impl ServerContext {
         Arc::new(move || {
             check_stage()?;
             if !contact.is_ready() {
-                return Err(format!("the {name} reaches no shard-node; check the nodes and the network"));
+                bail!("the {name} reaches no shard-node; check the nodes and the network");
             }
             Ok(())
         })

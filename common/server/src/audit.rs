@@ -38,6 +38,7 @@ use line::{AuditPhase, Line};
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::future::Future;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -208,7 +209,7 @@ impl Audit {
 
     /// Writes an entry to the normal log and, if configured, to the file. Returns the reason if the file cannot be
     /// written. Entries about rejected actions may use only part of the writer's queue.
-    async fn write(&self, line: Value, phase: AuditPhase) -> Result<(), String> {
+    async fn write(&self, line: Value, phase: AuditPhase) -> io::Result<()> {
         let line = log_line(line);
         let Some(writer) = &self.writer else { return Ok(()) };
         let written = match phase {
@@ -234,7 +235,7 @@ fn log_line(line: Value) -> String {
     line
 }
 
-fn log_failure(writer: &Writer, reason: &str) {
+fn log_failure(writer: &Writer, reason: &io::Error) {
     tracing::error!(
         %reason,
         file = %writer.path(),

@@ -9,6 +9,7 @@
 //! [`Lifecycle`] holds the stage. [`ServiceThread`] runs a service on its own thread, and reports how it has ended.
 
 use crate::metrics_server::Readiness;
+use anyhow::bail;
 use fulcrum_api::platform::{self, Job, Thread};
 use fulcrum_metadata::error::StartError;
 use futures::FutureExt;
@@ -79,9 +80,9 @@ impl Lifecycle {
     pub fn readiness(&self) -> Readiness {
         let lifecycle = self.clone();
         Arc::new(move || match *lifecycle.stage.borrow() {
-            Stage::Starting => Err(format!("the {} is starting", lifecycle.service)),
+            Stage::Starting => bail!("the {} is starting", lifecycle.service),
             Stage::Serving => Ok(()),
-            Stage::Stopping => Err(format!("the {} is stopping", lifecycle.service)),
+            Stage::Stopping => bail!("the {} is stopping", lifecycle.service),
         })
     }
 }
@@ -90,7 +91,7 @@ impl Lifecycle {
 pub struct ServiceThread {
     join: Option<Job>,
     /// The result of the service. `None` while it runs.
-    outcome: watch::Receiver<Option<Result<(), String>>>,
+    outcome: watch::Receiver<Option<anyhow::Result<()>>>,
 }
 
 impl ServiceThread {
@@ -108,7 +109,7 @@ impl ServiceThread {
     where
         T: Send + 'static,
         O: Future<Output = Result<(T, S), StartError>> + 'static,
-        S: Future<Output = Result<(), String>> + 'static,
+        S: Future<Output = anyhow::Result<()>> + 'static,
     {
         let (open_sender, open_result) = oneshot::channel();
         let (outcome_sender, outcome) = watch::channel(None);
@@ -142,11 +143,14 @@ impl ServiceThread {
     ///
     /// # Errors
     /// The failure that ended the service.
-    pub async fn ended(&self) -> Result<(), String> {
+    pub async fn ended(&self) -> anyhow::Result<()> {
         let mut outcome = self.outcome.clone();
-        match outcome.wait_for(Option::is_some).await {
-            Ok(outcome) => outcome.clone().unwrap_or(Ok(())),
-            Err(_) => Err("the service's thread panicked; see its log".to_owned()),
+        let Ok(outcome) = outcome.wait_for(Option::is_some).await else {
+            bail!("the service's thread panicked; see its log");
+        };
+        match &*outcome {
+            Some(Err(failure)) => bail!("{failure:#}"),
+            _ => Ok(()),
         }
     }
 
@@ -164,14 +168,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_service_thread_reports_how_it_ended() {
-        let end_of = async |run: fn() -> Result<(), String>| {
+        let end_of = async |run: fn() -> anyhow::Result<()>| {
             let open = move || async move { Ok(((), async move { run() })) };
             let ((), thread) = ServiceThread::start("test".to_owned(), Duration::ZERO, open).await.unwrap();
-            thread.ended().await
+            thread.ended().await.map_err(|failure| failure.to_string())
         };
         assert_eq!(end_of(|| Ok(())).await, Ok(()));
-        let failed = || Err("the port was closed".to_owned());
-        assert_eq!(end_of(failed).await, failed());
+        assert_eq!(end_of(|| bail!("the port was closed")).await, Err("the port was closed".to_owned()));
         let panicked = end_of(|| panic!("a bug")).await;
         assert!(panicked.is_err_and(|reason| reason.contains("panicked")));
     }
@@ -179,7 +182,7 @@ mod tests {
     #[test]
     fn a_service_is_ready_only_after_its_start_and_before_its_stop() {
         let lifecycle = Lifecycle::of("router");
-        let ready = lifecycle.readiness();
+        let ready = || lifecycle.readiness()().map_err(|reason| reason.to_string());
         assert_eq!(ready(), Err("the router is starting".to_owned()));
         lifecycle.mark_serving();
         assert_eq!(ready(), Ok(()));

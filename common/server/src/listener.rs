@@ -24,6 +24,7 @@ pub use retirement::{Retirement, RetirementPolicy, StreamEnd, end_retired_pipeli
 pub use stream_messages::{Batches, StreamMessages};
 
 use crate::tls::{Acceptor, Connection, accepted, connections};
+use anyhow::bail;
 use fulcrum_api::platform::Listener;
 use fulcrum_api::wire::DESCRIPTORS;
 use futures::{Stream, StreamExt};
@@ -74,7 +75,7 @@ impl GrpcPort {
         routes: Routes,
         names: &'static [&'static str],
         stop: impl Future<Output = ()>,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         self.serve_on(&[Handle::current()], routes, names, stop).await
     }
 
@@ -85,9 +86,9 @@ impl GrpcPort {
         routes: Routes,
         names: &'static [&'static str],
         stop: impl Future<Output = ()>,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let (health, health_service) = Health::serving(names).await;
-        let routes = with_reflection(routes.add_service(health_service), names).map_err(|error| error.to_string())?;
+        let routes = with_reflection(routes.add_service(health_service), names)?;
         let services = TraceLayer(DeadlineLayer::new(MemoryLayer::new(routes.prepare(), self.window_bytes)));
 
         let stopping = CancellationToken::new();
@@ -119,14 +120,17 @@ impl GrpcPort {
         tokio::select! {
             () = assigning => {}
             () = stop => {}
-            Some(ended) = servers.join_next() => return Err(format!("a thread has stopped serving: {ended:?}")),
+            Some(ended) = servers.join_next() => match ended {
+                Ok(()) => bail!("a thread has stopped serving"),
+                Err(error) => bail!("a thread has stopped serving: {error}"),
+            },
         }
 
         health.report_stopped().await;
         stopping.cancel();
         drop(queues);
         while let Some(ended) = servers.join_next().await {
-            ended.map_err(|error| error.to_string())?;
+            ended?;
         }
         Ok(())
     }

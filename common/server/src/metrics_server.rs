@@ -27,7 +27,7 @@ const LIMITS: HttpLimits = HttpLimits {
 };
 
 /// Returns whether the service is ready, or the reason why it is not.
-pub type Readiness = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
+pub type Readiness = Arc<dyn Fn() -> anyhow::Result<()> + Send + Sync>;
 
 /// A metrics server. It stops when dropped.
 #[derive(Debug)]
@@ -85,7 +85,7 @@ async fn metrics(State(registry): State<Registry>) -> Response {
 async fn readiness(State(ready): State<Readiness>) -> Response {
     match ready() {
         Ok(()) => text(StatusCode::OK, "ready\n"),
-        Err(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+        Err(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason:#}\n")),
     }
 }
 
@@ -143,7 +143,7 @@ mod tests {
         let up = Arc::new(AtomicBool::new(false));
         let seen = Arc::clone(&up);
         let ready: Readiness =
-            Arc::new(move || seen.load(Ordering::SeqCst).then_some(()).ok_or("no cluster map yet".to_owned()));
+            Arc::new(move || seen.load(Ordering::SeqCst).then_some(()).ok_or(anyhow::anyhow!("no cluster map yet")));
         let (server, _) = server(ready).await;
         assert_eq!(get(server.address(), "/healthz").await.0, 200);
         let (status, answer) = get(server.address(), "/readyz").await;

@@ -400,7 +400,8 @@ impl LocalCluster {
         let ends = self.nodes.iter().filter_map(|(node, slot)| {
             let running = slot.running.as_ref()?;
             Some(Box::pin(async move {
-                let why = running.ended().await.err().unwrap_or_else(|| "the node was stopped".to_owned());
+                let why =
+                    running.ended().await.err().map_or("the node was stopped".to_owned(), |error| error.to_string());
                 (*node, why)
             }))
         });
@@ -426,7 +427,7 @@ impl LocalCluster {
 
         let stops = nodes.into_iter().filter_map(|(node, slot)| {
             let running = slot.running?;
-            Some(async move { Some((node, running.shutdown_with_all().await.err()?)) })
+            Some(async move { Some((node, running.shutdown_with_all().await.err()?.to_string())) })
         });
         join_all(stops).await.into_iter().flatten().collect()
     }

@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use fulcrum_advice::Advice;
+use fulcrum_api::error::Unreachable;
 use fulcrum_api::wire::{NodeAnswers, internal, v1};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::PlacementView;
@@ -33,7 +34,7 @@ pub trait Inspector: Send + Sync + 'static {
     ///
     /// # Errors
     /// Why the node did not answer.
-    async fn node_status(&self, node: NodeId) -> Result<internal::NodeStatusResponse, String>;
+    async fn node_status(&self, node: NodeId) -> Result<internal::NodeStatusResponse, Unreachable>;
 
     /// Merges the answers of the nodes as `Admin.Status` does. The result lacks the data of [`Self::placement`].
     fn merge(&self, view: &RoutingView, answers: &NodeAnswers) -> v1::StatusResponse;

@@ -19,6 +19,7 @@ use crate::options::ConsoleOptions;
 use crate::timers::{ANSWER_WAIT, SILENCE_TIMEOUT};
 use cluster::ClusterTracker;
 use counters::Counters;
+use fulcrum_api::error::Unreachable;
 use fulcrum_api::wire::internal::NodeStatusResponse;
 use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::{NodeAnswers, v1};
@@ -96,7 +97,7 @@ impl Feed {
 }
 
 /// A node's answer, with the router's time of day at its arrival.
-type NodeAnswer = Result<(NodeStatusResponse, u64), String>;
+type NodeAnswer = Result<(NodeStatusResponse, u64), Unreachable>;
 
 /// The state that is kept between polls.
 #[derive(Default)]
@@ -211,7 +212,7 @@ impl Poller {
                     Ok(status.clone())
                 }
                 Some(Err(why)) => Err(why.clone()),
-                None => Err("no answer within 1 s".to_owned()),
+                None => Err(Unreachable::new("no answer within 1 s")),
             };
             answers.insert(*node, answer);
         }

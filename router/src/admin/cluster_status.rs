@@ -80,7 +80,7 @@ fn merge_node(id: NodeId, info: &NodeInfo, answers: &NodeAnswers) -> Node {
     let unreachable = |why: &str| Node { error: Some(why.to_owned()), ..Node::default() };
     let reported = match answers.get(&id) {
         Some(Ok(report)) => report.node.clone().unwrap_or_default(),
-        Some(Err(why)) => unreachable(why),
+        Some(Err(why)) => unreachable(&why.0),
         None => unreachable("its status was not requested"),
     };
 

@@ -5,6 +5,7 @@
 //! placement.
 
 use crate::admin::{AdminService, invalid, store_error};
+use fulcrum_api::error::Unreachable;
 use fulcrum_api::wire::NodeAnswers;
 use fulcrum_api::wire::placement::measurements;
 use fulcrum_api::wire::types::millis;
@@ -57,7 +58,7 @@ impl AdminService {
     async fn node_statuses(&self, view: &RoutingView, nodes: &BTreeSet<NodeId>, time_limit: Duration) -> NodeAnswers {
         let asked = nodes.iter().copied().map(|node| async move {
             let answer = tokio::time::timeout(time_limit, self.node_status(view, node)).await;
-            (node, answer.unwrap_or_else(|elapsed| Err(elapsed.to_string())))
+            (node, answer.unwrap_or_else(|elapsed| Err(Unreachable::new(elapsed))))
         });
         join_all(asked).await.into_iter().collect()
     }

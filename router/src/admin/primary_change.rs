@@ -71,7 +71,7 @@ impl AdminService {
 
         // There is nothing to do if the requested node is already the primary.
         if wanted != Some(primary.node) {
-            let client = self.client(&view, primary.node).map_err(Status::unavailable)?;
+            let client = self.client(&view, primary.node)?;
             let command = PromotionCommand::HandOver(internal::HandOverRequest { group: group.0, to: request.node });
             let change = PrimaryChange { group, command, after: primary.epoch, wanted };
             primary = self.change_primary(&change, until, client).await?;
@@ -99,7 +99,7 @@ impl AdminService {
             self.start_leaderless(&view, group, node, until - REPLY_MARGIN).await?;
             return Ok(Response::new(v1::ForceStartResponse::default()));
         }
-        let client = self.client(&view, node).map_err(Status::unavailable)?;
+        let client = self.client(&view, node)?;
 
         // The node cannot tell by itself which other replicas are dead.
         let command =
@@ -124,7 +124,7 @@ impl AdminService {
         until: Instant,
     ) -> Result<(), Status> {
         let command = PromotionCommand::ForceStart(internal::ForceStartRequest { group: group.0, dead: Vec::new() });
-        command.send(&mut self.client(view, node).map_err(Status::unavailable)?).await?;
+        command.send(&mut self.client(view, node)?).await?;
 
         while Instant::now() < until {
             let replicas = view.map.replicas(group).iter();

@@ -43,7 +43,7 @@ impl AdminService {
 
     /// A node without a replica accepts a forced start only if it has a spare.
     async fn check_spare(&self, view: &RoutingView, group: GroupId, node: NodeId) -> Result<(), Status> {
-        let mut client = self.client(view, node).map_err(Status::unavailable)?;
+        let mut client = self.client(view, node)?;
         let request = node_request(internal::ForceStartRequest { group: group.0, dead: Vec::new() });
         match client.force_start(request).await {
             Err(status) if matches!(error_from_status(&status), RequestError::WrongGroup { .. }) => {

@@ -17,6 +17,7 @@ use super::with_deadline;
 use crate::telemetry::metrics::PlacementMetrics;
 use crate::timers::{CONNECTION_CHECKS_PER_LEASE, STORE_DEADLINE};
 use exclusions::{Addresses, Exclusions};
+use fulcrum_api::error::Unreachable;
 use fulcrum_api::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatusResponse};
 use fulcrum_api::wire::placement::measurements;
 use fulcrum_cluster::placement::{ClusterState, Effect, Placement, RebuildBlocked, SplitProposal, assess};
@@ -296,15 +297,16 @@ impl Placer {
         }
     }
 
-    /// Asks the primary on `from` to transfer its role. The error is a reason for the log.
-    async fn ask_for_hand_over(&self, group: GroupId, from: NodeId, to: NodeId) -> Result<(), String> {
+    /// Asks the primary on `from` to transfer its role.
+    async fn ask_for_hand_over(&self, group: GroupId, from: NodeId, to: NodeId) -> Result<(), Unreachable> {
         let mut client = self.backends.client(&self.table.view(), from)?;
 
         let mut request = tonic::Request::new(HandOverRequest { group: group.0, to: to.0 });
         request.set_timeout(HAND_OVER_TIMEOUT);
         let response = tokio::time::timeout(HAND_OVER_TIMEOUT, client.hand_over(request)).await;
-        let response = response.map_err(|_| format!("no answer within {} s", HAND_OVER_TIMEOUT.as_secs()))?;
-        response.map(drop).map_err(|status| status.message().to_owned())
+        let response =
+            response.map_err(|_| Unreachable(format!("no answer within {} s", HAND_OVER_TIMEOUT.as_secs())))?;
+        response.map(drop).map_err(Unreachable::from)
     }
 }
 

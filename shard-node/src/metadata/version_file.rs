@@ -6,6 +6,7 @@
 //! A second file has a copy, so that damage to one does not prevent a start. The copy holds the number twice, which
 //! shows its own damage.
 
+use anyhow::anyhow;
 use fulcrum_api::platform;
 use fulcrum_metadata::StartError;
 use fulcrum_os::durable_file;
@@ -44,7 +45,7 @@ impl VersionFile {
     }
 
     /// Records a version durably, unless both files have it or a newer one. This also repairs a damaged file.
-    pub(crate) async fn raise(&mut self, version: ClusterVersion) -> Result<(), String> {
+    pub(crate) async fn raise(&mut self, version: ClusterVersion) -> anyhow::Result<()> {
         let version = self.recorded.map_or(version, |recorded| recorded.max(version));
         if self.is_intact && self.recorded == Some(version) {
             return Ok(());
@@ -54,7 +55,7 @@ impl VersionFile {
         let write = move || store_both(&directory, version);
         let written = platform::run_blocking(write).await.flatten();
         written.map_err(|error| {
-            format!(
+            anyhow!(
                 "cannot write {}: {error}; check the disk and restart the node",
                 self.directory.join(NAME).display()
             )

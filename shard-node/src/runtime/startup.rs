@@ -72,7 +72,7 @@ pub(crate) async fn start(
     network: Network,
     groups: Option<Arc<dyn GroupClient>>,
     signals: StopSignals,
-) -> Result<(NodeEndpoints, impl Future<Output = Result<(), String>>), StartError> {
+) -> Result<(NodeEndpoints, impl Future<Output = anyhow::Result<()>>), StartError> {
     let cluster_id = config.cluster()?;
     let listen = config.listen;
     let bind_error = |error| StartError::bind("the shard-node", listen, error);
@@ -374,9 +374,9 @@ fn start_error(config: &ShardNodeConfig, error: StorageError) -> StartError {
 fn readiness(ready: watch::Receiver<Result<(), String>>, stopping: CancellationToken) -> Readiness {
     Arc::new(move || {
         if stopping.is_cancelled() {
-            return Err("the node is stopping".to_owned());
+            anyhow::bail!("the node is stopping");
         }
-        ready.borrow().clone()
+        ready.borrow().clone().map_err(anyhow::Error::msg)
     })
 }
 

@@ -3,6 +3,7 @@
 //! A forced start can lose acknowledged writes, so it must be the last resort and must use the longest surviving log.
 //! The replica knows the logs of its peers from their recent reports (`Status::probed`).
 
+use anyhow::{Result, bail};
 use fulcrum_replication::Status;
 use fulcrum_types::{GroupId, LogPosition, Member, Mode, NodeId, Role};
 use std::collections::BTreeSet;
@@ -23,7 +24,7 @@ pub(super) fn may_force(
     node: NodeId,
     replica: &Status,
     dead: &BTreeSet<NodeId>,
-) -> Result<(), String> {
+) -> Result<()> {
     if replica.role == Role::Primary {
         return may_force_primary(group, replica, dead);
     }
@@ -37,45 +38,45 @@ pub(super) fn may_force(
 }
 
 /// Fails if a replica has no keys, while the node `holder` has a spare of the group.
-pub(super) fn check_no_spare(group: GroupId, keys: u64, holder: Option<&NodeId>) -> Result<(), String> {
+pub(super) fn check_no_spare(group: GroupId, keys: u64, holder: Option<&NodeId>) -> Result<()> {
     match holder {
-        Some(holder) if keys == 0 => Err(format!(
+        Some(holder) if keys == 0 => bail!(
             "{group} was not started: this replica is empty, but {holder} has the group's keys from an older disk, \
              and would delete them; run `fulcrum failover force {group} {holder} --accept-loss`"
-        )),
+        ),
         _ => Ok(()),
     }
 }
 
 /// A primary has every acknowledged write. It needs a forced start only to give up members that `min_in_sync` needs.
-fn may_force_primary(group: GroupId, replica: &Status, dead: &BTreeSet<NodeId>) -> Result<(), String> {
+fn may_force_primary(group: GroupId, replica: &Status, dead: &BTreeSet<NodeId>) -> Result<()> {
     if replica.missing_members.is_empty() {
-        return Err(format!("this node leads {group} already"));
+        bail!("this node leads {group} already");
     }
     match replica.missing_members.iter().find(|member| !dead.contains(member)) {
-        Some(alive) => Err(format!(
+        Some(alive) => bail!(
             "{group} was not started: the in-sync member {alive} does not answer its primary, but is considered alive. \
              Repair its network or disk. If it is lost, retry after its node lease expires (`times.node_lease`, \
              default 10 s)"
-        )),
+        ),
         None => Ok(()),
     }
 }
 
 /// A `leaderless` group merges the data of all its members, so each of them must answer.
-fn may_force_leaderless(group: GroupId, replica: &Status) -> Result<(), String> {
+fn may_force_leaderless(group: GroupId, replica: &Status) -> Result<()> {
     if !replica.needs_forced_start {
-        return Err(format!(
+        bail!(
             "{group} was not started: it is leaderless, and this node knows of no loss that stops it. If members are \
              down, start them, or drain their nodes (`fulcrum status`)"
-        ));
+        );
     }
     match replica.peers.iter().find(|peer| peer.in_sync && peer.silent_for > MEMBER_SILENCE_MAX) {
-        Some(silent) => Err(format!(
+        Some(silent) => bail!(
             "{group} was not started: {node} does not answer, and may have the only copies of writes. Start {node}. \
              If it is lost, run `fulcrum node drain {node}`",
             node = silent.node
-        )),
+        ),
         None => Ok(()),
     }
 }
@@ -87,7 +88,7 @@ fn check_no_election_possible(
     node: NodeId,
     replica: &Status,
     dead: &BTreeSet<NodeId>,
-) -> Result<(), String> {
+) -> Result<()> {
     // `raft` and `paxos` need a majority of the voters. In the other modes, one member is enough.
     let in_sync = &replica.configuration.in_sync;
     let alive: Vec<String> = in_sync
@@ -99,49 +100,44 @@ fn check_no_election_possible(
 
     // The replica itself can know better, from its peers' reports of their data.
     if can_elect && !replica.needs_forced_start {
-        return Err(format!(
+        bail!(
             "{group} was not started: these in-sync members are considered alive and can elect a primary: {}. \
              Wait for the election (`fulcrum status`). If a member is lost, retry after its node lease expires \
              (`times.node_lease`, default 10 s)",
             alive.join(" ")
-        ));
+        );
     }
     Ok(())
 }
 
 /// Fails until every live peer has reported its log position. After a restart, this replica knows none of them.
-fn check_all_have_reported(
-    group: GroupId,
-    node: NodeId,
-    replica: &Status,
-    dead: &BTreeSet<NodeId>,
-) -> Result<(), String> {
+fn check_all_have_reported(group: GroupId, node: NodeId, replica: &Status, dead: &BTreeSet<NodeId>) -> Result<()> {
     let is_silent = |other: &NodeId| {
         *other != node && !dead.contains(other) && replica.probed.iter().all(|peer| peer.member.node != *other)
     };
     if let Some(silent) = replica.configuration.replicas.iter().copied().find(is_silent) {
-        return Err(format!(
+        bail!(
             "{group} was not started: {silent} has a node lease but has not reported its log position, so it \
              may have a longer log. Retry in 5 s. If the error persists, repair the network or disk of \
              {silent}. If that is impossible, stop {silent} and retry after its lease expires \
              (`times.node_lease`, default 10 s)"
-        ));
+        );
     }
     Ok(())
 }
 
 /// Fails if the log of a live peer ends in a later epoch, or later in the same epoch.
-fn check_log_is_longest(group: GroupId, replica: &Status, dead: &BTreeSet<NodeId>) -> Result<(), String> {
+fn check_log_is_longest(group: GroupId, replica: &Status, dead: &BTreeSet<NodeId>) -> Result<()> {
     let log_rank = |last: LogPosition| (last.epoch, last.index);
     let live_peers = replica.probed.iter().filter(|peer| !dead.contains(&peer.member.node));
     match live_peers.max_by_key(|peer| log_rank(peer.last)) {
-        Some(ahead) if log_rank(ahead.last) > log_rank(replica.last) => Err(format!(
+        Some(ahead) if log_rank(ahead.last) > log_rank(replica.last) => bail!(
             "{group} was not started: {node} has a longer log (it ends at {}, the requested node's log at {}); run \
              `fulcrum failover force {group} {node} --accept-loss`",
             ahead.last,
             replica.last,
             node = ahead.member.node
-        )),
+        ),
         _ => Ok(()),
     }
 }
@@ -213,15 +209,15 @@ mod tests {
 
     fn error_in(mode: Mode, status: &Status, dead: &[u64]) -> Option<String> {
         let dead = dead.iter().copied().map(NodeId).collect();
-        may_force(GroupId(1), mode, NodeId(3), status, &dead).err()
+        may_force(GroupId(1), mode, NodeId(3), status, &dead).err().map(|error| error.to_string())
     }
 
     #[test]
     fn an_empty_replica_does_not_start_by_force_while_another_node_has_a_spare() {
         let holder = Some(&NodeId(4));
-        assert!(check_no_spare(GroupId(2), 0, holder).unwrap_err().contains("n4 has the group's keys"));
-        assert_eq!(check_no_spare(GroupId(2), 1, holder), Ok(()));
-        assert_eq!(check_no_spare(GroupId(2), 0, None), Ok(()));
+        assert!(check_no_spare(GroupId(2), 0, holder).unwrap_err().to_string().contains("n4 has the group's keys"));
+        check_no_spare(GroupId(2), 1, holder).unwrap();
+        check_no_spare(GroupId(2), 0, None).unwrap();
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use crate::service::{KvService, ServiceContext, ShardService};
 use crate::transport::{MAX_PEER_MESSAGE_BYTES, PeerService};
+use anyhow::anyhow;
 use fulcrum_api::recipient::RecipientCheck;
 use fulcrum_api::wire::internal::metadata_peer_server::MetadataPeerServer;
 use fulcrum_api::wire::internal::peer_server::PeerServer;
@@ -53,7 +54,7 @@ pub(crate) async fn serve(
     peers: PeerService,
     relay: Relay,
     closing: CancellationToken,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let kv = KvServer::new(KvService { context: context.clone() }).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let metadata = context.metadata.clone();
     let shard = ShardServer::new(ShardService { context }).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -77,15 +78,15 @@ pub(crate) async fn serve(
     }
 
     let served = port.serve(services, SERVICES, closing.cancelled()).await;
-    served.map_err(|error| format!("the gRPC server failed: {error}; restart the node"))
+    served.map_err(|error| anyhow!("the gRPC server failed: {error}; restart the node"))
 }
 
 /// Waits until the server fails, and returns the reason. Never returns if the server stopped cleanly.
-pub(crate) async fn failure(server: &mut AbortOnDropHandle<Result<(), String>>) -> String {
+pub(crate) async fn failure(server: &mut AbortOnDropHandle<anyhow::Result<()>>) -> anyhow::Error {
     match server.await {
         Ok(Ok(())) => std::future::pending().await,
         Ok(Err(reason)) => reason,
-        Err(error) => format!("the gRPC server failed: {error}; restart the node"),
+        Err(error) => anyhow!("the gRPC server failed: {error}; restart the node"),
     }
 }
 
@@ -94,15 +95,15 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    async fn panics() -> Result<(), String> {
+    async fn panics() -> anyhow::Result<()> {
         panic!("a bug")
     }
 
     #[tokio::test]
     async fn a_failed_server_is_reported_and_a_stopped_one_is_not() {
-        let ended = |result: Result<(), String>| AbortOnDropHandle::new(tokio::spawn(std::future::ready(result)));
-        assert_eq!(failure(&mut ended(Err("no socket".to_owned()))).await, "no socket");
-        let panicked = failure(&mut AbortOnDropHandle::new(tokio::spawn(panics()))).await;
+        let ended = |result: anyhow::Result<()>| AbortOnDropHandle::new(tokio::spawn(std::future::ready(result)));
+        assert_eq!(failure(&mut ended(Err(anyhow!("no socket")))).await.to_string(), "no socket");
+        let panicked = failure(&mut AbortOnDropHandle::new(tokio::spawn(panics()))).await.to_string();
         assert!(panicked.contains("panicked"), "{panicked}");
         let mut stopped = ended(Ok(()));
         let waited = tokio::time::timeout(Duration::from_millis(50), failure(&mut stopped)).await;

@@ -204,7 +204,7 @@ impl internal::shard_server::Shard for ShardService {
         let (node, replica) = self.context.replica(group).await?;
         may_force(group, replica.mode, node, &replica.core, &dead)
             .and_then(|()| check_no_spare(group, replica.size.keys, status.spares_elsewhere.get(&group)))
-            .map_err(|reason| error_to_status(&RequestError::Invalid { reason }))?;
+            .map_err(|error| error_to_status(&RequestError::Invalid { reason: error.to_string() }))?;
 
         // The check holds only for this version of the configuration.
         let checked = replica.core.version;

@@ -7,6 +7,7 @@
 use super::queue::{LinkQueues, StreamQueue};
 use super::{LocalPeer, MAX_PEER_MESSAGE_BYTES};
 use backon::{BackoffBuilder, ExponentialBuilder};
+use fulcrum_api::error::Unreachable;
 use fulcrum_api::recipient::CallHeaders;
 use fulcrum_api::wire::internal::PeerBatch;
 use fulcrum_api::wire::internal::peer_batch::Hello;
@@ -124,9 +125,9 @@ async fn address_changed(peer: NodeId, address: &str, map: &mut watch::Receiver<
     }
 }
 
-async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, String> {
+async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, Unreachable> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| error.to_string())?
+        .map_err(Unreachable::new)?
         .connect_timeout(CONNECT_WITHIN)
         .http2_keep_alive_interval(PING_EVERY)
         .keep_alive_timeout(PONG_WITHIN)

@@ -5,6 +5,7 @@
 //! of its first read to a callback.
 
 use super::explain::not_connected;
+use crate::error::Unreachable;
 use crate::platform::Socket;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -16,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-type FirstDataReport = Box<dyn FnOnce(Result<(), String>) + Send>;
+type FirstDataReport = Box<dyn FnOnce(Result<(), Unreachable>) + Send>;
 
 /// First byte of a TLS alert, which a TLS-only server sends in reply to plain text. A server's HTTP/2 frame never
 /// starts with this byte.
@@ -42,27 +43,27 @@ pub async fn handshake(
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
     stream: Socket,
-    report: impl FnOnce(Result<(), String>) + Send + 'static,
-) -> Result<EncryptedStream, String> {
+    report: impl FnOnce(Result<(), Unreachable>) + Send + 'static,
+) -> Result<EncryptedStream, Unreachable> {
     let connected = TlsConnector::from(config).connect(name, stream).await;
-    let stream = connected.map_err(|error| not_connected(&error))?;
+    let stream = connected.map_err(|error| Unreachable(not_connected(&error)))?;
     Ok(ReportingStream::new(Box::new(stream), report))
 }
 
 impl<S> ReportingStream<S> {
     /// Wraps a connection. Calls `report` with `Ok` when the first data arrives, or with an error if the first read
     /// fails. Does not call `report` if the connection is dropped before that read completes.
-    pub fn new(stream: S, report: impl FnOnce(Result<(), String>) + Send + 'static) -> Self {
+    pub fn new(stream: S, report: impl FnOnce(Result<(), Unreachable>) + Send + 'static) -> Self {
         Self { stream, report: Some(Box::new(report)) }
     }
 }
 
-fn check_first_data(read: &io::Result<()>, data: &[u8]) -> Result<(), String> {
+fn check_first_data(read: &io::Result<()>, data: &[u8]) -> Result<(), Unreachable> {
     match (read, data.first()) {
-        (Err(error), _) => Err(not_connected(error)),
-        (Ok(()), None) => Err(not_connected(&io::ErrorKind::UnexpectedEof.into())),
+        (Err(error), _) => Err(Unreachable(not_connected(error))),
+        (Ok(()), None) => Err(Unreachable(not_connected(&io::ErrorKind::UnexpectedEof.into()))),
         (Ok(()), Some(&TLS_ALERT)) => {
-            Err("the server accepts only TLS; use https:// and pass the server's CA with --tls-ca".to_owned())
+            Err(Unreachable::new("the server accepts only TLS; use https:// and pass the server's CA with --tls-ca"))
         }
         (Ok(()), Some(_)) => Ok(()),
     }

@@ -1,6 +1,7 @@
 //! Reads PEM files. Errors name the setting that contains the path.
 
 use crate::config::{ConfigError, invalid};
+use fulcrum_types::InvalidInput;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -28,28 +29,28 @@ pub fn read(setting: &str, file: &Path, marker: &str) -> Result<String, ConfigEr
 }
 
 /// All certificates in the text, in order.
-pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, InvalidInput> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match parsed {
         Ok(parsed) if !parsed.is_empty() => Ok(parsed),
-        Ok(_) => Err("the file contains no certificate".to_owned()),
-        Err(error) => Err(format!("the file is not valid PEM: {error}")),
+        Ok(_) => Err(InvalidInput::new("the file contains no certificate")),
+        Err(error) => Err(InvalidInput(format!("the file is not valid PEM: {error}"))),
     }
 }
 
 /// The certificates in the text as trusted authorities.
-pub(super) fn authorities(text: &str) -> Result<RootCertStore, String> {
+pub(super) fn authorities(text: &str) -> Result<RootCertStore, InvalidInput> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(text)? {
-        roots
-            .add(certificate)
-            .map_err(|error| format!("the file contains a certificate that cannot be used as a CA: {error}"))?;
+        roots.add(certificate).map_err(|error| {
+            InvalidInput(format!("the file contains a certificate that cannot be used as a CA: {error}"))
+        })?;
     }
     Ok(roots)
 }
 
 /// The first private key in the text.
-pub(super) fn key(text: &str) -> Result<PrivateKeyDer<'static>, String> {
+pub(super) fn key(text: &str) -> Result<PrivateKeyDer<'static>, InvalidInput> {
     PrivateKeyDer::from_pem_slice(text.as_bytes())
-        .map_err(|error| format!("the file contains no valid private key in PEM format: {error}"))
+        .map_err(|error| InvalidInput(format!("the file contains no valid private key in PEM format: {error}")))
 }

@@ -2,13 +2,14 @@
 
 use super::v1::status_response::{Group, Placement, Replica};
 use super::{internal, types, v1};
+use crate::error::Unreachable;
 use fulcrum_types::{ClusterVersion, DataSize, Mode, NodeId, Release, Role, Traffic};
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::fmt;
 
 /// The status that each node reported, or the reason why it did not.
-pub type NodeAnswers = BTreeMap<NodeId, Result<internal::NodeStatusResponse, String>>;
+pub type NodeAnswers = BTreeMap<NodeId, Result<internal::NodeStatusResponse, Unreachable>>;
 
 impl From<Release> for v1::Release {
     fn from(release: Release) -> Self {

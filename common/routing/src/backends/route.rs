@@ -3,6 +3,7 @@
 use super::NodeClient;
 use crate::node_table::{NodeHealth, RelayAddress};
 use crate::timers::{CONNECT_TIMEOUT, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT};
+use fulcrum_api::error::Unreachable;
 use fulcrum_api::recipient::{CallHeaders, ClusterCredentials};
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
@@ -32,9 +33,13 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    pub(super) fn new(node: Arc<NodeHealth>, dialer: Dialer, credentials: ClusterCredentials) -> Result<Self, String> {
+    pub(super) fn new(
+        node: Arc<NodeHealth>,
+        dialer: Dialer,
+        credentials: ClusterCredentials,
+    ) -> Result<Self, Unreachable> {
         let endpoint = endpoint_of(&node.address)
-            .map_err(|error| format!("{} has the invalid address '{}': {error}", node.id, node.address))?;
+            .map_err(|error| Unreachable(format!("{} has the invalid address '{}': {error}", node.id, node.address)))?;
         let direct = dialer.lazy(&endpoint);
         Ok(Self { node, dialer, credentials, endpoint, direct, relayed: Mutex::new(None) })
     }

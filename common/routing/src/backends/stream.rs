@@ -4,6 +4,7 @@ use super::outbox::Outbox;
 use super::{NodeClient, Route};
 use crate::AttemptError;
 use crate::timers::{OPEN_TIMEOUT, SWEEP_INTERVAL};
+use fulcrum_api::error::Unreachable;
 use fulcrum_api::wire::batch::{RequestBatch, ResponseBatch};
 use fulcrum_api::wire::timeout::LONGEST_DEADLINE;
 use std::convert::Infallible;
@@ -69,7 +70,7 @@ async fn sweep_deposed(outbox: &Outbox) -> Infallible {
 }
 
 /// Fails all requests for [`RECONNECT_PAUSE`], after a stream could not be opened.
-async fn pause_unreachable(outbox: &Outbox, reason: &str) {
+async fn pause_unreachable(outbox: &Outbox, reason: &Unreachable) {
     let reason = format!("{} cannot be reached: {reason}", outbox.node.id);
     outbox.node.suspect();
 
@@ -91,15 +92,14 @@ async fn drain(outbox: Arc<Outbox>, mut responses: Streaming<ResponseBatch>, las
     outbox.fail_up_to(last_sent_id, &AttemptError::Lost(format!("the route to {} has changed", outbox.node.id)));
 }
 
-/// Opens a stream. Returns its responses, or the reason for the failure.
+/// Opens a stream.
 async fn open(
     mut client: NodeClient,
     outbound: mpsc::Receiver<RequestBatch>,
-) -> Result<Streaming<ResponseBatch>, String> {
+) -> Result<Streaming<ResponseBatch>, Unreachable> {
     match tokio::time::timeout(OPEN_TIMEOUT, client.exchange(ReceiverStream::new(outbound))).await {
-        Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no response within {} s", OPEN_TIMEOUT.as_secs())),
+        Ok(response) => Ok(response?.into_inner()),
+        Err(_) => Err(Unreachable(format!("no response within {} s", OPEN_TIMEOUT.as_secs()))),
     }
 }
 

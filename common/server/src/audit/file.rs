@@ -78,26 +78,26 @@ impl Writer {
     }
 
     /// Writes a line and waits until it is on disk.
-    pub(super) async fn write(&self, line: String) -> Result<(), String> {
+    pub(super) async fn write(&self, line: String) -> io::Result<()> {
         self.write_and_wait(line, None).await
     }
 
     /// Like [`Writer::write`], but for a line about a rejected action. Fails if `MAX_REJECTIONS` such lines are already
     /// queued.
-    pub(super) async fn write_rejection(&self, line: String) -> Result<(), String> {
+    pub(super) async fn write_rejection(&self, line: String) -> io::Result<()> {
         let permit = self.rejections.clone().try_acquire_owned();
-        let permit =
-            permit.map_err(|_| "too many audit entries for rejected actions are queued for writing".to_owned())?;
+        let permit = permit
+            .map_err(|_| io::Error::other("too many audit entries for rejected actions are queued for writing"))?;
         self.write_and_wait(line, Some(permit)).await
     }
 
-    async fn write_and_wait(&self, line: String, permit: Option<OwnedSemaphorePermit>) -> Result<(), String> {
+    async fn write_and_wait(&self, line: String, permit: Option<OwnedSemaphorePermit>) -> io::Result<()> {
         let (written, answer) = oneshot::channel();
         self.send(Job { line, written: Some(written), _permit: permit })?;
         match tokio::time::timeout(WRITE_TIMEOUT, answer).await {
-            Ok(Ok(result)) => result.map_err(|error| error.to_string()),
-            Ok(Err(_)) => Err("the audit thread has stopped".to_owned()),
-            Err(_) => Err(format!("the disk did not respond within {} s", WRITE_TIMEOUT.as_secs())),
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => Err(io::Error::other("the audit thread has stopped")),
+            Err(_) => Err(io::Error::other(format!("the disk did not respond within {} s", WRITE_TIMEOUT.as_secs()))),
         }
     }
 
@@ -109,10 +109,10 @@ impl Writer {
         }
     }
 
-    fn send(&self, job: Job) -> Result<(), String> {
+    fn send(&self, job: Job) -> io::Result<()> {
         self.jobs.try_send(job).map_err(|error| match error {
-            TrySendError::Full(_) => "the audit write queue is full".to_owned(),
-            TrySendError::Disconnected(_) => "the audit thread has stopped".to_owned(),
+            TrySendError::Full(_) => io::Error::other("the audit write queue is full"),
+            TrySendError::Disconnected(_) => io::Error::other("the audit thread has stopped"),
         })
     }
 }

@@ -177,5 +177,5 @@ impl NodesFile {
 
 /// A readiness check that always fails, with the current reason for the wait.
 fn not_ready(reason: Arc<Mutex<String>>) -> Readiness {
-    Arc::new(move || Err(reason.lock().clone()))
+    Arc::new(move || anyhow::bail!("{}", reason.lock()))
 }

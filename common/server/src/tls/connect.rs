@@ -1,7 +1,7 @@
 //! Outgoing connections. With `[tls]` they are always encrypted, without a fallback to plain text.
 
 use super::live::Tls;
-use fulcrum_api::error::chain_of;
+use fulcrum_api::error::{Unreachable, chain_of};
 use fulcrum_api::platform::Socket;
 use fulcrum_api::sockets;
 use fulcrum_api::tls::{EncryptedStream, handshake};
@@ -68,8 +68,8 @@ impl Dialer {
     ///
     /// # Errors
     /// If the connection fails.
-    pub async fn now(&self, endpoint: &Endpoint) -> Result<Channel, String> {
-        let describe = |error: tonic::transport::Error| chain_of(error.to_string(), &error);
+    pub async fn now(&self, endpoint: &Endpoint) -> Result<Channel, Unreachable> {
+        let describe = |error: tonic::transport::Error| Unreachable(chain_of(error.to_string(), &error));
         let (first_read, outcome) = oneshot::channel();
         let connector = Connector { dialer: self.clone(), first_read: Some(first_read) };
         let channel = endpoint.connect_with_connector(connector).await.map_err(describe)?;
@@ -80,7 +80,7 @@ impl Dialer {
         // This wait ends even if the server stays silent, because HTTP/2 keepalive closes such a connection.
         match outcome.await {
             Ok(outcome) => outcome.map(|()| channel),
-            Err(_) => Err("the server closed the connection before it sent anything".to_owned()),
+            Err(_) => Err(Unreachable::new("the server closed the connection before it sent anything")),
         }
     }
 }
@@ -89,7 +89,7 @@ impl Dialer {
 struct Connector {
     dialer: Dialer,
     /// Receives the outcome of the first read on the channel's first connection, if that is encrypted.
-    first_read: Option<oneshot::Sender<Result<(), String>>>,
+    first_read: Option<oneshot::Sender<Result<(), Unreachable>>>,
 }
 
 impl Service<Uri> for Connector {
@@ -125,7 +125,7 @@ fn host_of(address: &Uri) -> &str {
 async fn dial(
     tls: &Arc<Tls>,
     address: &Uri,
-    waiter: Option<oneshot::Sender<Result<(), String>>>,
+    waiter: Option<oneshot::Sender<Result<(), Unreachable>>>,
 ) -> io::Result<EncryptedStream> {
     let host = host_of(address);
     let name = tls.server_name(host).map_err(io::Error::other)?;
@@ -135,7 +135,7 @@ async fn dial(
     let authority = address.authority().map(ToString::to_string).unwrap_or_default();
     let logger = tls.clone();
     let logged_address = authority.clone();
-    let on_first_read = move |outcome: Result<(), String>| {
+    let on_first_read = move |outcome: Result<(), Unreachable>| {
         if let Err(reason) = &outcome {
             logger.log_failure(&logged_address, reason);
         }
@@ -152,9 +152,9 @@ async fn dial(
 
 impl Tls {
     /// Logs a failed connection attempt. Channels retry constantly, so the log lines are rate-limited.
-    fn log_failure(&self, address: &str, reason: &str) {
+    fn log_failure(&self, address: &str, reason: &Unreachable) {
         if self.dialling.admits("dialling").is_some() {
-            tracing::warn!(%address, reason, "cannot connect to another process of the cluster; retrying");
+            tracing::warn!(%address, %reason, "cannot connect to another process of the cluster; retrying");
         }
     }
 }
@@ -199,6 +199,6 @@ mod tests {
         dialer.now(&peer).await.unwrap();
         let stranger = serving(&process(&authority, "another-service")).await;
         let refused = dialer.now(&stranger).await.map(drop).unwrap_err();
-        assert!(refused.contains("tls.service_name"), "{refused}");
+        assert!(refused.0.contains("tls.service_name"), "{refused}");
     }
 }

@@ -7,6 +7,7 @@
 use super::BoxError;
 use super::keepalive::KeepaliveTimer;
 use crate::timers::{CONNECT_ATTEMPT_TIME, PING_INTERVAL};
+use fulcrum_api::error::Unreachable;
 use fulcrum_api::tls::{ClientTls, ReportingStream, handshake};
 use fulcrum_api::{platform, sockets};
 use http::uri::Authority;
@@ -129,7 +130,7 @@ impl StreamSlot {
 
 impl Connection {
     /// Starts HTTP/2 on a stream, and waits until the server has sent something.
-    async fn start<S>(stream: S, first_read: oneshot::Receiver<Result<(), String>>) -> Result<Self, BoxError>
+    async fn start<S>(stream: S, first_read: oneshot::Receiver<Result<(), Unreachable>>) -> Result<Self, BoxError>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
