@@ -31,6 +31,7 @@ use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, Committed, CommittedPart, GroupId, Locking, MapVersion, Participant,
     Priority, Receipt, RequestError, SessionToken, TraceContext, TransactionId, TransactionRead, TransactionValues,
 };
+use std::panic::Location;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -217,7 +218,7 @@ impl Coordinator {
             // A split and a starved validation lead to another attempt.
             match (reply, starvation) {
                 (Ok(Reply::Values { parts, receipts }), _) => return positions.arrange(parts, receipts),
-                (Ok(other), _) => return Err(unexpected_reply(&other)),
+                (Ok(_), _) => return Err(unexpected_reply()),
                 (Err(RequestError::WrongGroup { .. }), _) => map = self.map_after(&map).await,
                 (Err(RequestError::Aborted { cause, .. }), _) => starvation = Some(cause),
                 (Err(RequestError::DeadlineExceeded), Some(AbortCause::LockTimeout { by })) => {
@@ -339,7 +340,7 @@ impl Coordinator {
                 let outcome = Contents { map, request }.failed_condition(group, condition, current)?;
                 Ok(Committed { outcome, receipts })
             }
-            other => Err(unexpected_reply(&other)),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -507,7 +508,8 @@ pub(crate) fn with_lookup_hint(id: TransactionId, error: RequestError) -> Reques
     }
 }
 
-pub(crate) fn unexpected_reply(reply: &Reply) -> RequestError {
-    tracing::error!(?reply, "unexpected response type from the two-phase commit state machine");
+#[track_caller]
+pub(crate) fn unexpected_reply() -> RequestError {
+    tracing::error!(at = %Location::caller(), "unexpected response type from two-phase commit; this is a bug");
     RequestError::Unknown { reason: "internal error: unexpected response type from the coordinator".into() }
 }

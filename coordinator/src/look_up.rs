@@ -200,7 +200,7 @@ impl Coordinator {
         let operation = ClientOperation::LookUp { id, places: candidates, home_slot, settle };
         match self.ask(operation, until, None).await {
             Ok(Reply::State { state, receipt }) => Ok(OutcomeResponse { outcome: state.into(), receipt }),
-            Ok(other) => Err(unexpected_reply(&other)),
+            Ok(_) => Err(unexpected_reply()),
             Err(error) if settle.is_some() => Err(with_lookup_hint(id, error)),
             // Without `settle`, the lookup is read-only, so its error must not report an unknown outcome.
             Err(error) => Err(error.of_read()),

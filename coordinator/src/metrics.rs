@@ -72,7 +72,7 @@ impl Metrics {
     }
 }
 
-fn outcome_label(how: &Ending) -> &'static str {
+pub(crate) fn outcome_label(how: &Ending) -> &'static str {
     match how {
         Ending::Committed => "committed",
         Ending::Aborted(_) => "aborted",

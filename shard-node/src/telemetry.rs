@@ -12,3 +12,8 @@ pub(crate) mod observations;
 pub(crate) mod staleness;
 pub(crate) mod tap;
 pub(crate) mod traces;
+
+/// Formats ids as one field of a log line, such as `n1 n3`.
+pub(crate) fn spaced<'a, T: ToString + 'a>(ids: impl IntoIterator<Item = &'a T>) -> String {
+    Vec::from_iter(ids.into_iter().map(T::to_string)).join(" ")
+}

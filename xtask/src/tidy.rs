@@ -39,6 +39,7 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         rules::module_docs,
         rules::file_length,
         rules::leftovers,
+        rules::debug_in_logs,
         rules::long_searches,
         rules::version_numbers,
         rules::crates_in_architecture,

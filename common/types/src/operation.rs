@@ -207,7 +207,7 @@ pub enum Answer {
         polled_at: ReplicatedTime,
         /// Set if the entry at `reached` gave slots to a child. A response always ends at such an entry.
         split: Option<Box<Split>>,
-        /// With [`through`](crate::ChangesQuery::through): the transactions whose intents became values, with the version of these.
+        /// With `ChangesQuery::through`: the transactions whose intents became values, with the version of these.
         resolved: Vec<(Version, TransactionId)>,
     },
     /// For [`Operation::Write`]: one result per request, either the outcomes of its writes or its error. If the

@@ -348,7 +348,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// The failure that prevented a clean shutdown.
-    pub async fn stop_node(&mut self, node: NodeId) -> Result<(), String> {
+    pub async fn stop_node(&mut self, node: NodeId) -> anyhow::Result<()> {
         match self.nodes.get_mut(&node).and_then(|slot| slot.running.take()) {
             Some(running) => running.shutdown().await,
             None => Ok(()),
@@ -400,9 +400,8 @@ impl LocalCluster {
         let ends = self.nodes.iter().filter_map(|(node, slot)| {
             let running = slot.running.as_ref()?;
             Some(Box::pin(async move {
-                let why =
-                    running.ended().await.err().map_or("the node was stopped".to_owned(), |error| error.to_string());
-                (*node, why)
+                let failure = running.ended().await.err();
+                (*node, failure.map_or("the node was stopped".to_owned(), |error| error.to_string()))
             }))
         });
         let ends: Vec<_> = ends.collect();

@@ -222,7 +222,11 @@ impl<D: RequestCallback> RequestOwner for Requester<D> {
     }
 
     fn first_failed(&mut self, node: NodeId, failure: &AttemptError) {
-        self.span.event(|| format!("{node} failed: {failure:?}").into());
+        self.span.event(|| match failure {
+            AttemptError::Rejected(error) => format!("{node} failed: {error}").into(),
+            AttemptError::NotSent(reason) => format!("{node} failed: not sent: {reason}").into(),
+            AttemptError::Lost(reason) => format!("{node} failed: no response: {reason}").into(),
+        });
     }
 
     fn complete(

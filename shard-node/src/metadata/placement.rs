@@ -15,12 +15,13 @@ mod exclusions;
 
 use super::with_deadline;
 use crate::telemetry::metrics::PlacementMetrics;
+use crate::telemetry::spaced;
 use crate::timers::{CONNECTION_CHECKS_PER_LEASE, STORE_DEADLINE};
 use exclusions::{Addresses, Exclusions};
 use fulcrum_api::error::Unreachable;
 use fulcrum_api::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatusResponse};
 use fulcrum_api::wire::placement::measurements;
-use fulcrum_cluster::placement::{ClusterState, Effect, Placement, RebuildBlocked, SplitProposal, assess};
+use fulcrum_cluster::placement::{ClusterState, Effect, Placement, RebuildBlocked, SplitProposal, SplitReason, assess};
 use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_metadata::{Leader, NodeLease, PlacementView, Replacement, SplitEnd};
 use fulcrum_os::Clock;
@@ -251,7 +252,12 @@ impl Placer {
         match effect {
             // The store applies the change only if the group is unchanged, and this node still leads placement.
             Effect::Place { group, expected, placed, replicas, reason } => {
-                tracing::info!(%group, change = reason.name(), ?replicas, "changing the replicas of a group");
+                tracing::info!(
+                    %group,
+                    change = reason.name(),
+                    replicas = spaced(&replicas),
+                    "changing the replicas of a group"
+                );
                 let change = Replacement { group, expected, placed, replicas };
                 match with_deadline(store.replace_replicas(leader, &change)).await {
                     Ok(true) => self.metrics.count_change(reason.name()),
@@ -289,7 +295,12 @@ impl Placer {
         match with_deadline(store.plan_splits(leader, proposals)).await {
             Ok(planned) => {
                 for split in planned {
-                    tracing::info!(group = %split.parent, reason = ?split.reason, "planned a split");
+                    let reason = match split.reason {
+                        SplitReason::Size => "size",
+                        SplitReason::Load => "load",
+                        SplitReason::Scale => "scale",
+                    };
+                    tracing::info!(group = %split.parent, reason, "planned a split");
                     self.metrics.count_change("split");
                 }
             }
@@ -324,18 +335,16 @@ fn log_blocked(blocked: &RebuildBlocked) {
         }
 
         RebuildBlocked::NoRoom { groups } => {
-            let groups: Vec<String> = groups.iter().map(GroupId::to_string).collect();
             tracing::warn!(
-                groups = groups.join(" "),
+                groups = spaced(groups),
                 "cannot rebuild under-replicated groups because no live node can take another replica; add nodes on \
                  other machines, or free disk space"
             );
         }
 
         RebuildBlocked::OnlyCopies { nodes } => {
-            let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
             tracing::warn!(
-                nodes = nodes.join(" "),
+                nodes = spaced(nodes),
                 "cannot rebuild leaderless groups because nodes that are down may have the only copies of acknowledged \
                  writes; start or reconnect the nodes, or give up those writes with `fulcrum node drain`"
             );

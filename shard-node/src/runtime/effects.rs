@@ -181,7 +181,9 @@ impl Effects {
         }
 
         in_trace(self.traces.context_of(id), || {
-            tracing::debug!(request = id.0, labels = ?waiter.labels, ?took, ok = result.is_ok(), "answered");
+            let RequestLabels { keyspace, level, operation } = waiter.labels;
+            let took_us = took.as_micros() as u64;
+            tracing::debug!(request = id.0, %keyspace, level, operation, took_us, ok = result.is_ok(), "answered");
         });
         self.request_metrics.answered(waiter.labels, took, &result);
         let keyspace_of = |group| self.request_metrics.keyspace_of(group);

@@ -130,7 +130,10 @@ impl Failpoints {
     fn activate(&self, config: FailpointConfig) {
         let mut state = self.state.lock();
         if state.config != config {
-            tracing::warn!(?config, "active failpoints changed");
+            let FailpointConfig { sync, sync_delay_ms, clock_seconds } = config;
+            let sync_stalls = sync == SyncFault::Stalls;
+            let sync_fails = sync == SyncFault::Fails;
+            tracing::warn!(sync_stalls, sync_fails, sync_delay_ms, clock_seconds, "active failpoints changed");
         }
 
         *state = FailpointState { config, triggered: false };

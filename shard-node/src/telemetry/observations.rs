@@ -1,7 +1,12 @@
 //! Logs what the replicas report about themselves. The level of a line says whether an operator must act.
 
+use super::spaced;
 use fulcrum_node::event::Observation;
+use fulcrum_replication::ProbationCause;
 use fulcrum_types::GroupId;
+use std::time::Duration;
+
+const MAY_BE_LOST: &str = "acknowledged writes may be lost; see `fulcrum failover report`";
 
 /// Logs an observation about a group of `keyspace`.
 pub(crate) fn log(keyspace: &str, observation: &Observation) {
@@ -32,7 +37,8 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
 
         // Transactions.
         Observation::TransactionResolved { group, took, committed, .. } => {
-            tracing::info!(%group, keyspace, ?took, committed, "resolved a transaction without its coordinator");
+            let took_ms = millis(*took);
+            tracing::info!(%group, keyspace, took_ms, committed, "resolved a transaction without its coordinator");
         }
         Observation::InvalidAbort { group, id } => {
             tracing::error!(%group, keyspace, %id, "received an abort for a committed transaction; this is a bug");
@@ -40,7 +46,7 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
 
         // Splits.
         Observation::SplitDecided { group, child, took } => {
-            tracing::info!(%group, keyspace, %child, ?took, "split a group");
+            tracing::info!(%group, keyspace, %child, took_ms = millis(*took), "split a group");
         }
         Observation::SplitAbandoned { group, reason } => {
             tracing::warn!(%group, keyspace, reason, "requesting the abort of a split; placement then plans another one");
@@ -48,17 +54,41 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
 
         // Roles and elections.
         Observation::ProbationBegan { node, probation, .. } => {
-            let length = probation.length();
-            tracing::warn!(%node, cause = ?probation.cause, ?length, "a node is on probation; check its network and disk");
+            let cause = match probation.cause {
+                ProbationCause::Silence => "silence",
+                ProbationCause::SlowDisk => "slow_disk",
+            };
+            let length_ms = millis(probation.length());
+            tracing::warn!(%node, cause, length_ms, "a node is on probation; check its network and disk");
         }
         Observation::RoleChanged { group, was, role, epoch } => {
             tracing::info!(%group, keyspace, %was, %role, %epoch, "role changed");
+        }
+        Observation::ElectionStarted { group, epoch } => {
+            tracing::info!(%group, keyspace, %epoch, "this replica started an election");
+        }
+        Observation::TookOver { group, epoch, from, phases } => {
+            tracing::info!(
+                %group,
+                keyspace,
+                %epoch,
+                from = from.map(tracing::field::display),
+                planned = phases.is_planned,
+                detect_ms = millis(phases.detect),
+                fence_ms = millis(phases.fence),
+                catch_up_ms = millis(phases.catch_up),
+                "this replica serves as the new primary"
+            );
+        }
+        Observation::FirstAcknowledgement { group, epoch, phases } => {
+            let after_ms = millis(phases.first_acknowledgement);
+            tracing::info!(%group, keyspace, %epoch, after_ms, "the new primary acknowledged its first write");
         }
         Observation::MajorityChanged { group, missing } if !missing.is_empty() => {
             tracing::warn!(
                 %group,
                 keyspace,
-                ?missing,
+                missing = spaced(missing),
                 "no majority of the voters is reachable; this replica rejects writes and linearizable reads"
             );
         }
@@ -69,10 +99,29 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
             tracing::warn!(
                 %group,
                 keyspace,
-                ?members,
+                members = spaced(members),
                 "this restarted replica takes no part in elections, because these members may hold writes that it \
                  lacks; start them, or see docs/runbooks/group-without-primary.md"
             );
+        }
+
+        // Replicas and members.
+        Observation::ReplicaAdded { group } => tracing::info!(%group, keyspace, "added a replica to this node"),
+        Observation::ReplicaRemoved { group } => tracing::info!(%group, keyspace, "removed a replica from this node"),
+        Observation::Admitted { group, node } => {
+            tracing::info!(%group, keyspace, %node, "a replica joined the in-sync set")
+        }
+        Observation::Evicted { group, node } => {
+            tracing::info!(%group, keyspace, %node, "a replica left the in-sync set")
+        }
+        Observation::SnapshotStarted { group, to, transfer } => {
+            tracing::info!(%group, keyspace, %to, transfer = transfer.0, "started to send a snapshot");
+        }
+        Observation::SnapshotEnded { group, to, transfer } => {
+            tracing::info!(%group, keyspace, %to, transfer = transfer.0, "a snapshot transfer ended");
+        }
+        Observation::SnapshotInstalled { group, position } => {
+            tracing::info!(%group, keyspace, %position, "installed a snapshot");
         }
 
         // Damaged or lost data.
@@ -111,14 +160,23 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
                  see docs/runbooks/members-lost-data.md, and run `fulcrum failover force`"
             );
         }
-        Observation::CertificateOpened { .. }
-        | Observation::DivergenceRecorded { acknowledged: 1.., .. }
-        | Observation::NewData { .. } => {
-            tracing::warn!(keyspace, ?observation, "acknowledged writes may be lost; see `fulcrum failover report`")
+        Observation::CertificateOpened { group, old_epoch, new_epoch } => {
+            tracing::warn!(%group, keyspace, %old_epoch, %new_epoch, "opened a loss certificate; {MAY_BE_LOST}");
         }
-
-        other => tracing::info!(keyspace, observation = ?other, "replication event"),
+        Observation::DivergenceRecorded { group, entries, acknowledged: 0 } => {
+            tracing::info!(%group, keyspace, entries, "recorded lost entries; none was acknowledged");
+        }
+        Observation::DivergenceRecorded { group, entries, acknowledged } => {
+            tracing::warn!(%group, keyspace, entries, acknowledged, "recorded lost entries; {MAY_BE_LOST}");
+        }
+        Observation::NewData { group, reason } => {
+            tracing::warn!(%group, keyspace, reason, "this replica took a new data id; {MAY_BE_LOST}");
+        }
     }
+}
+
+fn millis(time: Duration) -> u64 {
+    time.as_millis() as u64
 }
 
 /// The group that an observation concerns.

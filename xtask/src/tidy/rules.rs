@@ -55,6 +55,24 @@ pub(super) fn leftovers(tree: &Tree) -> Vec<Finding> {
     })
 }
 
+/// Operators read the logs, so no log statement may print Rust's debug form.
+pub(super) fn debug_in_logs(tree: &Tree) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (path, text) in tree.texts_ending_in(".rs").filter(|(path, _)| !path.starts_with("tests/")) {
+        let macros = ["trace", "debug", "info", "warn", "error"].map(|level| format!("{level}!("));
+        for (start, _) in macros.iter().flat_map(|name| text.match_indices(name.as_str())) {
+            // The message is the last argument.
+            let rest = &text[start..];
+            let end = ["\")", "\"\n"].iter().filter_map(|end| rest.find(end)).min().unwrap_or(0);
+            if ["(?", " ?", "?}"].iter().any(|debug| rest[..end].contains(debug)) {
+                let line = 1 + text[..start].matches('\n').count();
+                findings.push(finding(path, line, "debug form in a log line: use `%`, or a number with a unit"));
+            }
+        }
+    }
+    findings
+}
+
 /// The name of each long search, and of no other test, starts with `long_search`. Test runners select by name.
 pub(super) fn long_searches(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -137,6 +155,13 @@ mod tests {
             ("e.md", "Prose."),
         ]);
         assert_eq!(lines(&module_docs(&tree)), [("b.rs", 1), ("d.rs", 1)]);
+    }
+
+    #[test]
+    fn finds_the_debug_form_in_log_statements() {
+        let arguments = [r#"%id, "a")?"#, r#"?id, "b")"#, r#"id = ?id, "c")"#, r#""{id:?}")"#];
+        let text = arguments.map(|arguments| format!("{}!({arguments};\n", "warn")).concat();
+        assert_eq!(lines(&debug_in_logs(&Tree::of(&[("a.rs", &text)]))), [("a.rs", 2), ("a.rs", 3), ("a.rs", 4)]);
     }
 
     #[test]

@@ -27,7 +27,8 @@ fn unprefixed_key(prefix: &str, found: &etcd_client::KeyValue) -> Option<String>
     let key = std::str::from_utf8(found.key()).ok();
     let key = key.and_then(|key| key.strip_prefix(prefix)).map(str::to_owned);
     if key.is_none() {
-        tracing::warn!(key = ?found.key(), "ignored an etcd key that is outside the configured prefix or is not UTF-8");
+        let key = found.key().escape_ascii();
+        tracing::warn!(%key, "ignored an etcd key that is outside the configured prefix or is not UTF-8");
     }
     key
 }

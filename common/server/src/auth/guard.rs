@@ -208,7 +208,7 @@ impl Guard {
         let change = known.compare(table.revision, listed_at);
         if change == TableChange::RolledBack {
             tracing::warn!(
-                known = ?known.revision,
+                known = known.revision.map(tracing::field::display),
                 found = %table.revision,
                 "the metadata store was restored to an earlier state, so revoked tokens may be valid again; \
                  check `fulcrum token list` and revoke them again (see docs/guides/security.md)"
@@ -383,7 +383,7 @@ fn log_unreadable(known: &KnownTokens) {
     if let Some(error) = &known.unreadable {
         tracing::error!(
             %error,
-            known = ?known.revision,
+            known = known.revision.map(tracing::field::display),
             "cannot read the tokens in the metadata store; the last known tokens stay valid, but tokens cannot be \
              created or revoked; restore the metadata key that stores them, or delete that key to revoke all tokens \
              (see docs/guides/security.md)"

@@ -39,7 +39,8 @@ impl Registration {
                     .await
                 {
                     Ok(Ok(lease)) => self.lease = Some(lease),
-                    failure => tracing::debug!(?failure, "cannot register this process; retrying"),
+                    Ok(Err(error)) => tracing::debug!(%error, "cannot register this process; retrying"),
+                    Err(_) => tracing::debug!("cannot register this process: the metadata store is silent; retrying"),
                 }
             }
             sleep(REGISTRATION_RENEW_EVERY).await;

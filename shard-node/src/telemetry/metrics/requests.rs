@@ -15,9 +15,9 @@ const NO_LEVEL: &str = "none";
 /// Metric labels of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RequestLabels {
-    keyspace: KeyspaceId,
-    level: &'static str,
-    operation: &'static str,
+    pub(crate) keyspace: KeyspaceId,
+    pub(crate) level: &'static str,
+    pub(crate) operation: &'static str,
 }
 
 impl RequestLabels {
