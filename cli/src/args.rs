@@ -49,7 +49,7 @@ const LAST: usize = 100;
 
 /// Parses a duration that must be longer than 0.
 pub(crate) fn positive(text: &str) -> anyhow::Result<Duration> {
-    match duration::parse(text).map_err(anyhow::Error::msg)? {
+    match duration::parse(text)? {
         Duration::ZERO => bail!("must be longer than 0"),
         time => Ok(time),
     }

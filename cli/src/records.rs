@@ -147,7 +147,7 @@ pub enum Quoting {
 }
 
 fn parse_delimiter(text: &str) -> anyhow::Result<u8> {
-    match unescape(text.as_bytes()).map_err(anyhow::Error::msg)?[..] {
+    match unescape(text.as_bytes())?[..] {
         [byte] if byte.is_ascii() && !b"\"\r\n".contains(&byte) => Ok(byte),
         _ => bail!("must be one ASCII character other than a quote or a line break"),
     }

@@ -43,7 +43,7 @@ fn topology(text: &str) -> anyhow::Result<Topology> {
 
 /// A shorter time has too few requests for a median.
 fn measuring_time(text: &str) -> anyhow::Result<Duration> {
-    let time = duration::parse(text).map_err(anyhow::Error::msg)?;
+    let time = duration::parse(text)?;
     if !(Duration::from_secs(3)..=Duration::from_secs(60)).contains(&time) {
         bail!("must be between 3s and 60s");
     }

@@ -69,7 +69,7 @@ pub(crate) fn set_option(spec: &mut KeyspaceSpec, option: &KeyspaceOption, text:
         SpecField::Text(field) => *field = Some(text.to_owned()),
         SpecField::Count(field) => *field = Some(text.parse().map_err(|_| is_not("a number from 0 to 2^32"))?),
         SpecField::Flag(field) => *field = Some(text.parse().map_err(|_| is_not("true or false"))?),
-        SpecField::Time(field) => *field = Some(duration::parse(text).map_err(anyhow::Error::msg)?),
+        SpecField::Time(field) => *field = Some(duration::parse(text)?),
         SpecField::Size(field) => {
             let ByteSize(bytes) = text.parse().map_err(|_| is_not("a size; use for example 500MiB or 10GB"))?;
             *field = Some(bytes);

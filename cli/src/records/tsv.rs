@@ -31,9 +31,9 @@ pub(super) fn parse(line: &[u8]) -> anyhow::Result<KeyValueRecord> {
 
     let key = match tuple_text(key) {
         Some(text) => parse_tuple(text).map_err(|why| anyhow!("the key is {why}; in a plain key, write ( as \\x28"))?,
-        None => unescape(key).map_err(anyhow::Error::msg)?,
+        None => unescape(key)?,
     };
-    KeyValueRecord::checked(key, unescape(value).map_err(anyhow::Error::msg)?, expires_at_ms)
+    KeyValueRecord::checked(key, unescape(value)?, expires_at_ms)
 }
 
 /// Returns the field of a key as text, if it stands for a tuple.
