@@ -9,6 +9,7 @@ use crate::violation::ViolationReason;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_routing::{RequestKind, RoutedRequest, RoutingTable, local_reads};
+use fulcrum_server::metric;
 use fulcrum_server::metrics::{CallMetrics, Metrics as Registry, RequestMetrics, RequestSample, gauge};
 use fulcrum_types::{Answer, GroupId, Level, LoweredBy, RequestError};
 use prometheus::{IntCounterVec, IntGauge};
@@ -273,8 +274,11 @@ fn staleness_seconds(completed: &CompletedRequest<'_>, reply: &Reply) -> f64 {
 
 /// Creates a series for every reason. If a series appeared with its first event, `rate()` would miss that event.
 fn violation_counters(registry: &Registry) -> IntCounterVec {
-    let help = "Responses withheld because of an invalid receipt, by reason. A coalesced request counts once.";
-    let counters: IntCounterVec = registry.add("fulcrum_router_receipts_violated_total", help, &["reason"]);
+    let counters: IntCounterVec = registry.add(metric!(
+        "fulcrum_router_receipts_violated_total",
+        IntCounterVec[reason],
+        "Responses withheld because of an invalid receipt, by reason. A coalesced request counts once."
+    ));
     for reason in ViolationReason::ALL {
         counters.with_label_values(&[reason.name()]);
     }

@@ -24,113 +24,121 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// All settings of a shard-node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct ShardNodeConfig {
-    /// Number of this node, 1 or more. It is required, and must stay the same after restarts.
-    pub node: u64,
-    /// Name of the cluster that the node belongs to.
-    pub cluster_id: String,
-    /// Address for clients, routers and peers. Port 0 selects a free port.
-    pub listen: SocketAddr,
-    /// Address that the node advertises to the rest of the cluster. Default: `listen`.
-    pub advertise: Option<String>,
-    /// Allows unencrypted connections on an address that other machines can reach.
-    pub insecure_listen: bool,
-    /// Address of `/metrics`, `/healthz` and `/readyz`. Without it they are not served.
-    pub metrics_listen: Option<SocketAddr>,
-    /// Data directory. It belongs to this node of this cluster only.
-    pub data_dir: PathBuf,
-    /// Failure zone of the node. Replicas of one group are placed in different zones.
-    pub zone: Option<String>,
-    /// Name of the machine. Placement keeps the replicas of a group on different machines. Default: the host name if
-    /// `nodes_per_machine` is above 1. Otherwise the node counts as a machine of its own.
-    pub machine: Option<String>,
-    /// Number of nodes that run on this machine with these settings, each with its own `index`.
-    pub nodes_per_machine: u16,
-    /// Position of this node on its machine, from 0. It is added to `node` and to all ports. Above 0, `-INDEX` is
-    /// appended to `data_dir`.
-    pub index: u16,
-    /// Memory for caches, logs and recent changes, at least 32 MiB. Default: a quarter of the memory of the machine or
-    /// container, divided by `nodes_per_machine`. The process needs up to a quarter more, plus 64 MiB.
-    pub memory: Option<ByteSize>,
-    /// File that lists the faults that the node injects into itself, for tests of a whole cluster. Default: none. Never
-    /// use it with data that matters.
-    pub failpoints: Option<PathBuf>,
-    /// Limits of queues.
-    pub limits: LimitsConfig,
+fulcrum_api::declare_section! {
+    /// All settings of a shard-node.
+    #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    pub struct ShardNodeConfig {
+        /// Number of this node, 1 or more. It is required, and must stay the same after restarts.
+        pub node: u64,
+        /// Name of the cluster that the node belongs to.
+        pub cluster_id: String,
+        /// Address for clients, routers and peers. Port 0 selects a free port.
+        pub listen: SocketAddr,
+        /// Address that the node advertises to the rest of the cluster. Default: `listen`.
+        pub advertise: Option<String>,
+        /// Allows unencrypted connections on an address that other machines can reach.
+        pub insecure_listen: bool,
+        /// Address of `/metrics`, `/healthz` and `/readyz`. Without it they are not served.
+        pub metrics_listen: Option<SocketAddr>,
+        /// Data directory. It belongs to this node of this cluster only.
+        pub data_dir: PathBuf,
+        /// Failure zone of the node. Replicas of one group are placed in different zones.
+        pub zone: Option<String>,
+        /// Name of the machine. Placement keeps the replicas of a group on different machines. Default: the host name
+        /// if `nodes_per_machine` is above 1. Otherwise the node counts as a machine of its own.
+        pub machine: Option<String>,
+        /// Number of nodes that run on this machine with these settings, each with its own `index`.
+        pub nodes_per_machine: u16,
+        /// Position of this node on its machine, from 0. It is added to `node` and to all ports. Above 0, `-INDEX` is
+        /// appended to `data_dir`.
+        pub index: u16,
+        /// Memory for caches, logs and recent changes, at least 32 MiB. Default: a quarter of the memory of the machine
+        /// or container, divided by `nodes_per_machine`. The process needs up to a quarter more, plus 64 MiB.
+        pub memory: Option<ByteSize>,
+        /// File that lists the faults that the node injects into itself, for tests of a whole cluster. Default: none.
+        /// Never use it with data that matters.
+        pub failpoints: Option<PathBuf>,
+        /// Limits of queues.
+        pub limits: LimitsConfig,
+        /// Intervals, deadlines and timeouts.
+        pub times: TimesConfig,
+        /// Limits for replicas with slow disks.
+        pub slow_replicas: SlowReplicasConfig,
+        /// Connection limits, and the timeout that detects dead connections.
+        pub connections: ConnectionsConfig,
+        /// Authentication. It has its own section in the configuration file.
+        #[serde(skip)]
+        pub auth: AuthConfig,
+        /// Encryption. It has its own section in the configuration file.
+        #[serde(skip)]
+        pub tls: TlsConfig,
+        /// Replaces TCP for connections to shard-nodes. Only a cluster in one process sets it.
+        #[serde(skip)]
+        pub detour: Option<Arc<dyn Detour>>,
+        /// No process opens the data directory after this one. Only a cluster in one process sets it.
+        #[serde(skip)]
+        pub is_temporary: bool,
+    }
+}
+
+fulcrum_api::declare_section! {
+    /// Limits of queues. The node rejects and counts the requests above a limit.
+    #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    pub struct LimitsConfig {
+        /// Requests that wait for the event loop.
+        pub queued_requests: usize,
+    }
+}
+
+fulcrum_api::declare_section! {
+    /// When a replica that delays commits leaves the in-sync set, and when it returns.
+    #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    pub struct SlowReplicasConfig {
+        /// A replica that delays commits by more than this is slow.
+        #[serde(with = "duration")]
+        pub remove_above: Duration,
+        /// A replica leaves the in-sync set after it has been slow for this long.
+        #[serde(with = "duration")]
+        pub remove_after: Duration,
+        /// A replica that was removed for being slow counts as fast again when it delays commits by less than this.
+        #[serde(with = "duration")]
+        pub return_below: Duration,
+        /// The probation of a slow replica. That of a flapping one grows to 3 times this length.
+        #[serde(with = "duration")]
+        pub return_after: Duration,
+    }
+}
+
+fulcrum_api::declare_section! {
     /// Intervals, deadlines and timeouts.
-    pub times: TimesConfig,
-    /// Limits for replicas with slow disks.
-    pub slow_replicas: SlowReplicasConfig,
-    /// Connection limits, and the timeout that detects dead connections.
-    pub connections: ConnectionsConfig,
-    /// Authentication. It has its own section in the configuration file.
-    #[serde(skip)]
-    pub auth: AuthConfig,
-    /// Encryption. It has its own section in the configuration file.
-    #[serde(skip)]
-    pub tls: TlsConfig,
-    /// Replaces TCP for connections to shard-nodes. Only a cluster in one process sets it.
-    #[serde(skip)]
-    pub detour: Option<Arc<dyn Detour>>,
-    /// No process opens the data directory after this one. Only a cluster in one process sets it.
-    #[serde(skip)]
-    pub is_temporary: bool,
-}
-
-/// Limits of queues. The node rejects and counts the requests above a limit.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct LimitsConfig {
-    /// Requests that wait for the event loop.
-    pub queued_requests: usize,
-}
-
-/// When a replica that delays commits leaves the in-sync set, and when it returns.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct SlowReplicasConfig {
-    /// A replica that delays commits by more than this is slow.
-    #[serde(with = "duration")]
-    pub remove_above: Duration,
-    /// A replica leaves the in-sync set after it has been slow for this long.
-    #[serde(with = "duration")]
-    pub remove_after: Duration,
-    /// A replica that was removed for being slow counts as fast again when it delays commits by less than this.
-    #[serde(with = "duration")]
-    pub return_below: Duration,
-    /// The probation of a slow replica. That of a flapping one grows to 3 times this length.
-    #[serde(with = "duration")]
-    pub return_after: Duration,
-}
-
-/// Intervals, deadlines and timeouts.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct TimesConfig {
-    /// Deadline for requests that do not specify one.
-    #[serde(with = "duration")]
-    pub default_deadline: Duration,
-    /// An fsync that takes longer than this marks the disk unhealthy. The node then renews no lease until the fsync
-    /// returns.
-    #[serde(with = "duration")]
-    pub sync_overdue: Duration,
-    /// Duration of the node's lease in the metadata store. The node counts as dead if it does not renew the lease
-    /// within this time.
-    #[serde(with = "duration")]
-    pub node_lease: Duration,
-    /// Minimum pause between two failovers of one group. The pause doubles if the next failover happens within twice
-    /// the current pause. No pause applies if the primary's node has no lease in the metadata store.
-    #[serde(with = "duration")]
-    pub failover_pause: Duration,
-    /// Upper limit of the pause between two failovers.
-    #[serde(with = "duration")]
-    pub failover_pause_max: Duration,
-    /// Longest time that a shutdown spends on transferring primary roles to other nodes.
-    #[serde(with = "duration")]
-    pub hand_over: Duration,
+    #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    pub struct TimesConfig {
+        /// Deadline for requests that do not specify one.
+        #[serde(with = "duration")]
+        pub default_deadline: Duration,
+        /// An fsync that takes longer than this marks the disk unhealthy. The node then renews no lease until the fsync
+        /// returns.
+        #[serde(with = "duration")]
+        pub sync_overdue: Duration,
+        /// Duration of the node's lease in the metadata store. The node counts as dead if it does not renew the lease
+        /// within this time.
+        #[serde(with = "duration")]
+        pub node_lease: Duration,
+        /// Minimum pause between two failovers of one group. The pause doubles if the next failover happens within
+        /// twice the current pause. No pause applies if the primary's node has no lease in the metadata store.
+        #[serde(with = "duration")]
+        pub failover_pause: Duration,
+        /// Upper limit of the pause between two failovers.
+        #[serde(with = "duration")]
+        pub failover_pause_max: Duration,
+        /// Longest time that a shutdown spends on transferring primary roles to other nodes.
+        #[serde(with = "duration")]
+        pub hand_over: Duration,
+    }
 }
 
 impl Default for ShardNodeConfig {

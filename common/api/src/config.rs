@@ -41,6 +41,26 @@ pub trait Validate {
     fn validate(&self) -> Result<(), ConfigError>;
 }
 
+/// The keys of a section, each with its doc comment.
+pub type Keys = &'static [(&'static str, &'static str)];
+
+/// Declares a struct of settings. Its constant `KEYS` provides the rows of `docs/reference/settings.md`.
+#[macro_export]
+macro_rules! declare_section {
+    (
+        $(#[$attribute:meta])*
+        pub struct $section:ident { $($(#[doc = $doc:literal])+ $(#[serde $serde:tt])* pub $key:ident: $kind:ty,)* }
+    ) => {
+        $(#[$attribute])*
+        pub struct $section { $($(#[doc = $doc])+ $(#[serde $serde])* pub $key: $kind,)* }
+
+        impl $section {
+            /// The fields, including those that serde skips.
+            pub const KEYS: $crate::config::Keys = &[$((stringify!($key), concat!($($doc),+))),*];
+        }
+    };
+}
+
 /// Creates the error for an invalid value.
 pub fn invalid(key: impl Into<String>, reason: impl Into<String>) -> ConfigError {
     ConfigError::Value { key: key.into(), reason: reason.into() }

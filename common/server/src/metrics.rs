@@ -5,12 +5,16 @@
 //! series again. The next scrape then removes the series without reporting it.
 
 mod calls;
+mod declaration;
 mod outcomes;
 mod pauses;
 mod requests;
 mod weighted;
 
 pub use calls::{CallMetrics, CallOutcome, CallProgress, CallSample, CallState, DEFAULT_LATENCY_GOAL};
+pub use declaration::Declaration;
+#[doc(hidden)]
+pub use inventory::submit;
 pub use outcomes::{action_name, cause};
 pub use pauses::CallStep;
 pub use requests::{RequestMetrics, RequestSample};
@@ -23,6 +27,7 @@ pub mod kinds {
     };
 }
 
+use crate::metric;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{MapVersion, Release};
 use parking_lot::RwLock;
@@ -94,12 +99,12 @@ macro_rules! declare_metrics {
             $visibility fn new(registry: &$crate::metrics::Metrics $($(, $argument: $argument_type)*)?) -> Self {
                 $(let $registry = registry;)?
                 Self {
-                    $($metric: $crate::metrics::Metric::register(
-                        registry,
-                        $crate::metrics::options(concat!($prefix, stringify!($metric)), $help)
-                            $(.buckets($buckets.to_vec()))?,
-                        &[$($(stringify!($label)),+)?],
-                    ),)*
+                    $($metric: {
+                        let declared =
+                            $crate::metric!(concat!($prefix, stringify!($metric)), $kind $([$($label),+])?, $help);
+                        let options = declared.options() $(.buckets($buckets.to_vec()))?;
+                        $crate::metrics::Metric::register(registry, options, declared.labels)
+                    },)*
                     $($($field: $value,)*)?
                 }
             }
@@ -153,12 +158,6 @@ impl Metric for Histogram {
     fn register(metrics: &Metrics, options: HistogramOpts, labels: &[&str]) -> Self {
         HistogramVec::register(metrics, options, labels).with_label_values(NO_LABELS)
     }
-}
-
-/// Describes a metric, with the buckets for latencies.
-#[must_use]
-pub fn options(name: &str, help: &str) -> HistogramOpts {
-    HistogramOpts::new(name, help).buckets(LATENCY_BUCKETS.to_vec())
 }
 
 /// Converts a count to the value of a gauge. Saturates.
@@ -243,13 +242,13 @@ impl Metrics {
 
     /// Registers a single metric. [`declare_metrics!`](crate::declare_metrics) registers several.
     #[must_use]
-    pub fn add<M: Metric>(&self, name: &str, help: &str, labels: &[&str]) -> M {
-        M::register(self, options(name, help), labels)
+    pub fn add<M: Metric>(&self, declared: Declaration) -> M {
+        M::register(self, declared.options(), declared.labels)
     }
 
     /// Registers a gauge without labels. `read` returns its value whenever the metrics are collected.
-    pub fn gauge_read_by(&self, name: &str, help: &str, read: impl Fn() -> i64 + Send + Sync + 'static) {
-        let gauge = PullingGauge::new(name, help, Box::new(move || read() as f64));
+    pub fn gauge_read_by(&self, declared: Declaration, read: impl Fn() -> i64 + Send + Sync + 'static) {
+        let gauge = PullingGauge::new(declared.name, declared.help, Box::new(move || read() as f64));
         self.register(gauge.expect("the metric must be valid"));
     }
 
@@ -292,14 +291,20 @@ fn check_conventions(name: &str, help: &str, kind: MetricType) -> Result<(), &'s
 pub fn register_metadata(metadata: Arc<dyn fulcrum_metadata::Metadata>, metrics: &Metrics) {
     let guarded = metadata.guarded();
     metrics.gauge_read_by(
-        "fulcrum_metadata_disconnected",
-        "1 while this process has no connection of its own to the metadata store.",
+        metric!(
+            "fulcrum_metadata_disconnected",
+            IntGauge,
+            "1 while this process has no connection of its own to the metadata store."
+        ),
         move || i64::from(guarded.as_ref().and_then(fulcrum_metadata::GuardedMetadata::connection_problem).is_some()),
     );
     metrics.gauge_read_by(
-        "fulcrum_metadata_rolled_back",
-        "1 while the metadata store holds an older state than this process has seen. Keyspaces, tokens and placement \
-         cannot change.",
+        metric!(
+            "fulcrum_metadata_rolled_back",
+            IntGauge,
+            "1 while the metadata store holds an older state than this process has seen. Keyspaces, tokens and \
+             placement cannot change."
+        ),
         move || i64::from(metadata.rollback().is_some()),
     );
 }
@@ -316,8 +321,11 @@ pub fn register_release(current_map: impl Fn() -> Arc<ClusterMap> + Send + Sync 
     let Release { name, oldest, newest } = Release::current();
     ReleaseMetrics::new(metrics).release_info.with_label_values(&[name, oldest.to_string(), newest.to_string()]).set(1);
     metrics.gauge_read_by(
-        "fulcrum_cluster_version",
-        "The active cluster version in the cluster map of this process. 0 until the process has a map.",
+        metric!(
+            "fulcrum_cluster_version",
+            IntGauge,
+            "The active cluster version in the cluster map of this process. 0 until the process has a map."
+        ),
         move || {
             let map = current_map();
             if map.version() == MapVersion::ZERO { 0 } else { map.cluster_version.0.into() }
@@ -347,22 +355,24 @@ mod tests {
     #[test]
     #[should_panic(expected = "must end with _total")]
     fn registration_checks_the_conventions() {
-        let _: IntCounterVec = Metrics::new().add("fulcrum_requests", "Requests.", &["level"]);
+        let _: IntCounterVec = Metrics::new().add(metric!("fulcrum_requests", IntCounterVec[level], "Requests."));
     }
 
     #[test]
     #[should_panic(expected = "must not be registered yet")]
     fn a_name_cannot_be_registered_twice() {
         let metrics = Metrics::new();
-        let _: [IntCounter; 2] = ["Once.", "Twice."].map(|help| metrics.add("fulcrum_requests_total", help, &[]));
+        let _: [IntCounter; 2] =
+            [metric!("fulcrum_requests_total", IntCounter, "Requests."); 2].map(|declared| metrics.add(declared));
     }
 
     #[test]
     fn series_are_removed_with_their_keyspace() {
         let metrics = Metrics::new();
-        let requests: IntCounterVec = metrics.add("fulcrum_requests_total", "Requests.", &["level", "keyspace"]);
-        let latency: HistogramVec = metrics.add("fulcrum_request_seconds", "Time.", &["keyspace"]);
-        let nodes: prometheus::IntGaugeVec = metrics.add("fulcrum_nodes", "Nodes.", &["zone"]);
+        let requests: IntCounterVec =
+            metrics.add(metric!("fulcrum_requests_total", IntCounterVec[level, keyspace], "Requests."));
+        let latency: HistogramVec = metrics.add(metric!("fulcrum_request_seconds", HistogramVec[keyspace], "Time."));
+        let nodes: prometheus::IntGaugeVec = metrics.add(metric!("fulcrum_nodes", IntGaugeVec[zone], "Nodes."));
         nodes.with_label_values(&["old"]).set(1);
         let series = || {
             let families = metrics.registry().gather();

@@ -97,6 +97,7 @@ fn text(status: StatusCode, body: impl IntoResponse) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::metric;
     use crate::metrics::Metrics;
     use fulcrum_test_support::async_http::{self, Request};
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -120,7 +121,8 @@ mod tests {
     #[tokio::test]
     async fn a_scrape_returns_metrics_with_their_help_texts() {
         let (server, metrics) = server(Arc::new(|| Ok(()))).await;
-        let counter: prometheus::IntCounterVec = metrics.add("fulcrum_tests_total", "Tests run.", &["kind"]);
+        let counter: prometheus::IntCounterVec =
+            metrics.add(metric!("fulcrum_tests_total", IntCounterVec[kind], "Tests run."));
         counter.with_label_values(&["unit"]).inc_by(3);
         let (status, answer) = get(server.address(), "/metrics").await;
         assert_eq!(status, 200, "{answer}");

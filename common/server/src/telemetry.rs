@@ -48,22 +48,24 @@ pub enum LogFormat {
     Json,
 }
 
-/// Configuration of logs and traces.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct TelemetryConfig {
-    /// The events to log: a level such as `info`, or levels by module, as in `info,fulcrum_router=debug`.
-    pub filter: String,
-    /// The format of log lines: `human` or `json`.
-    pub format: LogFormat,
-    /// The OTLP endpoint for traces (gRPC), for example `http://127.0.0.1:4317`. If unset, no traces are sent.
-    pub otlp_endpoint: Option<String>,
-    /// The sampling ratio for traces that start in this process, from 0 to 1. A request that already belongs to a trace
-    /// keeps its sender's sampling decision.
-    pub trace_ratio: f64,
-    /// The name of this process in traces (`service.instance.id`). The default is the node's name on a shard-node, and
-    /// a random name elsewhere.
-    pub instance: Option<String>,
+fulcrum_api::declare_section! {
+    /// Configuration of logs and traces.
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    pub struct TelemetryConfig {
+        /// The events to log: a level such as `info`, or levels by module, as in `info,fulcrum_router=debug`.
+        pub filter: String,
+        /// The format of log lines: `human` or `json`.
+        pub format: LogFormat,
+        /// The OTLP endpoint for traces (gRPC), for example `http://127.0.0.1:4317`. If unset, no traces are sent.
+        pub otlp_endpoint: Option<String>,
+        /// The sampling ratio for traces that start in this process, from 0 to 1. A request that already belongs to a
+        /// trace keeps its sender's sampling decision.
+        pub trace_ratio: f64,
+        /// The name of this process in traces (`service.instance.id`). The default is the node's name on a shard-node,
+        /// and a random name elsewhere.
+        pub instance: Option<String>,
+    }
 }
 
 impl Default for TelemetryConfig {

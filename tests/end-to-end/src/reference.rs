@@ -1,12 +1,20 @@
 //! Generates the references of commands, settings and metrics in `docs/reference`, and compares them with the committed
 //! pages. `UPDATE_GOLDEN=1` rewrites the pages.
-//!
-//! A program can read neither its doc comments nor the metrics that have no series yet. Both come from the source text.
 
 use clap::{Arg, Command, CommandFactory};
+use fulcrum_api::config::Keys;
+use fulcrum_metadata::etcd::EtcdConfig;
+use fulcrum_router::RouterConfig;
+use fulcrum_server::audit::AuditConfig;
+use fulcrum_server::auth::AuthConfig;
+use fulcrum_server::config::ServerConfig;
+use fulcrum_server::listener::ConnectionsConfig;
+use fulcrum_server::metrics::Declaration;
+use fulcrum_server::telemetry::TelemetryConfig;
+use fulcrum_server::tls::TlsConfig;
+use fulcrum_shard_node::config::{LimitsConfig, ShardNodeConfig, SlowReplicasConfig, TimesConfig};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::path::Path;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
@@ -20,23 +28,6 @@ fn compare(name: &str, generated: &str) {
     } else {
         assert!(committed == generated, "{name}.md is out of date; run this test with UPDATE_GOLDEN=1");
     }
-}
-
-/// Returns the Rust code below a path, without tests.
-fn code(path: &Path) -> String {
-    if path.ends_with("tests") || path.ends_with("tests.rs") {
-        String::new()
-    } else if let Ok(entries) = path.read_dir() {
-        entries.map(|entry| code(&entry.unwrap().path())).collect()
-    } else if path.extension().is_some_and(|extension| extension == "rs") {
-        std::fs::read_to_string(path).unwrap().split("\nmod tests {").next().unwrap().to_owned()
-    } else {
-        String::new()
-    }
-}
-
-fn code_of_services() -> String {
-    ["common", "router", "coordinator", "shard-node"].map(|folder| code(&Path::new(ROOT).join(folder))).concat()
 }
 
 fn argument_row(argument: &Arg) -> String {
@@ -75,87 +66,54 @@ fn the_reference_of_commands_is_current() {
     compare("commands", &command_sections(&command, &["help", "version"]));
 }
 
-/// Describes the fields of the struct `name`. `defaults` is its default value, which lacks the fields that serde skips.
-fn setting_rows(code: &str, name: &str, defaults: &Value, prefix: &str) -> String {
-    let (_, rest) = code.split_once(&format!("pub struct {name} {{\n")).unwrap();
-    let (mut rows, mut comment) = (String::new(), String::new());
-    for line in rest.lines().map(str::trim).take_while(|line| *line != "}") {
-        if let Some(text) = line.strip_prefix("///") {
-            comment += text;
-        } else if let Some((key, kind)) = line.strip_prefix("pub ").and_then(|field| field.split_once(": ")) {
-            match defaults.get(key) {
-                Some(section @ Value::Object(_)) => {
-                    let name = kind.trim_end_matches(',').rsplit("::").next().unwrap();
-                    rows += &setting_rows(code, name, section, &format!("{prefix}{key}."));
-                }
-                Some(Value::Null) => rows += &format!("| `{prefix}{key}` | |{comment} |\n"),
-                Some(default) => rows += &format!("| `{prefix}{key}` | `{default}` |{comment} |\n"),
-                None => {}
-            }
-            comment.clear();
-        }
+fn keys_of_subsection(name: &str) -> Keys {
+    match name {
+        "connections" => ConnectionsConfig::KEYS,
+        "limits" => LimitsConfig::KEYS,
+        "slow_replicas" => SlowReplicasConfig::KEYS,
+        "times" => TimesConfig::KEYS,
+        _ => panic!("add the subsection {name} here"),
     }
-    rows
+}
+
+/// Describes the keys of a section. `defaults` is its default value, which lacks the fields that serde skips.
+fn setting_rows(keys: Keys, defaults: &Value, prefix: &str) -> String {
+    let rows = |(key, comment): &(&str, &str)| match defaults.get(key) {
+        Some(section @ Value::Object(_)) => setting_rows(keys_of_subsection(key), section, &format!("{prefix}{key}.")),
+        Some(Value::Null) => format!("| `{prefix}{key}` | |{comment} |\n"),
+        Some(default) => format!("| `{prefix}{key}` | `{default}` |{comment} |\n"),
+        None => String::new(),
+    };
+    keys.iter().map(rows).collect()
 }
 
 #[test]
 fn the_reference_of_settings_is_current() {
-    let code = code_of_services();
-    let node = fulcrum_shard_node::ShardNodeConfig { node: 0, ..Default::default() };
-    // `$section` is the struct in the macro `declare_server_config`.
     let sections = [
-        ("shard_node", "ShardNodeConfig", json!(node)),
-        ("router", "$section RouterConfig", json!(fulcrum_router::RouterConfig::default())),
-        ("coordinator", "$section", json!(fulcrum_server::config::ServerConfig::default())),
-        ("etcd", "EtcdConfig", json!(fulcrum_metadata::etcd::EtcdConfig::default())),
-        ("tls", "TlsConfig", json!(fulcrum_server::tls::TlsConfig::default())),
-        ("auth", "AuthConfig", json!(fulcrum_server::auth::AuthConfig::default())),
-        ("audit", "AuditConfig", json!(fulcrum_server::audit::AuditConfig::default())),
-        ("telemetry", "TelemetryConfig", json!(fulcrum_server::telemetry::TelemetryConfig::default())),
+        ("shard_node", ShardNodeConfig::KEYS, json!(ShardNodeConfig { node: 0, ..Default::default() })),
+        ("router", RouterConfig::KEYS, json!(RouterConfig::default())),
+        ("coordinator", ServerConfig::KEYS, json!(ServerConfig::default())),
+        ("etcd", EtcdConfig::KEYS, json!(EtcdConfig::default())),
+        ("tls", TlsConfig::KEYS, json!(TlsConfig::default())),
+        ("auth", AuthConfig::KEYS, json!(AuthConfig::default())),
+        ("audit", AuditConfig::KEYS, json!(AuditConfig::default())),
+        ("telemetry", TelemetryConfig::KEYS, json!(TelemetryConfig::default())),
     ];
-    let tables = sections.map(|(section, structs, defaults)| {
-        let rows: String = structs.split(' ').map(|name| setting_rows(&code, name, &defaults, "")).collect();
+    let tables = sections.map(|(section, keys, defaults)| {
+        let rows = setting_rows(keys, &defaults, "");
         format!("\n## `[{section}]`\n\n| key | default | meaning |\n| --- | --- | --- |\n{rows}")
     });
     compare("settings", &tables.concat());
 }
 
-fn metric_row(name: &str, is_histogram: bool, labels: &str, help: &str) -> String {
-    let kind = match name {
-        _ if is_histogram => "histogram",
-        _ if name.ends_with("_total") => "counter",
-        _ => "gauge",
-    };
-    format!("| `{name}` | {kind} | {labels} | {help} |\n")
+fn metric_row(Declaration { name, kind, labels, help }: &Declaration) -> String {
+    let kinds = ["counter", "gauge", "histogram"];
+    let kind = kinds.iter().find(|word| kind.to_lowercase().contains(*word)).unwrap();
+    format!("| `{name}` | {kind} | {} | {help} |\n", labels.join(", "))
 }
 
 #[test]
 fn the_reference_of_metrics_is_current() {
-    let code = code_of_services();
-    let lines: Vec<_> = code.lines().map(str::trim).filter(|line| !line.starts_with("//")).collect();
-    let code = lines.join(" ").replace("\\ ", "");
-    let mut rows = BTreeSet::new();
-    for block in code.split("declare_metrics! {").skip(1) {
-        // A block reads `struct Name("prefix") { name: Type[labels](buckets) = "help", ... }`.
-        let parts: Vec<_> = block.split('"').collect();
-        for metric in parts[2..].chunks(2).take_while(|metric| !metric[0].contains('}')) {
-            let (field, kind) = metric[0].split_once(": ").unwrap();
-            let name = [parts[1], field.rsplit(' ').next().unwrap()].concat();
-            let labels = kind.split('(').next().unwrap().split(['[', ']']).nth(1).unwrap_or("");
-            rows.insert(metric_row(&name, kind.contains("Histogram"), labels, metric[1]));
-        }
-    }
-    // A single metric reads `add("name", "help", &["label"])`, or takes its help from the preceding string.
-    for parts in code.split('"').collect::<Vec<_>>().windows(7) {
-        let (call, name) = (parts[1].trim_end(), parts[2]);
-        if name.starts_with("fulcrum_") && (call.ends_with(".add(") || call.ends_with(".gauge_read_by(")) {
-            let (help, rest) =
-                if parts[3].starts_with(", help") { (parts[0], &parts[3..]) } else { (parts[4], &parts[5..]) };
-            rows.insert(metric_row(name, false, if rest[0].ends_with("&[") { rest[1] } else { "" }, help));
-        }
-    }
-    compare(
-        "metrics",
-        &format!("\n| metric | type | labels | meaning |\n| --- | --- | --- | --- |\n{}", String::from_iter(rows)),
-    );
+    let rows = String::from_iter(BTreeSet::from_iter(Declaration::all().map(metric_row)));
+    compare("metrics", &format!("\n| metric | type | labels | meaning |\n| --- | --- | --- | --- |\n{rows}"));
 }

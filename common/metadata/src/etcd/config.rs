@@ -11,38 +11,40 @@ use tonic::transport::Endpoint;
 const PLAIN: &str = "http://";
 const ENCRYPTED: &str = "https://";
 
-/// Connection settings for etcd.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct EtcdConfig {
-    /// Client URLs of etcd's members. Accepts a list or a comma-separated string.
-    #[serde(deserialize_with = "list")]
-    pub endpoints: Vec<String>,
-    /// Prefix of every key, for an etcd that is shared with other applications. The keys of a cluster are
-    /// `PREFIX/fulcrum/CLUSTER/...`. Each cluster needs its own prefix.
-    pub prefix: String,
-    /// User name, if etcd requires authentication. The user needs read and write access to the prefix.
-    pub user: Option<String>,
-    /// Password of the etcd user. Set it through the environment or in a file that other operating system users cannot
-    /// read.
-    pub password: Option<String>,
-    /// Certificate of the authority that signed etcd's certificates. Required for `https`.
-    pub ca_file: Option<PathBuf>,
-    /// Client certificate of this process, if etcd requires one.
-    pub certificate_file: Option<PathBuf>,
-    /// Private key of the client certificate.
-    pub key_file: Option<PathBuf>,
-    /// Name to expect in etcd's certificates, if it differs from the name in the endpoints.
-    pub server_name: Option<String>,
-    /// Time limit for a connection attempt to one endpoint.
-    #[serde(with = "duration")]
-    pub connect_timeout: Duration,
-    /// Time limit for one call. A write that exceeds it has an unknown outcome.
-    #[serde(with = "duration")]
-    pub request_timeout: Duration,
-    /// The value of etcd's `--quota-backend-bytes`, for the warning that etcd fills up. Ignored if etcd reports its
-    /// quota, as version 3.6 does.
-    pub quota_bytes: u64,
+fulcrum_api::declare_section! {
+    /// Connection settings for etcd.
+    #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    pub struct EtcdConfig {
+        /// Client URLs of etcd's members. Accepts a list or a comma-separated string.
+        #[serde(deserialize_with = "list")]
+        pub endpoints: Vec<String>,
+        /// Prefix of every key, for an etcd that is shared with other applications. The keys of a cluster are
+        /// `PREFIX/fulcrum/CLUSTER/...`. Each cluster needs its own prefix.
+        pub prefix: String,
+        /// User name, if etcd requires authentication. The user needs read and write access to the prefix.
+        pub user: Option<String>,
+        /// Password of the etcd user. Set it through the environment or in a file that other operating system users
+        /// cannot read.
+        pub password: Option<String>,
+        /// Certificate of the authority that signed etcd's certificates. Required for `https`.
+        pub ca_file: Option<PathBuf>,
+        /// Client certificate of this process, if etcd requires one.
+        pub certificate_file: Option<PathBuf>,
+        /// Private key of the client certificate.
+        pub key_file: Option<PathBuf>,
+        /// Name to expect in etcd's certificates, if it differs from the name in the endpoints.
+        pub server_name: Option<String>,
+        /// Time limit for a connection attempt to one endpoint.
+        #[serde(with = "duration")]
+        pub connect_timeout: Duration,
+        /// Time limit for one call. A write that exceeds it has an unknown outcome.
+        #[serde(with = "duration")]
+        pub request_timeout: Duration,
+        /// The value of etcd's `--quota-backend-bytes`, for the warning that etcd fills up. Ignored if etcd reports its
+        /// quota, as version 3.6 does.
+        pub quota_bytes: u64,
+    }
 }
 
 impl Default for EtcdConfig {

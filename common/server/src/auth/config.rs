@@ -4,19 +4,21 @@ use fulcrum_api::config::{ConfigError, Validate, invalid};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// Authentication settings: the section `[auth]` of every service. TOML keys have the names of the fields. Environment
-/// variables begin with `FULCRUM__AUTH__`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct AuthConfig {
-    /// Requires clients to send a token. If `false`, all clients have all rights, and tokens are ignored.
-    pub required: bool,
-    /// File with the root token or its hash (`sha256:...`). The root token has all rights. Use it to create the first
-    /// tokens. The file can have several, one per line.
-    pub root_token_file: Option<PathBuf>,
-    /// File with the secret that services use to authenticate each other. All services of a cluster need the same
-    /// secret. `required` needs this file. With several lines, a service sends the first and accepts all.
-    pub internal_secret_file: Option<PathBuf>,
+fulcrum_api::declare_section! {
+    /// Authentication settings: the section `[auth]` of every service. TOML keys have the names of the fields.
+    /// Environment variables begin with `FULCRUM__AUTH__`.
+    #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+    #[serde(deny_unknown_fields, default)]
+    pub struct AuthConfig {
+        /// Requires clients to send a token. If `false`, all clients have all rights, and tokens are ignored.
+        pub required: bool,
+        /// File with the root token or its hash (`sha256:...`). The root token has all rights. Use it to create the
+        /// first tokens. The file can have several, one per line.
+        pub root_token_file: Option<PathBuf>,
+        /// File with the secret that services use to authenticate each other. All services of a cluster need the same
+        /// secret. `required` needs this file. With several lines, a service sends the first and accepts all.
+        pub internal_secret_file: Option<PathBuf>,
+    }
 }
 
 impl Validate for AuthConfig {

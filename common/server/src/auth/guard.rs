@@ -15,6 +15,7 @@ use super::caller::{ActiveToken, Caller, EndReason};
 use super::config::AuthConfig;
 use super::files;
 use super::rejection_log::{Reason, RejectionLog};
+use crate::metric;
 use crate::metrics::Metrics;
 use fulcrum_api::secret::Internal;
 use fulcrum_api::secret::TokenId;
@@ -124,7 +125,6 @@ impl Guard {
         };
 
         let rejections = RejectionLog::new(metrics, clock.clone());
-        let help = "1 while this process cannot read the tokens in the metadata store. It uses the last known tokens.";
         Ok(Arc::new(Self {
             required: config.required,
             root,
@@ -133,7 +133,11 @@ impl Guard {
             known: RwLock::default(),
             clock,
             rejections: Arc::new(rejections),
-            unreadable: metrics.add("fulcrum_auth_tokens_unreadable", help, &[]),
+            unreadable: metrics.add(metric!(
+                "fulcrum_auth_tokens_unreadable",
+                IntGauge,
+                "1 while this process cannot read the tokens in the metadata store. It uses the last known tokens."
+            )),
         }))
     }
 

@@ -4,6 +4,7 @@
 //! unauthenticated clients cannot fill the disk. A summary line states how many lines were suppressed.
 
 use crate::log_rate_limiter::LogRateLimiter;
+use crate::metric;
 use crate::metrics::Metrics;
 use fulcrum_api::secret::TokenId;
 use fulcrum_os::clock::Clock;
@@ -87,8 +88,11 @@ impl fmt::Debug for RejectionLog {
 
 impl RejectionLog {
     pub(super) fn new(metrics: &Metrics, clock: Arc<dyn Clock>) -> Self {
-        let help = "Rejected calls, by reason. The reason `denied` means that the token lacks a right.";
-        let count: IntCounterVec = metrics.add("fulcrum_auth_refused_total", help, &["reason"]);
+        let count: IntCounterVec = metrics.add(metric!(
+            "fulcrum_auth_refused_total",
+            IntCounterVec[reason],
+            "Rejected calls, by reason. The reason `denied` means that the token lacks a right."
+        ));
         for reason in Reason::ALL {
             count.with_label_values(&[reason.label()]);
         }

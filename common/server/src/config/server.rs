@@ -14,54 +14,56 @@ macro_rules! declare_server_config {
     (
         port = $port:literal;
         $(#[$doc:meta])*
-        pub struct $section:ident { $($(#[$field_doc:meta])* pub $field:ident: $kind:ty = $default:expr,)* }
+        pub struct $section:ident { $($(#[doc = $field_doc:literal])* pub $field:ident: $kind:ty = $default:expr,)* }
     ) => {
-        $(#[$doc])*
-        ///
-        /// TOML keys and `FULCRUM__...` environment variables use the names of these fields.
-        #[derive(Clone, Debug, serde::Deserialize, serde::Serialize)]
-        #[serde(deny_unknown_fields, default)]
-        pub struct $section {
-            /// Address for client connections. Port 0 selects any free port.
-            pub listen: std::net::SocketAddr,
-            /// Address of `/metrics`, `/healthz` and `/readyz`. Without it they are not served.
-            pub metrics_listen: Option<std::net::SocketAddr>,
-            /// Allows unencrypted connections on addresses that other machines can reach.
-            pub insecure_listen: bool,
-            /// Deadline of requests that specify none, for example `5s`.
-            #[serde(with = "fulcrum_api::config::duration")]
-            pub default_deadline: std::time::Duration,
-            /// Time within which a call should be answered, beyond the round trips between zones that it needs. The
-            /// latency alert, the dashboards and the console use it.
-            #[serde(with = "fulcrum_api::config::duration")]
-            pub latency_goal: std::time::Duration,
-            /// Maximum number of transactions in flight. Further transactions are rejected as overload.
-            pub transactions_max: u32,
-            /// Memory for the calls, requests and responses of all clients, at least 64 MiB. Default: half of the
-            /// memory of the machine or container, from 64 MiB to 256 MiB.
-            pub memory: Option<$crate::memory::ByteSize>,
-            /// Number of serving threads, from 1 to 256. Each connection uses one. Default: the cores of the machine
-            /// or container.
-            pub threads: Option<u32>,
-            /// Age by which a client's connection is ended gracefully, at least 5 s. Clients behind a balancer then
-            /// spread over new servers.
-            #[serde(with = "fulcrum_api::config::duration")]
-            pub max_connection_age: std::time::Duration,
-            /// Limits and timeouts of client connections.
-            pub connections: $crate::listener::ConnectionsConfig,
-            /// Authentication and authorization. Operators set it in the separate section `auth`.
-            #[serde(skip)]
-            pub auth: $crate::auth::AuthConfig,
-            /// Audit log of operator commands. Operators set it in the separate section `audit`.
-            #[serde(skip)]
-            pub audit: $crate::audit::AuditConfig,
-            /// Encryption. Operators set it in the separate section `tls`.
-            #[serde(skip)]
-            pub tls: $crate::tls::TlsConfig,
-            /// Replaces TCP for connections to shard-nodes. Only a cluster in one process sets it.
-            #[serde(skip)]
-            pub detour: Option<std::sync::Arc<dyn $crate::tls::Detour>>,
-            $($(#[$field_doc])* pub $field: $kind,)*
+        fulcrum_api::declare_section! {
+            $(#[$doc])*
+            ///
+            /// TOML keys and `FULCRUM__...` environment variables use the names of these fields.
+            #[derive(Clone, Debug, serde::Deserialize, serde::Serialize)]
+            #[serde(deny_unknown_fields, default)]
+            pub struct $section {
+                /// Address for client connections. Port 0 selects any free port.
+                pub listen: std::net::SocketAddr,
+                /// Address of `/metrics`, `/healthz` and `/readyz`. Without it they are not served.
+                pub metrics_listen: Option<std::net::SocketAddr>,
+                /// Allows unencrypted connections on addresses that other machines can reach.
+                pub insecure_listen: bool,
+                /// Deadline of requests that specify none, for example `5s`.
+                #[serde(with = "fulcrum_api::config::duration")]
+                pub default_deadline: std::time::Duration,
+                /// Time within which a call should be answered, beyond the round trips between zones that it needs. The
+                /// latency alert, the dashboards and the console use it.
+                #[serde(with = "fulcrum_api::config::duration")]
+                pub latency_goal: std::time::Duration,
+                /// Maximum number of transactions in flight. Further transactions are rejected as overload.
+                pub transactions_max: u32,
+                /// Memory for the calls, requests and responses of all clients, at least 64 MiB. Default: half of the
+                /// memory of the machine or container, from 64 MiB to 256 MiB.
+                pub memory: Option<$crate::memory::ByteSize>,
+                /// Number of serving threads, from 1 to 256. Each connection uses one. Default: the cores of the
+                /// machine or container.
+                pub threads: Option<u32>,
+                /// Age by which a client's connection is ended gracefully, at least 5 s. Clients behind a balancer then
+                /// spread over new servers.
+                #[serde(with = "fulcrum_api::config::duration")]
+                pub max_connection_age: std::time::Duration,
+                /// Limits and timeouts of client connections.
+                pub connections: $crate::listener::ConnectionsConfig,
+                /// Authentication and authorization. Operators set it in the separate section `auth`.
+                #[serde(skip)]
+                pub auth: $crate::auth::AuthConfig,
+                /// Audit log of operator commands. Operators set it in the separate section `audit`.
+                #[serde(skip)]
+                pub audit: $crate::audit::AuditConfig,
+                /// Encryption. Operators set it in the separate section `tls`.
+                #[serde(skip)]
+                pub tls: $crate::tls::TlsConfig,
+                /// Replaces TCP for connections to shard-nodes. Only a cluster in one process sets it.
+                #[serde(skip)]
+                pub detour: Option<std::sync::Arc<dyn $crate::tls::Detour>>,
+                $($(#[doc = $field_doc])* pub $field: $kind,)*
+            }
         }
 
         impl Default for $section {

@@ -6,6 +6,7 @@
 
 use crate::log_rate_limiter::LogRateLimiters;
 use crate::memory::ByteSize;
+use crate::metric;
 use crate::metrics::{Metrics, gauge};
 use crate::pools::{ClientConnection, Pools};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
@@ -36,20 +37,22 @@ pub const CLIENT_WINDOW_BYTES: u32 = 128 * 1024;
 /// it up and block the streams that have memory. The budget counts the windows of the waiting streams instead.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// Connection settings of a service: the section `connections`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct ConnectionsConfig {
-    /// Maximum number of concurrent connections to the port. Further ones are closed at once. The limit on open files
-    /// can reduce this number.
-    pub max: u32,
-    /// Interval between HTTP/2 pings to the client.
-    #[serde(with = "duration")]
-    pub ping_every: Duration,
-    /// Time for the client to answer a ping. Without an answer, the server closes the connection. It also closes one
-    /// that does not start HTTP/2 within 10 s.
-    #[serde(with = "duration")]
-    pub pong_within: Duration,
+fulcrum_api::declare_section! {
+    /// Connection settings of a service: the section `connections`.
+    #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    pub struct ConnectionsConfig {
+        /// Maximum number of concurrent connections to the port. Further ones are closed at once. The limit on open
+        /// files can reduce this number.
+        pub max: u32,
+        /// Interval between HTTP/2 pings to the client.
+        #[serde(with = "duration")]
+        pub ping_every: Duration,
+        /// Time for the client to answer a ping. Without an answer, the server closes the connection. It also closes
+        /// one that does not start HTTP/2 within 10 s.
+        #[serde(with = "duration")]
+        pub pong_within: Duration,
+    }
 }
 
 impl Default for ConnectionsConfig {
@@ -109,15 +112,27 @@ impl ConnectionLimits {
     /// Creates the limits and their metrics. All calls of clients share `memory`.
     #[must_use]
     pub fn of(config: &ConnectionsConfig, memory: ByteSize, metrics: &Metrics) -> Self {
-        let help = "Connections refused because the port was at connections.max or the process was low on open files.";
-        let refused = metrics.add("fulcrum_connections_refused_total", help, &[]);
-        let help = "Connections closed because they held memory that other clients were waiting for.";
-        let evicted = metrics.add("fulcrum_connections_evicted_total", help, &[]);
+        let refused = metrics.add(metric!(
+            "fulcrum_connections_refused_total",
+            IntCounter,
+            "Connections refused because the port was at connections.max or the process was low on open files."
+        ));
+        let evicted = metrics.add(metric!(
+            "fulcrum_connections_evicted_total",
+            IntCounter,
+            "Connections closed because they held memory that other clients were waiting for."
+        ));
 
         let pools = Pools::new(memory.bytes());
         let measured = pools.clone();
-        let help = "Memory that the calls of clients hold or have reserved.";
-        metrics.gauge_read_by("fulcrum_request_memory_bytes", help, move || gauge(measured.used()));
+        metrics.gauge_read_by(
+            metric!(
+                "fulcrum_request_memory_bytes",
+                IntGauge,
+                "Memory that the calls of clients hold or have reserved."
+            ),
+            move || gauge(measured.used()),
+        );
 
         // The limit on open files can allow fewer connections than the setting.
         let room = usize::try_from(open_files::for_connections()).unwrap_or(usize::MAX);

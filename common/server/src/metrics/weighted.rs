@@ -83,12 +83,15 @@ impl super::Metric for WeightedHistogramVec {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::metric;
     use crate::metrics::Metrics;
 
     #[test]
     fn weighted_observations_equal_repeated_ones() {
-        let weighted: WeightedHistogramVec = Metrics::new().add("fulcrum_wait_seconds", "Waits.", &["zone", "level"]);
-        let plain: HistogramVec = Metrics::new().add("fulcrum_wait_seconds", "Waits.", &["zone", "level"]);
+        let weighted: WeightedHistogramVec =
+            Metrics::new().add(metric!("fulcrum_wait_seconds", HistogramVec[zone, level], "Waits."));
+        let plain: HistogramVec =
+            Metrics::new().add(metric!("fulcrum_wait_seconds", HistogramVec[zone, level], "Waits."));
         let weighted = weighted.with_label_values(&["a", "write"]);
         let plain = plain.with_label_values(&["a", "write"]);
 

@@ -9,35 +9,38 @@ use std::time::Duration;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The section `[tls]`. Connections are encrypted only if `cert`, `key` and `ca` are set.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct TlsConfig {
-    /// Certificate of this process, followed by the intermediate certificates up to the authority (PEM). Set `cert`,
-    /// `key` and `ca` together.
-    pub cert: Option<PathBuf>,
-    /// Private key of that certificate (PEM).
-    pub key: Option<PathBuf>,
-    /// Certificate of the authority that signs certificates for servers, services and clients (PEM). The file can
-    /// contain several authorities during a CA rotation.
-    pub ca: Option<PathBuf>,
-    /// Whether clients of a router must present a certificate: `required`, `optional` (checked if present) or `none`.
-    pub client_certificates: ClientCertificates,
-    /// Allows clients with a CA-signed certificate to use the client API of shard-nodes and coordinators.
-    pub direct_clients: bool,
-    /// DNS name that identifies the cluster's own processes. Their certificates must contain it, and all processes need
-    /// the same name.
-    pub service_name: String,
-    /// Name to expect in a server's certificate, instead of the host name in the server's address.
-    pub server_name: Option<String>,
-    /// Encrypts the metrics port, too. It requires no client certificate.
-    pub metrics: bool,
-    /// Interval at which the files are checked for changes.
-    #[serde(with = "duration")]
-    pub reload_every: Duration,
-    /// How long before the expiry of its own certificate this process starts to log warnings.
-    #[serde(with = "duration")]
-    pub warn_before: Duration,
+fulcrum_api::declare_section! {
+    /// The section `[tls]`. Connections are encrypted only if `cert`, `key` and `ca` are set.
+    #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    pub struct TlsConfig {
+        /// Certificate of this process, followed by the intermediate certificates up to the authority (PEM). Set
+        /// `cert`, `key` and `ca` together.
+        pub cert: Option<PathBuf>,
+        /// Private key of that certificate (PEM).
+        pub key: Option<PathBuf>,
+        /// Certificate of the authority that signs certificates for servers, services and clients (PEM). The file can
+        /// contain several authorities during a CA rotation.
+        pub ca: Option<PathBuf>,
+        /// Whether clients of a router must present a certificate: `required`, `optional` (checked if present) or
+        /// `none`.
+        pub client_certificates: ClientCertificates,
+        /// Allows clients with a CA-signed certificate to use the client API of shard-nodes and coordinators.
+        pub direct_clients: bool,
+        /// DNS name that identifies the cluster's own processes. Their certificates must contain it, and all processes
+        /// need the same name.
+        pub service_name: String,
+        /// Name to expect in a server's certificate, instead of the host name in the server's address.
+        pub server_name: Option<String>,
+        /// Encrypts the metrics port, too. It requires no client certificate.
+        pub metrics: bool,
+        /// Interval at which the files are checked for changes.
+        #[serde(with = "duration")]
+        pub reload_every: Duration,
+        /// How long before the expiry of its own certificate this process starts to log warnings.
+        #[serde(with = "duration")]
+        pub warn_before: Duration,
+    }
 }
 
 /// Whether clients must present a certificate.

@@ -2,6 +2,7 @@
 
 use fulcrum_node::GroupStatus;
 use fulcrum_node::event::Observation;
+use fulcrum_server::metric;
 use fulcrum_server::metrics::gauge;
 use prometheus::{IntCounterVec, IntGaugeVec};
 
@@ -27,11 +28,11 @@ fulcrum_server::declare_metrics! {
             "How long the peer has blocked garbage collection: the maximum over the keyspace's groups.",
     }
     with(registry) {
-        dropped_writes: IntCounterVec = registry.add(
+        dropped_writes: IntCounterVec = registry.add(metric!(
             "fulcrum_concurrent_writes_dropped_total",
-            "Values that lost against a concurrent write under last_writer_wins. Each replica counts for itself.",
-            &["keyspace"],
-        ),
+            IntCounterVec[keyspace],
+            "Values that lost against a concurrent write under last_writer_wins. Each replica counts for itself."
+        )),
     }
 }
 
