@@ -183,7 +183,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_port_is_free_after_the_server_has_stopped() {
-        let (first, metrics) = server(Arc::new(|| Err("waiting".to_owned()))).await;
+        let (first, metrics) = server(Arc::new(|| anyhow::bail!("waiting"))).await;
         let at = first.address();
         assert!(get(at, "/readyz").await.1.contains("waiting"));
         first.stop().await;

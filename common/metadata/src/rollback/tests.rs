@@ -4,8 +4,8 @@ mod faults;
 
 use super::copy::StoreCopy;
 use super::*;
-use crate::cluster_store::configuration_from;
-use crate::{CasResult, ClusterEvent, Compare, EmbeddedMetadata, StoreError, store_file};
+use crate::format::configuration_from;
+use crate::{CasResult, ClusterEvent, ClusterStore, Compare, EmbeddedMetadata, StoreError, store_file};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterMap, NodeInfo};
 use fulcrum_os::clock::ManualClock;
@@ -13,6 +13,7 @@ use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Member, M
 use futures::StreamExt;
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
 use tokio_util::task::AbortOnDropHandle;
