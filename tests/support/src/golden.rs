@@ -37,6 +37,13 @@ impl Scripts {
         Self { paths }
     }
 
+    /// Keeps only the script of this name, if one is given.
+    #[must_use]
+    pub fn only(mut self, wanted: Option<&str>) -> Self {
+        self.paths.retain(|path| wanted.is_none_or(|wanted| wanted == name(path)));
+        self
+    }
+
     /// Runs all scripts and compares their output with the files.
     ///
     /// # Panics
@@ -88,7 +95,8 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).expect("the script must be readable")
 }
 
-fn replay(script: &mut impl Script, text: &str) -> String {
+/// Runs the commands of a script. Returns the script with their output.
+pub fn replay(script: &mut impl Script, text: &str) -> String {
     let mut out = String::new();
     for block in text.split("\n\n").map(str::trim).filter(|b| !b.is_empty()) {
         let commands = block.split("\n---").next().unwrap_or_default();

@@ -1,3 +1,4 @@
 //! Exhaustive searches, which run the production core on three replicas.
 
+mod sync;
 mod voting;

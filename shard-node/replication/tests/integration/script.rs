@@ -3,7 +3,9 @@
 //! | command | effect |
 //! | --- | --- |
 //! | `cluster MODE N [min=N] [retain/catchup/append=BYTES] [lag=ENTRIES] [waiting=N]` | new group on N empty nodes |
-//! | `run MS` | time passes in steps of 25 ms: ticks, disks, network |
+//! | `cluster ... timers=short` | `grace` is 345 ms, `silent_after` 200 ms, and failovers need no pause |
+//! | `run MS`, `jump MS` | time passes in steps of 25 ms, or in one step: ticks, disks, network |
+//! | `jump MS lossy` | like `jump`, after each link has lost all messages but its oldest |
 //! | `settle` | disks and network finish all work; no time passes |
 //! | `announce` | the newest commit notices leave; without this command, they are lost |
 //! | `tick A` | one tick of one node |
@@ -27,7 +29,11 @@
 //! | `kill A`, `disconnect A B` | crash, after which no node can connect to A; B cannot connect to A |
 //! | `copy A`, `revert A [known]` | copies the disk; restores the copy (`known`: the runner notices) |
 //! | `metadata up/down/swaps-lost/answers-lost/late`, `blind A` | state of the metadata store; A cannot reach it |
-//! | `land [A]`, `notify` | executes delayed compare-and-swaps; reports the configuration to all nodes |
+//! | `land [A [N]]` | executes delayed compare-and-swaps: all, those of A, or its Nth from 0 |
+//! | `notify [A]` | reports the configuration to all nodes, or to A |
+//! | `manual` | only disks work by themselves from now on; checks [the guarantees](crate::world::guarantees) of `sync` |
+//! | `swap A`, `timeout A` | after `manual`: executes A's compare-and-swap; delays it, with an unknown outcome |
+//! | `answer A` | delivers the next response of the metadata store |
 //! | `alter MODE NODE...` | requests a mode; these nodes learn of it now, the others at their next start |
 //! | `replicas N...` | changes the replicas of the group |
 //! | `rate A PPM`, `wall A MS` | clock drift; offset of the wall clock |
@@ -35,16 +41,16 @@
 //!
 //! `silently` as the last word of a command hides its output.
 
-use crate::world::{Metadata, World, show};
+use crate::world::{Metadata, Swap, World, show};
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Input, Options, PeerStatus, ReadWanted};
 use fulcrum_test_support::golden;
 use fulcrum_types::{Epoch, GroupId, Index, LogPosition, Mode, NodeId, ReplicatedTime};
 use std::time::Duration;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Script {
-    world: Option<World>,
+    pub world: Option<World>,
 }
 
 type Lines = Result<Vec<String>, String>;
@@ -94,8 +100,11 @@ impl golden::Script for Script {
         if let Some(lines) = looked {
             return Ok(lines);
         }
-        if *verb != "cluster" && !act(world, verb, rest)? && !disturb(world, verb, rest)? {
-            return Err("unknown command".into());
+        if *verb != "cluster" {
+            execute(world, line)?;
+        }
+        if world.is_manual {
+            world.checks.broken.extend(world.check_guarantees().err());
         }
         let mut lines = std::mem::take(&mut world.trace);
         if rest.last() == Some(&"silently") {
@@ -104,6 +113,19 @@ impl golden::Script for Script {
         lines.extend(world.checks.broken.drain(..).map(|b| format!("BROKEN: {b}")));
         Ok(lines)
     }
+}
+
+/// Runs a command that changes an existing world.
+pub fn execute(world: &mut World, line: &str) -> Result<(), String> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let (verb, rest) = words.split_first().ok_or("the command is missing")?;
+    if !act(world, verb, rest)? && !act_as_store(world, verb, rest)? && !disturb(world, verb, rest)? {
+        return Err("unknown command".into());
+    }
+    if world.is_manual {
+        world.settle();
+    }
+    Ok(())
 }
 
 fn group(words: &[&str]) -> Result<World, String> {
@@ -117,6 +139,7 @@ fn group(words: &[&str]) -> Result<World, String> {
             Some(("append", n)) => options.append_bytes = number(Some(&n))?,
             Some(("lag", n)) => options.lag_entries = number(Some(&n))?,
             Some(("waiting", n)) => options.waiting_max = number(Some(&n))?,
+            Some(("timers", "short")) => shorten_timers(&mut options),
             _ => return Err(format!("unknown option '{word}'")),
         }
     }
@@ -125,10 +148,26 @@ fn group(words: &[&str]) -> Result<World, String> {
     Ok(World::new(options, nodes))
 }
 
+/// Lets a removal or a failover happen within a few heartbeats. Promises and leases keep their usual length.
+fn shorten_timers(options: &mut Options) {
+    options.lease = Duration::from_millis(340);
+    options.grace = Duration::from_millis(345);
+    options.silent_after = Duration::from_millis(200);
+    options.retry_after = Duration::from_millis(100);
+    options.failover_pause = Duration::ZERO;
+}
+
 /// Runs a script command that acts as a client or operator, advances time, or completes a single message or disk write.
 fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
     match verb {
         "run" => world.pass(number(rest.first())?),
+        "jump" => {
+            if rest.get(1) == Some(&"lossy") {
+                world.wires.values_mut().for_each(|wire| wire.truncate(1));
+            }
+            world.jump(number(rest.first())?);
+        }
+        "manual" => world.is_manual = true,
         "flap" => flap(world, rest)?,
         "settle" => world.settle(),
         "announce" => world.send_commit_notices(),
@@ -200,15 +239,38 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
             let link = (node(rest.first())?, node(rest.get(1))?);
             deliver_chunk(world, link)?;
         }
+        _ => return Ok(false),
+    }
+    Ok(true)
+}
+
+/// Runs a script command that acts as the metadata store.
+fn act_as_store(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
+    match verb {
+        "swap" | "timeout" => {
+            if !world.answer_swap(node(rest.first())?, verb == "timeout") {
+                return Err("the node has no compare-and-swap in flight".into());
+            }
+        }
+        "answer" => {
+            let id = node(rest.first())?;
+            let response = world.nodes.get_mut(&id).and_then(|node| node.inbox.pop_front());
+            world.step(id, response.ok_or("the node has no response")?);
+        }
         "land" => {
             let wanted = rest.first().map(|_| node(rest.first())).transpose()?;
-            let late = std::mem::take(&mut world.late);
-            let (now, later): (Vec<_>, Vec<_>) =
-                late.into_iter().partition(|(id, ..)| wanted.is_none_or(|node| node == *id));
-            world.late = later;
-            for (_, _, expected, proposal) in now {
+            let nth: Option<usize> = rest.get(1).map(|_| number(rest.get(1))).transpose()?;
+            let mut numbers = 0..;
+            let is_due =
+                |swap: &mut Swap| wanted.is_none_or(|id| id == swap.0) && (nth.is_none() || nth == numbers.next());
+            let due: Vec<_> = world.late.extract_if(.., is_due).collect();
+            for (_, _, expected, proposal) in due {
                 world.execute(expected, proposal);
             }
+        }
+        "notify" if !rest.is_empty() && rest != ["silently"] => {
+            let configuration = world.configuration.clone();
+            world.step(node(rest.first())?, Input::Configuration { configuration });
         }
         "notify" => {
             world.notify();

@@ -3,6 +3,7 @@
 
 pub mod checks;
 pub mod disk;
+pub mod guarantees;
 pub mod node;
 pub mod show;
 
@@ -32,6 +33,9 @@ pub enum Metadata {
     Late,
 }
 
+/// A compare-and-swap in flight: the node, its attempt, the expected version and the proposal.
+pub type Swap = (NodeId, CasId, ConfigVersion, GroupConfiguration);
+
 #[derive(Clone)]
 pub struct World {
     pub options: Options,
@@ -51,7 +55,12 @@ pub struct World {
     pub blind: BTreeSet<NodeId>,
     /// Nodes whose requests reach the metadata store, but which receive no response.
     pub deaf: BTreeSet<NodeId>,
-    pub late: Vec<(NodeId, CasId, ConfigVersion, GroupConfiguration)>,
+    /// Compare-and-swaps that can still take effect, although their nodes await no result.
+    pub late: Vec<Swap>,
+    /// Whether each message, compare-and-swap and response of the metadata store waits for its own command.
+    pub is_manual: bool,
+    /// Compare-and-swaps that wait for their command.
+    pub swaps: Vec<Swap>,
     /// Snapshots that runners have taken, by sender, transfer and recipient.
     pub snapshots: BTreeMap<(NodeId, TransferId, NodeId), Disk>,
     /// Older copies of disks.
@@ -85,6 +94,8 @@ impl World {
             blind: BTreeSet::new(),
             deaf: BTreeSet::new(),
             late: Vec::new(),
+            is_manual: false,
+            swaps: Vec::new(),
             snapshots: BTreeMap::new(),
             copies: BTreeMap::new(),
             trace: Vec::new(),
@@ -157,6 +168,7 @@ impl World {
     fn note_change(&mut self, id: NodeId, before: Standing, after: &Status) {
         if before.role != after.role || (after.role == Role::Primary && before.epoch != after.epoch) {
             self.say(id, format_args!("is {} in {}", after.role, after.epoch));
+            self.checks.promotions.extend((after.role == Role::Primary).then_some(after.epoch));
         }
         if after.version != before.version && after.version.is_assigned_by_group() {
             self.say(id, format_args!("knows {}", show::configuration(&after.configuration)));
@@ -218,7 +230,7 @@ impl World {
                 }
             }
             Effect::ReadLease { node } => {
-                let gone = self.nodes.get(&node).is_none_or(|n| n.core.is_none());
+                let gone = !self.is_manual && self.nodes.get(&node).is_none_or(|n| n.core.is_none());
                 if gone && self.metadata_for(id) != Metadata::Down && self.hears_store(id) {
                     self.later(id, Input::LeaseGone { node });
                 }
@@ -270,6 +282,7 @@ impl World {
 
     fn compare_and_swap(&mut self, id: NodeId, attempt: CasId, expected: ConfigVersion, proposal: GroupConfiguration) {
         let outcome = match self.metadata_for(id) {
+            Metadata::Up if self.is_manual => return self.swaps.push((id, attempt, expected, proposal)),
             Metadata::Up => self.execute(expected, proposal),
             Metadata::Down | Metadata::SwapsLost => CasOutcome::Unknown,
             Metadata::AnswersLost => {
@@ -283,6 +296,20 @@ impl World {
         };
         self.checks.unknown_swaps += u64::from(matches!(outcome, CasOutcome::Unknown));
         self.later(id, Input::CasOutcome { attempt, outcome });
+    }
+
+    /// Answers the oldest compare-and-swap of a node in a manual world. After a timeout, it can still take effect.
+    pub fn answer_swap(&mut self, id: NodeId, is_timeout: bool) -> bool {
+        let Some(at) = self.swaps.iter().position(|swap| swap.0 == id) else { return false };
+        let (_, attempt, expected, proposal) = self.swaps.remove(at);
+        let outcome = if is_timeout {
+            self.late.push((id, attempt, expected, proposal));
+            CasOutcome::Unknown
+        } else {
+            self.execute(expected, proposal)
+        };
+        self.later(id, Input::CasOutcome { attempt, outcome });
+        true
     }
 
     fn metadata_for(&self, id: NodeId) -> Metadata {
@@ -492,6 +519,7 @@ impl World {
 
     pub fn restart(&mut self, id: NodeId) {
         self.say(id, "starts");
+        self.late.extend(self.swaps.extract_if(.., |swap| swap.0 == id));
         let boot = BootId(self.next_id());
         let options = Options { node: id, ..self.options.clone() };
         let now = self.now(id);
@@ -524,9 +552,15 @@ fn staged_snapshot(
 }
 
 impl World {
-    /// Lets disks and network finish all work. No time passes.
+    /// Lets disks and network finish all work. In a manual world, only the disks do. No time passes.
     pub fn settle(&mut self) {
         let ids: Vec<_> = self.nodes.keys().copied().collect();
+        if self.is_manual {
+            for id in ids {
+                while !self.nodes[&id].slow && self.persist(id, usize::MAX) {}
+            }
+            return;
+        }
         while !self.is_settled() {
             let mut any = false;
             for id in &ids {
@@ -555,12 +589,17 @@ impl World {
     pub fn pass(&mut self, ms: u64) {
         let end = self.time + ms;
         while self.time < end {
-            self.time += 25.min(end - self.time);
-            let ids: Vec<_> = self.nodes.keys().copied().collect();
-            for id in ids {
-                self.tick(id);
-                self.settle();
-            }
+            self.jump(25.min(end - self.time));
+        }
+    }
+
+    /// Lets real time pass in one step, after which each node ticks.
+    pub fn jump(&mut self, ms: u64) {
+        self.time += ms;
+        let ids: Vec<_> = self.nodes.keys().copied().collect();
+        for id in ids {
+            self.tick(id);
+            self.settle();
         }
     }
 }

@@ -36,6 +36,10 @@ pub struct Checks {
     pub voter_changes: u64,
     pub fetches: u64,
     pub epochs_led: BTreeMap<Epoch, NodeId>,
+    /// One epoch for each time that a replica began to lead.
+    pub promotions: Vec<Epoch>,
+    /// In a manual world, a new read must reflect this index, even if only a node outside the world has committed it.
+    pub committed_elsewhere: Index,
     /// For each change from `raft` or `paxos` to `sync`: its number, and the version of the last voting configuration.
     pub left_votes: Vec<(u64, ConfigVersion)>,
     /// Number of changes to `sync` that a frozen voter has cancelled.
@@ -286,7 +290,10 @@ impl World {
 
     pub fn read(&mut self, id: NodeId, wanted: ReadWanted) {
         let read = ReadId(self.next_id());
-        let seen = self.checks.newest_acknowledged();
+        let mut seen = self.checks.newest_acknowledged();
+        if self.is_manual {
+            seen = self.checks.committed_elsewhere.max(Index(self.checks.history.len() as u64));
+        }
         self.checks.reads.insert(read, (id, seen, wanted.clone()));
         self.step(id, Input::Read { id: read, wanted });
     }

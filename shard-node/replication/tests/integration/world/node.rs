@@ -9,7 +9,7 @@ use fulcrum_types::{
 use std::collections::{BTreeMap, VecDeque};
 
 /// The parts of a core's status that only a step changes.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Standing {
     pub role: Role,
     pub epoch: Epoch,
@@ -28,7 +28,7 @@ impl Standing {
     }
 }
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Node {
     pub id: NodeId,
     pub core: Option<OrderedReplica>,
