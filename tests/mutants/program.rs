@@ -45,11 +45,11 @@ fn main() -> ExitCode {
 
     // A search can take minutes, so each result is printed at once.
     let mut found = 0;
-    let mut missed = 0;
+    let mut elsewhere = 0;
     let mut not_found = 0;
     for bug in bugs {
         let (report, tried) = search(bug, &arguments);
-        match (report, bug.missed) {
+        match (report, bug.found_by()) {
             (Some(report), _) => {
                 found += 1;
                 let property = report.failure.map_or("", |failure| failure.property);
@@ -58,9 +58,9 @@ fn main() -> ExitCode {
                     record_seed(bug, report.seed);
                 }
             }
-            (None, Some(why)) => {
-                missed += 1;
-                println!("{}: found only by other tests ({tried} seeds): {why}", bug.name);
+            (None, Some(finder)) => {
+                elsewhere += 1;
+                println!("{}: found only by {finder} ({tried} seeds)", bug.name);
             }
             (None, None) => {
                 not_found += 1;
@@ -69,7 +69,7 @@ fn main() -> ExitCode {
         }
     }
 
-    println!("{found} found by simulation, {missed} only by other tests, {not_found} not found");
+    println!("{found} found by simulation, {elsewhere} only by other tests, {not_found} not found");
     println!("{found} passed, {not_found} failed");
     if not_found == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -88,7 +88,7 @@ fn kind_of(bug: &Bug) -> Kind {
 
 /// Runs seeds until one finds the bug. Returns the report of that seed and the number of seeds that were run.
 fn search(bug: &Bug, arguments: &Arguments) -> (Option<SeedReport>, u64) {
-    if arguments.quick && bug.missed.is_some() {
+    if arguments.quick && bug.found_by().is_some() {
         return (None, 0);
     }
 
@@ -124,15 +124,15 @@ fn search(bug: &Bug, arguments: &Arguments) -> (Option<SeedReport>, u64) {
     (found, tried)
 }
 
-/// Replaces the line `seed` or `missed` of a bug.
+/// Replaces or adds the line `seed` of a bug.
 fn record_seed(bug: &Bug, seed: u64) {
     let path = format!("{FOLDER}/{}.txt", bug.part);
     let text = std::fs::read_to_string(&path).expect("the file of a bug must be readable");
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     let start = 1 + lines.iter().position(|line| *line == format!("bug {}", bug.name)).expect("the bug must exist");
 
-    let is_result = |line: &String| line.starts_with("seed ") || line.starts_with("missed ");
-    let existing = lines[start..].iter().take_while(|line| !line.starts_with("bug ")).position(is_result);
+    let is_seed = |line: &String| line.starts_with("seed ");
+    let existing = lines[start..].iter().take_while(|line| !line.starts_with("bug ")).position(is_seed);
     match existing {
         Some(offset) => lines[start + offset] = format!("seed {seed}"),
         None => lines.insert(start, format!("seed {seed}")),

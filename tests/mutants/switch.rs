@@ -16,8 +16,17 @@ pub struct Bug {
     pub with: Option<&'static str>,
     /// A seed that finds the bug.
     pub seed: Option<u64>,
-    /// Why the simulation misses the bug.
-    pub missed: Option<&'static str>,
+    /// A golden script whose output the bug changes.
+    pub script: Option<&'static str>,
+    /// A test that activates the bug, and asserts that it is found.
+    pub test: Option<&'static str>,
+}
+
+impl Bug {
+    /// The script or test that finds the bug. None if the simulation must find it.
+    pub fn found_by(&self) -> Option<&'static str> {
+        self.script.or(self.test)
+    }
 }
 
 /// All planted bugs.

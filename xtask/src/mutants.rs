@@ -27,7 +27,21 @@ struct Bug {
     mode: Option<String>,
     with: Option<String>,
     seed: Option<u64>,
-    missed: Option<String>,
+    script: Option<String>,
+    test: Option<String>,
+}
+
+impl Bug {
+    /// Whether this file is the bug's golden script, or holds its test. The nightly run selects unit tests by name.
+    fn is_found_in(&self, path: &str, text: &str) -> bool {
+        if let Some(script) = &self.script {
+            return path.contains("/testscripts/") && path.ends_with(&format!("/{script}.txt"));
+        }
+        self.test.as_ref().is_some_and(|test| {
+            let runs_nightly = test.contains("planted") || path.contains("/tests/integration/");
+            runs_nightly && text.contains(&format!("fn {test}(")) && text.contains(&format!("{:?}", self.name))
+        })
+    }
 }
 
 /// A search in a source file, and the code that a bug adds there.
@@ -77,7 +91,8 @@ impl Mutants {
                 ("mode", Some(bug)) => bug.mode = Some(text.into()),
                 ("with", Some(bug)) => bug.with = Some(text.into()),
                 ("seed", Some(bug)) => bug.seed = Some(text.parse().context(origin)?),
-                ("missed", Some(bug)) => bug.missed = Some(text.into()),
+                ("script", Some(bug)) => bug.script = Some(text.into()),
+                ("test", Some(bug)) => bug.test = Some(text.into()),
                 ("-" | "before" | "after" | "insert" | "append", _) => {
                     let active = active.clone().with_context(|| format!("{origin}: a search without a bug"))?;
                     let edit =
@@ -145,9 +160,19 @@ fn matches(source: &str, search: &str) -> Vec<Range<usize>> {
     found.map(|(at, window)| positions[at]..positions[at + window.len() - 1] + 1).collect()
 }
 
-/// Checks that every search matches exactly once.
+/// Checks that every search matches exactly once, and that every named script and test exists.
 pub(crate) fn check() -> Result<()> {
-    Mutants::load()?.apply().map(drop)
+    let mut mutants = Mutants::load()?;
+    mutants.apply()?;
+
+    mutants.bugs.retain(|bug| bug.script.is_some() || bug.test.is_some());
+    for path in listed(root())?.iter().filter(|path| path.ends_with(".rs") || path.ends_with(".txt")) {
+        let text = fs::read_to_string(root().join(path))?;
+        mutants.bugs.retain(|bug| !bug.is_found_in(path, &text));
+    }
+    let names = Vec::from_iter(mutants.bugs.iter().map(|bug| &bug.name));
+    ensure!(names.is_empty(), "the script or test of these planted bugs is missing, or does not name them: {names:?}");
+    Ok(())
 }
 
 /// The folder of the copy.
@@ -238,6 +263,14 @@ mod tests {
     fn an_appended_variant_is_the_last_of_its_enum() {
         let (text, _) = planted("enum E {\n    A {\n    },\n}\n", "append enum E\n+ B");
         assert_eq!(text, "enum E {\n    A {\n    },\n B}\n");
+    }
+
+    #[test]
+    fn the_test_of_a_bug_must_name_it_and_run_nightly() {
+        let bug = |test: &str| Bug { name: "B".into(), test: Some(test.into()), ..Bug::default() };
+        assert!(bug("planted").is_found_in("a/src/b.rs", r#"fn planted() { activate("B") }"#));
+        assert!(!bug("planted").is_found_in("a/src/b.rs", r#"fn planted() { activate("C") }"#));
+        assert!(!bug("other").is_found_in("a/src/b.rs", r#"fn other() { activate("B") }"#));
     }
 
     #[test]

@@ -223,7 +223,7 @@ fn each_planted_bug_is_found() {
     use fulcrum_types::planted;
 
     let mut survivors = Vec::new();
-    for bug in planted::ALL.iter().filter(|bug| bug.part == "metadata" && bug.missed.is_none()) {
+    for bug in planted::ALL.iter().filter(|bug| bug.part == "metadata" && bug.found_by().is_none()) {
         let active = planted::activate(bug.name);
         let mut seeds = bug.seed.into_iter().chain(selected_seeds().unwrap_or(0..1_000));
         let Some((seed, (property, _))) = seeds.find_map(|seed| Some((seed, run(seed, false).failure?))) else {

@@ -18,14 +18,13 @@ fn scripts_print_their_expected_output() {
 #[ignore = "long search"]
 fn long_search_every_planted_bug_changes_the_output_of_a_script() {
     use fulcrum_types::planted;
-    let scripts = scripts();
     let mut survivors = Vec::new();
     // Skip `TrustLapsedPauses`, because the scripts make no backup cuts. The next test covers that bug.
-    for bug in planted::of("coordinator").filter(|bug| *bug != "TrustLapsedPauses") {
-        let _active = planted::activate(bug);
-        match scripts.first_changed(Script::default) {
-            Some(script) => println!("{bug}: {script}"),
-            None => survivors.push(bug),
+    for bug in planted::ALL.iter().filter(|bug| bug.part == "coordinator" && bug.name != "TrustLapsedPauses") {
+        let _active = planted::activate(bug.name);
+        match scripts().only(bug.script).first_changed(Script::default) {
+            Some(script) => println!("{}: {script}", bug.name),
+            None => survivors.push(bug.name),
         }
     }
     assert!(survivors.is_empty(), "no script detects these planted bugs: {survivors:?}");

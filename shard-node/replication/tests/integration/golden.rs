@@ -12,19 +12,18 @@ fn golden_scripts_match_their_expected_output() {
     scripts().check(Script::default);
 }
 
-/// Each planted bug changes the output of at least one script.
+/// Each planted bug changes the output of the script that it names, or else of any script.
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
 fn long_search_each_planted_bug_changes_a_golden_script() {
     use fulcrum_types::planted;
-    let scripts = scripts();
     let mut survivors = Vec::new();
-    for bug in planted::of("ordered").chain(planted::of("probation")) {
-        let _active = planted::activate(bug);
-        match scripts.first_changed(Script::default) {
-            Some(script) => println!("{bug}: {script}"),
-            None => survivors.push(bug),
+    for bug in planted::ALL.iter().filter(|bug| ["ordered", "probation"].contains(&bug.part)) {
+        let _active = planted::activate(bug.name);
+        match scripts().only(bug.script).first_changed(Script::default) {
+            Some(script) => println!("{}: {script}", bug.name),
+            None => survivors.push(bug.name),
         }
     }
     assert!(survivors.is_empty(), "no golden script finds {survivors:?}");

@@ -1,4 +1,4 @@
-//! The checks must find each bug of `tests/mutants/cluster.txt`. `ONLY=Name` selects one.
+//! The checks must find each bug of `tests/mutants/cluster.txt` that names no test. `ONLY=Name` selects one.
 
 use super::{process, run};
 use crate::parallel;
@@ -20,7 +20,8 @@ fn find(bug: &'static Bug) -> Option<u64> {
 #[ignore = "long search"]
 fn long_search_finds_each_planted_bug() {
     let only = std::env::var("ONLY").ok();
-    let is_selected = |bug: &&Bug| bug.part == "cluster" && only.as_ref().is_none_or(|name| name == bug.name);
+    let is_selected =
+        |bug: &&Bug| bug.part == "cluster" && only.as_ref().map_or(bug.found_by().is_none(), |name| name == bug.name);
     let found = parallel::map(planted::ALL.iter().filter(is_selected), |bug| (bug.name, find(bug)));
 
     assert!(!found.is_empty(), "no planted bug has that name");

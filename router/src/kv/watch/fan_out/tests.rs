@@ -174,6 +174,29 @@ fn a_page_wakes_only_the_members_that_select_one_of_its_keys() {
 }
 
 #[test]
+fn a_member_that_joins_during_a_poll_waits_for_the_next_one() {
+    let mut fan_out = fan_out();
+    Client::new(&mut fan_out, Selection::Key("1".into()));
+    let (cursor, union) = fan_out.next_poll();
+    let late = Client::new(&mut fan_out, Selection::Key("7".into()));
+
+    // The first entry changes key 7, but the poll in flight has not asked for that key.
+    let page = Arc::new(poll(cursor, &union, 1));
+    fan_out.publish(&page).unwrap();
+    assert!(matches!(late.read(&mut fan_out), Lookup::Joining), "the watch skips a change");
+    fan_out.next_poll();
+    assert!(matches!(late.read(&mut fan_out), Lookup::Behind(after) if after == late.cursor));
+}
+
+#[cfg(planted)]
+#[test]
+#[should_panic(expected = "the watch skips a change")]
+fn the_planted_join_of_a_running_poll_is_found() {
+    let _active = fulcrum_types::planted::activate("WatchJoinsRunningPoll");
+    a_member_that_joins_during_a_poll_waits_for_the_next_one();
+}
+
+#[test]
 fn a_member_that_fills_the_pages_leaves_the_polls_even_if_it_never_reads() {
     let mut fan_out = fan_out();
     let broad = Client::new(&mut fan_out, Selection::All);

@@ -98,6 +98,14 @@ fn the_data_id_survives_only_synced_writes_or_a_clean_shutdown() {
     }
 }
 
+#[cfg(planted)]
+#[test]
+#[should_panic(expected = "wrong data id")]
+fn the_planted_reuse_of_a_data_id_is_found() {
+    let _active = fulcrum_types::planted::activate("KeepDataId");
+    the_data_id_survives_only_synced_writes_or_a_clean_shutdown();
+}
+
 #[test]
 fn a_clean_shutdown_before_the_first_map_does_not_hide_an_earlier_crash() {
     let disk = MemoryDisk::new();

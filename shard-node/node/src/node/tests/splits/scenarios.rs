@@ -230,3 +230,18 @@ fn a_split_waits_for_the_writes_of_a_removed_replica() {
     scene.world.drops = Box::new(|_, _| false);
     scene.split(PARENT);
 }
+
+#[cfg(planted)]
+#[test]
+fn each_planted_bug_of_leaderless_splits_fails_a_scenario() {
+    let scenarios: [(&str, fn()); 4] = [
+        ("ForkWithoutExchange", every_fork_has_a_write_that_its_replica_had_missed),
+        ("IgnoreSealOfPeers", a_replica_that_restarts_with_an_old_map_accepts_no_write_for_the_child),
+        ("RaiseFloorWhileForking", a_late_fork_does_not_make_the_other_replicas_copy_all_data),
+        ("ForgetContextsOfParent", retries_and_contexts_work_after_two_splits),
+    ];
+    for (bug, scenario) in scenarios {
+        let _active = fulcrum_types::planted::activate(bug);
+        assert!(std::panic::catch_unwind(scenario).is_err(), "the scenario must find {bug}");
+    }
+}
