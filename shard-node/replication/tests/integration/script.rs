@@ -31,7 +31,7 @@
 //! | `metadata up/down/swaps-lost/answers-lost/late`, `blind A` | state of the metadata store; A cannot reach it |
 //! | `land [A [N]]` | executes delayed compare-and-swaps: all, those of A, or its Nth from 0 |
 //! | `notify [A]` | reports the configuration to all nodes, or to A |
-//! | `manual` | only disks work by themselves from now on; checks [the guarantees](crate::world::guarantees) of `sync` |
+//! | `manual` | only disks work by themselves from now on; checks [`crate::world::guarantees`] after each command |
 //! | `swap A`, `timeout A` | after `manual`: executes A's compare-and-swap; delays it, with an unknown outcome |
 //! | `answer A` | delivers the next response of the metadata store |
 //! | `alter MODE NODE...` | requests a mode; these nodes learn of it now, the others at their next start |

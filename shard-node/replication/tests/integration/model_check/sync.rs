@@ -104,7 +104,7 @@ fn long_search_sync_is_safe_in_all_states() {
     SCOPES.iter().for_each(|scope| scope.check(scope.full));
 }
 
-/// The leases assume that clock rates differ by at most 1 %. The search must notice a clock that runs 2.5 times as fast.
+/// The leases assume that clock rates differ by at most 1 %. The search must notice a much faster clock.
 #[test]
 fn a_clock_beyond_the_drift_bound_yields_a_script_with_a_stale_read() {
     let bounds = Bounds { steps: 1, writes: 0, faults: 1 };
