@@ -1,12 +1,12 @@
 //! An exhaustive search over the production coordinator, cut and state machine.
 //!
-//! Each [scope](scopes) has a few requests and a budget of faults. The search tries every order of their calls, with the
-//! faults at every point. After each run, [`World::check`](crate::world::World::check) requires atomic transactions,
-//! true responses, a serial order that includes reads and cuts, and that no lock remains. The cores also check their
-//! invariants in every step. A failure prints a shortest run as a golden script.
+//! Each [scope](scopes) has a few requests and a budget of faults. The search tries every order of their calls, with
+//! the faults at every point. After each run, [`World::check`](crate::world::World::check) requires atomic
+//! transactions, true responses, a serial order that includes reads and cuts, and that no lock remains. The cores also
+//! check their invariants in every step. A failure prints a shortest run as a golden script.
 //!
-//! **Out of scope.** Replication within a group, splits, ranges, lookups by clients, heartbeats, and the primary's queue
-//! of lock waits. The simulation of whole nodes covers them.
+//! **Out of scope.** Replication within a group, splits, ranges, lookups by clients, heartbeats, and the primary's
+//! tasks, such as its queue of lock waits. The simulation of whole nodes covers them.
 
 mod scopes;
 mod state;
@@ -51,7 +51,7 @@ fn exhaust(scopes: &'static [Scope]) {
         let result =
             explore(State::first(scope)).unwrap_or_else(|violation| panic!("{}", script_of(scope, &violation)));
         let Exhausted { states, transitions, depth, situations } = result;
-        println!("{}, {} faults: {states} states, {transitions} transitions, depth {depth}", scope.name, scope.budget);
+        println!("{}, budget {}: {states} states, {transitions} transitions, depth {depth}", scope.name, scope.budget);
         for situation in scope.reaches {
             assert!(situations.contains(situation), "`{}` must reach `{situation}`", scope.name);
         }

@@ -1,4 +1,4 @@
-//! Randomised tests of coordinators against simulated groups.
+//! Randomised tests of coordinators against the real participants.
 //!
 //! Calls and responses are lost, duplicated, delayed and reordered. Coordinators crash between any two effects. Groups
 //! lose their primary for a while, and their clocks run ahead. Clients send the same commit to several coordinators,

@@ -71,7 +71,7 @@ pub const SMALL: &[Scope] = &[
 pub const FULL: &[Scope] = &[
     scope("one transaction", &[WRITE], 3, RECOVERY),
     Scope { groups: 3, ..scope("three groups", THREE_GROUPS, 2, RECOVERY) },
-    scope("lost update", LOST_UPDATE, 2, ONE_WINS),
+    scope("lost update", LOST_UPDATE, 3, ONE_WINS),
     scope("write skew", WRITE_SKEW, 2, ONE_WINS),
     scope("overwrite", OVERWRITE, 2, BOTH_WIN),
     scope("one coordinator", ONE_COORDINATOR, 2, BOTH_WIN),
@@ -84,4 +84,13 @@ pub const FULL: &[Scope] = &[
     scope("overwrite and a cut", OVERWRITE_AND_CUT, 1, CUTS),
     scope("lost update and a cut", LOST_UPDATE_AND_CUT, 1, CUTS),
     scope("write skew and a cut", WRITE_SKEW_AND_CUT, 1, &["read_invalidated", "cut", "lapsed cut"]),
+    Scope {
+        faults: &[Crash, Duplicate],
+        ..scope(
+            "crashes and duplicates",
+            LOST_UPDATE_AND_CUT,
+            2,
+            &["commit after doubt", "cut with a committed intent"],
+        )
+    },
 ];

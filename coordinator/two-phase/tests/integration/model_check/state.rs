@@ -15,10 +15,11 @@ use fulcrum_test_support::golden::Script as _;
 use fulcrum_test_support::search::Model;
 use fulcrum_two_phase::{Coordinate, Input, Reply, Status};
 use fulcrum_types::{Answer, RequestError, TransactionAnswer, TransactionId, TransactionOperation, TransactionState};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
-/// A coordinator's clock jumps to the end of the votes, or beyond the client's deadline. Two of the longer jumps make it
-/// abandon a transaction.
+/// A coordinator's clock jumps to the end of the votes, or beyond the client's deadline. Two of the longer jumps make
+/// it abandon a transaction.
 const CORE_JUMPS_MS: [u16; 2] = [3_000, 10_000];
 const PAST_THE_PAUSE_MS: u16 = PAUSE_MS as u16 + 1;
 const PAST_THE_MAXIMUM_AGE_MS: u16 = 30_001;
@@ -173,7 +174,11 @@ impl State {
             }
 
             offers.fault(Fault::Loss, Step::Lose(at));
-            let response = self.world.preview(flight);
+            // The delivery repeats a panic, and the search then reports it with its trace.
+            let Ok(response) = catch_unwind(AssertUnwindSafe(|| self.world.preview(flight))) else {
+                offers.free(Step::Deliver(at));
+                continue;
+            };
             if matches!(response.result, Err(RequestError::TransactionsPaused)) {
                 offers.when_idle.push(Step::JumpGroup(flight.to as u8, PAST_THE_PAUSE_MS));
             }
