@@ -58,7 +58,7 @@ pub(crate) fn verify() -> Result<u8> {
     Ok(report.finish())
 }
 
-/// Checks module docs, file lengths, unfinished work, version numbers and manifests.
+/// Checks module docs, file lengths, unfinished work, version numbers, manifests and the names in the safety argument.
 pub(crate) fn tidy() -> Result<u8> {
     let tree = tidy::Tree::load(root())?;
     Ok(print_findings(&tidy::check(&tree)))

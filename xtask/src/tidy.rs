@@ -4,6 +4,7 @@
 
 mod manifests;
 mod rules;
+mod safety;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -45,6 +46,7 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         rules::crates_in_architecture,
         manifests::inheritance,
         manifests::pure_lints,
+        safety::argument,
     ];
     rules.iter().flat_map(|rule| rule(tree)).map(|finding| finding.to_string()).collect()
 }

@@ -118,3 +118,30 @@ impl Forks {
         fork
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_storage::MemoryDisk;
+    use std::sync::Arc;
+
+    #[test]
+    fn a_fork_counts_only_once_the_disk_has_written_it() {
+        let disk = MemoryDisk::new();
+        let (backend, _) = disk.open(Arc::new(|_| {}));
+        let mut store = Store::new(Box::new(backend));
+        let parent = GroupStore::open(&store, GroupId(1)).unwrap().storage;
+        let child = GroupId(2);
+
+        let mut forks = Forks::default();
+        forks.expect(child, HardState { data: DataId(7), ..HardState::default() });
+        forks.begin(&mut store, &parent, child, LogBase::default(), &[]);
+        store.close_iteration();
+        assert_eq!(forks.durable(&store, child), None);
+
+        let written = disk.complete().unwrap().id;
+        store.persisted(written);
+        forks.batch_done(written);
+        assert_eq!(forks.durable(&store, child).map(|fork| fork.data), Some(DataId(7)));
+    }
+}

@@ -224,6 +224,18 @@ fn restored_versions_survive_restarts_and_splits_and_stay_near_the_time() {
 }
 
 #[test]
+fn only_the_owner_of_the_home_slot_records_an_abort() {
+    let mut parent = Bench::new(Limits::default());
+    let mut child = parent.fork();
+    let cause = AbortCause::Abandoned;
+    let decide = Decide { id: id(1), fingerprint: None, cause, home_slot: given().iter().next() };
+    assert_eq!(parent.command(T, Command::Decide(decide)), MOVING, "the child can still commit");
+
+    let aborted = TransactionAnswer::Decision(Decision::Aborted(cause));
+    assert_eq!(child.command(T, Command::Decide(decide)), ApplyOutcome::Transaction(aborted));
+}
+
+#[test]
 fn two_groups_that_name_each_other_as_the_home_do_not_wait_forever() {
     let mut child = Bench::new(Limits::default()).fork();
     child.prepare(id(1), part().put("given", "1"));
