@@ -100,6 +100,8 @@ impl KeyValueService {
         self.cuts.recover(&mut node.io.store, self.replica.id, now.mono);
         self.scrub.postpone(node, now.mono);
         self.change_history().restore_retention(node, now.mono);
+        // The mark must precede the replay, which can halt the replica.
+        detect_late_fork(&mut self.replica);
         self.control(node, now, Input::Tick { disk_healthy: true })?;
 
         // Reads must not see an older state than before the restart. Only a node that is starting has a log to replay.
@@ -107,7 +109,6 @@ impl KeyValueService {
             self.applier.begin_iteration();
             self.run_core(node, now)?;
         }
-        detect_late_fork(&mut self.replica);
         self.applier.end_replay();
         Ok(())
     }
