@@ -83,7 +83,8 @@ mod tests {
 
     /// Asserts that a histogram of latencies estimates a quantile of the ascending `times_ms` within 15 %.
     fn assert_estimates(quantile: f64, times_ms: &[f64]) {
-        let histogram = prometheus::Histogram::with_opts(metrics::options("latency_seconds", "Latency.")).unwrap();
+        let options = prometheus::HistogramOpts::new("latency_seconds", "Latency.");
+        let histogram = prometheus::Histogram::with_opts(options.buckets(metrics::LATENCY_BUCKETS.to_vec())).unwrap();
         times_ms.iter().for_each(|ms| histogram.observe(ms / 1e3));
 
         let estimate = Buckets::of(histogram.metric().get_histogram()).quantile_ms(quantile).unwrap();

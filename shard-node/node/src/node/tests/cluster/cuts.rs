@@ -67,7 +67,8 @@ impl World {
     fn pinned(&mut self, node: NodeId, id: u64, point: CutPoint) -> Result<Vec<(Bytes, Bytes)>, RequestError> {
         let cut = Cut { points: [(Participant::new(KEYSPACE, GROUP), point)].into(), ..Cut::default() };
         let scan = Query::Scan(ScanQuery::new(KeyRange::default(), 100, 1_000));
-        match self.ask(node, cut.token(CutId(id), MapVersion(1)).read(GROUP, None, scan).unwrap())?.answer {
+        let read = cut.token(CutId(id), MapVersion(1)).read(GROUP, None, scan).unwrap();
+        match self.ask(node, Operation::Cut(read))?.answer {
             Answer::Rows { rows, .. } => Ok(rows.into_iter().map(|(key, row)| (key, row.value)).collect()),
             other => panic!("{other:?}"),
         }
