@@ -290,8 +290,8 @@ impl InDoubt {
     fn abort_without_home(&mut self, replica: &LocalReplica, id: TransactionId) {
         let is_current = replica.log.last_status().ready && !replica.log.has_committed();
         if is_current {
-            let cause = AbortCause::Abandoned;
-            self.queue_verdict(replica, id, Verdict::Abort { of: None, cause });
+            // Reads must not use this abort before its commit. A successor may have resolved the transaction.
+            self.to_propose.insert(id, Verdict::Abort { of: None, cause: AbortCause::Abandoned });
         }
     }
 

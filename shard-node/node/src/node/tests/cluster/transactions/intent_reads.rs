@@ -127,6 +127,26 @@ fn a_read_sees_a_commit_that_the_home_group_forgets_during_the_lookup() {
     assert_eq!(values(world.reply(read).unwrap()), one("new"));
 }
 
+/// A successor of this primary may have resolved a commit before the home group was drained.
+#[test]
+fn a_read_does_not_trust_an_uncommitted_abort_after_the_drain_of_the_home_group() {
+    let (mut world, primary, _, prepared) = key_with_intent();
+    world.pass(900);
+    let backups: Vec<NodeId> = world.nodes.keys().copied().filter(|node| *node != primary).collect();
+    backups.into_iter().for_each(|backup| world.crash(backup));
+
+    let mut drained = map(world.options.clone());
+    drained.note_drained(elsewhere().group);
+    world.iterate(primary, Event::Map(Arc::new(drained.with_version(MapVersion(2)))));
+    world.pass(300);
+    assert!(world.calls().is_empty(), "the primary must have proposed the abort without a call");
+
+    let seen = Some(LogPosition { epoch: world.configuration.epoch, index: prepared });
+    let request = ReadRequest { seen, ..ReadRequest::new(Level::Session, Query::get(vec!["a".into()])) };
+    let read = world.begin(primary, Operation::Read(request));
+    assert!(world.is_waiting(read), "{:?}", world.reply(read));
+}
+
 #[test]
 fn a_commit_with_another_fingerprint_counts_as_an_abort() {
     let (mut world, primary, id, _) = key_with_intent();
