@@ -212,7 +212,7 @@ pub(super) fn log_range(group: GroupId, first: Index, last: Index) -> KeyRange {
     KeyRange::new(log_key(group, first), log_key(group, last.next()))
 }
 
-/// Kind of a group's record in [`Space::Meta`](super::Space::Meta).
+/// Kind of a group's record in [`Space::Meta`].
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub(super) enum MetaField {
