@@ -19,7 +19,8 @@ fn golden_scripts_match_their_expected_output() {
 fn long_search_each_planted_bug_changes_a_golden_script() {
     use fulcrum_types::planted;
     let mut survivors = Vec::new();
-    for bug in planted::ALL.iter().filter(|bug| ["ordered", "probation"].contains(&bug.part)) {
+    let named = planted::ALL.iter().filter(|bug| bug.part == "local-reads" && bug.script.is_some());
+    for bug in planted::ALL.iter().filter(|bug| ["ordered", "probation"].contains(&bug.part)).chain(named) {
         let _active = planted::activate(bug.name);
         match scripts().only(bug.script).first_changed(Script::default) {
             Some(script) => println!("{}: {script}", bug.name),
