@@ -119,11 +119,14 @@ impl Dispatch {
         };
 
         let mut requester = Requester::new(permit, now, &mut request, trace, callback);
-        let has_started = self.admission.start(requester.permit_mut());
+        let has_started = self.admission.start(requester.as_mut());
         if has_started {
             requester.send(request, self, view, now);
         } else {
-            self.admission.queue(now, request, requester);
+            let time_left = request.until - now;
+            self.admission.queue(time_left, requester, move |requester, released_at| {
+                requester.send_after_wait(request, released_at, released_at - now);
+            });
         }
     }
 

@@ -89,7 +89,7 @@ mod tests;
 mod turn;
 mod weights;
 
-pub use assessment::{Assessment, Draining, Rebuild, assess};
+pub use assessment::{Assessment, Draining, assess};
 pub(crate) use choose::count_replicas;
 pub use choose::{Load, count_machines, place};
 pub use cluster_state::{
@@ -101,4 +101,4 @@ pub(crate) use disks::Disks;
 pub use effect::{Effect, Reason, RebuildBlocked, SplitObstacle, SplitProposal, SplitReason};
 pub use shortage::DiskShortage;
 pub use splits::ScaleStatus;
-pub use stalls::STALLED_AFTER;
+pub use stalls::{Rebuild, STALLED_AFTER};

@@ -11,8 +11,7 @@
 //! 3. Dropping the permit ends it, which can make room for a queued request.
 
 use super::released::ReleasedRequests;
-use super::requester::Requester;
-use super::{Dispatch, RequestCallback, RoutedRequest};
+use super::{Dispatch, RoutedRequest};
 use fulcrum_routing::NodeContact;
 use fulcrum_server::fair_queue::{FairQueue, KeyspaceLoads, Response, Ticket};
 use fulcrum_server::metrics::gauge;
@@ -22,6 +21,7 @@ use parking_lot::Mutex;
 use prometheus::IntGauge;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -96,22 +96,26 @@ impl Admission {
         has_started
     }
 
-    /// Keeps a request until its turn has come. This thread then sends it.
-    pub(super) fn queue<D: RequestCallback>(&self, now: Instant, request: RoutedRequest, mut requester: Requester<D>) {
+    /// Keeps a request until its turn has come. This thread then calls `send`, with the time of the release.
+    pub(super) fn queue<R: AsMut<Permit> + Send + 'static>(
+        &self,
+        time_left: Duration,
+        mut requester: R,
+        send: impl FnOnce(R, Instant) + Send + 'static,
+    ) {
         let mut waiting = self.waiting.lock();
 
         // One task serves the whole queue, and exists only while requests wait.
         if !waiting.has_task {
             waiting.has_task = true;
-            tokio::spawn(release_waiting(requester.permit_mut().dispatch.clone()));
+            tokio::spawn(release_waiting(requester.as_mut().dispatch.clone()));
         }
 
-        let ticket = requester.permit_mut().ticket;
-        let time_left = request.until - now;
+        let ticket = requester.as_mut().ticket;
         let released = self.released.local(ReleasedRequests::new).clone();
         let release = move |released_at: Instant, started_ticket: Ticket| {
-            requester.permit_mut().ticket = started_ticket;
-            released.push(move || requester.send_after_wait(request, released_at, released_at - now));
+            requester.as_mut().ticket = started_ticket;
+            released.push(move || send(requester, released_at));
         };
         waiting.queue.push(&ticket, time_left, Box::new(release));
     }

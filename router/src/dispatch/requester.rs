@@ -80,10 +80,6 @@ impl<D: RequestCallback> Requester<D> {
         }
     }
 
-    pub(super) fn permit_mut(&mut self) -> &mut Permit {
-        &mut self.permit
-    }
-
     /// Starts the first attempt. Only a read that accepts several levels needs a task for that.
     pub(super) fn send(self, mut request: RoutedRequest, dispatch: &Dispatch, view: &RoutingView, now: Instant) {
         if !self.has_left_backup {
@@ -205,6 +201,12 @@ impl<D: RequestCallback> Requester<D> {
 
         request.in_doubt = attempts.is_in_doubt();
         callback(request, result);
+    }
+}
+
+impl<D> AsMut<Permit> for Requester<D> {
+    fn as_mut(&mut self) -> &mut Permit {
+        &mut self.permit
     }
 }
 

@@ -7,6 +7,7 @@ use crate::placement::cluster_state::{ClusterState, GroupEntry};
 use crate::placement::members::{learners, living_members};
 use crate::placement::shortage::DiskShortage;
 use crate::placement::splits::{ScaleStatus, running_scales};
+use crate::placement::stalls::Rebuild;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,15 +38,6 @@ pub struct Assessment {
     pub splitting: Vec<GroupId>,
     /// The scales in progress.
     pub scales: Vec<ScaleStatus>,
-}
-
-/// A learner that is replacing another replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rebuild {
-    /// The group.
-    pub group: GroupId,
-    /// The node that receives the data.
-    pub node: NodeId,
 }
 
 /// The number of replicas and primaries that a draining node still has.

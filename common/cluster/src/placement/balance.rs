@@ -12,11 +12,11 @@
 
 mod search;
 
-use crate::placement::assessment::Rebuild;
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
 use crate::placement::disks::Disks;
 use crate::placement::effect::{Effect, Reason, Shift};
 use crate::placement::members::{electable_members, living_members};
+use crate::placement::stalls::Rebuild;
 use crate::placement::turn::Turn;
 use crate::placement::weights::{Totals, Weight, Weights};
 use fulcrum_types::{GroupId, KeyspaceId, Mono, NodeId};

@@ -10,13 +10,13 @@
 //!
 //! `Turn` chooses the repairs, and `Balancer` the changes for balance. This file decides when they may start.
 
-use crate::placement::assessment::{Rebuild, rebuilds_of};
+use crate::placement::assessment::rebuilds_of;
 use crate::placement::balance::Balancer;
 use crate::placement::cluster_state::ClusterState;
 use crate::placement::disks::Disks;
 use crate::placement::effect::{Effect, RebuildBlocked, Shift};
 use crate::placement::splits::Splitter;
-use crate::placement::stalls::Stalls;
+use crate::placement::stalls::{Rebuild, Stalls};
 use crate::placement::turn::Turn;
 use fulcrum_types::{Epoch, GroupId, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};

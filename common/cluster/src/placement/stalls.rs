@@ -3,18 +3,26 @@
 //! A lack of room alone proves nothing: the sizes are estimates, and a node frees its garbage when a copy waits. A
 //! learner is therefore **stalled** only if it has also stopped growing.
 
-use crate::placement::assessment::Rebuild;
 use crate::placement::cluster_state::ClusterState;
 use crate::placement::disks::Disks;
 use crate::placement::members::learners;
 use crate::space::Fit;
-use fulcrum_types::Mono;
+use fulcrum_types::{GroupId, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long a learner without room may make no progress. It must cover a node's wait before it admits a tight copy,
 /// and the age of the node's report.
 pub const STALLED_AFTER: Duration = Duration::from_secs(30);
+
+/// A learner that is replacing another replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rebuild {
+    /// The group.
+    pub group: GroupId,
+    /// The node that receives the data.
+    pub node: NodeId,
+}
 
 /// The last size of a learner, and when it last grew. It shrinks when it deletes its old state.
 #[derive(Clone, Copy, Debug)]

@@ -20,7 +20,7 @@
 //! same key. A sealed slot does not change, so the child's log has exactly the changes that earlier pages lack.
 
 use super::follow::{GroupWatcher, SplitEntry};
-use super::poll::{Origin, WatchPage};
+use super::poll::{Origin, PAGE_BYTES_MAX, WatchPage};
 use crate::replies::unexpected_answer;
 use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
@@ -34,8 +34,6 @@ use std::time::Duration;
 const PAGE_ROWS: usize = 512;
 /// The memory of a decoded row, without its key and value. It limits the rows of a small page.
 const ROW_BYTES: usize = 192;
-/// Only a page with this limit can exceed it by a large row.
-pub(super) const PAGE_BYTES_MAX: usize = 512 * 1024;
 
 /// The rows of some slots after their last key sent, as of one log entry.
 pub(super) struct CurrentPage {

@@ -7,10 +7,9 @@
 //! position of one group, or the whole token.
 
 use super::Watch;
-use super::current::PAGE_BYTES_MAX;
 use super::fan_out::FanOut;
 use super::output::QueuedMessage;
-use super::poll::{GroupReader, Origin, WATCH_PAGE_BYTES, WatchPage};
+use super::poll::{GroupReader, Origin, PAGE_BYTES_MAX, WATCH_PAGE_BYTES, WatchPage};
 use crate::timers::WATCH_SHORT_WAIT;
 use fulcrum_api::watch_token::WatchToken;
 use fulcrum_api::wire::types::micros;

@@ -27,6 +27,8 @@ use tokio::time::Instant;
 pub(super) const FRESH: Level = Level::Bounded(WATCH_STALENESS_MAX);
 /// Size limit of the changes in one response.
 pub(super) const WATCH_PAGE_BYTES: usize = 256 * 1024;
+/// Largest size limit of a page of current values. Only a page with this limit can exceed it by a large row.
+pub(super) const PAGE_BYTES_MAX: usize = 512 * 1024;
 /// Limits of the pause between two rounds, which doubles.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
