@@ -9,6 +9,7 @@ import sys
 import chart
 import grafana
 import kustomize
+import platform_values
 import readme
 import releases
 
@@ -40,6 +41,7 @@ def check():
         "Helm lints and renders the chart with each file of helm/ci": lint,
         "Helm rejects each file of helm/ci/bad": bad_values,
         "the rules of each release select only that release": releases.findings,
+        "the values of ci/platform.yaml reach every pod and object": platform_values.findings,
         "k8s/ and the chart contain the same objects": kustomize.findings,
         "the dashboards match their source": grafana.outdated_files,
         "every alert has a panel": grafana.alerts_without_panel,

@@ -6,6 +6,10 @@ import re
 import chart
 
 BEGIN, END = "<!-- values: made by `cargo xtask deploy write` -->", "<!-- end of values -->"
+COMPONENTS = ["shardNode", "router", "coordinator", "etcd", "backup"]
+# Each component has these values. The table describes them only for the first.
+POD_VALUES = ["nodeSelector", "tolerations", "affinity", "priorityClassName", "podLabels", "podAnnotations"]
+POD_VALUES += ["podSecurityContext", "securityContext", "extraVolumes", "extraVolumeMounts"]
 
 
 def documented(text):
@@ -48,6 +52,9 @@ def findings(folder):
         found.append("README.md: the table of values is outdated; run `cargo xtask deploy write`")
     values, schema = chart.load(folder / "values.yaml"), json.loads((folder / "values.schema.json").read_text())
     paths = {path for path, _ in documented((folder / "values.yaml").read_text())}
+    paths |= {f"{component}.{key}" for component in COMPONENTS for key in POD_VALUES}
+    for component in COMPONENTS:
+        found += [f"values.yaml: lacks {component}.{key}" for key in POD_VALUES if key not in values[component]]
     for path in _leaves(values, paths):
         if not any(path == known or path.startswith(known + ".") for known in paths):
             found.append(f"values.yaml: {path} has no description")
@@ -75,10 +82,10 @@ def _differences(values, schema, prefix):
         return
     for key in sorted(set(values) - set(properties)):
         yield f"values.schema.json: lacks {prefix}{key}"
-    # Helm adds `global`.
-    for key in sorted(set(properties) - set(values) - {"global"}):
+    for key in sorted(set(properties) - set(values)):
         yield f"values.yaml: lacks {prefix}{key}, which values.schema.json allows"
-    if schema.get("additionalProperties") is not False:
+    # A parent chart passes all its global values.
+    if schema.get("additionalProperties") is not False and prefix != "global.":
         yield f"values.schema.json: accepts misspelt keys below {prefix or 'the top'}"
     for key, value in values.items():
         if isinstance(value, dict) and key in properties:

@@ -138,11 +138,11 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
         seccompProfile:
           type: RuntimeDefault
       topologySpreadConstraints:
@@ -157,14 +157,14 @@ spec:
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
-          - weight: 100
-            podAffinityTerm:
-              topologyKey: kubernetes.io/hostname
+          - podAffinityTerm:
               labelSelector:
                 matchLabels:
-                  app.kubernetes.io/name: fulcrum
-                  app.kubernetes.io/instance: fulcrum
                   app.kubernetes.io/component: coordinator
+                  app.kubernetes.io/instance: fulcrum
+                  app.kubernetes.io/name: fulcrum
+              topologyKey: kubernetes.io/hostname
+            weight: 100
       terminationGracePeriodSeconds: 20
       containers:
       - name: coordinator
@@ -230,7 +230,7 @@ spec:
             memory: 256Mi
         securityContext:
           allowPrivilegeEscalation: false
-          readOnlyRootFilesystem: true
           capabilities:
             drop:
             - ALL
+          readOnlyRootFilesystem: true

@@ -138,11 +138,11 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
         seccompProfile:
           type: RuntimeDefault
       topologySpreadConstraints:
@@ -169,14 +169,14 @@ spec:
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
-          - weight: 100
-            podAffinityTerm:
-              topologyKey: kubernetes.io/hostname
+          - podAffinityTerm:
               labelSelector:
                 matchLabels:
-                  app.kubernetes.io/name: fulcrum
-                  app.kubernetes.io/instance: fulcrum
                   app.kubernetes.io/component: etcd
+                  app.kubernetes.io/instance: fulcrum
+                  app.kubernetes.io/name: fulcrum
+              topologyKey: kubernetes.io/hostname
+            weight: 100
       terminationGracePeriodSeconds: 30
       containers:
       - name: etcd
@@ -246,10 +246,10 @@ spec:
             memory: 512Mi
         securityContext:
           allowPrivilegeEscalation: false
-          readOnlyRootFilesystem: true
           capabilities:
             drop:
             - ALL
+          readOnlyRootFilesystem: true
         volumeMounts:
         - name: data
           mountPath: /var/lib/etcd

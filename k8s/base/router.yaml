@@ -71,6 +71,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
 spec:
   type: ClusterIP
+  trafficDistribution: PreferClose
   selector:
     app.kubernetes.io/name: fulcrum
     app.kubernetes.io/instance: fulcrum
@@ -165,11 +166,11 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
         seccompProfile:
           type: RuntimeDefault
       topologySpreadConstraints:
@@ -184,14 +185,14 @@ spec:
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
-          - weight: 100
-            podAffinityTerm:
-              topologyKey: kubernetes.io/hostname
+          - podAffinityTerm:
               labelSelector:
                 matchLabels:
-                  app.kubernetes.io/name: fulcrum
-                  app.kubernetes.io/instance: fulcrum
                   app.kubernetes.io/component: router
+                  app.kubernetes.io/instance: fulcrum
+                  app.kubernetes.io/name: fulcrum
+              topologyKey: kubernetes.io/hostname
+            weight: 100
       terminationGracePeriodSeconds: 20
       containers:
       - name: router
@@ -261,7 +262,7 @@ spec:
             memory: 512Mi
         securityContext:
           allowPrivilegeEscalation: false
-          readOnlyRootFilesystem: true
           capabilities:
             drop:
             - ALL
+          readOnlyRootFilesystem: true

@@ -127,11 +127,11 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
         seccompProfile:
           type: RuntimeDefault
       topologySpreadConstraints:
@@ -158,14 +158,14 @@ spec:
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
-          - weight: 100
-            podAffinityTerm:
-              topologyKey: kubernetes.io/hostname
+          - podAffinityTerm:
               labelSelector:
                 matchLabels:
-                  app.kubernetes.io/name: fulcrum
-                  app.kubernetes.io/instance: fulcrum
                   app.kubernetes.io/component: shard-node
+                  app.kubernetes.io/instance: fulcrum
+                  app.kubernetes.io/name: fulcrum
+              topologyKey: kubernetes.io/hostname
+            weight: 100
       terminationGracePeriodSeconds: 86433
       containers:
       - name: shard-node
@@ -257,10 +257,10 @@ spec:
             memory: 2Gi
         securityContext:
           allowPrivilegeEscalation: false
-          readOnlyRootFilesystem: true
           capabilities:
             drop:
             - ALL
+          readOnlyRootFilesystem: true
         volumeMounts:
         - name: data
           mountPath: /var/lib/fulcrum

@@ -15,6 +15,12 @@ listenAddress: 0.0.0.0
 distinctMachines: 3
 # -- Keyspaces by name, with the options of `fulcrum apply`, for example `{orders: {mode: raft, groups: 4}}`. `groups` is a minimum, and `max_groups` limits splits. Removing an entry drops nothing
 keyspaces: {}
+# -- User and group of all processes. 0: the platform assigns them, as OpenShift does
+userId: 10001
+
+global:
+  # -- Replaces the registry of all images, for example `registry.example.com/mirror`
+  imageRegistry: ""
 
 image:
   # -- Image with all programs, without its tag. `cargo xtask image` builds it
@@ -139,14 +145,27 @@ shardNode:
   podDisruptionBudget:
     # -- Maximum number of pods that can be evicted at once. With more than 1, groups can lose their majority
     maxUnavailable: 1
+  # The other components have the following ten values too.
   # -- Labels that a machine needs to run these pods
   nodeSelector: {}
   # -- Taints of machines that these pods tolerate
   tolerations: []
+  # -- Affinity of the pods. A `podAntiAffinity` replaces that of `spread`
+  affinity: {}
   # -- Priority class of the pods
   priorityClassName: ""
+  # -- Additional labels of the pods
+  podLabels: {}
   # -- Additional annotations of the pods
   podAnnotations: {}
+  # -- Fields that replace or extend the security context of the pods
+  podSecurityContext: {}
+  # -- Fields that replace or extend the security context of their containers
+  securityContext: {}
+  # -- Additional volumes of the pods
+  extraVolumes: []
+  # -- Mounts of these volumes
+  extraVolumeMounts: []
   # -- Additional environment variables
   extraEnv: []
 
@@ -166,6 +185,8 @@ router:
     type: ClusterIP
     # -- Annotations of the Service
     annotations: {}
+    # -- Prefers the routers in the client's zone, so that reads can stay there. Needs Kubernetes 1.31
+    preferSameZone: true
   autoscaling:
     # -- Scales the routers by CPU usage. Needs the metrics API
     enabled: false
@@ -184,14 +205,17 @@ router:
   podDisruptionBudget:
     # -- Maximum number of pods that can be evicted at once
     maxUnavailable: 1
-  # -- Labels that a machine needs to run these pods
+  # As in shardNode.
   nodeSelector: {}
-  # -- Taints of machines that these pods tolerate
   tolerations: []
-  # -- Priority class of the pods
+  affinity: {}
   priorityClassName: ""
-  # -- Additional annotations of the pods
+  podLabels: {}
   podAnnotations: {}
+  podSecurityContext: {}
+  securityContext: {}
+  extraVolumes: []
+  extraVolumeMounts: []
   # -- Additional environment variables
   extraEnv: []
 
@@ -222,14 +246,17 @@ coordinator:
   podDisruptionBudget:
     # -- Maximum number of pods that can be evicted at once
     maxUnavailable: 1
-  # -- Labels that a machine needs to run these pods
+  # As in shardNode.
   nodeSelector: {}
-  # -- Taints of machines that these pods tolerate
   tolerations: []
-  # -- Priority class of the pods
+  affinity: {}
   priorityClassName: ""
-  # -- Additional annotations of the pods
+  podLabels: {}
   podAnnotations: {}
+  podSecurityContext: {}
+  securityContext: {}
+  extraVolumes: []
+  extraVolumeMounts: []
   # -- Additional environment variables
   extraEnv: []
 
@@ -265,14 +292,17 @@ etcd:
   podDisruptionBudget:
     # -- Maximum number of pods that can be evicted at once. Must be a minority
     maxUnavailable: 1
-  # -- Labels that a machine needs to run these pods
+  # As in shardNode.
   nodeSelector: {}
-  # -- Taints of machines that these pods tolerate
   tolerations: []
-  # -- Priority class of the pods
+  affinity: {}
   priorityClassName: ""
-  # -- Additional annotations of the pods
+  podLabels: {}
   podAnnotations: {}
+  podSecurityContext: {}
+  securityContext: {}
+  extraVolumes: []
+  extraVolumeMounts: []
 
 externalEtcd:
   # -- Endpoints of an existing etcd
@@ -305,6 +335,10 @@ monitoring:
     enabled: false
     # -- Scrape interval
     interval: 15s
+    # -- Relabelings of the targets, after those of the chart. Rules and dashboards need `cluster`, `service` and `instance`
+    relabelings: []
+    # -- Relabelings of the samples, for example to drop a metric
+    metricRelabelings: []
     # -- Additional labels, by which Prometheus selects the object
     labels: {}
   prometheusRule:
@@ -312,6 +346,8 @@ monitoring:
     enabled: false
     # -- URL of a copy of docs/runbooks, for the links of alerts. Empty: Prometheus's external label `runbook_base`
     runbookBaseUrl: ""
+    # -- Names of alerts to omit, for example `[FulcrumHotSlot]`
+    disabledAlerts: []
     # -- Additional labels, by which Prometheus selects the object
     labels: {}
   dashboards:
@@ -319,6 +355,8 @@ monitoring:
     enabled: false
     # -- Additional labels, by which Grafana's sidecar selects the objects
     labels: {grafana_dashboard: "1"}
+    # -- Folder in Grafana. The sidecar needs `folderAnnotation: grafana_folder`
+    folder: ""
 
 backup:
   # -- Where to write verified backups, for example `s3://BUCKET/PREFIX`. Empty: no backups
@@ -346,6 +384,17 @@ backup:
   resources:
     requests: {cpu: 250m, memory: 512Mi}
     limits: {memory: 512Mi}
+  # As in shardNode.
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  priorityClassName: ""
+  podLabels: {}
+  podAnnotations: {}
+  podSecurityContext: {}
+  securityContext: {}
+  extraVolumes: []
+  extraVolumeMounts: []
 
 console:
   # -- Serves the read-only web console on the routers, behind a Service with port 7480

@@ -1,6 +1,6 @@
 {{/*
 Pods that run the `fulcrum` tool. Hooks belong to the component `test`, so they share its certificate, its token and its
-access in the NetworkPolicies. They run on the same machines as routers.
+access in the NetworkPolicies. They take the machines, labels and security contexts of the routers.
 */}}
 
 {{/* Metadata and common settings of a hook. Takes a dict with root, name, hook, seconds and optionally weight. */}}
@@ -12,6 +12,9 @@ metadata:
   namespace: {{ .root.Release.Namespace }}
   labels:
     {{- include "fulcrum.labels" (dict "root" .root "component" "test") | nindent 4 }}
+    {{- with .root.Values.router.podLabels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
   annotations:
     helm.sh/hook: {{ .hook }}
     helm.sh/hook-weight: {{ .weight | default 0 | quote }}
@@ -25,10 +28,16 @@ spec:
   activeDeadlineSeconds: {{ .seconds }}
   terminationGracePeriodSeconds: 1
   {{- include "fulcrum.podSpec" (dict "root" .root "values" .root.Values.router) | nindent 2 }}
+  {{- with .root.Values.router.affinity.nodeAffinity }}
+  affinity:
+    nodeAffinity:
+      {{- toYaml . | nindent 6 }}
+  {{- end }}
 {{- end -}}
 
 {{/* A hook that runs a script. Takes the dict of fulcrum.hookPod, with script and env. */}}
 {{- define "fulcrum.clientPod" -}}
+{{- $own := dict "root" .root "values" (pick .root.Values.router "securityContext") -}}
 {{ include "fulcrum.hookPod" . }}
   containers:
     - name: client
@@ -40,8 +49,8 @@ spec:
           {{- end }}
           {{- .root.Files.Get .script | trim | nindent 10 }}
       {{- include "fulcrum.hookResources" . | nindent 6 }}
-      {{- include "fulcrum.client" (dict "root" .root "tokenSecret" .root.Values.test.auth.existingSecret "env" .env) | nindent 6 }}
-  {{- with include "fulcrum.clientVolumes" .root }}
+      {{- include "fulcrum.client" (dict "root" .root "values" $own.values "tokenSecret" .root.Values.test.auth.existingSecret "env" .env) | nindent 6 }}
+  {{- with include "fulcrum.clientVolumes" $own }}
   {{- . | trim | nindent 2 }}
   {{- end }}
 {{- end -}}
@@ -52,10 +61,10 @@ resources:
   limits: {memory: 64Mi}
 {{- end -}}
 
-{{/* Image, address and credentials of a container with the tool. Takes a dict with root, tokenSecret and env. */}}
+{{/* Image, address and credentials of a container with the tool. Takes a dict with root, values, tokenSecret and env. */}}
 {{- define "fulcrum.client" -}}
 {{- $values := .root.Values -}}
-image: {{ include "fulcrum.image" (dict "image" $values.image "tag" .root.Chart.AppVersion) }}
+image: {{ include "fulcrum.image" (dict "root" .root "image" $values.image) }}
 imagePullPolicy: {{ $values.image.pullPolicy }}
 env:
   - {name: FULCRUM_ROUTER, value: "{{ include "fulcrum.fullname" .root }}-router:7400"}
@@ -76,22 +85,32 @@ env:
   {{- end }}
 securityContext:
   {{- include "fulcrum.containerSecurity" . | nindent 2 }}
-{{- if $values.tls.enabled }}
+{{- if or $values.tls.enabled .values.extraVolumeMounts }}
 volumeMounts:
+  {{- if $values.tls.enabled }}
   - {name: tls, mountPath: /etc/fulcrum/tls, readOnly: true}
+  {{- end }}
+  {{- with .values.extraVolumeMounts }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
 {{- end }}
 {{- end -}}
 
 {{- define "fulcrum.clientVolumes" -}}
-{{- if .Values.tls.enabled }}
+{{- if or .root.Values.tls.enabled .values.extraVolumes }}
 volumes:
+  {{- if .root.Values.tls.enabled }}
   - name: tls
     secret:
-      secretName: {{ include "fulcrum.testTlsSecret" (dict "root" . "component" "test") }}
+      secretName: {{ include "fulcrum.testTlsSecret" (dict "root" .root "component" "test") }}
       defaultMode: 0440
-      {{- if not (include "fulcrum.testHasCertificate" .) }}
+      {{- if not (include "fulcrum.testHasCertificate" .root) }}
       # This client has no certificate. It needs the authority, but must not receive the key of the processes.
       items: [{key: ca.crt, path: ca.crt}]
       {{- end }}
+  {{- end }}
+  {{- with .values.extraVolumes }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
 {{- end }}
 {{- end -}}

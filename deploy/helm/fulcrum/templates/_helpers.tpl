@@ -69,13 +69,35 @@ labels:
 {{- end -}}
 {{- end -}}
 
-{{/* Takes (dict "image" .Values.image "tag" "a tag if the image has none"). */}}
+{{/* Takes (dict "root" $ "image" .Values.image). */}}
 {{- define "fulcrum.image" -}}
+{{- $repository := include "fulcrum.inRegistry" (dict "root" .root "name" .image.repository) -}}
 {{- if .image.digest -}}
-{{- printf "%s@%s" .image.repository .image.digest -}}
+{{- printf "%s@%s" $repository .image.digest -}}
 {{- else -}}
-{{- printf "%s:%s" .image.repository (default .tag .image.tag) -}}
+{{- printf "%s:%s" $repository (default .root.Chart.AppVersion .image.tag) -}}
 {{- end -}}
+{{- end -}}
+
+{{/* Moves an image to global.imageRegistry. A first part of its name is a registry if it has a dot or a port. */}}
+{{- define "fulcrum.inRegistry" -}}
+{{- with .root.Values.global.imageRegistry -}}
+{{- printf "%s/%s" (trimSuffix "/" .) (regexReplaceAll `^([^/]*[.:][^/]*|localhost)/` $.name "") -}}
+{{- else -}}
+{{- .name -}}
+{{- end -}}
+{{- end -}}
+
+{{/*
+The fields of `defaults`, where those of `values` replace them, as YAML. Helm's `merge` would keep a part of a replaced
+field, such as the old type of a seccomp profile.
+*/}}
+{{- define "fulcrum.override" -}}
+{{- $fields := .defaults -}}
+{{- range $name, $value := .values -}}
+{{- $_ := set $fields $name $value -}}
+{{- end -}}
+{{- toYaml $fields -}}
 {{- end -}}
 
 {{/* Domain of the pods behind a headless Service. Full names avoid lookups in every search domain. */}}
@@ -191,6 +213,9 @@ labels:
 {{- if include "fulcrum.hasAuditFile" . }}
 - {name: audit, mountPath: /var/log/fulcrum}
 {{- end }}
+{{- with .values.extraVolumeMounts }}
+{{ toYaml . }}
+{{- end }}
 {{- end -}}
 
 {{- define "fulcrum.volumes" -}}
@@ -220,12 +245,18 @@ labels:
 - name: audit
   {{- toYaml .root.Values.audit.volume | nindent 2 }}
 {{- end }}
+{{- with .values.extraVolumes }}
+{{ toYaml . }}
+{{- end }}
 {{- end -}}
 
 {{/* The checksum restarts pods when their settings change. */}}
 {{- define "fulcrum.podMetadata" -}}
 labels:
   {{- include "fulcrum.selectorLabels" . | nindent 2 }}
+  {{- with .values.podLabels }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
 {{- $annotations := deepCopy .values.podAnnotations -}}
 {{- with .values.config }}
 {{- $annotations = set $annotations "fulcrum/config-checksum" (sha256sum .) -}}
@@ -237,18 +268,16 @@ annotations:
 {{- end -}}
 
 {{- define "fulcrum.podSecurity" -}}
-runAsNonRoot: true
-runAsUser: 10001
-runAsGroup: 10001
-fsGroup: 10001
-fsGroupChangePolicy: OnRootMismatch
-seccompProfile: {type: RuntimeDefault}
+{{- $defaults := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") -}}
+{{- with int .root.Values.userId -}}
+{{- $defaults = merge $defaults (dict "runAsUser" . "runAsGroup" . "fsGroup" .) -}}
+{{- end -}}
+{{- include "fulcrum.override" (dict "defaults" $defaults "values" .values.podSecurityContext) -}}
 {{- end -}}
 
 {{- define "fulcrum.containerSecurity" -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: true
-capabilities: {drop: [ALL]}
+{{- $defaults := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) -}}
+{{- include "fulcrum.override" (dict "defaults" $defaults "values" .values.securityContext) -}}
 {{- end -}}
 
 {{/*
@@ -307,23 +336,28 @@ topologySpreadConstraints:
             {{- end }}
   {{- end }}
 affinity:
-  podAntiAffinity:
-    {{- /* Shard-nodes can share a machine if they know it, because placement then keeps their replicas apart. */}}
-    {{- if and $hard (or (ne .component "shard-node") (lt $machines 3)) }}
-    requiredDuringSchedulingIgnoredDuringExecution:
-      - topologyKey: kubernetes.io/hostname
+  {{- $defaults := include "fulcrum.antiAffinity" . | fromYaml }}
+  {{- include "fulcrum.override" (dict "defaults" $defaults "values" .values.affinity) | nindent 2 }}
+{{- end -}}
+
+{{- define "fulcrum.antiAffinity" -}}
+podAntiAffinity:
+  {{- /* Shard-nodes can share a machine if they know it, because placement then keeps their replicas apart. */}}
+  {{- if and (eq .values.spread "hard") (or (ne .component "shard-node") (lt (int .root.Values.distinctMachines) 3)) }}
+  requiredDuringSchedulingIgnoredDuringExecution:
+    - topologyKey: kubernetes.io/hostname
+      labelSelector:
+        matchLabels:
+          {{- include "fulcrum.selectorLabels" . | nindent 10 }}
+  {{- else }}
+  preferredDuringSchedulingIgnoredDuringExecution:
+    - weight: 100
+      podAffinityTerm:
+        topologyKey: kubernetes.io/hostname
         labelSelector:
           matchLabels:
             {{- include "fulcrum.selectorLabels" . | nindent 12 }}
-    {{- else }}
-    preferredDuringSchedulingIgnoredDuringExecution:
-      - weight: 100
-        podAffinityTerm:
-          topologyKey: kubernetes.io/hostname
-          labelSelector:
-            matchLabels:
-              {{- include "fulcrum.selectorLabels" . | nindent 14 }}
-    {{- end }}
+  {{- end }}
 {{- end -}}
 
 {{/*

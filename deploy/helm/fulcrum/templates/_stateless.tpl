@@ -10,6 +10,9 @@ metadata:
   {{- end }}
 spec:
   type: {{ .values.service.type }}
+  {{- if and .values.service.preferSameZone (semverCompare ">=1.31.0-0" .root.Capabilities.KubeVersion.Version) }}
+  trafficDistribution: PreferClose
+  {{- end }}
   selector:
     {{- include "fulcrum.selectorLabels" . | nindent 4 }}
   ports:
@@ -57,11 +60,11 @@ spec:
       {{- include "fulcrum.spread" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ add .values.preStopSeconds 15 }}
       {{- if include "fulcrum.readsZone" . }}
-      {{- include "fulcrum.zoneReader" .root | trim | nindent 6 }}
+      {{- include "fulcrum.zoneReader" . | trim | nindent 6 }}
       {{- end }}
       containers:
         - name: {{ .component }}
-          image: {{ include "fulcrum.image" (dict "image" .root.Values.image "tag" .root.Chart.AppVersion) }}
+          image: {{ include "fulcrum.image" (dict "root" .root "image" .root.Values.image) }}
           imagePullPolicy: {{ .root.Values.image.pullPolicy }}
           {{- if include "fulcrum.readsZone" . }}
           command: [/bin/sh, -c, 'exec fulcrum-router --zone "$(cat /etc/fulcrum/zone/name)" "$@"', fulcrum-router]

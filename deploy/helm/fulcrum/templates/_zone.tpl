@@ -15,16 +15,17 @@ metadata.labels['{{ .Values.shardNode.zoneLabel }}']
 
 {{/* Pods cannot see the labels of their machine, so an init container asks the API. Only it receives a token. */}}
 {{- define "fulcrum.zoneReader" -}}
-{{- if eq .Values.shardNode.zoneFrom "nodeLabel" }}
+{{- $shardNode := .root.Values.shardNode }}
+{{- if eq $shardNode.zoneFrom "nodeLabel" }}
 initContainers:
   - name: zone
-    image: {{ .Values.shardNode.zoneImage }}
+    image: {{ include "fulcrum.inRegistry" (dict "root" .root "name" $shardNode.zoneImage) }}
     command: [/bin/sh, -ceu]
     args:
       - |
-        {{- .Files.Get "files/zone.sh" | trim | nindent 8 }}
+        {{- .root.Files.Get "files/zone.sh" | trim | nindent 8 }}
     env:
-      - {name: LABEL, value: {{ .Values.shardNode.zoneLabel | quote }}}
+      - {name: LABEL, value: {{ $shardNode.zoneLabel | quote }}}
       - name: MACHINE
         valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
     {{- include "fulcrum.hookResources" . | nindent 4 }}

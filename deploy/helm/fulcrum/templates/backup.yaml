@@ -1,12 +1,16 @@
 {{/* The pod of the Deployment or the CronJob. */}}
 {{- define "fulcrum.backupPod" -}}
+{{- $own := dict "root" $ "component" "backup" "values" .Values.backup -}}
 {{- with .Values.backup -}}
 metadata:
-  labels:
-    {{- include "fulcrum.selectorLabels" (dict "root" $ "component" "backup") | nindent 4 }}
+  {{- include "fulcrum.podMetadata" $own | nindent 2 }}
 spec:
   restartPolicy: {{ if .follow }}Always{{ else }}Never{{ end }}
-  {{- include "fulcrum.podSpec" (dict "root" $ "values" $.Values.router) | nindent 2 }}
+  {{- include "fulcrum.podSpec" $own | nindent 2 }}
+  {{- with .affinity }}
+  affinity:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
   containers:
     - name: backup
       command: [fulcrum, backup, create]
@@ -29,8 +33,8 @@ spec:
       resources:
         {{- toYaml .resources | nindent 8 }}
       {{- $token := .auth.existingSecret | default $.Values.test.auth.existingSecret }}
-      {{- include "fulcrum.client" (dict "root" $ "tokenSecret" $token "env" .env) | nindent 6 }}
-  {{- with include "fulcrum.clientVolumes" $ }}
+      {{- include "fulcrum.client" (dict "root" $ "values" . "tokenSecret" $token "env" .env) | nindent 6 }}
+  {{- with include "fulcrum.clientVolumes" $own }}
   {{- . | trim | nindent 2 }}
   {{- end }}
 {{- end }}

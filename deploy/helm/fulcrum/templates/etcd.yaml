@@ -48,7 +48,7 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: etcd
-          image: {{ include "fulcrum.image" (dict "image" .Values.etcd.image "tag" "") }}
+          image: {{ include "fulcrum.image" (dict "root" $ "image" .Values.etcd.image) }}
           imagePullPolicy: {{ .Values.etcd.image.pullPolicy }}
           command: [etcd]
           args:
@@ -96,6 +96,13 @@ spec:
             {{- include "fulcrum.containerSecurity" $own | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
+            {{- with .Values.etcd.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+      {{- with .Values.etcd.extraVolumes }}
+      volumes:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim

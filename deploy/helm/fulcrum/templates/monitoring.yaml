@@ -37,6 +37,13 @@ spec:
         # etcd's metrics are not encrypted.
         - {sourceLabels: [service], regex: metadata, targetLabel: __scheme__, replacement: http}
         {{- end }}
+        {{- with .relabelings }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- with .metricRelabelings }}
+      metricRelabelings:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
 {{- end }}
 {{- end }}
 {{- with .Values.monitoring.prometheusRule }}
@@ -62,6 +69,12 @@ spec:
           expr: vector({{ mul $.Values.backup.maxAgeHours 3600 }})
           labels: {cluster: {{ $cluster | quote }}}
         {{- end }}
+    {{- $disabled := .disabledAlerts }}
+    {{- range $disabled }}
+    {{- if not (contains (printf "- alert: %s\n" .) ($.Files.Get "files/rules/alerts.yml")) }}
+    {{- fail (printf "monitoring.prometheusRule.disabledAlerts names %s, which is no alert; docs/runbooks lists the alerts" .) }}
+    {{- end }}
+    {{- end }}
     {{- $base := .runbookBaseUrl | trimSuffix "/" }}
     {{- $metric := `\b(up|ALERTS|service:expected|(cluster:|etcd_|(\w+:)?fulcrum_)[\w:]+)\b` }}
     {{- range list "files/rules/recording.yml" "files/rules/alerts.yml" }}
@@ -72,9 +85,14 @@ spec:
     {{- $groups := (fromYaml $text).groups }}
     {{- /* Each selector gets this release's cluster. Otherwise, each release would repeat the alerts of all others. */}}
     {{- range $groups }}
+    {{- $enabled := list }}
     {{- range .rules }}
     {{- $_ := regexReplaceAll $metric .expr (printf "${1}{cluster=%q}" $cluster) | replace "}{" ", " | set . "expr" }}
+    {{- if not (has .alert $disabled) }}
+    {{- $enabled = append $enabled . }}
     {{- end }}
+    {{- end }}
+    {{- $_ := set . "rules" $enabled }}
     {{- end }}
     {{- toYaml $groups | nindent 4 }}
     {{- end }}
@@ -92,6 +110,9 @@ metadata:
     {{- with $.Values.monitoring.dashboards.labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
+  {{- with $.Values.monitoring.dashboards.folder }}
+  annotations: {grafana_folder: {{ . | quote }}}
+  {{- end }}
 data:
   {{ base $path }}: {{ $.Files.Get $path | mustFromJson | toRawJson | quote }}
 {{- end }}

@@ -40,12 +40,12 @@ spec:
       # The node first waits until the cluster can spare it. After SIGTERM, it transfers its primaries and leaves the
       # in-sync sets. It keeps its replicas.
       terminationGracePeriodSeconds: {{ add .Values.shardNode.rollout.waitSeconds .Values.shardNode.handOverSeconds 30 }}
-      {{- with include "fulcrum.zoneReader" . }}
+      {{- with include "fulcrum.zoneReader" $own }}
       {{- . | trim | nindent 6 }}
       {{- end }}
       containers:
         - name: shard-node
-          image: {{ include "fulcrum.image" (dict "image" .Values.image "tag" .Chart.AppVersion) }}
+          image: {{ include "fulcrum.image" (dict "root" $ "image" .Values.image) }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           # The number of a node must never change. It is the number of its pod plus 1.
           command:

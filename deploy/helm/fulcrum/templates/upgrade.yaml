@@ -20,7 +20,7 @@ because tools that use `helm template` would also run them before the installati
     {{- range $component, $values := $services }}
     {{- $own := dict "root" $ "component" $component "port" 7400 "values" $values }}
     - name: {{ $component }}
-      image: {{ include "fulcrum.image" (dict "image" $.Values.image "tag" $.Chart.AppVersion) }}
+      image: {{ include "fulcrum.image" (dict "root" $ "image" $.Values.image) }}
       imagePullPolicy: {{ $.Values.image.pullPolicy }}
       command: [fulcrum-{{ $component }}, --check]
       args:
@@ -34,7 +34,7 @@ because tools that use `helm template` would also run them before the installati
         {{- include "fulcrum.env" $own | nindent 8 }}
       {{- include "fulcrum.hookResources" . | nindent 6 }}
       securityContext:
-        {{- include "fulcrum.containerSecurity" . | nindent 8 }}
+        {{- include "fulcrum.containerSecurity" (dict "values" $.Values.router) | nindent 8 }}
       volumeMounts:
         - {name: {{ $component }}, mountPath: /etc/fulcrum/config, readOnly: true}
     {{- end }}

@@ -1,0 +1,2 @@
+# refused: app.kubernetes.io/name
+router: {podLabels: {app.kubernetes.io/name: other}}

@@ -1,0 +1,2 @@
+# refused: which is no alert
+monitoring: {prometheusRule: {enabled: true, disabledAlerts: [FulcrumHotSlots]}}
