@@ -1644,7 +1644,7 @@ type PlacementSettings struct {
 	FailoverCooldownMs uint64 `protobuf:"varint,4,opt,name=failover_cooldown_ms,json=failoverCooldownMs,proto3" json:"failover_cooldown_ms,omitempty"`
 	// How long a healthy cluster must be unbalanced before replicas are relocated. 0 disables relocations.
 	RebalanceAfterMs uint64 `protobuf:"varint,5,opt,name=rebalance_after_ms,json=rebalanceAfterMs,proto3" json:"rebalance_after_ms,omitempty"`
-	// A group splits above the size of its keyspace divided by twice the number of nodes. These are the bounds of that size.
+	// A group splits above the size of its keyspace divided by twice the number of machines. These bound that size.
 	SplitMinBytes uint64 `protobuf:"varint,6,opt,name=split_min_bytes,json=splitMinBytes,proto3" json:"split_min_bytes,omitempty"`
 	SplitMaxBytes uint64 `protobuf:"varint,7,opt,name=split_max_bytes,json=splitMaxBytes,proto3" json:"split_max_bytes,omitempty"`
 	// No group splits for a load below this many requests per second.

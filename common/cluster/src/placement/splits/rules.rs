@@ -3,12 +3,14 @@
 //! | reason | a group splits if |
 //! | --- | --- |
 //! | scale | it is among those with the most slots |
-//! | size | without its largest slot, it exceeds the size of the keyspace divided by twice the number of nodes |
+//! | size | without its largest slot, it exceeds the size of the keyspace divided by twice the number of machines |
 //! | load | it clearly exceeds one node's share of the keyspace's load, and each half would get a third of it |
 //!
 //! Only the [load that a split divides](Traffic::divisible) counts.
 //!
-//! The placement settings bound both thresholds. Between these bounds, a keyspace has 2 to 4 groups per node.
+//! The placement settings bound both thresholds. Between these bounds, a keyspace has 2 to 4 groups per machine,
+//! and a busy one has a group for each node. Size does not count nodes, because each further group slows all scans.
+//! The upper bound of the size still spreads a large keyspace over all nodes.
 
 use crate::placement::cluster_state::{ClusterState, Contents, GroupEntry, KeyspaceEntry};
 use crate::placement::effect::SplitReason;
@@ -28,17 +30,21 @@ pub(super) struct KeyspaceGroups<'a> {
     groups: Vec<(GroupId, &'a GroupEntry)>,
     /// The number of live nodes that are not draining, at least 1.
     nodes: usize,
+    /// The number of machines on which these nodes run, at least 1.
+    machines: usize,
 }
 
 impl<'a> KeyspaceGroups<'a> {
     pub(super) fn all(cluster_state: &'a ClusterState) -> impl Iterator<Item = Self> {
-        let nodes = cluster_state.nodes.values().filter(|node| node.alive && !node.draining).count().max(1);
+        let suitable = cluster_state.nodes.iter().filter(|(_, node)| node.alive && !node.draining).map(|(id, _)| *id);
+        let nodes = suitable.clone().count().max(1);
+        let machines = cluster_state.machines(suitable).max(1);
         let mut by_keyspace: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (id, group) in &cluster_state.groups {
             by_keyspace.entry(group.keyspace).or_default().push((*id, group));
         }
         by_keyspace.into_iter().filter_map(move |(id, groups)| {
-            Some(Self { cluster_state, keyspace: cluster_state.keyspaces.get(&id)?, groups, nodes })
+            Some(Self { cluster_state, keyspace: cluster_state.keyspaces.get(&id)?, groups, nodes, machines })
         })
     }
 
@@ -78,10 +84,10 @@ impl<'a> KeyspaceGroups<'a> {
     /// Returns each group with the threshold that it exceeds now, the largest group first.
     pub(super) fn excesses(&self) -> Vec<(GroupId, Option<SplitReason>)> {
         let settings = &self.cluster_state.settings;
-        let bytes_max = (self.share_of_node(|contents| contents.bytes) / 2.0) as u64;
+        let bytes_max = (self.share(self.machines, |contents| contents.bytes) / 2.0) as u64;
         let bytes_max = bytes_max.max(settings.split_min_bytes).min(settings.split_max_bytes);
-        let load_max = (self.share_of_node(|contents| load_of(contents.traffic.divisible())) * LOAD_MARGIN) as u64;
-        let load_max = load_max.max(settings.split_load);
+        let load_per_node = self.share(self.nodes, |contents| load_of(contents.traffic.divisible()));
+        let load_max = ((load_per_node * LOAD_MARGIN) as u64).max(settings.split_load);
 
         let excess = |id: GroupId, group: &GroupEntry| {
             let contents = self.contents(id, group).filter(|contents| contents.slots > 1)?;
@@ -101,15 +107,15 @@ impl<'a> KeyspaceGroups<'a> {
         self.cluster_state.measured.contents.get(&id).filter(|contents| contents.slots == group.slots.len())
     }
 
-    /// Divides a measure of the keyspace by the number of nodes. Slots without a measurement count as average ones.
-    fn share_of_node(&self, measure: impl Fn(&Contents) -> u64) -> f64 {
+    /// Divides a measure of the keyspace into equal parts. Slots without a measurement count as average ones.
+    fn share(&self, parts: usize, measure: impl Fn(&Contents) -> u64) -> f64 {
         let mut sum = 0.0;
         let mut slots = 0;
         for contents in self.groups.iter().filter_map(|(id, group)| self.contents(*id, group)) {
             sum += measure(contents) as f64;
             slots += contents.slots;
         }
-        sum * f64::from(SLOTS) / (slots.max(1) * self.nodes) as f64
+        sum * f64::from(SLOTS) / (slots.max(1) * parts) as f64
     }
 }
 

@@ -7,7 +7,7 @@ use fastrand::Rng;
 use fulcrum_types::NodeId;
 
 /// Puts node i on the machine i modulo `machines`.
-fn set_machines(world: &mut World, machines: u64) {
+pub(super) fn set_machines(world: &mut World, machines: u64) {
     for (id, node) in &mut world.cluster_state.nodes {
         node.machine = Some(format!("m{}", id.0 % machines));
     }

@@ -1,6 +1,7 @@
 //! Tests of splits, in a model with a size and a load for each slot.
 
 mod bookkeeping;
+mod machines;
 mod used_space;
 
 use super::KINDS;
