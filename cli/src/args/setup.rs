@@ -47,7 +47,7 @@ pub struct SetupMachinesArgs {
     /// DNS name or IPv4 address of each machine, and its zone
     #[arg(required = true, value_name = "HOST=ZONE")]
     pub machines: Vec<Machine>,
-    /// Number of shard-nodes on each of these machines. A node uses about one core
+    /// Number of shard-nodes on each of these machines, such as 12 for 16 cores. Their install.sh recommends a number
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u16).range(1..=48))]
     pub nodes_per_machine: u16,
 }

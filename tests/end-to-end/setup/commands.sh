@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Replaces the commands that need another machine or root. The test links each name below to this file.
+# Replaces the commands that need or describe another machine. The test links each name below to this file.
 # A machine is the folder $MACHINES/HOST. Within `ssh`, $ROOT is that folder.
 set -euo pipefail
 case "${0##*/}" in
@@ -25,4 +25,6 @@ systemctl)
   [ "$1" != is-active ]
   ;;
 apt-get) ;;
+nproc) echo "${CORES:-4}" ;;
+getconf) if [ "$1" = PAGESIZE ]; then echo 4096; else echo $((${MEMORY_GIB:-8} << 18)); fi ;;
 esac

@@ -34,7 +34,7 @@ class Page(PageTest):
 
         tools = self.folder / "bin"
         tools.mkdir()
-        for name in ("scp", "ssh", "systemctl", "apt-get"):
+        for name in ("scp", "ssh", "systemctl", "apt-get", "nproc", "getconf"):
             (tools / name).symlink_to(PROJECT / "tests/end-to-end/setup/commands.sh")
         (tools / "etcd").symlink_to(Path(ETCD).resolve())
         (self.folder / "fulcrum.deb").touch()
@@ -148,6 +148,18 @@ class Page(PageTest):
         self.until("the key is readable", lambda: self.shell("fulcrum get orders order/1001").stdout.strip() == "paid")
         self.until("etcd accepts writes", lambda: self.shell("fulcrum placement set --rebuilds 3").returncode == 0)
         self.assertFalse(self.etcd_accepts(2379, f"../before/{NETWORK}.2/tls/etcd"))
+
+    def test_the_installation_recommends_a_number_of_nodes_for_the_size_of_the_machine(self):
+        self.succeeds("fulcrum setup create cluster db1=a db2=b db3=c --nodes-per-machine 2")
+
+        def install(cores, memory_gib):
+            return self.succeeds(f"export CORES={cores} MEMORY_GIB={memory_gib}; rm -rf machines; "
+                                 "scp -r cluster/db1 root@db1:; ssh root@db1 'sh db1/install.sh'")
+
+        for cores, memory_gib, nodes in [(1, 1, 1), (3, 8, 1), (5, 8, 3), (16, 64, 12), (16, 8, 6), (128, 512, 48)]:
+            note = f"is 2, but {nodes} suits {cores} cores and {memory_gib * 1024} MiB"
+            self.assertIn(note, install(cores, memory_gib))
+        self.assertNotIn("note:", install(4, 8))
 
     def test_a_replaced_secret_reaches_all_folders(self):
         self.succeeds("fulcrum setup create cluster db1=a db2=b db3=c; echo new > cluster/authority/root-hash")

@@ -19,6 +19,22 @@ install_files() {
   done
 }
 
+# Prints a note if another number of shard-nodes suits this machine. docs/guides/capacity.md explains the rule.
+recommend_nodes() {
+  cores=$(nproc)
+  memory_mib=$(($(getconf _PHYS_PAGES) / 1024 * $(getconf PAGESIZE) / 1024))
+  # --nodes-per-machine accepts at most 48.
+  nodes=48
+  for limit in $((cores - 2)) $((cores * 3 / 4)) $((memory_mib / 1344)); do
+    [ "$limit" -ge "$nodes" ] || nodes=$limit
+  done
+  [ "$nodes" -ge 1 ] || nodes=1
+  [ "$nodes" -ne @NODES_PER_MACHINE@ ] || return 0
+
+  echo "note: nodes_per_machine is @NODES_PER_MACHINE@, but $nodes suits $cores cores and $memory_mib MiB of memory;" \
+    "to change it, see 'Several nodes per machine' in docs/guides/operations.md"
+}
+
 if [ -e /etc/fulcrum/machine ]; then
   [ "$(cat /etc/fulcrum/machine)" = @HOST@ ] || fail "this folder is for @HOST@, not for $(cat /etc/fulcrum/machine)"
   # The old and the new file must share an authority. The first line of a certificate has its unique serial number.
@@ -52,3 +68,4 @@ systemctl enable @UNITS@
 echo @HOST@ >/etc/fulcrum/machine
 systemctl restart @UNITS@
 echo "started on @HOST@: @UNITS@"
+recommend_nodes
