@@ -20,6 +20,8 @@ use workload::{Kind, Workload};
 use world::Counts;
 
 const RISE_MAX_PERCENT: f64 = 2.0;
+/// A larger gain fails until it is recorded. The old record would hide a later rise of the same size.
+const GAIN_MAX_PERCENT: f64 = 5.0;
 /// Makes callgrind end a dump at each call of [`profile_boundary`], however the compiler decorates that name.
 const DUMP_AT_BOUNDARY: &str = "--dump-before=*profile_boundary*";
 
@@ -101,8 +103,9 @@ fn compare(measured: &Costs, recorded: &Costs) -> Result<Vec<Row>> {
     let row = |(name, &now): (&String, &f64)| {
         let before = *recorded.get(name).with_context(|| format!("'{name}' is not recorded; use --update"))?;
         let rise = if now == before { 0.0 } else { 100.0 * (now - before) / before };
-        let detail = format!("{now} per operation, {before} recorded");
-        Ok(Row::new(name, rise, "% more", detail).bar(Bar::AtMost(RISE_MAX_PERCENT)))
+        let advice = if rise < -GAIN_MAX_PERCENT { "; record the gain with --update" } else { "" };
+        let detail = format!("{now} per operation, {before} recorded{advice}");
+        Ok(Row::new(name, rise, "% more", detail).bar(Bar::Between(-GAIN_MAX_PERCENT, RISE_MAX_PERCENT)))
     };
     measured.iter().map(row).collect()
 }
@@ -112,11 +115,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_rise_above_two_percent_fails() {
+    fn a_rise_above_two_percent_and_a_gain_above_five_percent_fail() {
         let costs = |figure| Costs::from([("get: fsyncs".to_owned(), figure)]);
         let passes = |now, before| compare(&costs(now), &costs(before)).unwrap()[0].passes().unwrap();
-        assert!(passes(101.9, 100.0) && passes(50.0, 100.0) && passes(0.0, 0.0));
+        assert!(passes(101.9, 100.0) && passes(95.1, 100.0) && passes(0.0, 0.0));
         assert!(!passes(102.1, 100.0) && !passes(0.001, 0.0));
+        assert!(!passes(94.9, 100.0) && !passes(0.0, 0.001));
         assert!(compare(&costs(1.0), &Costs::new()).is_err());
     }
 

@@ -9,6 +9,8 @@ use serde::Serialize;
 pub(crate) enum Bar {
     AtLeast(f64),
     AtMost(f64),
+    /// The lowest and the highest value that pass.
+    Between(f64, f64),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -35,6 +37,7 @@ impl Row {
         self.bar.map(|bar| match bar {
             Bar::AtLeast(least) => self.measured >= least,
             Bar::AtMost(most) => self.measured <= most,
+            Bar::Between(least, most) => (least..=most).contains(&self.measured),
         })
     }
 }
@@ -57,6 +60,7 @@ pub(crate) fn table(rows: &[Row]) -> String {
         let bar = match row.bar {
             Some(Bar::AtLeast(least)) => format!(">= {least}"),
             Some(Bar::AtMost(most)) => format!("<= {most}"),
+            Some(Bar::Between(least, most)) => format!("{least} to {most}"),
             None => String::new(),
         };
         let verdict = match row.passes() {
