@@ -30,8 +30,12 @@ jobs:
           go-version: "1.26"
           cache-dependency-path: "**/go.sum"
       - run: cargo xtask workflows
-      # This skips `cargo xtask k8s test`, which needs root on Debian 12. The workflow `nightly` installs the chart.
+      # The tests of full disks mount file systems in user namespaces, which Ubuntu restricts.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
+        env:
+          # `cargo xtask k8s test` needs root on Debian 12. The workflow `nightly` installs the chart.
+          CI_MAY_SKIP: k8s
       - uses: actions/upload-artifact@v5
         with:
           name: site

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Result;
+use fulcrum_test_support::skip;
 
 use crate::workspace::{self, root};
 use crate::{etcd, go, k8s, process};
@@ -44,7 +45,7 @@ pub(crate) fn run(flags: &[String]) -> Result<u8> {
 /// Returns the path of the program, unless Go is missing.
 fn build_porcupine() -> Result<Option<PathBuf>> {
     if let Some(reason) = go::missing(&[PORCUPINE]) {
-        println!("NOT RUN: Porcupine: {reason}");
+        skip::check("go", &format!("Porcupine: {reason}"))?;
         return Ok(None);
     }
     let program = root().join("target/porcupine");

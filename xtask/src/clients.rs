@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use fulcrum_test_support::process::search_path;
+use fulcrum_test_support::skip;
 
 use crate::chaos::PORCUPINE;
 use crate::etcd::{self, Etcd};
@@ -156,7 +157,7 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<u8> {
     }
     let without_go = if args.has_any(&NEED_GO) { go::missing(&[GO, PORCUPINE]) } else { None };
     if let Some(reason) = &without_go {
-        println!("NOT RUN: the Go package: {reason}");
+        skip::check("go", reason)?;
         if args.parts == [Part::Go] {
             return Ok(MISSING);
         }

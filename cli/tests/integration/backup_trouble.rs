@@ -327,7 +327,7 @@ fn a_full_disk_is_reported_and_leaves_no_partial_backup() {
         let small = format!("mount -t tmpfs -o size={size} none \"$ROOM\" || exit 77");
         let full = in_shell(&dev, true, &small, &backup);
         if matches!(full.status.code(), None | Some(77)) || text(&full.stderr).contains("unshare:") {
-            fulcrum_test_support::skip::report("a small file system needs `unshare -Urm` and a mount in it");
+            fulcrum_test_support::skip::report("mounts", "a small file system needs `unshare -Urm` and a mount in it");
             return the_next_backup_succeeds(&dev, &backup);
         }
         reported(&full, 1, &["group-", ".data", "No space left", "was removed"]);

@@ -89,7 +89,10 @@ def start_redis(start, is_cluster=False):
     program = shutil.which("valkey-server") or shutil.which("redis-server") or prefix / "bin/valkey-server"
     if not Path(program).exists():
         if not shutil.which("micromamba"):
-            pytest.skip("put valkey-server, redis-server or micromamba on the PATH")
+            advice = "put valkey-server, redis-server or micromamba on the PATH"
+            if not {"valkey", "all"} & set(os.environ.get("CI_MAY_SKIP", "all").split()):
+                pytest.fail(f"{advice}, or add `valkey` to CI_MAY_SKIP")
+            pytest.skip(advice)
         run("micromamba", "create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix", prefix, "valkey-server")
     port, bus = free_ports(2)
     options = ["--bind", "127.0.0.1", "--port", str(port), "--save", ""]

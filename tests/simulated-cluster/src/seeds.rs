@@ -90,7 +90,7 @@ fn assert_replays(seed: u64) {
     let first = run(seed);
     assert_eq!(first.failures().count(), 0, "seed {seed}");
     if !REPLAYS {
-        return println!("NOT RUN: the replay, which needs glibc, and `--cfg tokio_unstable` in RUSTFLAGS");
+        return fulcrum_test_support::skip::report("replay", "needs glibc, and `--cfg tokio_unstable` in RUSTFLAGS");
     }
 
     let second = run(seed);

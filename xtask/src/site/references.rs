@@ -6,6 +6,7 @@ use std::process::Command;
 use std::thread;
 
 use anyhow::{Context, Result};
+use fulcrum_test_support::skip;
 
 use crate::process::{output_of, succeeds};
 use crate::python::{self, Python};
@@ -29,7 +30,7 @@ const PACKAGES: [(&str, &str, Generator); 4] = [
 /// Adds the references to the sources of the book, and links them from [`PAGE`].
 ///
 /// # Errors
-/// A tool has failed. A missing tool only omits its reference.
+/// A tool has failed. A missing tool only omits its reference, if [`skip::check`] allows that.
 pub(super) fn add(sources: &Path) -> Result<()> {
     let folder_of = |language: &str| format!("api/{}", language.to_lowercase());
     let outcomes = thread::scope(|scope| {
@@ -44,7 +45,7 @@ pub(super) fn add(sources: &Path) -> Result<()> {
     for ((language, first_page, _), outcome) in PACKAGES.into_iter().zip(outcomes) {
         let outcome = outcome.ok().context("the thread of a generator panicked")?;
         if let Some(reason) = outcome.with_context(|| format!("cannot generate the reference for {language}"))? {
-            println!("NOT RUN: the reference for {language}: {reason}");
+            skip::check("references", &format!("{language}: {reason}"))?;
             lines.push(format!("- {language}: missing, because this site was built without its tools"));
         } else {
             lines.push(format!("- [{language}](../../{}/{first_page})", folder_of(language)));

@@ -46,6 +46,21 @@ fn signal(child: &Child, signal: Signal) {
 }
 
 #[test]
+fn ci_fails_at_the_first_missing_tool_that_the_caller_does_not_allow() {
+    let fakes = Xtask::new(&[]).replace("cargo", "true").replace("debug/xtask", "exit 3");
+    let folder = fakes.target.path();
+    let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
+    for (allowed, failed) in [("", "k8s"), ("clients", "k8s"), ("go k8s", "clients")] {
+        let mut ci = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/run"));
+        ci.env("PATH", &path).env("CARGO_TARGET_DIR", folder).env("CI_MAY_SKIP", allowed);
+        let output = ci.output().unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(3), "{errors}");
+        assert!(errors.contains(&format!("add `{failed}` to CI_MAY_SKIP")), "{errors}");
+    }
+}
+
+#[test]
 fn flags_and_exit_codes_pass_through() {
     let output =
         Xtask::new(&["sim", "--seeds", "5"]).replace("cargo", "true").replace("sim/sim", "echo $*; exit 7").output();

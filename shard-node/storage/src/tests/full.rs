@@ -27,11 +27,11 @@ fn a_full_disk_keeps_its_reserve_and_recovers_after_deletes() {
     child.arg(std::env::current_exe().unwrap()).args(["--exact", NAME]);
     let output = match child.env(PLACE, place.path()).output() {
         Ok(output) => output,
-        Err(e) => return fulcrum_test_support::skip::report(&format!("cannot run `unshare` ({e})")),
+        Err(e) => return fulcrum_test_support::skip::report("mounts", &format!("cannot run `unshare` ({e})")),
     };
     let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     if !said.contains("running 1 test") {
-        return fulcrum_test_support::skip::report(&format!("cannot mount a small file system: {said}"));
+        return fulcrum_test_support::skip::report("mounts", &format!("cannot mount a small file system: {said}"));
     }
     assert!(output.status.success(), "{said}");
 }

@@ -34,7 +34,7 @@ fn all_modes_continue_without_a_full_node_and_it_returns_with_its_space() {
     let mut world = World::new();
     let mounts = wrapped(&on_small_disk(&world.data_dir(FULL_NODE)), Command::new("true")).output();
     if !mounts.is_ok_and(|output| output.status.success()) {
-        return fulcrum_test_support::skip::report("cannot create a mount namespace on this machine");
+        return fulcrum_test_support::skip::report("mounts", "cannot create a mount namespace on this machine");
     }
     world.small_disk = Some(FULL_NODE);
     world.start(3);

@@ -57,7 +57,7 @@ fn a_data_directory_on_a_read_only_disk_is_reported_by_name() {
     let unshare = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", READ_ONLY];
     let unshare = [&unshare[..], &[folder.path().to_str().unwrap()]].concat();
     if !wrapped(&unshare, Command::new("true")).output().is_ok_and(|output| output.status.success()) {
-        return fulcrum_test_support::skip::report("cannot create a mount namespace on this machine");
+        return fulcrum_test_support::skip::report("mounts", "cannot create a mount namespace on this machine");
     }
     let start = |data_dir: &Path| wrapped(&unshare, lonely_node(data_dir)).output().unwrap();
     // Try two data directories on the read-only mount: one that exists and is empty, and one that does not exist.
