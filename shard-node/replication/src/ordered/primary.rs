@@ -151,10 +151,9 @@ impl Primary {
         self.commits.advance_commit(&self.peers, local, now, effects);
         self.write_path().answer_proposals(local, now, effects);
         self.tend_membership(local, now, effects);
-        if self.hand_over.is_overdue(now.mono, local.options()) {
-            self.resume_leading(local, now, effects);
+        if self.hand_over.is_active() {
+            self.tend_hand_over(local, now, effects);
         }
-        self.hand_over_steps().tend_hand_over(local, now, effects);
         self.peers.tend_snapshots(local, now, effects);
         self.replicator().replicate(local, now, effects);
         self.tend_reads(local, now, effects);
@@ -361,6 +360,21 @@ impl Primary {
             self.hand_over = HandOver::AwaitingReadLeases { successor };
             self.advance(local, now, effects);
         }
+    }
+
+    /// Takes all steps of the hand-over that are due.
+    fn tend_hand_over(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
+        if self.hand_over.is_overdue(now.mono, local.options()) {
+            return self.resume_leading(local, now, effects);
+        }
+
+        self.hand_over.await_read_leases(self.read_leases.have_expired(now.mono), &self.peers, local, now.mono);
+        if self.hand_over.drain(self.proposals.answered(), &self.peers, local, now.mono) {
+            debug_assert!(self.commits.is_ready(), "a primary must be ready before it yields");
+            self.renewal.release_promises(&mut self.peers, now.mono);
+            self.reads.end_round();
+        }
+        self.hand_over.tend_take_over(local, now, effects);
     }
 
     /// Cancels a hand-over whose successor has not taken over.

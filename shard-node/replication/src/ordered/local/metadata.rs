@@ -122,6 +122,19 @@ impl LocalState {
         effects.push(Effect::CompareAndSwap { attempt, expected, proposal });
     }
 
+    /// Copies the configuration to the metadata store, unless an earlier attempt is in flight or too recent.
+    pub(crate) fn write_record(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        if !self.metadata.changes().may_try(now.mono) {
+            return;
+        }
+        let Some(record) = self.metadata.record() else {
+            return self.metadata.read_configuration(now, effects);
+        };
+
+        let copy = GroupConfiguration { replicas: record.replicas.clone(), ..self.configuration().clone() };
+        self.compare_and_swap(now, copy, effects);
+    }
+
     /// Stops waiting for an overdue compare-and-swap, and reads the record while it may hold a newer configuration.
     pub(crate) fn tend_metadata(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let timeout = self.options.retry_after * ATTEMPT_TIMEOUT_RETRIES;

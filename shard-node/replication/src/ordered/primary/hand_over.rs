@@ -15,17 +15,12 @@
 //! acknowledgement. The primaries then remove the node from the in-sync set, so that commits do not wait for a stopped
 //! node. The node stays in the set if `min_in_sync` requires it.
 
-use super::commit::Commits;
-use super::lease::LeaseRenewal;
 use super::peers::Peers;
 use super::progress::PeerProgress;
-use super::proposals::PendingProposals;
-use super::read_leases::ReadLeases;
-use super::reads::PendingReads;
 use crate::contract::body::Body;
 use crate::contract::{Effect, Options};
 use crate::ordered::local::LocalState;
-use fulcrum_types::{Mono, NodeId, Now};
+use fulcrum_types::{Index, Mono, NodeId, Now};
 
 /// The stage of a planned hand-over. Draining and yielding may each last for one `grace`.
 #[derive(Clone, Copy, Debug)]
@@ -67,78 +62,50 @@ impl HandOver {
     pub(super) fn is_overdue(&self, now: Mono, options: &Options) -> bool {
         matches!(self, Self::Yielding { given_up_at, .. } if now.since(*given_up_at) > options.grace)
     }
-}
 
-/// Takes a hand-over from one stage to the next.
-pub(super) struct HandOverSteps<'a> {
-    pub(super) stage: &'a mut HandOver,
-    pub(super) peers: &'a mut Peers,
-    pub(super) renewal: &'a mut LeaseRenewal,
-    pub(super) reads: &'a mut PendingReads,
-    pub(super) read_leases: &'a ReadLeases,
-    pub(super) commits: &'a Commits,
-    pub(super) proposals: &'a PendingProposals,
-}
-
-impl HandOverSteps<'_> {
-    /// Takes the next step of a hand-over that is not [overdue](HandOver::is_overdue).
-    pub(super) fn tend_hand_over(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
-        // Draining ends when the primary gives up its lease. Yielding ends when a new epoch deposes this primary.
-        match *self.stage {
-            HandOver::None => {}
-            HandOver::AwaitingReadLeases { successor } => {
-                if !self.peers.get(successor).is_some_and(|peer| can_succeed(local, now.mono, peer, None)) {
-                    *self.stage = HandOver::None;
-                } else if self.read_leases.have_expired(now.mono) {
-                    *self.stage = HandOver::Draining { successor, since: now.mono };
-                    self.tend_hand_over(local, now, effects);
-                }
-            }
-            HandOver::Draining { successor, since } => {
-                if self.is_drained(local, successor) {
-                    self.renewal.release_promises(self.peers, now.mono);
-                    self.reads.end_round();
-                    self.send_take_over(local, now, successor, now.mono, effects);
-                } else if now.mono.since(since) > local.options().grace {
-                    *self.stage = HandOver::None;
-                }
-            }
-            HandOver::Yielding { successor, given_up_at, next_message } => {
-                if now.mono >= next_message {
-                    self.send_take_over(local, now, successor, given_up_at, effects);
-                }
-            }
+    /// Ends the wait for the read leases once they have expired. Cancels the hand-over if the successor is unsuitable.
+    pub(super) fn await_read_leases(&mut self, have_expired: bool, peers: &Peers, local: &LocalState, now: Mono) {
+        let Self::AwaitingReadLeases { successor } = *self else { return };
+        if !peers.get(successor).is_some_and(|peer| can_succeed(local, now, peer, None)) {
+            *self = Self::None;
+        } else if have_expired {
+            *self = Self::Draining { successor, since: now };
         }
     }
 
-    /// Whether the successor has the whole log, and neither a proposal nor a configuration change is in flight.
-    fn is_drained(&self, local: &LocalState, successor: NodeId) -> bool {
-        let last = local.log().last().index;
-        let is_replicated = self.peers.get(successor).is_some_and(|peer| peer.persisted == last);
-        let is_answered =
-            local.commit() == last && local.disk().persisted() == last && self.proposals.answered() >= last;
-
-        // In voting groups, a compare-and-swap in flight only copies the configuration to the metadata store, so the
-        // hand-over need not wait for it. It waits for the outcome of a change to `sync`.
-        let is_settled =
-            (local.metadata.changes().is_settled() || local.is_voting()) && !local.configuration().leaving_votes;
-        is_replicated && is_answered && is_settled
+    /// Ends the draining if it is complete or has lasted for `grace`. The proposals up to `answered` have their answers.
+    /// Returns whether the primary must give up its lease now.
+    pub(super) fn drain(&mut self, answered: Index, peers: &Peers, local: &LocalState, now: Mono) -> bool {
+        let Self::Draining { successor, since } = *self else { return false };
+        if is_drained(local, peers.get(successor), answered) {
+            *self = Self::Yielding { successor, given_up_at: now, next_message: now };
+        } else if now.since(since) > local.options().grace {
+            *self = Self::None;
+        }
+        self.has_given_up_lease()
     }
 
-    /// Tells the successor to take over, and schedules the repetition.
-    fn send_take_over(
-        &mut self,
-        local: &LocalState,
-        now: Now,
-        successor: NodeId,
-        given_up_at: Mono,
-        effects: &mut Vec<Effect>,
-    ) {
-        debug_assert!(self.commits.is_ready() && self.stage.stops_changes(), "a primary must drain before it yields");
-        let next_message = now.mono + local.options().heartbeat;
-        *self.stage = HandOver::Yielding { successor, given_up_at, next_message };
-        local.envelope(now).send(successor, Body::TakeOver { last: local.log().last(), given_up_at }, effects);
+    /// Tells the successor to take over, once per `heartbeat`, until a new epoch deposes this primary.
+    pub(super) fn tend_take_over(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
+        let Self::Yielding { successor, given_up_at, next_message } = *self else { return };
+        if now.mono >= next_message {
+            *self = Self::Yielding { successor, given_up_at, next_message: now.mono + local.options().heartbeat };
+            local.envelope(now).send(successor, Body::TakeOver { last: local.log().last(), given_up_at }, effects);
+        }
     }
+}
+
+/// Whether the successor has the whole log, and neither a proposal nor a configuration change is in flight.
+fn is_drained(local: &LocalState, successor: Option<&PeerProgress>, answered: Index) -> bool {
+    let last = local.log().last().index;
+    let is_replicated = successor.is_some_and(|peer| peer.persisted == last);
+    let is_answered = local.commit() == last && local.disk().persisted() == last && answered >= last;
+
+    // In voting groups, a compare-and-swap in flight only copies the configuration to the metadata store, so the
+    // hand-over need not wait for it. It waits for the outcome of a change to `sync`.
+    let is_settled =
+        (local.metadata.changes().is_settled() || local.is_voting()) && !local.configuration().leaving_votes;
+    is_replicated && is_answered && is_settled
 }
 
 /// The requested member, or the best one. None if no such member is suitable.

@@ -1,7 +1,6 @@
 //! Lends the state of the primary to the types that each do one job. None of them can reach the rest of the primary.
 
 use super::Primary;
-use super::hand_over::HandOverSteps;
 use super::lease::Lease;
 use super::membership::Membership;
 use super::proposals::WritePath;
@@ -32,10 +31,5 @@ impl Primary {
     pub(super) fn voters(&mut self) -> Voters<'_> {
         let Self { to_sync, peers, commits, hand_over, .. } = self;
         Voters { to_sync, peers, commits, hand_over }
-    }
-
-    pub(super) fn hand_over_steps(&mut self) -> HandOverSteps<'_> {
-        let Self { hand_over, peers, renewal, reads, read_leases, commits, proposals, .. } = self;
-        HandOverSteps { stage: hand_over, peers, renewal, reads, read_leases, commits, proposals }
     }
 }

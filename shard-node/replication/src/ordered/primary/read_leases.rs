@@ -7,7 +7,7 @@
 //! The backup counts a lease from its clock reading in the request. The primary counts from the arrival of that
 //! request, which is later. A delayed message therefore only shortens the lease.
 
-use super::lease::Lease;
+use super::hand_over::HandOver;
 use super::progress::PeerProgress;
 use crate::contract::Options;
 use crate::ordered::local::LocalState;
@@ -58,17 +58,24 @@ impl ReadLeases {
     }
 
     /// Returns the end of the read leases in the next appends, and records it. None if the appends grant nothing.
-    pub(super) fn grant_read_leases(&mut self, lease: Lease, local: &LocalState, now: Mono) -> Option<Mono> {
+    /// `serving_lease` is the end of the primary's own lease.
+    pub(super) fn grant_read_leases(
+        &mut self,
+        serving_lease: Option<Mono>,
+        hand_over: HandOver,
+        local: &LocalState,
+        now: Mono,
+    ) -> Option<Mono> {
         if !self.are_requested(now) || local.mode() != Mode::Sync {
             return None;
         }
 
-        let wants_change = now < self.withheld_until || lease.hand_over.is_active();
+        let wants_change = now < self.withheld_until || hand_over.is_active();
         if wants_change || !local.metadata.changes().is_settled() {
             return None;
         }
 
-        let until = lease.serving_lease(local, now)?;
+        let until = serving_lease?;
         self.granted_until = self.granted_until.max(until);
         Some(until)
     }

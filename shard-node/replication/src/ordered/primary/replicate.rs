@@ -123,13 +123,14 @@ impl Replicator<'_> {
         }
 
         let held = self.peers.held_by_all(local, now.mono);
+        let serving_lease = lease.serving_lease(local, now.mono);
         let sender = Sender {
             local,
             envelope: local.envelope(now),
             now: now.mono,
             round: self.round,
-            has_lease: lease.serving_lease(local, now.mono).is_some(),
-            read_leases_end: self.read_leases.grant_read_leases(lease, local, now.mono),
+            has_lease: serving_lease.is_some(),
+            read_leases_end: self.read_leases.grant_read_leases(serving_lease, *self.hand_over, local, now.mono),
             releases_promises: !self.renewal.asks_for_promises(lease, self.read_leases, local, now.mono),
             held,
             needed_after: self.peers.needed_after(local, now.mono, held),

@@ -16,7 +16,9 @@
 //! frozen voter that hears no primary makes such a write itself. If it wins, it votes again. If it loses, it reads the
 //! outcome. The next primary starts the change again.
 
-use super::voters::{Voters, write_record};
+use super::commit::Commits;
+use super::hand_over::HandOver;
+use super::peers::Peers;
 use crate::contract::Effect;
 use crate::ordered::local::LocalState;
 use fulcrum_types::{GroupConfiguration, ModeChange, Mono, Now};
@@ -40,35 +42,45 @@ struct Attempt {
     is_proposed: bool,
 }
 
+impl Attempt {
+    /// Whether the attempt is no longer wanted, or delays commits or a hand-over for too long.
+    fn should_withdraw(self, peers: &Peers, hand_over: HandOver, local: &LocalState, now: Mono) -> bool {
+        let heard_from_all = peers.quorum_value(local, now, self.since, |peer| peer.last_heard());
+        let is_unwanted = local.pending_mode_change() != Some(self.change) || hand_over.is_active();
+        let has_silent_voter = now.since(heard_from_all) > local.options().prompt_within();
+        let is_overdue = now.since(self.since) > local.options().silent_after;
+        is_unwanted || has_silent_voter || is_overdue
+    }
+}
+
 impl ChangeToSync {
     /// Records that the metadata store has accepted a write.
     pub(crate) fn note_record_written(&mut self, now: Mono) {
         self.store_accepted = Some(now);
     }
-}
 
-impl Voters<'_> {
     /// Takes the first two steps of a requested change to `sync`. No change of the voters may be due or in progress.
     /// Returns the configuration that freezes the voters.
-    pub(super) fn begin_change_to_sync(
+    pub(super) fn begin(
         &mut self,
+        peers: &Peers,
+        commits: &Commits,
         local: &mut LocalState,
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> Option<GroupConfiguration> {
         let change = local.pending_mode_change()?;
-        if !self.commits.are_all_almost_caught_up(self.peers, local, now.mono) || now.mono < self.to_sync.next_attempt {
+        if !commits.are_all_almost_caught_up(peers, local, now.mono) || now.mono < self.next_attempt {
             return None;
         }
 
         // Frozen voters depend on the store, so it must have accepted a write just now.
         let current = local.configuration();
-        let is_store_up =
-            self.to_sync.store_accepted.is_some_and(|at| now.mono.since(at) <= local.options().retry_after);
+        let is_store_up = self.store_accepted.is_some_and(|at| now.mono.since(at) <= local.options().retry_after);
         let revision = match local.metadata.record() {
             Some(record) if is_store_up && record.version == current.version => record.store_version(),
             _ => {
-                write_record(local, now, effects);
+                local.write_record(now, effects);
                 return None;
             }
         };
@@ -81,39 +93,42 @@ impl Voters<'_> {
             ..current.clone()
         };
         debug_assert!(
-            !current.leaving_votes && local.commit() >= self.commits.barrier(),
+            !current.leaving_votes && local.commit() >= commits.barrier(),
             "the last change must be complete"
         );
-        self.to_sync.attempt = Some(Attempt { change, since: now.mono, is_proposed: false });
+        self.attempt = Some(Attempt { change, since: now.mono, is_proposed: false });
         Some(frozen)
     }
 
     /// Proposes `sync` once all voters are frozen, or ends an attempt that cannot succeed. Returns the configuration
     /// that ends it.
-    pub(super) fn continue_change_to_sync(
+    pub(super) fn proceed(
         &mut self,
+        peers: &Peers,
+        commits: &Commits,
+        hand_over: HandOver,
         local: &mut LocalState,
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> Option<GroupConfiguration> {
-        let attempt = self.to_sync.attempt?;
+        let attempt = self.attempt?;
 
         // The change is cancelled if another write of the record has unfrozen this replica.
         let is_cancelled = !local.is_frozen();
-        let is_withdrawn = !attempt.is_proposed && self.should_withdraw(local, now.mono, attempt);
+        let is_withdrawn = !attempt.is_proposed && attempt.should_withdraw(peers, hand_over, local, now.mono);
         if is_cancelled || is_withdrawn {
             return Some(self.end_attempt(local, now.mono));
         }
 
         // Propose only once the barrier is committed. Repeat the proposal while its outcome is unknown.
-        let are_all_frozen = local.commit() >= self.commits.barrier();
+        let are_all_frozen = local.commit() >= commits.barrier();
         let awaits_outcome = attempt.is_proposed && !local.metadata.changes().may_try(now.mono);
         if !are_all_frozen || awaits_outcome {
             return None;
         }
 
         debug_assert!(local.is_frozen(), "a cancelled change must not be proposed");
-        self.to_sync.attempt = Some(Attempt { is_proposed: true, ..attempt });
+        self.attempt = Some(Attempt { is_proposed: true, ..attempt });
         let proposal = GroupConfiguration {
             mode_change: Some(attempt.change),
             leaving_votes: false,
@@ -123,22 +138,13 @@ impl Voters<'_> {
         None
     }
 
-    /// Whether the attempt is no longer wanted, or delays commits or a hand-over for too long.
-    fn should_withdraw(&self, local: &LocalState, now: Mono, attempt: Attempt) -> bool {
-        let heard_from_all = self.peers.quorum_value(local, now, attempt.since, |peer| peer.last_heard());
-        let is_unwanted = local.pending_mode_change() != Some(attempt.change) || self.hand_over.is_active();
-        let has_silent_voter = now.since(heard_from_all) > local.options().prompt_within();
-        let is_overdue = now.since(attempt.since) > local.options().silent_after;
-        is_unwanted || has_silent_voter || is_overdue
-    }
-
     /// Returns to majorities. The voters stay the same, so this change need not wait for the last barrier.
     fn end_attempt(&mut self, local: &LocalState, now: Mono) -> GroupConfiguration {
         debug_assert!(
-            !(local.is_frozen() && self.to_sync.attempt.is_some_and(|attempt| attempt.is_proposed)),
+            !(local.is_frozen() && self.attempt.is_some_and(|attempt| attempt.is_proposed)),
             "only the metadata store can cancel a proposed change"
         );
-        *self.to_sync = ChangeToSync { next_attempt: now + local.options().lag_after, ..ChangeToSync::default() };
+        *self = Self { next_attempt: now + local.options().lag_after, ..Self::default() };
 
         let current = local.configuration();
         GroupConfiguration { version: current.version.next(), leaving_votes: false, ..current.clone() }

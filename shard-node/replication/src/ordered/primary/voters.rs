@@ -39,7 +39,7 @@ impl Voters<'_> {
     ) -> Option<GroupConfiguration> {
         let current = local.configuration();
         if current.leaving_votes {
-            return self.continue_change_to_sync(local, now, effects);
+            return self.to_sync.proceed(self.peers, self.commits, *self.hand_over, local, now, effects);
         }
 
         // The next change waits for the barrier of the last one (rule "one voter change").
@@ -63,7 +63,7 @@ impl Voters<'_> {
 
         // A change to `sync` waits for all other changes.
         if voters.is_none() && placement.replicas == current.replicas && mode_change == current.mode_change {
-            return self.begin_change_to_sync(local, now, effects);
+            return self.to_sync.begin(self.peers, self.commits, local, now, effects);
         }
 
         Some(GroupConfiguration {
@@ -135,22 +135,9 @@ impl Voters<'_> {
 
         // A write would cancel a change to `sync`.
         if local.is_voting() && is_settled && !is_recorded && !current.leaving_votes {
-            write_record(local, now, effects);
+            local.write_record(now, effects);
         }
     }
-}
-
-/// Copies the configuration to the metadata store, unless an earlier attempt is in flight or too recent.
-pub(super) fn write_record(local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
-    if !local.metadata.changes().may_try(now.mono) {
-        return;
-    }
-    let Some(record) = local.metadata.record() else {
-        return local.metadata.read_configuration(now, effects);
-    };
-
-    let copy = GroupConfiguration { replicas: record.replicas.clone(), ..local.configuration().clone() };
-    local.compare_and_swap(now, copy, effects);
 }
 
 /// Number of voters that only one of two configurations has.
