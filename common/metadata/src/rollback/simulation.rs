@@ -9,6 +9,7 @@
 
 mod checks;
 mod driver;
+mod history;
 mod network;
 mod process;
 mod store;

@@ -20,9 +20,8 @@
 use super::members::{Member, Members, Offset, Offsets, Stage, Subscriber};
 use super::memory_of;
 use super::poll::{Origin, WATCH_PAGE_BYTES, WatchPage};
-use super::subscription::SubscriptionId;
 use fulcrum_cluster::lock_queue::is_watched;
-use fulcrum_types::{Cursor, Index, KeyFilter, RequestError, Selection};
+use fulcrum_types::{Cursor, GroupId, Index, KeyFilter, RequestError, Selection};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
@@ -30,6 +29,13 @@ use std::sync::{Arc, Weak};
 const BULK_BYTES: usize = WATCH_PAGE_BYTES / 8;
 /// One read stops at the next page after it has examined so many changes.
 const EXAMINED_MAX: usize = 4_096;
+
+/// Identifies one of the two subscriptions to a group.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct SubscriptionId {
+    pub(super) group: GroupId,
+    pub(super) is_bulk: bool,
+}
 
 /// What a subscription has for a watch.
 #[derive(Debug)]

@@ -6,7 +6,7 @@
 //! A group has a second subscription for *bulk* watches, which select more than the polls can carry in time. They
 //! would otherwise delay the changes of all other watches.
 
-use super::fan_out::FanOut;
+use super::fan_out::{FanOut, SubscriptionId};
 use super::members::Subscriber;
 use super::poll::{GroupReader, Origin, WATCH_PAGE_BYTES, WatchPage};
 use super::{Watch, memory_of};
@@ -24,13 +24,6 @@ use tokio::time::Instant;
 
 /// Size of the cache of all subscriptions.
 const CACHE_BYTES: usize = 16 * 1024 * 1024;
-
-/// Identifies one of the two subscriptions to a group.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct SubscriptionId {
-    pub(super) group: GroupId,
-    pub(super) is_bulk: bool,
-}
 
 /// The subscriptions of a router.
 #[derive(Default)]

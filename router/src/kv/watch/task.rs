@@ -17,12 +17,11 @@
 //! | active and paused | the step has ended | active |
 
 use super::Watch;
-use super::fan_out::{FanOut, Lookup};
+use super::fan_out::{FanOut, Lookup, SubscriptionId};
 use super::follow::{GroupWatcher, StepOutcome};
 use super::members::MEMBER_BYTES;
 use super::poll::{Origin, PAGE_BYTES_MAX, WATCH_PAGE_BYTES, WatchPage};
 use super::progress::{PROGRESS_MIN, next_report};
-use super::subscription::SubscriptionId;
 use crate::timers::WATCH_STALENESS_MAX;
 use fulcrum_server::listener::StreamEnd;
 use fulcrum_server::pools::{Account, Awaits, Charge};

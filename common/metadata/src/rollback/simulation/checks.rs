@@ -1,101 +1,20 @@
 //! Checks the safety properties.
 //!
-//! Every written value has a number, and a parent: the value that its writer had read. A restore forks this tree. A
-//! process must never leave the branch that it is on, except within the limits in `docs/design/metadata.md`
+//! A process must never leave its branch of the history, except within the limits in `docs/design/metadata.md`
 //! ([`World::may_lose`]).
 //!
 //! An **early write** is one that a restored store applies before it has the mark. Only a process that has missed
 //! all changes since the snapshot may send the first one.
 
-use super::world::{ROUTER, TOKENS, TRACKED, World};
+use super::history::{Value, number_of};
+use super::world::{Episode, Observations, ROUTER, TOKENS, TRACKED, World};
 use super::{Feature, Property, Situation};
 use crate::rollback::{parse_counter, revision_of};
-use crate::{KeyValue, Metadata, MetadataError, Op, Revision, TxnOutcome};
-use bytes::Bytes;
+use crate::{Metadata, MetadataError, Op, Revision, TxnOutcome};
 use std::time::Duration;
 
-/// The number of the first value of each key. Its parent 0 stands for an absent key.
-pub(super) const FIRST_VALUE: usize = 1;
 /// A node must save a value within this time. A write takes up to 10 ms, and the pause after it 50 ms.
 const SAVED_WITHIN: Duration = Duration::from_millis(100);
-
-/// Stores the number of a value as trailing spaces. The JSON stays valid, and the checks need not parse it.
-pub(super) fn with_number(json: &[u8], number: usize) -> Bytes {
-    [json.trim_ascii_end(), &vec![b' '; number]].concat().into()
-}
-
-pub(super) fn number_of(found: Option<&KeyValue>) -> usize {
-    found.map_or(0, |found| found.value.len() - found.value.trim_ascii_end().len())
-}
-
-/// All values, by their numbers.
-pub(super) struct History(Vec<Value>);
-
-#[derive(Clone, Default)]
-struct Value {
-    parent: usize,
-    /// The value of each key in its writer's copy.
-    known: [usize; 3],
-    is_applied: bool,
-    /// Whether its writer has learned that it was not applied.
-    is_denied: bool,
-    /// Whether the repair may discard it.
-    is_at_risk: bool,
-}
-
-impl History {
-    pub(super) fn new() -> Self {
-        Self(vec![Value { is_applied: true, ..Value::default() }; FIRST_VALUE + 1])
-    }
-
-    pub(super) fn add_child(&mut self, parent: usize, known: [usize; 3]) -> usize {
-        self.0.push(Value { parent, known, ..Value::default() });
-        self.0.len() - 1
-    }
-
-    fn descends(&self, mut value: usize, ancestor: usize) -> bool {
-        while value > ancestor {
-            value = self.0[value].parent;
-        }
-        value == ancestor
-    }
-
-    /// Whether the value of each key in `stored` is the one in `known`, or a later one.
-    fn includes(&self, stored: [usize; 3], known: [usize; 3]) -> bool {
-        stored.into_iter().zip(known).all(|(stored, known)| self.descends(stored, known))
-    }
-}
-
-/// What has happened since all processes last followed the store.
-#[derive(Default)]
-pub(super) struct Episode {
-    /// The tick at which the store returns from the last restore.
-    pub(super) restored_at: Option<u32>,
-    pub(super) needs_repair: bool,
-    pub(super) was_marked: bool,
-    pub(super) has_early_write: bool,
-    /// Whether a process that had missed all changes since the snapshot could have followed the restored store.
-    pub(super) has_unaware_process: bool,
-    /// The node that the operator has declared lost.
-    pub(super) lost_node: Option<usize>,
-    /// The last value of the tokens that a majority has saved.
-    pub(super) saved_tokens: usize,
-    /// Whether a running node had missed that value at a restore. It can vouch for the restored store.
-    pub(super) has_outdated_voucher: bool,
-}
-
-/// What the checks know about a process.
-#[derive(Default)]
-pub(super) struct Observations {
-    /// The value of each key in its copy.
-    pub(super) values: [usize; 3],
-    /// The highest version of each key that its watcher has reported, and when that or the copy last changed.
-    pub(super) reported: [(Revision, Duration); 3],
-    /// The tick at which its watcher last reported a listing.
-    pub(super) listed_at: Option<u32>,
-    /// Whether its witness is higher than in the restored store. No early write can hide that evidence.
-    is_witness: bool,
-}
 
 impl World {
     /// Returns the value of each key in the store.

@@ -1,8 +1,10 @@
 //! A simulated router or shard-node. It starts as the programs do, follows the metadata, and changes it on request.
 
-use super::checks::{Observations, number_of, with_number};
+use super::history::{number_of, with_number};
 use super::store::INSTANCE;
-use super::world::{GROUP, Handle, MAP, ROUTER, SharedWorld, TOKENS, TRACKED, World, address_of, cluster};
+use super::world::{
+    GROUP, Handle, MAP, Observations, Process, ROUTER, SharedWorld, TOKENS, TRACKED, World, address_of, cluster,
+};
 use crate::rollback::copy::StoreCopy;
 use crate::rollback::host::Host;
 use crate::{
@@ -18,16 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-
-pub(super) struct Process {
-    pub(super) handle: Handle,
-    pub(super) guarded: GuardedMetadata,
-    pub(super) service: Arc<MetadataPeerService>,
-    pub(super) tasks: JoinSet<()>,
-    /// Whether the process has finished its start.
-    pub(super) is_serving: bool,
-    pub(super) observed: Observations,
-}
 
 /// Starts the process of a machine, with the copy on its disk.
 pub(super) fn start(world: &SharedWorld, machine: usize) {

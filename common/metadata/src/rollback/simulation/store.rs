@@ -1,7 +1,7 @@
 //! The simulated etcd: the state of the embedded store, behind connections that fail.
 
 use super::Situation;
-use super::checks::{FIRST_VALUE, with_number};
+use super::history::{FIRST_VALUE, with_number};
 use super::world::{GROUP, Handle, MAP, TOKENS, TRACKED, World, address_of, cluster};
 use crate::format::encode;
 use crate::rollback::key_of;
@@ -42,10 +42,6 @@ impl World {
 
     pub(super) fn mono(&self) -> Mono {
         Mono::default() + self.elapsed()
-    }
-
-    pub(super) fn is_marked(&self) -> bool {
-        self.store.get(&self.keys.mark()).is_some()
     }
 
     pub(super) fn apply(&mut self, change: MetadataChange) {

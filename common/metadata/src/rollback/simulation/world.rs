@@ -1,11 +1,11 @@
 //! The state of a simulation. Faults last until a **tick**, a step of the driver.
 
-use super::checks::{Episode, History};
-use super::process::Process;
+use super::history::History;
 use super::{Feature, Property, Report, Situation};
 use crate::rollback::Keys;
 use crate::rollback::copy::StoreCopy;
 use crate::state::MetadataState;
+use crate::{GuardedMetadata, MetadataPeerService, Revision};
 use fastrand::Rng;
 use fulcrum_cluster::ClusterId;
 use parking_lot::Mutex;
@@ -13,6 +13,7 @@ use std::fmt::Arguments;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// The number of the router's machine. All other machines have the number of their node.
@@ -72,6 +73,47 @@ pub(super) struct Machine {
     pub(super) isolated_until: u32,
 }
 
+pub(super) struct Process {
+    pub(super) handle: Handle,
+    pub(super) guarded: GuardedMetadata,
+    pub(super) service: Arc<MetadataPeerService>,
+    pub(super) tasks: JoinSet<()>,
+    /// Whether the process has finished its start.
+    pub(super) is_serving: bool,
+    pub(super) observed: Observations,
+}
+
+/// What has happened since all processes last followed the store.
+#[derive(Default)]
+pub(super) struct Episode {
+    /// The tick at which the store returns from the last restore.
+    pub(super) restored_at: Option<u32>,
+    pub(super) needs_repair: bool,
+    pub(super) was_marked: bool,
+    pub(super) has_early_write: bool,
+    /// Whether a process that had missed all changes since the snapshot could have followed the restored store.
+    pub(super) has_unaware_process: bool,
+    /// The node that the operator has declared lost.
+    pub(super) lost_node: Option<usize>,
+    /// The last value of the tokens that a majority has saved.
+    pub(super) saved_tokens: usize,
+    /// Whether a running node had missed that value at a restore. It can vouch for the restored store.
+    pub(super) has_outdated_voucher: bool,
+}
+
+/// What the checks know about a process.
+#[derive(Default)]
+pub(super) struct Observations {
+    /// The value of each key in its copy.
+    pub(super) values: [usize; 3],
+    /// The highest version of each key that its watcher has reported, and when that or the copy last changed.
+    pub(super) reported: [(Revision, Duration); 3],
+    /// The tick at which its watcher last reported a listing.
+    pub(super) listed_at: Option<u32>,
+    /// Whether its witness is higher than in the restored store. No early write can hide that evidence.
+    pub(super) is_witness: bool,
+}
+
 /// One process's access to the store, the network and its disk. It has no effect after the process has crashed.
 #[derive(Clone)]
 pub(super) struct Handle {
@@ -128,6 +170,10 @@ impl World {
     pub(super) fn fail(&mut self, property: Property, description: String) {
         self.trace(format_args!("violation of {property:?}: {description}"));
         self.report.failure.get_or_insert((property, description));
+    }
+
+    pub(super) fn is_marked(&self) -> bool {
+        self.store.get(&self.keys.mark()).is_some()
     }
 
     pub(super) fn is_alive(&self, handle: &Handle) -> bool {

@@ -2,7 +2,7 @@
 
 use super::*;
 use fulcrum_test_support::Rng;
-use fulcrum_types::{Change, ChangeKind, GroupId, LogPosition, SlotSet, Split, Version};
+use fulcrum_types::{Change, ChangeKind, LogPosition, SlotSet, Split, Version};
 use tokio::time::Instant;
 
 fn origin(applied: LogPosition) -> Origin {
