@@ -549,7 +549,7 @@ func (x *TransactionReadResponse) GetRanges() []*RangeRows {
 // What a transaction read from a key. After the key changes, it never has the same pair of version and value again.
 type Observed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Version of the key's last write, deletes included. 0 if no write is recorded.
+	// Version of the key's last write, deletes included. If none is recorded, a version below all later writes.
 	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
 	// Absent if the key has no value.
 	Value         *Value `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`

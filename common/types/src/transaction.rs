@@ -106,10 +106,10 @@ impl Participant {
 }
 
 /// The version and value that a transaction read from a key. After the key changes, no read returns this pair again.
-/// This also holds for absent keys: a delete or an expiry leaves a versioned tombstone, which outlives any transaction.
+/// This also holds for absent keys: a delete or an expiry leaves a versioned tombstone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observed {
-    /// Version of the key's last write, deletes included. 0 if no write is recorded.
+    /// Version of the key's last write, deletes included. If no write is recorded, a version below all later writes.
     pub version: Version,
     /// The value, if the key has one.
     pub value: Option<VersionedValue>,

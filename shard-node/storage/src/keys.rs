@@ -84,11 +84,13 @@ pub enum StateKind {
     ClusterVersion = 23,
     /// When the last lease runs out, and the jumps of time that must not shorten it. Absent until the first lease.
     Leases = 24,
+    /// The highest version of a purged tombstone. Absent until the first purge.
+    Purged = 25,
 }
 
 impl StateKind {
     /// All kinds of an ordered group, in order.
-    pub const ALL: [StateKind; 17] = [
+    pub const ALL: [StateKind; 18] = [
         StateKind::KeptSlots,
         StateKind::Applied,
         StateKind::Value,
@@ -106,6 +108,7 @@ impl StateKind {
         StateKind::LargeValue,
         StateKind::ClusterVersion,
         StateKind::Leases,
+        StateKind::Purged,
     ];
 
     /// Returns the kind of an ordered group with this tag.

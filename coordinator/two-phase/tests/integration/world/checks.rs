@@ -178,7 +178,7 @@ impl World {
         for planned in &plan.parts {
             let at = planned.participant;
             for read in &planned.part.reads {
-                if current(at, &read.key).map(|value| value.version).unwrap_or_default() != read.version {
+                if current(at, &read.key).map(|value| value.version) != read.exists.then_some(read.version) {
                     return None;
                 }
             }

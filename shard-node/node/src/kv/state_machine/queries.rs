@@ -75,7 +75,7 @@ pub fn validate(
     // The numbers of the ranges follow those of the keys.
     let mut read = 0;
     for check in reads {
-        if !machine.is_unchanged(store, check)? {
+        if !machine.is_key_untouched(store, check)? {
             return Ok(Validation::Invalidated { read });
         }
         read += 1;

@@ -7,16 +7,16 @@
 //! index. Until it is swept, an expired value stays stored but invisible.
 
 use super::cache::{Cache, touch};
-use super::damaged;
 use super::due::{DueEntry, DueIndex};
 use super::limits::Limits;
 use super::place::Place;
 use super::value::{Content, LARGE_VALUE_BYTES, NO_EXPIRY, Summary, ValueRecord};
+use super::{damaged, read_decoded};
 use bytes::Bytes;
 use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_storage::{KeptSlots, Reader, RecordIter, Space, StateKind, StorageError, Store};
 use fulcrum_types::{
-    Condition, DataSize, Direction, KeyRange, ReadCheck, ReplicatedTime, SlotSet, SlotSizes, Version, WriteOp,
+    Condition, DataSize, Direction, KeyRange, ReadCheck, ReplicatedTime, SlotSet, SlotSizes, Version, WriteOp, codec,
 };
 
 /// The records of a group's keys.
@@ -27,6 +27,8 @@ pub(crate) struct Values {
     due: DueIndex,
     /// How long a tombstone stays.
     tombstone_ms: u64,
+    /// The highest version of a purged tombstone.
+    purged: Version,
     size: DataSize,
     partitioning: Partitioning,
     slot_sizes: SlotSizes,
@@ -43,11 +45,13 @@ impl Values {
     ) -> Result<Self, StorageError> {
         let due = DueIndex::load(store, place, StateKind::Due)?;
         let stored = store.get(Space::State, &place.key(StateKind::SlotSizes, &[]))?.unwrap_or_default();
+        let purged = read_decoded(store, &place.key(StateKind::Purged, &[]), "purged version")?;
         Ok(Self {
             place,
             cache: Cache::new(cache_bytes),
             due,
             tombstone_ms: limits.tombstone_ms(),
+            purged: purged.unwrap_or_default(),
             size,
             partitioning: limits.partitioning,
             slot_sizes: SlotSizes::decode(&stored).map_err(|e| damaged("sizes of slots", e))?,
@@ -149,7 +153,7 @@ impl Values {
         })
     }
 
-    /// Whether a key is still as a transaction has read it.
+    /// Whether a key is as a transaction has read it. It may have had a value in between, if it has no record.
     pub(super) fn is_unchanged(
         &mut self,
         store: &Store,
@@ -158,7 +162,25 @@ impl Values {
     ) -> Result<bool, StorageError> {
         let found = self.read_header(store, &read.key)?;
         let exists = found.live_version(now).is_some();
-        Ok(found.version.unwrap_or_default() == read.version && exists == read.exists)
+        Ok(found.version.is_none_or(|version| version == read.version) && exists == read.exists)
+    }
+
+    /// Whether a key has been as a transaction has read it at all times since the read.
+    pub(super) fn is_untouched(
+        &mut self,
+        store: &Store,
+        read: &ReadCheck,
+        now: ReplicatedTime,
+    ) -> Result<bool, StorageError> {
+        let has_record = self.read_header(store, &read.key)?.version.is_some();
+        let is_provable = has_record || self.keeps_tombstones_above(read.version);
+        Ok(is_provable && self.is_unchanged(store, read, now)?)
+    }
+
+    /// Whether every delete and expiry with a higher version still has its tombstone, or a later record. The age of a
+    /// transaction cannot prove that, because the group's time can jump.
+    pub(super) fn keeps_tombstones_above(&self, version: Version) -> bool {
+        self.purged <= version
     }
 
     /// Walks over the values of a range. Tombstones and expired values count as deleted records. The store remembers
@@ -271,14 +293,16 @@ impl Values {
         self.write_stored(store, key, &renewed, renewed.small_value.as_deref());
     }
 
-    /// Deletes the record of a key without leaving a tombstone.
-    pub(super) fn delete_record(&mut self, store: &mut Store, key: &[u8], deleted: &Summary) {
-        self.resize(key, deleted.size(key), Default::default());
-        if deleted.is_large() {
-            store.delete(Space::State, self.place.key(StateKind::LargeValue, key));
-        }
+    /// Deletes the tombstone of a key, which then has no record.
+    pub(super) fn purge(&mut self, store: &mut Store, key: &[u8], tombstone: &Summary) {
+        self.resize(key, tombstone.size(key), Default::default());
         self.cache.forget(key);
         store.delete(Space::State, self.value_key(key));
+
+        if let Some(version) = tombstone.version.filter(|version| *version > self.purged) {
+            self.purged = version;
+            store.put(Space::State, self.place.key(StateKind::Purged, &[]), codec::encode(&version));
+        }
     }
 
     /// Schedules a key to be checked at `at_ms`.

@@ -177,7 +177,7 @@ impl<'a> EntryWriter<'a> {
                 Some(version) => self.expire(key, &found, version),
 
                 // The key has no expired value. It may have been renewed or overwritten since it was scheduled.
-                None if found.is_due_tombstone(now) => self.values.delete_record(self.store, &key, &found),
+                None if found.is_due_tombstone(now) => self.values.purge(self.store, &key, &found),
                 None if found.due_ms > now.0 => self.values.schedule(self.store, found.due_ms, &key),
                 None => {}
             }

@@ -6,7 +6,7 @@
 //! **Guarantees.** A prepare or a one-group transaction passes only if each of its ranges has the same keys and
 //! versions as at the read. That is enough, because all its reads are valid together at the commit. A validation takes
 //! no locks, so it must also prove that no key was inserted and removed in between. Such a key leaves a tombstone or an
-//! expired value above [`RangeCheck::since`], which outlives the transaction.
+//! expired value above [`RangeCheck::since`], or raises the highest purged version above it.
 //!
 //! **Work.** A walk jumps over the runs of removed keys that the store knows. Replicas know different runs, so the work
 //! of a walk and [`Tally::removed`] must never affect replicated state. A replica spreads a long walk over several
@@ -233,7 +233,8 @@ impl StateMachine {
                 break;
             }
         }
-        Ok(tally.has_same_rows(check) && tally.removed <= check.since)
+        let is_provable = self.values.keeps_tombstones_above(check.since);
+        Ok(is_provable && tally.has_same_rows(check) && tally.removed <= check.since)
     }
 
     /// Continues the walks over the ranges that the next entry checks. Returns whether they are complete. The state

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StorageError, Store};
 use fulcrum_types::{
     Decision, Direction, Fingerprint, KeyRange, Observed, Participant, ReadCheck, ReplicatedTime, TransactionId,
-    TransactionState, VersionedValue,
+    TransactionState,
 };
 
 /// An intent that a read has found.
@@ -62,7 +62,7 @@ impl StateMachine {
         let Some(prepared) = self.transactions.find_prepared(id) else {
             return Err(damaged("intent", "its transaction is not prepared"));
         };
-        let becomes = observed(Some(record), self.expiry_clock.now());
+        let becomes = observed(record, self.expiry_clock.now());
         Ok(Some(Intent { id, fingerprint: prepared.fingerprint, home: prepared.home, becomes }))
     }
 
@@ -86,21 +86,25 @@ impl StateMachine {
         Ok(intents)
     }
 
-    /// Returns a key's value and version, as a transaction reads them. For a deleted key, the version is that of the
-    /// delete.
+    /// Returns a key's value and version, as a transaction reads them. See [`Observed::version`].
     pub fn observe(&mut self, store: &Store, key: &Bytes) -> Result<Observed, StorageError> {
-        Ok(observed(self.values.read_record(store, key)?, self.expiry_clock.now()))
+        if let Some(record) = self.values.read_record(store, key)? {
+            return Ok(observed(record, self.expiry_clock.now()));
+        }
+
+        // An intent commits with the version of its prepare, which is lower than that of the applied position.
+        let writer = self.transactions.writer_of(key).and_then(|id| self.transactions.find_prepared(id));
+        let applied = self.version_bases().version_at(self.position.index);
+        Ok(Observed { version: writer.map_or(applied, |prepared| prepared.version_before()), value: None })
     }
 
-    /// Whether a key is still as a transaction has read it.
-    pub fn is_unchanged(&mut self, store: &Store, read: &ReadCheck) -> Result<bool, StorageError> {
-        self.values.is_unchanged(store, read, self.expiry_clock.now())
+    /// Whether a key has stayed the same at all times since it was read. The caller must check for intents first.
+    pub fn is_key_untouched(&mut self, store: &Store, read: &ReadCheck) -> Result<bool, StorageError> {
+        self.values.is_untouched(store, read, self.expiry_clock.now())
     }
 }
 
 /// Converts a record to what a transaction reads. A deleted or expired key keeps its version.
-fn observed(record: Option<ValueRecord>, now: ReplicatedTime) -> Observed {
-    let version = record.as_ref().map(|record| record.version).unwrap_or_default();
-    let value: Option<VersionedValue> = record.and_then(|record| record.visible(now));
-    Observed { version, value }
+fn observed(record: ValueRecord, now: ReplicatedTime) -> Observed {
+    Observed { version: record.version, value: record.visible(now) }
 }

@@ -1,7 +1,7 @@
 //! Anomalies that serializable isolation forbids, one per test.
 
 use super::*;
-use fulcrum_types::{KeyRange, ScanQuery};
+use fulcrum_types::{Direction, KeyRange, RangeCheck, RangeQuery, ScanQuery};
 
 /// Two transactions write the same two keys in two groups. Afterwards, both values must come from the same transaction.
 #[test]
@@ -152,4 +152,48 @@ fn a_write_and_delete_after_the_read_abort_the_transaction() {
     bench.write(T, None, delete("x"));
     let cause = AbortCause::ReadInvalidated { group: GROUP, read: 0 };
     assert_eq!(bench.transact(T, id(2), absent(gone)), voted(Vote::Decided(Decision::Aborted(cause))));
+}
+
+/// A reader finds `x` absent. Others insert and delete it, and the group's time jumps past the retention of the
+/// tombstone. The reader can still be young, because its id may come from a group whose time is ahead.
+#[test]
+fn a_validation_notices_a_write_whose_tombstone_is_purged() {
+    let mut bench = Bench::new(Limits::default());
+    bench.write(T, None, put("other", "1"));
+    let read = |bench: &mut Bench| {
+        let key = bench.machine.observe(&bench.store, &"x".into()).unwrap().check("x".into());
+        let query = RangeQuery { range: KeyRange::new("x", "y"), direction: Direction::Forward, limit: 0 };
+        (key, bench.machine.observe_range(&bench.store, &query, &mut 0).unwrap().check)
+    };
+    let validates = |bench: &mut Bench, (key, range): &(ReadCheck, RangeCheck)| {
+        let is_key_valid = bench.machine.is_key_untouched(&bench.store, key).unwrap();
+        (is_key_valid, bench.machine.is_range_untouched(&bench.store, range).unwrap())
+    };
+
+    let before_insert = read(&mut bench);
+    bench.write(T, None, put("x", "1"));
+    bench.write(T, None, delete("x"));
+    bench.apply(T + Limits::default().tombstone_ms(), Payload::Noop).unwrap();
+    assert_eq!(bench.count(StateKind::Value), 1, "the tombstone must be purged");
+    let after_purge = read(&mut bench);
+
+    for _ in ["before a restart", "after it"] {
+        assert_eq!(validates(&mut bench, &before_insert), (false, false));
+        assert_eq!(validates(&mut bench, &after_purge), (true, true), "an earlier purge must not fail a read");
+        bench.reopen();
+    }
+}
+
+/// An intent commits with the version of its prepare, which is older than the read.
+#[test]
+fn a_validation_notices_an_intent_that_is_committed_expired_and_purged() {
+    let mut bench = Bench::new(Limits::default());
+    bench.prepare(id(1), part().put_for("x", "1", 10));
+    let check = bench.machine.observe(&bench.store, &"x".into()).unwrap().check("x".into());
+    bench.commit(id(1));
+
+    bench.apply(T + 10, Payload::Noop).unwrap();
+    bench.apply(T + 10 + Limits::default().tombstone_ms(), Payload::Noop).unwrap();
+    assert_eq!(bench.count(StateKind::Value), 0, "the tombstone must be purged");
+    assert!(!bench.machine.is_key_untouched(&bench.store, &check).unwrap());
 }

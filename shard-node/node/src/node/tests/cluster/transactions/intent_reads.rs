@@ -321,7 +321,7 @@ fn validation_reports_intents_before_outdated_reads() {
     let TransactionAnswer::Observations(seen) = answer_of(world.reply(read).unwrap()) else { panic!() };
     assert!(seen.met_intents);
     assert_eq!(seen.observed[0].value.as_ref().unwrap().value, "old");
-    assert_eq!(seen.observed[1], Observed::default());
+    assert_eq!(seen.observed[1].value, None);
     let check = |key: &'static str, observed: &Observed| observed.check(key.into());
     let reads = vec![check("a", &seen.observed[0]), check("none", &seen.observed[1])];
     let validated = |world: &mut World, reads: &[ReadCheck]| {
