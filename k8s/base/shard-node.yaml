@@ -174,7 +174,7 @@ spec:
         command:
         - /bin/sh
         - -c
-        - exec fulcrum-shard-node --node "$((${POD_NAME##*-} + 1))" --zone "${ZONE:?is empty; add the label shardNode.zoneLabel to the pod, or change shardNode.zoneFrom}" "$@"
+        - exec fulcrum-shard-node --node "$(((${POD_NAME##*-} + 1) * 100))" --zone "${ZONE:?is empty; add the label shardNode.zoneLabel to the pod, or change shardNode.zoneFrom}" "$@"
         - fulcrum-shard-node
         args:
         - --data-dir=/var/lib/fulcrum/data
@@ -186,6 +186,7 @@ spec:
         - --etcd=http://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379
         - --log=info
         - --log-format=json
+        - --index=0
         env:
         - name: POD_NAME
           valueFrom:
@@ -199,6 +200,8 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: spec.nodeName
+        - name: FULCRUM__SHARD_NODE__NODES_PER_MACHINE
+          value: '1'
         - name: FULCRUM__SHARD_NODE__TIMES__HAND_OVER
           value: 3s
         - name: POD_NAMESPACE
@@ -221,6 +224,7 @@ spec:
           periodSeconds: 2
           timeoutSeconds: 2
           failureThreshold: 300
+          terminationGracePeriodSeconds: 33
         livenessProbe:
           httpGet:
             path: /healthz
@@ -228,6 +232,7 @@ spec:
           periodSeconds: 10
           timeoutSeconds: 5
           failureThreshold: 6
+          terminationGracePeriodSeconds: 33
         readinessProbe:
           httpGet:
             path: /readyz
@@ -241,12 +246,14 @@ spec:
               command:
               - /bin/sh
               - -c
-              - "# Waits until the cluster can spare this node. Kubernetes itself ignores pods with lower numbers during a rollout.\n# The node stops anyway after 3 failed questions in a row, for example\
-                \ if the routers or their Service are gone.\nif [ -n \"${FULCRUM__TLS__CA:-}\" ]; then\n  export FULCRUM_TLS_CA=\"$FULCRUM__TLS__CA\" FULCRUM_TLS_CERT=\"$FULCRUM__TLS__CERT\" FULCRUM_TLS_KEY=\"\
-                $FULCRUM__TLS__KEY\"\n  export FULCRUM_TLS_SERVER_NAME=\"$FULCRUM__TLS__SERVER_NAME\"\nfi\nif [ -f /etc/fulcrum/token/token ]; then export FULCRUM_TOKEN_FILE=/etc/fulcrum/token/token; fi\n\
-                \nfailures=0 before=\"\"\nwhile [ \"$failures\" -lt 3 ]; do\n  answer=$(fulcrum --router \"$1\" --token-in-clear node can-stop \"n$((${POD_NAME##*-} + 1))\" 2>&1) && exit 0\n  if [ $? =\
-                \ 4 ]; then failures=0; else failures=$((failures + 1)); fi\n  # Kubernetes discards the output of this script, so write to the log of the node.\n  [ \"$answer\" = \"$before\" ] || echo\
-                \ \"before the stop: $answer\" >/proc/1/fd/2\n  before=$answer\n  sleep 1\ndone\n"
+              - "# Waits until the cluster can spare the nodes of this machine. Kubernetes itself ignores pods with lower numbers during a\n# rollout. The nodes stop anyway after 3 failed questions in a\
+                \ row, for example if the routers or their Service are gone.\nif [ -n \"${FULCRUM__TLS__CA:-}\" ]; then\n  export FULCRUM_TLS_CA=\"$FULCRUM__TLS__CA\" FULCRUM_TLS_CERT=\"$FULCRUM__TLS__CERT\"\
+                \ FULCRUM_TLS_KEY=\"$FULCRUM__TLS__KEY\"\n  export FULCRUM_TLS_SERVER_NAME=\"$FULCRUM__TLS__SERVER_NAME\"\nfi\nif [ -f /etc/fulcrum/token/token ]; then export FULCRUM_TOKEN_FILE=/etc/fulcrum/token/token;\
+                \ fi\n\n# The first decision to stop applies to all containers of the pod, which share /dev/shm. Otherwise two half-stopped pods\n# could wait for each other. It expires after 60 s, because\
+                \ a failed probe also runs this script, for one container.\ndecision=/dev/shm/fulcrum-stop\nis_decided() { decided_at=$(cat $decision 2>/dev/null) && [ $(($(date +%s) - ${decided_at:-0}))\
+                \ -lt 60 ]; }\n\nfailures=0 before=\"\"\nwhile [ \"$failures\" -lt 3 ]; do\n  if is_decided; then exit 0; fi\n  answer=$(fulcrum --router \"$1\" --token-in-clear node can-stop --machine\
+                \ \"$FULCRUM__SHARD_NODE__MACHINE\" 2>&1) && break\n  if [ $? = 4 ]; then failures=0; else failures=$((failures + 1)); fi\n  # Kubernetes discards the output of this script, so write to\
+                \ the log of the node.\n  [ \"$answer\" = \"$before\" ] || echo \"before the stop: $answer\" >/proc/1/fd/2\n  before=$answer\n  sleep 1\ndone\ndate +%s >$decision\n"
               - can-stop
               - fulcrum-router-can-stop:7400
         resources:

@@ -11,7 +11,7 @@ clusterDomain: cluster.local
 clusterId: fulcrum
 # -- Listen address of all processes: `0.0.0.0`, or `[::]` in clusters with IPv6
 listenAddress: 0.0.0.0
-# -- The first this many pods of shard-nodes never share a machine, and stay pending instead. The same holds for etcd. Use 1 on a single machine. Below 3, replicas of a group can share a machine
+# -- The first this many pods of shard-nodes never share a machine, and stay pending instead. The same holds for etcd. Use 1 on a single machine. Below 3, replicas of a group can share a machine, but never a pod
 distinctMachines: 3
 # -- Keyspaces by name, with the options of `fulcrum apply`, for example `{orders: {mode: raft, groups: 4}}`. `groups` is a minimum, and `max_groups` limits splits. Removing an entry drops nothing
 keyspaces: {}
@@ -99,17 +99,21 @@ serviceAccount:
   annotations: {}
 
 shardNode:
-  # -- Number of shard-nodes. Each uses about one core, so run several per machine. New nodes receive their share of the replicas. A hook drains the nodes that a smaller number removes
+  # -- Number of pods. Run one per machine. New nodes receive their share of the replicas. A hook drains the nodes that a smaller number removes
   replicas: 3
+  # -- Number of shard-nodes in each pod. Each has its own container and uses about one core. They share the pod's volume. A hook drains the nodes that a smaller number removes
+  nodesPerPod: 1
   resize:
-    # -- Runs hooks if an upgrade changes `shardNode.replicas`. They use the certificate and the token of `helm test`
+    # -- Runs hooks if an upgrade changes `shardNode.replicas` or `shardNode.nodesPerPod`. They use the certificate and the token of `helm test`
     hooks: true
     # -- Time limit for draining the nodes, in seconds. `helm upgrade --timeout` must be at least as long
     drainSeconds: 3600
-    # -- Number of shard-nodes before this upgrade, for tools that render the chart without access to the cluster. Ignored if Helm can read the StatefulSet
+    # -- `shardNode.replicas` before this upgrade, for tools that render the chart without access to the cluster. Ignored if Helm can read the StatefulSet. 0: unchanged
     from: 0
+    # -- The same for `shardNode.nodesPerPod`
+    fromNodesPerPod: 0
   rollout:
-    # -- How long a shard-node waits to stop while other replicas of its groups are missing, in seconds. After that, it stops anyway
+    # -- How long a pod waits to stop while other replicas of its groups are missing, in seconds. After that, it stops anyway
     waitSeconds: 86400
     # -- Stops shard-nodes without waiting, including those that already wait. Groups can lose their majority
     force: false
@@ -123,20 +127,20 @@ shardNode:
   handOverSeconds: 3
   # -- How long a pod must be ready before a rolling upgrade continues, in seconds
   minReadySeconds: 5
-  # -- Memory for data, for example `512MiB`. Empty: a quarter of the memory limit
+  # -- Memory for the data of each node, for example `512MiB`. Empty: a quarter of its memory limit
   memory: ""
   # -- Further settings in TOML, as in docs/reference/settings.md
   config: ""
   persistence:
-    # -- Volume size of each node
+    # -- Volume size of each pod. Its nodes share the space
     size: 20Gi
     # -- Storage class. Empty: the cluster's default
     storageClass: ""
-    # -- What happens to the volumes of removed nodes: `Retain` or `Delete`
+    # -- What happens to the volumes of removed pods: `Retain` or `Delete`
     whenScaled: Retain
     # -- What happens to the volumes when the StatefulSet is deleted: `Retain` or `Delete`
     whenDeleted: Retain
-  # -- Resource requests and limits. Set the memory request equal to the memory limit, and set no CPU limit
+  # -- Resource requests and limits of each node, not of the pod. Set the memory request equal to the memory limit, and set no CPU limit
   resources:
     requests: {cpu: "1", memory: 2Gi}
     limits: {memory: 2Gi}
@@ -419,7 +423,7 @@ console:
     tlsSecret: ""
 
 test:
-  # -- Replication factor of the keyspace that `helm test` creates. At most the number of shard-nodes
+  # -- Replication factor of the keyspace that `helm test` creates. At most `shardNode.replicas`
   replicationFactor: 3
   tls:
     # -- Secret with `tls.crt`, `tls.key` and `ca.crt` of a client. Needed if `tls.existingSecret` is set and clients need a certificate

@@ -15,4 +15,4 @@ patches:
   - target: {kind: StatefulSet, name: fulcrum-shard-node}
     patch: |-
       - {op: test, path: /spec/template/spec/containers/0/env/2/name, value: FULCRUM__SHARD_NODE__MACHINE}
-      - {op: remove, path: /spec/template/spec/containers/0/env/2}
+      - {op: replace, path: /spec/template/spec/containers/0/env/2/valueFrom/fieldRef/fieldPath, value: metadata.name}

@@ -367,26 +367,37 @@ does not suit these probes, because it reports "serving" as soon as the port is 
 */}}
 {{- define "fulcrum.probes" -}}
 {{- $scheme := ternary ", scheme: HTTPS" "" (and .root.Values.tls.enabled .root.Values.tls.metrics) -}}
+{{- $port := print "metrics" (include "fulcrum.indexSuffix" .index) -}}
 startupProbe:
-  httpGet: {path: /healthz, port: metrics{{ $scheme }}}
+  httpGet: {path: /healthz, port: {{ $port }}{{ $scheme }}}
   periodSeconds: 2
   timeoutSeconds: 2
   failureThreshold: 300
+  {{- include "fulcrum.probeGrace" . }}
 livenessProbe:
-  httpGet: {path: /healthz, port: metrics{{ $scheme }}}
+  httpGet: {path: /healthz, port: {{ $port }}{{ $scheme }}}
   periodSeconds: 10
   timeoutSeconds: 5
   failureThreshold: 6
+  {{- include "fulcrum.probeGrace" . }}
 readinessProbe:
-  httpGet: {path: /readyz, port: metrics{{ $scheme }}}
+  httpGet: {path: /readyz, port: {{ $port }}{{ $scheme }}}
   periodSeconds: 2
   timeoutSeconds: 2
   failureThreshold: 2
 {{- end -}}
 
+{{/* The restart of a node that hangs must not wait until the cluster can spare the other nodes of its machine. */}}
+{{- define "fulcrum.probeGrace" -}}
+{{- if eq .component "shard-node" }}
+  terminationGracePeriodSeconds: {{ add .values.handOverSeconds 30 }}
+{{- end -}}
+{{- end -}}
+
 {{- define "fulcrum.ports" -}}
-- {name: grpc, containerPort: {{ .port }}, protocol: TCP}
-- {name: metrics, containerPort: 9400, protocol: TCP}
+{{- $suffix := include "fulcrum.indexSuffix" .index -}}
+- {name: grpc{{ $suffix }}, containerPort: {{ add .port .index }}, protocol: TCP}
+- {name: metrics{{ $suffix }}, containerPort: {{ add 9400 .index }}, protocol: TCP}
 {{- if and (eq .component "router") .root.Values.console.enabled }}
 - {name: console, containerPort: 7480, protocol: TCP}
 {{- end }}

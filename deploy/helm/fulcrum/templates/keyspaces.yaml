@@ -1,8 +1,5 @@
 {{- if .Values.keyspaces }}
-{{- $nodes := list }}
-{{- range until (int .Values.shardNode.replicas) }}
-{{- $nodes = append $nodes (printf "n%d" (add1 .)) }}
-{{- end }}
+{{- $nodes := include "fulcrum.nodeNames" .Values.shardNode | fromJsonArray }}
 {{- $env := dict "NODES" (join " " $nodes) "KEYSPACES" (dict "keyspaces" .Values.keyspaces | toJson) }}
 {{- /* A new cluster has no tokens yet. */}}
 {{- $hook := ternary "post-upgrade" "post-install,post-upgrade" (and .Values.auth.enabled .Values.auth.required) }}

@@ -18,8 +18,10 @@ spec:
       app.kubernetes.io/name: {{ include "fulcrum.name" $ }}
       app.kubernetes.io/instance: {{ $.Release.Name }}
   endpoints:
-    - port: metrics
-      interval: {{ .interval }}
+    {{- $monitor := . }}
+    {{- range $index := until (int $.Values.shardNode.nodesPerPod) }}
+    - port: metrics{{ include "fulcrum.indexSuffix" $index }}
+      interval: {{ $monitor.interval }}
       {{- if and $.Values.tls.enabled $.Values.tls.metrics }}
       scheme: https
       tlsConfig:
@@ -31,19 +33,20 @@ spec:
         - {targetLabel: cluster, replacement: {{ $cluster | quote }}}
         - {sourceLabels: [__meta_kubernetes_service_label_app_kubernetes_io_component], targetLabel: service}
         - {sourceLabels: [service], regex: etcd, targetLabel: service, replacement: metadata}
-        # Panels and alerts then name pods, not their changing addresses.
-        - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
+        # Panels and alerts then name pods, not their changing addresses. Further nodes of a pod add their container.
+        - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance{{ if $index }}, replacement: "${1}/shard-node-{{ $index }}"{{ end }}}
         {{- if and $.Values.tls.enabled $.Values.tls.metrics }}
         # etcd's metrics are not encrypted.
         - {sourceLabels: [service], regex: metadata, targetLabel: __scheme__, replacement: http}
         {{- end }}
-        {{- with .relabelings }}
+        {{- with $monitor.relabelings }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-      {{- with .metricRelabelings }}
+      {{- with $monitor.metricRelabelings }}
       metricRelabelings:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- with .Values.monitoring.prometheusRule }}

@@ -4,11 +4,13 @@
       {{- include "fulcrum.selectorLabels" . | nindent 6 }}
 {{- end -}}
 
-{{/* Access to metrics. Probes come from the machine itself, so no policy blocks them. */}}
+{{/* Access to the metrics of the processes of a pod. Probes come from the machine itself, so no policy blocks them. */}}
 {{- define "fulcrum.metricsRule" -}}
 - ports:
-    - {port: metrics, protocol: TCP}
-  {{- with .Values.networkPolicy.metricsFrom }}
+    {{- range until (int .processes) }}
+    - {port: metrics{{ include "fulcrum.indexSuffix" . }}, protocol: TCP}
+    {{- end }}
+  {{- with .root.Values.networkPolicy.metricsFrom }}
   from:
     {{- toYaml . | nindent 4 }}
   {{- end }}
@@ -33,12 +35,14 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - ports:
-        - {port: grpc, protocol: TCP}
+        {{- range until (int .Values.shardNode.nodesPerPod) }}
+        - {port: grpc{{ include "fulcrum.indexSuffix" . }}, protocol: TCP}
+        {{- end }}
       from:
         {{- range $services }}
         {{- include "fulcrum.peer" (dict "root" $ "component" .) | nindent 8 }}
         {{- end }}
-    {{- include "fulcrum.metricsRule" . | nindent 4 }}
+    {{- include "fulcrum.metricsRule" (dict "root" $ "processes" .Values.shardNode.nodesPerPod) | nindent 4 }}
 {{- range $clientFacing }}
 {{- $own := dict "root" $ "component" . }}
 ---
@@ -71,7 +75,7 @@ spec:
       from:
         {{- toYaml $.Values.console.clientsFrom | nindent 8 }}
     {{- end }}
-    {{- include "fulcrum.metricsRule" $ | nindent 4 }}
+    {{- include "fulcrum.metricsRule" (dict "root" $ "processes" 1) | nindent 4 }}
 {{- end }}
 {{- if .Values.etcd.enabled }}
 {{- $etcd := dict "root" $ "component" "etcd" }}
@@ -97,6 +101,6 @@ spec:
         - {port: peer, protocol: TCP}
       from:
         {{- include "fulcrum.peer" $etcd | nindent 8 }}
-    {{- include "fulcrum.metricsRule" . | nindent 4 }}
+    {{- include "fulcrum.metricsRule" (dict "root" $ "processes" 1) | nindent 4 }}
 {{- end }}
 {{- end }}

@@ -11,8 +11,11 @@ spec:
   selector:
     {{- include "fulcrum.selectorLabels" $own | nindent 4 }}
   ports:
-    - {name: grpc, port: 7401, targetPort: grpc, protocol: TCP}
-    - {name: metrics, port: 9400, targetPort: metrics, protocol: TCP}
+    {{- range $index := until (int .Values.shardNode.nodesPerPod) }}
+    {{- $suffix := include "fulcrum.indexSuffix" $index }}
+    - {name: grpc{{ $suffix }}, port: {{ add 7401 $index }}, targetPort: grpc{{ $suffix }}, protocol: TCP}
+    - {name: metrics{{ $suffix }}, port: {{ add 9400 $index }}, targetPort: metrics{{ $suffix }}, protocol: TCP}
+    {{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -37,52 +40,54 @@ spec:
     spec:
       {{- include "fulcrum.podSpec" $own | nindent 6 }}
       {{- include "fulcrum.spread" $own | nindent 6 }}
-      # The node first waits until the cluster can spare it. After SIGTERM, it transfers its primaries and leaves the
+      # The nodes first wait until the cluster can spare them. After SIGTERM, each transfers its primaries and leaves the
       # in-sync sets. It keeps its replicas.
       terminationGracePeriodSeconds: {{ add .Values.shardNode.rollout.waitSeconds .Values.shardNode.handOverSeconds 30 }}
       {{- with include "fulcrum.zoneReader" $own }}
       {{- . | trim | nindent 6 }}
       {{- end }}
       containers:
-        - name: shard-node
-          image: {{ include "fulcrum.image" (dict "root" $ "image" .Values.image) }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          # The number of a node must never change. It is the number of its pod plus 1.
+        {{- range $index := until (int .Values.shardNode.nodesPerPod) }}
+        {{- $node := set (omit $own) "index" $index }}
+        - name: shard-node{{ include "fulcrum.indexSuffix" $index }}
+          image: {{ include "fulcrum.image" (dict "root" $ "image" $.Values.image) }}
+          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          # The number of a node must never change. The node adds its index to this number, and to its ports.
           command:
             - /bin/sh
             - -c
             {{- $zone := "" }}
             {{- if include "fulcrum.readsZone" $own }}
             {{- $zone = ` --zone "$(cat /etc/fulcrum/zone/name)"` }}
-            {{- else if ne .Values.shardNode.zoneFrom "none" }}
+            {{- else if ne $.Values.shardNode.zoneFrom "none" }}
             {{- $zone = ` --zone "${ZONE:?is empty; add the label shardNode.zoneLabel to the pod, or change shardNode.zoneFrom}"` }}
             {{- end }}
-            - exec fulcrum-shard-node --node "$((${POD_NAME##*-} + 1))"{{ $zone }} "$@"
+            - exec fulcrum-shard-node --node "$(((${POD_NAME##*-} + 1) * 100))"{{ $zone }} "$@"
             - fulcrum-shard-node
           args:
             - --data-dir=/var/lib/fulcrum/data
             - --advertise=$(POD_NAME).{{ include "fulcrum.podDomain" $own }}:7401
             {{- include "fulcrum.flags" $own | nindent 12 }}
+            - --index={{ $index }}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            {{- with include "fulcrum.zoneField" . }}
+            {{- with include "fulcrum.zoneField" $ }}
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: {{ . | quote }}}}
             {{- end }}
-            {{- /* With fewer machines, the 3 replicas of a group must be allowed to share one. */}}
-            {{- if ge (int .Values.distinctMachines) 3 }}
+            {{- /* With fewer machines, the 3 replicas of a group must be allowed to share one. They never share a pod. */}}
             - name: FULCRUM__SHARD_NODE__MACHINE
-              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            {{- end }}
-            - {name: FULCRUM__SHARD_NODE__TIMES__HAND_OVER, value: {{ .Values.shardNode.handOverSeconds }}s}
-            {{- with .Values.shardNode.memory }}
+              valueFrom: {fieldRef: {fieldPath: {{ ternary "spec.nodeName" "metadata.name" (ge (int $.Values.distinctMachines) 3) }}}}
+            - {name: FULCRUM__SHARD_NODE__NODES_PER_MACHINE, value: {{ $.Values.shardNode.nodesPerPod | quote }}}
+            - {name: FULCRUM__SHARD_NODE__TIMES__HAND_OVER, value: {{ $.Values.shardNode.handOverSeconds }}s}
+            {{- with include "fulcrum.nodeMemory" $.Values.shardNode }}
             - {name: FULCRUM__SHARD_NODE__MEMORY, value: {{ . }}}
             {{- end }}
             {{- include "fulcrum.env" $own | nindent 12 }}
           ports:
-            {{- include "fulcrum.ports" $own | nindent 12 }}
-          {{- include "fulcrum.probes" $own | nindent 10 }}
+            {{- include "fulcrum.ports" $node | nindent 12 }}
+          {{- include "fulcrum.probes" $node | nindent 10 }}
           lifecycle:
             preStop:
               exec:
@@ -90,11 +95,11 @@ spec:
                   - /bin/sh
                   - -c
                   - |
-                    {{- .Files.Get "files/can-stop.sh" | trim | nindent 20 }}
+                    {{- $.Files.Get "files/can-stop.sh" | trim | nindent 20 }}
                   - can-stop
-                  - {{ include "fulcrum.fullname" . }}-router-can-stop:7400
+                  - {{ include "fulcrum.fullname" $ }}-router-can-stop:7400
           resources:
-            {{- toYaml .Values.shardNode.resources | nindent 12 }}
+            {{- toYaml $.Values.shardNode.resources | nindent 12 }}
           securityContext:
             {{- include "fulcrum.containerSecurity" $own | nindent 12 }}
           volumeMounts:
@@ -102,6 +107,7 @@ spec:
             {{- with include "fulcrum.mounts" $own }}
             {{- . | trim | nindent 12 }}
             {{- end }}
+        {{- end }}
       {{- with include "fulcrum.volumes" $own }}
       volumes:
         {{- . | trim | nindent 8 }}

@@ -44,8 +44,10 @@ because tools that use `helm template` would also run them before the installati
       downwardAPI:
         items: [{path: settings.toml, fieldRef: {fieldPath: "metadata.annotations['fulcrum/{{ $component }}']"}}]
     {{- end }}
-{{- /* A change of the number of nodes may be the replacement of the node that is down. */}}
-{{- if and (not .Values.shardNode.rollout.force) (eq (int $running.spec.replicas) (int .Values.shardNode.replicas)) }}
+{{- /* Another number of pods may replace a node that is down. Fewer nodes per pod may let a pending pod fit its machine. */}}
+{{- $size := include "fulcrum.runningSize" . | fromJson }}
+{{- $mayRepair := or (ne (int $size.replicas) (int .Values.shardNode.replicas)) (gt (int $size.nodesPerPod) (int .Values.shardNode.nodesPerPod)) }}
+{{- if not (or .Values.shardNode.rollout.force $mayRepair) }}
 ---
 {{ include "fulcrum.clientPod" (dict "root" $ "name" "await-nodes" "hook" "pre-upgrade" "weight" -1 "seconds" .Values.shardNode.rollout.waitSeconds "script" "files/await-nodes.sh") }}
 {{- end }}
