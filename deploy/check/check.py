@@ -12,6 +12,7 @@ import kustomize
 import platform_values
 import readme
 import releases
+import several_nodes
 
 
 def lint():
@@ -42,6 +43,7 @@ def check():
         "Helm rejects each file of helm/ci/bad": bad_values,
         "the rules of each release select only that release": releases.findings,
         "the values of ci/platform.yaml reach every pod and object": platform_values.findings,
+        "all objects follow shardNode.nodesPerPod": several_nodes.findings,
         "k8s/ and the chart contain the same objects": kustomize.findings,
         "the dashboards match their source": grafana.outdated_files,
         "every alert has a panel": grafana.alerts_without_panel,

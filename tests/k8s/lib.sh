@@ -39,10 +39,17 @@ client() { "$PROGRAMS/fulcrum" --deadline "${DEADLINE:-30s}" "$@"; }
 
 install_release() {
     helm install fulcrum $CHART --values tests/k8s/values.yaml --wait "$@" >/dev/null
-    FULCRUM_ROUTER=$(kubectl get service fulcrum-router --output 'jsonpath={.spec.clusterIP}'):7400
+    FULCRUM_ROUTER=$(address_of fulcrum-router)
     export FULCRUM_ROUTER
     DEADLINE=3s eventually 60 client status
 }
+
+# Prints the address of a Service. From outside kind, only a NodePort can be reached.
+address_of() {
+    kubectl get service "$1" --output json | jq -r --arg machine "$(first_machine)" \
+        '.spec | if .type == "NodePort" then "\($machine):\(.ports[0].nodePort)" else "\(.clusterIP):\(.ports[0].port)" end'
+}
+first_machine() { kubectl get nodes --output 'jsonpath={.items[0].status.addresses[0].address}'; }
 
 # Waits for the hooks of the upgrade, but not for its rollouts.
 upgrade_release() { helm upgrade fulcrum $CHART --reuse-values "$@" >/dev/null; }
@@ -86,6 +93,28 @@ under_load() {
     wait $loop || fail "the load ended early: $(tail -n 20 "$results" "$results.log")"
     equal '[]' "$(jq -cs '[.[].errors[]]' "$results")"
     step "none of $(jq -s '[.[].operations[].answered] | add' "$results") requests failed"
+}
+
+# Starts object storage with the bucket `backups`, and creates the secret fulcrum-s3. Pods reach it at $S3_FOR_PODS. That is
+# a NodePort, because this machine may have no route to the pods of kind.
+start_s3() {
+    local host && host=$(ip -json route get "$(first_machine)" | jq -r '.[0].prefsrc')
+    export AWS_ACCESS_KEY_ID=backup AWS_SECRET_ACCESS_KEY=secret AWS_ENDPOINT=http://$host:8333 AWS_ALLOW_HTTP=true
+    mkdir "$K8S_RUN/s3"
+    setpriv --pdeathsig KILL "$K8S/seaweedfs/bin/weed" server -s3 -ip "$host" -dir "$K8S_RUN/s3" -volume.max 32 \
+        -master.{telemetry=false,raftHashicorp,electionTimeout=1s,volumeSizeLimitMB=64} >"$K8S_RUN/s3.log" 2>&1 &
+    disown
+    kubectl create secret generic fulcrum-s3 --from-literal={AWS_ACCESS_KEY_ID=backup,AWS_SECRET_ACCESS_KEY=secret} >/dev/null
+    kubectl create --filename - >/dev/null <<END
+---
+{apiVersion: v1, kind: Service, metadata: {name: s3}, spec: {type: NodePort, ports: [{port: 8333}]}}
+---
+{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: s3, labels: {kubernetes.io/service-name: s3}},
+  addressType: IPv4, ports: [{name: "", port: 8333}], endpoints: [{addresses: [$host]}]}
+END
+    S3_FOR_PODS=http://$(address_of s3)
+    eventually 90 curl --silent --fail --aws-sigv4 aws:amz:eu-west-1:s3 --user backup:secret --request PUT \
+        --header x-amz-content-sha256:UNSIGNED-PAYLOAD "$AWS_ENDPOINT/backups"
 }
 
 # Starts Prometheus at 127.0.0.1:9090, with the project's rules, or with the rule file in the argument.

@@ -5,7 +5,7 @@ scrape_configs:
   - job_name: fulcrum
     kubernetes_sd_configs: [{role: endpoints, kubeconfig_file: kubeconfig, namespaces: {names: [fulcrum]}}]
     relabel_configs:
-      - {source_labels: [__meta_kubernetes_endpoint_port_name], regex: metrics, action: keep}
+      - {source_labels: [__meta_kubernetes_endpoint_port_name], regex: "metrics(-[0-9]+)?", action: keep}
       - {source_labels: [__meta_kubernetes_pod_name], target_label: pod}
       - {source_labels: [__meta_kubernetes_namespace], target_label: namespace}
       - {source_labels: [__meta_kubernetes_service_label_app_kubernetes_io_component], target_label: service}

@@ -1,5 +1,6 @@
 #!/bin/bash
 # Runs scenarios of the folder scenarios/, each on a new cluster: test.sh NAME...
+#   test.sh --kind NAME              runs a scenario on kind, if its description allows that
 #   test.sh --up                     only starts a cluster with the images, which keeps running
 #   test.sh --chaos kubernetes|kind FLAG...  installs the chart on a new cluster, and runs fulcrum-chaos with the flags
 # $PROGRAMS is the folder with Fulcrum's programs. Exit code 3: this machine cannot run the cluster.
@@ -53,7 +54,9 @@ chaos() {
     "${inside[@]}" "$PROGRAMS/fulcrum-chaos" --on-machine "$on_machine" --nodes $nodes "${@:2}"
 }
 
+# scenarios local|kind NAME...
 scenarios() {
+    local backend=$1 inside=("$cluster" run) && shift
     export K8S_RUN=$K8S/test
     for name; do
         [ -f "tests/k8s/scenarios/$name.sh" ] && continue
@@ -64,9 +67,14 @@ scenarios() {
         # The cluster's network cannot reach the package registries.
         sed -n 's/^# Needs: //p' "tests/k8s/scenarios/$name.sh" | xargs tests/k8s/install.sh || exit 3
         SECONDS=0
-        start_local
+        if [ "$backend" = kind ]; then
+            inside=() K8S_RUN=$images/run && mkdir "$K8S_RUN"
+            start_kind 3
+        else
+            start_local
+        fi
         echo "$name: the cluster is ready after $SECONDS s"
-        "$cluster" run bash -c 'source tests/k8s/lib.sh; source "$0"' "tests/k8s/scenarios/$name.sh"
+        "${inside[@]}" bash -c 'source tests/k8s/lib.sh; source "$0"' "tests/k8s/scenarios/$name.sh"
         echo "$name: passed in $SECONDS s"
     done
 }
@@ -74,5 +82,6 @@ scenarios() {
 case ${1:-} in
 --up) start_local; stop=true ;;
 --chaos) chaos "${@:2}" ;;
-*) scenarios "${@:-smoke}" ;;
+--kind) scenarios kind "${2:?name a scenario}" ;;
+*) scenarios local "${@:-smoke}" ;;
 esac

@@ -1,6 +1,6 @@
-# Three zones, and 4 shard-nodes on each of 6 machines, as in k8s/overlays/production.
+# Six small machines in three zones, as in k8s/overlays/production. large-machines.yaml runs several nodes in each pod.
 shardNode:
-  replicas: 24
+  replicas: 6
   spread: hard
   zoneFrom: podLabel
   persistence: {size: 50Gi, storageClass: fast}

@@ -1,4 +1,4 @@
-# Three zones, and 4 shard-nodes on each of 6 machines. Routers run on different machines and are scaled by CPU. Zones
+# Three zones, and a shard-node on each of 6 machines. Routers run on different machines and are scaled by CPU. Zones
 # come from a pod label, which Kubernetes sets since 1.35. In older versions, set the label yourself. The chart renders
 # the same objects with deploy/helm/ci/production.yaml.
 apiVersion: kustomize.config.k8s.io/v1beta1

@@ -2,7 +2,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: fulcrum-shard-node}
 spec:
-  replicas: 24
+  replicas: 6
   template:
     spec:
       priorityClassName: fulcrum-data

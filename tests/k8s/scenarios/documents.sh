@@ -28,7 +28,7 @@ refused UNAUTHENTICATED kubectl exec deployment/fulcrum-router -- \
 
 step "a stopping shard-node can ask an encrypted router that requires tokens"
 hook=$(kubectl get pod fulcrum-shard-node-0 --output json | jq -r '.spec.containers[0].lifecycle.preStop.exec.command[2]')
-kubectl exec fulcrum-shard-node-0 -- sh -c "$hook; exit 1" can-stop fulcrum-router-can-stop:7400
+kubectl exec fulcrum-shard-node-0 -- sh -c "$hook"'; echo "$answer"' can-stop fulcrum-router-can-stop:7400 | grep -q 'can stop$'
 start_over
 
 step "the guide"

@@ -4,9 +4,9 @@ install_release --set coordinator.enabled=false,etcd.replicas=1,shardNode.replic
 client keyspace create accounts >/dev/null
 
 step "an upgrade after kubectl scale fails before its drain, and names the remedy"
-client node drain n5 >/dev/null 2>&1
+client node drain n500 >/dev/null 2>&1
 kubectl scale statefulset fulcrum-shard-node --replicas 4 >/dev/null
-eventually 60 client node remove n5
+eventually 60 client node remove n500
 error=$(upgrade_release --set shardNode.replicas=3 2>&1) && fail "the upgrade succeeded"
 equal '[]' "$(client status -o json | jq -c '[.nodes[] | select(.draining)]')"
 eval "$(grep '^kubectl ' <<<"$error")" >/dev/null

@@ -3,12 +3,9 @@
 
 tests/k8s/image.sh curl:local "$(type -P curl)" >"$K8S_RUN/curl.tar"
 machine load "$K8S_RUN/curl.tar"
-mkdir "$K8S_RUN/s3"
-AWS_ACCESS_KEY_ID=backup AWS_SECRET_ACCESS_KEY=secret setsid --fork "$K8S/seaweedfs/bin/weed" server -s3 -ip 172.30.0.1 \
-    -dir "$K8S_RUN/s3" -master.{telemetry=false,raftHashicorp,electionTimeout=1s,volumeSizeLimitMB=64} -volume.max 32 >"$K8S_RUN/s3.log" 2>&1
-kubectl create secret generic fulcrum-s3 --from-literal={AWS_ACCESS_KEY_ID=backup,AWS_SECRET_ACCESS_KEY=secret} >/dev/null
+start_s3
 install_release --values deploy/helm/ci/unattended.yaml --set shardNode.zoneImage=curl:local,backup.keep=2 \
-    --set backup.env.AWS_ENDPOINT=http://172.30.0.1:8333,backup.env.AWS_ALLOW_HTTP=true \
+    --set "backup.env.AWS_ENDPOINT=$S3_FOR_PODS,backup.env.AWS_ALLOW_HTTP=true" \
     --set monitoring.prometheusRule.enabled=false,monitoring.dashboards.enabled=true,coordinator.enabled=false
 
 step "keyspaces"
@@ -34,13 +31,10 @@ browse() { curl --silent --fail --location --max-time 5 --connect-to "::$console
 refused '' browse other.example.com/fulcrum/
 
 step "backups"
-eventually 90 curl --silent --fail --aws-sigv4 aws:amz:eu-west-1:s3 --user backup:secret --request PUT \
-    --header x-amz-content-sha256:UNSIGNED-PAYLOAD http://172.30.0.1:8333/backups
 for job in first second third; do
     kubectl create job $job --from cronjob/fulcrum-backup >/dev/null
     kubectl wait job/$job --for condition=Complete --timeout 120s >/dev/null
 done
-export AWS_ACCESS_KEY_ID=backup AWS_SECRET_ACCESS_KEY=secret AWS_ENDPOINT=http://172.30.0.1:8333 AWS_ALLOW_HTTP=true
 equal 2 "$(client backup list s3://backups/fulcrum/ -o json | jq 'map(select(.state == "complete")) | length')"
 
 step "the chart's rules report an old backup"

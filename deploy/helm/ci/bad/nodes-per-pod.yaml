@@ -1,0 +1,2 @@
+# refused: nodesPerPod
+shardNode: {nodesPerPod: 101}
