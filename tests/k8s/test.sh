@@ -27,11 +27,13 @@ start_local() {
 }
 
 stop_kind() { kind export logs --name fulcrum-chaos target/chaos/kind/cluster || true; kind delete cluster --name fulcrum-chaos; }
+# start_kind WORKERS
 start_kind() {
     for tool in docker kind kubectl helm; do type -P $tool >/dev/null || { echo "$tool is missing; install it" >&2 && exit 3; }; done
     export KUBECONFIG=$images/kubeconfig
+    awk -v wanted="$1" '!/role: worker/ || ++workers <= wanted' tests/k8s/kind.yaml >"$images/kind.yaml"
     stop=stop_kind
-    kind create cluster --name fulcrum-chaos --image "$(cat deploy/kind/node-image)" --config tests/k8s/kind.yaml --wait 5m || exit 3
+    kind create cluster --name fulcrum-chaos --image "$(cat deploy/kind/node-image)" --config "$images/kind.yaml" --wait 5m || exit 3
     kubectl create namespace fulcrum && kubectl config set-context --current --namespace fulcrum
     build_images
     for image in "$images"/*.tar; do kind load image-archive --name fulcrum-chaos "$image"; done
@@ -39,19 +41,22 @@ start_kind() {
 
 chaos() {
     local inside=() on_machine="docker exec -i" nodes=5 values=(-f tests/k8s/values.yaml -f tests/k8s/chaos-values.yaml)
+    [ "$1" = kind ] || nodes=3
+    local machines=$nodes flags=("${@:2}")
+    if [[ " $* " =~ \ --nodes[\ =]([0-9]+)\  ]]; then nodes=${BASH_REMATCH[1]}; else flags+=(--nodes "$nodes"); fi
     # Rejects wrong flags before the cluster starts.
-    "$PROGRAMS/fulcrum-chaos" --list --nodes $nodes "${@:2}" >/dev/null
+    "$PROGRAMS/fulcrum-chaos" --list "${flags[@]}" >/dev/null
+    ((nodes <= machines)) || { echo "this cluster has $machines machines; lower --nodes" >&2 && exit 2; }
     if [ "$1" = kind ]; then
-        values+=(--set router.nodeSelector.hosts=router)
-        start_kind
+        start_kind "$nodes"
     else
         export K8S_RUN=$K8S/chaos
-        inside=("$cluster" run) on_machine="tests/k8s/cluster.sh on" nodes=3
+        inside=("$cluster" run) on_machine="tests/k8s/cluster.sh on"
         start_local
     fi
     "${inside[@]}" helm install fulcrum deploy/helm/fulcrum "${values[@]}" \
-        --set shardNode.replicas=$nodes,distinctMachines=$nodes --wait >/dev/null || exit 3
-    "${inside[@]}" "$PROGRAMS/fulcrum-chaos" --on-machine "$on_machine" --nodes $nodes "${@:2}"
+        --set "shardNode.replicas=$nodes,distinctMachines=$nodes" --wait >/dev/null || exit 3
+    "${inside[@]}" "$PROGRAMS/fulcrum-chaos" --on-machine "$on_machine" "${flags[@]}"
 }
 
 # scenarios local|kind NAME...

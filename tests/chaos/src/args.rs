@@ -9,6 +9,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub(crate) const DEFAULT_NODES: u64 = 5;
+
 const EXAMPLES: &str = "\
 Examples:
   cargo xtask chaos --list                                   list all scenarios
@@ -67,8 +69,8 @@ pub struct Options {
     /// How the members of the cluster are connected
     #[arg(long, value_enum, default_value_t = LinksChoice::Auto)]
     pub links: LinksChoice,
-    /// Number of shard-nodes
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(3..=20))]
+    /// Number of shard-nodes. On Kubernetes, the number of their pods, and of the machines for them
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_NODES, value_parser = clap::value_parser!(u64).range(3..=20))]
     pub nodes: u64,
     /// Replication mode of all keyspaces: sync, raft or paxos. The load needs transactions, so `async` applies to one
     /// keyspace beside two `sync` ones. `leaderless` adds three keyspaces to these [default: async]
@@ -122,9 +124,9 @@ pub enum Datagram {
 pub enum BackendKind {
     /// Processes on this machine
     Process,
-    /// Pods on the Kubernetes cluster of `cargo xtask k8s`, with 3 shard-nodes
+    /// Pods on the Kubernetes cluster of `cargo xtask k8s`, with 3 pods of 2 shard-nodes
     Kubernetes,
-    /// Pods on a kind cluster, with 5 shard-nodes
+    /// Pods on a kind cluster, with up to 5 pods of 2 shard-nodes
     Kind,
 }
 

@@ -10,7 +10,7 @@
 pub mod kubernetes;
 pub mod process;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use fulcrum_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,12 +18,12 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-/// A process of the cluster.
+/// A part of the cluster that fails as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Member {
     /// The metadata store.
     Etcd,
-    /// A shard-node.
+    /// A shard-node, or all shard-nodes of one pod ([`Backend::nodes_of`]). Their numbers start at 1.
     Node(NodeId),
     /// A router, with its coordinator.
     Router(u64),
@@ -76,6 +76,8 @@ pub enum Condition {
     Stopped,
     /// There is no process.
     Gone,
+    /// The member has several processes, and their states differ.
+    Mixed,
 }
 
 /// A fault that a backend may be able to inject.
@@ -221,8 +223,23 @@ pub trait Backend: Send {
     /// All members, in the order in which they start.
     fn members(&self) -> Vec<Member>;
 
-    /// The addresses of the routers, in order of their numbers.
+    /// The ids that the cluster uses for the shard-nodes of `Member::Node(number)`.
+    fn nodes_of(&self, number: NodeId) -> BTreeSet<NodeId> {
+        BTreeSet::from([number])
+    }
+
+    /// The addresses for clients: those of the routers in order of their numbers, or those of a balancer.
     fn routers(&self) -> Vec<String>;
+
+    /// Whether a balancer chooses the router of each connection to [`Backend::routers`].
+    fn has_balancer(&self) -> bool {
+        false
+    }
+
+    /// Returns an address that leads only to the first router.
+    async fn first_router(&mut self) -> Result<String> {
+        self.routers().into_iter().next().context("the cluster has no routers")
+    }
 
     /// Starts a member with its existing data.
     async fn start(&mut self, member: Member) -> Result<()>;

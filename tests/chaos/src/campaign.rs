@@ -57,6 +57,7 @@ fn shown(bars: &Requirements) -> String {
     parts.extend(bars.first_ack.map(|bar| format!("first acknowledged write within {}", span(bar))));
     parts.extend(bars.pause.map(|bar| format!("no pause longer than {}", span(bar))));
     parts.extend(bars.no_failure.then(|| "no failed request".to_owned()));
+    parts.extend(bars.last_failure.map(|bar| format!("no failed request after {}", span(bar))));
     parts.extend(bars.no_failover.then(|| "no failover".to_owned()));
     parts.extend(bars.error.map(|code| format!("a client receives {code}")));
     parts.extend(bars.stalls_raft.then(|| "raft stalls instead".to_owned()));

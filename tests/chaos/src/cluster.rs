@@ -8,11 +8,13 @@ use fulcrum_lab::checked_load::{nanos, now};
 use std::path::Path;
 use std::time::Duration;
 
-/// Time limit for a member to start. The limit is generous, so that a slow machine does not fail the run.
-const STARTS_WITHIN: Duration = Duration::from_secs(60);
+/// Time limit for a member to start. On Kubernetes, it covers a probation from the previous scenario.
+const STARTS_WITHIN: Duration = Duration::from_secs(180);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Time limit for administrative requests.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// The time that a request waits for a connection. It is the default of the client.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The cluster under test, with a client for administrative requests.
 pub struct Cluster {
@@ -36,7 +38,7 @@ impl Cluster {
         let mut backend = setup.make(folder).await?;
         let started = start_all(&mut *backend).await;
         let client = match started {
-            Ok(()) => connect(&backend.routers(), TIMEOUT).await,
+            Ok(()) => connect(&backend.routers(), TIMEOUT, CONNECT_TIMEOUT).await,
             Err(error) => Err(error),
         };
         match client {
@@ -80,7 +82,8 @@ impl Cluster {
         self.drop_keyspaces().await
     }
 
-    /// Returns a client that prefers one router and uses the others if that one fails.
+    /// Returns a client that prefers one router and uses the others if that one fails. Behind a balancer, the client
+    /// has a connection of its own instead, so that the load reaches all routers.
     ///
     /// # Errors
     /// No router answers.
@@ -88,15 +91,17 @@ impl Cluster {
         let mut routers = self.backend.routers();
         let all = routers.len().max(1);
         routers.rotate_left(preferred % all);
-        connect(&routers, deadline).await
+        // The clients of a process share a connection only if they have the same timeout for connecting.
+        let difference = if self.backend.has_balancer() { fastrand::u64(1..1_000_000) } else { 0 };
+        connect(&routers, deadline, CONNECT_TIMEOUT + Duration::from_nanos(difference)).await
     }
 
     /// Returns a client that uses only the first router.
     ///
     /// # Errors
     /// The router does not answer.
-    pub async fn connect_to_first(&self, deadline: Duration) -> Result<Client> {
-        connect(self.backend.routers().get(..1).unwrap_or_default(), deadline).await
+    pub async fn connect_to_first(&mut self, deadline: Duration) -> Result<Client> {
+        connect(&[self.backend.first_router().await?], deadline, CONNECT_TIMEOUT).await
     }
 
     /// Waits until every group has a primary that serves requests.
@@ -120,10 +125,19 @@ impl Cluster {
     }
 }
 
-async fn connect(routers: &[String], deadline: Duration) -> Result<Client> {
+/// Repeats failed attempts for `TIMEOUT`, because the short deadline of a client can pass while the load starts.
+async fn connect(routers: &[String], deadline: Duration, timeout: Duration) -> Result<Client> {
     let (first, others) = routers.split_first().context("the cluster has no routers")?;
     let config = others.iter().fold(Config::new(first), |config, other| config.or(other));
-    Client::connect(config.deadline(deadline)).await.context("cannot connect to a router")
+    let config = config.deadline(deadline).connect_timeout(timeout);
+    let until = now() + nanos(TIMEOUT);
+    loop {
+        let connected = Client::connect(config.clone()).await;
+        if connected.is_ok() || now() > until {
+            return connected.context("cannot connect to a router");
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
 }
 
 async fn start_all(backend: &mut dyn Backend) -> Result<()> {

@@ -45,7 +45,7 @@ pub enum FaultTarget {
     Node(NodeId),
     /// All nodes. The first node is recorded as the target.
     Nodes,
-    /// The router that the clients of the bank workload prefer.
+    /// The first router. The clients of the bank workload prefer it, unless a balancer chooses for them.
     Router,
     /// etcd.
     Etcd,
@@ -197,6 +197,8 @@ pub struct InjectedFault {
     pub fault: Fault,
     /// The member that has the fault.
     pub member: Member,
+    /// The shard-nodes of that member.
+    pub nodes: BTreeSet<NodeId>,
     /// The time immediately before the fault was injected, on the clients' clock.
     pub at: u64,
     /// Groups that the target led.
@@ -226,11 +228,13 @@ impl FaultInjector<'_> {
     /// The fault could not be injected or verified.
     pub async fn strike(&mut self, fault: Fault, target: FaultTarget) -> Result<InjectedFault> {
         let (member, led) = self.find(target).await?;
+        let mut nodes = BTreeSet::new();
         if let Member::Node(node) = member {
+            nodes = self.backend.nodes_of(node);
             self.last = Some(node);
             self.hurt.insert(node);
         }
-        let mut injected = InjectedFault { fault, member, at: now(), led, links: Vec::new() };
+        let mut injected = InjectedFault { fault, member, nodes, at: now(), led, links: Vec::new() };
         let what = || format!("cannot inject this fault into {member}: {fault}");
         match fault {
             Fault::Kill => self.kill(member).await,
@@ -298,8 +302,6 @@ impl FaultInjector<'_> {
         let status = self.admin.status(None).await.context("cannot read the cluster status")?;
         let ours = status.groups.iter().filter(|group| self.keyspaces.contains(&group.keyspace));
         let ours: Vec<_> = ours.collect();
-        let led = |node: NodeId| ours.iter().filter(move |group| group.primary == Some(node.0));
-        let modes = |node| led(node).map(|group| group.mode).collect::<BTreeSet<_>>().len();
         let mut up = Vec::new();
         for member in self.backend.members() {
             if let Member::Node(node) = member
@@ -309,6 +311,11 @@ impl FaultInjector<'_> {
                 up.push(node);
             }
         }
+        let led = |number: NodeId| {
+            let nodes = self.backend.nodes_of(number);
+            ours.iter().filter(move |group| group.primary.is_some_and(|primary| nodes.contains(&NodeId(primary))))
+        };
+        let modes = |node| led(node).map(|group| group.mode).collect::<BTreeSet<_>>().len();
         let node = match (member, target) {
             (Some(node), _) => Some(node),
             (None, FaultTarget::Backup) => up.into_iter().min_by_key(|node| led(*node).count()),

@@ -1,6 +1,5 @@
 //! Measures availability, failures, pauses in writes, and the time from a fault to the first acknowledged write.
 
-use crate::backend::Member;
 use crate::faults::InjectedFault;
 use fulcrum_lab::checked_load::{OperationKind, Sample};
 use fulcrum_types::GroupId;
@@ -89,6 +88,9 @@ pub struct Measurements {
     /// The longest pause from the start of the last fault on, in milliseconds.
     #[serde(default)]
     pub last_pause_ms: u64,
+    /// Time from the first fault to the start of the last operation that failed, in milliseconds.
+    #[serde(default)]
+    pub last_failure_ms: u64,
     /// Availability after the first fault.
     pub availability: Availability,
     /// Number of failed operations, by error code.
@@ -116,6 +118,7 @@ pub fn measure(samples: &[Sample], injected: &[InjectedFault], from: u64, to: u6
     for sample in samples {
         if let Some(error) = sample.error {
             *measured.failures.entry(error.to_owned()).or_default() += 1;
+            measured.last_failure_ms = measured.last_failure_ms.max(millis(sample.began.saturating_sub(first_fault)));
         }
         if sample.ended < first_fault {
             continue;
@@ -147,9 +150,9 @@ fn is_ack(sample: &Sample) -> bool {
     sample.kind == OperationKind::Write && sample.error.is_none()
 }
 
-/// Returns the milliseconds from a fault to the first write acknowledged by a node other than the fault's target.
+/// Returns the milliseconds from a fault to the first write acknowledged by a node that does not have the fault.
 fn first_ack(samples: &[Sample], injected: &InjectedFault, group: GroupId) -> Option<u64> {
-    let by_another = |sample: &&Sample| sample.replica.map(Member::Node) != Some(injected.member);
+    let by_another = |sample: &&Sample| sample.replica.is_none_or(|replica| !injected.nodes.contains(&replica));
     let acks = samples.iter().filter(|sample| is_ack(sample) && sample.group == group);
     let after = acks.filter(by_another).filter(|sample| sample.ended >= injected.at);
     after.map(|sample| millis(sample.ended - injected.at)).min()
@@ -189,6 +192,7 @@ fn millis(nanos: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backend::Member;
     use crate::faults::Fault;
     use fulcrum_types::NodeId;
 
@@ -210,6 +214,7 @@ mod tests {
             fault,
             member: Member::Node(NodeId(1)),
             at: at * MS,
+            nodes: [NodeId(1), NodeId(101)].into(),
             led: [GroupId(1), GroupId(2), GroupId(3)].into(),
             links: Vec::new(),
         }
@@ -221,6 +226,8 @@ mod tests {
             write(80, 90, 1, None),
             // This request was in flight when the fault was injected.
             write(99, 101, 1, None),
+            // The other node of the pod has the fault too.
+            write(100, 102, 101, None),
             write(110, 2_110, 1, Some("UNAVAILABLE")),
             write(2_120, 2_130, 2, None),
             write(2_140, 2_150, 2, None),
@@ -231,8 +238,9 @@ mod tests {
         assert_eq!(measured.never_again, [2]);
         assert_eq!(measured.longest_pause_ms, 2_200, "the second group acknowledges no write");
         assert_eq!(measured.failures, BTreeMap::from([("UNAVAILABLE".to_owned(), 2)]));
+        assert_eq!(measured.last_failure_ms, 10);
         let writes = measured.availability.hit_writes;
-        assert_eq!((writes.succeeded, writes.all), (3, 5), "operations that ended before the fault do not count");
+        assert_eq!((writes.succeeded, writes.all), (4, 6), "operations that ended before the fault do not count");
         let drained = measure(&samples, &[injected(Fault::Drain, 100)], 0, 2_200 * MS);
         assert!(drained.first_acks_ms.is_empty() && drained.never_again.is_empty());
     }

@@ -4,7 +4,7 @@
 //! be run in separate invocations. For a failed run, the tool saves the histories, the logs of all members, and the
 //! command that repeats the run.
 
-use crate::args::Options;
+use crate::args::{DEFAULT_NODES, Options};
 use crate::measure::{Availability, Share};
 use crate::run::{Evidence, RunResult};
 use crate::scenario::{ALL, Scenario};
@@ -23,7 +23,7 @@ pub struct Series {
     pub scenario: String,
     /// The backend.
     pub backend: String,
-    /// Number of shard-nodes.
+    /// Number of shard-nodes, or of their pods.
     pub nodes: u64,
     /// The results of the runs.
     pub runs: Vec<RunResult>,
@@ -118,7 +118,9 @@ impl ReportDirectory {
     pub fn new(options: &Options) -> Self {
         let mode = options.mode.map(|mode| format!(" --mode {mode}"));
         let zones = if options.zones { " --zones" } else { "" };
-        Self { folder: options.reports(), flags: options.backend.flag().to_owned() + zones + &mode.unwrap_or_default() }
+        let nodes = (options.nodes != DEFAULT_NODES).then(|| format!(" --nodes {}", options.nodes));
+        let flags = [options.backend.flag(), zones, &mode.unwrap_or_default(), &nodes.unwrap_or_default()].concat();
+        Self { folder: options.reports(), flags }
     }
 
     /// Returns the command that repeats a run.

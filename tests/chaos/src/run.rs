@@ -8,9 +8,10 @@ use crate::load::lists::{self, ListRecords};
 use crate::load::setup::{LoadSetup, prepare};
 use crate::load::{client, probe, read};
 use crate::measure::{Measurements, measure};
-use crate::scenario::{PARTIAL_LINKS_LAST, Plan, PlanParameters, Scenario};
+use crate::scenario::{PARTIAL_LINKS_LAST, Plan, PlanParameters, Requirements, Scenario};
 use anyhow::{Context, Result};
 use fulcrum_checker::History;
+use fulcrum_client::Client;
 use fulcrum_lab::checked_load::bank::{BankRecords, Statement};
 use fulcrum_lab::checked_load::health::{
     ClusterHealth, LossCertificates, TransactionStage, until_decided, until_healthy,
@@ -34,8 +35,12 @@ const STATEMENTS: u64 = 3;
 const SNAPSHOT_EVERY: Duration = Duration::from_millis(500);
 const STATEMENT_EVERY: Duration = Duration::from_millis(120);
 const APPENDERS: u64 = 3;
-/// Clients that connect only to the first router are numbered from this value up. Regular clients have lower numbers.
-const FIRST_ROUTER_CLIENTS: u64 = 100;
+/// Number of clients that use only the first router.
+const FIRST_ROUTER_CLIENTS: usize = 16;
+/// Number of clients for which a balancer chooses the router separately.
+const SEPARATE_CLIENTS: usize = 8;
+/// The number of the first client that a requirement adds. Regular clients have lower numbers.
+const FIRST_ADDED_CLIENT: u64 = 100;
 /// The number of the first reader.
 const FIRST_READER: u64 = 200;
 /// Minimum number of operations per run. The load continues until it reaches this number, because a short history
@@ -143,10 +148,9 @@ pub async fn run(
     let epochs_before = epochs(cluster, &grounds.names).await?;
     let plan = scenario.plan(seed, parameters);
 
+    let added = added_connections(cluster, &scenario.bars).await?;
     let mut load = LoadClients::start(cluster, &context, &grounds, parameters.has_zones).await?;
-    if scenario.bars.error.is_some() {
-        load.add_clients_of_first_router(cluster, &context, &grounds).await?;
-    }
+    load.add_clients(&added, &context, &grounds);
     if parameters.has_zones {
         load.add_readers(cluster, &context, &grounds).await?;
     }
@@ -255,6 +259,21 @@ async fn epochs(cluster: &Cluster, keyspaces: &[String]) -> Result<BTreeMap<Grou
     Ok(ours.map(|group| (GroupId(group.id), group.epoch)).collect())
 }
 
+/// Returns a connection for each client that the requirements need beside the regular ones.
+async fn added_connections(cluster: &mut Cluster, bars: &Requirements) -> Result<Vec<Client>> {
+    let mut connections = Vec::new();
+    // Regular clients rarely receive the errors of the first router, because they leave a router that answers late.
+    if bars.error.is_some() {
+        connections = vec![cluster.connect_to_first(DEADLINE * 3).await?; FIRST_ROUTER_CLIENTS];
+    }
+    if bars.last_failure.is_some() {
+        for _ in 0..SEPARATE_CLIENTS {
+            connections.push(cluster.connect(0, DEADLINE).await?);
+        }
+    }
+    Ok(connections)
+}
+
 #[derive(Default)]
 struct LoadClients {
     clients: JoinSet<ClientRecords>,
@@ -320,21 +339,13 @@ impl LoadClients {
         Ok(load)
     }
 
-    /// Adds clients that use only the first router, so that they receive its errors. Regular clients rarely do, because
-    /// they switch to another router when a router does not answer in time.
-    async fn add_clients_of_first_router(
-        &mut self,
-        cluster: &Cluster,
-        context: &Arc<LoadContext>,
-        grounds: &LoadSetup,
-    ) -> Result<()> {
-        let connection = cluster.connect_to_first(DEADLINE * 3).await?;
-        let numbered = (FIRST_ROUTER_CLIENTS..).zip(grounds.all.iter().cycle());
-        for (number, ground) in numbered.take(16) {
+    /// Adds one client for each connection.
+    fn add_clients(&mut self, connections: &[Client], context: &Arc<LoadContext>, grounds: &LoadSetup) {
+        let numbered = (FIRST_ADDED_CLIENT..).zip(grounds.all.iter().cycle());
+        for (connection, (number, ground)) in connections.iter().zip(numbered) {
             let keyspace = connection.keyspace(&ground.name);
             self.clients.spawn(client(ground, number).run(context.clone(), keyspace, number));
         }
-        Ok(())
     }
 
     /// Adds a reader for each router and group, so that a group without a primary does not delay the other reads.
@@ -515,6 +526,12 @@ fn missed(scenario: &Scenario, mode: Option<Mode>, outcome: &RunResult) -> Vec<S
         missed.push(format!(
             "failed requests: {:?}, failed transactions and leaderless requests: {:?}",
             measured.failures, measured.transaction_failures
+        ));
+    }
+    if let Some(bar) = bars.last_failure.map(millis).filter(|bar| measured.last_failure_ms > *bar) {
+        missed.push(format!(
+            "a request failed that began {} ms after the fault; limit {bar} ms",
+            measured.last_failure_ms
         ));
     }
     if bars.no_failover && outcome.failovers > 0 {

@@ -48,6 +48,9 @@ pub struct Requirements {
     pub last_pause: Option<Duration>,
     /// Whether all requests must succeed.
     pub no_failure: bool,
+    /// Maximum time from the first fault to the start of a request that fails. If it is set, the run adds clients that
+    /// prefer the first router. A balancer assigns about half of them to it.
+    pub last_failure: Option<Duration>,
     /// Whether all groups must keep their primary.
     pub no_failover: bool,
     /// Code of an error that at least one client must receive. If it is set, the run adds clients that use only the
@@ -104,6 +107,7 @@ const NONE: Requirements = Requirements {
     pause: None,
     last_pause: None,
     no_failure: false,
+    last_failure: None,
     no_failover: false,
     error: None,
     forbidden_error: None,
@@ -163,6 +167,14 @@ pub const ALL: &[Scenario] = &[
         ..scenario("partition-etcd", "a primary is partitioned only from etcd", PARTITION, NONE, partition_etcd)
     },
     scenario("partition-routers", "a primary is partitioned only from the routers", PARTITION, NONE, partition_routers),
+    scenario(
+        "cut-off-router",
+        "a router is partitioned from all other members for 15 s, but not from its clients",
+        PARTITION,
+        // The router is not ready after 3 s, and leaves a Service 5 s later. It retires its last connections within 2 s.
+        Requirements { last_failure: Some(ms(10_000)), ..NONE },
+        cut_off_router,
+    ),
     Scenario {
         bars: Requirements { no_failure: true, no_failover: true, ..NONE },
         ..scenario("etcd-down", "etcd is down for 60 s", &[], NONE, etcd_down)

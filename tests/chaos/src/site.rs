@@ -68,7 +68,6 @@ impl Site {
                 ),
                 small_disks,
                 nodes: options.nodes,
-                any_router: scenario.needs.contains(&Ability::Rollouts),
             }),
         })
     }

@@ -4,20 +4,23 @@
 //!
 //! The release must already be installed, and it stays installed. This backend finds the release's members (`pods`) and
 //! removes faults that a killed invocation of the chaos tool left behind. At the end, it removes its own faults. The
-//! load generator runs in this process, outside the Kubernetes cluster. It reaches each router through a port on the
-//! router's machine.
+//! load generator runs in this process, outside the Kubernetes cluster. It reaches the routers through their Service
+//! (`node_port`).
+//!
+//! The shard-nodes of a pod share its network, its volume and its failpoints. They are therefore one member, and each
+//! fault affects all of them.
 //!
 //! | fault | how it is injected | how it is verified |
 //! | --- | --- | --- |
 //! | SIGKILL of a node or etcd | kill all processes, force-delete the pod, taint its machine | no process is left |
 //! | SIGKILL of a router | kill its process; the kubelet restarts it | same |
 //! | SIGTERM | delete the pod, like `kubectl drain`, and taint its machine | same |
-//! | SIGSTOP | stop the process | state of the process |
+//! | SIGSTOP | stop the process of each container | state of the processes |
 //! | blocked links | packet filter rules on the machines (`network`) | datagrams between the pods' networks |
 //! | slow links | a netfilter queue on the machines (`network`) | time of a TCP handshake |
 //! | full disk | move the volume to a tmpfs, and fill that (`disks`) | a test write fails |
 //! | lost disk | delete everything in the volume's directory (`disks`) | the directory is empty |
-//! | failpoints | write a file to the volume, if the release's settings name it | status reported by the node |
+//! | failpoints | write a file to the volume, if the release's settings name it | status reported by a node of the pod |
 //! | replacement of all nodes or routers | `helm upgrade` (`rollout`) | every pod is new and ready |
 //! | machine faults | stop or kill the kubelet and all pods, `kubectl drain` (`machines`) | another machine gets no response |
 //!
@@ -47,7 +50,7 @@ use fulcrum_lab::checked_load::{nanos, now};
 use fulcrum_types::NodeId;
 use futures::future::try_join_all;
 use network::Network;
-use pods::{Pods, only, pods_of};
+use pods::{Pod, only, pods_of};
 use process_control::ProcessControl;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -61,17 +64,16 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// `FAILPOINTS_PATH`.
 const FAILPOINTS: &str = "failpoints";
 const FAILPOINTS_PATH: &str = "/var/lib/fulcrum/failpoints";
+/// The chart gives the first node of pod 0 this number, that of pod 1 twice this number, and so on.
+const NUMBERS_PER_POD: u64 = 100;
 
 /// The release to test.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// The installed release.
     pub release: Release,
-    /// Expected number of shard-nodes.
+    /// Expected number of pods with shard-nodes.
     pub nodes: u64,
-    /// Whether a connection to any machine can reach any router, as it does through the release's own Kubernetes
-    /// service. Scenarios that move routers between machines need this setting.
-    pub any_router: bool,
     /// Whether the volumes are small file systems, which can be filled.
     pub small_disks: bool,
 }
@@ -99,7 +101,7 @@ pub struct Kubernetes {
     numbers: BTreeMap<Member, usize>,
     volumes: BTreeMap<NodeId, Volume>,
     routers: Vec<String>,
-    any_router: bool,
+    nodes_per_pod: u64,
     network: Network,
     processes: ProcessControl,
     /// Members whose machine has a fault, with the name of the machine.
@@ -108,8 +110,8 @@ pub struct Kubernetes {
 }
 
 impl Kubernetes {
-    /// Finds the release, removes faults that earlier invocations left behind, and creates the Kubernetes service for
-    /// the load generator.
+    /// Finds the release, removes faults that earlier invocations left behind, and waits until the routers' Service
+    /// accepts connections.
     ///
     /// # Errors
     /// The release is missing or has an unexpected number of nodes, or commands do not reach its machines.
@@ -122,7 +124,7 @@ impl Kubernetes {
             numbers: BTreeMap::new(),
             volumes: BTreeMap::new(),
             routers: Vec::new(),
-            any_router: setup.any_router,
+            nodes_per_pod: 0,
             network: Network::default(),
             processes,
             machine_of: BTreeMap::new(),
@@ -133,13 +135,14 @@ impl Kubernetes {
         let nodes = pods.keys().filter(|member| matches!(member, Member::Node(_))).count();
         if u64::try_from(nodes)? != setup.nodes {
             bail!(
-                "the release {} in namespace {} has {nodes} shard-nodes, expected {}; install it, or set --nodes",
+                "the release {} in namespace {} has {nodes} pods with shard-nodes, expected {}; install it, or set --nodes",
                 made.release.name,
                 made.release.namespace,
                 setup.nodes
             );
         }
         made.numbers = pods.iter().map(|(member, pods)| (*member, pods.len())).collect();
+        made.nodes_per_pod = u64::try_from(only(&pods, Member::Node(NodeId(1)))?.containers.len())?;
         let any_machine = made.machines.keys().next().context("the Kubernetes cluster has no machines")?;
         for (member, pods) in &pods {
             if let (Member::Node(node), Some(pod)) = (member, pods.first()) {
@@ -149,8 +152,7 @@ impl Kubernetes {
         }
         made.has_failpoints = has_failpoints(&made.release).await?;
         made.set_small_disks(setup.small_disks).await?;
-        made.open_routers(&pods).await?;
-        node_port::until_open(&made.routers).await?;
+        made.routers = node_port::of_service(&made.release, &made.machines).await?;
         Ok(made)
     }
 
@@ -170,15 +172,6 @@ impl Kubernetes {
         for member in killed {
             self.start(member).await?;
         }
-        Ok(())
-    }
-
-    async fn open_routers(&mut self, pods: &Pods) -> Result<()> {
-        self.routers = if self.any_router {
-            node_port::open_to_any(&self.release, &self.machines).await?
-        } else {
-            node_port::open(&self.release, &self.machines, pods).await?
-        };
         Ok(())
     }
 
@@ -224,6 +217,20 @@ impl Kubernetes {
         Ok(only(&pods, member)?.machine()?.to_owned())
     }
 
+    /// Saves the logs of each container of a pod in a folder.
+    async fn keep_logs_of(&self, pod: &Pod, folder: &Path) -> Result<()> {
+        std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
+        for container in &pod.containers {
+            for (suffix, previous) in [("", "--previous=false"), (".previous", "--previous=true")] {
+                // A container has no log if it never started, and no previous log if it never restarted.
+                let log = self.release.kubectl(&["logs", &pod.name, container, previous]).await.unwrap_or_default();
+                let file = folder.join(format!("{}.{container}{suffix}.log", pod.name));
+                std::fs::write(&file, log).with_context(|| format!("cannot write {}", file.display()))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Whether a member answers a request from another machine.
     async fn answers(&self, member: Member, machine: &str) -> Result<bool> {
         let pods = pods::list(&self.release).await?;
@@ -267,8 +274,20 @@ impl Backend for Kubernetes {
         self.numbers.keys().copied().collect()
     }
 
+    fn nodes_of(&self, number: NodeId) -> BTreeSet<NodeId> {
+        (0..self.nodes_per_pod).map(|index| NodeId(number.0 * NUMBERS_PER_POD + index)).collect()
+    }
+
     fn routers(&self) -> Vec<String> {
         self.routers.clone()
+    }
+
+    fn has_balancer(&self) -> bool {
+        true
+    }
+
+    async fn first_router(&mut self) -> Result<String> {
+        node_port::open_to_first(&self.release, &self.machines, &pods::list(&self.release).await?).await
     }
 
     async fn start(&mut self, member: Member) -> Result<()> {
@@ -290,24 +309,20 @@ impl Backend for Kubernetes {
     async fn signal(&mut self, member: Member, signal: Signal) -> Result<()> {
         match signal {
             Signal::Kill => self.processes.kill(member).await,
-            Signal::Stop => self.processes.to_process(member, "STOP").await,
-            Signal::Continue => self.processes.to_process(member, "CONT").await,
+            Signal::Stop => self.processes.to_processes(member, "STOP").await,
+            Signal::Continue => self.processes.to_processes(member, "CONT").await,
             Signal::Terminate => self.processes.terminate(member).await,
         }
     }
 
     async fn condition(&mut self, member: Member) -> Result<Condition> {
-        let mut seen = BTreeSet::new();
+        let mut seen = Vec::new();
+        let mut wanted = 0;
         for pod in pods_of(&self.release, member).await? {
-            seen.extend(
-                pods::process(&self.release, &pod).await?.map(|process| process.condition == Condition::Running),
-            );
+            seen.extend(pods::processes(&self.release, &pod).await?);
+            wanted += pod.containers.len();
         }
-        Ok(match (seen.contains(&true), seen.contains(&false)) {
-            (true, _) => Condition::Running,
-            (false, true) => Condition::Stopped,
-            (false, false) => Condition::Gone,
-        })
+        Ok(pods::condition_of(&seen, wanted))
     }
 
     async fn ready(&mut self, member: Member) -> Result<(), String> {
@@ -397,7 +412,12 @@ impl Backend for Kubernetes {
     async fn hurt_machine(&mut self, member: Member, how: MachineFault) -> Result<()> {
         let machine = self.machine(member).await?;
         self.machine_of.insert(member, machine.clone());
-        machines::hurt(&self.release, &machine, how).await
+        let hurt = machines::hurt(&self.release, &machine, how).await;
+        if hurt.is_err() {
+            // After a failed drain, the evicted pods could not start again.
+            self.heal_machine(member, how).await?;
+        }
+        hurt
     }
 
     async fn heal_machine(&mut self, member: Member, how: MachineFault) -> Result<()> {
@@ -428,9 +448,6 @@ impl Backend for Kubernetes {
         };
         if condition == MachineCondition::Healthy {
             self.machine_of.remove(&member);
-            // A router may have moved to another machine.
-            let pods = pods::list(&self.release).await?;
-            self.open_routers(&pods).await?;
         }
         Ok(condition)
     }
@@ -440,15 +457,9 @@ impl Backend for Kubernetes {
     }
 
     async fn keep_logs(&mut self, into: &Path) -> Result<()> {
-        std::fs::create_dir_all(into).with_context(|| format!("cannot create {}", into.display()))?;
         for (member, pods) in pods::list(&self.release).await? {
             for pod in pods {
-                for (suffix, previous) in [("", "--previous=false"), (".previous", "--previous=true")] {
-                    // A pod has no log if it never started, and no previous log if it never restarted.
-                    let log = self.release.kubectl(&["logs", &pod.name, previous]).await.unwrap_or_default();
-                    let file = into.join(format!("{member}-{}{suffix}.log", pod.name));
-                    std::fs::write(&file, log).with_context(|| format!("cannot write {}", file.display()))?;
-                }
+                self.keep_logs_of(&pod, &into.join(member.to_string())).await?;
             }
         }
         Ok(())

@@ -95,6 +95,10 @@ impl PresentFaults {
             match condition {
                 Condition::Stopped => backend.signal(*member, Signal::Continue).await,
                 Condition::Gone => backend.start(*member).await,
+                Condition::Mixed => {
+                    backend.start(*member).await.with_context(|| format!("cannot start {member}"))?;
+                    backend.signal(*member, Signal::Continue).await
+                }
                 Condition::Running => Ok(()),
             }
             .with_context(|| format!("cannot restore {member}"))?;
@@ -250,6 +254,14 @@ mod tests {
         all(&mut cluster).await.unwrap();
         assert!(cluster.done.is_empty(), "{:?}", cluster.done);
         assert_eq!(cluster.looks, before + 1, "a healthy cluster is checked once");
+    }
+
+    #[tokio::test]
+    async fn a_member_with_mixed_states_is_started_and_resumed() {
+        let conditions = BTreeMap::from([(Member::Node(ONE), Condition::Mixed)]);
+        let mut cluster = FakeBackend { conditions, ..FakeBackend::default() };
+        all(&mut cluster).await.unwrap();
+        assert_eq!(cluster.done, ["start node-1", "Continue node-1"]);
     }
 
     #[tokio::test]

@@ -101,7 +101,7 @@ impl FaultInjector<'_> {
         loop {
             // Do not wait for the process to reach the running state. A node that the cluster rejects may exit before
             // the tool observes that state.
-            if self.backend.condition(member).await? == Condition::Gone {
+            if matches!(self.backend.condition(member).await?, Condition::Gone | Condition::Mixed) {
                 self.backend.start(member).await?;
             }
             tokio::time::sleep(START_EVERY).await;
@@ -115,8 +115,8 @@ impl FaultInjector<'_> {
 
     pub(super) async fn start_if_gone(&mut self, member: Member) -> Result<()> {
         match self.backend.condition(member).await? {
-            Condition::Gone => self.start(member).await,
-            _ => Ok(()),
+            Condition::Gone | Condition::Mixed => self.start(member).await,
+            Condition::Running | Condition::Stopped => Ok(()),
         }
     }
 

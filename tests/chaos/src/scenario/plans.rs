@@ -83,6 +83,11 @@ pub(super) fn partition_routers(rng: &mut Rng, _: &PlanParameters) -> Plan {
     once(rng, Fault::Partition(PartitionPeers::Routers, Direction::Both), FaultTarget::Primary, ms(3_500), ms(8_000))
 }
 
+pub(super) fn cut_off_router(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    // The fault outlasts the 10 s in which all clients must leave the router.
+    once(rng, Fault::Partition(PartitionPeers::All, Direction::Both), FaultTarget::Router, ms(15_000), ms(20_000))
+}
+
 pub(super) fn etcd_down(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
     let lasts = parameters.run_time.unwrap_or(ms(60_000));
     once(rng, Fault::Kill, FaultTarget::Etcd, lasts, lasts + ms(5_000))

@@ -12,8 +12,9 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Time limit for draining a machine. It must cover the pods' termination grace period and the disruption budgets.
-const EMPTIED_WITHIN: Duration = Duration::from_secs(120);
+/// Time limit for draining a machine. A pod waits to stop while a node of another machine is on probation, which lasts
+/// up to 90 s.
+const EMPTIED_WITHIN: Duration = Duration::from_secs(180);
 
 /// Shell functions that list the kubelet, and all processes in the PID namespaces of containers.
 const LISTS: &str = r#"

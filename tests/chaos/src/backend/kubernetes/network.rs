@@ -179,7 +179,7 @@ mod tests {
             uid: name.to_owned(),
             machine: Some(machine.to_owned()),
             address: Some(address.to_owned()),
-            container: None,
+            containers: Vec::new(),
             ready: true,
             backs_off: false,
             leaves: false,

@@ -1,6 +1,6 @@
-//! Finds the pods of a Helm release, the [`Member`] that each pod runs, and the main process of each pod.
+//! Finds the pods of a Helm release, the [`Member`] that each pod runs, and the main process of each container.
 //!
-//! The chart defines the pod names: `NAME-shard-node-0` is node 1.
+//! The chart defines the pod names: `NAME-shard-node-0` is the member `node-1`.
 //!
 //! The search for a pod's processes needs no cgroups or container runtime, because it relies on only two facts:
 //! - The kubelet mounts a file from `pods/UID/containers/NAME` into each container.
@@ -41,6 +41,13 @@ struct Metadata {
 #[serde(rename_all = "camelCase")]
 struct Spec {
     node_name: Option<String>,
+    #[serde(default)]
+    containers: Vec<Container>,
+}
+
+#[derive(Deserialize)]
+struct Container {
+    name: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -49,7 +56,7 @@ struct Status {
     #[serde(rename = "podIP")]
     pod_ip: Option<String>,
     conditions: Vec<PodCondition>,
-    container_statuses: Vec<Container>,
+    container_statuses: Vec<ContainerStatus>,
 }
 
 #[derive(Deserialize)]
@@ -61,8 +68,7 @@ struct PodCondition {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Container {
-    name: Option<String>,
+struct ContainerStatus {
     state: BTreeMap<String, serde_json::Value>,
 }
 
@@ -74,10 +80,10 @@ pub(super) struct Pod {
     /// The machine on which the pod runs. `None` if the pod is not scheduled yet.
     pub(super) machine: Option<String>,
     pub(super) address: Option<String>,
-    /// Name of the container. `None` until the kubelet reports on the pod.
-    pub(super) container: Option<String>,
+    /// The names of the containers. Each runs one process of the member.
+    pub(super) containers: Vec<String>,
     pub(super) ready: bool,
-    /// Whether the pod is in crash loop backoff: Kubernetes delays its restart after repeated crashes.
+    /// Whether a container is in crash loop backoff: Kubernetes delays its restart after repeated crashes.
     pub(super) backs_off: bool,
     /// Whether the pod is being deleted.
     pub(super) leaves: bool,
@@ -146,17 +152,18 @@ fn read(list: List) -> Result<Pods> {
 }
 
 fn pod(raw: RawPod) -> Pod {
-    let container = raw.status.container_statuses.into_iter().next().unwrap_or_default();
-    let waits = container.state.get("waiting").and_then(|waiting| waiting.get("reason"));
+    let backs_off = |container: &ContainerStatus| {
+        container.state.get("waiting").is_some_and(|waiting| waiting["reason"] == "CrashLoopBackOff")
+    };
     let ready = |said: &PodCondition| said.kind == "Ready" && said.status == "True";
     Pod {
         name: raw.metadata.name,
         uid: raw.metadata.uid,
         machine: raw.spec.node_name,
         address: raw.status.pod_ip,
-        container: container.name,
+        containers: raw.spec.containers.into_iter().map(|container| container.name).collect(),
         ready: raw.status.conditions.iter().any(ready),
-        backs_off: waits.is_some_and(|reason| reason == "CrashLoopBackOff"),
+        backs_off: raw.status.container_statuses.iter().any(backs_off),
         leaves: raw.metadata.deletion_timestamp.is_some(),
     }
 }
@@ -167,9 +174,9 @@ fn number(name: &str) -> Result<NodeId> {
     Ok(NodeId(ordinal + 1))
 }
 
-/// Prints the process id and the state of the main process of container `$2` in the pod with the uid `$1`.
-const FIRST_PROCESS: &str = r#"
-for process in $(grep -ls "/pods/$1/containers/$2/" /proc/[0-9]*/mountinfo | cut -d/ -f3); do
+/// Prints the id and the state of the main process of each container that matches `$2`, in the pod with the uid `$1`.
+const MAIN_PROCESSES: &str = r#"
+for process in $(grep -lsE "/pods/$1/containers/($2)/" /proc/[0-9]*/mountinfo | cut -d/ -f3); do
     grep -qs '^NSpid:.*[[:space:]]1$' "/proc/$process/status" || continue
     echo "$process $(sed -n 's/^State:[[:space:]]*\(.\).*/\1/p' "/proc/$process/status")"
 done"#;
@@ -181,18 +188,26 @@ pub(super) struct Process {
     pub(super) condition: Condition,
 }
 
-/// Returns the main process of a pod. Returns `None` if it does not run.
-pub(super) async fn process(release: &Release, pod: &Pod) -> Result<Option<Process>> {
-    let (Some(machine), Some(container)) = (&pod.machine, &pod.container) else {
-        return Ok(None);
+/// Returns the main processes of those containers of a pod that run.
+pub(super) async fn processes(release: &Release, pod: &Pod) -> Result<Vec<Process>> {
+    let Some(machine) = &pod.machine else {
+        return Ok(Vec::new());
     };
-    first_of(&release.on(machine, FIRST_PROCESS, &[&pod.uid, container]).await?)
+    let lines = release.on(machine, MAIN_PROCESSES, &[&pod.uid, &pod.containers.join("|")]).await?;
+    lines.lines().filter_map(|line| parse_process(line).transpose()).collect()
 }
 
-fn first_of(said: &str) -> Result<Option<Process>> {
-    let Some(line) = said.lines().next() else {
-        return Ok(None);
+/// Returns the state of a member that has `wanted` processes when it has no fault.
+pub(super) fn condition_of(processes: &[Process], wanted: usize) -> Condition {
+    let Some(first) = processes.first() else {
+        return Condition::Gone;
     };
+    let is_uniform = processes.len() >= wanted && processes.iter().all(|process| process.condition == first.condition);
+    if is_uniform { first.condition } else { Condition::Mixed }
+}
+
+/// Returns `None` for a process that has ended.
+fn parse_process(line: &str) -> Result<Option<Process>> {
     let (pid, state) = line.split_once(' ').with_context(|| format!("cannot parse the process state: {line}"))?;
     let condition = match state {
         "T" | "t" => Condition::Stopped,
@@ -205,7 +220,8 @@ fn first_of(said: &str) -> Result<Option<Process>> {
 
 /// Runs a program of the pod's machine in the network namespace of the pod.
 pub(super) async fn in_network(release: &Release, pod: &Pod, command: &[&str]) -> Result<String> {
-    let process = process(release, pod).await?.with_context(|| format!("{} has no running process", pod.name))?;
+    let process =
+        processes(release, pod).await?.pop().with_context(|| format!("{} has no running process", pod.name))?;
     let script = format!("exec nsenter --target {} --net \"$@\"", process.pid);
     release.on(pod.machine()?, &script, command).await
 }
@@ -231,24 +247,22 @@ mod tests {
 
     const PODS_JSON: &str = r#"{"items": [
         {"metadata": {"name": "f-router-b", "uid": "u2", "labels": {"app.kubernetes.io/component": "router"}},
-         "spec": {"nodeName": "m2"}, "status": {"podIP": "10.0.0.2", "conditions": [{"type": "Ready", "status": "True"}],
+         "spec": {"nodeName": "m2", "containers": [{"name": "router"}]}, "status": {"podIP": "10.0.0.2", "conditions": [{"type": "Ready", "status": "True"}],
             "containerStatuses": [{"name": "router", "state": {"running": {}}}]}},
         {"metadata": {"name": "f-router-a", "uid": "u1", "labels": {"app.kubernetes.io/component": "router"}}, "spec": {}},
         {"metadata": {"name": "f-router-0", "uid": "u0", "labels": {"app.kubernetes.io/component": "router"}, "deletionTimestamp": "now"}, "spec": {}},
         {"metadata": {"name": "f-etcd-1", "uid": "u3", "labels": {"app.kubernetes.io/component": "etcd"}}, "spec": {}},
         {"metadata": {"name": "f-etcd-0", "uid": "u4", "labels": {"app.kubernetes.io/component": "etcd"}}, "spec": {}},
         {"metadata": {"name": "f-shard-node-2", "uid": "u5", "labels": {"app.kubernetes.io/component": "shard-node"}}, "spec": {"nodeName": "m1"},
-         "status": {"containerStatuses": [{"state": {"waiting": {"reason": "CrashLoopBackOff"}}}]}}]}"#;
+         "status": {"containerStatuses": [{"state": {"running": {}}}, {"state": {"waiting": {"reason": "CrashLoopBackOff"}}}]}}]}"#;
 
     #[test]
     fn pods_are_assigned_to_members_by_component_and_name() {
         let pods = read(serde_json::from_str(PODS_JSON).unwrap()).unwrap();
         assert_eq!(pods[&Member::Etcd].len(), 2);
         let router = only(&pods, Member::Router(2)).unwrap();
-        assert_eq!(
-            (router.name.as_str(), router.container.as_deref(), router.ready),
-            ("f-router-b", Some("router"), true)
-        );
+        assert_eq!((router.name.as_str(), router.ready), ("f-router-b", true));
+        assert_eq!(router.containers, ["router"]);
         assert_eq!(only(&pods, Member::Router(1)).unwrap().name, "f-router-a", "a terminating pod is ignored");
         let node = only(&pods, Member::Node(NodeId(3))).unwrap();
         assert!(node.backs_off && !node.ready && node.address().is_err());
@@ -257,11 +271,21 @@ mod tests {
 
     #[test]
     fn the_state_of_a_process_is_read() {
-        let condition = |said| first_of(said).unwrap().map(|process| (process.pid, process.condition));
-        assert_eq!(condition("17 S\n"), Some((17, Condition::Running)));
-        assert_eq!(condition("17 T\n"), Some((17, Condition::Stopped)));
-        assert_eq!(condition("17 Z\n"), None);
-        assert_eq!(condition(""), None);
-        assert!(first_of("nonsense").is_err());
+        let condition = |line| parse_process(line).unwrap().map(|process| (process.pid, process.condition));
+        assert_eq!(condition("17 S"), Some((17, Condition::Running)));
+        assert_eq!(condition("17 T"), Some((17, Condition::Stopped)));
+        assert_eq!(condition("17 Z"), None);
+        assert!(parse_process("nonsense").is_err());
+    }
+
+    #[test]
+    fn a_member_has_a_state_only_if_all_its_processes_have_it() {
+        let [running, stopped] =
+            [Condition::Running, Condition::Stopped].map(|condition| Process { pid: 17, condition });
+        assert_eq!(condition_of(&[running, running], 2), Condition::Running);
+        assert_eq!(condition_of(&[stopped, stopped], 2), Condition::Stopped);
+        assert_eq!(condition_of(&[], 2), Condition::Gone);
+        assert_eq!(condition_of(&[stopped, running], 2), Condition::Mixed);
+        assert_eq!(condition_of(&[running], 2), Condition::Mixed);
     }
 }

@@ -10,7 +10,7 @@
 use super::super::Member;
 use super::command::Release;
 use super::pods::{self, Pod, pods_of};
-use anyhow::{Context, Result};
+use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,14 +72,18 @@ impl ProcessControl {
     /// Kills a member with SIGKILL.
     pub(super) async fn kill(&mut self, member: Member) -> Result<()> {
         if let Member::Router(_) = member {
-            return self.to_process(member, "KILL").await;
+            return self.to_processes(member, "KILL").await;
         }
         let pods = self.hold(member).await?;
-        try_join_all(pods.iter().map(|pod| pods::kill_all(&self.release, pod))).await?;
-        let deleted = pods.iter().map(|pod| self.delete(pod, Duration::ZERO));
-        try_join_all(deleted).await?;
+        try_join_all(pods.iter().map(|pod| self.kill_pod(pod))).await.map(drop)
+    }
+
+    /// Kills the processes of a pod and deletes it. A process that outlived its pod would keep its data locked.
+    async fn kill_pod(&self, pod: &Pod) -> Result<()> {
+        pods::kill_all(&self.release, pod).await?;
+        self.delete(pod, Duration::ZERO).await?;
         // Kill the processes again. The kubelet may have restarted them before it noticed that the pod was deleted.
-        try_join_all(pods.iter().map(|pod| pods::kill_all(&self.release, pod))).await.map(drop)
+        pods::kill_all(&self.release, pod).await
     }
 
     fn path(&self, pod: &Pod) -> String {
@@ -98,28 +102,29 @@ impl ProcessControl {
         self.release.set(&self.path(pod), "/spec/tolerations/-", json!({"key": TAINT, "operator": "Exists"})).await
     }
 
-    /// Sends a signal to the main process of each pod.
-    pub(super) async fn to_process(&self, member: Member, signal: &str) -> Result<()> {
+    /// Sends a signal to the main process of each container.
+    pub(super) async fn to_processes(&self, member: Member, signal: &str) -> Result<()> {
         for pod in pods_of(&self.release, member).await? {
-            let process = pods::process(&self.release, &pod).await?;
-            let process = process.with_context(|| format!("{} has no running process", pod.name))?;
-            let line = format!("kill -{signal} \"$1\"");
-            self.release.on(pod.machine()?, &line, &[&process.pid.to_string()]).await?;
+            let processes = pods::processes(&self.release, &pod).await?;
+            ensure!(!processes.is_empty(), "{} has no running process", pod.name);
+            let pids: Vec<String> = processes.iter().map(|process| process.pid.to_string()).collect();
+            self.release.on(pod.machine()?, &format!("kill -{signal} {}", pids.join(" ")), &[]).await?;
         }
         Ok(())
     }
 
-    /// Whether all pods of a member are running. Deletes pods in crash loop backoff, so that their replacements start
-    /// immediately.
+    /// Whether all containers of a member are running. Kills pods in crash loop backoff, so that their replacements
+    /// start immediately.
     pub(super) async fn have_started(&mut self, member: Member, wanted: usize) -> Result<bool> {
         let pods = pods_of(&self.release, member).await?;
         let mut running = 0;
         for pod in pods.iter().filter(|pod| !pod.leaves) {
-            match pods::process(&self.release, pod).await? {
-                Some(_) if pod.address.is_some() => running += 1,
-                None if pod.backs_off => self.delete(pod, Duration::ZERO).await?,
-                None if pod.machine.is_none() => self.tolerate(pod).await?,
-                _ => {}
+            if pods::processes(&self.release, pod).await?.len() >= pod.containers.len() {
+                running += usize::from(pod.address.is_some());
+            } else if pod.backs_off {
+                self.kill_pod(pod).await?;
+            } else if pod.machine.is_none() {
+                self.tolerate(pod).await?;
             }
         }
         Ok(running == wanted)
