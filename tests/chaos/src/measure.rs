@@ -146,6 +146,14 @@ pub fn measure(samples: &[Sample], injected: &[InjectedFault], from: u64, to: u6
     measured
 }
 
+/// Counts the `seen` epochs that are newer than the epoch of their group `before` the run.
+///
+/// The difference between two epochs would be too high, because a restarted voter can skip 100 of them.
+#[must_use]
+pub fn count_failovers(before: &BTreeMap<GroupId, u64>, seen: &BTreeSet<(GroupId, u64)>) -> u64 {
+    seen.iter().filter(|(group, epoch)| before.get(group).is_some_and(|first| epoch > first)).count() as u64
+}
+
 fn is_ack(sample: &Sample) -> bool {
     sample.kind == OperationKind::Write && sample.error.is_none()
 }
@@ -243,6 +251,13 @@ mod tests {
         assert_eq!((writes.succeeded, writes.all), (4, 6), "operations that ended before the fault do not count");
         let drained = measure(&samples, &[injected(Fault::Drain, 100)], 0, 2_200 * MS);
         assert!(drained.first_acks_ms.is_empty() && drained.never_again.is_empty());
+    }
+
+    #[test]
+    fn skipped_epochs_and_new_groups_are_no_failovers() {
+        let before = BTreeMap::from([(GroupId(1), 1), (GroupId(2), 4)]);
+        let seen = [(1, 1), (1, 2), (1, 103), (2, 4), (3, 1)].map(|(group, epoch)| (GroupId(group), epoch));
+        assert_eq!(count_failovers(&before, &seen.into()), 2);
     }
 
     #[test]

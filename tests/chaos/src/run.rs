@@ -7,7 +7,7 @@ use crate::load::changes::{self, Change};
 use crate::load::lists::{self, ListRecords};
 use crate::load::setup::{LoadSetup, prepare};
 use crate::load::{client, probe, read};
-use crate::measure::{Measurements, measure};
+use crate::measure::{Measurements, count_failovers, measure};
 use crate::scenario::{PARTIAL_LINKS_LAST, Plan, PlanParameters, Requirements, Scenario};
 use anyhow::{Context, Result};
 use fulcrum_checker::History;
@@ -77,7 +77,7 @@ pub struct RunResult {
     pub lost_async: usize,
     /// Number of lost entries that certificates list as possibly acknowledged.
     pub certified: u64,
-    /// Number of epoch changes in all groups.
+    /// Number of new epochs that receipts or the final status show, in all groups.
     pub failovers: u64,
     /// Number of gets that backups have served under a read lease, from the first fault on.
     #[serde(default)]
@@ -209,14 +209,14 @@ pub async fn run(
     if let Ok(health) = &health {
         outcome.whole_after_ms = millis(health.took);
         outcome.certified = health.certificates.iter().map(|one| one.acknowledged_lost).sum();
-        let after: BTreeMap<GroupId, u64> = health.status.groups.iter().map(|g| (GroupId(g.id), g.epoch)).collect();
-        let changes = after.iter().map(|(group, epoch)| epoch - epochs_before.get(group).copied().unwrap_or(*epoch));
-        outcome.failovers = changes.sum();
+        let mut seen_epochs: BTreeSet<_> = health.status.groups.iter().map(|g| (GroupId(g.id), g.epoch)).collect();
         for ground in &grounds.all {
             let history = records.take_history(&ground.name);
+            let receipts = history.operations().iter().filter_map(|operation| operation.receipt.as_ref());
+            seen_epochs.extend(receipts.map(|receipt| (receipt.group, receipt.position.epoch.0)));
             outcome.local_reads += judge::count_local_reads(&history, injected.first().map_or(began, |fault| fault.at));
             // An altered keyspace passes through `sync`, the only mode in which the checkers accept local reads.
-            let passes_sync = parameters.has_zones && scenario.change == Some(Change::Alter) && ground.mode.is_strict();
+            let passes_sync = scenario.change == Some(Change::Alter) && ground.mode.is_strict();
             let mode = if passes_sync { Mode::Sync } else { ground.mode };
             let (judged, history) =
                 judge_keyspace(cluster, &ground.name, mode, history, &injected, health, porcupine).await?;
@@ -227,6 +227,7 @@ pub async fn run(
             *lost += judged.lost.len();
             outcome.checks.extend(judged.checks.into_iter().map(|check| prefixed(ground.mode.name(), check)));
         }
+        outcome.failovers = count_failovers(&epochs_before, &seen_epochs);
         if parameters.has_zones && grounds.all.iter().any(|ground| ground.mode == Mode::Sync) {
             outcome.checks.push(judge::has_local_reads(outcome.local_reads));
         }
