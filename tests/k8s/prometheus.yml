@@ -10,4 +10,4 @@ scrape_configs:
       - {source_labels: [__meta_kubernetes_namespace], target_label: namespace}
       - {source_labels: [__meta_kubernetes_service_label_app_kubernetes_io_component], target_label: service}
       - {source_labels: [service], regex: etcd, target_label: service, replacement: metadata}
-      - {target_label: cluster, replacement: fulcrum}
+      - {target_label: cluster, replacement: fulcrum/fulcrum}
