@@ -113,3 +113,15 @@ fn libraries_see_the_simulated_clock_and_the_random_numbers_of_the_seed() {
     assert_eq!(fulcrum_simulator::run(1, observe), fulcrum_simulator::run(1, observe));
     assert_ne!(fulcrum_simulator::run(1, observe), fulcrum_simulator::run(2, observe));
 }
+
+/// Other systems keep the clock of their C library, so each runtime starts from the real time there.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[fulcrum_simulator::test]
+async fn a_host_that_starts_later_has_the_same_clock() {
+    use tokio::time::Instant;
+
+    sleep(ms(5_000)).await;
+    let before = Instant::now();
+    let on_host = Host::named("server").spawn(async { Instant::now() }).await.unwrap();
+    assert!((before..=Instant::now()).contains(&on_host), "{on_host:?} is not shortly after {before:?}");
+}

@@ -103,7 +103,9 @@ impl<'a> SimulatedThread<'a> {
 
         host.state(|state| state.threads += 1);
         let crashes = host.state(|state| state.crashes);
-        Self { host, crashes, main: FuturesUnordered::from_iter([main]), runtime: Some(runtime), clock: Duration::ZERO }
+        // The runtime starts at the time of the C library. If that time is simulated, the runtime has missed nothing.
+        let clock = if cfg!(all(target_os = "linux", target_env = "gnu")) { world::elapsed() } else { Duration::ZERO };
+        Self { host, crashes, main: FuturesUnordered::from_iter([main]), runtime: Some(runtime), clock }
     }
 
     /// Runs the tasks until all of them wait. Returns whether the thread lives on.
