@@ -113,29 +113,43 @@ async fn change_keyspaces(lab: &Lab) {
     admin.force_drop_keyspace("carts").await.unwrap();
 }
 
+/// Plays each scenario in a new lab, and then again after changes and faults.
+async fn play_each_scenario_twice(topology: Topology) {
+    let lab = Lab::start(LabOptions { topology, ..LabOptions::default() }).await.unwrap();
+    lab.set_load(1);
+    for scenario in all() {
+        play(&lab, Case::passing(scenario)).await;
+    }
+
+    for (scenario, node) in all().iter().rev().zip(lab.nodes().into_iter().cycle()) {
+        change_keyspaces(&lab).await;
+        lab.client().admin().drain_node(node).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        lab.set_clock(NodeId(1), 3600);
+        lab.isolate(NodeId(2));
+        lab.kill(node).await;
+        lab.set_metadata(false);
+        play(&lab, Case::passing(scenario)).await;
+    }
+    lab.stop().await;
+}
+
 #[fulcrum_simulator::test]
 #[ignore = "long search"]
-async fn long_search_plays_each_scenario_in_each_topology_after_changes_and_faults() {
-    let labs = Topology::ALL.map(|topology| async move {
-        let lab = Lab::start(LabOptions { topology, ..LabOptions::default() }).await.unwrap();
-        lab.set_load(1);
-        for scenario in all() {
-            play(&lab, Case::passing(scenario)).await;
-        }
+async fn long_search_plays_each_scenario_in_one_room() {
+    play_each_scenario_twice(Topology::OneRoom).await;
+}
 
-        for (scenario, node) in all().iter().rev().zip(lab.nodes().into_iter().cycle()) {
-            change_keyspaces(&lab).await;
-            lab.client().admin().drain_node(node).await.unwrap();
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            lab.set_clock(NodeId(1), 3600);
-            lab.isolate(NodeId(2));
-            lab.kill(node).await;
-            lab.set_metadata(false);
-            play(&lab, Case::passing(scenario)).await;
-        }
-        lab.stop().await;
-    });
-    join_all(labs).await;
+#[fulcrum_simulator::test]
+#[ignore = "long search"]
+async fn long_search_plays_each_scenario_in_three_zones() {
+    play_each_scenario_twice(Topology::ThreeZones).await;
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "long search"]
+async fn long_search_plays_each_scenario_in_three_regions() {
+    play_each_scenario_twice(Topology::ThreeRegions).await;
 }
 
 #[fulcrum_simulator::test]
