@@ -7,7 +7,7 @@ use crate::workspace::cargo;
 use crate::{mutants, process};
 
 /// Selects the test program alone, without the libraries of the other tests.
-pub(crate) const PROGRAM: [&str; 2] = ["--package=fulcrum-simulated-cluster", "--test=simulated-cluster"];
+const PROGRAM: [&str; 2] = ["--package=fulcrum-simulated-cluster", "--test=simulated-cluster"];
 
 #[derive(Args)]
 pub(crate) struct SimClusterArgs {

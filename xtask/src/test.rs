@@ -11,13 +11,18 @@ use crate::report::Report;
 use crate::tasks::built_simulation;
 use crate::tools::NEXTEST;
 use crate::workspace::{cargo, root, target};
-use crate::{etcd, mutants, process, sim_cluster};
+use crate::{etcd, mutants, process};
 
 /// The benchmarks enable other features of some libraries, so with them Cargo would compile the tests again.
 const WITH_TOOLS: [&str; 3] = ["--workspace", "--exclude", "fulcrum-bench"];
-/// The test programs of the simulations. Their searches take longer than an optimised build.
-const SIMULATIONS: [&str; 4] =
-    ["--test=integration", "--package=fulcrum-sim", "--package=fulcrum-replication", "--package=fulcrum-two-phase"];
+/// The packages of the simulations. Their searches take longer than an optimised build. Each step selects all of them,
+/// because another selection has other features, and would compile the node again.
+const SIMULATIONS: [&str; 4] = [
+    "--package=fulcrum-sim",
+    "--package=fulcrum-replication",
+    "--package=fulcrum-two-phase",
+    "--package=fulcrum-simulated-cluster",
+];
 /// The unit tests that also need that build.
 const SEARCHING_UNITS: [&str; 3] = ["--lib", "--package=fulcrum-checker", "--package=fulcrum-cluster"];
 
@@ -80,7 +85,9 @@ fn simulation(report: &mut Report) -> Result<()> {
 /// `cargo xtask nightly`. Everything runs in the copy, whose planted bugs are inactive until a test activates one.
 pub(crate) fn nightly() -> Result<u8> {
     mutants::plant()?;
-    process::succeeds(&mut optimised_tests(&SIMULATIONS, &["--no-run"]))?;
+    let protocols = [&SIMULATIONS[..], &["--test=integration"]].concat();
+    let clusters = [&SIMULATIONS[..], &["--test=simulated-cluster"]].concat();
+    process::succeeds(&mut optimised_tests(&protocols, &["--no-run"]))?;
 
     let mut report = Report::new("nightly");
     report.step("planted bugs", || {
@@ -90,9 +97,9 @@ pub(crate) fn nightly() -> Result<u8> {
         process::run(built_simulation(&mutants::build_folder(), "sim").args(["--kind=local-reads", "--seeds=20000"]))
     })?;
     for (name, tests) in [
-        ("searches of the protocols", &SIMULATIONS[..]),
+        ("searches of the protocols", &protocols[..]),
         ("searches of checkers and placement", &SEARCHING_UNITS),
-        ("seeds, waits and planted bugs of whole clusters", &sim_cluster::PROGRAM),
+        ("seeds, waits and planted bugs of whole clusters", &clusters),
     ] {
         report.step(name, || process::run(&mut optimised_tests(tests, &["--", "--include-ignored"])))?;
     }
