@@ -65,7 +65,7 @@ enum Command {
                             target/etcd. Set FULCRUM_ETCD to the path of another etcd.")]
     Test(test::TestArgs),
     /// Run the planted bugs, the long searches and the test of upgrades, in a copy of the workspace
-    Nightly,
+    Nightly(test::NightlyArgs),
     /// Check format, clippy, rustdoc, dependencies, links, the patches of planted bugs, and tidiness. Changes no file
     #[command(after_help = "`cargo xtask fix` fixes format and some clippy warnings.")]
     Verify,
@@ -193,7 +193,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
     match command {
         Command::Test(args) => test::run(&args),
         Command::Verify => tasks::verify(),
-        Command::Nightly => test::nightly(),
+        Command::Nightly(args) => test::nightly(&args),
         Command::Dependencies => dependencies::check(),
         Command::Links => site::check_links(),
         Command::Site => site::build(),

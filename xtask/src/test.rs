@@ -33,6 +33,13 @@ pub(crate) struct TestArgs {
     parts: Vec<Part>,
 }
 
+#[derive(Args)]
+pub(crate) struct NightlyArgs {
+    /// Run a tenth of the seeds of local reads and of whole clusters. That saves 40 minutes on 2 cores
+    #[arg(long)]
+    short: bool,
+}
+
 #[derive(Clone, Copy, ValueEnum)]
 enum Part {
     /// `cargo test`
@@ -83,7 +90,7 @@ fn simulation(report: &mut Report) -> Result<()> {
 }
 
 /// `cargo xtask nightly`. Everything runs in the copy, whose planted bugs are inactive until a test activates one.
-pub(crate) fn nightly() -> Result<u8> {
+pub(crate) fn nightly(args: &NightlyArgs) -> Result<u8> {
     mutants::plant()?;
     let protocols = [&SIMULATIONS[..], &["--test=integration"]].concat();
     let clusters = [&SIMULATIONS[..], &["--test=simulated-cluster"]].concat();
@@ -94,20 +101,28 @@ pub(crate) fn nightly() -> Result<u8> {
         process::run(built_simulation(&mutants::build_folder(), "mutants").args(["--quick"]))
     })?;
     report.step("local reads", || {
-        process::run(built_simulation(&mutants::build_folder(), "sim").args(["--kind=local-reads", "--seeds=20000"]))
+        let seeds = if args.short { "--seeds=2000" } else { "--seeds=20000" };
+        process::run(built_simulation(&mutants::build_folder(), "sim").args(["--kind=local-reads", seeds]))
     })?;
-    for (name, tests) in [
-        ("searches of the protocols", &protocols[..]),
-        ("searches of checkers and placement", &SEARCHING_UNITS),
-        ("seeds, waits and planted bugs of whole clusters", &clusters),
-    ] {
-        report.step(name, || process::run(&mut optimised_tests(tests, &["--", "--include-ignored"])))?;
-    }
+    report.step("searches of the protocols", || process::run(&mut searches(&protocols)))?;
+    report.step("searches of checkers and placement", || process::run(&mut searches(&SEARCHING_UNITS)))?;
+    report.step("seeds, waits and planted bugs of whole clusters", || {
+        let mut tests = searches(&clusters);
+        if args.short {
+            // The replay would run each of these seeds twice more. `cargo xtask test` also runs it.
+            tests.env("SEEDS", "0..200").arg("--skip=twenty_seeds_replay");
+        }
+        process::run(&mut tests)
+    })?;
     report.step("other searches, and the upgrade", || {
         let mut tests = mutants::in_copy(nextest("nightly")?);
         process::run(tests.args(["--lib", "--test=end-to-end", "--run-ignored=all"]))
     })?;
     Ok(report.finish())
+}
+
+fn searches(tests: &[&str]) -> Command {
+    optimised_tests(tests, &["--", "--include-ignored"])
 }
 
 fn optimised_tests(tests: &[&str], flags: &[&str]) -> Command {
