@@ -40,8 +40,9 @@ struct CheckedRead {
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     stage.next_step();
-    let (primary, [orders, ledger]) =
-        stage.arrange_among(&lab.nodes_in(Zone::B), [("orders", Role::Primary), ("ledger", Role::Primary)]).await?;
+    // After a drain, the two keyspaces can share no node in b.
+    let (primary, [orders]) = stage.arrange_among(&lab.nodes_in(Zone::B), [("orders", Role::Primary)]).await?;
+    let (_, [ledger]) = stage.arrange_among(&lab.nodes_in(Zone::B), [("ledger", Role::Primary)]).await?;
     let [writer, reader] = stage.callers(["writer in b", "reader in c"]).await?;
     lab.set_topology(Topology::ThreeRegions);
 
@@ -51,7 +52,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.open_diagram_here();
     let local = read_locally(stage, &reader, &orders, 1, in_raft.took).await?;
     let backup = local.replica;
-    if Zone::of(backup) != Zone::C || in_raft.replica != primary {
+    if Zone::of(backup) != Zone::C || in_raft.replica != ledger.primary {
         return Err(Failure::not_shown(format!(
             "{backup} served the sync read, and {} the raft read",
             in_raft.replica
