@@ -11,7 +11,8 @@ mod terminal;
 pub use requests::{at_levels, key_from, prefix_range, scan_at_levels, value_from};
 pub use scan_source::ScanSource;
 pub use session_file::SessionFile;
-pub use terminal::{confirm, note, print, print_if_open, print_raw, show_plan};
+pub(crate) use terminal::confirm;
+pub use terminal::{note, print, print_if_open, print_raw, show_plan};
 
 use crate::args::{Global, Output};
 use crate::exit::{CliError, Exit};

@@ -5,13 +5,13 @@
 //!
 //! In a leaderless keyspace, a record replaces all values of its key. [`LoadedValues`] describes siblings and counters.
 //!
-//! Imports, restores and benchmarks call [`load`]. It schedules the batches, and [`write_batch`] writes each of them.
+//! Imports, restores and benchmarks call `load`. It schedules the batches, and `write_batch` writes each of them.
 
 mod batches;
 mod requests;
 
 pub use batches::BatchSender;
-pub use requests::write_batch;
+pub(crate) use requests::write_batch;
 
 use crate::outage::is_temporary;
 use crate::records::KeyValueRecord;
@@ -128,7 +128,7 @@ pub struct LoadResult {
 ///
 /// After each batch, `report` receives the number of its records that have not failed, and the line up to which all
 /// records are done.
-pub async fn load(
+pub(crate) async fn load(
     keyspace: &Keyspace,
     source: mpsc::Receiver<Vec<NumberedRecord>>,
     options: LoadOptions,

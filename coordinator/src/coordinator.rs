@@ -16,6 +16,7 @@ use crate::load::Load;
 use crate::lock_rights::{LockRights, is_limited, limited_priority};
 use crate::metrics::Metrics;
 use crate::read_locks::ReadLocks;
+use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_PARTICIPANTS, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
 use fulcrum_os::Clock;
@@ -131,7 +132,7 @@ impl Coordinator {
                 let effects = Effects::new(groups.clone(), metrics.clone(), load.clone(), calls_max);
                 let event_loop =
                     EventLoop::new(TwoPhase::new(options), effects, inbox, clock.clone(), key_queues.clone());
-                RunningLoop { events, _task: AbortOnDropHandle::new(tokio::spawn(event_loop.run())) }
+                RunningLoop { events, _task: AbortOnDropHandle::new(task::spawn(event_loop.run())) }
             }
         };
 

@@ -3,10 +3,10 @@
 use crate::coordinator::Coordinator;
 use crate::event::ClientOperation;
 use crate::lock_rights::LIMITED_LOCKS_FROM;
+use fulcrum_api::task;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_two_phase::{AfterAttempt, InternalAttempts, Plan, Reply, unknown_outcome};
 use fulcrum_types::{Operation, Receipt, RequestError, TraceContext, TransactionOperation};
-use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 impl Coordinator {
@@ -53,7 +53,7 @@ impl Coordinator {
         let others = plan.parts.iter().filter(|planned| Some(planned.participant.group) != home);
         let lookups = others.map(|planned| groups.ask(planned.participant, look_up.clone(), time_left));
 
-        let answers = try_join_all(lookups).await?;
+        let answers = task::try_join_all(lookups).await?;
         receipts.splice(..0, answers.into_iter().map(|answered| answered.receipt));
         Ok(())
     }

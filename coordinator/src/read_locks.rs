@@ -4,10 +4,10 @@
 //! Each group is the home of its own locks, and releases them by itself after 1 to 30 s.
 
 use crate::lock_rights::LIMITED_LOCKS_FROM;
+use fulcrum_api::task;
 use fulcrum_routing::{GroupCall, GroupClient};
 use fulcrum_two_phase::PlannedRead;
 use fulcrum_types::{Operation, Priority, RequestError, TransactionId};
-use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -61,10 +61,10 @@ impl ReadLocks {
         {
             let others = parts.iter().filter(|part| part.participant != first.participant);
             self.lock(priority, first, until).await;
-            join_all(others.map(|part| self.lock(priority, part, until))).await;
+            task::join_all(others.map(|part| self.lock(priority, part, until))).await;
             return;
         }
-        join_all(parts.iter().map(|part| self.lock(priority, part, until))).await;
+        task::join_all(parts.iter().map(|part| self.lock(priority, part, until))).await;
     }
 
     /// Asks one group. A failure is harmless, because a missing lock can only make the validation fail.

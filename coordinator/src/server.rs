@@ -36,6 +36,7 @@ pub async fn start(config: ServerConfig, store: ClusterStore, clock: Arc<dyn Clo
 mod tests {
     use super::*;
     use fulcrum_api::error::Unreachable;
+    use fulcrum_api::task;
     use fulcrum_api::wire::batch::TransactionPipelineRequest;
     use fulcrum_api::wire::status::{error_from_status, error_from_wire};
     use fulcrum_api::wire::v1;
@@ -160,7 +161,7 @@ mod tests {
         asked.send(message).await.unwrap();
         let answered = answers.message().await.unwrap().unwrap();
         assert_eq!(answered.items().count(), 1);
-        let stopped = tokio::spawn(running.shutdown());
+        let stopped = task::spawn(running.shutdown());
         let end = answers.message().await;
         assert!(matches!(end, Ok(None)), "the stream ended with {end:?}");
         stopped.await.unwrap();

@@ -7,6 +7,7 @@ mod splits;
 use crate::{Coordinator, Metrics};
 use async_trait::async_trait;
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
 use fulcrum_os::{Clock, SystemClock};
 use fulcrum_routing::{GroupClient, RoutingTable};
@@ -250,7 +251,7 @@ async fn values_are_returned_in_the_order_of_the_keys() {
 async fn a_commit_continues_after_its_call_is_dropped() {
     let groups = FakeGroups::new(false);
     let (coordinator, _) = coordinator(groups.clone(), TRANSACTIONS_MAX);
-    let call = tokio::spawn({
+    let call = task::spawn({
         let coordinator = coordinator.clone();
         async move { coordinator.commit(write_of(&NAMES), ANYONE, until(), None).await }
     });
@@ -267,7 +268,7 @@ async fn a_read_is_cancelled_when_its_call_is_dropped() {
     let groups = FakeGroups::new(false);
     let (coordinator, _) = coordinator(groups.clone(), 1);
     let read = || TransactionRead { id: attempt(1), keys: vec![named(key("a"))], ..TransactionRead::default() };
-    let call = tokio::spawn({
+    let call = task::spawn({
         let coordinator = coordinator.clone();
         async move { coordinator.read(read(), ANYONE, until(), None).await }
     });
@@ -452,7 +453,7 @@ async fn concurrent_lists_are_limited() {
         let coordinator = coordinator.clone();
         async move { coordinator.list(ListInDoubt::default(), &Caller::anyone(), until()).await }
     };
-    let calls: Vec<_> = (0..4).map(|_| tokio::spawn(list())).collect();
+    let calls: Vec<_> = (0..4).map(|_| task::spawn(list())).collect();
     groups.until_asked("list_pending", 4 * 4).await;
     assert_eq!(list().await, Err(RequestError::Overloaded));
     groups.open.send_replace(true);

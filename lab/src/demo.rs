@@ -26,10 +26,10 @@ use crate::lab::Lab;
 use crate::tradeoff::{self, Matrix};
 use anyhow::{Context, Result};
 use fulcrum_api::platform;
+use fulcrum_api::task;
 use fulcrum_client::{Client, Config};
 use fulcrum_terminal::ProgressDisplay;
 use fulcrum_types::Mode;
-use futures::future::try_join_all;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -101,7 +101,7 @@ impl Demo<'_> {
         let names = MODES.map(keyspace_of);
         let health = until_healthy(&self.client, &names, LossCertificates::Complete, RECOVER_WITHIN).await?;
         let reads = names.iter().zip(MODES).map(|(name, mode)| final_reads(&self.client, name, mode));
-        let final_values = try_join_all(reads).await?;
+        let final_values = task::try_join_all(reads).await?;
 
         // The checkers run on another thread, because the cluster shares this runtime.
         let mut checks = Vec::new();

@@ -12,12 +12,12 @@ pub(crate) mod workload;
 use crate::local_cluster::{LocalCluster, LocalClusterOptions, Topology, Zone};
 use crate::message_recorder::Recorder;
 use faults::Faults;
+use fulcrum_api::task;
 use fulcrum_client::{Client, ClusterStatus, Config, GroupStatus, KeyspaceSpec};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_metadata::StartError;
 use fulcrum_types::{GroupId, Mode, NodeId};
-use futures::future::try_join_all;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -244,7 +244,7 @@ impl Lab {
                 moves.push(self.move_primary(GroupId(group.id), node));
             }
         }
-        try_join_all(moves).await.map(drop)
+        task::try_join_all(moves).await.map(drop)
     }
 
     /// Makes `node` the primary of `group` by a planned change, and waits until all groups are healthy.

@@ -29,9 +29,9 @@ use crate::timers::FAILOVER_WAIT_MAX;
 use crate::timers::FAILOVER_WAIT_MIN;
 use figures::{acknowledged, writes_during_fault};
 use fulcrum_advice::{CutOff, Writes};
+use fulcrum_api::task;
 use fulcrum_client::Client;
 use fulcrum_types::Mode;
-use futures::future::{join_all, try_join_all};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -131,7 +131,7 @@ impl Measurement<'_> {
         self.prepare().await?;
         let began = Instant::now();
         let measure = |(keyspace, mode)| self.measure_mode(keyspace, mode, began, duration);
-        try_join_all(KEYSPACES.map(measure)).await
+        task::try_join_all(KEYSPACES.map(measure)).await
     }
 
     /// Runs the probes of one mode beside the workloads, and evaluates both when `duration` has passed.
@@ -176,14 +176,14 @@ impl Measurement<'_> {
         let failed_over = Instant::now();
         tokio::join!(probes::write_in_all_modes(&self.far, &conflict_key, "far"), async {
             sleep(OBSERVE_FOR).await;
-            join_all(self.loads.each_ref().map(Workload::finish)).await
+            task::join_all(self.loads.each_ref().map(Workload::finish)).await
         });
 
         // Heal the cluster, and read back what has survived.
         self.lab.heal().await?;
         self.lab.settle().await?;
         let run = FaultRun { began, failed_over, conflict_key };
-        try_join_all(KEYSPACES.map(|(keyspace, mode)| self.effects(keyspace, mode, &run))).await
+        task::try_join_all(KEYSPACES.map(|(keyspace, mode)| self.effects(keyspace, mode, &run))).await
     }
 
     async fn inject(&self, fault: Fault) {

@@ -16,6 +16,7 @@ pub(crate) use snapshots::Snapshots;
 use crate::calls::{GROUP_BYTES, charge_call};
 use crate::replies::unexpected_answer;
 use crate::timers::{CUT_PAUSE_MAX, CUT_STEP_TIMEOUT};
+use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_routing::{GroupCall, GroupClient, RoutingTable};
@@ -25,7 +26,6 @@ use fulcrum_types::{
     Answer, Cut, CutAnswer, CutId, CutOperation, CutPause, CutStep, GroupId, KeyspaceId, Operation, Participant,
     RequestError, Right,
 };
-use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ impl Cutter {
     pub(crate) async fn probe(&self, groups: Vec<Participant>) -> Result<Duration, CutFailure> {
         let probe = |at| self.ask(at, CutOperation::Step(CutStep::Probe), CUT_STEP_TIMEOUT);
         let mut wait = Duration::ZERO;
-        for (at, answer) in join_all(groups.into_iter().map(probe)).await {
+        for (at, answer) in task::join_all(groups.into_iter().map(probe)).await {
             let silent = |error| CutFailure::Silent { group: describe_group(&self.table.view().map, at), error };
             if let CutAnswer::Resting(rest) = answer.map_err(silent)? {
                 wait = wait.max(rest);
@@ -161,7 +161,7 @@ impl Cutter {
 
         // Wait for all groups, even if one fails.
         let keep = |at| self.ask(at, CutOperation::Step(CutStep::Keep { id: reader }), PIN_STEP_TIMEOUT);
-        for (_, answer) in join_all(groups.into_iter().map(keep)).await {
+        for (_, answer) in task::join_all(groups.into_iter().map(keep)).await {
             match answer {
                 // A drop may have removed a group meanwhile.
                 Ok(_) | Err(RequestError::WrongGroup { .. }) => {}

@@ -24,9 +24,11 @@ use fulcrum_routing::{IsolatedNodes, RoutingView};
 use fulcrum_server::auth::{Caller, Guard};
 use fulcrum_server::tls::{Acceptor, Port, Tls};
 use fulcrum_types::{NodeId, RequestError};
+use futures::FutureExt;
 use futures::StreamExt;
 use std::sync::Arc;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Response, Status};
 
@@ -140,8 +142,10 @@ impl RouterInspector {
         &self,
         call: impl Future<Output = Result<Response<T>, Status>> + Send + 'static,
     ) -> Result<T, RequestError> {
-        let limited = async { tokio::time::timeout(2 * CONSOLE_DEADLINE, call).await };
-        let Ok(in_time) = AbortOnDropHandle::new(self.runtime.spawn(limited)).await else {
+        let (sender, result) = oneshot::channel();
+        let limited = async move { drop(sender.send(tokio::time::timeout(2 * CONSOLE_DEADLINE, call).await)) };
+        let _task = AbortOnDropHandle::new(self.runtime.spawn(limited.boxed()));
+        let Ok(in_time) = result.await else {
             return Err(RequestError::Stopped { reason: "the router has stopped".to_owned() });
         };
         let response = in_time.map_err(|_| RequestError::DeadlineExceeded)?;

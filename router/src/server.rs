@@ -12,6 +12,7 @@ use crate::kv::KvService;
 use crate::metrics::Metrics;
 use crate::staleness::{Measurement, SampledGroups};
 use crate::usage::TransactionUsage;
+use fulcrum_api::task;
 use fulcrum_api::wire::v1::admin_server::AdminServer;
 use fulcrum_api::wire::v1::backup_server::BackupServer;
 use fulcrum_api::wire::v1::kv_server::KvServer;
@@ -26,6 +27,7 @@ use fulcrum_routing::server::{Server, ServerContext};
 use fulcrum_server::auth::{AuthenticationCheck, ClientMeter};
 use fulcrum_server::machine;
 use fulcrum_server::tls::Port;
+use futures::FutureExt;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use tonic::server::NamedService;
@@ -71,7 +73,7 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, Ro
     let backup = start_backup(&context, &dispatch);
     let admin = start_admin(config, &context, &dispatch, transactions.clone());
     let meter = Arc::new(ClientMeter::default());
-    context.final_tasks.spawn(admin.clone().report_router(meter.clone()));
+    context.final_tasks.spawn(admin.clone().report_router(meter.clone()).boxed());
     let kv =
         KvService::new(dispatch, backup.cutter(), context.cluster_clock, config.default_deadline, context.lifecycle);
 
@@ -99,15 +101,15 @@ fn start_dispatch(config: &RouterConfig, context: &ServerContext) -> Arc<Dispatc
     let dispatch = Arc::new(dispatch.with_local_reads(config.local_reads));
 
     let metrics = dispatch.metrics.clone();
-    tokio::spawn(metrics.clone().refresh_gauges(context.table.clone()));
-    tokio::spawn(Measurement::new(context, dispatch.metrics.clone()).run(dispatch.sampler.clone()));
+    task::spawn(metrics.clone().refresh_gauges(context.table.clone()));
+    task::spawn(Measurement::new(context, dispatch.metrics.clone()).run(dispatch.sampler.clone()));
     context.follow_metadata(move |map| metrics.follow(map));
     dispatch
 }
 
 /// Creates the `Backup` service, and follows the time of the last verified backup.
 fn start_backup(context: &ServerContext, dispatch: &Dispatch) -> BackupService {
-    tokio::spawn(backup::follow_verified(context.store.clone(), dispatch.metrics.clone()));
+    task::spawn(backup::follow_verified(context.store.clone(), dispatch.metrics.clone()));
     BackupService {
         groups: context.groups.clone(),
         table: context.table.clone(),
@@ -148,10 +150,10 @@ fn start_admin(
     };
 
     // Every router continues the operators' changes, so a change survives the router that began it.
-    tokio::spawn(admin.drops.clone().follow());
-    tokio::spawn(alters::follow(table.clone(), store.clone()));
-    tokio::spawn(admin.clone().follow_losses());
+    task::spawn(admin.drops.clone().follow());
+    task::spawn(alters::follow(table.clone(), store.clone()));
+    task::spawn(admin.clone().follow_losses());
 
-    tokio::spawn(admin.clone().report_usage(config.zone.clone(), config.local_reads));
+    task::spawn(admin.clone().report_usage(config.zone.clone(), config.local_reads));
     admin
 }

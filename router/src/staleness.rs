@@ -11,6 +11,7 @@ pub(crate) use sampler::Sampler;
 pub(crate) use transactions::SampledGroups;
 
 use crate::metrics::Metrics;
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::staleness_request::{Moment, Read, Write};
 use fulcrum_api::wire::internal::{Freshness, StalenessRequest, StalenessResponse};
 use fulcrum_api::wire::leaderless::{clock_from_wire, clock_to_wire};
@@ -19,7 +20,6 @@ use fulcrum_api::wire::v1;
 use fulcrum_routing::server::ServerContext;
 use fulcrum_routing::{Backends, NodeClock, RoutingTable};
 use fulcrum_types::{Mode, Mono, NodeId};
-use futures::future::join_all;
 use sampler::{ReadSample, WriteSample};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,12 +66,12 @@ impl Measurement {
             sleep(SETTLE).await;
 
             for reads in reads.chunks(QUESTIONS_MAX) {
-                tokio::spawn(self.clone().judge_reads(reads.to_vec()));
+                task::spawn(self.clone().judge_reads(reads.to_vec()));
             }
             let view = self.table.view();
             for (node, places) in by_node(&writes, |write| view.map.replicas(write.group).to_vec()) {
                 for places in places.chunks(QUESTIONS_MAX) {
-                    tokio::spawn(self.clone().follow_writes(node, places.iter().map(|place| writes[*place]).collect()));
+                    task::spawn(self.clone().follow_writes(node, places.iter().map(|place| writes[*place]).collect()));
                 }
             }
         }
@@ -187,7 +187,7 @@ impl Measurement {
             }
             calls.push(self.ask(*node, request));
         }
-        join_all(calls).await.into_iter().map(Option::unwrap_or_default).collect()
+        task::join_all(calls).await.into_iter().map(Option::unwrap_or_default).collect()
     }
 
     fn record_read(&self, read: &ReadSample, freshness: Freshness) {

@@ -36,6 +36,7 @@ use crate::stop_signals::StopSignals;
 use crate::telemetry::metrics::{NodeMetrics, PlacementMetrics};
 use crate::timers::{STORE_DEADLINE, STORE_PAUSE_MAX};
 use backon::ExponentialBuilder;
+use fulcrum_api::task;
 use fulcrum_cluster::{ClusterId, ClusterMap};
 use fulcrum_metadata::Peers;
 use fulcrum_metadata::TokenTable;
@@ -153,15 +154,15 @@ impl MetadataConnection {
         let caller = CallRunner { store: store.clone(), inbox: inbox.clone(), metrics };
 
         let tasks = [
-            tokio::spawn(placer.run()),
-            tokio::spawn(registration.run(store, left.clone())),
-            tokio::spawn(opener.run(store_sender, may_start_sender)),
-            tokio::spawn(follow(watched_store, may_start, inbox.clone(), followers)),
-            tokio::spawn(recorder),
-            tokio::spawn(splits),
-            tokio::spawn(OptionFuture::from(peer_exchange).map(drop)),
-            tokio::spawn(OptionFuture::from(token_admission).map(drop)),
-            tokio::spawn(caller.run(queued_calls)),
+            task::spawn(placer.run()),
+            task::spawn(registration.run(store, left.clone())),
+            task::spawn(opener.run(store_sender, may_start_sender)),
+            task::spawn(follow(watched_store, may_start, inbox.clone(), followers)),
+            task::spawn(recorder),
+            task::spawn(splits),
+            task::spawn(OptionFuture::from(peer_exchange).map(drop)),
+            task::spawn(OptionFuture::from(token_admission).map(drop)),
+            task::spawn(caller.run(queued_calls)),
         ];
         Self { calls, split_ends, disk_version, inbox, leaving, left, _tasks: tasks.map(AbortOnDropHandle::new) }
     }

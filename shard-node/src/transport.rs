@@ -24,6 +24,7 @@ pub(crate) use queue::Depth;
 
 use crate::runtime::inbox::Inbox;
 use fulcrum_api::recipient::ClusterCredentials;
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::{PeerMessage, TracedEntry};
 use fulcrum_cluster::{ClusterId, ClusterMap};
 use fulcrum_node::event::Event;
@@ -136,7 +137,7 @@ impl Transport {
 
         let queues = LinkQueues::new(self.bound_bytes);
         let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queues.clone(), on_failure);
-        Link { queues, _task: AbortOnDropHandle::new(tokio::spawn(task)) }
+        Link { queues, _task: AbortOnDropHandle::new(task::spawn(task)) }
     }
 
     /// Returns the state of the queue to each peer.

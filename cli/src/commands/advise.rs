@@ -18,7 +18,7 @@ const DETAILS_HINT: &str = "Add -v for all warnings, measurements, latencies and
 const PREDICTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Prints the advice for a keyspace, or why there is none.
-pub async fn run(context: &Context, args: &AdviseArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &AdviseArgs) -> CommandResult {
     let advice = fetch(&context.admin().await?, &args.keyspace, args.within).await?;
     let describe = if context.global.verbose > 0 { describe_fully } else { describe_briefly };
     context.show(&advice, describe(&advice.report(), context.paint))

@@ -29,7 +29,7 @@ use std::io::{self, IsTerminal};
 const REPEAT: &str = "repeat the command; it applies only what is missing";
 
 /// Shows the difference between the file and the cluster, and applies it after a confirmation.
-pub async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
     // Plan all keyspaces before changing any, so that a refused file changes nothing.
     let declarations = file::read(&args.file)?;
     let admin = context.admin().await?;

@@ -23,6 +23,7 @@ use crate::backup::{Manifest, Problem};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit};
 use crate::outage::{OUTAGE, RETRY_PAUSE, RetryTimer, is_temporary};
+use fulcrum_api::platform::run_blocking;
 use fulcrum_client::{Error, Keyspace, Range, Row};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
@@ -36,7 +37,7 @@ const LISTED_MAX: usize = 20;
 const DAMAGED: &str = "DAMAGED";
 
 /// Runs a `fulcrum backup` subcommand.
-pub async fn run(context: &Context, command: &BackupCommand) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: &BackupCommand) -> CommandResult {
     match command {
         BackupCommand::Create(args) => create::run(context, args).await,
         BackupCommand::List(args) => list::run(context, args).await,
@@ -56,7 +57,7 @@ fn open(location: &Path) -> Result<Directory, CliError> {
 
 /// Runs operations on the storage in another thread, so that the command still handles signals.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    run_blocking(work).await.expect("an operation on the storage does not panic")
 }
 
 /// Reads all rows of a keyspace, page by page, in the order of a backup: by key, then by value and expiry time. In a

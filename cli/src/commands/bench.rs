@@ -33,7 +33,7 @@ const LOAD_STREAM: u64 = u64::MAX;
 const STREAMS_PER_CLIENT: u64 = 1 << 16;
 
 /// Runs a benchmark.
-pub async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
     let client = context.client().await?;
     let default_level = prepare(&client, args).await?;
     let keyspace = client.keyspace(&args.keyspace);

@@ -20,7 +20,7 @@ use std::time::Duration;
 const COUNT_WITHIN: Duration = Duration::from_secs(2);
 
 /// Deletes a range of keys.
-pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
     let resume = args.resume.as_deref().map(resume_token).transpose()?;
     let range = args.range.range()?;
     show_plan(describe_plan(args)?);

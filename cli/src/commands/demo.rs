@@ -13,7 +13,7 @@ use fulcrum_types::Mode;
 const RANDOM_SEEDS: u64 = 1_000_000;
 
 /// Runs the demo.
-pub async fn run(context: &Context, args: &DemoArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &DemoArgs) -> CommandResult {
     let mut signals = StopSignals::listen()?;
     let lab = tradeoff::start_lab(args.nodes).await.map_err(cannot_start)?;
     let result = play(context, args, &lab, &mut signals).await;

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 const CONSOLE_PORT: u16 = 7480;
 
 /// Runs a cluster.
-pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &DevArgs) -> CommandResult {
     if !args.insecure_listen {
         check_addresses(args)?;
     }

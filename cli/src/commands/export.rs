@@ -20,7 +20,7 @@ use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 
 /// Exports a keyspace.
-pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
     let range = prefix_range(args.prefix.as_deref())?;
     let keeps_history = true;

@@ -19,7 +19,7 @@ use fulcrum_types::{Mutation, WriteOp};
 use serde_json::{Value, json};
 
 /// Runs a `fulcrum failover` subcommand.
-pub async fn run(context: &Context, command: &FailoverCommand) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: &FailoverCommand) -> CommandResult {
     match command {
         FailoverCommand::Report { group, entries } => report(context, group.as_deref(), *entries).await,
         FailoverCommand::Replay(args) => super::replay::run(context, args).await,

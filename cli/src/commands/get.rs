@@ -17,7 +17,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 /// Reads a key.
-pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &GetArgs) -> CommandResult {
     // A read of the siblings works in every mode. An ordered keyspace returns at most one value.
     let key = args.key.bytes()?;
     let (client, session) = context.client_in_session().await?;

@@ -57,7 +57,7 @@ struct InputReport {
 }
 
 /// Imports a file.
-pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let input = ImportInput::open(args)?;
     if args.dry_run {
         return dry_run(context, args, input);

@@ -25,7 +25,7 @@ pub(super) const LIST: &str = "fulcrum keyspace list";
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a `fulcrum keyspace` subcommand.
-pub async fn run(context: &Context, command: &KeyspaceCommand) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: &KeyspaceCommand) -> CommandResult {
     match command {
         KeyspaceCommand::Create(args) => create(context, args).await,
         KeyspaceCommand::Alter(args) => alter(context, args).await,

@@ -18,7 +18,7 @@ const CLIENTS: u32 = 4;
 const KEYSPACES_PER_LINE: usize = 4;
 
 /// Runs the lab until a signal arrives, or runs a subcommand.
-pub async fn run(context: &Context, args: &LabArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &LabArgs) -> CommandResult {
     let options = LabOptions { nodes: args.nodes, topology: args.topology, ..LabOptions::default() };
     if let Some(command) = &args.command {
         if args.listen.or(args.console_listen).is_some() {

@@ -25,7 +25,7 @@ const TOKEN_VARIABLE: &str = "FULCRUM_LOCK_TOKEN";
 const GRACE: Duration = Duration::from_secs(10);
 
 /// Acquires the lock, runs the command, and releases the lock. Returns the command's exit code.
-pub async fn run(context: &Context, args: &LockArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &LockArgs) -> CommandResult {
     if let Some(parent) = args.guard_for {
         return guard::run(parent, &args.command).await;
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 const DEADLINE: Duration = Duration::from_secs(600);
 
 /// Runs a `fulcrum metadata` subcommand.
-pub async fn run(mut context: Context, command: &MetadataCommand) -> CommandResult {
+pub(crate) async fn run(mut context: Context, command: &MetadataCommand) -> CommandResult {
     let MetadataCommand::Repair { force } = command;
     show_plan("if the metadata store was rolled back, overwrite this cluster's keys in it with the newest known state");
     if *force {

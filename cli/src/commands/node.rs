@@ -19,7 +19,7 @@ const STATUS: &str = "fulcrum status";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs a `fulcrum node` subcommand.
-pub async fn run(context: &Context, command: &NodeCommand) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: &NodeCommand) -> CommandResult {
     match command {
         NodeCommand::CanStop { node, machine } => {
             can_stop::run(context, node.as_deref().map(node_id).transpose()?, machine.as_deref()).await

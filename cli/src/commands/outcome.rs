@@ -9,7 +9,7 @@ use fulcrum_types::{ClientId, Sequence};
 use serde_json::{Value, json};
 
 /// Looks up the outcome of a write.
-pub async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult {
     // Rebuild the idempotency key from the options. Any low-water mark up to its sequence number is valid.
     let key = args.key.bytes()?;
     let sequence = Sequence(args.sequence);

@@ -10,7 +10,7 @@ use fulcrum_client::{PlacementChange, PlacementSettings};
 use std::time::Duration;
 
 /// Runs a `fulcrum placement` subcommand.
-pub async fn run(context: &Context, command: &PlacementCommand) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: &PlacementCommand) -> CommandResult {
     let change = match command {
         PlacementCommand::Show => PlacementChange::default(),
         PlacementCommand::Set(args) => PlacementChange {

@@ -69,7 +69,7 @@ enum Detail {
 }
 
 /// Replays lost writes, or shows what a replay would do.
-pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
     let mut counts = ReplayCounts::default();
     for group in &args.groups {
         // Replay the newest certificate first. Its lost writes are based on the state that survived the older failovers.
@@ -138,7 +138,7 @@ async fn replay_certificate(
 }
 
 /// Closes the open losses of groups without replaying them.
-pub async fn dismiss(context: &Context, groups: &[String], epoch: Option<u64>) -> CommandResult {
+pub(crate) async fn dismiss(context: &Context, groups: &[String], epoch: Option<u64>) -> CommandResult {
     let mut dismissed = 0;
     for group in groups {
         let certificates = certificates_of(context, group, epoch, Detail::CountsOnly).await?;

@@ -27,7 +27,7 @@ struct ScanResult {
 }
 
 /// Scans a keyspace.
-pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
     let range = args.range.range()?;
     let keeps_history = false;

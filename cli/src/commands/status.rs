@@ -42,7 +42,7 @@ const COLUMNS_MAX: usize = 100;
 type GroupNames = fn(&[u64]) -> String;
 
 /// Shows the cluster status.
-pub async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
     let admin = context.admin().await?;
     let keyspace = args.keyspace.as_deref();
     let status = admin.status_with_verdict(keyspace).await.or_fail("cannot show the status")?;

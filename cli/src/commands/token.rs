@@ -14,7 +14,7 @@ use std::time::Duration;
 const LIST: &str = "fulcrum token list";
 
 /// Runs a `fulcrum token` subcommand.
-pub async fn run(context: &Context, command: &TokenCommand) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: &TokenCommand) -> CommandResult {
     match command {
         TokenCommand::Create(args) => create(context, args).await,
         TokenCommand::List => list(context).await,

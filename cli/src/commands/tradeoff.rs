@@ -12,7 +12,7 @@ use fulcrum_lab::tradeoff;
 const NODES: u64 = 3;
 
 /// Measures and prints the matrix. Exits with [`Exit::Violation`] if it shows a broken guarantee.
-pub async fn run(context: &Context, args: &TradeoffArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &TradeoffArgs) -> CommandResult {
     let mut signals = StopSignals::listen()?;
     let lab = tradeoff::start_lab(NODES).await.map_err(cannot_start)?;
 

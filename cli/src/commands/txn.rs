@@ -12,7 +12,7 @@ use fulcrum_client::{CommittedPart, TransactionOutcome};
 use serde_json::{Value, json};
 
 /// Runs a `fulcrum txn` subcommand.
-pub async fn run(context: &Context, command: &TxnCommand) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: &TxnCommand) -> CommandResult {
     match command {
         TxnCommand::Run(args) => run::run(context, args).await,
         TxnCommand::List(args) => list::run(context, args).await,

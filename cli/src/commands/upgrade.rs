@@ -14,7 +14,7 @@ use fulcrum_types::Release;
 use std::collections::BTreeMap;
 
 /// Runs a `fulcrum upgrade` subcommand.
-pub async fn run(context: &Context, command: &UpgradeCommand) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: &UpgradeCommand) -> CommandResult {
     let UpgradeCommand::Finalize = command;
     let finalized = context.admin().await?.finalize_upgrade().await;
     let finalized = finalized.or_fail_change("cannot finalize the upgrade", "fulcrum status")?;

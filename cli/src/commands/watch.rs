@@ -23,7 +23,7 @@ use std::fmt::Display;
 const VALUE_COLUMNS: usize = 16;
 
 /// Watches a keyspace.
-pub async fn run(context: &Context, args: &WatchArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &WatchArgs) -> CommandResult {
     let (keyspace, _) = context.keyspace(&args.keyspace).await?;
     let mut watch = configure(keyspace.watch(), args)?;
     if let Some(until) = &args.until {

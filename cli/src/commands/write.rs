@@ -12,7 +12,7 @@ use fulcrum_types::{Condition, Version, WriteOutcome};
 use serde_json::{Value, json};
 
 /// Writes a key.
-pub async fn put(context: &Context, args: &PutArgs) -> CommandResult {
+pub(crate) async fn put(context: &Context, args: &PutArgs) -> CommandResult {
     let key = args.key.bytes()?;
     let value = value_from(&args.value, args.encoding.encoding())?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
@@ -25,7 +25,7 @@ pub async fn put(context: &Context, args: &PutArgs) -> CommandResult {
 }
 
 /// Writes a key if a condition holds. Otherwise changes nothing and exits with code 4.
-pub async fn cas(context: &Context, args: &CasArgs) -> CommandResult {
+pub(crate) async fn cas(context: &Context, args: &CasArgs) -> CommandResult {
     let key = args.key.bytes()?;
     let condition = condition(args)?;
     let value = value_from(&args.value, args.encoding.encoding())?;
@@ -54,7 +54,7 @@ fn condition(args: &CasArgs) -> Result<Condition, CliError> {
 }
 
 /// Deletes a key.
-pub async fn delete(context: &Context, args: &DeleteArgs) -> CommandResult {
+pub(crate) async fn delete(context: &Context, args: &DeleteArgs) -> CommandResult {
     let key = args.key.bytes()?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
 
@@ -66,7 +66,7 @@ pub async fn delete(context: &Context, args: &DeleteArgs) -> CommandResult {
 }
 
 /// Adds a number to a counter and prints the new value.
-pub async fn increment(context: &Context, args: &IncrementArgs) -> CommandResult {
+pub(crate) async fn increment(context: &Context, args: &IncrementArgs) -> CommandResult {
     let key = args.key.bytes()?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
 
@@ -84,7 +84,7 @@ pub async fn increment(context: &Context, args: &IncrementArgs) -> CommandResult
 }
 
 /// Extends the expiry of a key. Exits with code 3 if the key has no value.
-pub async fn touch(context: &Context, args: &TouchArgs) -> CommandResult {
+pub(crate) async fn touch(context: &Context, args: &TouchArgs) -> CommandResult {
     let key = args.key.bytes()?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
     let exists = keyspace.touch(&key, args.ttl).await.or_fail(format!("cannot touch {}", args.key.describe()))?;

@@ -47,7 +47,7 @@ pub fn show_plan(step: impl Display) {
 /// Fails unless the user confirms a step: with `--yes`, or by answering `question` on a terminal.
 ///
 /// Every command that deletes or overwrites a whole keyspace's data calls this before it changes anything.
-pub async fn confirm(yes: bool, question: &str) -> Result<(), CliError> {
+pub(crate) async fn confirm(yes: bool, question: &str) -> Result<(), CliError> {
     if yes {
         return Ok(());
     }

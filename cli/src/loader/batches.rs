@@ -28,7 +28,7 @@ pub struct BatchSender {
 }
 
 impl BatchSender {
-    /// Returns a sender of batches with at most `records_max` records, and the source for [`load`](super::load).
+    /// Returns a sender of batches with at most `records_max` records, and the source for `load`.
     #[must_use]
     pub fn new(records_max: usize, values: LoadedValues) -> (Self, mpsc::Receiver<Vec<NumberedRecord>>) {
         let (batches, source) = mpsc::channel(BATCHES_AHEAD);

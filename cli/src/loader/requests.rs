@@ -18,7 +18,11 @@ use std::collections::{HashMap, HashSet};
 type AttemptedRecord = (NumberedRecord, Result<WriteOutcome, Error>);
 
 /// Writes a batch, and retries its failed keys for [`LoadOptions::retry_for`].
-pub async fn write_batch(keyspace: &Keyspace, mut batch: Vec<NumberedRecord>, options: LoadOptions) -> LoadResult {
+pub(crate) async fn write_batch(
+    keyspace: &Keyspace,
+    mut batch: Vec<NumberedRecord>,
+    options: LoadOptions,
+) -> LoadResult {
     let timer = RetryTimer::start(options.retry_for);
     let mut result = LoadResult::default();
     while !batch.is_empty() {

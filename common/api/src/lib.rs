@@ -5,7 +5,7 @@
 //! - [`watch_token`] is the state from which a watch resumes.
 //! - [`recipient`] ensures that an internal call reaches the intended node.
 //! - [`in_flight_table`] tracks requests in flight.
-//! - [`sockets`] opens connections and ports on the [`platform`]. [`trace`] records spans.
+//! - [`sockets`] opens connections and ports on the [`platform`]. [`task`] spawns and joins futures. [`trace`] records spans.
 //! - [`config`] and [`error`]: the forms of settings, and the text of errors.
 
 pub mod config;
@@ -15,6 +15,7 @@ pub mod platform;
 pub mod recipient;
 pub mod secret;
 pub mod sockets;
+pub mod task;
 pub mod tls;
 pub mod trace;
 pub mod watch_token;

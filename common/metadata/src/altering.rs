@@ -4,10 +4,10 @@
 //! compare-and-swap, and stores nothing if the closure returns `None`.
 
 use super::{ClusterStore, Op, StoreError};
+use fulcrum_api::task;
 use fulcrum_cluster::keyspace::{Keyspace, KeyspaceSpec};
 use fulcrum_cluster::map::{ClusterMap, MapError};
 use fulcrum_types::KeyspaceId;
-use futures::future::try_join_all;
 use std::sync::Arc;
 
 /// Maximum number of configurations that a step reads at a time.
@@ -50,7 +50,7 @@ impl ClusterStore {
         // The step depends on the configurations of all groups of the keyspace.
         let mut groups = Vec::new();
         for ids in Vec::from_iter(known.groups_of(id)).chunks(CONCURRENT_READS) {
-            groups.extend(try_join_all(ids.iter().map(|group| self.configuration(*group))).await?);
+            groups.extend(task::try_join_all(ids.iter().map(|group| self.configuration(*group))).await?);
         }
         let Some(groups) = groups.into_iter().collect::<Option<Vec<_>>>() else { return Ok(()) };
         let Some(before) = known.keyspace(id) else { return Ok(()) };

@@ -10,6 +10,7 @@ use super::{
     Compare, LeaseId, MAX_TXN_COMPARISONS, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchEvent,
 };
 use async_trait::async_trait;
+use fulcrum_api::task;
 use fulcrum_cluster::limits::MAX_TXN_OPS;
 use fulcrum_types::{DataId, GroupConfiguration, Member, Mono, NodeId};
 use futures::StreamExt;
@@ -188,7 +189,7 @@ pub async fn exactly_one_of_many_concurrent_swaps_succeeds(subject: &dyn Subject
     let from = put(&*store, "/a", "0").await;
     let swaps = (0..20).map(|i| {
         let store = store.clone();
-        tokio::spawn(async move { store.txn(vec![at("/a", from)], vec![Op::put("/a", format!("{i}"))]).await })
+        task::spawn(async move { store.txn(vec![at("/a", from)], vec![Op::put("/a", format!("{i}"))]).await })
     });
     let mut won = 0;
     for swap in swaps.collect::<Vec<_>>() {
@@ -239,7 +240,7 @@ pub async fn a_watch_reports_every_change_once_and_in_order(subject: &dyn Subjec
     let start = start_of(&*store).await;
     let mut changes = store.watch("/w/", start.next()).await.unwrap();
     let writer = store.clone();
-    let writing = tokio::spawn(async move {
+    let writing = task::spawn(async move {
         for i in 0..ROUNDS {
             let ops = vec![Op::put("/w/x", format!("{i}")), Op::put("/else", "x"), Op::put("/w/y", format!("{i}"))];
             succeeded(writer.txn(vec![], ops).await);

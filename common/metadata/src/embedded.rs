@@ -17,6 +17,7 @@ use super::{
 use crate::error::StartError;
 use async_trait::async_trait;
 use fulcrum_api::platform;
+use fulcrum_api::task;
 use fulcrum_cluster::map::ClusterId;
 use fulcrum_os::clock::Clock;
 use futures::stream::{self, StreamExt};
@@ -152,7 +153,7 @@ impl EmbeddedMetadata {
     /// called within a Tokio runtime.
     pub fn spawn_expiry(&self, every: Duration) {
         let weak: Weak<Inner> = Arc::downgrade(&self.inner);
-        tokio::spawn(async move {
+        task::spawn(async move {
             loop {
                 tokio::time::sleep(every).await;
                 let Some(inner) = weak.upgrade() else { return };

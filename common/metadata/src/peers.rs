@@ -34,9 +34,9 @@ pub use trust::UntrustedMetadata;
 use super::GuardedMetadata;
 use super::rollback::Stamp;
 use super::timers::{DESCRIBE_TIMEOUT, ROUND_EVERY, WATCH_DELAY};
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::{DescribeRequest, DescribeResponse, ReadCopyRequest};
 use fulcrum_types::NodeId;
-use futures::future::join_all;
 use relay::Route;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -166,7 +166,7 @@ impl GuardedMetadata {
 
     /// Exchanges copies with the nodes. Then selects the first of them that reaches the store as the relay.
     async fn run_round(&self, network: &dyn Network, round: Vec<Peer>) {
-        let results = join_all(round.iter().map(|peer| self.exchange(network, peer))).await;
+        let results = task::join_all(round.iter().map(|peer| self.exchange(network, peer))).await;
         let mut relay = None;
         let mut vouchers = BTreeSet::new();
         for (peer, theirs) in round.into_iter().zip(results) {

@@ -9,6 +9,7 @@ use super::stored_map::MapReader;
 use super::{ClusterEvent, ClusterStore, GuardedMetadata, KeyValue, Listing, Revision, WatchError, WatchEvent};
 use crate::{StoreError, TokenTable, WatchStream};
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
+use fulcrum_api::task;
 use fulcrum_types::MapVersion;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -51,9 +52,9 @@ impl ClusterStore {
             reported: BTreeMap::new(),
             sender: sender.clone(),
         };
-        tokio::spawn(watcher().follow_store());
+        task::spawn(watcher().follow_store());
         if let Some(guarded) = self.metadata.guarded() {
-            tokio::spawn(watcher().follow_copies(guarded));
+            task::spawn(watcher().follow_copies(guarded));
         }
 
         // Either task can be ahead of the other, so drop the maps that are not newer than the last one.

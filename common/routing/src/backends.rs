@@ -21,6 +21,7 @@ use attempt::OnSilence;
 use foldhash::fast::FixedState;
 use fulcrum_api::error::Unreachable;
 use fulcrum_api::recipient::{CallHeaders, ClusterCredentials};
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::shard;
 use fulcrum_server::pools::Allowance;
@@ -191,8 +192,8 @@ impl Backends {
         let route = Arc::new(Route::new(node.clone(), self.dialer.clone(), self.credentials.clone())?);
         let outbox = Arc::new(Outbox::new(node.clone()));
 
-        tokio::spawn(stream::run(route.clone(), outbox.clone()));
-        let on_silence = tokio::spawn(outbox.clone().release_on_silence());
+        task::spawn(stream::run(route.clone(), outbox.clone()));
+        let on_silence = task::spawn(outbox.clone().release_on_silence());
         Ok(Backend { outbox, route, _on_silence: AbortOnDropHandle::new(on_silence) })
     }
 }

@@ -1,6 +1,7 @@
 //! Calls to a shard group, independent of which node is its primary.
 
 use async_trait::async_trait;
+use fulcrum_api::task;
 use fulcrum_types::{Answered, Operation, Participant, RequestError, TraceContext};
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +47,7 @@ pub trait GroupClient: Send + Sync {
         Self: 'static,
     {
         let GroupCall { to, operation, deadline, .. } = call;
-        tokio::spawn(async move {
+        task::spawn(async move {
             let asked = self.ask(to, operation, deadline);
             let result = tokio::time::timeout(deadline, asked).await;
             callback(result.unwrap_or_else(|_| {

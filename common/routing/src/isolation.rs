@@ -13,9 +13,9 @@
 use crate::prober::probe;
 use crate::{Backends, NodeClient, RoutingView};
 use fulcrum_api::error::Unreachable;
+use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::NodeId;
-use futures::future::join_all;
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +45,7 @@ pub async fn isolated_nodes(
     }
 
     let check = IsolationCheck { backends, view, nodes: &nodes, time_limit, results: Mutex::default() };
-    join_all(nodes.iter().map(|node| check.examine(*node))).await;
+    task::join_all(nodes.iter().map(|node| check.examine(*node))).await;
     check.results.into_inner().isolated(&nodes)
 }
 
@@ -70,7 +70,7 @@ impl IsolationCheck<'_> {
         if is_observer {
             let others = self.nodes.iter().copied().filter(|other| *other != node);
             let directions = others.flat_map(|other| [(node, other), (other, node)]);
-            join_all(directions.map(|(from, to)| self.test_connection(from, to))).await;
+            task::join_all(directions.map(|(from, to)| self.test_connection(from, to))).await;
         }
     }
 

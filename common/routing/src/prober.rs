@@ -14,10 +14,10 @@ use crate::node_table::{NodeHealth, SAMPLES_NEEDED};
 use crate::relay_choice::ProbeResults;
 use crate::timers::{CHECK_TIMEOUT, FIRST_PROBES_PAUSE, PROBE_ROUND, QUIET, REFRESH_TIMEOUT, STRAGGLER_TIMEOUT};
 use crate::{Backends, ClusterClock, NodeClient, RoutingTable, RoutingView};
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::{ProbeRequest, ProbeResponse};
 use fulcrum_types::{Mono, NodeId};
 use futures::StreamExt;
-use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,7 +71,7 @@ impl Prober {
 
             let reachable = view.nodes.all().filter(|node| node.relay_choice.lock().answers_directly());
             let reachable: Vec<_> = reachable.map(|node| node.id).collect();
-            let reports = join_all(view.nodes.all().map(|node| self.probe_paths(&view, node, &reachable))).await;
+            let reports = task::join_all(view.nodes.all().map(|node| self.probe_paths(&view, node, &reachable))).await;
             contact.report_loads(reports.iter().flatten());
             round_end.await;
         }
@@ -126,7 +126,7 @@ impl Prober {
             let nodes = self.table.view().nodes.clone();
             tasks.retain(|id, (node, _)| nodes.get(*id).is_some_and(|current| Arc::ptr_eq(current, node)));
             for node in nodes.all() {
-                let task = || AbortOnDropHandle::new(tokio::spawn(self.clone().watch(node.clone())));
+                let task = || AbortOnDropHandle::new(task::spawn(self.clone().watch(node.clone())));
                 tasks.entry(node.id).or_insert_with(|| (node.clone(), task()));
             }
             changes.changed().await.expect("the table holds the sender");
@@ -183,7 +183,7 @@ impl Prober {
             for node in self.table.view().nodes.all() {
                 let prober = self.clone();
                 let node = node.clone();
-                answers.push(tokio::spawn(async move { prober.measure_current_path(&node).await }));
+                answers.push(task::spawn(async move { prober.measure_current_path(&node).await }));
             }
 
             let mut missing = answers.len() / 2 + 1;

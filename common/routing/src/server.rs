@@ -10,6 +10,7 @@ use crate::timers::{DRAIN_TIMEOUT, FIRST_TRUST_TIMEOUT};
 use crate::{Backends, ClusterClock, Prober, RequestTap, RoutingTable, StreamedGroupClient, follow};
 use anyhow::{anyhow, bail};
 use fulcrum_api::sockets::ReservedPort;
+use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::{ClusterStore, StartError};
 use fulcrum_os::Clock;
@@ -23,6 +24,7 @@ use fulcrum_server::metrics::{CallMetrics, Metrics, RequestMetrics, register_met
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
 use fulcrum_server::threads::ServingThreads;
 use fulcrum_server::tls::{Dialer, Port, Tls};
+use futures::FutureExt;
 use prometheus::Registry;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -82,7 +84,7 @@ impl ServerContext {
         };
         let following = follow(self.store.clone(), self.table.clone(), Some(self.guard.clone()), on_map);
         let lifecycle = self.lifecycle.clone();
-        tokio::spawn(async move { following.await.unwrap_or_else(|error| lifecycle.fail(error.to_string())) });
+        task::spawn(async move { following.await.unwrap_or_else(|error| lifecycle.fail(error.to_string())) });
     }
 }
 
@@ -164,8 +166,9 @@ impl<T: Send + 'static> Server<T> {
                 // Learn the groups' time first, because the ids that the server issues contain it.
                 cluster_clock.refreshed().await;
                 lifecycle.mark_serving();
+                let stopped = lifecycle.stopped().boxed();
                 let served = tokio::select! {
-                    served = port.serve_on(threads.runtimes(), routes, service_names, lifecycle.stopped()) => served,
+                    served = port.serve_on(threads.runtimes(), routes, service_names, stopped) => served,
                     () = drain_timeout(&lifecycle) => Ok(()),
                     () = crashed.cancelled() => Ok(()),
                 };
@@ -264,10 +267,10 @@ impl ServerContext {
 
     /// Starts the tasks that every router and coordinator needs. They end with the runtime.
     fn spawn_background_tasks(&self) {
-        tokio::spawn(Prober::run(self.table.clone(), self.backends.clone(), Some(self.cluster_clock.clone())));
-        tokio::spawn(self.calls.clone().expire_pauses());
-        tokio::spawn(follow_distance(self.table.clone(), self.calls.clone()));
-        tokio::spawn(self.guard.clone().end_expired());
+        task::spawn(Prober::run(self.table.clone(), self.backends.clone(), Some(self.cluster_clock.clone())));
+        task::spawn(self.calls.clone().expire_pauses());
+        task::spawn(follow_distance(self.table.clone(), self.calls.clone()));
+        task::spawn(self.guard.clone().end_expired());
     }
 
     /// Loads the certificates, the cluster map and the tokens, and creates everything that depends on them.
@@ -336,7 +339,7 @@ async fn follow_distance(table: Arc<RoutingTable>, calls: Arc<CallMetrics>) {
 /// ordinary restart rejects no client. The server then starts in any case, because a recovery needs it.
 async fn withhold_untrusted_tokens(guard: &Arc<Guard>, store: &ClusterStore) {
     let Some(metadata) = store.untyped().guarded() else { return };
-    let admitted = tokio::spawn(guard.clone().withhold_tokens(metadata));
+    let admitted = task::spawn(guard.clone().withhold_tokens(metadata));
     if tokio::time::timeout(FIRST_TRUST_TIMEOUT, admitted).await.is_err() {
         tracing::warn!("accepting only the root token until a majority of the shard-nodes vouches for the metadata");
     }

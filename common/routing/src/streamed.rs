@@ -12,6 +12,7 @@ use crate::{
     home_slot,
 };
 use async_trait::async_trait;
+use fulcrum_api::task;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::Keyspace;
 use fulcrum_server::pools::Account;
@@ -48,7 +49,7 @@ impl StreamedGroupClient {
     pub fn with_relays(table: Arc<RoutingTable>, backends: Backends) -> Self {
         let client = Self::new(table.clone(), backends.clone());
         let has_called = client.has_called.clone();
-        let probes = tokio::spawn(async move {
+        let probes = task::spawn(async move {
             has_called.notified().await;
             Prober::run(table, backends, None).await;
         });
@@ -131,7 +132,7 @@ impl GroupClient for StreamedGroupClient {
         let keyspace = match view.map.keyspace(call.to.keyspace) {
             Some(keyspace) if home_slot(&call.operation).is_none() => keyspace,
             _ => {
-                tokio::spawn(async move { callback(self.call(call).await) });
+                task::spawn(async move { callback(self.call(call).await) });
                 return;
             }
         };

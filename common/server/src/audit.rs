@@ -28,6 +28,7 @@ use crate::call::begin_for;
 use crate::log_rate_limiter::LogRateLimiter;
 use crate::tls::ConnectionInfo;
 use file::Writer;
+use fulcrum_api::task;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::status::{error_from_status, error_to_status};
 use fulcrum_metadata::error::StartError;
@@ -200,7 +201,7 @@ impl Audit {
         let left_out_before = self.rejections.left_out.fetch_add(1, Ordering::Relaxed);
         if left_out_before == 0 {
             let summary = RejectionSummary(self.clone());
-            tokio::spawn(async move {
+            task::spawn(async move {
                 tokio::time::sleep(REJECTION_WINDOW).await;
                 drop(summary);
             });

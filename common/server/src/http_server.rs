@@ -7,6 +7,7 @@ use crate::tls::Acceptor;
 use axum::Router;
 use fulcrum_api::platform::{Listener, Socket};
 use fulcrum_api::sockets::ReservedPort;
+use fulcrum_api::task;
 use fulcrum_metadata::StartError;
 use futures::future::select_all;
 use http::Request;
@@ -130,7 +131,7 @@ pub async fn serve(listener: Box<dyn Listener>, acceptor: Option<Acceptor>, limi
         }
 
         let client = Arc::new(Client { peer, progress: Notify::new(), is_authenticated: AtomicBool::new(false) });
-        let task = tokio::spawn(serve_connection(stream, client.clone(), acceptor.clone(), limits, routes.clone()));
+        let task = task::spawn(serve_connection(stream, client.clone(), acceptor.clone(), limits, routes.clone()));
         open.push(Connection { client, task });
     }
 }

@@ -27,6 +27,8 @@ use crate::tls::{Acceptor, Connection, accepted, connections};
 use anyhow::bail;
 use fulcrum_api::platform::Listener;
 use fulcrum_api::wire::DESCRIPTORS;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use std::io;
 use std::pin::pin;
@@ -74,18 +76,30 @@ impl GrpcPort {
         self,
         routes: Routes,
         names: &'static [&'static str],
-        stop: impl Future<Output = ()>,
+        stop: impl Future<Output = ()> + Send,
     ) -> anyhow::Result<()> {
-        self.serve_on(&[Handle::current()], routes, names, stop).await
+        self.serve_on(&[Handle::current()], routes, names, stop.boxed()).await
     }
 
     /// Like [`Self::serve`], but assigns the connections to `runtimes` in turn.
-    pub async fn serve_on(
+    ///
+    /// Each crate that awaits an `async fn` compiles its body. The boxes keep the whole HTTP/2 server in this crate.
+    pub fn serve_on<'a>(
+        self,
+        runtimes: &'a [Handle],
+        routes: Routes,
+        names: &'static [&'static str],
+        stop: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, anyhow::Result<()>> {
+        self.run(runtimes, routes, names, stop).boxed()
+    }
+
+    async fn run(
         self,
         runtimes: &[Handle],
         routes: Routes,
         names: &'static [&'static str],
-        stop: impl Future<Output = ()>,
+        stop: BoxFuture<'_, ()>,
     ) -> anyhow::Result<()> {
         let (health, health_service) = Health::serving(names).await;
         let routes = with_reflection(routes.add_service(health_service), names)?;
@@ -106,7 +120,7 @@ impl GrpcPort {
             // The limit of connections bounds this queue.
             let (queue, assigned) = mpsc::unbounded_channel();
             let incoming = connections(UnboundedReceiverStream::new(assigned), self.acceptor.clone(), runtimes.len());
-            servers.spawn_on(server.clone().serve_all(incoming), runtime);
+            servers.spawn_on(server.clone().serve_all(incoming).boxed(), runtime);
             queues.push(queue);
         }
 
@@ -151,7 +165,7 @@ impl ConnectionServer {
         let tasks = TaskTracker::new();
         let mut incoming = pin!(incoming);
         while let Some(Ok(connection)) = incoming.next().await {
-            tasks.spawn(self.clone().serve(Box::new(connection)));
+            tasks.spawn(self.clone().serve(Box::new(connection)).boxed());
         }
         tasks.close();
         tasks.wait().await;
@@ -227,6 +241,7 @@ fn with_reflection(routes: Routes, services: &[&str]) -> Result<Routes, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_api::task;
     use tonic::{Code, Request};
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_check_response::ServingStatus as OnWire;
@@ -239,7 +254,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         let serving = tonic::transport::Server::builder().add_service(server);
-        tokio::spawn(serving.serve_with_incoming(incoming));
+        task::spawn(serving.serve_with_incoming(incoming));
         let channel = tonic::transport::Channel::from_shared(format!("http://{address}")).unwrap();
         let mut client = tonic_health::pb::health_client::HealthClient::new(channel.connect_lazy());
 

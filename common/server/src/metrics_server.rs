@@ -11,6 +11,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use fulcrum_api::task;
 use fulcrum_metadata::StartError;
 use prometheus::{Registry, TextEncoder};
 use std::net::SocketAddr;
@@ -54,7 +55,7 @@ impl MetricsServer {
             .route("/readyz", get(readiness).with_state(ready))
             .method_not_allowed_fallback(async || text(StatusCode::METHOD_NOT_ALLOWED, "use GET\n"))
             .fallback(async || text(StatusCode::NOT_FOUND, "use /metrics, /healthz or /readyz\n"));
-        let task = tokio::spawn(http_server::serve(listener, tls.and_then(Tls::of_metrics), LIMITS, routes));
+        let task = task::spawn(http_server::serve(listener, tls.and_then(Tls::of_metrics), LIMITS, routes));
         Ok(Some(Self { address, task: AbortOnDropHandle::new(task) }))
     }
 
@@ -175,7 +176,7 @@ mod tests {
         for _ in 0..LIMITS.connections {
             idle.push(TcpStream::connect(server.address()).await.unwrap());
         }
-        let waiting = tokio::spawn(get(server.address(), "/healthz"));
+        let waiting = task::spawn(get(server.address(), "/healthz"));
         drop(idle);
         let (status, answer) = tokio::time::timeout(Duration::from_secs(10), waiting).await.unwrap().unwrap();
         assert_eq!(status, 200, "{answer}");

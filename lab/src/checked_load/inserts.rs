@@ -7,10 +7,10 @@ use super::{Failures, LoadContext, between, now};
 use crate::mutex::lock;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_client::{Certificate, Error, Keyspace, Range};
 use fulcrum_types::{Level, LogPosition, Receipt};
 use futures::TryStreamExt;
-use futures::future::try_join_all;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -141,7 +141,7 @@ impl Inserter {
         let mut lost = Vec::new();
 
         for inserts in acknowledged.chunks(READS_IN_FLIGHT) {
-            let reads = try_join_all(inserts.iter().map(|insert| self.keyspace.get(&insert.key).send())).await?;
+            let reads = task::try_join_all(inserts.iter().map(|insert| self.keyspace.get(&insert.key).send())).await?;
             for (insert, read) in inserts.iter().zip(reads) {
                 if read.receipt.mode.is_ordered() {
                     ensure!(read.receipt.achieved == Level::Linearizable, "a final read was not linearizable");

@@ -21,6 +21,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::post;
 use axum::{Json, Router};
+use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_console::json::receipt;
 use fulcrum_console::reply::{HttpError, JsonResult};
@@ -126,7 +127,7 @@ async fn set_load(controls: State<Controls>, JsonBody(body): JsonBody<LoadBody>)
 async fn heal(controls: State<Controls>) -> JsonResult {
     let _shared = controls.shared()?;
     controls.lab.heal().await?;
-    let task = tokio::spawn(return_primaries(controls.lab.clone()));
+    let task = task::spawn(return_primaries(controls.lab.clone()));
     *lock(&controls.primary_return_task) = Some(AbortOnDropHandle::new(task));
     empty_response()
 }
@@ -175,13 +176,13 @@ async fn ring(controls: State<Controls>, JsonBody(body): JsonBody<RingBody>) -> 
 async fn start_scenario(controls: State<Controls>, Path(id): Path<String>) -> JsonResult {
     let scenario = scenarios::find(&id).ok_or_else(not_found)?;
     let exclusive = controls.exclusive()?;
-    tokio::spawn(async move { controls.play(scenario, exclusive).await });
+    task::spawn(async move { controls.play(scenario, exclusive).await });
     empty_response()
 }
 
 async fn start_tradeoff(controls: State<Controls>) -> JsonResult {
     let exclusive = controls.exclusive()?;
-    tokio::spawn(async move { controls.measure(exclusive).await });
+    task::spawn(async move { controls.measure(exclusive).await });
     empty_response()
 }
 

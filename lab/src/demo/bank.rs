@@ -11,6 +11,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use fulcrum_client::Config;
 use fulcrum_types::Mode;
+use futures::FutureExt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -45,11 +46,11 @@ impl Demo<'_> {
         let mut clients = JoinSet::new();
         for number in 0..TRANSFER_CLIENTS {
             let client = connect(config.clone(), TIMEOUT).await?;
-            clients.spawn(bank.clone().transfers(client, number, TRANSFER_EVERY));
+            clients.spawn(bank.clone().transfers(client, number, TRANSFER_EVERY).boxed());
         }
         for (number, kind) in (TRANSFER_CLIENTS..).zip([Statement::Snapshot, Statement::Validated]) {
             let client = connect(config.clone(), TIMEOUT).await?;
-            clients.spawn(bank.clone().statements(client, number, STATEMENT_EVERY, kind));
+            clients.spawn(bank.clone().statements(client, number, STATEMENT_EVERY, kind).boxed());
         }
         Ok(clients)
     }

@@ -6,6 +6,7 @@
 
 use crate::lab::{KEYSPACES, Lab, LabError};
 use crate::mutex::lock;
+use fulcrum_api::task;
 use fulcrum_client::{Client, Error, Keyspace, Session};
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
 use fulcrum_types::{Level, Mode, Receipt, RequestError};
@@ -115,7 +116,7 @@ impl Workload {
 
         let (clients, changes) = watch::channel(0);
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));
-        let task = tokio::spawn(generate(targets, changes, in_flight.clone()));
+        let task = task::spawn(generate(targets, changes, in_flight.clone()));
         Self { clients, in_flight, samples, _task: AbortOnDropHandle::new(task) }
     }
 
@@ -164,7 +165,7 @@ async fn generate(
             let round = sent / targets.len();
             let target = targets[(sent + round / 2) % targets.len()].clone();
             sent += 1;
-            tokio::spawn(async move {
+            task::spawn(async move {
                 target.request(round).await;
                 drop(permit);
             });

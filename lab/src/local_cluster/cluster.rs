@@ -9,6 +9,7 @@ use crate::local_cluster::topology::{LATENCY_GOAL, Zone};
 use crate::local_cluster::zone_network::ZoneNetwork;
 use crate::message_recorder::{Party, PartyTap, Recorder};
 use fulcrum_api::platform;
+use fulcrum_api::task;
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::error::StartError;
 use fulcrum_metadata::{ClusterEvent, ClusterStore, EmbeddedMetadata, StoreError};
@@ -21,7 +22,7 @@ use fulcrum_server::tls::TlsConfig;
 use fulcrum_shard_node::{Network, RunningShardNode, ShardNode, ShardNodeConfig, default_memory};
 use fulcrum_types::NodeId;
 use futures::StreamExt;
-use futures::future::{OptionFuture, join_all, select_all};
+use futures::future::{OptionFuture, select_all};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -422,13 +423,13 @@ impl LocalCluster {
     pub async fn stop(self) -> Vec<(NodeId, String)> {
         let Self { nodes, router, added_routers, .. } = self;
         let routers = std::iter::once(router).chain(added_routers.into_values());
-        join_all(routers.map(RunningRouter::shutdown)).await;
+        task::join_all(routers.map(RunningRouter::shutdown)).await;
 
         let stops = nodes.into_iter().filter_map(|(node, slot)| {
             let running = slot.running?;
             Some(async move { Some((node, running.shutdown_with_all().await.err()?.to_string())) })
         });
-        join_all(stops).await.into_iter().flatten().collect()
+        task::join_all(stops).await.into_iter().flatten().collect()
     }
 
     /// Waits until the cluster map has the current addresses of these nodes.

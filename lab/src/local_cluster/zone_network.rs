@@ -139,8 +139,8 @@ impl Caller {
         let (caller_end, network_end) = tokio::io::duplex(4 * CHUNK_BYTES);
         let (from_caller, to_caller) = tokio::io::split(network_end);
         let (from_node, to_node) = tokio::io::split(node);
-        self.handle.spawn(self.clone().forward(to, from_caller, to_node));
-        self.handle.spawn(self.clone().forward(to, from_node, to_caller));
+        self.handle.spawn(self.clone().forward(to, from_caller, to_node).boxed());
+        self.handle.spawn(self.clone().forward(to, from_node, to_caller).boxed());
         Ok(caller_end)
     }
 

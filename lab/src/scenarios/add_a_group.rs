@@ -6,9 +6,9 @@ use super::{Chapter, Scenario};
 use crate::lab::spec;
 use crate::message_recorder::{Kind, Message};
 use crate::ring::Ring;
+use fulcrum_api::task;
 use fulcrum_client::{Keyspace, KeyspaceSpec};
 use fulcrum_types::{GroupId, Mode};
-use futures::future::try_join_all;
 use tokio::time::Instant;
 
 pub(super) const SCENARIO: Scenario = Scenario {
@@ -42,7 +42,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     for key in &keys {
         writes.push(parts.put(key, key).send());
     }
-    try_join_all(writes).await?;
+    task::try_join_all(writes).await?;
 
     stage.next_step();
     stage.linger().await;
@@ -107,7 +107,7 @@ async fn groups_of(parts: &Keyspace, keys: &[String]) -> Result<Vec<GroupId>, Fa
     for key in keys {
         reads.push(parts.get(key).send());
     }
-    let reads = try_join_all(reads).await?;
+    let reads = task::try_join_all(reads).await?;
     if let Some((key, got)) = keys.iter().zip(&reads).find(|(key, got)| words::value(got) != **key) {
         return Err(Failure::broken(format!("after the split, {key} has {}", words::value(got))));
     }

@@ -9,8 +9,8 @@ use crate::lab::direct::has_key;
 use crate::lab::{KEYSPACES, Lab};
 use crate::local_cluster::{Topology, Zone};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_types::{GroupId, Level, NodeId};
-use futures::future::try_join_all;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -92,7 +92,7 @@ async fn measure(lab: &Lab, keyspace: &str) -> Result<Vec<Point>, Failure> {
     let group = status.groups.iter().find(|group| group.keyspace == keyspace).ok_or_else(missing)?;
     let nodes = group.in_sync.iter().copied().map(NodeId);
     let writer = nodes.clone().find(|node| Zone::of(*node) == Zone::A).ok_or_else(missing)?;
-    let mut replicas = try_join_all(nodes.map(|node| lab.node_client(node))).await?;
+    let mut replicas = task::try_join_all(nodes.map(|node| lab.node_client(node))).await?;
     let map = lab.map().await?;
 
     // A busy machine can delay the reads more than the links delay a write. The loop then needs more writes.
@@ -108,7 +108,7 @@ async fn measure(lab: &Lab, keyspace: &str) -> Result<Vec<Point>, Failure> {
 
         // A late read counts at the time at which it really begins.
         while let Some(point) = points.get_mut(acknowledged.elapsed().div_duration_f64(step).round() as usize) {
-            let found = try_join_all(replicas.iter_mut().map(|replica| has_key(replica, keyspace, &key))).await?;
+            let found = task::try_join_all(replicas.iter_mut().map(|replica| has_key(replica, keyspace, &key))).await?;
             point.reads += found.len();
             point.current += found.iter().filter(|is_current| **is_current).count();
             sleep_until(acknowledged + Duration::from_millis(point.after_ms.into()) + step).await;

@@ -8,9 +8,9 @@ use super::target::Target;
 use super::words::{self, list};
 use super::{Chapter, Scenario};
 use crate::lab::faults::Link;
+use fulcrum_api::task;
 use fulcrum_client::{Certificate, GroupStatus};
 use fulcrum_types::{Mode, NodeId, Role};
-use futures::future::try_join_all;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
@@ -104,7 +104,7 @@ async fn write_and_kill(
     // `feed` acknowledges at once, and the node dies only afterwards. The write to `orders` waits for the backups until
     // the kill ends it.
     let write_feed_and_kill = async {
-        let writes = try_join_all(keys.iter().map(|key| feed.write_at(node, key, "1")));
+        let writes = task::try_join_all(keys.iter().map(|key| feed.write_at(node, key, "1")));
         let (receipts, ()) = tokio::join!(writes, sleep(KILL_AFTER));
         stage.lab.kill(node).await;
         receipts

@@ -9,10 +9,10 @@ use super::stage::{Failure, Stage, Wait};
 use super::words::{self, list};
 use crate::lab::Lab;
 use crate::timers::FAILOVER_WITHIN;
+use fulcrum_api::task;
 use fulcrum_client::{ClusterStatus, Error, GetResult, GroupStatus, Session};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{Epoch, GroupId, Level, NodeId, Receipt, RequestError, Role};
-use futures::future::try_join_all;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -201,7 +201,7 @@ impl Target {
     /// Sets the unused [`Target::key`] to 1, and waits until every backup has it.
     pub(super) async fn write_everywhere(&self) -> Result<(), Failure> {
         self.write("1").await?;
-        try_join_all(self.backups.iter().map(|backup| self.replicated_to(*backup))).await.map(drop)
+        task::try_join_all(self.backups.iter().map(|backup| self.replicated_to(*backup))).await.map(drop)
     }
 
     /// Tries a write at each of `nodes` in turn, until one acknowledges it.

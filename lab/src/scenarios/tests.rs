@@ -4,9 +4,9 @@
 use super::*;
 use crate::mutex::lock;
 use crate::{Lab, LabOptions, Link, Topology};
+use fulcrum_api::task;
 use fulcrum_client::KeyspaceSpec;
 use fulcrum_types::{NodeId, Role};
-use futures::future::join_all;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -172,7 +172,7 @@ async fn each_scenario_shows_its_effect_and_fails_without_its_fault() {
         }
         lab.stop().await;
     });
-    join_all(labs).await;
+    task::join_all(labs).await;
 }
 
 #[test]

@@ -3,9 +3,9 @@
 use super::stage::{Caller, Failure, Stage};
 use super::words::{self, list};
 use super::{Chapter, Scenario};
+use fulcrum_api::task;
 use fulcrum_client::{Error, Keyspace, Transaction, TransactionResult};
 use fulcrum_types::Role;
-use futures::future::try_join_all;
 use tokio::sync::Barrier;
 
 pub(super) const SCENARIO: Scenario = Scenario {
@@ -88,7 +88,7 @@ async fn count_on_call(
     keyspace: &Keyspace,
     [ann_key, bob_key]: &[String; 2],
 ) -> Result<usize, Error> {
-    let reads = try_join_all([keyspace.get(ann_key).send(), keyspace.get(bob_key).send()]).await?;
+    let reads = task::try_join_all([keyspace.get(ann_key).send(), keyspace.get(bob_key).send()]).await?;
     let states: Vec<String> = reads.iter().map(words::value).collect();
     stage.note(format!("Ann is {} call, and Bob is {} call", states[0], states[1]));
     Ok(states.iter().filter(|state| *state == ON).count())

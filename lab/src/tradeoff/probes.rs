@@ -5,9 +5,9 @@
 use crate::lab::workload::{DEADLINE, levels, with_fresh_reads};
 use crate::lab::{KEYSPACES, LabError};
 use fulcrum_advice::{Advice, Choice};
+use fulcrum_api::task;
 use fulcrum_client::{Client, Error, Session};
 use fulcrum_types::{ErrorAction, Level, Mode, StalenessBasis};
-use futures::future::join_all;
 use std::time::Duration;
 
 const LATENCY_TARGET: Duration = Duration::from_millis(20);
@@ -79,7 +79,7 @@ pub(super) async fn misses_a_write(near: &Client, far: &Client, keyspace: &str, 
 /// Tries to write a key in all modes, without reading it first. Ignores failures, because a fault is in effect.
 pub(super) async fn write_in_all_modes(client: &Client, key: &str, value: &str) {
     let keyspaces = KEYSPACES.map(|(name, _)| client.keyspace(name).within(DEADLINE));
-    join_all(keyspaces.each_ref().map(|keyspace| keyspace.put(key, value).blind().send())).await;
+    task::join_all(keyspaces.each_ref().map(|keyspace| keyspace.put(key, value).blind().send())).await;
 }
 
 /// Whether a key has more than one value.

@@ -20,6 +20,7 @@ use crate::timers::{ANSWER_WAIT, SILENCE_TIMEOUT};
 use cluster::ClusterTracker;
 use counters::Counters;
 use fulcrum_api::error::Unreachable;
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::NodeStatusResponse;
 use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::{NodeAnswers, v1};
@@ -65,7 +66,7 @@ impl Feed {
     /// Starts the task that polls. It sleeps until a page subscribes.
     pub(crate) fn start(source: Source) -> Arc<Self> {
         let feed = Arc::new(Self { snapshots: watch::Sender::new(None), subscribed: Notify::new() });
-        tokio::spawn(feed.clone().run(source));
+        task::spawn(feed.clone().run(source));
         feed
     }
 

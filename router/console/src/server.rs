@@ -7,6 +7,7 @@ use crate::routes;
 use axum::Extension;
 use axum::extract::Request;
 use axum::middleware::map_request;
+use fulcrum_api::task;
 use fulcrum_metadata::StartError;
 use fulcrum_routing::server::Server;
 use fulcrum_server::http_server::{self, Client, HttpLimits, WhenFull};
@@ -58,7 +59,7 @@ impl Console {
             let (listener, address) = http_server::bind("the console", source.options.listen)?;
             source.inspector.guard().warn_if_open(address);
             let routes = routes::all(source.inspector.clone(), source.options.clone(), Feed::start(source));
-            tokio::spawn(http_server::serve(listener, acceptor, LIMITS, routes.layer(map_request(record_progress))));
+            task::spawn(http_server::serve(listener, acceptor, LIMITS, routes.layer(map_request(record_progress))));
             Ok((address, stopped.map(Ok)))
         };
 

@@ -8,6 +8,7 @@ use super::methods::reserve_reports;
 use super::{AdminService, node_request, visible};
 use crate::usage::{Setting, layout_of};
 use fulcrum_advice::{Advice, ByZone, Clients, Disk, Observations, advise};
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::{MeasureRequest, MeasureResponse, ReportUsageRequest};
 use fulcrum_api::wire::v1::AdviseRequest;
 use fulcrum_cluster::{ClusterMap, Keyspace};
@@ -15,7 +16,6 @@ use fulcrum_os::entropy::random_u64;
 use fulcrum_routing::RoutingView;
 use fulcrum_server::auth::Caller;
 use fulcrum_types::{KeyspaceId, NodeId};
-use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -56,7 +56,7 @@ impl AdminService {
             }
             let keyspaces = self.reports(&view, zone.as_deref(), local_reads, active).await;
             let report = ReportUsageRequest { router, keyspaces };
-            join_all(holders.into_iter().map(|node| self.send_report(&view, node, report.clone()))).await;
+            task::join_all(holders.into_iter().map(|node| self.send_report(&view, node, report.clone()))).await;
         }
     }
 
@@ -112,7 +112,8 @@ impl AdminService {
     async fn observe(&self, view: &RoutingView, keyspace: &Keyspace) -> Observations {
         let measured = measured_nodes(&view.map, keyspace);
         let asked: BTreeSet<_> = measured.iter().copied().chain(report_holders(&view.map)).collect();
-        let responses = join_all(asked.iter().map(|node| self.measure_at(view, *node, keyspace.id, &measured))).await;
+        let responses =
+            task::join_all(asked.iter().map(|node| self.measure_at(view, *node, keyspace.id, &measured))).await;
 
         let mut observed = Observations::default();
         let mut answers = BTreeMap::new();

@@ -11,6 +11,7 @@
 //!    their ids to the map's `drained` list. A participant that is still in doubt and finds its home group in that list
 //!    knows that the transaction was not committed, and aborts it.
 
+use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_os::entropy::random_u64;
@@ -19,7 +20,6 @@ use fulcrum_types::{
     Answer, CutAnswer, CutId, CutOperation, CutPause, CutStep, GroupId, KeyspaceId, Operation, PAUSE_FOREVER,
     Participant, Pending, RequestError, TransactionAnswer, TransactionOperation,
 };
-use futures::future::try_join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -112,8 +112,8 @@ impl KeyspaceDrops {
     async fn drain(&self, map: &ClusterMap, keyspace: KeyspaceId) -> Result<(), DropError> {
         let groups = map.transactional_groups().filter(|group| group.keyspace == keyspace);
         let groups: Vec<Participant> = groups.collect();
-        try_join_all(groups.iter().map(|group| self.close(*group))).await?;
-        try_join_all(groups.iter().map(|group| self.check_resolved(*group))).await?;
+        task::try_join_all(groups.iter().map(|group| self.close(*group))).await?;
+        task::try_join_all(groups.iter().map(|group| self.check_resolved(*group))).await?;
         Ok(())
     }
 

@@ -4,10 +4,10 @@
 //! task also asks them every second, so that the ledger still knows a loss after its node is gone.
 
 use super::{AdminService, invalid, node_request, store_error};
+use fulcrum_api::task;
 use fulcrum_api::wire::{internal, v1};
 use fulcrum_routing::RoutingView;
 use fulcrum_types::{GroupId, NodeId};
-use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -44,7 +44,7 @@ impl AdminService {
 
         let mut answers = Vec::new();
         let mut unreachable = Vec::new();
-        for (node, answer) in join_all(calls).await {
+        for (node, answer) in task::join_all(calls).await {
             match answer {
                 Some(answer) => answers.push(answer.into_inner()),
                 None => unreachable.push(node.0),
@@ -84,7 +84,7 @@ impl AdminService {
             let nodes = view.map.nodes().keys();
             let reads = nodes.map(|node| self.read_if_changed(&view, *node, versions.get(node).copied()));
             let mut changed = Vec::new();
-            for CertificateUpdate { node, version, certificates } in join_all(reads).await.into_iter().flatten() {
+            for CertificateUpdate { node, version, certificates } in task::join_all(reads).await.into_iter().flatten() {
                 versions.insert(node, version);
                 changed.push((node, certificates));
             }

@@ -8,6 +8,7 @@ use super::drops::DropError;
 use super::placement::placement_status;
 use super::{AdminService, if_trusted, in_time, invalid, routers, store_error, visible};
 use crate::calls::deadline_of;
+use fulcrum_api::task;
 use fulcrum_api::wire::{map, status, v1};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_cluster::keyspace::KeyspaceSpec;
@@ -20,7 +21,6 @@ use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::pools::{Account, Charge};
 use fulcrum_types::{GroupId, NodeId, RequestError, Right};
-use futures::future::join_all;
 use futures::stream::BoxStream;
 use prost::Message;
 use serde::Serialize;
@@ -179,8 +179,13 @@ impl v1::admin_server::Admin for AdminService {
             let stored = self.placement_view().await?;
             Some((self.isolated_in(&stored.cluster_state).await, stored))
         };
-        let (answers, placement, processes, metadata_space, metadata_members) =
-            tokio::join!(join_all(asked), placement, self.processes(), self.metadata_space(), self.metadata_members());
+        let (answers, placement, processes, metadata_space, metadata_members) = tokio::join!(
+            task::join_all(asked),
+            placement,
+            self.processes(),
+            self.metadata_space(),
+            self.metadata_members()
+        );
 
         let answers = answers.into_iter().collect();
         let mut response = status_response(&view, only.as_deref(), &answers);
@@ -210,7 +215,7 @@ impl v1::admin_server::Admin for AdminService {
     async fn watch_map(&self, request: Request<v1::WatchMapRequest>) -> Result<Response<Self::WatchMapStream>, Status> {
         let caller = Caller::of(&request)?;
         let (maps, stream) = mpsc::channel(1);
-        tokio::spawn(stream_maps(self.dispatch.table.clone(), self.lifecycle.clone(), caller, maps));
+        task::spawn(stream_maps(self.dispatch.table.clone(), self.lifecycle.clone(), caller, maps));
         let messages = StreamMessages::of(&request);
         Ok(Response::new(messages.responses(ReceiverStream::new(stream))))
     }

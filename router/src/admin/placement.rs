@@ -6,6 +6,7 @@
 
 use crate::admin::{AdminService, invalid, store_error};
 use fulcrum_api::error::Unreachable;
+use fulcrum_api::task;
 use fulcrum_api::wire::NodeAnswers;
 use fulcrum_api::wire::placement::measurements;
 use fulcrum_api::wire::types::millis;
@@ -17,7 +18,6 @@ use fulcrum_metadata::{PlacementView, StoreError};
 use fulcrum_routing::timers::ISOLATION_TIMEOUT;
 use fulcrum_routing::{IsolatedNodes, RoutingView, isolated_nodes};
 use fulcrum_types::NodeId;
-use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -60,7 +60,7 @@ impl AdminService {
             let answer = tokio::time::timeout(time_limit, self.node_status(view, node)).await;
             (node, answer.unwrap_or_else(|elapsed| Err(Unreachable::new(elapsed))))
         });
-        join_all(asked).await.into_iter().collect()
+        task::join_all(asked).await.into_iter().collect()
     }
 
     /// Returns the running routers and coordinators. Returns none if the metadata store does not answer.

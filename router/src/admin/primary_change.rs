@@ -7,11 +7,11 @@
 
 use super::cluster_status::is_from_primary;
 use super::{AdminService, invalid, node_request, store_error};
+use fulcrum_api::task;
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_api::wire::{internal, v1};
 use fulcrum_routing::{NodeClient, Primary, RoutingView};
 use fulcrum_types::{Epoch, GroupId, NodeId, RequestError};
-use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -128,7 +128,8 @@ impl AdminService {
 
         while Instant::now() < until {
             let replicas = view.map.replicas(group).iter();
-            let waiting = join_all(replicas.map(|node| self.force_if_waiting(view, group, *node, &command))).await;
+            let waiting =
+                task::join_all(replicas.map(|node| self.force_if_waiting(view, group, *node, &command))).await;
             if !waiting.contains(&true) {
                 return Ok(());
             }
@@ -187,7 +188,7 @@ impl AdminService {
         let asked = without_lease
             .into_iter()
             .map(|node| async move { self.node_status(view, node).await.is_err().then_some(node.0) });
-        Ok(join_all(asked).await.into_iter().flatten().collect())
+        Ok(task::join_all(asked).await.into_iter().flatten().collect())
     }
 
     /// Repeats the request for the change until the group has a new primary. Fails if the first request fails. Ignores

@@ -5,13 +5,13 @@
 
 use super::AdminService;
 use crate::timers::{ROUTER_REPORT_EVERY, ROUTER_REPORT_TIMEOUT, ROUTER_SILENT_AFTER};
+use fulcrum_api::task;
 use fulcrum_api::wire::NodeAnswers;
 use fulcrum_api::wire::internal::RouterReport;
 use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::v1::status_response::{Client, Clients, Router};
 use fulcrum_server::auth::ClientMeter;
 use fulcrum_types::NodeId;
-use futures::future::join_all;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ impl AdminService {
             let mut client = self.client(view, node).ok()?;
             timeout(ROUTER_REPORT_TIMEOUT, client.report_router(report.clone())).await.ok()?.ok()
         });
-        for (response, node) in join_all(calls).await.into_iter().zip(nodes) {
+        for (response, node) in task::join_all(calls).await.into_iter().zip(nodes) {
             if response.is_none() {
                 failures.insert(node, Instant::now());
             }

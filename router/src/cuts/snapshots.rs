@@ -9,6 +9,7 @@ use super::homes::ExpectedHomes;
 use super::{CutFailure, Cutter, groups_of};
 use crate::dispatch::find_keyspace;
 use crate::timers::{CUT_PAUSE_MAX, SNAPSHOT_INTERVAL, SNAPSHOT_KEEP_EVERY, SNAPSHOT_PAUSE_MIN};
+use fulcrum_api::task;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_os::entropy::random_u64;
@@ -18,7 +19,7 @@ use fulcrum_types::{
     Cut, CutId, CutOperation, CutPause, CutRetention, CutStep, Feature, KeyspaceId, Participant, RequestError,
     SnapshotToken,
 };
-use futures::future::{TryFutureExt, try_join, try_join_all};
+use futures::future::{TryFutureExt, try_join};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -117,7 +118,7 @@ impl Snapshots {
             return Err(RequestError::Overloaded);
         }
         if !queues.contains_key(&keyspaces) {
-            tokio::spawn(self.clone().serve_queue(keyspaces.clone()));
+            task::spawn(self.clone().serve_queue(keyspaces.clone()));
         }
 
         let (token, result) = oneshot::channel();
@@ -217,7 +218,7 @@ impl Snapshots {
                 other => other,
             })
         };
-        let waits = try_join_all(homes.into_iter().map(probe)).await?;
+        let waits = task::try_join_all(homes.into_iter().map(probe)).await?;
         Ok(waits.into_iter().max().unwrap_or_default())
     }
 
@@ -245,7 +246,7 @@ impl Snapshots {
         let mut ended = self.ended.lock();
         for group in groups {
             if ended.is_empty() {
-                tokio::spawn(self.clone().send_releases());
+                task::spawn(self.clone().send_releases());
             }
             let readers = ended.entry(group).or_default();
             if readers.len() < READERS_MAX {

@@ -12,6 +12,7 @@
 
 use super::released::ReleasedRequests;
 use super::{Dispatch, RoutedRequest};
+use fulcrum_api::task;
 use fulcrum_routing::NodeContact;
 use fulcrum_server::fair_queue::{FairQueue, KeyspaceLoads, Response, Ticket};
 use fulcrum_server::metrics::gauge;
@@ -108,7 +109,7 @@ impl Admission {
         // One task serves the whole queue, and exists only while requests wait.
         if !waiting.has_task {
             waiting.has_task = true;
-            tokio::spawn(release_waiting(requester.as_mut().dispatch.clone()));
+            task::spawn(release_waiting(requester.as_mut().dispatch.clone()));
         }
 
         let ticket = requester.as_mut().ticket;

@@ -3,6 +3,7 @@
 //! Each thread has its own streams to the nodes. The writes of one pipeline message stay in order only if they use the
 //! same stream, and if a write that has not waited follows those that have.
 
+use futures::FutureExt;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::runtime::Handle;
@@ -25,7 +26,7 @@ impl ReleasedRequests {
         sends.push(Box::new(send));
         if sends.len() == 1 {
             let released = self.clone();
-            self.runtime.spawn(async move { released.send_all() });
+            self.runtime.spawn(async move { released.send_all() }.boxed());
         }
     }
 

@@ -152,7 +152,7 @@ impl Watches {
             end: end.transpose()?.map(Box::new),
             output: WatchOutput::new(responses, token),
         };
-        Account::current().spawn(Box::pin(Arc::new(watch).run(ends_at, memory, opening)));
+        Account::current().spawn(Arc::new(watch).run(ends_at, memory, opening));
         Ok(ReceiverStream::new(stream).map(|message| message.response))
     }
 }

@@ -7,6 +7,7 @@ use fulcrum_metadata::{CasResult, ClusterStore, StoreError};
 use fulcrum_node::event::Event;
 use fulcrum_replication::{CasId, CasOutcome};
 use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, NodeId};
+use futures::FutureExt;
 use std::future::Future;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
@@ -43,7 +44,7 @@ impl CallRunner {
             tokio::select! {
                 Some(_) = in_flight.join_next() => {}
                 call = waiting.recv(), if in_flight.len() < CALLS_MAX => match call {
-                    Some(call) => { in_flight.spawn(self.clone().execute(self.store.borrow().clone(), call)); }
+                    Some(call) => { in_flight.spawn(self.clone().execute(self.store.borrow().clone(), call).boxed()); }
                     None => return,
                 },
             }

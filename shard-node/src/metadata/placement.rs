@@ -19,6 +19,7 @@ use crate::telemetry::spaced;
 use crate::timers::{CONNECTION_CHECKS_PER_LEASE, STORE_DEADLINE};
 use exclusions::{Addresses, Exclusions};
 use fulcrum_api::error::Unreachable;
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatusResponse};
 use fulcrum_api::wire::placement::measurements;
 use fulcrum_cluster::placement::{ClusterState, Effect, Placement, RebuildBlocked, SplitProposal, SplitReason, assess};
@@ -217,7 +218,7 @@ impl Placer {
         let replacing: BTreeSet<&NodeId> = oversized.flat_map(|group| &group.configuration.replicas).collect();
         let live = cluster_state.nodes.keys().filter(|node| cluster_state.is_alive(**node));
         let asked = live.filter(|node| is_due || is_unknown(node) || replacing.contains(node));
-        let reports = futures::future::join_all(asked.map(|node| self.status_of(*node))).await;
+        let reports = task::join_all(asked.map(|node| self.status_of(*node))).await;
         survey.reports.extend(reports.into_iter().flatten());
     }
 

@@ -12,6 +12,7 @@ use crate::telemetry::staleness::{StalenessHistory, UnansweredWrite};
 use crate::telemetry::traces::Traces;
 use crate::transport::Transport;
 use foldhash::fast::FixedState;
+use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::SplitEnd;
 use fulcrum_node::event::{CallId, Event, Observation, Output, RequestId};
@@ -61,7 +62,7 @@ impl GroupCaller {
     fn call(&self, call: CallId, to: Participant, operation: Operation, deadline: Duration) {
         let groups = self.groups.clone();
         let inbox = self.inbox.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let result = tokio::time::timeout(deadline, groups.ask(to, operation, deadline)).await;
             inbox.event(Event::Answered { call, result: result.unwrap_or(Err(RequestError::DeadlineExceeded)) });
         });

@@ -17,6 +17,7 @@
 //! Fsync faults are injected into the storage writer's completion callback, after the real fsync. As with a real fault,
 //! the data may be on disk although the fsync reported a failure.
 
+use fulcrum_api::task;
 use fulcrum_os::Clock;
 use fulcrum_storage::{BatchDone, Notifier, StorageError};
 use fulcrum_types::Now;
@@ -94,7 +95,7 @@ impl Failpoints {
         failpoints.activate(failpoints.load());
 
         let reader = failpoints.clone();
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             loop {
                 tokio::time::sleep(READ_EVERY).await;
                 reader.reload();

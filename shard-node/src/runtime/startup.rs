@@ -20,6 +20,7 @@ use crate::telemetry::metrics::{NodeMetrics, PlacementMetrics};
 use crate::timers::{TICK_MAX, TICKS_PER_HEARTBEAT};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
 use fulcrum_api::sockets::ReservedPort;
+use fulcrum_api::task;
 use fulcrum_cluster::{ClusterMap, NodeInfo};
 use fulcrum_metadata::{ClusterStore, GuardedMetadata, Metadata, StartError};
 use fulcrum_node::event::Event;
@@ -118,12 +119,12 @@ pub(crate) async fn start(
     let relay = Relay::new(parts.table.clone(), parts.backends());
     let context = parts.service_context(guarded, disk.clone());
     let serving = serve(port, parts.guard.clone(), context, parts.peer_service(), relay, closing.clone());
-    let server = AbortOnDropHandle::new(tokio::spawn(serving));
+    let server = AbortOnDropHandle::new(task::spawn(serving));
 
     // The event loop, and the tasks that live as long as it does.
     let SharedParts { config, local, clock, network, metrics, guard, inbox, map, .. } = parts;
     let event_loop = EventLoop::new(node, effects, inbox.clone(), clock, disk, metrics, ready_sender);
-    let background = [tokio::spawn(guard.end_expired()), tokio::spawn(tick(inbox.clone(), map))];
+    let background = [task::spawn(guard.end_expired()), task::spawn(tick(inbox.clone(), map))];
     let tasks = NodeTasks {
         inbox,
         metadata: connection,

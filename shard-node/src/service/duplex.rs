@@ -155,6 +155,7 @@ impl<In: Message + Default, Out: StreamResponse> Stream for Duplex<In, Out> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_api::task;
     use fulcrum_api::wire::batch::PipelineResponse;
     use fulcrum_api::wire::v1;
     use std::future::poll_fn;
@@ -184,7 +185,7 @@ mod tests {
         for _ in 0..3 {
             outbox.begin_request();
         }
-        let waiting = tokio::spawn({
+        let waiting = task::spawn({
             let outbox = outbox.clone();
             async move { poll_fn(|context| outbox.poll_take(context, true)).await }
         });

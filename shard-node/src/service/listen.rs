@@ -93,6 +93,7 @@ pub(crate) async fn failure(server: &mut AbortOnDropHandle<anyhow::Result<()>>) 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_api::task;
     use std::time::Duration;
 
     async fn panics() -> anyhow::Result<()> {
@@ -101,9 +102,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_server_is_reported_and_a_stopped_one_is_not() {
-        let ended = |result: anyhow::Result<()>| AbortOnDropHandle::new(tokio::spawn(std::future::ready(result)));
+        let ended = |result: anyhow::Result<()>| AbortOnDropHandle::new(task::spawn(std::future::ready(result)));
         assert_eq!(failure(&mut ended(Err(anyhow!("no socket")))).await.to_string(), "no socket");
-        let panicked = failure(&mut AbortOnDropHandle::new(tokio::spawn(panics()))).await.to_string();
+        let panicked = failure(&mut AbortOnDropHandle::new(task::spawn(panics()))).await.to_string();
         assert!(panicked.contains("panicked"), "{panicked}");
         let mut stopped = ended(Ok(()));
         let waited = tokio::time::timeout(Duration::from_millis(50), failure(&mut stopped)).await;

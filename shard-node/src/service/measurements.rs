@@ -4,12 +4,12 @@
 //! reports in memory. A node measures round trips only on request.
 
 use crate::runtime::disk_watch::DiskWatch;
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::measure_response::Usage;
 use fulcrum_api::wire::internal::{MeasureRequest, MeasureResponse, ProbeRequest, ReportUsageRequest};
 use fulcrum_api::wire::types::millis;
 use fulcrum_routing::{Backends, RoutingTable};
 use fulcrum_types::NodeId;
-use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -66,7 +66,7 @@ impl Measurements {
     pub(super) async fn measure(&self, request: MeasureRequest) -> MeasureResponse {
         let probes =
             request.peers.iter().map(|peer| async move { Some((*peer, self.round_trip_ms(NodeId(*peer)).await?)) });
-        let round_trips_ms = join_all(probes).await.into_iter().flatten().collect();
+        let round_trips_ms = task::join_all(probes).await.into_iter().flatten().collect();
         let (fsync, utilization) = self.disk.recent_fsyncs().unzip();
         MeasureResponse {
             fsync_ms: fsync.map(|time| time.as_secs_f64() * 1e3),

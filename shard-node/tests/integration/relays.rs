@@ -3,6 +3,7 @@
 use crate::support::Cluster;
 use crate::transactions::{ask, begun_now, participant, prepare};
 use fulcrum_api::sockets;
+use fulcrum_api::task;
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_os::SystemClock;
 use fulcrum_server::tls::Detour;
@@ -31,7 +32,7 @@ impl Detour for Firewall {
             let mut node = sockets::connect(&address).await?;
 
             let (caller_end, mut firewall_end) = tokio::io::duplex(64 * 1024);
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut firewall_end, &mut node).await });
+            task::spawn(async move { tokio::io::copy_bidirectional(&mut firewall_end, &mut node).await });
             Ok(caller_end)
         })
     }

@@ -4,6 +4,7 @@ use crate::support::{Cluster, channel};
 use fulcrum_api::recipient::ClusterCredentials;
 use fulcrum_api::sockets;
 use fulcrum_api::sockets::ReservedPort;
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::peer_batch::Hello;
 use fulcrum_api::wire::internal::peer_client::PeerClient;
 use fulcrum_api::wire::internal::shard_client::ShardClient;
@@ -172,7 +173,7 @@ async fn a_link_from_a_previous_incarnation_is_closed() {
     let (early, batches) = tokio::sync::mpsc::channel(4);
     early.send(hello(5)).await.unwrap();
     let mut peer = PeerClient::new(channel(address).await);
-    let link = tokio::spawn(async move {
+    let link = task::spawn(async move {
         let batches = futures::stream::unfold(batches, |mut batches| async {
             let batch = batches.recv().await?;
             Some((batch, batches))

@@ -3,6 +3,7 @@
 use crate::site::ms;
 use fulcrum_api::platform::Socket;
 use fulcrum_api::sockets::{self, ReservedPort};
+use fulcrum_api::task;
 use fulcrum_simulator::{Host, Link, LinkState, elapsed, set_endpoints};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -18,7 +19,7 @@ async fn start_echo_server() -> (Host, SocketAddr) {
     host.spawn(async move {
         while let Ok(accepted) = listener.accept().await {
             let (mut from, mut to) = tokio::io::split((accepted.open)().unwrap());
-            tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
+            task::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
         }
     });
     (host, address)

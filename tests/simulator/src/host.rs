@@ -3,6 +3,7 @@
 use crate::network::{Link, LinkState};
 use crate::scheduler::SimulatedThread;
 use crate::world;
+use futures::FutureExt;
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -72,7 +73,7 @@ impl Host {
     /// Starts a task on this host. A crash cancels it. Each thread has its own `tokio::time::Instant`, so tasks must
     /// share [`elapsed`](crate::elapsed) instead.
     pub fn spawn<T: Send + 'static>(self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-        self.runtime().spawn(task)
+        self.runtime().spawn(task.boxed())
     }
 
     fn runtime(self) -> Handle {

@@ -37,18 +37,19 @@ const STACK_BYTES: usize = 32 << 20;
 /// # Panics
 /// A task of any host has panicked, or the future has not completed after 20 simulated minutes.
 pub fn run<T: Send, F: Future<Output = T>>(seed: u64, main: impl FnOnce() -> F + Send) -> T {
-    let simulate = || {
-        let mut result = None;
-        scheduler::run(seed, Box::pin(async { result = Some(main().await) }));
-        result.expect("the scheduler returns only after the future")
-    };
+    let mut result = None;
+    let simulate = || scheduler::run(seed, Box::pin(async { result = Some(main().await) }));
+    on_new_thread(seed, Box::new(simulate));
+    result.expect("the scheduler returns only after the future")
+}
 
-    // A new thread has no thread-local state of an earlier run.
+/// A new thread has no thread-local state of an earlier run. The box lets all tests share the code that starts it.
+fn on_new_thread(seed: u64, simulate: Box<dyn FnOnce() + Send + '_>) {
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().name(format!("seed {seed}")).stack_size(STACK_BYTES);
         let thread = builder.spawn_scoped(scope, simulate).expect("cannot start the simulation's thread");
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    });
 }
 
 /// Like [`run`], with the seed in the variable `SEED`, or else 0.

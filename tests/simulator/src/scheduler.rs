@@ -3,6 +3,7 @@
 use crate::host::Host;
 use crate::{disks, logs, sockets, world};
 use fulcrum_api::platform::{self, Job, Platform, Port, Socket, Thread};
+use fulcrum_api::task;
 use futures::future::{BoxFuture, LocalBoxFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -186,6 +187,6 @@ impl Platform for SimulatedPlatform {
 
     /// The work blocks the whole simulation, and thus takes no simulated time.
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) -> JoinHandle<()> {
-        tokio::spawn(async { work() })
+        task::spawn(async { work() })
     }
 }

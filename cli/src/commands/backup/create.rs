@@ -57,7 +57,7 @@ const LEADERLESS_RECEIPT: &str = "not of one moment: each key was read from read
     started only if write_quorum + read_quorum > replication_factor";
 
 /// Creates a backup.
-pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
     // A trailing slash names a series: a directory in which each backup is named after its start time.
     let is_series = args.directory.as_os_str().as_encoded_bytes().ends_with(b"/");
     if (args.keep.is_some() || args.follow) && !is_series {

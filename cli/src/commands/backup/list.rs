@@ -31,7 +31,7 @@ struct ListedBackup {
 }
 
 /// Lists the backups, ordered by name.
-pub async fn run(context: &Context, args: &BackupListArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &BackupListArgs) -> CommandResult {
     let directory = open(&args.directory)?;
     let what = format!("cannot list the backups in {directory}");
     let backups = blocking(move || list_backups(&directory)).await.map_err(|error| CliError::file(what, error))?;

@@ -89,7 +89,7 @@ impl Interruption {
 }
 
 /// Restores a backup.
-pub async fn run(context: &Context, args: &BackupRestoreArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &BackupRestoreArgs) -> CommandResult {
     let signals = StopSignals::listen()?;
     let interruption = Interruption::default();
     let restoring = plan_and_restore(context, args, &interruption);

@@ -13,7 +13,7 @@ use serde_json::Value;
 use std::time::Duration;
 
 /// Verifies a backup, or all backups of a series. The newest failure becomes the error of the command.
-pub async fn run(context: &Context, args: &BackupVerifyArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: &BackupVerifyArgs) -> CommandResult {
     let location = open(&args.directory)?;
     let listed = location.clone();
     let chains = blocking(move || open_all(&listed)).await.map_err(|problem| rejection(&location, &[problem]))?;

@@ -22,7 +22,7 @@ const CANCELLED_AFTER: Duration = Duration::from_secs(1);
 const CANCEL_ATTEMPTS: u32 = 20;
 
 /// Starts a scale and waits for its end, or cancels one.
-pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult {
+pub(crate) async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult {
     let name = &args.name;
     let began = Instant::now();
     let admin = context.admin().await?;

@@ -23,7 +23,7 @@ const LIST_MARGIN: usize = ID_WIDTH + 4;
 ///
 /// # Errors
 /// An id is unknown, the cluster cannot start, or a signal stops the command.
-pub async fn run(context: &Context, command: &LabCommand, options: LabOptions) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: &LabCommand, options: LabOptions) -> CommandResult {
     match command {
         LabCommand::List if context.json() => context.print_json(&json!({ "scenarios": scenarios::all() }))?,
         LabCommand::List => print(list(context.paint))?,

@@ -17,6 +17,7 @@ use crate::timers::ACCEPT_TIME;
 use crate::values::error::Error;
 use bytes::Bytes;
 use connect::{Causes, Endpoint, StreamSlot};
+use fulcrum_api::task;
 use fulcrum_api::tls::ClientTls;
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_types::RequestError;
@@ -243,7 +244,7 @@ impl Server {
 
     fn begin_attempt(self: &Arc<Self>) -> ConnectAttempt {
         let causes = Causes::default();
-        let task = tokio::spawn(self.clone().add_connection(causes.clone()));
+        let task = task::spawn(self.clone().add_connection(causes.clone()));
         ConnectAttempt { task, until: Instant::now() + self.endpoint.connect_timeout, causes }
     }
 

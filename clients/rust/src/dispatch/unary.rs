@@ -10,6 +10,7 @@ use crate::connection::transport::Transport;
 use crate::dispatch::repeats::WriteKinds;
 use crate::dispatch::retry::Retries;
 use fulcrum_types::{AttemptError, RequestError, TraceContext};
+use futures::future::BoxFuture;
 use prost::Message;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -39,6 +40,9 @@ pub(crate) struct ItemErrors {
     pub(crate) items: usize,
 }
 
+/// A gRPC call in flight. Without the box, each crate that calls a method would compile tonic's client for it again.
+pub(crate) type Call<A> = BoxFuture<'static, Result<Response<A>, Status>>;
+
 /// A request type and its method.
 pub(crate) trait Unary: Message + Clone {
     type Answer: Send;
@@ -47,10 +51,7 @@ pub(crate) trait Unary: Message + Clone {
     const SPAN: Option<&'static str> = None;
 
     /// Calls the gRPC method.
-    fn call(
-        transport: Transport,
-        request: Request<Self>,
-    ) -> impl Future<Output = Result<Response<Self::Answer>, Status>> + Send;
+    fn call(transport: Transport, request: Request<Self>) -> Call<Self::Answer>;
 
     /// Sends the request to a router once and waits for the response.
     fn attempt(

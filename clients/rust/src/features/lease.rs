@@ -16,6 +16,7 @@ use crate::values::answer::WriteResult;
 use crate::values::client_id::now;
 use crate::values::error::Error;
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_cluster::limits::{LEASE_TTL, MAX_BATCH_OPS};
 use fulcrum_keys::IntoBytes;
 use fulcrum_types::{Condition, Feature, Mono, Mutation, RequestError, Version, WriteOp, WriteOutcome};
@@ -108,7 +109,7 @@ impl Lease {
         let state = Arc::new(LeaseState { keyspace, ttl, keys: Mutex::default(), key_added: Notify::new(), is_lost });
 
         let (stop, stopped) = oneshot::channel();
-        tokio::spawn(state.clone().run(stopped));
+        task::spawn(state.clone().run(stopped));
         Ok(Self { state, _stop: stop })
     }
 

@@ -15,6 +15,7 @@ use crate::handles::options::into_future;
 use crate::timers::OUTAGE_GAP;
 use crate::values::error::Error;
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_api::wire::trace::into_metadata;
 use fulcrum_api::wire::v1;
 use fulcrum_keys::IntoBytes;
@@ -214,7 +215,7 @@ impl LockRequest<'_> {
         let key = self.key.clone();
         let value = self.value.clone();
 
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             let written = lease.put_if_absent(key.clone(), value).await;
             // The router may now give the next client a turn.
             drop(turn);

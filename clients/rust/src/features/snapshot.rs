@@ -7,6 +7,7 @@ use crate::requests::get::{BatchGet, Get};
 use crate::requests::scan::{Range, Scan};
 use crate::values::error::Error;
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_api::wire::v1;
 use fulcrum_keys::IntoBytes;
 use std::sync::Arc;
@@ -66,7 +67,7 @@ impl Client {
 
         let keep_every = Duration::from_millis(begun.keep_every_ms.into()).max(KEEP_EVERY_MIN);
         let (stop, stopped) = mpsc::channel(1);
-        tokio::spawn(keep(self.clone(), begun.snapshot.clone(), keep_every, stopped));
+        task::spawn(keep(self.clone(), begun.snapshot.clone(), keep_every, stopped));
         Ok(Snapshot { client: self.clone(), open: Arc::new(OpenSnapshot { token: begun.snapshot, stop }) })
     }
 }

@@ -21,6 +21,7 @@ use crate::requests::causal::ContextPlan;
 use crate::values::error::Error;
 use attempt::Attempt;
 use block::{OpenBlock, Unanswered};
+use fulcrum_api::task;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use order::SendOrder;
 use parking_lot::Mutex;
@@ -167,7 +168,7 @@ impl Reservation<'_> {
 
         let attempt = Attempt::first(pipeline.clone(), slot, until);
         if plan == ContextPlan::ReadFirst {
-            tokio::spawn(attempt.write_with_fresh_context());
+            task::spawn(attempt.write_with_fresh_context());
         } else {
             pipeline.stream(router).enqueue(attempt);
         }

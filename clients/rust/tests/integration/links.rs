@@ -1,9 +1,9 @@
 //! Tests the client behind a proxy, and without a server.
 
 use crate::support::{FakeServer, Reaction};
+use fulcrum_api::task;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_client::{Client, Config, Keyspace};
-use futures::future::{join_all, try_join_all};
 use std::time::Duration;
 
 /// Starts a server that allows as few streams as a proxy.
@@ -24,11 +24,11 @@ async fn streams_behind_a_proxy_carry_less_than_1_mib_and_a_pipeline_keeps_its_o
     // A stuck call in the first stream does not delay the later streams.
     fake.react([Reaction::Hang]);
     let stuck = keyspace.clone();
-    tokio::spawn(async move { stuck.get("stuck").await });
+    task::spawn(async move { stuck.get("stuck").await });
     while fake.with(|state| state.requests) == 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    try_join_all((0..PUTS).map(|n| keyspace.put(format!("{n}"), &value).send())).await.unwrap();
+    task::try_join_all((0..PUTS).map(|n| keyspace.put(format!("{n}"), &value).send())).await.unwrap();
     assert!(fake.with(|state| state.streams >= 4 && state.writes.len() == PUTS));
 
     fake.with(|state| (state.streams, state.arrivals) = (0, Vec::new()));
@@ -37,7 +37,7 @@ async fn streams_behind_a_proxy_carry_less_than_1_mib_and_a_pipeline_keeps_its_o
     for n in 0..PUTS {
         pending.push(keyspace.put(format!("{n:03}"), &value).submit(&pipeline).await.unwrap());
     }
-    try_join_all(pending).await.unwrap();
+    task::try_join_all(pending).await.unwrap();
     fake.with(|state| {
         assert!(state.streams >= 4 && state.arrivals.len() == PUTS);
         assert!(state.arrivals.is_sorted_by_key(|op| if let Op::Put(put) = op { Some(put.key.clone()) } else { None }));
@@ -51,7 +51,7 @@ async fn calls_above_the_limit_of_streams_get_another_connection() {
     fake.react(vec![Reaction::Hang; CALLS]);
 
     // Each large value has a stream of its own.
-    let stuck = join_all((0..CALLS).map(|_| keyspace.put("a", vec![0; 65 * 1024]).send()));
+    let stuck = task::join_all((0..CALLS).map(|_| keyspace.put("a", vec![0; 65 * 1024]).send()));
     let all_arrived = async {
         while fake.with(|state| state.unary_calls) < CALLS {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -67,7 +67,7 @@ async fn calls_above_the_limit_of_streams_get_another_connection() {
 async fn all_first_calls_without_a_server_name_the_cause() {
     let client = Client::new(Config::new("127.0.0.1:1").deadline(Duration::from_secs(2))).unwrap();
     let keyspace = client.keyspace("k");
-    let puts = join_all((0..3).map(|_| keyspace.put("a", "v").send()));
+    let puts = task::join_all((0..3).map(|_| keyspace.put("a", "v").send()));
     let lock = keyspace.lock("a").wait_at_most(Duration::from_secs(1));
     let (puts, time, lock) = tokio::join!(puts, client.time_ms(), lock);
 

@@ -1,8 +1,8 @@
 //! Tests which ordinary calls use the shared stream, and which are sent as unary calls.
 
 use crate::support::{FakeServer, Reaction, connected};
+use fulcrum_api::task;
 use fulcrum_client::{Client, Config, Keyspace, RequestError, TraceContext};
-use futures::future::join_all;
 use std::time::Duration;
 
 /// A value size above the limit of 64 KiB for requests on the shared stream.
@@ -25,7 +25,7 @@ async fn concurrent_calls_of_two_clients_share_one_stream_and_few_messages() {
             assert_eq!(got.value.unwrap().value, format!("v{n}"));
         }
     });
-    join_all(callers).await;
+    task::join_all(callers).await;
     fake.with(|state| {
         assert_eq!((state.streams, state.unary_calls), (1, 0));
         assert_eq!((state.requests, state.applied.len()), (2 * CALLERS, CALLERS));
@@ -72,7 +72,7 @@ async fn a_unary_write_with_a_lost_response_is_retried_with_the_same_idempotency
 async fn send_stuck_gets(fake: &FakeServer, keyspace: &Keyspace, count: usize) {
     fake.with(|state| state.requests = 0);
     fake.react((0..count).map(|_| Reaction::Hang));
-    let stuck = join_all((0..count).map(|_| keyspace.get("a").send()));
+    let stuck = task::join_all((0..count).map(|_| keyspace.get("a").send()));
     let all_arrived = async {
         while fake.with(|state| state.requests) < count {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -90,7 +90,7 @@ async fn calls_pass_a_stuck_stream_and_wait_only_if_all_streams_are_full() {
     let (fake, client) = connected().await;
     let orders = client.keyspace("k").within(Duration::from_secs(60));
     send_stuck_gets(&fake, &orders, 3 * ROOM).await;
-    let gets = join_all((0..ROOM + 100).map(|_| orders.get("a").send())).await;
+    let gets = task::join_all((0..ROOM + 100).map(|_| orders.get("a").send())).await;
     assert!(gets.iter().all(Result::is_ok));
 
     send_stuck_gets(&fake, &orders, ROOM).await;

@@ -3,6 +3,7 @@
 
 use fulcrum_api::platform::Listener;
 use fulcrum_api::sockets::ReservedPort;
+use fulcrum_api::task;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::v1::admin_server::{Admin, AdminServer};
 use fulcrum_api::wire::v1::kv_server::{Kv, KvServer};
@@ -27,7 +28,7 @@ pub mod transactions;
 async fn accept(listener: Box<dyn Listener>) -> Option<(std::io::Result<DuplexStream>, Box<dyn Listener>)> {
     let mut socket = (listener.accept().await.unwrap().open)().unwrap();
     let (server_end, mut socket_end) = tokio::io::duplex(64 * 1024);
-    tokio::spawn(async move { tokio::io::copy_bidirectional(&mut socket, &mut socket_end).await });
+    task::spawn(async move { tokio::io::copy_bidirectional(&mut socket, &mut socket_end).await });
     Some((Ok(server_end), listener))
 }
 
@@ -124,7 +125,7 @@ impl FakeServer {
             .add_service(KvServer::new(self.clone()))
             .add_service(AdminServer::new(self.clone()))
             .add_service(TransactionsServer::new(self.clone()));
-        tokio::spawn(server.serve_with_incoming(stream::unfold(port.listen().unwrap(), accept)));
+        task::spawn(server.serve_with_incoming(stream::unfold(port.listen().unwrap(), accept)));
         address
     }
 

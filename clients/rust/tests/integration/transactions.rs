@@ -2,6 +2,7 @@
 //! response, including lost ones.
 
 use crate::support::{FakeServer, Reaction};
+use fulcrum_api::task;
 use fulcrum_client::{
     AbortCause, Client, Config, Error, ErrorAction, GroupId, InDoubt, ListInDoubt, PendingTransaction, RequestError,
     Session, TransactionId, TransactionInfo, TransactionOutcome, Version,
@@ -297,7 +298,7 @@ async fn concurrent_callers_share_a_stream_and_get_their_own_responses() {
             assert_eq!(read.await.unwrap().outcome.unwrap().unwrap(), key);
         }
     });
-    futures::future::join_all(callers).await;
+    task::join_all(callers).await;
     assert_eq!(fake.with(|state| state.transactions.streams), 1);
     assert_eq!(fake.with(|state| state.transactions.version), 202, "each commit is applied once");
 }
@@ -311,7 +312,7 @@ async fn every_commit_gets_a_response_although_streams_break() {
         let commit = client.commit().put("accounts", format!("account-{caller}"), "1");
         async move { commit.await.unwrap() }
     });
-    futures::future::join_all(callers).await;
+    task::join_all(callers).await;
     let (streams, version) = fake.with(|state| (state.transactions.streams, state.transactions.version));
     assert!(streams > 1);
     assert_eq!(version, 62, "each commit is applied once");
@@ -476,7 +477,7 @@ async fn a_transaction_that_outlives_its_closure_is_not_committed() {
 async fn transactions_can_be_spawned_and_their_reads_joined() {
     let (fake, client) = connected().await;
     let (from, to) = (String::from("anne"), String::from("bert"));
-    let task = tokio::spawn(async move {
+    let task = task::spawn(async move {
         let moving = client.transaction(async |t| -> Result<_, Error> {
             let (a, b) = futures::try_join!(t.get("accounts", &from), t.get("savings", &to))?;
             t.put("accounts", &from, b.unwrap_or_default());

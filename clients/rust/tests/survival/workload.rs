@@ -1,5 +1,6 @@
 //! The workload that `cargo xtask clients survival` runs during faults. `clients/README.md` defines it.
 
+use fulcrum_api::task;
 use fulcrum_client::{ChangeKind, Client, Config, Error, WatchEvent, WatchEvents};
 use futures::TryStreamExt;
 use std::time::Duration;
@@ -15,7 +16,7 @@ async fn main() -> Result<(), Error> {
     let mut events = keyspace.watch().prefix("rust/0/plain").with_current().events();
     while events.try_next().await? != Some(WatchEvent::CurrentComplete) {}
 
-    let workers: Vec<_> = (0..WORKERS).map(|number| tokio::spawn(work(client.clone(), number))).collect();
+    let workers: Vec<_> = (0..WORKERS).map(|number| task::spawn(work(client.clone(), number))).collect();
     let mut all_rounds = futures::future::try_join_all(workers);
     let mut seen = 0;
     let rounds = loop {

@@ -12,7 +12,7 @@ use crate::timers::{PING_EVERY, PONG_WITHIN};
 use crate::{LeaseId, MetadataError, StoreMember};
 use etcd_client::{Client, ConnectOptions, Error, MemberListResponse};
 use fulcrum_api::config::{ConfigError, Validate};
-use futures::future::join_all;
+use fulcrum_api::task;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -184,7 +184,7 @@ impl Members {
     /// Asks all endpoints for the voting members. Each response also names the member that has sent it.
     pub(crate) async fn voters(&self) -> Vec<StoreMember> {
         let endpoints = self.connections.len();
-        let answers = join_all((0..endpoints).map(|endpoint| self.list_members(endpoint))).await;
+        let answers = task::join_all((0..endpoints).map(|endpoint| self.list_members(endpoint))).await;
         let lists: Vec<MemberListResponse> = answers.into_iter().flatten().collect();
         let senders: Vec<u64> = lists.iter().filter_map(|list| Some(list.header()?.member_id())).collect();
         let Some(list) = lists.first() else { return Vec::new() };

@@ -9,9 +9,9 @@ use super::{Network, Occupant};
 use crate::GuardedMetadata;
 use crate::rollback::Stamp;
 use crate::timers::DESCRIBE_TIMEOUT;
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::DescribeResponse;
 use fulcrum_types::NodeId;
-use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -75,7 +75,7 @@ impl GuardedMetadata {
             let described = self.connect(network, Some(node), &address)?.describe().await?;
             self.is_vouched_for_by(&described).then_some(node)
         });
-        let vouchers = join_all(answers).await.into_iter().flatten().collect();
+        let vouchers = task::join_all(answers).await.into_iter().flatten().collect();
         self.is_majority(&vouchers)
     }
 

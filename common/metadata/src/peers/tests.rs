@@ -9,6 +9,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use fulcrum_api::secret::Internal;
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::metadata_peer_server::MetadataPeerServer;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::{ClusterId, NodeInfo};
@@ -144,13 +145,13 @@ impl Process {
                 }
             }
         };
-        let tasks = [tokio::spawn(async { server.await.unwrap() }), tokio::spawn(follow)];
+        let tasks = [task::spawn(async { server.await.unwrap() }), task::spawn(follow)];
         Self { guarded, store, is_cut, address, keyspaces, tasks: tasks.map(AbortOnDropHandle::new).into() }
     }
 
     fn follow_peers(&mut self, seeds: &[&Process]) {
         let peers = peers_of(seeds.iter().map(|seed| seed.address.clone()).collect());
-        let task = tokio::spawn(self.guarded.clone().follow_peers(peers, |_| {}));
+        let task = task::spawn(self.guarded.clone().follow_peers(peers, |_| {}));
         self.tasks.push(AbortOnDropHandle::new(task));
     }
 

@@ -10,9 +10,9 @@
 use super::Network;
 use crate::timers::{ROUND_EVERY, TRUST_RETRY};
 use crate::{GuardedMetadata, Metadata};
+use fulcrum_api::task;
 use fulcrum_api::wire::internal::{DescribeRequest, DescribeResponse};
 use fulcrum_types::{NodeId, RequestError};
-use futures::future::join_all;
 use std::collections::BTreeMap;
 use thiserror::Error;
 use tokio::sync::watch;
@@ -91,6 +91,6 @@ impl GuardedMetadata {
             let described = peer.describe_with(DescribeRequest { wants_newest_keys: true }).await?;
             self.has_copy_of_cluster(&described).then_some((node, described))
         });
-        join_all(responses).await.into_iter().flatten().collect()
+        task::join_all(responses).await.into_iter().flatten().collect()
     }
 }

@@ -16,7 +16,7 @@ use super::saved::{OPS_IN_A_TRANSACTION, SavedCopy, find_saved, remove_leftovers
 use super::{Keys, REMOVED, find, key_of, parse_counter};
 use crate::timers::{REPAIR_LEASE, REPAIR_RENEWAL};
 use crate::{Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Repair, Revision, TxnOutcome};
-use futures::future::try_join_all;
+use fulcrum_api::task;
 
 /// Safety margin in revisions. The repair raises the store's revision this far above the highest one in the saved copy,
 /// because processes may have seen slightly higher revisions.
@@ -154,7 +154,7 @@ async fn raise_revision(
             let put = Op::put(format!("{}raise/{at}", keys.rollback()), reached.0.to_string());
             store.txn(Vec::new(), vec![put])
         };
-        for outcome in try_join_all((0..writes).map(write)).await? {
+        for outcome in task::try_join_all((0..writes).map(write)).await? {
             if let TxnOutcome::Succeeded { revision } = outcome {
                 reached = reached.max(revision);
             }

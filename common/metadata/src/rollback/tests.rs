@@ -6,6 +6,7 @@ use super::copy::StoreCopy;
 use super::*;
 use crate::format::configuration_from;
 use crate::{CasResult, ClusterEvent, ClusterStore, Compare, EmbeddedMetadata, StoreError, store_file};
+use fulcrum_api::task;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterMap, NodeInfo};
 use fulcrum_os::clock::ManualClock;
@@ -46,7 +47,7 @@ impl Node {
         let guarded = GuardedMetadata::of_node(Arc::new(metadata.clone()), &cluster(), node, data_dir);
         let store = ClusterStore::open(Arc::new(guarded), cluster()).await.unwrap();
         let mut changes = store.watch();
-        let follows = tokio::spawn(async move { while let Some(ClusterEvent::Map(_) | _) = changes.next().await {} });
+        let follows = task::spawn(async move { while let Some(ClusterEvent::Map(_) | _) = changes.next().await {} });
         Self { store, _follows: AbortOnDropHandle::new(follows) }
     }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::conformance::taken_over;
+use fulcrum_api::task;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{MapError, NodeInfo};
 use fulcrum_types::{ConfigVersion, Epoch, GroupId, Mode, NodeId};
@@ -86,7 +87,7 @@ async fn concurrent_changes_of_the_map_all_succeed() {
     let creating: Vec<_> = (0..8)
         .map(|i| {
             let store = store.clone();
-            tokio::spawn(async move { store.create_keyspace(&format!("k{i}"), small()).await.map(|_| ()) })
+            task::spawn(async move { store.create_keyspace(&format!("k{i}"), small()).await.map(|_| ()) })
         })
         .collect();
     for created in creating {

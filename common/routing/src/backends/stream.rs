@@ -5,6 +5,7 @@ use super::{NodeClient, Route};
 use crate::AttemptError;
 use crate::timers::{OPEN_TIMEOUT, SWEEP_INTERVAL};
 use fulcrum_api::error::Unreachable;
+use fulcrum_api::task;
 use fulcrum_api::wire::batch::{RequestBatch, ResponseBatch};
 use fulcrum_api::wire::timeout::LONGEST_DEADLINE;
 use std::convert::Infallible;
@@ -55,7 +56,7 @@ pub(super) async fn run(route: Arc<Route>, outbox: Arc<Outbox>) {
                 outbox.fail_sent(&AttemptError::Lost(reason));
             }
             () = route.replaced(&path) => {
-                tokio::spawn(drain(outbox.clone(), responses, outbox.last_sent_id()));
+                task::spawn(drain(outbox.clone(), responses, outbox.last_sent_id()));
             }
         }
     }

@@ -4,6 +4,7 @@ use super::*;
 use crate::backends::Attempt;
 use crate::{AttemptError, Attempts, RequestKind, RoutedRequest};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
 use fulcrum_os::SystemClock;
 use fulcrum_server::tls::{Detour, Dialer};
@@ -70,7 +71,7 @@ impl Detour for Network {
 
         let (client_end, node_end) = tokio::io::duplex(64 * 1024);
         let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-        tokio::spawn(server.serve_connection(TokioIo::new(node_end), service));
+        task::spawn(server.serve_connection(TokioIo::new(node_end), service));
         Box::pin(ready(Ok(client_end)))
     }
 }
@@ -97,7 +98,7 @@ impl Process {
         network.set_delay("a:1", delay_of_n1);
         let backends = Backends::new(Dialer::default().through(Some(Arc::new(network.clone()))), Default::default());
         let clock = ClusterClock::new(Arc::new(SystemClock));
-        tokio::spawn(Prober::run(table.clone(), backends.clone(), Some(clock.clone())));
+        task::spawn(Prober::run(table.clone(), backends.clone(), Some(clock.clone())));
         sleep(ms(2_500)).await;
         Self { network, table, backends, clock }
     }

@@ -7,6 +7,7 @@ use crate::metrics::Metrics;
 use bytes::Bytes;
 use fulcrum_api::secret::TokenId;
 use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
+use fulcrum_api::task;
 use fulcrum_cluster::rights::Scope;
 use fulcrum_metadata::Revision;
 use fulcrum_metadata::{TokenRecord, TokenTable};
@@ -327,7 +328,7 @@ async fn streams_end_when_the_rights_of_their_token_change() {
 async fn streams_end_when_their_token_expires() {
     let world = World::new(true);
     world.learn(1, &["orders:read"], Some(EXPIRES));
-    let checking = tokio::spawn(world.guard.clone().end_expired());
+    let checking = task::spawn(world.guard.clone().end_expired());
     let (_send, response) = stream(&world).await;
     world.clock.advance(Duration::from_millis(EXPIRES));
     assert_eq!(end(response).await, Code::Unauthenticated);
@@ -338,7 +339,7 @@ async fn streams_end_when_their_token_expires() {
 async fn a_token_is_valid_again_after_the_wall_clock_is_corrected() {
     let world = World::new(true);
     world.learn(1, &["orders:read"], Some(EXPIRES));
-    let checking = tokio::spawn(world.guard.clone().end_expired());
+    let checking = task::spawn(world.guard.clone().end_expired());
     let (_send, response) = stream(&world).await;
     world.clock.set_wall(EXPIRES);
     assert_eq!(end(response).await, Code::Unauthenticated);

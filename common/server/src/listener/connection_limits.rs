@@ -185,6 +185,7 @@ mod tests {
     use super::*;
     use crate::listener::Health;
     use crate::tls::{accepted, connections};
+    use fulcrum_api::task;
     use futures::StreamExt;
     use std::net::SocketAddr;
     use std::sync::mpsc;
@@ -243,7 +244,7 @@ mod tests {
         let (_health, service) = Health::serving(&[]).await;
         let incoming = connections(accepted(listener, limits.clone()), None, 1);
         let routes = Routes::new(service).prepare();
-        tokio::spawn(config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming));
+        task::spawn(config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming));
 
         let mut dead = TcpStream::connect(address).await.unwrap();
         dead.write_all(PREFACE).await.unwrap();
@@ -277,7 +278,7 @@ mod tests {
                 let (_health, service) = Health::serving(&[]).await;
                 let incoming = connections(accepted(listener, limits), None, 1);
                 let routes = Routes::new(service).prepare();
-                let serving = tokio::spawn(
+                let serving = task::spawn(
                     config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming),
                 );
                 loop {
@@ -308,7 +309,7 @@ mod tests {
                 let mut client = client.clone();
                 async move { tokio::time::timeout(Duration::from_millis(50), client.check(check())).await }
             });
-            let answered = futures::future::join_all(calls).await;
+            let answered = task::join_all(calls).await;
             assert!(answered.iter().any(Result::is_err), "the server did not stall");
         }
         stall.send(()).unwrap();

@@ -147,6 +147,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_api::task;
     use fulcrum_api::wire::DESCRIPTORS;
     use fulcrum_api::wire::status::error_from_status;
     use http::{HeaderMap, HeaderName, HeaderValue};
@@ -194,7 +195,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = Server::builder().accept_http1(true);
-        tokio::spawn(async move { server.serve_with_incoming(services, TcpListenerStream::new(listener)).await });
+        task::spawn(async move { server.serve_with_incoming(services, TcpListenerStream::new(listener)).await });
         address
     }
 

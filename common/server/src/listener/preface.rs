@@ -62,6 +62,7 @@ impl<C: AsyncRead + Unpin> AsyncRead for PrefaceTimeout<C> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_api::task;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::time::Instant;
 
@@ -85,7 +86,7 @@ mod tests {
     async fn sending_the_preface_slowly_does_not_extend_the_timeout() {
         let (mut client, server) = tokio::io::duplex(64);
         let mut server = PrefaceTimeout::new(server);
-        tokio::spawn(async move {
+        task::spawn(async move {
             for byte in PREFACE {
                 client.write_u8(*byte).await.unwrap();
                 tokio::time::sleep(Duration::from_secs(3)).await;

@@ -16,6 +16,7 @@ use super::connection::Call;
 use super::pool_state::Urgency;
 use super::{Admission, Awaits, Charge, ClientConnection, Demand, Pool};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_types::RequestError;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -104,7 +105,7 @@ impl Account {
 
     /// Runs a future in a new task, with this account as the current one.
     pub fn spawn(self, work: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(self.scope(work));
+        task::spawn(self.scope(work));
     }
 
     /// Returns whether the server has closed the connection to free its memory.

@@ -11,6 +11,7 @@ use crate::metrics_server::{MetricsServer, Readiness};
 use crate::process::{ExitReason, arguments};
 use crate::tls::{Dialer, Tls, TlsConfig};
 use backon::{BackoffBuilder, ExponentialBuilder};
+use fulcrum_api::task;
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::etcd::{EtcdConfig, EtcdMetadata};
 use fulcrum_metadata::{ClusterStore, Metadata, StoreError};
@@ -72,7 +73,7 @@ pub async fn for_metadata(sources: Sources) -> Result<ClusterStore, ExitReason> 
             file.write(addresses);
         }
     };
-    tokio::spawn(guarded.clone().follow_peers(peers, store_addresses));
+    task::spawn(guarded.clone().follow_peers(peers, store_addresses));
 
     // A temporary server answers the probes. It frees the port for the real one when the wait ends.
     let reason = Arc::new(Mutex::new(format!("waiting for the cluster's metadata in etcd at {endpoints}")));

@@ -165,6 +165,7 @@ mod tests {
     use crate::listener::{ConnectionLimits, ConnectionsConfig, Health};
     use crate::metrics::Metrics;
     use crate::tls::{Port, TlsConfig, accepted, connections};
+    use fulcrum_api::task;
     use fulcrum_test_support::certificates::{Authority, Holds};
     use tonic::service::Routes;
 
@@ -185,7 +186,7 @@ mod tests {
         let (_health, service) = Health::serving(&[]).await;
         let incoming = connections(accepted(Box::new(listener), limits), Some(tls.acceptor(Port::Clients)), 1);
         let routes = Routes::new(service).prepare();
-        tokio::spawn(config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming));
+        task::spawn(config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming));
         endpoint
     }
 

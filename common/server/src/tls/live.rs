@@ -13,6 +13,7 @@ use crate::log_rate_limiter::LogRateLimiters;
 use crate::metrics::Metrics;
 use fulcrum_api::config::{ConfigError, Validate, invalid};
 use fulcrum_api::platform;
+use fulcrum_api::task;
 use fulcrum_api::tls::material::{Contents, wall};
 use fulcrum_api::tls::name_of;
 use fulcrum_metadata::secret_files::warn_if_open;
@@ -75,7 +76,7 @@ impl Tls {
 
         // The task holds only a weak reference, so it ends with the `Tls`.
         tls.report_expiry();
-        tokio::spawn(reload_files(Arc::downgrade(&tls), contents.fingerprint()));
+        task::spawn(reload_files(Arc::downgrade(&tls), contents.fingerprint()));
         Ok(Some(tls))
     }
 

@@ -1,6 +1,7 @@
 //! A repeated request that runs in the background, so that a source without an answer does not delay a poll.
 
 use crate::timers::JITTER;
+use fulcrum_api::task;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -26,7 +27,7 @@ impl<T: Send + 'static> Probe<T> {
     pub(super) fn ask(&mut self, every: Duration, request: impl Future<Output = T> + Send + 'static) {
         let is_due = self.started.is_none_or(|started| started.elapsed() + JITTER >= every);
         if self.in_flight.is_none() && is_due {
-            self.in_flight = Some(tokio::spawn(request));
+            self.in_flight = Some(task::spawn(request));
             self.started = Some(Instant::now());
             self.awaited = false;
         }

@@ -10,6 +10,7 @@ use crate::model::{Rejections, Snapshot};
 use crate::problems;
 use crate::view::View;
 use fulcrum_api::platform;
+use fulcrum_api::task;
 use fulcrum_api::wire::v1::{self, status_response::Verdict};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::rights::Scope;
@@ -48,7 +49,7 @@ impl Verdicts {
     #[must_use]
     pub fn start(registry: Registry, table: Arc<RoutingTable>) -> Arc<Self> {
         let verdicts = Arc::new(Self { registry, traffic: Mutex::default() });
-        tokio::spawn(verdicts.clone().keep_reading(table));
+        task::spawn(verdicts.clone().keep_reading(table));
         verdicts
     }
 

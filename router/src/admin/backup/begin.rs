@@ -4,6 +4,7 @@ use super::{BackupService, READ_TIMEOUT, no_backup_error, ordered_keyspaces, req
 use crate::admin::invalid;
 use crate::cuts::{CutFailure, groups_of};
 use crate::timers::CUT_PAUSE_MAX;
+use fulcrum_api::task;
 use fulcrum_api::wire::backup::points_to_wire;
 use fulcrum_api::wire::{map, v1};
 use fulcrum_cluster::{ClusterMap, Keyspace};
@@ -41,7 +42,7 @@ impl BackupService {
         let service = self.clone();
 
         // Finish the cut even if the client disconnects, so that groups are not paused longer than necessary.
-        tokio::spawn(with_trace(current_trace(), async move {
+        task::spawn(with_trace(current_trace(), async move {
             let result = service.cut_all_groups(request).await;
             // A failed send returns the result, which the client will never see.
             if let Err(Ok((cut, _))) = sender.send(result) {

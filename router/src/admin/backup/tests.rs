@@ -1,6 +1,7 @@
 //! Tests of cuts with fake groups that answer, return errors or do not respond.
 
 use super::*;
+use fulcrum_api::task;
 use fulcrum_cluster::map::ClusterId;
 use fulcrum_cluster::placement::{SplitProposal, SplitReason};
 use fulcrum_cluster::ring::split_slots;
@@ -188,7 +189,7 @@ async fn a_keyspace_that_the_router_does_not_know_yet_is_backed_up() {
     let newest = service.store.load_map().await.unwrap();
     let table = service.table.clone();
     // The router learns of the new keyspace 20 ms later.
-    tokio::spawn(async move {
+    task::spawn(async move {
         tokio::time::sleep(Duration::from_millis(20)).await;
         table.set_map(newest);
     });

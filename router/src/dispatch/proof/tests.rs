@@ -4,6 +4,7 @@ use super::*;
 use crate::dispatch::Dispatch;
 use crate::dispatch::key_issuer::KeyIssuer;
 use crate::metrics::Metrics;
+use fulcrum_api::task;
 use fulcrum_api::wire::batch::{BatchBuilder, RequestBatch, ResponseBatch};
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::internal::shard_server::{Shard, ShardServer};
@@ -507,7 +508,7 @@ async fn reported(make: impl Fn(GroupId) -> Receipt, operation: Operation) -> (R
     request.until += Duration::from_secs(30);
     let node = ShardServer::new(FixedReceiptShard(make(request.group)));
     let server = tonic::transport::Server::builder().add_service(node);
-    tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+    task::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
 
     let registry = fulcrum_server::metrics::Metrics::default();
     let dispatch = Arc::new(Dispatch::new(

@@ -3,6 +3,7 @@
 //! Thousands of watches open together after the restart of a router, or need memory for the same change. Without a
 //! limit, they would fill the queues that other requests need.
 
+use fulcrum_api::task;
 use fulcrum_types::KeyspaceId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +42,7 @@ impl StepLimiter {
 
         // A task holds the permits, so that they return in time even if the step is stuck.
         let (step, ended) = oneshot::channel();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let _permits = permits;
             tokio::time::timeout(HOLD_MAX, ended).await
         });

@@ -290,6 +290,7 @@ impl NewWatch<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_api::task;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
     use fulcrum_types::{Epoch, Mode, NodeId, WatchState};
@@ -334,7 +335,7 @@ mod tests {
             tokio::task::yield_now().await;
             Err(RequestError::WrongGroup { map_version: MapVersion(number) })
         };
-        let results = futures::future::join_all((0..4).map(|number| starts.read(KeyspaceId(1), read(number)))).await;
+        let results = task::join_all((0..4).map(|number| starts.read(KeyspaceId(1), read(number)))).await;
         let expected = [0, 1, 1, 1].map(|number| RequestError::WrongGroup { map_version: MapVersion(number) });
         assert!(results.into_iter().filter_map(Result::err).eq(expected));
     }

@@ -13,6 +13,7 @@ use super::{Watch, memory_of};
 use crate::dispatch::Dispatch;
 use crate::timers::{WATCH_SHORT_WAIT, WATCH_WAIT};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_cluster::Keyspace;
 use fulcrum_types::{ChangeKind, GroupId, RequestError, Selection};
 use parking_lot::Mutex;
@@ -116,7 +117,7 @@ impl Subscriptions {
                 let Some(start) = start else { return };
                 let fan_out = Mutex::new(FanOut::new(id, start));
                 let new = entry.insert(Arc::new(Subscription { id, fan_out, watch_joined: Notify::new() }));
-                tokio::spawn(self.clone().run(new.clone(), watch.watches.dispatch.clone(), watch.keyspace.clone()));
+                task::spawn(self.clone().run(new.clone(), watch.watches.dispatch.clone(), watch.keyspace.clone()));
                 new.clone()
             }
         };

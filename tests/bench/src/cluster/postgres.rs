@@ -10,6 +10,7 @@ use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::{ACCOUNTS, CASES, Work};
 use anyhow::{Result, ensure};
 use fastrand::Rng;
+use fulcrum_api::task;
 use fulcrum_lab::ycsb::Caller;
 use fulcrum_test_support::process::{Process, Signal, search_path};
 use rustix::process::geteuid;
@@ -147,7 +148,7 @@ async fn create_accounts(port: u16) -> Result<()> {
 async fn connect(port: u16) -> Result<Client> {
     let parameters = format!("host=127.0.0.1 port={port} user={USER} dbname=postgres");
     let (client, connection) = tokio_postgres::connect(&parameters, NoTls).await?;
-    tokio::spawn(connection);
+    task::spawn(connection);
     Ok(client)
 }
 

@@ -4,6 +4,7 @@ use crate::in_process::support::{World, key, put, text, writes};
 use fulcrum_client::{Client, KeyspaceSpec};
 use fulcrum_test_support::eventually;
 use fulcrum_types::{Mode, NodeId, OutcomeRequest, RequestError};
+use futures::future::join_all;
 use std::time::Duration;
 
 pub fn to_mode(mode: Mode) -> KeyspaceSpec {
@@ -35,7 +36,7 @@ async fn no_read_at_the_default_level_fails_during_changes_to_async() {
         }
         is_over.set(true);
     };
-    tokio::join!(futures::future::join_all((0..16).map(&reader)), changes);
+    tokio::join!(join_all((0..16).map(&reader)), changes);
 }
 
 #[fulcrum_simulator::test]

@@ -1,6 +1,7 @@
 //! Calls of the Rust package that the shared scenarios lack: typed values, session tokens, exact expiries and misuse.
 
 use super::support::{config, create, start};
+use fulcrum_api::task;
 use fulcrum_client::{Client, Error, IntoBytes, Keyspace, Level, Part, Partition, Range, Role, Session, TypedEvent};
 use fulcrum_types::{LogPosition, Mutation, WriteOp};
 use futures::{StreamExt, TryStreamExt};
@@ -85,7 +86,7 @@ async fn types_follow_through_all_calls(client: &Client) {
         });
         merged.await.unwrap().committed()
     };
-    assert!(tokio::spawn(merge).await.unwrap());
+    assert!(task::spawn(merge).await.unwrap());
     assert_eq!(carts.get(key(9)).siblings().await.unwrap().0, [[3, 1]]);
 }
 

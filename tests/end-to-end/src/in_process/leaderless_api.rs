@@ -3,6 +3,7 @@
 use crate::in_process::pipeline::{Kv, error_of, kv, pipelined};
 use crate::in_process::support::{self, Transactions, channel, start, timed};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_api::wire::status::{error_from_status, error_from_wire};
 use fulcrum_api::wire::v1::admin_client::AdminClient;
 use fulcrum_api::wire::v1::pipeline_answer::Answer;
@@ -277,7 +278,7 @@ async fn transactions_increment_without_reads(client: &Client) {
     let value = async |keyspace: &str, key: &str| client.keyspace(keyspace).get(key).await.unwrap().value.unwrap();
     client.keyspace("other").put("from", "20").await.unwrap();
     let transfer = |_| client.commit().increment(NAME, "to", 1).increment_at_least("other", "from", -1, 0).send();
-    let done = futures::future::try_join_all((0..24).map(transfer)).await.unwrap();
+    let done = task::try_join_all((0..24).map(transfer)).await.unwrap();
     assert!(done.iter().all(|one| !one.retries.contains_key("read_invalidated")), "{done:?}");
     let failed: Vec<_> = done.into_iter().filter_map(|one| one.outcome.err()).collect();
     assert!(failed.len() == 4 && failed.iter().all(|one| one.key == "from"), "{failed:?}");

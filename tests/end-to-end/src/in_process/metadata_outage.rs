@@ -2,6 +2,7 @@
 //! `sync` and `async` groups wait until the store is back.
 
 use crate::in_process::support::{GROUPS, TIMEOUT, connect, create, start};
+use fulcrum_api::task;
 use fulcrum_client::Client;
 use fulcrum_types::{GroupId, Mode, NodeId};
 use std::collections::BTreeSet;
@@ -50,7 +51,7 @@ async fn only_voting_groups_fail_over_without_the_metadata_store() {
     assert!(cluster.crash_node(victim).await);
     let writes = MODES.into_iter().zip(keys).map(|(mode, key)| {
         let keyspace = client.keyspace(mode.name());
-        let write = tokio::spawn(async move {
+        let write = task::spawn(async move {
             let written = keyspace.put(key, "1").send().await;
             written.map(|_| crashed.elapsed())
         });

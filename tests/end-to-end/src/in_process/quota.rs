@@ -1,10 +1,10 @@
 //! The quota of a keyspace, in all modes.
 
 use crate::in_process::support::{connect, create, start};
+use fulcrum_api::task;
 use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Mode, Range, RequestError, WriteOp};
 use fulcrum_test_support::eventually;
 use fulcrum_types::WriteOutcome;
-use futures::future::try_join_all;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -73,7 +73,7 @@ async fn stops_and_resumes_without_the_metadata_store(mode: Mode) {
     }
 
     assert_eq!(tenant.scan(Range::all()).count().await.unwrap(), keys.len() as u64);
-    try_join_all(keys.iter().map(|key| tenant.delete(key.clone()).into_future())).await.unwrap();
+    task::try_join_all(keys.iter().map(|key| tenant.delete(key.clone()).into_future())).await.unwrap();
     let deleted_at = Instant::now();
     eventually!("writes resume", put(&tenant, mode, "key".into(), 1).await.is_ok());
     println!("{mode}: {} puts above the quota; resumed after {:?}", keys.len() - 20, deleted_at.elapsed());
@@ -104,7 +104,7 @@ async fn splits_count_no_key_twice() {
     let client = connect(&cluster).await;
     for mode in [Mode::Raft, Mode::Leaderless] {
         let tenant = create_tenant(&client, mode, 1).await;
-        try_join_all((0..14).map(|number| put(&tenant, mode, number.to_string(), VALUE_BYTES))).await.unwrap();
+        task::try_join_all((0..14).map(|number| put(&tenant, mode, number.to_string(), VALUE_BYTES))).await.unwrap();
         sleep(Duration::from_secs(2)).await;
 
         client.admin().scale_keyspace("tenant", 8).await.unwrap();

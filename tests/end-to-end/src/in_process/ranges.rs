@@ -3,9 +3,9 @@
 use crate::in_process::scale_load::{NAME, Scene};
 use crate::in_process::support::create;
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_client::{Client, Error, Mode, Mutation, Range, RangeRead, WriteOp};
 use fulcrum_test_support::eventually;
-use futures::future::{join_all, try_join_all};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ async fn concurrent_clients_cannot_exceed_three_open_orders_even_during_a_scale(
     let scene = Scene::new(3, Mode::Raft, 1).await;
     let client = &scene.client;
     create(client, "journal", Mode::Sync, 1).await;
-    let placed = join_all((0..8).map(|order| place(client, "alice", order, false))).await;
+    let placed = task::join_all((0..8).map(|order| place(client, "alice", order, false))).await;
     assert_eq!(placed.into_iter().filter(|placed| *placed).count(), MOST_OPEN);
 
     let customers: Vec<String> = (0..6).map(|number| format!("customer {number}")).collect();
@@ -65,7 +65,7 @@ async fn concurrent_clients_cannot_exceed_three_open_orders_even_during_a_scale(
         eventually!("every customer has ordered after the scale", orders.load(Relaxed) > enough);
         is_done.store(true, Relaxed);
     };
-    tokio::join!(join_all((0..WORKERS).map(|_| worker())), scale);
+    tokio::join!(task::join_all((0..WORKERS).map(|_| worker())), scale);
 
     let ranges = customers.iter().map(|customer| (NAME, open_orders(customer)));
     let snapshot = client.transactions().snapshot_with_ranges([("journal", "0")], ranges).await.unwrap();
@@ -83,7 +83,7 @@ fn shown(rows: &[(Bytes, Bytes)]) -> String {
 
 async fn scans_show_the_writes_of_their_transaction(client: &Client) {
     let orders = client.keyspace(NAME);
-    try_join_all(["{a}b", "{a}d", "{a}f", "{a}h"].map(|key| orders.put(key, "1").into_future())).await.unwrap();
+    task::try_join_all(["{a}b", "{a}d", "{a}f", "{a}h"].map(|key| orders.put(key, "1").into_future())).await.unwrap();
     let all = || Range::prefix("{a}");
     let done = client.transaction(async |t| -> Result<_, Error> {
         t.delete(NAME, "{a}b");

@@ -3,6 +3,7 @@
 use crate::in_process::scale_load::{FIXED, NAME, Scene};
 use crate::in_process::support::{Transactions, channel, put, writes};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_client::{
@@ -14,7 +15,6 @@ use fulcrum_os::entropy::random_u64;
 use fulcrum_test_support::eventually;
 use fulcrum_types::{ClientId, CommitOutcome, CommitRequest, OutcomeRequest, Sequence, TransactionOutcome};
 use futures::TryStreamExt;
-use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -141,7 +141,7 @@ impl RepeatedWrites {
     }
 
     async fn puts(&self) -> Vec<WriteOutcome> {
-        join_all((1..=SEVERAL).map(|sequence| self.put(sequence))).await
+        task::join_all((1..=SEVERAL).map(|sequence| self.put(sequence))).await
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::in_process::support::start;
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Level, Mode, Mutation, Range, Row, Session, WriteOp};
 use fulcrum_cluster::{ClusterMap, SlotTable};
 use fulcrum_lab::checked_load::LoadContext;
@@ -12,7 +13,6 @@ use fulcrum_os::entropy::random_u64;
 use fulcrum_test_support::eventually;
 use fulcrum_types::{GroupId, NodeId, SlotSet};
 use futures::TryStreamExt;
-use futures::future::try_join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -167,11 +167,11 @@ impl Scene {
         let mut tasks = Vec::new();
         for (name, style) in [("single", Style::Single), ("batch", Style::Batch), ("pipeline", Style::Pipeline)] {
             tasks.push(match self.mode {
-                Mode::Leaderless => tokio::spawn(overwrite(self.client.clone(), name, context.clone())),
-                _ => tokio::spawn(write(self.client.clone(), name, style, context.clone())),
+                Mode::Leaderless => task::spawn(overwrite(self.client.clone(), name, context.clone())),
+                _ => task::spawn(write(self.client.clone(), name, style, context.clone())),
             });
         }
-        tasks.push(tokio::spawn(scan(self.orders.clone(), self.fixed.clone(), context.clone())));
+        tasks.push(task::spawn(scan(self.orders.clone(), self.fixed.clone(), context.clone())));
         let mut total_balance = 0;
         if !matches!(self.mode, Mode::Async | Mode::Leaderless) {
             let id = self.map().await.keyspace_by_name(NAME).unwrap().id;
@@ -180,7 +180,7 @@ impl Scene {
             let limits = TransactionLimits { deadline: LIMIT, attempts: Some(u32::MAX) };
             let bank = Bank::open_with_limits(&self.client, context.clone(), accounts, limits).await.unwrap();
             total_balance = bank.total();
-            tasks.push(tokio::spawn(transfer(self.client.clone(), bank, context.clone())));
+            tasks.push(task::spawn(transfer(self.client.clone(), bank, context.clone())));
         }
         Load { context, tasks, total_balance }
     }
@@ -198,7 +198,7 @@ impl Load {
     /// Lets each task run one more round and check its final state.
     pub async fn finish(self) {
         self.context.stop();
-        try_join_all(self.tasks).await.unwrap();
+        task::try_join_all(self.tasks).await.unwrap();
     }
 }
 
@@ -238,7 +238,7 @@ async fn write(client: Client, name: &str, style: Style, context: Arc<LoadContex
                 for op in &ops {
                     pending.push(request(&keyspace, op).submit(&pipeline).await.unwrap());
                 }
-                let written = try_join_all(pending).await.unwrap();
+                let written = task::try_join_all(pending).await.unwrap();
                 written.into_iter().map(|written| written.outcome).collect()
             }
         };

@@ -2,9 +2,9 @@
 
 use crate::in_process::scale_load::{ACCOUNT, FIXED, Load, NAME, Scene, balance, scan_fixed};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_client::{Cut, Error, Level, Mode};
 use fulcrum_test_support::eventually;
-use futures::future::try_join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ async fn only_sealed_slots_wait_for_the_metadata_store() {
         scene.fixed.iter().partition(|row| held.slots.contains(keyspace.slot_of(&row.key)));
 
     let orders = scene.client.keyspace(NAME).at(Level::Linearizable);
-    try_join_all(others.iter().map(|row| orders.get(&row.key).send())).await.unwrap();
+    task::try_join_all(others.iter().map(|row| orders.get(&row.key).send())).await.unwrap();
     assert!(orders.clone().within(Duration::from_millis(300)).get(&sealed[0].key).await.is_err());
     let (waited, ()) = tokio::join!(orders.get(&sealed[0].key).send(), scene.release_seal(&held));
     assert_eq!(waited.unwrap().value.unwrap(), sealed[0].value);

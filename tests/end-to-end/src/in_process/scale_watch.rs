@@ -2,12 +2,12 @@
 
 use crate::in_process::scale_load::{LIMIT, NAME, Scene};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_client::{
     ChangeKind, Client, Config, GroupId, Keyspace, Mode, Mutation, Version, Watch, WatchEvent, WatchEvents, WatchToken,
     WriteOp, WriteOutcome,
 };
 use futures::TryStreamExt;
-use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
@@ -185,7 +185,8 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
     let (keys, watch) = (writer.keys.clone(), scene.client.keyspace(NAME).watch());
     let mut live = Observer::started(watch.clone()).await;
     let mut resuming = Observer::started(watch.clone().prefix(PREFIX)).await;
-    let mut singles = join_all(keys[..24].iter().map(|key| Observer::started(watch.clone().key(key.clone())))).await;
+    let mut singles =
+        task::join_all(keys[..24].iter().map(|key| Observer::started(watch.clone().key(key.clone())))).await;
     let old = live.token();
     let mut after_snapshot = Observer::new(watch.clone().after(&scene.client.snapshot([NAME]).await.unwrap()));
 
@@ -197,13 +198,13 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
     };
     // Only some of the watches of one key run during the scales. The others stay at their first token.
     singles[4..].iter_mut().for_each(Observer::resume);
-    let read_singles = join_all(singles[..4].iter_mut().map(|single| single.read_all(1, 25)));
+    let read_singles = task::join_all(singles[..4].iter_mut().map(|single| single.read_all(1, 25)));
     tokio::join!(scale, live.read_all(64, usize::MAX), resuming.read_all(64, 97), read_singles);
     assert_eq!(live.reported, writer.written);
     assert_eq!(resuming.reported, writer.written);
     assert_eq!((live.groups.len(), live.token().groups.len()), (8, 8));
 
-    join_all(singles.iter_mut().map(|single| single.read_all(1, usize::MAX))).await;
+    task::join_all(singles.iter_mut().map(|single| single.read_all(1, usize::MAX))).await;
     for (key, single) in keys.iter().zip(&singles) {
         assert_eq!(single.reported, [(key.clone(), writer.written[key].clone())].into());
     }

@@ -3,6 +3,7 @@
 use crate::in_process::scale_load::{NAME, Scene};
 use crate::in_process::support::{TIMEOUT, connect, create, scrape, start};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_client::{
     Client, DeleteProgress, Keyspace, KeyspaceSpec, Level, Mode, Mutation, Range, Row, Scan, Session, WatchEvent,
     WatchEvents, WriteOp,
@@ -10,7 +11,6 @@ use fulcrum_client::{
 use fulcrum_cluster::placement::PlacementTimeouts;
 use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
-use futures::future::join_all;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -164,7 +164,7 @@ async fn a_sealed_group_delays_a_scan_although_the_other_groups_of_its_node_resp
     fill(&keyspace, &all).await;
     let held = scene.hold_seal().await;
     let scan = keyspace.scan(Range::prefix("k/"));
-    let waiting = tokio::spawn(keys(scan.clone()));
+    let waiting = task::spawn(keys(scan.clone()));
     assert!(scan.within(Duration::from_millis(300)).count().await.is_err());
     scene.release_seal(&held).await;
     assert_eq!(waiting.await.unwrap(), all);
@@ -182,7 +182,7 @@ async fn a_range_delete_counts_each_key_once_across_a_failover_and_a_split() {
     for backup in scene.cluster.nodes().filter(|node| *node != primary) {
         scene.cluster.network().delay_one_way(backup, primary, Duration::from_millis(300));
     }
-    let delete = tokio::spawn(keyspace.delete_prefix("k/").send());
+    let delete = task::spawn(keyspace.delete_prefix("k/").send());
     eventually!("a page is deleted", keyspace.get("k/00000").await.unwrap().value.is_none());
     assert!(scene.cluster.crash_node(primary).await && !delete.is_finished());
     let done = delete.await.unwrap().unwrap();
@@ -218,7 +218,7 @@ async fn a_range_within_one_partition_key_follows_its_slot_and_needs_no_other_gr
     let shop = client.keyspace("shop");
     let prefixes: Vec<_> = (0..16).map(|customer| format!("order/{{{customer}}}/")).collect();
     fill(&shop, &prefixes.iter().map(|prefix| format!("{prefix}1")).collect::<Vec<_>>()).await;
-    let mut watches = join_all(prefixes.iter().map(|prefix| watch_one_row(&shop, prefix))).await;
+    let mut watches = task::join_all(prefixes.iter().map(|prefix| watch_one_row(&shop, prefix))).await;
     let old = cluster.store().load_map().await.unwrap().keyspace_by_name("shop").unwrap().group_of(b"a");
 
     client.admin().scale_keyspace("shop", 2).await.unwrap();

@@ -2,11 +2,11 @@
 
 use crate::in_process::scale_load::{ACCOUNT, FIXED, LIMIT, NAME, Scene, balance};
 use crate::in_process::support::create;
+use fulcrum_api::task;
 use fulcrum_client::{Client, Config, Feature, Level, Mode, Range, RequestError, Row, Scan, Snapshot, WatchEvent};
 use fulcrum_test_support::eventually;
 use fulcrum_types::SnapshotToken;
 use futures::TryStreamExt;
-use futures::future::join_all;
 
 async fn rows(scan: Scan) -> Vec<Row> {
     scan.rows().try_collect().await.unwrap()
@@ -48,7 +48,7 @@ async fn readers_at_two_routers_see_whole_transfers_and_starve_no_split() {
 
     scene.begin_scale(5).await;
     eventually!("the scale has ended", {
-        join_all((0..20).map(&read)).await;
+        task::join_all((0..20).map(&read)).await;
         scene.slots().await.sets().len() == 5
     });
     load.finish().await;

@@ -2,11 +2,11 @@
 
 use crate::in_process::support::{Transactions, put, writes};
 use crate::in_process::zones::{config_in, start_in_regions, sum};
+use fulcrum_api::task;
 use fulcrum_client::{Client, Keyspace, KeyspaceSpec, Level};
 use fulcrum_lab::local_cluster::{LocalCluster, Zone};
 use fulcrum_test_support::eventually;
 use fulcrum_types::NodeId;
-use futures::future::join_all;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -64,10 +64,10 @@ impl MeasuredKeyspace {
 async fn a_cut_off_replica_looks_stale_in_every_mode_and_idle_groups_stay_quiescent() {
     let cluster = start_in_regions().await;
     let modes = ["sync", "async", "raft", "paxos", "leaderless"];
-    let keyspaces = join_all(modes.map(|mode| MeasuredKeyspace::create(&cluster, mode))).await;
+    let keyspaces = task::join_all(modes.map(|mode| MeasuredKeyspace::create(&cluster, mode))).await;
     let [_, _, raft, paxos, leaderless] = &keyspaces[..] else { unreachable!() };
 
-    join_all(keyspaces.iter().map(async |keyspace| {
+    task::join_all(keyspaces.iter().map(async |keyspace| {
         keyspace.in_a.put("early", "1").await.unwrap();
         eventually!("all replicas serve the write", keyspace.metric("visibility_delay_seconds_count", "").await == 3.0);
         eventually!("a read is current", keyspace.read_counts_as("early", true, "current").await);
@@ -86,7 +86,7 @@ async fn a_cut_off_replica_looks_stale_in_every_mode_and_idle_groups_stay_quiesc
     cluster.network().partition_between(NodeId(1), NodeId(3));
     let commit = writes(vec![put("raft", "committed", "1"), put("paxos", "committed", "1")]);
     Transactions::at(cluster.router_address()).commit(commit).await.unwrap();
-    join_all(keyspaces.iter().map(async |keyspace| {
+    task::join_all(keyspaces.iter().map(async |keyspace| {
         eventually!("the others accept a write", keyspace.in_c.put("late", "1").await.is_ok());
         eventually!("a read misses it", keyspace.read_counts_as("late", true, "stale").await);
         eventually!("another key is current", keyspace.read_counts_as("absent", false, "current").await);

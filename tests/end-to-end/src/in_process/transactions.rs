@@ -2,6 +2,7 @@
 
 use crate::in_process::support::*;
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_api::wire::status::error_from_status;
 use fulcrum_cluster::limits::{MAX_TRANSACTION_AGE, MAX_TRANSACTION_KEYS, MAX_VALUE_BYTES};
 use fulcrum_types::*;
@@ -223,7 +224,7 @@ async fn an_id_identifies_at_most_one_transaction() {
         let other = CommitRequest { writes: of("other"), ..one.clone() };
         let all = [one.clone(), other.clone(), one.clone(), other];
         let calls = all.into_iter().map(|request| world.transactions.commit(request));
-        let results = futures::future::join_all(calls).await;
+        let results = task::join_all(calls).await;
         let both = [&results[0], &results[1]].map(committed);
         assert!(!(both[0] && both[1]), "two transactions under one id: {results:?}");
         for (first, again) in [(0, 2), (1, 3)] {
@@ -288,7 +289,7 @@ async fn a_disconnected_client_leaves_no_locks() {
         let request = writes(vec![put("accounts", &name, "1"), put("stock", &name, "1")]);
         // Each call has its own connection, so aborting the call also closes the connection.
         let transactions = Transactions::at(world.cluster.router_address());
-        let call = tokio::spawn({
+        let call = task::spawn({
             let request = request.clone();
             async move { transactions.commit(request).await }
         });

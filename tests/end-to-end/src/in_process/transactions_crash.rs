@@ -8,6 +8,7 @@ mod starving_read;
 
 use crate::in_process::support::*;
 use async_trait::async_trait;
+use fulcrum_api::task;
 use fulcrum_coordinator::{Coordinator, Metrics};
 use fulcrum_os::SystemClock;
 use fulcrum_routing::{Backends, GroupClient, RoutingTable, StreamedGroupClient, follow};
@@ -15,7 +16,6 @@ use fulcrum_server::auth::Caller;
 use fulcrum_server::metrics::Metrics as Registry;
 use fulcrum_types::*;
 use futures::FutureExt;
-use futures::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -99,7 +99,7 @@ impl ClusterView {
     async fn of(world: &World) -> Self {
         let store = world.cluster.store().clone();
         let table = Arc::new(RoutingTable::new(store.load_map().await.unwrap()));
-        let following = tokio::spawn(follow(store, table.clone(), None, |_| {}).map(Result::unwrap));
+        let following = task::spawn(follow(store, table.clone(), None, |_| {}).map(Result::unwrap));
         let cluster_view = Self { table, _following: AbortOnDropHandle::new(following) };
         // Tests need to know the primaries to choose which node to crash.
         while !cluster_view.knows_all_primaries() {
@@ -110,7 +110,7 @@ impl ClusterView {
 
     /// Stops following the cluster map. Routing keeps using the last map received, even when that map is outdated.
     fn stop_following(&mut self) {
-        self._following = AbortOnDropHandle::new(tokio::spawn(async {}));
+        self._following = AbortOnDropHandle::new(task::spawn(async {}));
     }
 
     fn knows_all_primaries(&self) -> bool {
@@ -214,7 +214,7 @@ async fn transactions_stay_atomic_if_a_coordinator_crashes_at_any_step() {
             (what, keys, request, died)
         }
     });
-    let deaths = join_all(deaths).await;
+    let deaths = task::join_all(deaths).await;
     let began = Instant::now();
     loop {
         let list = world.transactions.list(ListInDoubt::default()).await.unwrap();
@@ -261,7 +261,7 @@ async fn transactions_stay_atomic_if_a_primary_crashes() {
             open: tokio::sync::watch::Sender::new(false),
         });
         let coordinator = cluster_view.coordinator(gate.clone());
-        let commit = tokio::spawn({
+        let commit = task::spawn({
             let (coordinator, request) = (coordinator.clone(), request.clone());
             async move { coordinator.commit(request, &Caller::anyone(), Instant::now() + TIMEOUT, None).await }
         });
@@ -327,7 +327,7 @@ async fn held_before_the_decision(
     let coordinator = cluster_view.coordinator(gate.clone());
     let request = request.clone();
     let commit =
-        tokio::spawn(
+        task::spawn(
             async move { coordinator.commit(request, &Caller::anyone(), Instant::now() + TIMEOUT, None).await },
         );
     gate.reached.notified().await;
@@ -371,7 +371,7 @@ async fn a_plain_write_waits_for_a_lock_until_its_deadline() {
     let request = write_all(&keys);
     let (gate, commit) = held_before_the_decision(&cluster_view, &request).await;
     let keyspace = world.client.keyspace(&keys[1].keyspace);
-    let mut write = tokio::spawn({
+    let mut write = task::spawn({
         let key = keys[1].what.clone();
         async move { keyspace.put(key, "2").await }
     });

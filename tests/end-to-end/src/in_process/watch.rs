@@ -1,6 +1,7 @@
 //! Watches through a real router and real nodes, compared with the acknowledged writes.
 
 use crate::in_process::support::{connect, create, scrape, start};
+use fulcrum_api::task;
 use fulcrum_api::wire::v1::WatchRequest;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::v1::watch_request::Keys;
@@ -130,7 +131,7 @@ async fn the_token_of_an_idle_watch_advances_in_all_groups_beside_many_watches()
     let (_cluster, client) = cluster("raft", 4).await;
     let keys = client.keyspace("k");
     let mut watches: Vec<_> = (0..70).map(|_| keys.watch().prefix("idle/").events()).collect();
-    futures::future::join_all(watches.iter_mut().map(begin)).await;
+    task::join_all(watches.iter_mut().map(begin)).await;
     let mut written = Vec::new();
     for number in 0..12 {
         written.push(keys.put(number.to_string(), "x").await.unwrap().receipt);
@@ -431,7 +432,7 @@ async fn only_a_watch_with_unsent_changes_has_a_lag() {
 async fn present_values_are_not_repeated_as_changes_of_transactions() {
     let (_cluster, client) = cluster("sync", 4).await;
     let names = ["x", "y", "z"];
-    let writer = tokio::spawn({
+    let writer = task::spawn({
         let client = client.clone();
         async move {
             for number in 0.. {
@@ -495,7 +496,7 @@ async fn changes_name_their_transaction_and_the_end_of_their_entry() {
 async fn a_watch_after_a_snapshot_continues_each_counter() {
     let (_cluster, client) = cluster("sync", 3).await;
     let counters: Vec<String> = (0..32).map(|n| n.to_string()).collect();
-    let write = futures::future::join_all(counters.chunks(4).map(async |own| {
+    let write = task::join_all(counters.chunks(4).map(async |own| {
         loop {
             own.iter().fold(client.commit(), |commit, key| commit.increment("k", key.as_str(), 1)).await.unwrap();
         }

@@ -2,6 +2,7 @@
 
 use crate::processes::support::{ROUTER, World, announced, ended, now, probe, program};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
 use fulcrum_metadata::Metadata;
@@ -173,7 +174,7 @@ async fn survives_the_loss_of_a_coordinator(world: &World) {
     let in_flight: Vec<_> = (2..22)
         .map(|number| {
             let (mut alone, request) = (alone.clone(), v1::CommitRequest::from(transaction(number)));
-            tokio::spawn(async move { alone.commit(request).await.is_ok() })
+            task::spawn(async move { alone.commit(request).await.is_ok() })
         })
         .collect();
     tokio::time::sleep(Duration::from_millis(15)).await;

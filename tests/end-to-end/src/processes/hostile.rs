@@ -3,13 +3,13 @@
 
 use crate::processes::support::{ROUTER, TIMEOUT, World, announced, now, probe};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_api::wire::batch::PipelineRequest;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_cluster::limits::{MAX_MESSAGE_BYTES, MAX_VALUE_BYTES};
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::process::Process;
-use futures::future::join_all;
 use prost::Message;
 use std::cell::Cell;
 use std::time::Duration;
@@ -169,7 +169,7 @@ async fn use_large_values(router: &str) {
             assert_eq!(read.into_inner().value.unwrap().value.len(), MAX_VALUE_BYTES);
         }
     };
-    join_all((0..12).map(write_and_read)).await;
+    task::join_all((0..12).map(write_and_read)).await;
 }
 
 /// The most memory that a process has had, in MiB.

@@ -3,6 +3,7 @@
 
 use crate::processes::support::{ROUTER, World, announced, ended, probe};
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_api::wire::batch::{BatchBuilder, PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::kv_client::KvClient;
@@ -136,7 +137,7 @@ async fn answers_requests_in_flight(world: &mut World, mut coordinator: Process,
     streams.put("carol").await;
     let mut put = world.command(&["--deadline", "20s", "put", "users", "alice", "3"]);
     let put = put.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let commit = tokio::spawn(async move { alone_client.commit(transaction()).await });
+    let commit = task::spawn(async move { alone_client.commit(transaction()).await });
     let in_flight = [
         (&probed[0], "\nfulcrum_router_requests_in_flight 2\n"),
         (&probed[1], "\nfulcrum_coordinator_calls_in_flight 1\n"),

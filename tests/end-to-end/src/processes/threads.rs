@@ -1,10 +1,10 @@
 //! The share of each thread in the CPU time of a router.
 
 use crate::processes::support::World;
+use fulcrum_api::task;
 use fulcrum_api::wire::v1::GetRequest;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_test_support::eventually;
-use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use tonic::transport::Channel;
@@ -39,13 +39,13 @@ async fn four_threads_share_the_work_of_sixteen_connections() {
             client.clone().get(GetRequest { keyspace: "k".into(), key: "warm".into(), options: None }).await.unwrap();
         }
     };
-    join_all(clients.iter().map(work)).await;
+    task::join_all(clients.iter().map(work)).await;
 
     let pid = world.router().pid();
     let before = ticks_by_thread(pid);
     let mut spent: Vec<u64> = Vec::new();
     while spent.iter().sum::<u64>() < 100 {
-        join_all(clients.iter().map(work)).await;
+        task::join_all(clients.iter().map(work)).await;
         spent = ticks_by_thread(pid).iter().map(|(thread, ticks)| ticks - before.get(thread).unwrap_or(&0)).collect();
     }
     println!("clock ticks of the threads: {spent:?}");

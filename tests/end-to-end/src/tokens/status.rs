@@ -1,9 +1,9 @@
 //! What the status tells an administrator and a tenant about problems, routers, hot keys and clients.
 
 use super::world::{TIMEOUT, World};
+use fulcrum_api::task;
 use fulcrum_client::{Client, ClusterStatus, Config, Token};
 use fulcrum_test_support::eventually;
-use futures::future::try_join_all;
 
 async fn status_for(client: &Client) -> ClusterStatus {
     client.admin().status_with_verdict(None).await.unwrap()
@@ -21,7 +21,7 @@ async fn hot_keys_need_the_read_right_and_clients_need_an_administrator_of_the_c
     let second = world.cluster.add_router().await.unwrap();
     let flooder = Client::connect(Config::new(second.to_string()).token(token).deadline(TIMEOUT)).await.unwrap();
     eventually!("the status names the key and its client", {
-        try_join_all((0..50).map(|_| async { flooder.keyspace("b").get("secret").await })).await.unwrap();
+        task::try_join_all((0..50).map(|_| async { flooder.keyspace("b").get("secret").await })).await.unwrap();
         let status = status_for(&root).await;
         let clients = status.clients.unwrap();
         let is_named =

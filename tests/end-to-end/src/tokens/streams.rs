@@ -2,6 +2,7 @@
 
 use super::world::{TIMEOUT, TokenClients, World, get, put, watch};
 use super::{message, needs};
+use fulcrum_api::task;
 use fulcrum_api::wire::batch::PipelineRequest;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_client::{Client, Config, Token, WatchEvent};
@@ -23,7 +24,7 @@ async fn running(calls: &TokenClients) -> (mpsc::Sender<PipelineRequest>, Vec<to
     send.send(message(Op::Get(get("a")))).await.unwrap();
     let mut answers = kv.pipeline(ReceiverStream::new(asked)).await.unwrap().into_inner();
     answers.message().await.unwrap().unwrap();
-    let until_it_ends = tokio::spawn(async move {
+    let until_it_ends = task::spawn(async move {
         loop {
             match watched.message().await {
                 Ok(Some(_)) => {}
@@ -32,7 +33,7 @@ async fn running(calls: &TokenClients) -> (mpsc::Sender<PipelineRequest>, Vec<to
             }
         }
     });
-    let end = tokio::spawn(async move {
+    let end = task::spawn(async move {
         loop {
             match answers.message().await {
                 Ok(Some(_)) => {}
@@ -102,7 +103,7 @@ async fn a_watch_and_a_waiting_lock_survive_the_replacement_of_their_token() {
 
     root.keyspace("a").put("leader", "other").await.unwrap();
     let standby = keys.clone();
-    let standby = tokio::spawn(async move { standby.lock("leader").await });
+    let standby = task::spawn(async move { standby.lock("leader").await });
     let mut events = keys.watch().key("colour").events();
     events.try_next().await.unwrap();
 

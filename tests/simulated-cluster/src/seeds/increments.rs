@@ -3,11 +3,11 @@
 use super::load::{ROWS, Workload};
 use crate::site::ms;
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_client::{ChangeKind, Error, Range, Snapshot, VersionedValue, Watch, WatchEvent, WriteOp};
 use fulcrum_lab::checked_load::judge::Check;
 use fulcrum_types::Change;
 use futures::TryStreamExt;
-use futures::future::join_all;
 use std::collections::BTreeMap;
 use tokio::time::sleep;
 
@@ -36,7 +36,7 @@ pub async fn copy(workload: Workload, may_lose_writes: bool) -> Vec<Check> {
             sleep(ms(fastrand::u64(..600))).await;
         }
     };
-    tokio::join!(copying, renew(&workload), join_all((0..TRANSACTORS).map(|_| transact(&workload))));
+    tokio::join!(copying, renew(&workload), task::join_all((0..TRANSACTORS).map(|_| transact(&workload))));
     vec![check]
 }
 

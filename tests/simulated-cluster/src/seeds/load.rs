@@ -3,6 +3,7 @@
 use super::plan::Plan;
 use super::{Outcome, increments, locks, rows, writers};
 use crate::site::{Part, SERVICE, Site, Zone, listing_routers, ms};
+use fulcrum_api::task;
 use fulcrum_client::{Client, Config, Mode};
 use fulcrum_lab::checked_load::bank::{Account, Bank, Statement};
 use fulcrum_lab::checked_load::health::{self, LossCertificates, TransactionStage};
@@ -12,7 +13,6 @@ use fulcrum_lab::checked_load::{ClientRecords, DEADLINE, LoadContext, PlacedKey,
 use fulcrum_test_support::eventually;
 use fulcrum_types::KeyspaceId;
 use futures::FutureExt;
-use futures::future::try_join_all;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -109,7 +109,8 @@ impl Load {
 
     async fn start_single_keys(&mut self) {
         let keyspace = self.shared.client.keyspace(KEYS);
-        let keys = try_join_all((0..4).map(|number| PlacedKey::locate(&keyspace, format!("k{number}")))).await.unwrap();
+        let keys =
+            task::try_join_all((0..4).map(|number| PlacedKey::locate(&keyspace, format!("k{number}")))).await.unwrap();
         let pace = Pace::RandomPause { mean: PAUSE, after_error: PAUSE };
         let traffic = Traffic::new(keys, MIX, pace).with_levels(levels_of(self.mode));
 
@@ -153,7 +154,7 @@ impl Load {
     /// Asks for one more group in each keyspace. The request may fail, because etcd can be down.
     pub fn split(&self) {
         let admin = self.shared.client.admin();
-        tokio::spawn(async move {
+        task::spawn(async move {
             for keyspace in admin.list_keyspaces().await.unwrap_or_default() {
                 let groups = keyspace.target_groups.unwrap_or(keyspace.groups.len() as u32);
                 let _ = admin.scale_keyspace(&keyspace.name, groups + 1).await;
@@ -170,8 +171,8 @@ impl Load {
     pub async fn judge(mut self) -> Outcome {
         let observer = self.shared.client.clone();
         self.shared.context.stop();
-        let mut checks = try_join_all(self.tasks.drain(..)).await.unwrap().concat();
-        let mut records = ClientRecords::from_iter(try_join_all(self.single_keys.drain(..)).await.unwrap());
+        let mut checks = task::try_join_all(self.tasks.drain(..)).await.unwrap().concat();
+        let mut records = ClientRecords::from_iter(task::try_join_all(self.single_keys.drain(..)).await.unwrap());
 
         let splits = eventually!("all splits have ended", {
             let keyspaces = observer.admin().list_keyspaces().await.ok()?;

@@ -2,9 +2,9 @@
 
 use super::load::{ROWS, Workload, client_in};
 use crate::site::{Zone, ms};
+use fulcrum_api::task;
 use fulcrum_client::{Lock, Version};
 use fulcrum_lab::checked_load::judge::Check;
-use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tokio::time::sleep;
@@ -32,7 +32,7 @@ impl Holders {
 pub async fn contend(workload: Workload) -> Vec<Check> {
     let check = Check::new("a lock has one holder, and growing tokens", 0, "acquisitions");
     let holders = Mutex::new(Holders { locks: BTreeMap::new(), last_token: None, check });
-    join_all([Zone::A, Zone::B].map(|zone| take_turns(&workload, zone, &holders))).await;
+    task::join_all([Zone::A, Zone::B].map(|zone| take_turns(&workload, zone, &holders))).await;
     vec![holders.into_inner().check]
 }
 

@@ -3,10 +3,10 @@
 use super::load::{ROWS, Workload};
 use crate::site::ms;
 use bytes::Bytes;
+use fulcrum_api::task;
 use fulcrum_client::{Client, Error, Keyspace, Level, Mutation, Range, WriteOp};
 use fulcrum_lab::checked_load::judge::Check;
 use futures::TryStreamExt;
-use futures::future::try_join_all;
 use tokio::time::sleep;
 
 const COUNT: usize = 48;
@@ -75,7 +75,7 @@ async fn is_correct(
             for key in &keys {
                 pending.push(keyspace.get(key).submit(&pipeline).await?);
             }
-            try_join_all(pending).await?.into_iter().filter_map(|read| Some(read.value?.value)).collect()
+            task::try_join_all(pending).await?.into_iter().filter_map(|read| Some(read.value?.value)).collect()
         }
     };
     Ok(values == keys)

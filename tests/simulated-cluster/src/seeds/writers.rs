@@ -2,12 +2,12 @@
 
 use super::load::{RECOVERY, ROWS, Workload};
 use crate::site::ms;
+use fulcrum_api::task;
 use fulcrum_client::{Error, Keyspace, Level, Range, Session, WatchEvent, WatchEvents, WriteOp, WriteOutcome};
 use fulcrum_lab::checked_load::judge::Check;
 use fulcrum_lab::checked_load::ledger::{Ledger, WriteKind};
 use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
-use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -38,7 +38,7 @@ pub async fn write_and_watch(workload: Workload) -> Vec<Check> {
         let keyspace = workload.client.keyspace(ROWS).in_session(&Session::new()).at(Level::Session);
         Writer { workload: &workload, keyspace, style, ledger: Mutex::new(Ledger::new(&prefix, KEYS, None)), prefix }
     });
-    join_all(writers.map(Writer::run)).await.concat()
+    task::join_all(writers.map(Writer::run)).await.concat()
 }
 
 impl Writer<'_> {
@@ -116,7 +116,7 @@ impl Writer<'_> {
             let written = if self.style == Style::Calls { put.await } else { put.submit(pipeline).await.ok()?.await };
             Some(written.ok()?.outcome)
         };
-        join_all(ops.into_iter().map(send)).await
+        task::join_all(ops.into_iter().map(send)).await
     }
 
     /// Reads some keys concurrently in the session, or from a new snapshot.
@@ -125,9 +125,9 @@ impl Writer<'_> {
         let keys = Vec::from_iter(numbers.iter().map(|number| self.ledger.lock().key(*number)));
         let reads = if fastrand::u32(..12) == 0 {
             let snapshot = &self.workload.client.snapshot([ROWS]).await?.keyspace(ROWS);
-            join_all(keys.into_iter().map(|key| async { snapshot.get(key).await })).await
+            task::join_all(keys.into_iter().map(|key| async { snapshot.get(key).await })).await
         } else {
-            join_all(keys.into_iter().map(|key| self.keyspace.get(key).send())).await
+            task::join_all(keys.into_iter().map(|key| self.keyspace.get(key).send())).await
         };
 
         for (number, read) in numbers.into_iter().zip(reads) {
@@ -148,7 +148,7 @@ pub async fn insert_without_leader(workload: Workload) -> Vec<Check> {
 
     let mut acknowledged = Vec::new();
     for round in (0..).take_while(|_| !workload.context.is_over()) {
-        let keys = join_all((0..WRITES_PER_ROUND).map(|number| insert(format!("new/{round}/{number}")))).await;
+        let keys = task::join_all((0..WRITES_PER_ROUND).map(|number| insert(format!("new/{round}/{number}")))).await;
         keys.iter().for_each(|key| workload.record(format_args!("inserted {key:?}")));
         acknowledged.extend(keys.into_iter().flatten());
         sleep(ms(300)).await;

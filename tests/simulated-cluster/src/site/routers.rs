@@ -1,11 +1,11 @@
 //! The routers of the zones, and the Kubernetes Service in front of them.
 
 use super::{MEMORY, Part, Zone, ms, name_of};
+use fulcrum_api::task;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_os::SystemClock;
 use fulcrum_router::{Router, RouterConfig};
 use fulcrum_simulator::{http, set_endpoints};
-use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -72,14 +72,14 @@ pub async fn is_ready(zone: Zone) -> bool {
 /// Keeps the endpoints of [`SERVICE`] current. Like a kubelet, the probes need no working link.
 pub fn start_service(zones: &[Zone]) {
     let mut failures = BTreeMap::from_iter(zones.iter().map(|zone| (*zone, 0)));
-    tokio::spawn(async move {
+    task::spawn(async move {
         let mut periods = interval(PROBE_PERIOD);
         loop {
             let ready = failures.iter().filter(|(_, count)| **count < FAILED_PROBES_MAX);
             set_endpoints(SERVICE, ready.map(|(zone, _)| address_of(*zone)).collect());
 
             periods.tick().await;
-            let probes = join_all(failures.keys().copied().map(is_ready)).await;
+            let probes = task::join_all(failures.keys().copied().map(is_ready)).await;
             for (count, is_ready) in failures.values_mut().zip(probes) {
                 *count = if is_ready { 0 } else { *count + 1 };
             }

@@ -1,11 +1,11 @@
 //! What the cuts of a backup follower cost the application.
 
 use crate::site::{Part, Site, Zone, listing_routers, ms};
+use fulcrum_api::task;
 use fulcrum_client::{Client, Error, Mode};
 use fulcrum_lab::checked_load::spec;
 use fulcrum_simulator::elapsed;
 use fulcrum_types::{CutId, CutRetention};
-use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -22,7 +22,7 @@ async fn transfers(client: &Client) -> Vec<Duration> {
         transaction.await.unwrap();
         elapsed() - began
     };
-    join_all((0..400).map(transfer)).await
+    task::join_all((0..400).map(transfer)).await
 }
 
 #[fulcrum_simulator::test]

@@ -3,7 +3,8 @@
 use crate::site::{Site, Zone, listing_routers, ms};
 use fulcrum_client::{Client, Error, Mode};
 use fulcrum_simulator::elapsed;
-use futures::future::{join_all, pending};
+use futures::future::join_all;
+use futures::future::pending;
 use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

@@ -2,10 +2,10 @@
 
 use super::Application;
 use crate::site::{Fault, Part, Site, Zone, listing_routers, ms, node_in};
+use fulcrum_api::task;
 use fulcrum_client::{GroupStatus, Mode};
 use fulcrum_simulator::elapsed;
 use fulcrum_types::GroupId;
-use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -15,7 +15,7 @@ const FAR_ZONE_CUT: Fault = Fault::ZoneCut(Zone::C);
 /// Starts a cluster with a keyspace of each of the [`MODES`]. Their groups are idle.
 async fn start(round_trip: Duration, groups: u32) -> Site {
     let site = Site::start(round_trip).await;
-    join_all(MODES.map(|mode| site.create_in_zone_a(mode.name(), mode, groups))).await;
+    task::join_all(MODES.map(|mode| site.create_in_zone_a(mode.name(), mode, groups))).await;
     site
 }
 

@@ -3,11 +3,11 @@
 //! The mode is `sync`. The client and its router are in zone c, and the primaries are in zone a.
 
 use crate::site::{Site, Zone, listing_routers, ms};
+use fulcrum_api::task;
 use fulcrum_client::{Client, Error, Keyspace, Level, Mode, Mutation, Range, WatchEvent, WriteOp};
 use fulcrum_simulator::elapsed;
 use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
-use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -131,7 +131,7 @@ async fn scans_and_watches_return_rows_that_exceed_the_share_of_their_group() {
 #[ignore = "slow"]
 async fn snapshots_across_150_ms_begin_within_the_default_deadline_beside_transfers() {
     let site = Site::start(ms(150)).await;
-    join_all(["orders", "stock"].map(|name| site.create_in_zone_a(name, Mode::Sync, 4))).await;
+    task::join_all(["orders", "stock"].map(|name| site.create_in_zone_a(name, Mode::Sync, 4))).await;
     let [near, far] = [Zone::A, Zone::C].map(|zone| Client::new(listing_routers(zone)).unwrap());
     let sell = async |_| loop {
         let key = fastrand::u64(..).to_string();
@@ -147,7 +147,7 @@ async fn snapshots_across_150_ms_begin_within_the_default_deadline_beside_transf
         }
     };
     tokio::select! {
-        _ = join_all((0..2).map(&sell)) => {}
+        _ = task::join_all((0..2).map(&sell)) => {}
         () = take_snapshots => {}
     }
 }

@@ -2,11 +2,11 @@
 
 use super::Application;
 use crate::site::{Fault, Part, SERVICE, Site, Zone, address_of, listing_routers, ms, node_in};
+use fulcrum_api::task;
 use fulcrum_client::{Client, Config, Keyspace, Mode, WatchEvent, WatchEvents};
 use fulcrum_simulator::{Host, LinkState, elapsed, set_endpoints};
 use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
-use futures::future::try_join_all;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -63,7 +63,7 @@ async fn assert_clients_leave(faults: &[Fault]) {
         site.begin(*fault).await;
     }
     site.observer.keyspace("k").put("watched/1", "v").await.unwrap();
-    try_join_all(holders).await.unwrap();
+    task::try_join_all(holders).await.unwrap();
     let longest = applications.map(|application| application.take_waits().longest());
     println!("longest waits behind the balancer and with a list: {longest:?}");
     assert!(longest[0] < LIMIT && longest[1] < ms(6_000));
@@ -137,7 +137,7 @@ async fn the_age_of_a_connection_moves_its_client_without_a_failure_or_a_delay()
                 pending.push(keyspace.put(format!("watched/{number}"), "v").submit(&pipeline).await.unwrap());
                 sleep(ms(7)).await;
             }
-            try_join_all(pending).await.unwrap();
+            task::try_join_all(pending).await.unwrap();
             client.commit().put("k", "in a transaction", "v").await.unwrap();
             assert!(elapsed() - began < ms(40 + 50), "a round needs 40 ms, and took {:?}", elapsed() - began);
         }

@@ -6,8 +6,8 @@ use super::limits::{Ailment, Victim, limits, tolerated};
 use super::{Application, Waits};
 use crate::parallel;
 use crate::site::{Fault, MODES, Part, Site, Zone, listing_routers, ms};
+use fulcrum_api::task;
 use fulcrum_types::Mode;
-use futures::future::join_all;
 use std::time::Duration;
 use strum::IntoEnumIterator;
 use tokio::time::sleep;
@@ -32,7 +32,7 @@ impl Row {
 
     async fn measure(self) -> [Waits; 5] {
         let mut site = Site::start(self.round_trip).await;
-        join_all(MODES.map(|mode| site.create_in_zone_a(mode.name(), mode, 1))).await;
+        task::join_all(MODES.map(|mode| site.create_in_zone_a(mode.name(), mode, 1))).await;
         let applications = MODES.map(|mode| Application::start(listing_routers(Zone::A), mode.name()));
         sleep(ms(fastrand::u64(3_000..4_000))).await;
         let _warm_up = applications.each_ref().map(Application::take_waits);

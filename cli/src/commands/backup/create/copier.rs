@@ -14,10 +14,10 @@ use crate::backup::writer::{GroupWriter, remove_groups};
 use crate::commands::backup::sorted_pages;
 use crate::exit::{CliError, Exit};
 use crate::render::ProgressDisplay;
+use fulcrum_api::task;
 use fulcrum_client::{Client, Cut, CutGroup, CutPages, Error, Keyspace, KeyspaceInfo, Level, RequestError, Row};
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::LogPosition;
-use futures::future::join_all;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use std::io;
 use std::time::Duration;
@@ -112,7 +112,7 @@ impl<'a> CutCopier<'a> {
         let mut saved = Vec::new();
         for groups in groups.chunks((bytes / PAGE_BYTES) as usize) {
             let pages = groups.iter().map(|group| cut.pages(group.group, bytes::Bytes::new()).within(self.deadline));
-            let begun = join_all(pages.map(read_first_page)).await;
+            let begun = task::join_all(pages.map(read_first_page)).await;
             for (&group, rows) in groups.iter().zip(begun) {
                 let error_prefix = format!("cannot read group {} of {}", group.group, cut.name());
                 saved.push(self.save_group(*group, &error_prefix, rows).await?);

@@ -6,6 +6,7 @@
 use super::{BackgroundTasks, BackupError};
 use crate::context::note;
 use crate::exit::{CliError, Exit};
+use fulcrum_api::task;
 use fulcrum_client::{Client, Cut, Error, RequestError};
 use fulcrum_os::entropy::random_u64;
 use fulcrum_types::{CutId, CutRetention};
@@ -49,7 +50,7 @@ impl CutGuard {
         self.needs_release = true;
         match self.client.cut_as(self.name, keyspaces, retention).await {
             Ok(cut) => {
-                self.renewal = Some(tokio::spawn(renew_forever(cut.clone())));
+                self.renewal = Some(task::spawn(renew_forever(cut.clone())));
                 Ok(self.cut.insert(cut).clone())
             }
             Err(error) => {

@@ -15,6 +15,7 @@ use super::{Order, QueuedCall, no_response};
 use crate::connection::rpc;
 use crate::connection::transport::{Connection, PROXY_REQUEST_BYTES, Transport};
 use fulcrum_api::in_flight_table::InFlightTable;
+use fulcrum_api::task;
 use fulcrum_api::wire::batch::{Batch, BatchBuilder, item_id};
 use fulcrum_api::wire::{Malformed, status};
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
@@ -73,7 +74,7 @@ impl<K: StreamKind, C: QueuedCall<K>> Driver<K, C> {
     /// Starts a driver and returns its queue. The driver ends when the queue is dropped and all calls are complete.
     pub(super) fn spawn(transport: Transport, order: Order, failures: Arc<AtomicU64>) -> mpsc::UnboundedSender<C> {
         let (sender, queue) = mpsc::unbounded_channel();
-        tokio::spawn(Self::new(queue, order, failures).run(transport));
+        task::spawn(Self::new(queue, order, failures).run(transport));
         sender
     }
 
@@ -153,7 +154,7 @@ impl<K: StreamKind, C: QueuedCall<K>> Driver<K, C> {
         let mut finisher = Self::new(closed_queue, self.order, self.failures.clone());
         std::mem::swap(&mut finisher.in_flight, &mut self.in_flight);
         finisher.cover_deadlines();
-        tokio::spawn(async move { finisher.serve(&mut stream).await });
+        task::spawn(async move { finisher.serve(&mut stream).await });
     }
 
     /// Sends calls and delivers responses. The error says why the stream broke.

@@ -8,6 +8,7 @@ use super::BoxError;
 use super::keepalive::KeepaliveTimer;
 use crate::timers::{CONNECT_ATTEMPT_TIME, PING_INTERVAL};
 use fulcrum_api::error::Unreachable;
+use fulcrum_api::task;
 use fulcrum_api::tls::{ClientTls, ReportingStream, handshake};
 use fulcrum_api::{platform, sockets};
 use http::uri::Authority;
@@ -156,7 +157,7 @@ impl Connection {
             limit.store(connection.current_max_send_streams(), Ordering::Relaxed);
             Pin::new(&mut connection).poll(context)
         });
-        tokio::spawn(async move {
+        task::spawn(async move {
             // Only log the connection error here. Each request in flight receives the error separately.
             if let Err(error) = driving.await {
                 tracing::debug!(%error, "connection closed with an error");

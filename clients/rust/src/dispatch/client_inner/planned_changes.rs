@@ -14,6 +14,7 @@ use crate::timers::{AVOID_TIME, DEFAULT_DEADLINE, RETIREMENT_LEAD, RETURN_INTERV
 use crate::values::client_id::IssuedId;
 use fulcrum_api::wire::v1;
 use fulcrum_types::{AttemptError, ClientId};
+use futures::FutureExt;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -30,14 +31,14 @@ pub(super) struct PlannedChanges {
 
 /// At most one task. Dropping this aborts it.
 #[derive(Default)]
-struct SingleTask(Mutex<JoinSet<Option<()>>>);
+struct SingleTask(Mutex<JoinSet<()>>);
 
 impl SingleTask {
     fn start_unless_running(&self, task: impl Future<Output = Option<()>> + Send + 'static) {
         let mut tasks = self.0.lock();
         tasks.try_join_next();
         if tasks.is_empty() {
-            tasks.spawn(task);
+            tasks.spawn(task.map(drop).boxed());
         }
     }
 

@@ -1,6 +1,6 @@
 //! The table of all methods with a single response. Each entry implements [`Unary`] for one request type.
 
-use super::{Effect, ItemErrors, Unary, attempt_own_call, needs_own_call};
+use super::{Call, Effect, ItemErrors, Unary, attempt_own_call, needs_own_call};
 use crate::connection::calls::unexpected_response;
 use crate::connection::link::Link;
 use crate::connection::rpc::{Telemetry, admin, backup, kv, transactions};
@@ -10,7 +10,7 @@ use crate::dispatch::retry::{FinalError, Retries};
 use fulcrum_api::wire::{status, v1};
 use fulcrum_types::{AttemptError, RequestError};
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
 /// Defines a method: `service.method(Request) -> Response, Effect`. A block can override defaults of [`Unary`].
 macro_rules! unary {
@@ -19,8 +19,8 @@ macro_rules! unary {
             type Answer = v1::$answer;
             const EFFECT: Effect = Effect::$effect;
 
-            async fn call(transport: Transport, request: Request<Self>) -> Result<Response<Self::Answer>, Status> {
-                $service(transport).$method(request).await
+            fn call(transport: Transport, request: Request<Self>) -> Call<Self::Answer> {
+                Box::pin(async move { $service(transport).$method(request).await })
             }
 
             $($($overrides)*)?

@@ -12,6 +12,7 @@ use crate::handles::client::Client;
 use crate::values::answer::check_count;
 use crate::values::error::Error;
 use crate::values::session::Session;
+use fulcrum_api::task;
 use fulcrum_api::wire::v1;
 use fulcrum_types::{
     InKeyspace, Locking, NamedKey, Observed, RangeRead, RangeRows, Receipt, SessionToken, TransactionId,
@@ -182,10 +183,12 @@ impl ReaderState {
 
 impl Drop for Reader {
     fn drop(&mut self) {
+        if Handle::try_current().is_err() {
+            return;
+        }
         for release in self.state.get_mut().releases.drain(..) {
-            let Ok(runtime) = Handle::try_current() else { return };
             let client = self.client.clone();
-            runtime.spawn(async move {
+            task::spawn(async move {
                 let request = v1::TransactionReadRequest::from(release);
                 // If the release fails, the locks expire.
                 let _ = client.inner.call(&request, Instant::now() + RELEASE_WITHIN).await;

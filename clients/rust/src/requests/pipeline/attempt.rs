@@ -10,6 +10,7 @@ use crate::dispatch::history::CallHistory;
 use crate::dispatch::repeats::WriteKinds;
 use crate::dispatch::retry::FinalError;
 use crate::values::error::Error;
+use fulcrum_api::task;
 use fulcrum_api::wire::batch::BatchBuilder;
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::{AttemptError, ClientId, RequestError};
@@ -50,7 +51,7 @@ impl Attempt {
         } else {
             Some(self.pipeline.order.reserve(self.slot.with(|request, _| request.position)))
         };
-        tokio::spawn(self.retry(failure, turn));
+        task::spawn(self.retry(failure, turn));
     }
 
     /// Sends the request again after a pause, unless the failure is final. `turn` holds back later requests meanwhile.

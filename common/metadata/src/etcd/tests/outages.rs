@@ -4,6 +4,7 @@ use super::{compact, next, put, store_in};
 use crate::etcd::{EtcdConfig, EtcdMetadata};
 use crate::{LeaseId, Metadata, MetadataError, Op, Revision, WatchError};
 use fulcrum_api::sockets::ReservedPort;
+use fulcrum_api::task;
 use fulcrum_test_support::etcd::Etcd;
 use futures::StreamExt;
 use std::time::Duration;
@@ -56,10 +57,10 @@ async fn calls_to_a_closed_port_are_not_applied_and_name_the_reason() {
 async fn silent() -> String {
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let mut open = Vec::new();
         while let Ok((stream, _)) = listener.accept().await {
-            open.push(tokio::spawn(swallow(stream)));
+            open.push(task::spawn(swallow(stream)));
         }
     });
     format!("http://{address}")
@@ -75,9 +76,9 @@ async fn swallow(mut stream: tokio::net::TcpStream) {
 async fn breaking() -> String {
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(async move {
+    task::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let mut bytes = [0; 4096];
                 let mut came = 0;
                 // Read 200 bytes before closing, because the first bytes are only the HTTP/2 preface and not yet the

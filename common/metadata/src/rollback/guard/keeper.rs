@@ -12,6 +12,7 @@ use crate::rollback::copy::StoreCopy;
 use crate::rollback::{parse_counter, revision_of};
 use crate::timers::{SAVE_PAUSE, WITNESS_PAUSE};
 use crate::{Compare, KeyValue, Metadata, MetadataError, Op, Revision, TxnOutcome};
+use fulcrum_api::task;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -50,7 +51,7 @@ impl Keeper {
         let task = async move {
             tokio::join!(run_save_loop(&state), run_witness_loop(&state));
         };
-        Some(Self { shared: shared.clone(), _task: AbortOnDropHandle::new(tokio::spawn(task)) })
+        Some(Self { shared: shared.clone(), _task: AbortOnDropHandle::new(task::spawn(task)) })
     }
 }
 

@@ -12,7 +12,9 @@ use crate::{
     TxnOutcome,
 };
 use async_trait::async_trait;
+use fulcrum_api::task;
 use fulcrum_types::NodeId;
+use futures::FutureExt;
 use futures::StreamExt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -37,9 +39,9 @@ pub(super) fn start(world: &SharedWorld, machine: usize) {
     }
 
     let mut tasks = JoinSet::new();
-    tasks.spawn(guarded.clone().follow_peers_over(shared, seeds, |_| {}));
-    tasks.spawn(serve(handle.clone(), guarded.clone(), world.episode.saved_tokens));
-    tasks.spawn(check_trust(handle.clone(), guarded.clone(), world.episode.saved_tokens));
+    tasks.spawn(guarded.clone().follow_peers_over(shared, seeds, |_| {}).boxed());
+    tasks.spawn(serve(handle.clone(), guarded.clone(), world.episode.saved_tokens).boxed());
+    tasks.spawn(check_trust(handle.clone(), guarded.clone(), world.episode.saved_tokens).boxed());
     let service = Arc::new(MetadataPeerService::new(guarded.clone(), Default::default()));
     let observed = Observations::default();
     world.machines[machine].process = Some(Process { handle, guarded, service, tasks, is_serving: false, observed });
@@ -62,7 +64,7 @@ impl World {
     /// Lets the process of a machine change a key in the background, if it serves.
     pub(super) fn request_change(&mut self, machine: usize, key: usize) {
         if let Some(process) = self.machines[machine].process.as_mut().filter(|process| process.is_serving) {
-            process.tasks.spawn(change(process.handle.clone(), process.guarded.clone(), key));
+            process.tasks.spawn(change(process.handle.clone(), process.guarded.clone(), key).boxed());
         }
     }
 }
@@ -152,7 +154,7 @@ impl Host for Handle {
             sleep(latency).await;
             work();
         };
-        tokio::spawn(task).await.unwrap();
+        task::spawn(task).await.unwrap();
     }
 
     fn random(&self) -> u64 {

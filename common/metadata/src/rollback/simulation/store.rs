@@ -12,6 +12,7 @@ use crate::{
     WatchEvent, WatchStream, check_txn,
 };
 use async_trait::async_trait;
+use fulcrum_api::task;
 use fulcrum_cluster::{ClusterMap, NodeInfo};
 use fulcrum_types::{GroupConfiguration, Member, Mono, NodeId, Release};
 use futures::{StreamExt, stream};
@@ -122,7 +123,7 @@ impl Handle {
             let mut world = world.lock();
             world.last_arrival = world.last_arrival.max(Instant::now() + there);
         }
-        let request = tokio::spawn(async move {
+        let request = task::spawn(async move {
             sleep(there).await;
             let mut world = world.lock();
             if world.tick < world.store_down_until {

@@ -2,6 +2,7 @@
 
 use super::*;
 use async_trait::async_trait;
+use fulcrum_api::task;
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::{
     ClusterStore, Compare, EmbeddedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, TxnOutcome,
@@ -104,7 +105,7 @@ impl World {
         }
         let guard = self.guard.clone();
         let mut events = store.watch();
-        tokio::spawn(async move {
+        task::spawn(async move {
             while let Some(event) = events.next().await {
                 guard.follow(&event);
             }

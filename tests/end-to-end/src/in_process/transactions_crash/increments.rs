@@ -1,6 +1,7 @@
 //! Transactions of increments through several coordinators, without a client library.
 
 use super::*;
+use fulcrum_api::task;
 
 fn increment_all(keys: &[NamedKey]) -> CommitRequest {
     let increment = |key: &NamedKey| InKeyspace {
@@ -45,7 +46,7 @@ async fn increments_do_not_abort_each_other_and_concurrent_duplicates_count_once
         assert_eq!([first.receipts.len(), second.receipts.len()], [request.writes.len(); 2]);
         request.writes.len()
     };
-    let applied: usize = join_all((0..6).map(&commit_twice)).await.into_iter().sum();
+    let applied: usize = task::join_all((0..6).map(&commit_twice)).await.into_iter().sum();
     assert!(applied > 0);
     assert_eq!(counters(&world, &keys).await.into_iter().sum::<usize>(), applied);
     world.settled().await;
@@ -71,6 +72,6 @@ async fn increments_have_one_outcome_if_their_coordinator_crashes_at_any_step() 
             assert_eq!(matches!(response.outcome, TransactionOutcome::Committed(_)), has_committed, "{response:?}");
         }
     };
-    join_all((0..8).map(&crash_and_repeat)).await;
+    task::join_all((0..8).map(&crash_and_repeat)).await;
     world.settled().await;
 }

@@ -1,6 +1,7 @@
 //! A range delete meets the locks of a prepared transaction.
 
 use super::*;
+use fulcrum_api::task;
 use fulcrum_test_support::eventually;
 
 #[fulcrum_simulator::test]
@@ -15,7 +16,7 @@ async fn a_range_delete_waits_for_a_locked_key_and_keeps_it_if_the_transaction_w
         accounts.put(&at.what, "old").await.unwrap();
     }
     let (gate, commit) = held_before_the_decision(&cluster_view, &write_all(&[home, locked.clone()])).await;
-    let delete = tokio::spawn(accounts.delete_prefix("old/").send());
+    let delete = task::spawn(accounts.delete_prefix("old/").send());
     eventually!("the free key is deleted", accounts.get(&free.what).await.unwrap().value.is_none());
     assert!(!delete.is_finished());
     gate.open.send_replace(true);

@@ -1,6 +1,7 @@
 //! A consistent read of keys that change before each of its validations.
 
 use super::*;
+use fulcrum_api::task;
 use fulcrum_client::Keyspace;
 use std::sync::atomic::AtomicBool;
 
@@ -23,7 +24,7 @@ impl GroupClient for WritesBeforeValidations {
             Operation::Transaction(TransactionOperation::Prepare(_)) => self.has_locked.store(true, Ordering::SeqCst),
             Operation::Transaction(TransactionOperation::Validate { ranges, .. }) => {
                 let (accounts, key) = (self.accounts.clone(), self.keys[ranges.len()].clone());
-                let mut write = tokio::spawn(async move { drop(accounts.put(key, "new").await.unwrap()) });
+                let mut write = task::spawn(async move { drop(accounts.put(key, "new").await.unwrap()) });
                 let patience =
                     if self.has_locked.load(Ordering::SeqCst) { Duration::from_millis(200) } else { TIMEOUT };
                 if tokio::time::timeout(patience, &mut write).await.is_err() {

@@ -1,5 +1,6 @@
 //! An OTLP trace collector on loopback that stores all spans.
 
+use fulcrum_api::task;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
 use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
 use opentelemetry_proto::tonic::common::v1::KeyValue;
@@ -65,7 +66,7 @@ impl Collector {
         let address = format!("http://{}", listener.local_addr().unwrap());
         let service = TraceServiceServer::new(collector.clone());
         let server = tonic::transport::Server::builder().add_service(service);
-        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        task::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
         (collector, address)
     }
 
