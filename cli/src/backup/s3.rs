@@ -11,6 +11,7 @@ mod retries;
 use super::storage::{CLAIM, Directory, Entry, Listing, Storage, already_exists};
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
+use fulcrum_api::tls::material;
 use fulcrum_os::entropy::random_u64;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
@@ -45,6 +46,12 @@ struct Prefix {
     credentials_check: Arc<OnceLock<()>>,
 }
 
+/// The HTTP client uses the default cryptography provider of the process.
+fn install_default_provider() {
+    // The call fails only if a provider is installed already.
+    let _ = Arc::unwrap_or_clone(material::provider()).install_default();
+}
+
 /// Returns the directory for `BUCKET/PREFIX`. The `AWS_*` variables configure the client.
 pub(super) fn open(location: &str) -> anyhow::Result<Directory> {
     let (bucket, path) = location.split_once('/').unwrap_or((location, ""));
@@ -60,8 +67,7 @@ pub(super) fn open(location: &str) -> anyhow::Result<Directory> {
 
 /// Creates a client that trusts the certificate authorities of the system, or those in `SSL_CERT_FILE`.
 fn build_client(bucket: &str) -> anyhow::Result<AmazonS3> {
-    // The HTTP client uses the default provider of the process. The call fails only if one is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    install_default_provider();
 
     // Only the time limits the retries, not their number.
     let backoff = BackoffConfig { init_backoff: PAUSES.start, max_backoff: PAUSES.end, base: 2.0 };

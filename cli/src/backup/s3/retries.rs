@@ -125,7 +125,7 @@ mod tests {
             let _ = io::copy(&mut second, &mut io::sink());
         });
 
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        crate::backup::s3::install_default_provider();
         let store = AmazonS3Builder::new()
             .with_bucket_name("bucket")
             .with_endpoint(endpoint)

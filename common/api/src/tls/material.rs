@@ -26,6 +26,10 @@ pub static VERSIONS: [&SupportedProtocolVersion; 1] = [&rustls::version::TLS13];
 pub const HTTP_2: &[u8] = b"h2";
 
 /// The cryptography provider. Only one is linked.
+///
+/// `ring` has no post-quantum key exchange, so rustls 0.23.48 deprecates it. Its successor `aws-lc-rs` would add a large
+/// C library to every build.
+#[allow(deprecated, reason = "see above")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

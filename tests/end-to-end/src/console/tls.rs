@@ -2,6 +2,7 @@
 
 use super::support;
 use fulcrum_api::sockets;
+use fulcrum_api::tls::material;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_server::tls::TlsConfig;
 use fulcrum_test_support::async_http::{self, Request};
@@ -39,7 +40,7 @@ async fn an_encrypted_console_serves_only_clients_with_a_certificate() {
 
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority.file()).unwrap()).unwrap();
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(material::provider());
     let builder = builder.with_safe_default_protocol_versions().unwrap();
     let builder = builder.with_root_certificates(roots);
     let connect = async || sockets::connect(console.address()).await.unwrap();

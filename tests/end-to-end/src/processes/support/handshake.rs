@@ -11,6 +11,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use fulcrum_api::tls::material;
 use fulcrum_test_support::certificates::Signed;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -55,7 +56,7 @@ impl ServerCertVerifier for Credulous {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = material::provider();
         provider.signature_verification_algorithms.supported_schemes()
     }
 }
@@ -72,7 +73,7 @@ pub async fn handshake(
     identity: Option<&Signed>,
     version: &'static SupportedProtocolVersion,
 ) -> Result<TlsConnection, std::io::Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = material::provider();
     let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[version])
         .unwrap()
