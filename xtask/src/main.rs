@@ -11,6 +11,7 @@ mod tasks;
 mod test;
 
 mod dependencies;
+mod generate;
 mod mutants;
 mod sim_cluster;
 mod site;
@@ -66,7 +67,7 @@ enum Command {
     Test(test::TestArgs),
     /// Run the planted bugs, the long searches and the test of upgrades, in a copy of the workspace
     Nightly(test::NightlyArgs),
-    /// Check format, clippy, rustdoc, dependencies, links, the patches of planted bugs, and tidiness. Changes no file
+    /// Check format, clippy, rustdoc, generated code, code size, dependencies, links, planted bugs and tidiness. Changes no file
     #[command(after_help = "`cargo xtask fix` fixes format and some clippy warnings.")]
     Verify,
     /// Check licences, banned crates, layers and pure crates (deny.toml, xtask/deny)
@@ -82,6 +83,8 @@ enum Command {
     Workflows,
     /// Format the sources and apply the fixes that clippy suggests
     Fix,
+    /// Generate the Rust code and the descriptors of the protocol buffers
+    Generate,
     /// Run the deterministic simulation, or replay one seed
     #[command(after_help = "Examples:\n  \
         cargo xtask sim --seeds 10000             10,000 seeds\n  \
@@ -199,6 +202,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Site => site::build(),
         Command::Audit(args) => dependencies::audit(&args.flags),
         Command::Workflows => tasks::workflows(),
+        Command::Generate => generate::write(),
         Command::Fix => tasks::fix(),
         Command::Sim(args) => tasks::simulate("sim", &args.flags),
         Command::SimCluster(args) => sim_cluster::run(&args),

@@ -8,7 +8,7 @@ use fulcrum_test_support::process::on_path;
 
 use crate::report::Report;
 use crate::workspace::{cargo, root, target};
-use crate::{dependencies, mutants, process, site, tidy};
+use crate::{dependencies, generate, mutants, process, site, tidy};
 
 /// `cargo xtask sim` and `cargo xtask conformance`
 pub(crate) fn simulate(program: &str, flags: &[String]) -> Result<u8> {
@@ -51,6 +51,7 @@ pub(crate) fn verify() -> Result<u8> {
         let flags = ["doc", "--workspace", "--all-features", "--no-deps", "--document-private-items", "--locked"];
         process::run(cargo(&flags).env("RUSTDOCFLAGS", "-D warnings"))
     })?;
+    report.step("generated code", generate::check)?;
     report.step("dependencies", dependencies::check)?;
     report.step("links", site::check_links)?;
     report.step("planted bugs", || mutants::check().map(|()| 0))?;

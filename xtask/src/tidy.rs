@@ -13,9 +13,10 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
+use crate::generate::GENERATED;
 use crate::process;
 
-/// The files of the repository, except those that git ignores.
+/// The files of the repository, except those that git ignores and the generated Rust code.
 pub(crate) struct Tree {
     /// The contents of all files that are valid UTF-8, by path.
     texts: BTreeMap<String, String>,
@@ -54,7 +55,7 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
 impl Tree {
     pub(crate) fn load(root: &Path) -> Result<Tree> {
         let mut files = Vec::new();
-        for path in listed(root)? {
+        for path in listed(root)?.into_iter().filter(|path| !path.starts_with(GENERATED)) {
             let bytes = std::fs::read(root.join(&path)).with_context(|| format!("cannot read {path}"))?;
             files.push((path, String::from_utf8(bytes).ok()));
         }

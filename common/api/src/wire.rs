@@ -39,20 +39,21 @@ mod traffic;
 pub mod transaction_calls;
 pub mod transactions;
 pub mod types;
+mod unary;
 pub mod watch;
 
 pub use admin::NodeAnswers;
 
-/// Generated code. The modules follow the protobuf packages.
+/// The code of `cargo xtask generate`. The modules follow the protobuf packages.
 #[allow(missing_docs, clippy::all, clippy::allow_attributes_without_reason, reason = "generated code")]
 mod generated {
     pub mod fulcrum {
         pub mod v1 {
-            tonic::include_proto!("fulcrum.v1");
+            include!("wire/generated/fulcrum.v1.rs");
         }
         pub mod internal {
             pub mod v1 {
-                tonic::include_proto!("fulcrum.internal.v1");
+                include!("wire/generated/fulcrum.internal.v1.rs");
             }
         }
     }
@@ -64,7 +65,7 @@ pub use generated::fulcrum::internal::v1 as internal;
 pub use generated::fulcrum::v1;
 
 /// Encoded descriptors of all services, for gRPC reflection.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/fulcrum_descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("wire/generated/fulcrum.descriptors");
 
 /// Finds a header by its name in lower case. A request has few headers, so this costs less than a lookup, which parses
 /// and hashes the name.

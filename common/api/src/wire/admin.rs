@@ -1,4 +1,4 @@
-//! Methods of the messages for operators, and the parts of their JSON that `build.rs` cannot derive.
+//! Methods of the messages for operators, and the parts of their JSON that `cargo xtask generate` cannot derive.
 
 use super::v1::status_response::{Group, Placement, Replica};
 use super::{internal, types, v1};

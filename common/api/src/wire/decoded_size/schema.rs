@@ -49,7 +49,7 @@ pub(super) struct Schema {
 
 impl Schema {
     fn new() -> Self {
-        let mut files = FileDescriptorSet::decode(DESCRIPTORS).expect("the build script writes valid descriptors").file;
+        let mut files = FileDescriptorSet::decode(DESCRIPTORS).expect("the generated descriptors are valid").file;
         files.retain(|file| file.package() == PACKAGE);
 
         // Describe the fields of each message.

@@ -1,20 +1,21 @@
-//! Compiles the protocol buffers without `protoc`, and stores the descriptors for gRPC reflection.
+//! Generates the Rust code of Fulcrum's protocol buffers, and their descriptors for gRPC reflection.
 
+use anyhow::{Result, ensure};
 use prost::Message;
-use std::path::PathBuf;
-use std::{env, error::Error, fs};
+use std::fs;
+use std::path::Path;
 
 const FILES: [&str; 7] = [
-    "../proto/fulcrum/v1/types.proto",
-    "../proto/fulcrum/v1/kv.proto",
-    "../proto/fulcrum/v1/admin.proto",
-    "../proto/fulcrum/v1/transactions.proto",
-    "../proto/fulcrum/v1/backup.proto",
-    "../proto/fulcrum/internal/v1/shard.proto",
-    "../proto/fulcrum/internal/v1/peer.proto",
+    "fulcrum/v1/types.proto",
+    "fulcrum/v1/kv.proto",
+    "fulcrum/v1/admin.proto",
+    "fulcrum/v1/transactions.proto",
+    "fulcrum/v1/backup.proto",
+    "fulcrum/internal/v1/shard.proto",
+    "fulcrum/internal/v1/peer.proto",
 ];
 
-/// Messages that consist of a single repeated field. `src/wire/batch.rs` implements them by hand.
+/// Messages that consist of a single repeated field. `common/api/src/wire/batch.rs` implements them by hand.
 const BATCHES: [&str; 6] = [
     ".fulcrum.v1.PipelineRequest",
     ".fulcrum.v1.PipelineResponse",
@@ -79,13 +80,18 @@ const JSON_FIELDS: [(&str, &str); 7] = [
     ("StatusResponse.Replica.role", r#"serialize_with = "crate::wire::admin::role_name""#),
 ];
 
-fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed=../proto");
-    let descriptors = protox::compile(FILES, ["../proto"])?;
-    let out = PathBuf::from(env::var("OUT_DIR")?);
-    fs::write(out.join("fulcrum_descriptors.bin"), descriptors.encode_to_vec())?;
+/// Calls of tonic in its generated code, and their replacements. `common/api/src/wire/unary.rs` gives the reason.
+const UNARY_CALLS: [(&str, &str); 2] = [
+    ("self.inner.unary(", "crate::wire::unary::call(&mut self.inner, "),
+    ("grpc.unary(", "crate::wire::unary::serve(&mut grpc, "),
+];
 
-    let mut builder = tonic_prost_build::configure().bytes(".").codec_path("crate::wire::codec::Codec");
+/// Compiles the files below `protos`, and writes the results to the folder `out`.
+pub(crate) fn generate(protos: &Path, out: &Path) -> Result<()> {
+    let descriptors = protox::compile(FILES, [protos])?;
+    fs::write(out.join("fulcrum.descriptors"), descriptors.encode_to_vec())?;
+
+    let mut builder = tonic_prost_build::configure().out_dir(out).bytes(".").codec_path("crate::wire::codec::Codec");
     // Equal watch tokens must have the same text.
     builder = builder.btree_map(".fulcrum.v1.WatchToken.groups").btree_map(".fulcrum.v1.StatusResponse.quotas");
     for batch in BATCHES {
@@ -113,5 +119,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
 
     builder.compile_fds(descriptors)?;
-    Ok(())
+    replace_unary_calls(&out.join("fulcrum.v1.rs"))?;
+    replace_unary_calls(&out.join("fulcrum.internal.v1.rs"))
+}
+
+fn replace_unary_calls(file: &Path) -> Result<()> {
+    let mut code = fs::read_to_string(file)?;
+    for (call, replacement) in UNARY_CALLS {
+        ensure!(code.contains(call), "tonic no longer generates `{call}`; adapt UNARY_CALLS to its new code");
+        code = code.replace(call, replacement);
+    }
+    Ok(fs::write(file, code)?)
 }
