@@ -10,6 +10,7 @@
 mod tasks;
 mod test;
 
+mod code_size;
 mod dependencies;
 mod generate;
 mod mutants;
@@ -70,6 +71,8 @@ enum Command {
     /// Check format, clippy, rustdoc, generated code, code size, dependencies, links, planted bugs and tidiness. Changes no file
     #[command(after_help = "`cargo xtask fix` fixes format and some clippy warnings.")]
     Verify,
+    /// Fail if the compiled code of a crate has grown by a tenth since its record
+    CodeSize(code_size::CodeSizeArgs),
     /// Check licences, banned crates, layers and pure crates (deny.toml, xtask/deny)
     Dependencies,
     /// Check the links and anchors in the documents, offline
@@ -197,6 +200,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Test(args) => test::run(&args),
         Command::Verify => tasks::verify(),
         Command::Nightly(args) => test::nightly(&args),
+        Command::CodeSize(args) => code_size::run(&args),
         Command::Dependencies => dependencies::check(),
         Command::Links => site::check_links(),
         Command::Site => site::build(),

@@ -7,8 +7,8 @@ use anyhow::{Result, bail};
 use fulcrum_test_support::process::on_path;
 
 use crate::report::Report;
-use crate::workspace::{cargo, root, target};
-use crate::{dependencies, generate, mutants, process, site, tidy};
+use crate::workspace::{cargo, root, target, with_clippy};
+use crate::{code_size, dependencies, generate, mutants, process, site, tidy};
 
 /// `cargo xtask sim` and `cargo xtask conformance`
 pub(crate) fn simulate(program: &str, flags: &[String]) -> Result<u8> {
@@ -43,15 +43,13 @@ pub(crate) fn verify() -> Result<u8> {
     ensure_component("clippy", "clippy")?;
     let mut report = Report::new("verify");
     report.step("format", || process::run(&mut cargo(&["fmt", "--all", "--check"])))?;
-    report.step("clippy", || {
-        let flags = ["clippy", "--workspace", "--all-targets", "--all-features", "--locked", "--", "-D", "warnings"];
-        process::run(&mut cargo(&flags))
-    })?;
+    report.step("clippy", || process::run(&mut with_clippy(&["check", "--all-targets"])))?;
     report.step("rustdoc", || {
-        let flags = ["doc", "--workspace", "--all-features", "--no-deps", "--document-private-items", "--locked"];
-        process::run(cargo(&flags).env("RUSTDOCFLAGS", "-D warnings"))
+        let mut doc = with_clippy(&["doc", "--no-deps", "--document-private-items"]);
+        process::run(doc.env("RUSTDOCFLAGS", "-D warnings"))
     })?;
     report.step("generated code", generate::check)?;
+    report.step("code size", code_size::check)?;
     report.step("dependencies", dependencies::check)?;
     report.step("links", site::check_links)?;
     report.step("planted bugs", || mutants::check().map(|()| 0))?;

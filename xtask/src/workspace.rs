@@ -46,6 +46,16 @@ pub(crate) fn cargo(arguments: &[&str]) -> Command {
     command
 }
 
+/// Returns a command for the whole workspace that checks its crates with clippy, and fails on a warning.
+///
+/// This does for any subcommand what `cargo clippy` does for `cargo check`. `cargo doc` can then reuse those checks.
+pub(crate) fn with_clippy(arguments: &[&str]) -> Command {
+    let mut command = cargo(arguments);
+    command.args(["--workspace", "--all-features", "--locked"]);
+    command.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver").env("CLIPPY_ARGS", "-Dwarnings");
+    command
+}
+
 /// Packages that are always built together. Cargo derives dependency features from the set of packages in a build, so a
 /// different set would recompile most dependencies.
 const BUILT_TOGETHER: [&str; 5] =
@@ -72,7 +82,7 @@ pub(crate) fn target() -> PathBuf {
     root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
-/// The parts of `cargo metadata` that the licence notices need.
+/// The parts of `cargo metadata` that the tasks need.
 #[derive(Deserialize)]
 pub(crate) struct Metadata {
     pub(crate) packages: Vec<Package>,

@@ -10,7 +10,7 @@ use fulcrum_test_support::skip;
 
 use crate::process::{output_of, succeeds};
 use crate::python::{self, Python};
-use crate::workspace::{cargo, root};
+use crate::workspace::{root, with_clippy};
 use crate::{clients, go, npm};
 
 /// The page that links to the references.
@@ -96,7 +96,7 @@ fn go_doc(folder: &Path) -> Result<Option<String>> {
 }
 
 fn rustdoc(folder: &Path) -> Result<Option<String>> {
-    let mut doc = cargo(&["doc", "--quiet", "--workspace", "--all-features", "--lib", "--no-deps", "--locked"]);
+    let mut doc = with_clippy(&["doc", "--quiet", "--lib", "--no-deps"]);
     doc.env("RUSTDOC", root().join("xtask/src/site/rustdoc.sh")).env("FULCRUM_REFERENCE", folder);
     succeeds(&mut doc)?;
     Ok(None)
