@@ -14,7 +14,7 @@ const BENCH: &str = "release/fulcrum-bench";
 /// # Errors
 /// A program cannot be started, or etcd is missing.
 pub(crate) fn run(flags: &[String]) -> Result<u8> {
-    let built = build(&["fulcrum-bench", "fulcrum-shard-node", "fulcrum-router", "fulcrum"])?;
+    let built = build(&["fulcrum-bench", "fulcrum-shard-node", "fulcrum-router"])?;
     if built != 0 {
         return Ok(built);
     }

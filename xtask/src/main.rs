@@ -108,13 +108,10 @@ enum Command {
     Mutants(PassThrough),
     /// Run the benchmarks in a release build. Results are ratios within one run
     #[command(after_help = "Examples:\n  \
-        cargo xtask bench                              compare Fulcrum with etcd, Redis and PostgreSQL\n  \
+        cargo xtask bench                              compare Fulcrum with etcd and Redis\n  \
         cargo xtask bench --short                      the same with 100,000 keys and 1 round\n  \
         cargo xtask bench --peers none --work get      only Fulcrum, and only gets\n  \
-        cargo xtask bench --only day --short           maintenance beside clients, with a plot in target/day\n  \
-        cargo xtask bench --only scale-out --enforce   grow from 3 to 12 nodes, and fail if a bound is missed\n  \
-        cargo xtask bench --only floors                latencies across three zones, against their round trips\n  \
-        cargo xtask bench --only advice --enforce      the advice and the staleness metrics, against clients\n  \
+        cargo xtask bench --only growth --enforce      fill one node, and fail if a bound is missed\n  \
         cargo xtask bench -- --help                    all flags")]
     Bench(PassThrough),
     /// Count instructions, allocations, messages and fsyncs per operation, and fail after a rise of 2 %. Needs valgrind

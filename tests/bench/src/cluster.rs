@@ -1,4 +1,4 @@
-//! Measures a Fulcrum cluster of real processes beside its peers: etcd, Redis Cluster and PostgreSQL.
+//! Measures a Fulcrum cluster of real processes beside its peers: etcd and Redis Cluster.
 //!
 //! All systems run during the whole scenario, and take turns within each round. One thread generates the load. A failed
 //! operation fails the scenario, but a missed goal does not.
@@ -6,27 +6,16 @@
 //! Reading order: [`work`] lists the measurements, [`driver`] generates the load, [`processes`] runs Fulcrum, and
 //! [`report`] prints the results. Each system has its own module, which states its settings.
 
-pub(crate) mod advice;
-pub(crate) mod day;
-pub(crate) mod floors;
 pub(crate) mod growth;
-pub(crate) mod rebuild;
-pub(crate) mod scale_out;
-pub(crate) mod snapshots;
-pub(crate) mod split;
 
-mod credentials;
 mod driver;
-mod plot;
 mod processes;
 mod report;
 mod sandbox;
 mod work;
-mod zones;
 
 mod etcd;
 mod fulcrum;
-mod postgres;
 mod redis;
 
 use crate::Plan;
@@ -35,44 +24,35 @@ use clap::Args;
 use driver::{Sample, Turn};
 use etcd::Etcd;
 use fulcrum::Fulcrum;
-use postgres::Postgres;
-use processes::Processes;
 use redis::Redis;
 use report::{CaseResult, Report};
-use sandbox::{Program, Sandbox};
+use sandbox::{Sandbox, find_program};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::LocalSet;
 use work::{CASES, Case, System, Work};
-use zones::RoundTrips;
 
 /// Options of the scenario `cluster`.
 #[derive(Args)]
 pub(crate) struct ClusterOptions {
     /// Peers in the scenario `cluster`, separated by commas. A peer that is not installed is skipped.
     /// `redis` runs valkey-server if it is on PATH, and otherwise redis-server.
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "etcd,redis,postgres")]
-    #[arg(value_parser = ["none", "etcd", "redis", "postgres"])]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "etcd,redis")]
+    #[arg(value_parser = ["none", "etcd", "redis"])]
     peers: Vec<String>,
     /// Measure only this work in the scenario `cluster`. Repeat the flag to select more.
     #[arg(long, value_name = "NAME", value_enum)]
     work: Vec<Work>,
-    /// Directory with fulcrum, fulcrum-shard-node and fulcrum-router. By default, the directory of this program.
+    /// Directory with fulcrum-shard-node and fulcrum-router. By default, the directory of this program.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
     /// Path of etcd, which is both a peer and Fulcrum's metadata store.
     #[arg(long, value_name = "FILE", env = "FULCRUM_ETCD", default_value = "etcd")]
     etcd: PathBuf,
-    /// Spread the nodes over zones a, b and c with these round trips: a-b, a-c and b-c, in milliseconds. The scenario
-    /// `floors` has a default of 30,80,60, and the part `far` of `day` of 60,60,60. The others run without delays.
-    #[arg(long, value_name = "AB,AC,BC")]
-    round_trips: Option<RoundTrips>,
-    /// The setting `memory` of each shard-node, in MiB. `scale-out` has a default of 32, `day` of 256, and
-    /// `growth` of 1,024.
+    /// The setting `memory` of each shard-node, in MiB. `growth` has a default of 1,024.
     #[arg(long, value_parser = clap::value_parser!(u64).range(32..=1 << 20))]
-    #[arg(default_value_if("only", "day", "256"), default_value_if("only", "growth", "1024"))]
-    #[arg(default_value_if("only", "scale-out", "32"))]
+    #[arg(default_value_if("only", "growth", "1024"))]
     memory_mib: Option<u64>,
 }
 
@@ -90,11 +70,9 @@ impl ClusterOptions {
     }
 }
 
-/// Runs the scenario and prints its report. Stops all servers and removes their data before it returns.
+/// Runs the scenario and prints its report.
 pub(crate) fn run(plan: Plan, options: &ClusterOptions, json: bool) -> Result<()> {
-    let runtime = crate::runtime()?;
-    let scenario = until_signal(async |sandbox: &Sandbox| measure_all(sandbox, plan, options).await);
-    let report = LocalSet::new().block_on(&runtime, scenario)?;
+    let report = in_sandbox(async |sandbox| measure_all(sandbox, plan, options).await)?;
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
@@ -103,27 +81,11 @@ pub(crate) fn run(plan: Plan, options: &ClusterOptions, json: bool) -> Result<()
     Ok(())
 }
 
-/// Runs a scenario on the processes of a new cluster. Stops all servers and removes their data before it returns.
-fn with_processes<T>(
-    options: &ClusterOptions,
-    nodes: u32,
-    scenario: impl AsyncFnOnce(&Sandbox, &mut Processes) -> Result<T>,
-) -> Result<T> {
-    with_delays(options, nodes, options.round_trips, scenario)
-}
-
-/// Like [`with_processes`], with these round trips between the zones.
-fn with_delays<T>(
-    options: &ClusterOptions,
-    nodes: u32,
-    round_trips: Option<RoundTrips>,
-    scenario: impl AsyncFnOnce(&Sandbox, &mut Processes) -> Result<T>,
-) -> Result<T> {
-    let run = until_signal(async |sandbox: &Sandbox| {
-        let mut processes = Processes::start(sandbox, options, nodes, round_trips, None).await?;
-        scenario(sandbox, &mut processes).await
-    });
-    LocalSet::new().block_on(&crate::runtime()?, run)
+/// Runs a scenario. Stops all servers and removes their data before it returns.
+fn in_sandbox<T>(scenario: impl AsyncFnOnce(&Sandbox) -> Result<T>) -> Result<T> {
+    // The clients use one thread, because moving requests between threads costs CPU time.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    LocalSet::new().block_on(&runtime, until_signal(scenario))
 }
 
 /// Runs a scenario in a new sandbox. Turns a signal into an error, so that the servers and the sandbox are dropped.
@@ -148,9 +110,6 @@ async fn measure_all(sandbox: &Sandbox, plan: Plan, options: &ClusterOptions) ->
     let mut systems = Systems::start(sandbox, plan, options, &cases).await?;
     let results = rounds(&systems, plan, &cases).await?;
     systems.fulcrum.check_balances().await?;
-    if let Some(postgres) = &systems.postgres {
-        postgres.check_balances().await?;
-    }
     eprintln!("restarting the shard-nodes ...");
     Ok(Report {
         mode: plan.mode.name(),
@@ -199,7 +158,6 @@ struct Systems {
     fulcrum: Fulcrum,
     etcd: Option<Etcd>,
     redis: Option<Redis>,
-    postgres: Option<Postgres>,
     /// One line for each selected peer that is not installed.
     skipped: Vec<&'static str>,
 }
@@ -211,12 +169,11 @@ impl Systems {
             let mut needed = cases.iter().flat_map(|case| case.peers);
             options.has_peer(name) && needed.any(|(peer, _)| *peer == system)
         };
-        let etcd = Program::find(&options.etcd).context(etcd::MISSING)?;
+        let etcd = find_program(&options.etcd).context(etcd::MISSING)?;
         let mut systems = Self {
             fulcrum: Fulcrum::start(sandbox, options, plan).await?,
             etcd: None,
             redis: None,
-            postgres: None,
             skipped: Vec::new(),
         };
         if wanted("etcd", System::Etcd) {
@@ -228,22 +185,16 @@ impl Systems {
             systems.redis = Redis::start(sandbox, plan.keys).await?;
             systems.skipped.extend(systems.redis.is_none().then_some(redis::MISSING));
         }
-        if wanted("postgres", System::Postgres) {
-            eprintln!("starting PostgreSQL ...");
-            systems.postgres = Postgres::start(sandbox).await?;
-            systems.skipped.extend(systems.postgres.is_none().then_some(postgres::MISSING));
-        }
         Ok(systems)
     }
 
     /// Measures one system. Returns `None` if the system does not run.
     async fn measure(&self, system: System, turn: Turn) -> Result<Option<Sample>> {
-        let sample = match (system, &self.etcd, &self.redis, &self.postgres) {
+        let sample = match (system, &self.etcd, &self.redis) {
             (System::Fulcrum, ..) => self.fulcrum.measure(turn).await?,
             (System::FewKeys, ..) => self.fulcrum.measure_few_keys(turn).await?,
-            (System::Etcd, Some(etcd), _, _) => etcd.measure(turn).await?,
-            (System::Redis, _, Some(redis), _) => redis.measure(turn).await?,
-            (System::Postgres, _, _, Some(postgres)) => postgres.measure(turn).await?,
+            (System::Etcd, Some(etcd), _) => etcd.measure(turn).await?,
+            (System::Redis, _, Some(redis)) => redis.measure(turn).await?,
             _ => return Ok(None),
         };
         self.fulcrum.processes.settle().await;
@@ -254,7 +205,6 @@ impl Systems {
         let versions = [
             (System::Etcd, self.etcd.as_ref().map(|etcd| &etcd.version)),
             (System::Redis, self.redis.as_ref().map(|redis| &redis.version)),
-            (System::Postgres, self.postgres.as_ref().map(|postgres| &postgres.version)),
         ];
         let running = versions.into_iter().filter_map(|(peer, version)| Some((peer.name(), version?.clone())));
         running.collect()

@@ -3,32 +3,21 @@
 //! Absolute numbers vary with the machine, but ratios are stable. Each measurement therefore alternates with its
 //! baseline, and the medians of all rounds are compared.
 //!
-//! The default scenario is [`cluster`]. It compares real processes with etcd, Redis Cluster and PostgreSQL.
-//!
-//! The scenario [`cluster::scale_out`] lets a cluster grow by itself. [`cluster::split`] and [`cluster::rebuild`]
-//! measure its two steps.
-//!
-//! The scenario [`cluster::day`] measures maintenance and clients beside each other.
-//!
-//! The scenario [`cluster::floors`] measures latencies across zones.
-//! [`cluster::advice`] compares the predictions and the metrics of such a cluster with its clients' measurements.
+//! The default scenario is [`cluster`]. It compares real processes with etcd and Redis Cluster.
 //!
 //! The scenario [`cluster::growth`] measures the storage with many keys.
-//!
-//! The scenario [`cluster::snapshots`] measures snapshots and the history of changes.
 //!
 //! The scenario [`cost`] counts work instead of measuring time.
 
 mod cluster;
 mod cost;
-mod load;
 mod process;
 mod report;
 mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{advice, day, floors, growth, rebuild, scale_out, snapshots, split};
+use cluster::growth;
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -44,20 +33,18 @@ struct Options {
     /// Scenario to run. Each except `cost` starts real processes and stores their data in TMPDIR.
     #[arg(long, value_name = "NAME", value_enum, default_value_t = Scenario::Cluster)]
     only: Scenario,
-    /// Number of rounds. The medians of all rounds are reported. `day` has a default of 1.
+    /// Number of rounds. The medians of all rounds are reported.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
     #[arg(default_value_if("short", "true", "1"))]
-    #[arg(default_value_if("only", "day", "1"))]
     rounds: u32,
-    /// Duration of each measurement of a round, in milliseconds. `advice` has a default of 2,500.
+    /// Duration of each measurement of a round, in milliseconds.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(10..=600_000))]
-    #[arg(default_value_if("only", "advice", "2500"))]
     round_ms: u64,
     /// Number of keys in the large keyspace.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(20_000..=100_000_000))]
     #[arg(default_value_if("short", "true", "100000"))]
     keys: u64,
-    /// Change the defaults to 100,000 keys and 1 round. `day`, `scale-out` and `snapshots` get less data.
+    /// Change the defaults to 100,000 keys and 1 round.
     #[arg(long)]
     short: bool,
     /// Replication mode of the keyspaces: sync, raft or paxos.
@@ -66,45 +53,21 @@ struct Options {
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
-    /// Exit with code 1 if a scenario misses a requirement, as `floors` and `cost` always do. `cluster` has only goals.
+    /// Exit with code 1 if a scenario misses a requirement, as `cost` always does. `cluster` has only goals.
     #[arg(long)]
     enforce: bool,
     #[command(flatten)]
     cluster: cluster::ClusterOptions,
     #[command(flatten)]
-    scale_out: scale_out::ScaleOutOptions,
-    #[command(flatten)]
-    split: split::SplitOptions,
-    #[command(flatten)]
     growth: growth::GrowthOptions,
     #[command(flatten)]
-    day: day::DayOptions,
-    #[command(flatten)]
     cost: cost::CostOptions,
-    #[command(flatten)]
-    advice: advice::AdviceOptions,
-    #[command(flatten)]
-    snapshots: snapshots::SnapshotsOptions,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Scenario {
-    /// Compares Fulcrum with etcd, Redis and PostgreSQL
+    /// Compares Fulcrum with etcd and Redis
     Cluster,
-    /// Grows the data under a checked load, while 9 nodes join 3. Needs Linux
-    ScaleOut,
-    /// Measures one split, and the cost of a short scan by the number of groups
-    Split,
-    /// Compares the rebuild of a node, with --keys of 1 kB, with a copy of its files
-    Rebuild,
-    /// Measures transfers beside snapshots, the scan of a snapshot, and the writes and reads of a long history
-    Snapshots,
-    /// Measures an ordinary day: the rate of maintenance, and the latency of the clients beside it
-    Day,
-    /// Compares latencies across three zones with the round trips that each request needs
-    Floors,
-    /// Compares `fulcrum advise` and the metrics of staleness with what clients in three zones measure
-    Advice,
     /// Fills one node, and measures CPU time, cold reads, starts, memory and disk writes at several sizes
     Growth,
     /// Counts instructions, allocations, messages and fsyncs per operation. Needs valgrind
@@ -129,40 +92,19 @@ impl Options {
 fn main() -> Result<ExitCode> {
     let options = Options::parse();
     let (plan, cluster) = (options.plan(), &options.cluster);
-    let mut is_correct = true;
     let rows = match options.only {
         Scenario::Cluster => return cluster::run(plan, cluster, options.json).map(|()| ExitCode::SUCCESS),
-        Scenario::Split => split::run(plan, cluster, &options.split)?,
-        Scenario::ScaleOut => {
-            let verdict = scale_out::run(plan, cluster, &options.scale_out)?;
-            is_correct = verdict.is_correct;
-            verdict.rows
-        }
-        Scenario::Advice => advice::run(plan, cluster, &options.advice)?,
-        Scenario::Day => {
-            let verdict = day::run(plan, cluster, &options.day)?;
-            is_correct = verdict.is_correct;
-            verdict.rows
-        }
-        Scenario::Floors => floors::run(plan, cluster)?,
         Scenario::Cost => cost::run(&options.cost)?,
         Scenario::Growth => growth::run(plan, cluster, &options.growth)?,
-        Scenario::Rebuild => rebuild::run(plan, cluster)?,
-        Scenario::Snapshots => snapshots::run(plan, cluster, &options.snapshots)?,
     };
     if options.json {
         println!("{}", serde_json::to_string_pretty(&rows)?);
     } else {
         print!("{}", report::table(&rows));
     }
-    let is_enforced = options.enforce || matches!(options.only, Scenario::Floors | Scenario::Cost);
+    let is_enforced = options.enforce || options.only == Scenario::Cost;
     let missed = is_enforced && rows.iter().any(|row| row.passes() == Some(false));
-    Ok(ExitCode::from(u8::from(missed || !is_correct)))
-}
-
-/// Creates the runtime. The clients use one thread, because moving requests between threads costs CPU time.
-fn runtime() -> Result<tokio::runtime::Runtime> {
-    Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
+    Ok(ExitCode::from(u8::from(missed)))
 }
 
 #[cfg(test)]
@@ -179,7 +121,5 @@ mod tests {
         assert_eq!(size("bench --peers etcd,redis --work pipelined-put"), (1_000_000, 7));
         assert_eq!(size("bench --short"), (100_000, 1));
         assert_eq!(size("bench --short --rounds 3"), (100_000, 3));
-        assert_eq!(size("bench --only day"), (1_000_000, 1));
-        assert_eq!(size("bench --only day --short"), (100_000, 1));
     }
 }

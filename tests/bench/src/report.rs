@@ -7,7 +7,6 @@ use serde::Serialize;
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Bar {
-    AtLeast(f64),
     AtMost(f64),
     /// The lowest and the highest value that pass.
     Between(f64, f64),
@@ -35,18 +34,10 @@ impl Row {
 
     pub(crate) fn passes(&self) -> Option<bool> {
         self.bar.map(|bar| match bar {
-            Bar::AtLeast(least) => self.measured >= least,
             Bar::AtMost(most) => self.measured <= most,
             Bar::Between(least, most) => (least..=most).contains(&self.measured),
         })
     }
-}
-
-/// The result of a scenario with checks.
-pub(crate) struct Verdict {
-    pub(crate) rows: Vec<Row>,
-    /// Whether no check has found a violation.
-    pub(crate) is_correct: bool,
 }
 
 /// Formats the rows. Without rows, it omits the headings too, because `cost` parses the output of such a run.
@@ -58,7 +49,6 @@ pub(crate) fn table(rows: &[Row]) -> String {
     let mut table = Table::new(&["measure"]).right(&["result", "bound"]).left(&["verdict", "detail"]);
     for row in rows {
         let bar = match row.bar {
-            Some(Bar::AtLeast(least)) => format!(">= {least}"),
             Some(Bar::AtMost(most)) => format!("<= {most}"),
             Some(Bar::Between(least, most)) => format!("{least} to {most}"),
             None => String::new(),
@@ -88,9 +78,9 @@ mod tests {
     fn a_row_shows_whether_its_requirement_is_met() {
         let row = Row::new("x", 0.5, "of echo", String::new());
         assert_eq!(row.passes(), None);
-        assert_eq!(row.clone().bar(Bar::AtLeast(0.4)).passes(), Some(true));
+        assert_eq!(row.clone().bar(Bar::AtMost(0.6)).passes(), Some(true));
         assert_eq!(row.clone().bar(Bar::AtMost(0.4)).passes(), Some(false));
-        let text = table(&[row.bar(Bar::AtLeast(0.75))]);
+        let text = table(&[row.bar(Bar::AtMost(0.25))]);
         assert!(text.contains("0.50 of echo") && text.contains("MISS"), "{text}");
         assert_eq!(table(&[]), "");
     }

@@ -2,24 +2,17 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use fulcrum_client::{Client, Error, GroupStatus, Keyspace, KeyspaceSpec, Mode, Mutation, Range, WriteOp};
+use fulcrum_client::{Client, Error, GroupStatus, Keyspace, Mode, Mutation, WriteOp};
+use fulcrum_lab::checked_load::spec;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Number of concurrent callers for single requests.
-pub(crate) const CALLERS: usize = 64;
-/// Size of a value in the scenarios that fill disks.
-pub(crate) const RECORD_BYTES: usize = 1_000;
-/// Number of replicas in these scenarios.
-pub(crate) const REPLICAS: u32 = 3;
 /// Size of a value in bytes.
 pub(crate) const VALUE_BYTES: usize = 100;
 /// The value of every key.
 pub(crate) const VALUE: [u8; VALUE_BYTES] = [b'v'; VALUE_BYTES];
-/// The prefix of each [`key`].
-pub(crate) const PREFIX: &str = "user";
 /// Number of keys in a small keyspace.
 pub(crate) const FEW_KEYS: u64 = 10_000;
 
@@ -30,11 +23,7 @@ const LOADERS: u64 = 8;
 const READY_WITHIN: Duration = Duration::from_secs(30);
 
 pub(crate) fn key(number: u64) -> String {
-    numbered(PREFIX, number)
-}
-
-pub(crate) fn numbered(prefix: &str, number: u64) -> String {
-    format!("{prefix}{number:012}")
+    format!("user{number:012}")
 }
 
 /// Returns a key of 16 bytes. The keys of consecutive numbers lie anywhere, so the tables of all checkpoints overlap.
@@ -48,21 +37,7 @@ pub(crate) fn value() -> Bytes {
 
 /// Creates a keyspace with fsync `always`, and waits until all its groups serve requests.
 pub(crate) async fn keyspace(client: &Client, name: &str, mode: Mode, replicas: u32, groups: u32) -> Result<Keyspace> {
-    keyspace_with(client, name, spec(mode, replicas, groups)).await
-}
-
-pub(crate) fn spec(mode: Mode, replicas: u32, groups: u32) -> KeyspaceSpec {
-    KeyspaceSpec {
-        mode: Some(mode.name().to_owned()),
-        replication_factor: Some(replicas),
-        groups: Some(groups),
-        ..KeyspaceSpec::default()
-    }
-}
-
-/// Like [`keyspace`], with any options.
-pub(crate) async fn keyspace_with(client: &Client, name: &str, spec: KeyspaceSpec) -> Result<Keyspace> {
-    client.admin().create_keyspace(name, spec).await?;
+    client.admin().create_keyspace(name, spec(mode, groups, replicas)).await?;
     let until = Instant::now() + READY_WITHIN;
     loop {
         let status = client.admin().status(Some(name)).await?;
@@ -77,7 +52,7 @@ pub(crate) async fn keyspace_with(client: &Client, name: &str, spec: KeyspaceSpe
 }
 
 /// Whether the group serves requests, and all its replicas are reachable and in sync.
-pub(crate) fn is_healthy(group: &GroupStatus) -> bool {
+fn is_healthy(group: &GroupStatus) -> bool {
     group.ready && group.in_sync.len() == group.replicas.len() && group.replicas.iter().all(|replica| replica.reachable)
 }
 
@@ -107,15 +82,10 @@ pub(crate) async fn fill_with(keyspace: &Keyspace, count: u64, value: Bytes) -> 
 }
 
 /// Returns the value of a key. Its bytes are pseudorandom, so that compression cannot reduce the work.
-pub(crate) fn random_value(number: u64, size: u64) -> Bytes {
+fn random_value(number: u64, size: u64) -> Bytes {
     let mut bytes = vec![0; size as usize];
     fastrand::Rng::with_seed(number).fill(&mut bytes);
     bytes.into()
-}
-
-/// Like [`fill`], with a [`random_value`] of `size` bytes for each key.
-pub(crate) async fn fill_random(keyspace: &Keyspace, keys: u64, size: u64) -> Result<()> {
-    put_all(keyspace, 0..keys, size, |number| key(number).into()).await
 }
 
 /// Writes records of `record_bytes`, each with a [`scattered_key`] and a [`random_value`].
@@ -124,27 +94,13 @@ pub(crate) async fn fill_scattered(
     numbers: std::ops::Range<u64>,
     record_bytes: u64,
 ) -> Result<()> {
-    put_all(keyspace, numbers, record_bytes - scattered_key(0).len() as u64, scattered_key).await
-}
-
-async fn put_all(keyspace: &Keyspace, numbers: std::ops::Range<u64>, size: u64, key: fn(u64) -> Bytes) -> Result<()> {
+    let size = record_bytes - scattered_key(0).len() as u64;
     let batch = (BATCH_BYTES / size).clamp(1, BATCH);
     let end = numbers.end;
-    let put = |number| WriteOp::new(key(number), Mutation::put(random_value(number, size)));
+    let put = |number| WriteOp::new(scattered_key(number), Mutation::put(random_value(number, size)));
     let batches = stream::iter(numbers.step_by(batch as usize))
         .map(|first| write_batch(keyspace, (first..end.min(first + batch)).map(put).collect()));
     batches.buffer_unordered(LOADERS as usize).try_collect().await
-}
-
-/// Scans numbered keys that each have their [`random_value`]. Returns how many are wrong, missing or surplus.
-pub(crate) async fn wrong_rows(keyspace: &Keyspace, prefix: &str, keys: u64, size: u64) -> Result<u64> {
-    let mut rows = Box::pin(keyspace.scan(Range::prefix(prefix)).rows());
-    let (mut number, mut wrong) = (0, 0);
-    while let Some(row) = rows.try_next().await.map_err(annotate)? {
-        wrong += u64::from(row.key != numbered(prefix, number) || row.value.value != random_value(number, size));
-        number += 1;
-    }
-    Ok(wrong + keys.abs_diff(number))
 }
 
 async fn fill_batch(keyspace: &Keyspace, numbers: std::ops::Range<u64>, value: &Bytes) -> Result<()> {
@@ -153,7 +109,7 @@ async fn fill_batch(keyspace: &Keyspace, numbers: std::ops::Range<u64>, value: &
 }
 
 /// Sends a batch of writes. Repeats it if any write fails.
-pub(crate) async fn write_batch(keyspace: &Keyspace, ops: Vec<WriteOp>) -> Result<()> {
+async fn write_batch(keyspace: &Keyspace, ops: Vec<WriteOp>) -> Result<()> {
     let mut attempts = 0;
     loop {
         let written = keyspace.batch_write(ops.clone()).await?;

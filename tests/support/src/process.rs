@@ -16,8 +16,6 @@ const LOG_LINES_SHOWN: usize = 5;
 
 /// A child process with a log file. Dropping this value kills the process.
 pub struct Process {
-    /// The signal that [`Process::kill`] sends. The default is `SIGKILL`.
-    pub kill_signal: Signal,
     log: PathBuf,
     child: Child,
     /// False after the process has ended or was detached. Its id may then belong to another process.
@@ -32,7 +30,7 @@ impl Process {
     /// A file cannot be opened, or the program cannot be started.
     pub fn start(mut command: Command, log: &Path) -> Result<Self> {
         let child = spawn(&mut command, log)?;
-        Ok(Self { kill_signal: Signal::KILL, log: log.to_owned(), child, is_owned: true })
+        Ok(Self { log: log.to_owned(), child, is_owned: true })
     }
 
     /// The process id.
@@ -63,7 +61,7 @@ impl Process {
         }
         match self.exit_status() {
             None => {
-                self.signal(self.kill_signal);
+                self.signal(Signal::KILL);
                 let _ = self.child.wait();
                 self.is_owned = false;
             }

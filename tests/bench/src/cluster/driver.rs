@@ -4,7 +4,6 @@
 //! interval count.
 
 use super::work::Work;
-use crate::load::Load;
 use anyhow::{Context, Result};
 use fastrand::Rng;
 use fulcrum_lab::ycsb::{Caller, Histogram, Schedule, drive};
@@ -41,16 +40,20 @@ pub(super) struct CpuTimes {
 /// The result of one measurement.
 #[derive(Clone)]
 pub(super) struct Sample {
-    /// Rate and number of operations. In pipelined work, the latencies are those of a whole call.
-    pub(super) load: Load,
+    /// Number of operations.
+    pub(super) answered: u64,
+    pub(super) per_second: f64,
+    /// In pipelined work, the latencies are those of a whole call.
+    pub(super) p50_us: f64,
+    pub(super) p99_us: f64,
     /// CPU time of Fulcrum's processes in the measured interval. `None` for other systems, or if `/proc` does not
     /// exist.
     pub(super) cpu: Option<CpuTimes>,
 }
 
 /// Runs the callers on the current `LocalSet`. `cpu` returns the CPU time since the processes started.
-pub(super) async fn measure<Outcome: Ord + 'static>(
-    callers: Vec<impl Caller<Outcome> + 'static>,
+pub(super) async fn measure(
+    callers: Vec<impl Caller + 'static>,
     turn: Turn,
     cpu: impl Fn() -> Option<CpuTimes>,
 ) -> Result<Sample> {
@@ -72,9 +75,12 @@ pub(super) async fn measure<Outcome: Ord + 'static>(
     }
 
     let answered = latencies.count() * turn.work.depth() as u64;
-    let [p50_us, p99_us, slowest_us] = [0.5, 0.99, 1.0].map(|quantile| latencies.at(quantile).as_micros() as f64);
+    let [p50_us, p99_us] = [0.5, 0.99].map(|quantile| latencies.at(quantile).as_micros() as f64);
     Ok(Sample {
-        load: Load { per_second: answered as f64 / turn.length.as_secs_f64(), p50_us, p99_us, slowest_us, answered },
+        answered,
+        per_second: answered as f64 / turn.length.as_secs_f64(),
+        p50_us,
+        p99_us,
         cpu: before.zip(after).map(|(before, after)| CpuTimes {
             client: after.client - before.client,
             router: after.router - before.router,

@@ -4,7 +4,7 @@
 //! The callers share 16 connections to the leader, so that no member forwards requests. Gets are linearizable.
 
 use super::driver::{self, CLIENTS, Sample, Turn};
-use super::sandbox::{Program, Sandbox, until_ready};
+use super::sandbox::{Sandbox, until_ready};
 use super::work::Work;
 use crate::scenario::{self, VALUE, VALUE_BYTES};
 use anyhow::{Result, bail, ensure};
@@ -24,7 +24,7 @@ const MEMBERS: usize = 3;
 /// The quota of 8 GiB holds 10 million keys. The election timeout of 5 s prevents elections while the CPU is saturated.
 const SETTINGS: &str = "--logger zap --log-level error --quota-backend-bytes 8589934592 --election-timeout 5000";
 /// etcd's default limit of operations in one transaction.
-pub(super) const BATCH: u64 = 128;
+const BATCH: u64 = 128;
 const LOADERS: u64 = 8;
 
 /// The processes of an etcd cluster.
@@ -36,7 +36,7 @@ struct Members {
 
 impl Members {
     /// Starts the members, and waits for a leader.
-    async fn start(sandbox: &Sandbox, program: &Program) -> Result<Self> {
+    async fn start(sandbox: &Sandbox, program: &Path) -> Result<Self> {
         let mut members = Vec::new();
         for number in 1..=MEMBERS {
             let url = format!("http://127.0.0.1:{}", sandbox.port()?);
@@ -47,9 +47,9 @@ impl Members {
         let cluster = cluster.join(",");
         let (mut urls, mut servers) = (Vec::new(), Vec::new());
         for (member, url, peer_url) in members {
-            let mut command = etcd::member(&program.path, &member, Path::new(&member), &url, &peer_url);
+            let mut command = etcd::member(program, &member, Path::new(&member), &url, &peer_url);
             command.args(["--initial-cluster", &cluster]).args(SETTINGS.split_whitespace());
-            servers.push(sandbox.launch(&member, command)?);
+            servers.push(sandbox.start(&member, command)?);
             urls.push(url);
         }
         let members = Self { urls, _servers: servers };
@@ -79,7 +79,7 @@ pub(super) struct Etcd {
 
 impl Etcd {
     /// Starts the members and writes the keys.
-    pub(super) async fn start(sandbox: &Sandbox, program: &Program, keys: u64) -> Result<Self> {
+    pub(super) async fn start(sandbox: &Sandbox, program: &Path, keys: u64) -> Result<Self> {
         let members = Members::start(sandbox, program).await?;
         let mut leader = members.leader().await?;
         let version = leader.status().await?.version().to_owned();
@@ -88,7 +88,7 @@ impl Etcd {
     }
 
     /// Returns a client for each caller. The clients share up to 16 new connections.
-    pub(super) async fn clients(&self, callers: usize) -> Result<Vec<KvClient>> {
+    async fn clients(&self, callers: usize) -> Result<Vec<KvClient>> {
         let mut connections = Vec::new();
         for _ in 0..CLIENTS.min(callers) {
             connections.push(self.members.leader().await?);

@@ -5,7 +5,7 @@
 
 use super::ClusterOptions;
 use super::driver::{self, CLIENTS, CpuTimes, Sample, Turn};
-use super::processes::Processes;
+use super::processes::{Processes, ROUTER};
 use super::sandbox::{Sandbox, until_ready};
 use super::work::{ACCOUNTS, HOT_ACCOUNTS, Work};
 use crate::Plan;
@@ -16,7 +16,6 @@ use bytes::Bytes;
 use fastrand::Rng;
 use fulcrum_client::{Client, Config, Keyspace, Pipeline, Range};
 use fulcrum_lab::ycsb::Caller;
-use fulcrum_test_support::cluster::Member;
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 use std::cell::RefCell;
@@ -26,10 +25,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const NODES: u32 = 3;
-pub(super) const LARGE: &str = "large";
+const LARGE: &str = "large";
 const SMALL: &str = "small";
-pub(super) const DEBIT: &str = "debit";
-pub(super) const CREDIT: &str = "credit";
+const DEBIT: &str = "debit";
+const CREDIT: &str = "credit";
 /// Each keyspace and its number of groups. The two keyspaces that hold the accounts have 8 groups in total.
 const KEYSPACES: [(&str, u32); 4] = [(LARGE, 8), (SMALL, 8), (DEBIT, 4), (CREDIT, 4)];
 
@@ -60,7 +59,7 @@ struct Attempts {
 impl Fulcrum {
     /// Starts the processes, creates the keyspaces and fills them.
     pub(super) async fn start(sandbox: &Sandbox, options: &ClusterOptions, plan: Plan) -> Result<Self> {
-        let processes = Processes::start(sandbox, options, NODES, options.round_trips, None).await?;
+        let processes = Processes::start(sandbox, options, NODES).await?;
         let config = Config::new(processes.router_address()).deadline(DEADLINE);
         let control = Client::connect(config.clone()).await?;
 
@@ -147,7 +146,7 @@ impl Fulcrum {
         let nodes = self.processes.cluster.nodes();
         nodes.iter().for_each(|node| self.processes.cluster.kill(*node));
         let begun = Instant::now();
-        nodes.iter().try_for_each(|node| self.processes.restart(*node))?;
+        nodes.iter().try_for_each(|node| self.processes.cluster.start(*node).map(drop))?;
         try_join_all(probes.into_values().map(|(keyspace, key)| first_put(keyspace, key))).await?;
         Ok(begun.elapsed())
     }
@@ -161,7 +160,7 @@ impl Fulcrum {
     fn cpu_times(&self) -> Option<CpuTimes> {
         Some(CpuTimes {
             client: cpu_seconds() * 1e6,
-            router: cpu_seconds_of(self.processes.cluster.pid(Member::Router(1))?)? * 1e6,
+            router: cpu_seconds_of(self.processes.cluster.pid(ROUTER)?)? * 1e6,
             nodes: self.processes.node_cpu_seconds()? * 1e6,
         })
     }

@@ -5,7 +5,7 @@
 
 use super::processes::Processes;
 use super::sandbox::until_ready;
-use super::{ClusterOptions, with_processes};
+use super::{ClusterOptions, in_sandbox};
 use crate::Plan;
 use crate::process::{io_counter, peak_mib_of, threads_named};
 use crate::report::{self, Bar, Row, median};
@@ -43,8 +43,9 @@ pub(crate) struct GrowthOptions {
 
 pub(crate) fn run(plan: Plan, cluster: &ClusterOptions, options: &GrowthOptions) -> Result<Vec<Row>> {
     ensure!(options.sizes_mb.is_sorted_by(|smaller, larger| smaller < larger), "--sizes-mb must ascend");
-    with_processes(cluster, 1, async |_, processes| {
-        let keyspace = scenario::keyspace(processes.client(), "growth", plan.mode, 1, GROUPS).await?;
+    in_sandbox(async |sandbox| {
+        let processes = &mut Processes::start(sandbox, cluster, 1).await?;
+        let keyspace = scenario::keyspace(&processes.client, "growth", plan.mode, 1, GROUPS).await?;
         let mut rows = Vec::new();
         let mut loaded = 0;
         for megabytes in &options.sizes_mb {
@@ -88,7 +89,7 @@ async fn measure_start(processes: &mut Processes, keyspace: &Keyspace) -> Result
     evict(processes)?;
 
     let began = Instant::now();
-    processes.restart(NODE)?;
+    processes.cluster.start(NODE)?;
     until_ready("the node", async || scan(keyspace, Bytes::new()).await).await?;
     let detail = "from a kill under load until all groups serve".to_owned();
     Ok(Row::new("start", began.elapsed().as_secs_f64(), "s", detail).bar(Bar::AtMost(15.0)))

@@ -8,7 +8,7 @@
 //! The servers are Valkey if `valkey-server` is on `PATH`.
 
 use super::driver::{self, Sample, Turn};
-use super::sandbox::{Program, Sandbox, until_ready};
+use super::sandbox::{Sandbox, find_program, until_ready};
 use super::work::Work;
 use crate::scenario::{self, VALUE, VALUE_BYTES};
 use anyhow::{Context, Result, bail, ensure};
@@ -18,6 +18,7 @@ use fulcrum_test_support::process::Process;
 use futures::future::try_join_all;
 use redis::{Cmd, Value, from_redis_value, parse_redis_value_async};
 use std::path::Path;
+use std::process::Command;
 use std::rc::Rc;
 use std::sync::LazyLock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -61,7 +62,7 @@ struct Primary {
 impl Redis {
     /// Starts the servers, forms the cluster and writes the keys. Returns `None` if Redis is not installed.
     pub(super) async fn start(sandbox: &Sandbox, keys: u64) -> Result<Option<Self>> {
-        let Some(program) = ["valkey-server", "redis-server"].iter().find_map(|name| Program::find(Path::new(name)))
+        let Some(program) = ["valkey-server", "redis-server"].iter().find_map(|name| find_program(Path::new(name)))
         else {
             return Ok(None);
         };
@@ -71,7 +72,9 @@ impl Redis {
             let file = format!("{name}/redis.conf");
             std::fs::create_dir(sandbox.path().join(&name))?;
             std::fs::write(sandbox.path().join(&file), format!("port {port}\ndir {name}\n{SETTINGS}"))?;
-            servers.push(sandbox.start(&name, &program, &file)?);
+            let mut server = Command::new(&program);
+            server.arg(&file);
+            servers.push(sandbox.start(&name, server)?);
             until_ready(&name, async || command(port, "PING").await).await?;
             ports.push(port);
         }

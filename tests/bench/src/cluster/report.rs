@@ -2,7 +2,6 @@
 
 use super::driver::{CpuTimes, Sample};
 use super::work::{Case, System};
-use crate::load::Load;
 use crate::report::median;
 use crate::scenario::VALUE_BYTES;
 use fulcrum_terminal::{Paint, Table};
@@ -64,11 +63,11 @@ struct Medians {
 
 impl Medians {
     fn of(samples: &[Sample]) -> Self {
-        let each = |figure: fn(&Load) -> f64| median(samples.iter().map(|sample| figure(&sample.load)).collect());
+        let each = |figure: fn(&Sample) -> f64| median(samples.iter().map(figure).collect());
         Self {
-            per_second: each(|load| load.per_second),
-            p50_us: each(|load| load.p50_us),
-            p99_us: each(|load| load.p99_us),
+            per_second: each(|sample| sample.per_second),
+            p50_us: each(|sample| sample.p50_us),
+            p99_us: each(|sample| sample.p99_us),
         }
     }
 }
@@ -94,7 +93,7 @@ impl CaseResult {
 }
 
 fn cpu_per_operation(samples: &[Sample]) -> Option<CpuTimes> {
-    let operations = samples.iter().map(|sample| sample.load.answered).sum::<u64>().max(1);
+    let operations = samples.iter().map(|sample| sample.answered).sum::<u64>().max(1);
     let times: Vec<CpuTimes> = samples.iter().map(|sample| sample.cpu).collect::<Option<_>>()?;
     let mean = |part: fn(&CpuTimes) -> f64| times.iter().map(part).sum::<f64>() / operations as f64;
     Some(CpuTimes { client: mean(|cpu| cpu.client), router: mean(|cpu| cpu.router), nodes: mean(|cpu| cpu.nodes) })
@@ -196,13 +195,10 @@ mod tests {
     /// Returns three rounds with the median rate `per_second`.
     fn samples(per_second: f64, cpu: Option<CpuTimes>) -> Vec<Sample> {
         let sample = |factor: f64| Sample {
-            load: Load {
-                per_second: per_second * factor,
-                answered: 100,
-                p50_us: 1_500.0,
-                p99_us: 4_000.0,
-                ..Load::default()
-            },
+            answered: 100,
+            per_second: per_second * factor,
+            p50_us: 1_500.0,
+            p99_us: 4_000.0,
             cpu,
         };
         vec![sample(3.0), sample(1.0), sample(0.5)]
@@ -218,7 +214,7 @@ mod tests {
         ]);
         let report = Report {
             results: CASES.iter().map(|case| CaseResult::new(case, &samples)).collect(),
-            skipped: vec![crate::cluster::redis::MISSING, crate::cluster::postgres::MISSING],
+            skipped: vec![crate::cluster::redis::MISSING],
             ..Report::default()
         };
         let text = report.to_string();

@@ -67,7 +67,6 @@ pub(super) enum System {
     FewKeys,
     Etcd,
     Redis,
-    Postgres,
 }
 
 impl System {
@@ -78,7 +77,6 @@ impl System {
             System::FewKeys => "Fulcrum, 10,000 keys",
             System::Etcd => "etcd",
             System::Redis => "Redis",
-            System::Postgres => "PostgreSQL",
         }
     }
 }
@@ -105,9 +103,9 @@ pub(super) const CASES: [Case; 11] = [
     case(Work::PipelinedPut, 64, &[(System::Redis, Some(1.0)), (System::FewKeys, Some(0.8))]),
     case(Work::Get, 64, &[(System::Etcd, Some(10.0)), (System::Redis, Some(1.0))]),
     case(Work::PipelinedGet, 64, &[(System::Redis, Some(0.6))]),
-    case(Work::Transfer, 1, &[(System::Postgres, Some(1.2))]),
-    case(Work::Transfer, 64, &[(System::Postgres, Some(3.0))]),
+    case(Work::Transfer, 1, &[]),
+    case(Work::Transfer, 64, &[]),
     case(Work::HotTransfer, 64, &[]),
-    case(Work::Increments, 1, &[(System::Postgres, Some(1.2))]),
+    case(Work::Increments, 1, &[]),
     case(Work::HotIncrements, 64, &[]),
 ];

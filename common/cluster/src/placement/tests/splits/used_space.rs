@@ -1,4 +1,4 @@
-//! Variations of the benchmark `scale-out`. The disks also hold journals, ballast, logs and removed replicas.
+//! The data grows while 9 nodes join 3. The disks also hold journals, ballast, logs and removed replicas.
 
 use super::{KINDS, MIB, Model};
 use crate::placement::{DiskReport, Measurements};
@@ -7,7 +7,7 @@ use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The benchmark ends after this many seconds without a change.
+/// A run ends after this many seconds without a change.
 const SETTLED_AFTER: u64 = 36;
 
 #[derive(Default)]
