@@ -1,4 +1,4 @@
-//! `cargo xtask bench` and `cargo xtask cost`: build and run `fulcrum-bench`.
+//! `cargo xtask bench` and `cargo xtask cost`: build and run `fulcrum-bench` and `fulcrum-cost`.
 
 use std::process::Command;
 
@@ -6,8 +6,6 @@ use anyhow::Result;
 
 use crate::workspace::{cargo, root, target};
 use crate::{etcd, process};
-
-const BENCH: &str = "release/fulcrum-bench";
 
 /// `cargo xtask bench`
 ///
@@ -18,23 +16,20 @@ pub(crate) fn run(flags: &[String]) -> Result<u8> {
     if built != 0 {
         return Ok(built);
     }
-    let mut bench = Command::new(target().join(BENCH));
+    let mut bench = Command::new(target().join("release/fulcrum-bench"));
     if needs_etcd(flags) {
         bench.env(etcd::VARIABLE, etcd::required(root())?);
     }
     process::run(bench.args(flags))
 }
 
-/// `cargo xtask cost`
+/// `cargo xtask cost`. It builds neither a server nor the lab.
 ///
 /// # Errors
 /// A program cannot be started.
 pub(crate) fn cost(flags: &[String]) -> Result<u8> {
-    let built = build(&["fulcrum-bench"])?;
-    if built != 0 {
-        return Ok(built);
-    }
-    process::run(Command::new(target().join(BENCH)).current_dir(root()).args(["--only", "cost"]).args(flags))
+    let mut run = cargo(&["run", "--locked", "--release", "--package=fulcrum-cost", "--"]);
+    process::run(run.args(flags))
 }
 
 /// Builds programs with the features of the whole workspace, so that the dependencies compile only once.

@@ -13,8 +13,8 @@ use crate::tools::NEXTEST;
 use crate::workspace::{cargo, root, target};
 use crate::{etcd, mutants, process};
 
-/// The benchmarks enable other features of some libraries, so with them Cargo would compile the tests again.
-const WITH_TOOLS: [&str; 3] = ["--workspace", "--exclude", "fulcrum-bench"];
+/// `fulcrum-cost` enables a feature of the node, so with it Cargo would compile the tests again.
+const WITH_TOOLS: [&str; 3] = ["--workspace", "--exclude", "fulcrum-cost"];
 /// The packages of the simulations. Their searches take longer than an optimised build. Each step selects all of them,
 /// because another selection has other features, and would compile the node again.
 const SIMULATIONS: [&str; 4] = [
@@ -72,7 +72,7 @@ fn slow_tests() -> Result<u8> {
 
 fn tools(report: &mut Report) -> Result<()> {
     report.step("tools", || process::run(nextest("tools")?.args(WITH_TOOLS)))?;
-    report.step("benchmarks", || process::run(&mut cargo(&["test", "--locked", "--workspace", "--bin=fulcrum-bench"])))
+    report.step("cost", || process::run(&mut cargo(&["test", "--locked", "--package=fulcrum-cost"])))
 }
 
 fn simulation(report: &mut Report) -> Result<()> {

@@ -6,11 +6,8 @@
 //! The default scenario is [`cluster`]. It compares real processes with etcd and Redis Cluster.
 //!
 //! The scenario [`cluster::growth`] measures the storage with many keys.
-//!
-//! The scenario [`cost`] counts work instead of measuring time.
 
 mod cluster;
-mod cost;
 mod process;
 mod report;
 mod scenario;
@@ -30,7 +27,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[derive(Parser)]
 #[command(name = "cargo xtask bench", bin_name = "cargo xtask bench")]
 struct Options {
-    /// Scenario to run. Each except `cost` starts real processes and stores their data in TMPDIR.
+    /// Scenario to run. Each starts real processes and stores their data in TMPDIR.
     #[arg(long, value_name = "NAME", value_enum, default_value_t = Scenario::Cluster)]
     only: Scenario,
     /// Number of rounds. The medians of all rounds are reported.
@@ -53,25 +50,21 @@ struct Options {
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
-    /// Exit with code 1 if a scenario misses a requirement, as `cost` always does. `cluster` has only goals.
+    /// Exit with code 1 if `growth` misses a requirement. `cluster` has only goals.
     #[arg(long)]
     enforce: bool,
     #[command(flatten)]
     cluster: cluster::ClusterOptions,
     #[command(flatten)]
     growth: growth::GrowthOptions,
-    #[command(flatten)]
-    cost: cost::CostOptions,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, ValueEnum)]
 enum Scenario {
     /// Compares Fulcrum with etcd and Redis
     Cluster,
     /// Fills one node, and measures CPU time, cold reads, starts, memory and disk writes at several sizes
     Growth,
-    /// Counts instructions, allocations, messages and fsyncs per operation. Needs valgrind
-    Cost,
 }
 
 /// Parameters of all scenarios.
@@ -94,7 +87,6 @@ fn main() -> Result<ExitCode> {
     let (plan, cluster) = (options.plan(), &options.cluster);
     let rows = match options.only {
         Scenario::Cluster => return cluster::run(plan, cluster, options.json).map(|()| ExitCode::SUCCESS),
-        Scenario::Cost => cost::run(&options.cost)?,
         Scenario::Growth => growth::run(plan, cluster, &options.growth)?,
     };
     if options.json {
@@ -102,8 +94,7 @@ fn main() -> Result<ExitCode> {
     } else {
         print!("{}", report::table(&rows));
     }
-    let is_enforced = options.enforce || options.only == Scenario::Cost;
-    let missed = is_enforced && rows.iter().any(|row| row.passes() == Some(false));
+    let missed = options.enforce && rows.iter().any(|row| row.passes() == Some(false));
     Ok(ExitCode::from(u8::from(missed)))
 }
 

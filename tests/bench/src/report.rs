@@ -3,63 +3,42 @@
 use fulcrum_terminal::{Paint, Table};
 use serde::Serialize;
 
-/// The requirement for a measured value.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Bar {
-    AtMost(f64),
-    /// The lowest and the highest value that pass.
-    Between(f64, f64),
-}
-
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Row {
     pub(crate) name: String,
     pub(crate) measured: f64,
     pub(crate) unit: String,
-    pub(crate) bar: Option<Bar>,
+    /// The highest value that passes.
+    pub(crate) bound: Option<f64>,
     /// Human-readable details.
     pub(crate) detail: String,
 }
 
 impl Row {
     pub(crate) fn new(name: &str, measured: f64, unit: &str, detail: String) -> Self {
-        Self { name: name.to_owned(), measured, unit: unit.to_owned(), bar: None, detail }
+        Self { name: name.to_owned(), measured, unit: unit.to_owned(), bound: None, detail }
     }
 
-    pub(crate) fn bar(mut self, bar: Bar) -> Self {
-        self.bar = Some(bar);
-        self
+    pub(crate) fn at_most(self, bound: f64) -> Self {
+        Self { bound: Some(bound), ..self }
     }
 
     pub(crate) fn passes(&self) -> Option<bool> {
-        self.bar.map(|bar| match bar {
-            Bar::AtMost(most) => self.measured <= most,
-            Bar::Between(least, most) => (least..=most).contains(&self.measured),
-        })
+        self.bound.map(|bound| self.measured <= bound)
     }
 }
 
-/// Formats the rows. Without rows, it omits the headings too, because `cost` parses the output of such a run.
 pub(crate) fn table(rows: &[Row]) -> String {
-    if rows.is_empty() {
-        return String::new();
-    }
-
     let mut table = Table::new(&["measure"]).right(&["result", "bound"]).left(&["verdict", "detail"]);
     for row in rows {
-        let bar = match row.bar {
-            Some(Bar::AtMost(most)) => format!("<= {most}"),
-            Some(Bar::Between(least, most)) => format!("{least} to {most}"),
-            None => String::new(),
-        };
+        let bound = row.bound.map(|bound| format!("<= {bound}")).unwrap_or_default();
         let verdict = match row.passes() {
             Some(true) => "pass",
             Some(false) => "MISS",
             None => "",
         };
         let measured = format!("{:.2} {}", row.measured, row.unit);
-        table.row([row.name.clone(), measured, bar, verdict.to_owned(), row.detail.clone()]);
+        table.row([row.name.clone(), measured, bound, verdict.to_owned(), row.detail.clone()]);
     }
     table.render(Paint::plain())
 }
@@ -78,11 +57,10 @@ mod tests {
     fn a_row_shows_whether_its_requirement_is_met() {
         let row = Row::new("x", 0.5, "of echo", String::new());
         assert_eq!(row.passes(), None);
-        assert_eq!(row.clone().bar(Bar::AtMost(0.6)).passes(), Some(true));
-        assert_eq!(row.clone().bar(Bar::AtMost(0.4)).passes(), Some(false));
-        let text = table(&[row.bar(Bar::AtMost(0.25))]);
+        assert_eq!(row.clone().at_most(0.6).passes(), Some(true));
+        assert_eq!(row.clone().at_most(0.4).passes(), Some(false));
+        let text = table(&[row.at_most(0.25)]);
         assert!(text.contains("0.50 of echo") && text.contains("MISS"), "{text}");
-        assert_eq!(table(&[]), "");
     }
 
     #[test]

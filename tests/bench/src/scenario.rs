@@ -146,8 +146,3 @@ pub(crate) fn balance(value: Option<&[u8]>) -> Result<i64> {
 pub(crate) fn annotate(error: Error) -> anyhow::Error {
     anyhow::anyhow!("{}: {error}", error.code())
 }
-
-/// Returns the name that a value has on the command line.
-pub(crate) fn name_of(value: &impl clap::ValueEnum) -> String {
-    value.to_possible_value().expect("no variant is skipped").get_name().to_owned()
-}

@@ -8,7 +8,7 @@ use super::sandbox::until_ready;
 use super::{ClusterOptions, in_sandbox};
 use crate::Plan;
 use crate::process::{io_counter, peak_mib_of, threads_named};
-use crate::report::{self, Bar, Row, median};
+use crate::report::{self, Row, median};
 use crate::scenario::{self, annotate, scattered_key};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -92,7 +92,7 @@ async fn measure_start(processes: &mut Processes, keyspace: &Keyspace) -> Result
     processes.cluster.start(NODE)?;
     until_ready("the node", async || scan(keyspace, Bytes::new()).await).await?;
     let detail = "from a kill under load until all groups serve".to_owned();
-    Ok(Row::new("start", began.elapsed().as_secs_f64(), "s", detail).bar(Bar::AtMost(15.0)))
+    Ok(Row::new("start", began.elapsed().as_secs_f64(), "s", detail).at_most(15.0))
 }
 
 async fn measure_reads(processes: &Processes, keyspace: &Keyspace, keys: u64) -> Result<[Row; 2]> {
@@ -102,7 +102,7 @@ async fn measure_reads(processes: &Processes, keyspace: &Keyspace, keys: u64) ->
     let mut stored_key = || scattered_key(random.u64(..keys));
     let gets = measure_cold(processes, "cold get", async || get(keyspace, stored_key()).await).await?;
     let scans = measure_cold(processes, "cold scan", async || scan(keyspace, stored_key()).await).await?;
-    Ok([gets.bar(Bar::AtMost(3.0)), scans])
+    Ok([gets.at_most(3.0), scans])
 }
 
 /// Looks up absent keys, which loads filters and no data.

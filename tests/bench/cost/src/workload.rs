@@ -1,7 +1,6 @@
 //! The fixed requests, in the form in which a router sends them.
 
 use super::world::{Counts, DEADLINE, World};
-use crate::scenario::{self, VALUE};
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use clap::ValueEnum;
@@ -16,6 +15,7 @@ use std::collections::BTreeMap;
 const KEYS: usize = 4_096;
 /// The distance between consecutive keys. It is odd, so that all keys occur before one repeats.
 const STRIDE: usize = 1_571;
+const VALUE: [u8; 100] = [b'v'; 100];
 const PIPELINE_DEPTH: usize = 256;
 const SCAN_ROWS: u32 = 50;
 const CLIENT: ClientId = ClientId(1);
@@ -34,6 +34,11 @@ pub(super) enum Kind {
 }
 
 impl Kind {
+    /// The name on the command line and in the record.
+    pub(super) fn name(self) -> String {
+        self.to_possible_value().expect("no variant is skipped").get_name().to_owned()
+    }
+
     /// The number of operations in [`Workload::run`].
     pub(super) fn operations(self) -> usize {
         match self {
@@ -58,7 +63,7 @@ impl Workload {
     /// Starts a cluster, and writes all keys.
     pub(super) fn prepare(kind: Kind) -> Result<Self> {
         let world = World::start()?;
-        let keys = (0..KEYS as u64).map(|number| Bytes::from(scenario::key(number)));
+        let keys = (0..KEYS as u64).map(|number| Bytes::from(format!("user{number:012}")));
         let keys = keys.map(|key| (world.keyspace().group_of(&key), key)).collect();
         let mut workload = Self { kind, keys, drawn: 0, issued_at_ms: world.now().wall_ms, world };
         (0..KEYS / PIPELINE_DEPTH).try_for_each(|_| workload.put(PIPELINE_DEPTH))?;
