@@ -1,6 +1,7 @@
 //! The lab: a cluster in one process that users break on purpose, to see what each replication mode does.
 //!
 //! - [`local_cluster`] runs the real services in one process. `fulcrum dev` and the tests use it too.
+//! - [`fault`] lists the faults of the lab, the simulated cluster and the chaos tool.
 //! - [`Lab`] is that cluster with its keyspaces, its faults and a workload.
 //! - [`scenarios`] are guided sequences of faults with an expected result.
 //! - [`tradeoff`] measures what each mode costs and gives up.
@@ -22,6 +23,7 @@ mod timers;
 
 pub mod checked_load;
 pub mod demo;
+pub mod fault;
 pub mod local_cluster;
 pub mod message_recorder;
 pub mod scenarios;
@@ -29,7 +31,6 @@ pub mod tradeoff;
 pub mod ycsb;
 
 pub use controls::LabPage;
-pub use lab::faults::Link;
 pub use lab::workload::Sample;
 pub use lab::{KEYSPACES, Lab, LabError, LabOptions};
-pub use local_cluster::{Topology, Zone, ZoneFault};
+pub use local_cluster::{Topology, Zone};

@@ -19,4 +19,4 @@ pub use fulcrum_shard_node::Network;
 pub use node_faults::NodeFaults;
 pub use options::{LocalClusterOptions, MetricsPorts};
 pub use topology::{Topology, Zone};
-pub use zone_network::{ZoneFault, ZoneNetwork};
+pub use zone_network::ZoneNetwork;

@@ -22,9 +22,11 @@ mod table;
 pub use figures::{Latency, Matrix, ModeFigures, ReadFigures};
 pub use table::render;
 
+use crate::fault::{Fault, ZoneFault};
+use crate::lab::faults::Part;
 use crate::lab::workload::{Sample, Workload, levels};
 use crate::lab::{KEYSPACES, Lab, LabError, LabOptions};
-use crate::local_cluster::{Topology, Zone, ZoneFault};
+use crate::local_cluster::{Topology, Zone};
 use crate::timers::FAILOVER_WAIT_MAX;
 use crate::timers::FAILOVER_WAIT_MIN;
 use figures::{acknowledged, writes_during_fault};
@@ -71,9 +73,9 @@ pub async fn measure(lab: &Lab, duration: Duration, progress: impl Fn(u64)) -> R
 
     let mut modes = measurement.measure_without_fault(duration).await?;
     progress(1);
-    let partition = measurement.measure_fault(Fault::Partition, &modes).await?;
+    let partition = measurement.measure_fault(Outage::Partition, &modes).await?;
     progress(2);
-    let crash = measurement.measure_fault(Fault::CrashWithoutMetadata, &modes).await?;
+    let crash = measurement.measure_fault(Outage::CrashWithoutMetadata, &modes).await?;
     progress(STEPS);
 
     for ((figures, partition), crash) in modes.iter_mut().zip(partition).zip(crash) {
@@ -83,8 +85,9 @@ pub async fn measure(lab: &Lab, duration: Duration, progress: impl Fn(u64)) -> R
     Ok(Matrix { round_trips_ms: TOPOLOGY.round_trips_ms().into(), modes })
 }
 
+/// The faults of one row of the matrix.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fault {
+enum Outage {
     /// Zone a, with the primaries and the near client, reaches neither the other zones nor the metadata store.
     Partition,
     /// The metadata store stops, and the nodes in zone a are killed.
@@ -160,16 +163,16 @@ impl Measurement<'_> {
     }
 
     /// Causes a fault and heals it. Returns its effects on each mode.
-    async fn measure_fault(&self, fault: Fault, modes: &[ModeFigures]) -> Result<Vec<CutOff>, LabError> {
+    async fn measure_fault(&self, outage: Outage, modes: &[ModeFigures]) -> Result<Vec<CutOff>, LabError> {
         let began = Instant::now();
         self.prepare().await?;
-        self.inject(fault).await;
+        self.inject(outage).await;
 
         // Provoke a conflict: the near client writes a key before the failovers, and the far client after them.
-        let conflict_key = format!("item/conflict/{}", fault as u8);
+        let conflict_key = format!("item/conflict/{}", outage as u8);
         tokio::join!(
             probes::write_in_all_modes(&self.near, &conflict_key, "near"),
-            self.until_failed_over(fault, modes)
+            self.until_failed_over(outage, modes)
         );
 
         // Observe the clients while the fault is still in effect.
@@ -186,26 +189,26 @@ impl Measurement<'_> {
         try_join_all(KEYSPACES.map(|(keyspace, mode)| self.effects(keyspace, mode, &run))).await
     }
 
-    async fn inject(&self, fault: Fault) {
-        match fault {
-            Fault::Partition => self.lab.set_zone(Zone::A, Some(ZoneFault::Partitioned)),
-            Fault::CrashWithoutMetadata => {
-                self.lab.set_metadata(false);
+    async fn inject(&self, outage: Outage) {
+        match outage {
+            Outage::Partition => self.lab.begin(Fault::Zone(ZoneFault::Partitioned), Part::Zone(Zone::A)).await,
+            Outage::CrashWithoutMetadata => {
+                self.lab.begin(Fault::Kill, Part::Etcd).await;
                 for node in self.lab.nodes().into_iter().filter(|node| Zone::of(*node) == Zone::A) {
-                    self.lab.kill(node).await;
+                    self.lab.begin(Fault::Kill, node).await;
                 }
             }
         }
     }
 
     /// Waits for the time of a failover, and longer while a mode has not recovered as predicted.
-    async fn until_failed_over(&self, fault: Fault, modes: &[ModeFigures]) {
+    async fn until_failed_over(&self, outage: Outage, modes: &[ModeFigures]) {
         let began = Instant::now();
         let awaits_failover = |figures: &ModeFigures| {
             let [_, far] = self.samples(figures.mode, began);
-            let predicted = match fault {
-                Fault::Partition => figures.predicted_partition().outside,
-                Fault::CrashWithoutMetadata => figures.predicted.without_etcd,
+            let predicted = match outage {
+                Outage::Partition => figures.predicted_partition().outside,
+                Outage::CrashWithoutMetadata => figures.predicted.without_etcd,
             };
             predicted != Writes::Stop && acknowledged(&far).next().is_none()
         };

@@ -1,6 +1,7 @@
 //! The JSON bodies of the requests below `lab/`, and their limits.
 
-use crate::lab::faults::Link;
+use crate::fault::{Direction, Fault, Peers};
+use crate::lab::faults::{Part, links_of};
 use crate::local_cluster::Topology;
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
@@ -109,28 +110,29 @@ pub(super) struct RingBody {
 }
 
 impl LinksBody {
-    pub(super) fn new_state(&self) -> Result<Link, HttpError> {
-        Ok(match check_range("delay_ms", self.delay_ms, &DELAY_MS)? {
-            _ if self.cut => Link::Cut,
-            _ if self.flapping => Link::Flapping,
-            0 => Link::Open,
-            delay_ms => Link::Slow(Duration::from_millis(delay_ms)),
-        })
+    /// Returns the fault of the selected links, and its target.
+    pub(super) fn fault(&self, nodes: &[NodeId]) -> Result<(Fault, Part), HttpError> {
+        let delay = Duration::from_millis(check_range("delay_ms", self.delay_ms, &DELAY_MS)?);
+        let senders = self.from.map_or(Part::Nodes, |from| Part::Node(NodeId(from)));
+        let receivers = self.to.map_or(Peers::Nodes, |to| Peers::Node(NodeId(to)));
+        let direction = if self.both { Direction::Both } else { Direction::Out };
+        if links_of(senders, receivers, direction, nodes).is_empty() {
+            return Err(invalid("`from` and `to` must be two different nodes of the lab"));
+        }
+
+        let fault = if self.cut {
+            Fault::Partition(receivers, direction)
+        } else if self.flapping {
+            Fault::Flap(receivers, direction)
+        } else {
+            Fault::Delay(receivers, direction, delay)
+        };
+        Ok((fault, senders))
     }
 
-    /// Returns the sender and the receiver of each selected link.
-    pub(super) fn selected_links(&self, nodes: &[NodeId]) -> Result<Vec<(NodeId, NodeId)>, HttpError> {
-        let selects = |from: NodeId, to: NodeId| {
-            self.from.is_none_or(|number| number == from.0) && self.to.is_none_or(|number| number == to.0)
-        };
-        let mut links = crate::lab::faults::all_links(nodes);
-        links.retain(|&(from, to)| selects(from, to) || (self.both && selects(to, from)));
-
-        if links.is_empty() {
-            Err(invalid("`from` and `to` must be two different nodes of the lab"))
-        } else {
-            Ok(links)
-        }
+    /// Whether the request opens the selected links.
+    pub(super) fn is_up(&self) -> bool {
+        !self.cut && !self.flapping && self.delay_ms == 0
     }
 }
 

@@ -10,8 +10,9 @@ use super::request::{
     TopologyBody, UpBody, WriteBody, check_range, parse_key,
 };
 use super::{Controls, return_primaries};
-use crate::lab::LabError;
-use crate::local_cluster::ZoneFault;
+use crate::fault::{Direction, Fault, Peers, ZoneFault};
+use crate::lab::faults::Part;
+use crate::lab::{Lab, LabError};
 use crate::mutex::lock;
 use crate::ring::Ring;
 use crate::scenarios;
@@ -71,35 +72,35 @@ async fn change_node(
 
     let _shared = controls.shared()?;
     match body {
-        NodeBody::Do(NodeAction::Kill) => lab.kill(node).await,
-        NodeBody::Do(NodeAction::Pause) => lab.pause(node),
+        NodeBody::Do(NodeAction::Kill) => lab.begin(Fault::Kill, node).await,
+        NodeBody::Do(NodeAction::Pause) => lab.begin(Fault::Pause, node).await,
         NodeBody::Do(NodeAction::Restart) => lab.restart(node).await?,
-        NodeBody::Do(NodeAction::Isolate) => lab.isolate(node),
-        NodeBody::ClockS(seconds) => lab.set_clock(node, check_range("clock_s", seconds, &CLOCK_S)?),
-        NodeBody::Metadata(up) => lab.set_node_metadata(node, up),
+        NodeBody::Do(NodeAction::Isolate) => lab.begin(Fault::ISOLATE, node).await,
+        NodeBody::ClockS(seconds) => {
+            lab.begin(Fault::JumpClock(check_range("clock_s", seconds, &CLOCK_S)?), node).await
+        }
+        NodeBody::Metadata(up) => switch(lab, Fault::Partition(Peers::Etcd, Direction::Both), node.into(), up).await,
     }
     empty_response()
 }
 
 async fn set_links(controls: State<Controls>, JsonBody(body): JsonBody<LinksBody>) -> JsonResult {
-    let state = body.new_state()?;
-    let links = body.selected_links(&controls.lab.nodes())?;
+    let (fault, part) = body.fault(&controls.lab.nodes())?;
     let _shared = controls.shared()?;
-    controls.lab.set_links(links, state);
+    switch(&controls.lab, fault, part, body.is_up()).await;
     empty_response()
 }
 
 async fn set_metadata(controls: State<Controls>, JsonBody(body): JsonBody<UpBody>) -> JsonResult {
     let _shared = controls.shared()?;
-    controls.lab.set_metadata(body.up);
+    switch(&controls.lab, Fault::Kill, Part::Etcd, body.up).await;
     empty_response()
 }
 
 async fn set_zone(controls: State<Controls>, Path(zone): Path<String>, JsonBody(body): JsonBody<UpBody>) -> JsonResult {
     let zone = zone.parse().map_err(|_| not_found())?;
-    let fault = if body.up { None } else { Some(ZoneFault::Lost) };
     let _shared = controls.shared()?;
-    controls.lab.set_zone(zone, fault);
+    switch(&controls.lab, Fault::Zone(ZoneFault::Lost), Part::Zone(zone), body.up).await;
     empty_response()
 }
 
@@ -183,6 +184,15 @@ async fn start_tradeoff(controls: State<Controls>) -> JsonResult {
     let exclusive = controls.exclusive()?;
     tokio::spawn(async move { controls.measure(exclusive).await });
     empty_response()
+}
+
+/// Ends a fault if the request asks for `up`, and otherwise begins it.
+async fn switch(lab: &Lab, fault: Fault, part: Part, up: bool) {
+    if up {
+        lab.end(fault, part);
+    } else {
+        lab.begin(fault, part).await;
+    }
 }
 
 fn empty_response() -> JsonResult {

@@ -6,6 +6,7 @@ use super::{Demo, RECOVER_WITHIN};
 use crate::checked_load::bank::Bank;
 use crate::checked_load::traffic::{OperationMix, Pace, Traffic, levels_of};
 use crate::checked_load::{ClientRecords, DEADLINE, PlacedKey};
+use crate::fault::Fault;
 use crate::local_cluster::Zone;
 use crate::ycsb::KeyDistribution;
 use anyhow::{Result, ensure};
@@ -79,9 +80,9 @@ impl Demo<'_> {
 
         after_tenths(2).await;
         let groups = self.pending_failovers().await?;
-        lab.isolate(VICTIM);
+        lab.begin(Fault::ISOLATE, VICTIM).await;
         sleep(PARTITIONED_FOR).await;
-        lab.kill(VICTIM).await;
+        lab.begin(Fault::Kill, VICTIM).await;
         story.event(began, &format!("{VICTIM}, the primary of {groups} groups, is cut off and then killed"));
 
         // Restart the node only after the failovers. Otherwise its replicas could stay primaries.

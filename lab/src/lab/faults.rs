@@ -2,25 +2,53 @@
 //!
 //! Every control changes one [`FaultState`]. The cluster and the console both follow that state, so the page cannot
 //! show other faults than those in effect. Faults of links affect only messages between shard-nodes. Only faults of
-//! zones also affect routers.
+//! zones also affect routers. They also keep the nodes of the zone from the metadata store.
 
 mod coordinator;
 mod state;
 
-pub use state::Link;
-pub(crate) use state::all_links;
+pub(crate) use state::links_of;
 
+use crate::fault::{Fault, ZoneFault};
 use crate::lab::{Lab, LabError};
-use crate::local_cluster::{LocalCluster, Network, NodeFaults, Topology, Zone, ZoneFault, ZoneNetwork};
+use crate::local_cluster::{LocalCluster, Network, NodeFaults, Topology, Zone, ZoneNetwork};
 use crate::mutex::lock;
 use fulcrum_metadata::EmbeddedMetadata;
 use fulcrum_os::{Clock, SystemClock};
 use fulcrum_types::NodeId;
 use serde_json::{Value, json};
-use state::{FaultHistory, FaultState};
-use std::collections::{BTreeMap, BTreeSet};
+use state::{FaultHistory, FaultState, Link, all_links, set_membership};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
+
+/// The target of a fault in the lab.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Part {
+    Node(NodeId),
+    /// All nodes.
+    Nodes,
+    Zone(Zone),
+    /// The metadata store.
+    Etcd,
+}
+
+impl Part {
+    fn contains(self, node: NodeId) -> bool {
+        match self {
+            Self::Node(target) => target == node,
+            Self::Nodes => true,
+            Self::Zone(zone) => zone == Zone::of(node),
+            Self::Etcd => false,
+        }
+    }
+}
+
+impl From<NodeId> for Part {
+    fn from(node: NodeId) -> Self {
+        Self::Node(node)
+    }
+}
 
 /// The faults, and the parts of the cluster that simulate them.
 pub(crate) struct Faults {
@@ -58,9 +86,9 @@ impl Lab {
         change(&mut state);
 
         // Apply the whole state, not only the difference. Setting a fault twice has no further effect.
-        for (from, to) in self.all_links() {
+        for (from, to) in all_links(&self.nodes()) {
             match state.links.get(&(from, to)) {
-                None | Some(Link::Open | Link::Flapping) => faults.network.heal_one_way(from, to),
+                None | Some(Link::Flapping) => faults.network.heal_one_way(from, to),
                 Some(Link::Cut) => faults.network.partition_one_way(from, to),
                 Some(Link::Slow(delay)) => faults.network.delay_one_way(from, to, *delay),
             }
@@ -89,8 +117,28 @@ impl Lab {
         lock(&faults.history).update(state.labels(&self.nodes()), SystemClock.now().wall_ms);
     }
 
+    /// Begins a fault. Panics unless the lab can apply it to this part, which [`FaultState::set`] decides.
+    pub(crate) async fn begin(&self, fault: Fault, part: impl Into<Part>) {
+        match (fault, part.into()) {
+            (Fault::Kill, Part::Node(node)) => self.kill(node).await,
+            (_, part) => self.change(|state| state.set(fault, part, &self.nodes(), true)),
+        }
+    }
+
+    /// Ends a fault. The kill of a node ends only by [`Self::restart`], because a start can fail.
+    pub(crate) fn end(&self, fault: Fault, part: impl Into<Part>) {
+        self.change(|state| state.set(fault, part.into(), &self.nodes(), false));
+    }
+
+    /// Cuts the links whose sender and receiver `is_selected` accepts, for a partition that has no single target.
+    pub(crate) fn cut_links(&self, is_selected: impl Fn(NodeId, NodeId) -> bool) {
+        let mut links = all_links(&self.nodes());
+        links.retain(|&(from, to)| is_selected(from, to));
+        self.change(|state| state.set_links(links, Some(Link::Cut)));
+    }
+
     /// Crashes a node. The node loses what it has not synced.
-    pub async fn kill(&self, node: NodeId) {
+    async fn kill(&self, node: NodeId) {
         let Ok(mut cluster) = self.cluster().await else { return };
         if cluster.crash_node(node).await {
             self.change(|state| {
@@ -98,14 +146,6 @@ impl Lab {
                 state.killed.insert(node);
             });
         }
-    }
-
-    /// Stops the event loop of a running node until [`Self::restart`]. Its connections stay open.
-    pub fn pause(&self, node: NodeId) {
-        self.change(|state| {
-            let is_running = !state.killed.contains(&node);
-            set_membership(&mut state.paused, node, is_running);
-        });
     }
 
     /// Resumes a paused node, or starts a killed node on its data.
@@ -129,55 +169,6 @@ impl Lab {
         Ok(restarted?)
     }
 
-    /// Every link, as sender and receiver.
-    #[must_use]
-    pub fn all_links(&self) -> Vec<(NodeId, NodeId)> {
-        all_links(&self.nodes())
-    }
-
-    /// The links on which `node` sends.
-    #[must_use]
-    pub fn links_from(&self, node: NodeId) -> Vec<(NodeId, NodeId)> {
-        self.all_links().into_iter().filter(|(from, _)| *from == node).collect()
-    }
-
-    /// The links on which `node` receives.
-    #[must_use]
-    pub fn links_to(&self, node: NodeId) -> Vec<(NodeId, NodeId)> {
-        self.all_links().into_iter().filter(|(_, to)| *to == node).collect()
-    }
-
-    /// Cuts, slows or opens links. Each pair of sender and receiver is one direction.
-    pub fn set_links(&self, links: impl IntoIterator<Item = (NodeId, NodeId)>, link: Link) {
-        self.change(|state| {
-            state.links.extend(links.into_iter().map(|pair| (pair, link)));
-            state.links.retain(|_, link| *link != Link::Open);
-        });
-    }
-
-    /// Cuts all links between the nodes of `side` and the other nodes, and opens the remaining links.
-    pub(crate) fn partition(&self, side: &[NodeId]) {
-        let crossing = self.all_links().into_iter().filter(|(from, to)| side.contains(from) != side.contains(to));
-        self.change(|state| state.links = crossing.map(|pair| (pair, Link::Cut)).collect());
-    }
-
-    /// Partitions a node from all other nodes and from the metadata store.
-    pub fn isolate(&self, node: NodeId) {
-        self.set_links([self.links_from(node), self.links_to(node)].concat(), Link::Cut);
-        self.set_node_metadata(node, false);
-    }
-
-    /// Starts a fault of a whole zone, or ends it. During a fault, the zone's nodes cannot reach the metadata store.
-    pub fn set_zone(&self, zone: Zone, fault: Option<ZoneFault>) {
-        self.change(|state| {
-            if let Some(fault) = fault {
-                state.zones.insert(zone, fault);
-            } else {
-                state.zones.remove(&zone);
-            }
-        });
-    }
-
     /// The delays between the zones.
     #[must_use]
     pub fn topology(&self) -> Topology {
@@ -187,28 +178,6 @@ impl Lab {
     /// Changes the delays between the zones. They are no fault, so [`Self::heal`] keeps them.
     pub fn set_topology(&self, topology: Topology) {
         self.inner.faults.zone_network.set_topology(topology);
-    }
-
-    /// Starts or stops delaying each request for a vote until its election is over.
-    pub fn delay_votes(&self, delayed: bool) {
-        self.change(|state| state.late_votes = delayed);
-    }
-
-    /// Stops or resumes the metadata store.
-    pub fn set_metadata(&self, up: bool) {
-        self.change(|state| state.metadata_stopped = !up);
-    }
-
-    /// Partitions one node from the metadata store, or ends the partition.
-    pub fn set_node_metadata(&self, node: NodeId, up: bool) {
-        self.change(|state| set_membership(&mut state.without_metadata, node, !up));
-    }
-
-    /// Sets the wall clock of a node ahead, or behind if `seconds` is negative.
-    pub fn set_clock(&self, node: NodeId, seconds: i64) {
-        self.change(|state| {
-            state.clocks.insert(node, seconds);
-        });
     }
 
     /// Ends every fault and restarts the killed nodes. [`Self::settle`] waits until the groups have recovered.
@@ -237,7 +206,7 @@ impl Lab {
         let links = state.links.iter().map(|((from, to), link)| {
             let delay_ms = match link {
                 Link::Slow(delay) => delay.as_millis(),
-                Link::Open | Link::Cut | Link::Flapping => 0,
+                Link::Cut | Link::Flapping => 0,
             };
             let flapping = *link == Link::Flapping;
             json!({ "from": from.0, "to": to.0, "cut": *link == Link::Cut, "flapping": flapping, "delay_ms": delay_ms })
@@ -277,13 +246,4 @@ fn node_json(state: &FaultState, node: NodeId) -> Value {
         "clock_s": state.clocks.get(&node).unwrap_or(&0),
         "metadata": !state.without_metadata.contains(&node),
     })
-}
-
-/// Adds `node` to the set, or removes it.
-fn set_membership(nodes: &mut BTreeSet<NodeId>, node: NodeId, is_member: bool) {
-    if is_member {
-        nodes.insert(node);
-    } else {
-        nodes.remove(&node);
-    }
 }

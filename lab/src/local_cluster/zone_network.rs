@@ -5,6 +5,7 @@
 //! after half a round trip. A fault holds the bytes back, as TCP does when packets are lost. Clients are beside their
 //! router, and the metadata store has no delay.
 
+use crate::fault::ZoneFault;
 use crate::local_cluster::topology::{Topology, Zone};
 use fulcrum_api::sockets;
 use fulcrum_metadata::StartError;
@@ -27,16 +28,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 const CHUNK_BYTES: usize = 16 * 1024;
 /// Maximum number of chunks in transit, per connection and direction.
 const CHUNKS_MAX: usize = 1024;
-
-/// A fault of a whole zone.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ZoneFault {
-    /// The zone reaches no other zone. Its router still reaches its nodes.
-    Partitioned,
-    /// Nothing in the zone sends or receives, as in a power cut. Only the first router keeps its other connections,
-    /// because it serves the lab's page.
-    Lost,
-}
 
 /// Controls the delays and the faults of the zones. Clones share their state.
 #[derive(Clone)]

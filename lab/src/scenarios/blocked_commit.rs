@@ -4,6 +4,7 @@ use super::bank::{Accounts, B, KEYSPACE, OPENING_BALANCE};
 use super::stage::{Failure, Stage};
 use super::words::{self, span};
 use super::{Chapter, Scenario};
+use crate::fault::Fault;
 use crate::message_recorder::{Kind, Message};
 use fulcrum_types::Level;
 use std::time::Duration;
@@ -44,7 +45,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     stage.open_diagram_here();
-    lab.kill(home).await;
+    lab.begin(Fault::Kill, home).await;
 
     // Run the transfer until B has voted. It cannot commit, because the home group, which decides, is down.
     let is_vote = |message: &Message| message.kind == Kind::Reply && message.text == "yes";

@@ -4,6 +4,7 @@ use super::peers::Peers;
 use super::stage::{Failure, Stage};
 use super::words::{self, span};
 use super::{Chapter, Scenario};
+use crate::fault::Fault;
 use bytes::Bytes;
 use fulcrum_types::Role;
 use tokio::time::Instant;
@@ -38,7 +39,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     // `leaderless` stays available on both sides, which then differ.
     stage.next_step();
     stage.open_diagram_here();
-    stage.lab.isolate(node);
+    stage.lab.begin(Fault::ISOLATE, node).await;
     let cut = Instant::now();
     carts.write(node, "milk", &Bytes::new()).await?;
     carts.write(other, "eggs", &Bytes::new()).await?;

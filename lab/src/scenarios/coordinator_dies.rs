@@ -4,7 +4,8 @@ use super::bank::{Accounts, B};
 use super::stage::{Failure, Stage};
 use super::words::span;
 use super::{Chapter, Scenario};
-use crate::lab::faults::Link;
+use crate::fault::{Direction, Fault, Peers};
+use crate::lab::faults::Part;
 use crate::message_recorder::{Kind, Message};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -30,6 +31,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 /// The delay of every link. The coordinator dies while the home group replicates the commit, which takes twice as long.
 const DELAY: Duration = Duration::from_millis(200);
+const SLOW_LINKS: Fault = Fault::Delay(Peers::Nodes, Direction::Both, DELAY);
 /// The limit that `docs/design/transactions.md` states for a transaction in doubt.
 const DECIDED_WITHIN: Duration = Duration::from_secs(5);
 /// The balances of A and B after each transfer.
@@ -49,7 +51,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.arrival("the end of the first transfer", |message| message.kind == Kind::Forget).await?;
 
     stage.next_step();
-    lab.set_links(lab.all_links(), Link::Slow(DELAY));
+    lab.begin(SLOW_LINKS, Part::Nodes).await;
 
     // Run the transfer until its commit has reached the home group. B has prepared by then.
     let second_write = format!(" = {}", AFTER_SECOND[0]);
@@ -64,7 +66,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     lab.kill_coordinator().await;
     let killed = Instant::now();
-    lab.set_links(lab.all_links(), Link::Open);
+    lab.end(SLOW_LINKS, Part::Nodes);
     if !accounts.is_in_doubt(B).await? {
         return Err(Failure::not_shown("the transfer was not in doubt after the coordinator died"));
     }

@@ -7,7 +7,7 @@ use super::stage::{Failure, Stage, Wait};
 use super::target::Target;
 use super::words::{self, list, span};
 use super::{Chapter, Scenario};
-use crate::lab::faults::Link;
+use crate::fault::{Direction, Fault, Peers};
 use crate::lab::spec;
 use crate::message_recorder::{Kind, Message, Party};
 use fulcrum_client::KeyspaceSpec;
@@ -72,7 +72,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 fn split(stage: &Stage<'_>, council: &mut Target) {
     let mut side = council.backups.split_off(council.backups.len() / 2 + 1);
     side.push(council.primary);
-    stage.lab.partition(&side);
+    stage.lab.cut_links(|from, to| side.contains(&from) != side.contains(&to));
     stage.note(format!("the sides are {} and {}", list(&side), list(&council.backups)));
 }
 
@@ -110,7 +110,7 @@ async fn grow_to_four_voters(stage: &Stage<'_>) -> Result<Target, Failure> {
 
     // Placement chooses the new nodes, so first cut the links to all candidates.
     let is_new = |node: &NodeId| *node != primary && !council.backups.contains(node);
-    lab.set_links(lab.nodes().into_iter().filter(is_new).map(|node| (primary, node)), Link::Cut);
+    lab.cut_links(|from, to| from == primary && is_new(&to));
     let five = KeyspaceSpec { replication_factor: Some(5), ..KeyspaceSpec::default() };
     lab.client().admin().alter_keyspace(KEYSPACE, five).await?;
 
@@ -122,7 +122,7 @@ async fn grow_to_four_voters(stage: &Stage<'_>) -> Result<Target, Failure> {
         }
         wait.pause().await?;
     };
-    lab.set_links([(primary, fourth)], Link::Open);
+    lab.end(Fault::Partition(Peers::Node(fourth), Direction::Out), primary);
     until_voters(stage, 4).await?;
     council.backups.push(fourth);
 

@@ -5,6 +5,7 @@ use super::stage::{Failure, Stage, Wait};
 use super::target::{POLL, REQUEST_WITHIN, new_key};
 use super::words::{self, list, span};
 use super::{Chapter, Curve, Point, Scenario};
+use crate::fault::Fault;
 use crate::lab::direct::has_key;
 use crate::lab::{KEYSPACES, Lab};
 use crate::local_cluster::{Topology, Zone};
@@ -61,7 +62,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let context = carts.until_everywhere(&["1"]).await?;
 
     stage.open_diagram_here();
-    stage.lab.isolate(reader);
+    stage.lab.begin(Fault::ISOLATE, reader).await;
     carts.write(carts.other, "2", &context).await?;
     let acknowledged = Instant::now();
     carts.keeps_only(reader, "1").await?;

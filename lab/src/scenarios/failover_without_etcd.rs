@@ -3,6 +3,8 @@
 use super::stage::{Failure, Stage};
 use super::words::span;
 use super::{Chapter, Scenario};
+use crate::fault::Fault;
+use crate::lab::faults::Part;
 use crate::timers::OUTAGE_CONTINUES;
 use fulcrum_types::Role;
 use tokio::time::Instant;
@@ -35,10 +37,10 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     // `raft` and `paxos` elect new primaries without the store.
     stage.next_step();
-    stage.lab.set_metadata(false);
+    stage.lab.begin(Fault::Kill, Part::Etcd).await;
     stage.open_diagram_here();
     let killed = Instant::now();
-    stage.lab.kill(node).await;
+    stage.lab.begin(Fault::Kill, node).await;
     let (raft_took, paxos_took) =
         tokio::try_join!(ledger.lossless_failover(stage, killed, "1"), stock.lossless_failover(stage, killed, "1"))?;
 
@@ -50,7 +52,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     // With the store back, they fail over too. Only `sync` must keep the value.
     stage.next_step();
-    stage.lab.set_metadata(true);
+    stage.lab.end(Fault::Kill, Part::Etcd);
     let (sync_took, (_, async_took)) =
         tokio::try_join!(orders.lossless_failover(stage, killed, "1"), feed.failover(stage, killed))?;
 

@@ -4,6 +4,7 @@ use super::peers::Peers;
 use super::stage::{Failure, Stage};
 use super::words::span;
 use super::{Chapter, Scenario};
+use crate::fault::Fault;
 use crate::lab::spec;
 use bytes::Bytes;
 use fulcrum_client::KeyspaceSpec;
@@ -52,7 +53,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     // With the fast clock, the earlier write (20) has the higher timestamp.
     stage.next_step();
     stage.open_diagram_here();
-    stage.lab.set_clock(prices.chosen, CLOCK_JUMP_S);
+    stage.lab.begin(Fault::JumpClock(CLOCK_JUMP_S), prices.chosen).await;
     let later_by = write_on_both_sides(stage, &prices, ["20", "21"], &context).await?;
     stage.lab.heal().await?;
     prices.until_at(prices.other, &["20"]).await?;
@@ -74,7 +75,7 @@ async fn write_on_both_sides(
     [earlier, later]: [&str; 2],
     context: &Bytes,
 ) -> Result<Duration, Failure> {
-    stage.lab.isolate(prices.chosen);
+    stage.lab.begin(Fault::ISOLATE, prices.chosen).await;
     prices.write(prices.chosen, earlier, context).await?;
     let acknowledged = Instant::now();
     prices.keeps_only(prices.chosen, earlier).await?;

@@ -4,6 +4,7 @@ use super::peers::Peers;
 use super::stage::{Failure, Stage};
 use super::words::list;
 use super::{Chapter, Scenario};
+use crate::fault::Fault;
 use crate::lab::spec;
 use crate::message_recorder::{Kind, Message, Party};
 use fulcrum_types::{DataId, Level, Mode, NodeId, Receipt, VersionVector};
@@ -47,7 +48,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::not_shown(format!("{KEYSPACE} needs 3 replicas")));
     };
     stage.lab.recorder().show_lamport();
-    stage.lab.isolate(isolated);
+    stage.lab.begin(Fault::ISOLATE, isolated).await;
 
     stage.next_step();
     stage.open_diagram_here();

@@ -4,7 +4,7 @@ use super::stage::{Caller, Failure, Stage, Wait};
 use super::target::{POLL, Target};
 use super::words::{self, span};
 use super::{Chapter, Scenario};
-use crate::lab::faults::Link;
+use crate::fault::{Direction, Fault, Peers};
 use crate::local_cluster::{Topology, Zone};
 use fulcrum_types::{Level, NodeId, Role, StalenessBasis};
 use std::time::Duration;
@@ -78,7 +78,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     // The primary acknowledges this write only after it has removed the backup, whose lease has ended by then.
     stage.next_step();
     read_locally(stage, &reader, &orders, value, in_raft.took).await?;
-    lab.set_links([(primary, backup), (backup, primary)], Link::Cut);
+    lab.begin(Fault::Partition(Peers::Node(backup), Direction::Both), primary).await;
     let receipt = orders.write(&(value + 1).to_string()).await?;
     stage.note(format!("{primary} acknowledges a write without {backup} ({})", words::write_receipt(&receipt)));
     let cut_off = read(stage, &reader, &orders, value + 1).await?;

@@ -7,7 +7,7 @@ use super::stage::{Failure, Stage, Wait};
 use super::target::Target;
 use super::words::{self, list};
 use super::{Chapter, Scenario};
-use crate::lab::faults::Link;
+use crate::fault::{Direction, Fault, Peers};
 use fulcrum_client::{Certificate, GroupStatus};
 use fulcrum_types::{Mode, NodeId, Role};
 use futures::future::try_join_all;
@@ -99,18 +99,19 @@ async fn write_and_kill(
 ) -> Result<Vec<String>, Failure> {
     let keys: Vec<String> = (0..LAST_WRITES).map(|_| feed.new_key("post")).collect();
     let order = orders.new_key("order");
-    stage.lab.set_links(stage.lab.links_from(node), Link::Cut);
+    let cannot_send = Fault::Partition(Peers::Nodes, Direction::Out);
+    stage.lab.begin(cannot_send, node).await;
 
     // `feed` acknowledges at once, and the node dies only afterwards. The write to `orders` waits for the backups until
     // the kill ends it.
     let write_feed_and_kill = async {
         let writes = try_join_all(keys.iter().map(|key| feed.write_at(node, key, "1")));
         let (receipts, ()) = tokio::join!(writes, sleep(KILL_AFTER));
-        stage.lab.kill(node).await;
+        stage.lab.begin(Fault::Kill, node).await;
         receipts
     };
     let (order_response, receipts) = tokio::join!(orders.write_at(node, &order, "1"), write_feed_and_kill);
-    stage.lab.set_links(stage.lab.links_from(node), Link::Open);
+    stage.lab.end(cannot_send, node);
 
     // The two responses show the difference between the modes.
     for (key, receipt) in keys.iter().zip(receipts?) {

@@ -7,6 +7,7 @@ use super::stage::{Failure, Stage};
 use super::target::Target;
 use super::words::{self, span};
 use super::{Chapter, Scenario};
+use crate::fault::Fault;
 use crate::timers::ISOLATED_WRITE_WITHIN;
 use fulcrum_types::{Level, NodeId, Role};
 use std::time::Duration;
@@ -47,7 +48,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     // The majority fails over, while clients still write at the isolated primary. `sync` may acknowledge none of these
     // writes, and `async` only those within its lease.
     stage.next_step();
-    stage.lab.isolate(node);
+    stage.lab.begin(Fault::ISOLATE, node).await;
     let cut = Instant::now();
     let ((new_primary, took), _, _, acknowledged) = tokio::try_join!(
         orders.failover(stage, cut),

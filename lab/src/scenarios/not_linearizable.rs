@@ -5,7 +5,7 @@ use super::target::Target;
 use super::words;
 use super::{Chapter, Scenario};
 use crate::checked_load::now;
-use crate::lab::faults::Link;
+use crate::fault::{Direction, Fault, Peers};
 use fulcrum_checker::linearizability::{self, Verdict};
 use fulcrum_checker::{Call, ClientLog, History, ObservedValue, Outcome, ValueId};
 use fulcrum_types::{ClientId, Level, NodeId, Role};
@@ -38,7 +38,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (backup, [mut ledger]) = stage.arrange([("ledger", Role::Backup)]).await?;
     stage.open_diagram_here();
-    stage.lab.set_links([(ledger.primary, backup)], Link::Slow(DELAY));
+    stage.lab.begin(Fault::Delay(Peers::Node(backup), Direction::Out, DELAY), ledger.primary).await;
 
     stage.next_step();
     // A busy machine can delay the read more than the link delays the write.

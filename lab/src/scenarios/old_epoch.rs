@@ -3,7 +3,7 @@
 use super::stage::{Failure, Stage};
 use super::words::{self, span};
 use super::{Chapter, Scenario};
-use crate::lab::faults::Link;
+use crate::fault::{Direction, Fault, Peers};
 use crate::message_recorder::{Kind, Message, Party};
 use crate::timers::OLD_EPOCH_DELAY;
 use fulcrum_types::{Level, Role};
@@ -35,7 +35,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let (old_primary, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
 
     stage.next_step();
-    lab.set_links(lab.links_from(old_primary), Link::Slow(OLD_EPOCH_DELAY));
+    lab.begin(Fault::Delay(Peers::Nodes, Direction::Out, OLD_EPOCH_DELAY), old_primary).await;
     let sent = Instant::now();
 
     // The third step runs while the old primary's write is still in flight.

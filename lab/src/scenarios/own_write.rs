@@ -4,7 +4,7 @@ use super::stage::{Failure, Stage, Wait};
 use super::target::Target;
 use super::words::{self, span};
 use super::{Chapter, Scenario};
-use crate::lab::faults::Link;
+use crate::fault::{Direction, Fault, Peers};
 use fulcrum_client::{GetResult, Session};
 use fulcrum_types::{Level, NodeId, Role};
 use std::time::Duration;
@@ -34,7 +34,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (backup, [feed]) = stage.arrange([("feed", Role::Backup)]).await?;
     stage.open_diagram_here();
-    stage.lab.set_links([(feed.primary, backup)], Link::Slow(DELAY));
+    stage.lab.begin(Fault::Delay(Peers::Node(backup), Direction::Out, DELAY), feed.primary).await;
 
     // Without a token, the backup answers with what it has.
     stage.next_step();

@@ -7,7 +7,8 @@
 use super::stage::{Failure, Stage};
 use super::words::{self, list, span};
 use super::{Chapter, Scenario};
-use crate::lab::faults::Link;
+use crate::fault::{Direction, Fault, Peers};
+use crate::lab::faults::Part;
 use crate::lab::spec;
 use crate::message_recorder::{Kind, Message};
 use fulcrum_client::KeyspaceSpec;
@@ -51,7 +52,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     // The hub misses the last write, so its log is shorter than those of the other backups.
     stage.next_step();
-    lab.set_links([(old_primary, hub), (hub, old_primary)], Link::Cut);
+    lab.begin(Fault::Partition(Peers::Node(hub), Direction::Both), old_primary).await;
     for target in [&raft, &paxos] {
         let receipt = words::write_receipt(&target.write("2").await?);
         stage.note(format!("{target} acknowledges a write that {hub} lacks ({receipt})"));
@@ -59,11 +60,9 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     // Only the hub can still collect a majority of votes.
     stage.next_step();
-    let mut links = lab.all_links();
-    links.retain(|(from, to)| *from != hub && *to != hub);
-    lab.set_links(links, Link::Cut);
+    lab.cut_links(|from, to| from != hub && to != hub);
     let killed = Instant::now();
-    lab.kill(old_primary).await;
+    lab.begin(Fault::Kill, old_primary).await;
     let others = lab.nodes().into_iter().filter(|node| ![old_primary, hub].contains(node));
     stage.note(format!("{} reach only {hub}", list(others)));
 
@@ -78,7 +77,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     // With all links back, `raft` can elect a replica that has the write.
     stage.next_step();
-    lab.set_links(lab.all_links(), Link::Open);
+    lab.end(Fault::Partition(Peers::Nodes, Direction::Both), Part::Nodes);
     let raft_took = raft.lossless_failover(stage, killed, "2").await?;
 
     Ok(format!(

@@ -4,7 +4,9 @@ use super::stage::{Caller, Failure, Stage, Wait};
 use super::target::{POLL, Target};
 use super::words::{self, span};
 use super::{Chapter, Scenario};
-use crate::local_cluster::{Topology, Zone, ZoneFault};
+use crate::fault::{Fault, ZoneFault};
+use crate::lab::faults::Part;
+use crate::local_cluster::{Topology, Zone};
 use fulcrum_client::{Error, GetResult};
 use fulcrum_types::{Level, LoweredBy, Role};
 use std::time::Duration;
@@ -54,7 +56,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     // Without the other zones, the primary loses its lease, and soon cannot prove a bound either.
     stage.next_step();
-    lab.set_zone(Zone::B, Some(ZoneFault::Partitioned));
+    lab.begin(Fault::Zone(ZoneFault::Partitioned), Part::Zone(Zone::B)).await;
     let cut_off = read_until(stage, &near, &ledger, |got| got.receipt.achieved == Level::Eventual).await?;
     stage.conclude(near.party, &cut_off);
 

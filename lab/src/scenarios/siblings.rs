@@ -3,6 +3,7 @@
 use super::peers::Peers;
 use super::stage::{Failure, Stage};
 use super::{Chapter, Scenario};
+use crate::fault::Fault;
 use bytes::Bytes;
 
 pub(super) const SCENARIO: Scenario = Scenario {
@@ -36,7 +37,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     // Both writes have the same context. Each replaces the old value, and neither covers the other.
     stage.next_step();
     stage.open_diagram_here();
-    stage.lab.isolate(isolated);
+    stage.lab.begin(Fault::ISOLATE, isolated).await;
     carts.write(isolated, "tea+milk", &first_context).await?;
     carts.write(other, "tea+eggs", &first_context).await?;
     tokio::try_join!(carts.keeps_only(isolated, "tea+milk"), carts.keeps_only(other, "tea+eggs"))?;

@@ -4,7 +4,7 @@ use super::stage::{Failure, Stage, Wait};
 use super::target::Target;
 use super::words::{self, span};
 use super::{Chapter, Scenario};
-use crate::lab::faults::Link;
+use crate::fault::{Direction, Fault, Peers};
 use crate::local_cluster::Zone;
 use fulcrum_types::{NodeId, Receipt, Role};
 use std::time::Duration;
@@ -55,7 +55,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.open_diagram_here();
     let wait = Wait::new("a measurement in which only sync is slower; the machine may be overloaded");
     loop {
-        lab.set_links(lab.links_to(node), Link::Slow(DELAY));
+        lab.begin(Fault::Delay(Peers::Nodes, Direction::In, DELAY), node).await;
         let during = measure_all(stage, &targets).await?;
         if let Some(effect) = effect(node, &before, &during) {
             return Ok(effect);

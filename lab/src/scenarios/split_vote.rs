@@ -4,6 +4,8 @@ use super::stage::{Failure, Stage, Wait};
 use super::target::Target;
 use super::words::{list, span};
 use super::{Chapter, Scenario};
+use crate::fault::Fault;
+use crate::lab::faults::Part;
 use fulcrum_types::{NodeId, Role};
 use tokio::time::Instant;
 
@@ -35,14 +37,14 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     stage.open_diagram_here();
-    stage.lab.delay_votes(true);
+    stage.lab.begin(Fault::DelayVotes, Part::Nodes).await;
     let killed = Instant::now();
-    stage.lab.kill(node).await;
+    stage.lab.begin(Fault::Kill, node).await;
     let last_failed = watch_elections(stage, &ledger, killed).await?;
     let stalled = killed.elapsed();
 
     stage.next_step();
-    stage.lab.delay_votes(false);
+    stage.lab.end(Fault::DelayVotes, Part::Nodes);
     let took = ledger.lossless_failover(stage, killed, "1").await?;
 
     Ok(format!(

@@ -4,7 +4,7 @@ use super::stage::{Failure, Stage};
 use super::target::Target;
 use super::words::{self, span};
 use super::{Chapter, Scenario};
-use crate::lab::faults::Link;
+use crate::fault::{Direction, Fault, Peers};
 use fulcrum_types::{Level, NodeId, Role};
 use std::time::Duration;
 
@@ -37,13 +37,13 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (backup, [feed]) = stage.arrange([("feed", Role::Backup)]).await?;
     stage.open_diagram_here();
-    stage.lab.set_links([(feed.primary, backup)], Link::Slow(DELAY));
+    stage.lab.begin(Fault::Delay(Peers::Node(backup), Direction::Out, DELAY), feed.primary).await;
 
     stage.next_step();
     let (value, bound_before_jump) = read_old_value(stage, &feed, backup, 1).await?;
 
     stage.next_step();
-    stage.lab.set_clock(backup, CLOCK_JUMP_S);
+    stage.lab.begin(Fault::JumpClock(CLOCK_JUMP_S), backup).await;
     let (_, bound_after_jump) = read_old_value(stage, &feed, backup, value).await?;
 
     Ok(format!(

@@ -2,8 +2,10 @@
 //! share the work.
 
 use super::*;
+use crate::fault::{Direction, Fault, Peers};
+use crate::lab::faults::Part;
 use crate::mutex::lock;
-use crate::{Lab, LabOptions, Link, Topology};
+use crate::{Lab, LabOptions, Topology};
 use fulcrum_client::KeyspaceSpec;
 use fulcrum_types::{NodeId, Role};
 use futures::future::join_all;
@@ -34,17 +36,19 @@ static DEAD_BACKUP: Scenario = Scenario { script: |stage| Box::pin(kill_backup(s
 /// A dead backup does not show that its group has no primary.
 async fn kill_backup(stage: &Stage<'_>) -> Result<String, Failure> {
     let (_, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
-    stage.lab.kill(ledger.backups[0]).await;
+    stage.lab.begin(Fault::Kill, ledger.backups[0]).await;
     ledger.stays_without_primary(Duration::from_secs(1)).await?;
     Ok(String::new())
 }
 
 fn cases() -> Vec<Case> {
     let failing = |scenario, reason, interfere: fn(&Lab)| Case { scenario, interfere, fails_with: Some(reason) };
-    let open_links = |lab: &Lab| lab.set_links(lab.all_links(), Link::Open);
+    let open_links = |lab: &Lab| lab.end(Fault::Partition(Peers::Nodes, Direction::Both), Part::Nodes);
     let mut cases = vec![
         failing(&DEAD_BACKUP, "is down", |_| {}),
-        failing(&split_vote::SCENARIO, "elected a primary despite the delays", |lab| lab.delay_votes(false)),
+        failing(&split_vote::SCENARIO, "elected a primary despite the delays", |lab| {
+            lab.end(Fault::DelayVotes, Part::Nodes)
+        }),
         failing(&siblings::SCENARIO, "despite the partition", open_links),
     ];
     cases.extend(all().iter().rev().map(Case::passing));
@@ -125,10 +129,10 @@ async fn play_each_scenario_twice(topology: Topology) {
         change_keyspaces(&lab).await;
         lab.client().admin().drain_node(node).await.unwrap();
         tokio::time::sleep(Duration::from_secs(2)).await;
-        lab.set_clock(NodeId(1), 3600);
-        lab.isolate(NodeId(2));
-        lab.kill(node).await;
-        lab.set_metadata(false);
+        lab.begin(Fault::JumpClock(3600), NodeId(1)).await;
+        lab.begin(Fault::ISOLATE, NodeId(2)).await;
+        lab.begin(Fault::Kill, node).await;
+        lab.begin(Fault::Kill, Part::Etcd).await;
         play(&lab, Case::passing(scenario)).await;
     }
     lab.stop().await;

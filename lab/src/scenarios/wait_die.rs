@@ -10,7 +10,8 @@ use super::bank::{Accounts, KEYSPACE, OPENING_BALANCE, balance};
 use super::stage::{Caller, Failure, Stage};
 use super::words::{list, span};
 use super::{Chapter, Scenario};
-use crate::lab::faults::Link;
+use crate::fault::{Direction, Fault, Peers};
+use crate::lab::faults::Part;
 use crate::message_recorder::{Kind, Message};
 use fulcrum_client::{Error, Transaction, TransactionResult};
 use std::time::Duration;
@@ -38,6 +39,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 /// The delay of every link. Both transfers request their first lock long before either of them gets it.
 const DELAY: Duration = Duration::from_millis(100);
+const SLOW_LINKS: Fault = Fault::Delay(Peers::Nodes, Direction::Both, DELAY);
 /// The difference in age. It exceeds the error of each client's estimate of the replicated time.
 const YOUNGER_BY: Duration = Duration::from_millis(200);
 const TRANSFER_WITHIN: Duration = Duration::from_secs(20);
@@ -60,7 +62,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let accounts = Accounts::open(stage, 3).await?;
     let [older_caller, younger_caller] = stage.callers(["older transfer", "younger transfer"]).await?;
-    lab.set_links(lab.all_links(), Link::Slow(DELAY));
+    lab.begin(SLOW_LINKS, Part::Nodes).await;
 
     // Run both transfers. The schedule holds them back until both have read.
     stage.next_step();
@@ -81,7 +83,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::not_shown(format!("the older transfer {older}, and the younger one {younger}")));
     }
     stage.note(format!("the younger transfer {}", describe(&younger)));
-    lab.set_links(lab.all_links(), Link::Open);
+    lab.end(SLOW_LINKS, Part::Nodes);
 
     // Each transfer must have been applied exactly once.
     stage.next_step();

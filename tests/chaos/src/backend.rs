@@ -12,6 +12,7 @@ pub mod process;
 
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
+use fulcrum_lab::fault::MachineFault;
 use fulcrum_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -108,17 +109,6 @@ impl fmt::Display for Ability {
             Ability::Rollouts => "rolling replacements",
         })
     }
-}
-
-/// A fault of a machine that runs a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MachineFault {
-    /// The machine and everything on it is paused.
-    Pause,
-    /// The machine is killed and started again.
-    Restart,
-    /// The machine is drained, as for maintenance.
-    Drain,
 }
 
 /// The observed state of a machine fault. The backend derives it from the machine's state and from whether the member

@@ -1,4 +1,4 @@
-//! Injects faults and removes them. Both steps are verified.
+//! Injects [faults](Fault) and removes them. Both steps are verified.
 //!
 //! If a requested fault was not present, the run proves nothing about the store. This module therefore observes the
 //! cluster: the state of processes, test datagrams, test writes to disks, and the failpoint status of nodes. If a fault
@@ -21,10 +21,11 @@ mod links;
 mod machines;
 mod processes;
 
-use crate::backend::{Backend, Condition, Link, MachineFault, Member};
-use anyhow::{Context, Result, bail};
+use crate::backend::{Backend, Condition, Link, Member};
+use anyhow::{Context, Result, anyhow, bail};
 use fulcrum_client::Admin;
 use fulcrum_lab::checked_load::now;
+use fulcrum_lab::fault::{Fault, MachineFault, Peers};
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -65,129 +66,23 @@ impl fmt::Display for FaultTarget {
     }
 }
 
-/// The members from which the target is partitioned.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PartitionPeers {
-    /// All other members.
-    All,
-    /// The other nodes, but not etcd and the routers.
-    Nodes,
-    /// Only etcd.
-    Etcd,
-    /// The routers.
-    Routers,
-    /// Every second node among the nodes other than the target. The nodes that are not selected can still reach both
-    /// the target and the selected nodes.
-    SomeNodes,
-}
-
-/// The blocked directions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
-    /// Both directions are blocked.
-    Both,
-    /// The target receives nothing, but can send.
-    In,
-    /// The target can receive, but its messages are lost.
-    Out,
-}
-
-/// A fault that can be injected into a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
-    /// SIGKILL. Removed by starting the member with the same data.
-    Kill,
-    /// Blocks the target's links to the other nodes, then sends SIGKILL. As a result, the last writes exist only on the
-    /// target's disk.
-    KillUnheard,
-    /// Kills the target with SIGKILL and partitions the surviving nodes. Only one survivor, the hub, can reach all the
-    /// others. The hub lacks the most recent writes.
-    KillLeavingHub,
-    /// The target and one router are partitioned from all other members.
-    Minority,
-    /// SIGKILL and loss of the disk. Removed by starting the node with an empty disk.
-    LoseDisk,
-    /// SIGSTOP. Removed by SIGCONT.
-    Pause,
-    /// SIGTERM. The node transfers its primaries to other nodes and exits. The tool removes the fault by starting the
-    /// node again.
-    Drain,
-    /// Blocked links.
-    Partition(PartitionPeers, Direction),
-    /// All links of the target are delayed by this time.
-    Slow(Duration),
-    /// The disk is full. The tool removes the fault by freeing space, and starts the node if it has exited.
-    FillDisk,
-    /// All fsyncs hang.
-    StallSync,
-    /// An fsync fails, which makes the node exit. The tool removes the fault by starting the node again.
-    FailSync,
-    /// The wall clock is wrong by this number of seconds.
-    JumpClock(i64),
-    /// A fault of the target's machine.
-    Machine(MachineFault),
-    /// The target and all other members of its kind are replaced one after another, like an upgrade. This fault ends by
-    /// itself.
-    RollOut,
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Fault::Kill => f.write_str("SIGKILL"),
-            Fault::KillUnheard => f.write_str("partitioned from its peers, then SIGKILL"),
-            Fault::KillLeavingHub => f.write_str("SIGKILL; the surviving nodes can reach only one hub node"),
-            Fault::Minority => f.write_str("partitioned from all other members, together with a router"),
-            Fault::LoseDisk => f.write_str("SIGKILL and loss of the disk"),
-            Fault::Pause => f.write_str("SIGSTOP"),
-            Fault::Drain => f.write_str("SIGTERM"),
-            Fault::Partition(others, way) => {
-                let others = match others {
-                    PartitionPeers::All => "all other members",
-                    PartitionPeers::Nodes => "the other nodes",
-                    PartitionPeers::Etcd => "etcd",
-                    PartitionPeers::Routers => "the routers",
-                    PartitionPeers::SomeNodes => "some nodes",
-                };
-                let way = match way {
-                    Direction::Both => "",
-                    Direction::In => ", cannot receive",
-                    Direction::Out => ", cannot send",
-                };
-                write!(f, "partitioned from {others}{way}")
-            }
-            Fault::Slow(by) => write!(f, "links delayed by {} ms", by.as_millis()),
-            Fault::FillDisk => f.write_str("disk full"),
-            Fault::StallSync => f.write_str("fsync hangs"),
-            Fault::FailSync => f.write_str("fsync fails"),
-            Fault::JumpClock(seconds) => write!(f, "wall clock off by {seconds} s"),
-            Fault::Machine(MachineFault::Pause) => f.write_str("machine paused"),
-            Fault::Machine(MachineFault::Restart) => f.write_str("machine killed"),
-            Fault::Machine(MachineFault::Drain) => f.write_str("machine drained"),
-            Fault::RollOut => f.write_str("rolling replacement of all members of its kind"),
-        }
-    }
-}
-
-impl Fault {
-    /// Whether this fault takes its target out of service, so that another node must acknowledge any later write.
-    #[must_use]
-    pub fn replaces(self) -> bool {
-        matches!(
-            self,
-            Fault::Kill
-                | Fault::KillUnheard
-                | Fault::KillLeavingHub
-                | Fault::Minority
-                | Fault::LoseDisk
-                | Fault::Pause
-                | Fault::Partition(PartitionPeers::All, _)
-                | Fault::StallSync
-                | Fault::FailSync
-                | Fault::FillDisk
-                | Fault::Machine(MachineFault::Pause | MachineFault::Restart)
-        )
-    }
+/// Whether a fault takes its target out of service, so that another node must acknowledge any later write.
+#[must_use]
+pub fn replaces_target(fault: Fault) -> bool {
+    matches!(
+        fault,
+        Fault::Kill
+            | Fault::KillUnheard
+            | Fault::KillLeavingHub
+            | Fault::Minority
+            | Fault::LoseDisk
+            | Fault::Pause
+            | Fault::Partition(Peers::All, _)
+            | Fault::StallSync
+            | Fault::FailSync
+            | Fault::FillDisk
+            | Fault::Machine(MachineFault::Pause | MachineFault::Restart)
+    )
 }
 
 /// An injected fault.
@@ -251,8 +146,8 @@ impl FaultInjector<'_> {
                 injected.links = links::between(self.backend.members(), member, others, way);
                 self.partition(&injected.links).await
             }
-            Fault::Slow(by) => {
-                injected.links = links::between(self.backend.members(), member, PartitionPeers::All, Direction::Both);
+            Fault::Delay(others, way, by) => {
+                injected.links = links::between(self.backend.members(), member, others, way);
                 self.slow(&injected.links, by).await
             }
             Fault::FillDisk => self.fill(node_of(member)?).await,
@@ -261,6 +156,7 @@ impl FaultInjector<'_> {
             Fault::JumpClock(seconds) => self.jump_clock(node_of(member)?, seconds).await,
             Fault::Machine(how) => self.hurt_machine(member, how).await,
             Fault::RollOut => self.backend.roll_out(member).await,
+            _ => Err(anyhow!("no backend can inject it")),
         }
         .with_context(what)?;
         Ok(injected)
@@ -281,11 +177,12 @@ impl FaultInjector<'_> {
             Fault::Kill | Fault::Drain => self.start(member).await,
             Fault::KillUnheard | Fault::KillLeavingHub => self.revive(injected).await,
             Fault::Pause => self.unpause(member).await,
-            Fault::Partition(..) | Fault::Minority | Fault::Slow(_) => self.mend(&injected.links).await,
+            Fault::Partition(..) | Fault::Minority | Fault::Delay(..) => self.mend(&injected.links).await,
             Fault::FillDisk => self.unfill(node_of(member)?).await,
             Fault::Machine(how) => self.heal_machine(member, how).await,
             Fault::RollOut => self.start(member).await,
             Fault::StallSync | Fault::FailSync | Fault::JumpClock(_) => self.clear_failpoints(node_of(member)?).await,
+            _ => Err(anyhow!("no backend can inject it")),
         }
         .with_context(what)
     }

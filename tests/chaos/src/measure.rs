@@ -1,6 +1,6 @@
 //! Measures availability, failures, pauses in writes, and the time from a fault to the first acknowledged write.
 
-use crate::faults::InjectedFault;
+use crate::faults::{InjectedFault, replaces_target};
 use fulcrum_lab::checked_load::{OperationKind, Sample};
 use fulcrum_types::GroupId;
 use serde::{Deserialize, Serialize};
@@ -134,7 +134,7 @@ pub fn measure(samples: &[Sample], injected: &[InjectedFault], from: u64, to: u6
     }
     // Skip groups without probe clients, such as the groups of the bank keyspace. They have no samples to measure.
     let sampled_groups: BTreeSet<GroupId> = samples.iter().map(|sample| sample.group).collect();
-    for injected in injected.iter().filter(|injected| injected.fault.replaces()) {
+    for injected in injected.iter().filter(|injected| replaces_target(injected.fault)) {
         for group in injected.led.intersection(&sampled_groups) {
             match first_ack(samples, injected, *group) {
                 Some(after) => measured.first_acks_ms.push(after),
@@ -201,7 +201,7 @@ fn millis(nanos: u64) -> u64 {
 mod tests {
     use super::*;
     use crate::backend::Member;
-    use crate::faults::Fault;
+    use fulcrum_lab::fault::Fault;
     use fulcrum_types::NodeId;
 
     const MS: u64 = 1_000_000;

@@ -1,7 +1,7 @@
 //! Executes one run: creates keyspaces, starts the load, injects and removes faults, and checks the results.
 
 use crate::cluster::Cluster;
-use crate::faults::{Fault, FaultInjector, InjectedFault, heal};
+use crate::faults::{FaultInjector, InjectedFault, heal};
 use crate::judge;
 use crate::load::changes::{self, Change};
 use crate::load::lists::{self, ListRecords};
@@ -19,6 +19,7 @@ use fulcrum_lab::checked_load::health::{
 use fulcrum_lab::checked_load::judge::{self as shared_judge, Check, KeyspaceChecks, final_reads};
 use fulcrum_lab::checked_load::leaderless::{self, LeaderlessClient};
 use fulcrum_lab::checked_load::{ClientRecords, DEADLINE, LoadContext, between, nanos, now, sleep_until};
+use fulcrum_lab::fault::Fault;
 use fulcrum_types::{ClientId, GroupId, Mode};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

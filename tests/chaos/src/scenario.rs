@@ -8,9 +8,10 @@ mod plans;
 pub use plans::PARTIAL_LINKS_LAST;
 
 use crate::backend::Ability;
-use crate::faults::{Fault, FaultTarget};
+use crate::faults::FaultTarget;
 use crate::load::changes::Change;
 use fastrand::Rng;
+use fulcrum_lab::fault::Fault;
 use fulcrum_types::Mode;
 use plans::*;
 use std::time::Duration;
@@ -367,11 +368,12 @@ mod tests {
         match fault {
             Fault::Kill | Fault::LoseDisk | Fault::Pause | Fault::Drain => &[],
             Fault::KillUnheard | Fault::Partition(..) | Fault::KillLeavingHub | Fault::Minority => PARTITION,
-            Fault::Slow(_) => &[Ability::Delay],
+            Fault::Delay(..) => &[Ability::Delay],
             Fault::FillDisk => &[Ability::Fill],
             Fault::StallSync | Fault::FailSync | Fault::JumpClock(_) => FAILPOINTS,
             Fault::Machine(_) => MACHINES,
             Fault::RollOut => &[Ability::Rollouts],
+            _ => panic!("no backend can inject this fault: {fault}"),
         }
     }
 

@@ -3,9 +3,10 @@
 //! At most two of five nodes have a fault at the same time, so a majority always works. In addition, a router or etcd
 //! is killed once.
 
-use crate::faults::{Direction, Fault, FaultTarget, PartitionPeers};
+use crate::faults::FaultTarget;
 use crate::scenario::{Event, Plan};
 use fastrand::Rng;
+use fulcrum_lab::fault::{Direction, Fault, Peers};
 use std::time::Duration;
 
 const FIRST_AT: u64 = 800;
@@ -66,10 +67,10 @@ fn fault(rng: &mut Rng) -> Fault {
     match rng.u64(..11) {
         0 | 1 => Fault::Kill,
         2 | 3 => Fault::Pause,
-        4 => Fault::Partition(PartitionPeers::All, way),
-        5 => Fault::Partition(PartitionPeers::Nodes, way),
-        6 => Fault::Partition(PartitionPeers::SomeNodes, way),
-        7 => Fault::Partition(PartitionPeers::Etcd, way),
+        4 => Fault::Partition(Peers::All, way),
+        5 => Fault::Partition(Peers::Nodes, way),
+        6 => Fault::Partition(Peers::SomeNodes, way),
+        7 => Fault::Partition(Peers::Etcd, way),
         8 => Fault::StallSync,
         9 => Fault::Drain,
         _ => Fault::KillUnheard,

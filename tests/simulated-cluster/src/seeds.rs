@@ -51,8 +51,8 @@ async fn simulate(seed: u64) -> Outcome {
     for &(time, event) in &plan.events {
         sleep((began + time).saturating_sub(elapsed())).await;
         match event {
-            Event::Begin(fault) => site.begin(fault).await,
-            Event::End(fault) => site.end(fault).await,
+            Event::Begin(fault, part) => site.begin(fault, part).await,
+            Event::End(fault, part) => site.end(fault, part).await,
             Event::Split => load.split(),
         }
     }

@@ -7,12 +7,12 @@ mod etcd;
 mod faults;
 mod routers;
 
-pub use faults::Fault;
 pub use fulcrum_lab::local_cluster::Zone;
 pub use routers::{SERVICE, address_of};
 
 use fulcrum_client::{Client, Config, KeyspaceSpec, Mode, NodeId};
 use fulcrum_lab::checked_load::{health, spec};
+use fulcrum_lab::fault::Fault;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_router::RouterConfig;
 use fulcrum_server::memory::ByteSize;
@@ -88,7 +88,7 @@ pub struct Site {
     round_trip: Duration,
     max_age: Duration,
     /// The faults that have begun and not ended.
-    faults: Vec<Fault>,
+    faults: Vec<(Fault, Part)>,
 }
 
 impl Site {

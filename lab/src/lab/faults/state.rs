@@ -1,6 +1,8 @@
 //! The faults that are in effect, their labels, and the history of the labels for the console's time line.
 
-use crate::local_cluster::{Zone, ZoneFault};
+use super::Part;
+use crate::fault::{Direction, Fault, Peers, ZoneFault};
+use crate::local_cluster::Zone;
 use crate::message_recorder;
 use fulcrum_types::NodeId;
 use serde::Serialize;
@@ -15,11 +17,9 @@ const SPANS_MAX: usize = 64;
 /// More single links than this share one label.
 const LINK_LABELS_MAX: usize = 2;
 
-/// State of the link from one node to another.
+/// State of a link that is not open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Link {
-    /// Messages arrive at once.
-    Open,
+pub(crate) enum Link {
     /// Messages are dropped.
     Cut,
     /// Messages are dropped for 2 s in every 4.
@@ -52,7 +52,59 @@ pub(crate) fn all_links(nodes: &[NodeId]) -> Vec<(NodeId, NodeId)> {
     pairs.filter(|(from, to)| from != to).collect()
 }
 
+/// The links between `nodes` that a fault of `part` affects, as sender and receiver.
+pub(crate) fn links_of(part: Part, peers: Peers, direction: Direction, nodes: &[NodeId]) -> Vec<(NodeId, NodeId)> {
+    let is_selected = |peer: NodeId| match peers {
+        Peers::All | Peers::Nodes => true,
+        Peers::Node(node) => node == peer,
+        Peers::Etcd => false,
+        Peers::SomeNodes | Peers::Routers => panic!("the lab cannot select the links to {peers}"),
+    };
+    let targets = Vec::from_iter(nodes.iter().filter(|node| part.contains(**node)));
+    let mut links = all_links(nodes);
+    links
+        .retain(|&(from, to)| targets.iter().any(|target| direction.peer(**target, from, to).is_some_and(is_selected)));
+    links
+}
+
 impl FaultState {
+    /// Adds a fault to the state, or removes it. A link has only one fault, and the end of any fault opens it.
+    pub(crate) fn set(&mut self, fault: Fault, part: Part, nodes: &[NodeId], is_present: bool) {
+        let links = |peers, direction| links_of(part, peers, direction, nodes);
+        match (fault, part) {
+            (Fault::Kill, Part::Etcd) => self.metadata_stopped = is_present,
+            (Fault::Pause, Part::Node(node)) => {
+                let is_running = !self.killed.contains(&node);
+                set_membership(&mut self.paused, node, is_present && is_running);
+            }
+            (Fault::JumpClock(seconds), Part::Node(node)) => {
+                set_entry(&mut self.clocks, node, is_present.then_some(seconds));
+            }
+            (Fault::Partition(peers, direction), _) => {
+                self.set_links(links(peers, direction), is_present.then_some(Link::Cut));
+                if let (Peers::All | Peers::Etcd, Part::Node(node)) = (peers, part) {
+                    set_membership(&mut self.without_metadata, node, is_present);
+                }
+            }
+            (Fault::Flap(peers, direction), _) => {
+                self.set_links(links(peers, direction), is_present.then_some(Link::Flapping));
+            }
+            (Fault::Delay(peers, direction, delay), _) => {
+                self.set_links(links(peers, direction), is_present.then_some(Link::Slow(delay)));
+            }
+            (Fault::DelayVotes, Part::Nodes) => self.late_votes = is_present,
+            (Fault::Zone(fault), Part::Zone(zone)) => set_entry(&mut self.zones, zone, is_present.then_some(fault)),
+            _ => panic!("the lab cannot apply this fault to {part:?}: {fault}"),
+        }
+    }
+
+    /// Gives links a state. `None` opens them.
+    pub(crate) fn set_links(&mut self, links: Vec<(NodeId, NodeId)>, state: Option<Link>) {
+        for link in links {
+            set_entry(&mut self.links, link, state);
+        }
+    }
+
     /// Whether a fault of this node or of its zone keeps it from the metadata store.
     pub(crate) fn lacks_metadata(&self, node: NodeId) -> bool {
         self.without_metadata.contains(&node) || self.zones.contains_key(&Zone::of(node))
@@ -117,7 +169,7 @@ impl FaultState {
         let effect = match link {
             Link::Slow(delay) => format!("+{} ms", delay.as_millis()),
             Link::Flapping => "flapping".to_owned(),
-            Link::Open | Link::Cut => "cut".to_owned(),
+            Link::Cut => "cut".to_owned(),
         };
 
         // One label can cover all links, or a partition. The link of a node to itself matches every state.
@@ -161,6 +213,23 @@ impl FaultState {
         }));
         labels
     }
+}
+
+/// Adds `node` to the set, or removes it.
+pub(crate) fn set_membership(nodes: &mut BTreeSet<NodeId>, node: NodeId, is_member: bool) {
+    if is_member {
+        nodes.insert(node);
+    } else {
+        nodes.remove(&node);
+    }
+}
+
+/// Sets the value of a key. `None` removes the key.
+fn set_entry<Key: Ord, Value>(map: &mut BTreeMap<Key, Value>, key: Key, value: Option<Value>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
 }
 
 /// Names two sides of at least 2 nodes each, if exactly the links between them have a fault.
@@ -231,6 +300,27 @@ mod tests {
         assert_eq!(labels(&[(1, 3), (2, 3)], slow), ["links to n3 +40 ms"]);
         assert_eq!(labels(&[(1, 2), (1, 3), (2, 1), (3, 1)], Link::Cut), ["n1 cut off"]);
         assert_eq!(labels(&[(1, 2), (2, 3), (3, 1)], Link::Cut), ["3 links cut"]);
+    }
+
+    #[test]
+    fn a_fault_affects_the_links_to_its_peers_in_its_direction() {
+        let nodes = [1, 2, 3].map(NodeId);
+        let n1 = Part::Node(NodeId(1));
+        let n2 = Peers::Node(NodeId(2));
+        for (fault, part, label) in [
+            (Fault::ISOLATE, n1, "n1 cut off"),
+            (Fault::Partition(Peers::Etcd, Direction::Both), n1, "n1 without metadata store"),
+            (Fault::Partition(Peers::Nodes, Direction::In), n1, "links to n1 cut"),
+            (Fault::Partition(n2, Direction::Out), n1, "link from n1 to n2 cut"),
+            (Fault::Flap(n2, Direction::Both), n1, "link between n1 and n2 flapping"),
+            (Fault::Flap(Peers::Nodes, Direction::Out), Part::Nodes, "all links flapping"),
+        ] {
+            let mut state = FaultState::default();
+            state.set(fault, part, &nodes, true);
+            assert_eq!(state.labels(&nodes), [label]);
+            state.set(fault, part, &nodes, false);
+            assert!(state.labels(&nodes).is_empty(), "{fault}");
+        }
     }
 
     #[test]

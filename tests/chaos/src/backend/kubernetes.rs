@@ -39,14 +39,13 @@ mod shell;
 
 pub use command::Release;
 
-use super::{
-    Ability, Backend, Condition, Link, MachineCondition, MachineFault, Member, ObservedLink, Signal, SupportedFaults,
-};
+use super::{Ability, Backend, Condition, Link, MachineCondition, Member, ObservedLink, Signal, SupportedFaults};
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use command::output;
 use disks::Volume;
 use fulcrum_lab::checked_load::{nanos, now};
+use fulcrum_lab::fault::MachineFault;
 use fulcrum_types::NodeId;
 use futures::future::try_join_all;
 use network::Network;

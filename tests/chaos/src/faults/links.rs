@@ -1,23 +1,25 @@
 //! Link faults: links that are slow, or blocked in one or both directions. The tool verifies a fault by sending data
 //! over one of the affected links.
 
-use super::{Direction, FaultInjector, PartitionPeers};
+use super::FaultInjector;
 use crate::backend::{Condition, Link, Member, ObservedLink};
 use anyhow::{Result, bail};
+use fulcrum_lab::fault::{Direction, Peers};
 use std::time::Duration;
 
 const MENDED_WITHIN: Duration = Duration::from_secs(5);
 
 /// Returns the links to block in order to partition `member` from the members that `others` selects.
-pub(super) fn between(members: Vec<Member>, member: Member, others: PartitionPeers, way: Direction) -> Vec<Link> {
+pub(super) fn between(members: Vec<Member>, member: Member, others: Peers, way: Direction) -> Vec<Link> {
     let nodes = members.iter().filter(|one| matches!(one, Member::Node(_)) && **one != member);
     let some: Vec<Member> = nodes.step_by(2).copied().collect();
     let concerned = |other: &Member| match others {
-        PartitionPeers::All => true,
-        PartitionPeers::Nodes => matches!(other, Member::Node(_)),
-        PartitionPeers::Etcd => *other == Member::Etcd,
-        PartitionPeers::Routers => matches!(other, Member::Router(_)),
-        PartitionPeers::SomeNodes => some.contains(other),
+        Peers::All => true,
+        Peers::Nodes => matches!(other, Member::Node(_)),
+        Peers::Node(node) => *other == Member::Node(node),
+        Peers::Etcd => *other == Member::Etcd,
+        Peers::Routers => matches!(other, Member::Router(_)),
+        Peers::SomeNodes => some.contains(other),
     };
     let mut links = Vec::new();
     for other in members.iter().copied().filter(|other| *other != member && concerned(other)) {
@@ -132,20 +134,17 @@ mod tests {
         [Member::Etcd].into_iter().chain(nodes).chain([Member::Router(1)]).collect()
     }
 
-    fn shown(others: PartitionPeers, way: Direction) -> Vec<String> {
+    fn shown(others: Peers, way: Direction) -> Vec<String> {
         let links = between(members(), Member::Node(NodeId(2)), others, way);
         links.iter().map(Link::to_string).collect()
     }
 
     #[test]
     fn a_partition_covers_the_selected_peers_and_directions() {
-        assert_eq!(shown(PartitionPeers::All, Direction::Both).len(), 10);
-        assert_eq!(shown(PartitionPeers::Etcd, Direction::Both), ["node-2 -> etcd", "etcd -> node-2"]);
-        assert_eq!(shown(PartitionPeers::Routers, Direction::In), ["router-1 -> node-2"]);
-        assert_eq!(
-            shown(PartitionPeers::Nodes, Direction::Out),
-            ["node-2 -> node-1", "node-2 -> node-3", "node-2 -> node-4"]
-        );
-        assert_eq!(shown(PartitionPeers::SomeNodes, Direction::In), ["node-1 -> node-2", "node-4 -> node-2"]);
+        assert_eq!(shown(Peers::All, Direction::Both).len(), 10);
+        assert_eq!(shown(Peers::Etcd, Direction::Both), ["node-2 -> etcd", "etcd -> node-2"]);
+        assert_eq!(shown(Peers::Routers, Direction::In), ["router-1 -> node-2"]);
+        assert_eq!(shown(Peers::Nodes, Direction::Out), ["node-2 -> node-1", "node-2 -> node-3", "node-2 -> node-4"]);
+        assert_eq!(shown(Peers::SomeNodes, Direction::In), ["node-1 -> node-2", "node-4 -> node-2"]);
     }
 }

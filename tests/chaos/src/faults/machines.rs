@@ -2,8 +2,9 @@
 //! by sending the member a request from another machine.
 
 use super::FaultInjector;
-use crate::backend::{MachineCondition, MachineFault, Member};
+use crate::backend::{MachineCondition, Member};
 use anyhow::Result;
+use fulcrum_lab::fault::MachineFault;
 use std::time::Duration;
 
 const HURT_WITHIN: Duration = Duration::from_secs(15);

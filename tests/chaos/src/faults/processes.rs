@@ -1,10 +1,11 @@
 //! Process faults: killed, paused and terminated members. They are verified by the state of the process.
 
 use super::links::{among, around, between};
-use super::{Direction, FaultInjector, InjectedFault, PartitionPeers};
+use super::{FaultInjector, InjectedFault};
 use crate::backend::{Condition, Member, Signal};
 use anyhow::{Context, Result, bail};
 use fulcrum_lab::checked_load::{nanos, now, sleep_until};
+use fulcrum_lab::fault::{Direction, Peers};
 use fulcrum_types::NodeId;
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ impl FaultInjector<'_> {
     /// Partitions a node from the other nodes, then kills it. The links stay blocked until the node restarts.
     /// Otherwise, the kernel would still send the data left in the dead process's socket buffers.
     pub(super) async fn kill_unheard(&mut self, member: Member, injected: &mut InjectedFault) -> Result<()> {
-        injected.links = between(self.backend.members(), member, PartitionPeers::Nodes, Direction::Both);
+        injected.links = between(self.backend.members(), member, Peers::Nodes, Direction::Both);
         self.partition_unseen(&injected.links).await?;
         injected.at = now();
         if !self.backend.network_outlives_members() {

@@ -1,10 +1,10 @@
 //! The plan of each scenario: which faults it injects, and when.
 
 use super::{Event, Plan, PlanParameters, ms};
-use crate::backend::MachineFault;
-use crate::faults::{Direction, Fault, FaultTarget, PartitionPeers};
+use crate::faults::FaultTarget;
 use crate::schedule;
 use fastrand::Rng;
+use fulcrum_lab::fault::{Direction, FLAP, Fault, MachineFault, Peers};
 use fulcrum_types::NodeId;
 use std::time::Duration;
 
@@ -45,15 +45,15 @@ pub(super) fn short_stalls(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
 }
 
 pub(super) fn blackhole(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    once(rng, Fault::Partition(PartitionPeers::All, Direction::Both), FaultTarget::Primary, ms(4_500), ms(8_500))
+    once(rng, Fault::ISOLATE, FaultTarget::Primary, ms(4_500), ms(8_500))
 }
 
 pub(super) fn partition_peers(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    once(rng, Fault::Partition(PartitionPeers::Nodes, Direction::Both), FaultTarget::Primary, ms(4_500), ms(8_500))
+    once(rng, Fault::Partition(Peers::Nodes, Direction::Both), FaultTarget::Primary, ms(4_500), ms(8_500))
 }
 
 pub(super) fn partition_some(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    once(rng, Fault::Partition(PartitionPeers::SomeNodes, Direction::Both), FaultTarget::Primary, ms(4_500), ms(8_500))
+    once(rng, Fault::Partition(Peers::SomeNodes, Direction::Both), FaultTarget::Primary, ms(4_500), ms(8_500))
 }
 
 pub(super) fn one_way(rng: &mut Rng, _: &PlanParameters) -> Plan {
@@ -61,31 +61,31 @@ pub(super) fn one_way(rng: &mut Rng, _: &PlanParameters) -> Plan {
         0 => Direction::Out,
         _ => Direction::In,
     };
-    once(rng, Fault::Partition(PartitionPeers::Nodes, way), FaultTarget::Primary, ms(4_500), ms(8_500))
+    once(rng, Fault::Partition(Peers::Nodes, way), FaultTarget::Primary, ms(4_500), ms(8_500))
 }
 
 pub(super) fn flapping_link(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
     const FLAPS: u32 = 6;
-    let period = ms(4_000);
+    let period = 2 * FLAP;
     let first = about(rng, ms(1_200));
     let target = FaultTarget::Node(NodeId(rng.u64(1..=parameters.nodes)));
-    let fault = Fault::Partition(PartitionPeers::Nodes, Direction::Both);
-    let events = (0..FLAPS).map(|flap| Event { at: first + period * flap, fault, target, lasts: Some(period / 2) });
+    let fault = Fault::Partition(Peers::Nodes, Direction::Both);
+    let events = (0..FLAPS).map(|flap| Event { at: first + period * flap, fault, target, lasts: Some(FLAP) });
     Plan { events: events.collect(), load: first + period * FLAPS }
 }
 
 pub(super) fn partition_etcd(rng: &mut Rng, _: &PlanParameters) -> Plan {
     // The partition lasts 12 s, which is longer than the node's 10 s lease in the metadata store.
-    once(rng, Fault::Partition(PartitionPeers::Etcd, Direction::Both), FaultTarget::Primary, ms(12_000), ms(15_000))
+    once(rng, Fault::Partition(Peers::Etcd, Direction::Both), FaultTarget::Primary, ms(12_000), ms(15_000))
 }
 
 pub(super) fn partition_routers(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    once(rng, Fault::Partition(PartitionPeers::Routers, Direction::Both), FaultTarget::Primary, ms(3_500), ms(8_000))
+    once(rng, Fault::Partition(Peers::Routers, Direction::Both), FaultTarget::Primary, ms(3_500), ms(8_000))
 }
 
 pub(super) fn cut_off_router(rng: &mut Rng, _: &PlanParameters) -> Plan {
     // The fault outlasts the 10 s in which all clients must leave the router.
-    once(rng, Fault::Partition(PartitionPeers::All, Direction::Both), FaultTarget::Router, ms(15_000), ms(20_000))
+    once(rng, Fault::ISOLATE, FaultTarget::Router, ms(15_000), ms(20_000))
 }
 
 pub(super) fn etcd_down(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
@@ -134,7 +134,7 @@ pub(super) fn fsync_error(rng: &mut Rng, _: &PlanParameters) -> Plan {
 
 pub(super) fn slow_links(rng: &mut Rng, _: &PlanParameters) -> Plan {
     let by = ms(30 + rng.u64(..90));
-    once(rng, Fault::Slow(by), FaultTarget::Primary, ms(6_000), ms(12_000))
+    once(rng, Fault::Delay(Peers::All, Direction::Both, by), FaultTarget::Primary, ms(6_000), ms(12_000))
 }
 
 pub(super) fn clock_jump(rng: &mut Rng, _: &PlanParameters) -> Plan {

@@ -1,7 +1,8 @@
 //! What happens in the run of a seed.
 
-use crate::site::{Fault, MODES, Part, Zone, ms};
+use crate::site::{MODES, Part, Zone, ms, node_in};
 use fastrand::Rng;
+use fulcrum_lab::fault::{Direction, Fault, Peers, ZoneFault};
 use fulcrum_types::Mode;
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ const BEGIN_WITHIN_MS: u64 = 4_000;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Event {
-    Begin(Fault),
-    End(Fault),
+    Begin(Fault, Part),
+    End(Fault, Part),
     /// Each keyspace gets one more group.
     Split,
 }
@@ -36,13 +37,13 @@ impl Plan {
 
         let mut events = Vec::new();
         for _ in 0..rng.u32(3..=6) {
-            let fault = random_fault(&mut rng, spares_nodes);
+            let (fault, part) = random_fault(&mut rng, spares_nodes);
             let begin = ms(rng.u64(..BEGIN_WITHIN_MS));
             // The fault is brief, flaps, or outlasts the timers of a failover.
             let (times, longest_ms) = pick(&mut rng, &[(1, 300), (3, 600), (1, 2_000), (1, 4_500)]);
             let length = ms(rng.u64(longest_ms / 4..longest_ms));
             for time in (0..times).map(|number| begin + 2 * number * length) {
-                events.extend([(time, Event::Begin(fault)), (time + length, Event::End(fault))]);
+                events.extend([(time, Event::Begin(fault, part)), (time + length, Event::End(fault, part))]);
             }
         }
         for _ in 0..rng.u32(1..=2) {
@@ -58,20 +59,29 @@ fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
     choices[rng.usize(..choices.len())]
 }
 
-fn random_fault(rng: &mut Rng, spares_nodes: bool) -> Fault {
+/// Planted bugs record seeds, so the order of the draws and of the faults must not change.
+fn random_fault(rng: &mut Rng, spares_nodes: bool) -> (Fault, Part) {
     let zone = pick(rng, &Zone::ALL);
     let node = Part::Node(zone);
     let router = Part::Router(zone);
     let server = if spares_nodes { router } else { pick(rng, &[node, node, node, router, router, Part::Etcd]) };
     let part = pick(rng, &[server, server, server, Part::Clients(zone)]);
+    let peer = Peers::Node(node_in(pick(rng, &Zone::ALL)));
 
-    let mut faults = vec![Fault::Dead(server); 3];
-    faults.extend([Fault::StoppedRouter(zone), Fault::Cut(server, Part::Node(pick(rng, &Zone::ALL)))]);
-    let of_any_host =
-        [Fault::Frozen, Fault::Slow, Fault::Isolated, Fault::Deaf, Fault::Mute, Fault::Rejected, Fault::Congested];
-    faults.extend(of_any_host.map(|fault| fault(part)));
+    let mut faults = vec![(Fault::Kill, server); 3];
+    faults.extend([(Fault::Drain, router), (Fault::Partition(peer, Direction::Both), server)]);
+    let of_any_host = [
+        Fault::Pause,
+        Fault::SlowCpu,
+        Fault::ISOLATE,
+        Fault::Partition(Peers::All, Direction::In),
+        Fault::Partition(Peers::All, Direction::Out),
+        Fault::Reject,
+        Fault::Congest,
+    ];
+    faults.extend(of_any_host.map(|fault| (fault, part)));
     if !spares_nodes {
-        faults.extend([Fault::ZoneCut(zone), Fault::SlowDisk(zone)]);
+        faults.extend([(Fault::Zone(ZoneFault::Partitioned), node), (Fault::SlowSync, node)]);
     }
     pick(rng, &faults)
 }

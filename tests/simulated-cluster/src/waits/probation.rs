@@ -1,8 +1,9 @@
 //! A node that fails again and again stops delaying clients, and returns when it is healthy or needed.
 
 use super::Application;
-use crate::site::{Fault, Part, Site, Zone, listing_routers, ms, node_in};
+use crate::site::{Part, Site, Zone, listing_routers, ms, node_in};
 use fulcrum_client::{GroupStatus, Mode};
+use fulcrum_lab::fault::{Direction, Fault, Peers, ZoneFault};
 use fulcrum_simulator::elapsed;
 use fulcrum_types::GroupId;
 use futures::future::join_all;
@@ -10,7 +11,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 const MODES: [Mode; 2] = [Mode::Sync, Mode::Raft];
-const FAR_ZONE_CUT: Fault = Fault::ZoneCut(Zone::C);
+const ZONE_CUT: Fault = Fault::Zone(ZoneFault::Partitioned);
+const FAR_NODE: Part = Part::Node(Zone::C);
 
 /// Starts a cluster with a keyspace of each of the [`MODES`]. Their groups are idle.
 async fn start(round_trip: Duration, groups: u32) -> Site {
@@ -31,12 +33,12 @@ fn on_probation(group: &GroupStatus) -> Vec<Zone> {
 }
 
 impl Site {
-    /// Lets each fault in turn be present for `lasts`, and absent for as long.
-    async fn in_turns(&mut self, faults: &[Fault], lasts: Duration) {
-        for fault in faults {
-            self.begin(*fault).await;
+    /// Pauses the node of each zone in turn for `lasts`, and then lets all nodes run for as long.
+    async fn stall_in_turns(&mut self, zones: &[Zone], lasts: Duration) {
+        for zone in zones {
+            self.begin(Fault::Pause, Part::Node(*zone)).await;
             sleep(lasts).await;
-            self.end(*fault).await;
+            self.end(Fault::Pause, Part::Node(*zone)).await;
             sleep(lasts).await;
         }
     }
@@ -58,10 +60,10 @@ impl Site {
 #[ignore = "slow"]
 async fn a_flapping_zone_stops_delaying_writes_and_returns_within_two_minutes() {
     let mut site = start(ms(80), 1).await;
-    site.flap(FAR_ZONE_CUT, ms(12_000)).await;
+    site.flap(ZONE_CUT, FAR_NODE, ms(12_000)).await;
 
     let applications = start_applications();
-    site.flap(FAR_ZONE_CUT, ms(24_000)).await;
+    site.flap(ZONE_CUT, FAR_NODE, ms(24_000)).await;
     let [sync, raft] = applications.map(|application| application.take_waits().without_service(ms(800)));
     assert_eq!(raft, ms(0));
     assert!(sync <= ms(24_000) / 20, "{sync:?}");
@@ -80,10 +82,10 @@ async fn a_flapping_zone_stops_delaying_writes_and_returns_within_two_minutes() 
 async fn stalls_below_all_timeouts_stop_blocking_reads_and_writes() {
     let mut site = start(ms(0), 1).await;
     let applications = start_applications();
-    let stalls = [Fault::Frozen(Part::Node(Zone::B)); 4];
-    site.in_turns(&stalls, ms(700)).await;
+    let stalls = [Zone::B; 4];
+    site.stall_in_turns(&stalls, ms(700)).await;
     assert!(applications[0].take_waits().longest() > ms(500));
-    site.in_turns(&stalls, ms(700)).await;
+    site.stall_in_turns(&stalls, ms(700)).await;
     assert_eq!(applications[0].take_waits().without_service(ms(50)), ms(0));
 }
 
@@ -92,12 +94,11 @@ async fn stalls_below_all_timeouts_stop_blocking_reads_and_writes() {
 async fn a_stalling_primary_hands_over_and_does_not_get_its_role_back() {
     let mut site = start(ms(0), 1).await;
     let applications = start_applications();
-    let stall = Fault::Frozen(Part::Node(Zone::A));
-    site.in_turns(&[stall; 5], ms(800)).await;
+    site.stall_in_turns(&[Zone::A; 5], ms(800)).await;
     assert!(applications.iter().all(|application| application.take_waits().longest() > ms(600)));
 
     // This outlasts the 30 s after which placement returns a primary to its zone.
-    site.in_turns(&[stall; 25], ms(800)).await;
+    site.stall_in_turns(&[Zone::A; 25], ms(800)).await;
     assert_eq!(applications.map(|application| application.take_waits().without_service(ms(50))), [ms(0); 2]);
 }
 
@@ -105,7 +106,7 @@ async fn a_stalling_primary_hands_over_and_does_not_get_its_role_back() {
 #[ignore = "slow"]
 async fn a_new_group_and_a_new_primary_know_a_probation_which_yields_to_min_in_sync() {
     let mut site = start(ms(0), 1).await;
-    site.flap(FAR_ZONE_CUT, ms(20_000)).await;
+    site.flap(ZONE_CUT, FAR_NODE, ms(20_000)).await;
     site.create_in_zone_a("new", Mode::Sync, 1).await;
     assert_eq!(on_probation(&site.groups("new").await[0]), [Zone::C]);
 
@@ -115,7 +116,7 @@ async fn a_new_group_and_a_new_primary_know_a_probation_which_yields_to_min_in_s
     sleep(ms(2_000)).await;
     assert_eq!(site.groups("sync").await[0].in_sync, [1, 2]);
 
-    site.begin(Fault::Dead(Part::Node(Zone::B))).await;
+    site.begin(Fault::Kill, Part::Node(Zone::B)).await;
     sleep(ms(2_000)).await;
     assert_eq!(site.groups("sync").await[0].in_sync, [1, 3]);
     let longest = application.take_waits().longest();
@@ -128,11 +129,11 @@ async fn both_ends_of_a_flapping_link_keep_each_other_out() {
     let mut site = start(ms(0), 2).await;
     let group = GroupId(site.groups("sync").await[0].id);
     site.observer.admin().promote(group, Some(node_in(Zone::B))).await.unwrap();
-    let cut = Fault::Cut(Part::Node(Zone::A), Part::Node(Zone::B));
-    site.flap(cut, ms(16_000)).await;
+    let cut = Fault::Partition(Peers::Node(node_in(Zone::B)), Direction::Both);
+    site.flap(cut, Part::Node(Zone::A), ms(16_000)).await;
 
     let applications = start_applications();
-    site.flap(cut, ms(8_000)).await;
+    site.flap(cut, Part::Node(Zone::A), ms(8_000)).await;
     assert_eq!(applications.map(|application| application.take_waits().without_service(ms(50))), [ms(0); 2]);
 }
 
@@ -140,10 +141,10 @@ async fn both_ends_of_a_flapping_link_keep_each_other_out() {
 #[ignore = "slow"]
 async fn the_first_return_has_no_probation_however_many_groups_notice_it() {
     let mut site = start(ms(0), 8).await;
-    for fault in [Fault::Dead(Part::Node(Zone::B)), FAR_ZONE_CUT] {
-        site.begin(fault).await;
+    for (fault, part) in [(Fault::Kill, Part::Node(Zone::B)), (ZONE_CUT, FAR_NODE)] {
+        site.begin(fault, part).await;
         sleep(ms(2_000)).await;
-        site.end(fault).await;
+        site.end(fault, part).await;
         site.assert_whole_within(ms(1_000)).await;
     }
 }
@@ -152,8 +153,7 @@ async fn the_first_return_has_no_probation_however_many_groups_notice_it() {
 #[ignore = "slow"]
 async fn no_node_stays_out_if_all_stall_in_turns() {
     let mut site = start(ms(0), 4).await;
-    let stalls = Zone::ALL.map(|zone| Fault::Frozen(Part::Node(zone)));
-    site.in_turns(&stalls.repeat(5), ms(1_400)).await;
+    site.stall_in_turns(&Zone::ALL.repeat(5), ms(1_400)).await;
     site.assert_whole_within(ms(1_000)).await;
 }
 
@@ -161,13 +161,12 @@ async fn no_node_stays_out_if_all_stall_in_turns() {
 #[ignore = "slow"]
 async fn the_old_probation_of_a_healthy_node_does_not_excuse_a_flapping_one() {
     let mut site = start(ms(0), 1).await;
-    site.flap(FAR_ZONE_CUT, ms(20_000)).await;
-    let stall = Fault::Frozen(Part::Node(Zone::B));
+    site.flap(ZONE_CUT, FAR_NODE, ms(20_000)).await;
     let [application, _] = start_applications();
-    site.flap(stall, ms(20_000)).await;
+    site.flap(Fault::Pause, Part::Node(Zone::B), ms(20_000)).await;
     assert!(application.take_waits().longest() > ms(500));
 
-    site.flap(stall, ms(8_000)).await;
+    site.flap(Fault::Pause, Part::Node(Zone::B), ms(8_000)).await;
     assert_eq!(application.take_waits().without_service(ms(50)), ms(0));
     assert_eq!(on_probation(&site.groups("sync").await[0]), [Zone::B]);
 }

@@ -1,8 +1,9 @@
 //! Clients find a good router, behind one address and with a list.
 
 use super::Application;
-use crate::site::{Fault, Part, SERVICE, Site, Zone, address_of, listing_routers, ms, node_in};
+use crate::site::{Part, SERVICE, Site, Zone, address_of, listing_routers, ms, node_in};
 use fulcrum_client::{Client, Config, Keyspace, Mode, WatchEvent, WatchEvents};
+use fulcrum_lab::fault::{Direction, Fault, Peers};
 use fulcrum_simulator::{Host, LinkState, elapsed, set_endpoints};
 use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
@@ -14,8 +15,8 @@ fn behind_balancer() -> Config {
     Config::new(SERVICE.to_string())
 }
 
-fn cut_off(router: Zone) -> [Fault; 3] {
-    Zone::ALL.map(|zone| Fault::Cut(Part::Router(router), Part::Node(zone)))
+fn cut_off(router: Zone) -> [(Fault, Part); 3] {
+    Zone::ALL.map(|zone| (Fault::Partition(Peers::Node(node_in(zone)), Direction::Both), Part::Router(router)))
 }
 
 /// Starts a site with the keyspace `k`. New connections to the Service go to the router of zone a.
@@ -41,7 +42,7 @@ async fn next_key(events: &mut WatchEvents) -> bytes::Bytes {
 }
 
 /// The Service needs at least 4 s to remove the router, and its clients then have 10 s.
-async fn assert_clients_leave(faults: &[Fault]) {
+async fn assert_clients_leave(faults: &[(Fault, Part)]) {
     const LIMIT: Duration = ms(14_000);
     let mut site = start(ms(0), ms(300_000)).await;
     let configs = [behind_balancer(), listing_routers(Zone::A)];
@@ -59,8 +60,8 @@ async fn assert_clients_leave(faults: &[Fault]) {
     sleep(ms(1_000)).await;
 
     site.start_service(&Zone::ALL);
-    for fault in faults {
-        site.begin(*fault).await;
+    for &(fault, part) in faults {
+        site.begin(fault, part).await;
     }
     site.observer.keyspace("k").put("watched/1", "v").await.unwrap();
     try_join_all(holders).await.unwrap();
@@ -78,7 +79,7 @@ async fn calls_watches_and_locks_leave_a_cut_off_router() {
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn calls_watches_and_locks_leave_a_frozen_router() {
-    assert_clients_leave(&[Fault::Frozen(Part::Router(Zone::A))]).await;
+    assert_clients_leave(&[(Fault::Pause, Part::Router(Zone::A))]).await;
 }
 
 #[fulcrum_simulator::test]
@@ -90,8 +91,8 @@ async fn a_wait_for_a_lock_leaves_a_cut_off_router() {
     let cut_off_and_release = async {
         sleep(ms(1_000)).await;
         site.start_service(&Zone::ALL);
-        for fault in cut_off(Zone::A) {
-            site.begin(fault).await;
+        for (fault, part) in cut_off(Zone::A) {
+            site.begin(fault, part).await;
         }
         held.release().await.unwrap();
     };
@@ -107,10 +108,10 @@ async fn a_client_returns_to_its_first_router_within_a_minute() {
     let is_local = async || keyspace.get("k").await.unwrap().receipt.replica == node_in(Zone::C);
     eventually!("the get is local", is_local().await);
 
-    site.begin(Fault::StoppedRouter(Zone::C)).await;
+    site.begin(Fault::Drain, Part::Router(Zone::C)).await;
     eventually!("the get is not local", !is_local().await);
     sleep(ms(31_000)).await;
-    site.end(Fault::StoppedRouter(Zone::C)).await;
+    site.end(Fault::Drain, Part::Router(Zone::C)).await;
     eventually!("the get is local again", is_local().await);
 }
 
@@ -154,7 +155,7 @@ async fn the_age_of_a_connection_moves_its_client_without_a_failure_or_a_delay()
     assert!(Part::Clients(Zone::A).host().connections_to(Part::Router(Zone::B).host()) >= 2);
 }
 
-async fn assert_few_connections(faults: &[Fault]) {
+async fn assert_few_connections(faults: &[(Fault, Part)]) {
     let mut site = start(ms(0), ms(300_000)).await;
     let hosts = [Zone::A, Zone::B].map(|zone| Part::Clients(zone).host());
     for (host, config) in hosts.into_iter().zip([behind_balancer(), listing_routers(Zone::A)]) {
@@ -169,8 +170,8 @@ async fn assert_few_connections(faults: &[Fault]) {
             }
         });
     }
-    for fault in faults {
-        site.begin(*fault).await;
+    for &(fault, part) in faults {
+        site.begin(fault, part).await;
     }
 
     sleep(ms(20_000)).await;
@@ -190,7 +191,7 @@ async fn a_client_connects_at_most_once_per_second_while_all_routers_are_cut_off
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn a_client_connects_at_most_once_per_second_while_its_keyspace_is_down() {
-    assert_few_connections(&[Zone::A, Zone::B].map(|zone| Fault::Dead(Part::Node(zone)))).await;
+    assert_few_connections(&[Zone::A, Zone::B].map(|zone| (Fault::Kill, Part::Node(zone)))).await;
 }
 
 #[fulcrum_simulator::test]

@@ -1,7 +1,8 @@
 //! Requests beside nodes that are silent or slow.
 
-use crate::site::{Fault, Part, Site, Zone, listing_routers, ms, node_in};
+use crate::site::{Part, Site, Zone, listing_routers, ms, node_in};
 use fulcrum_client::{Client, Mode, WatchEvent};
+use fulcrum_lab::fault::Fault;
 use fulcrum_simulator::{Link, elapsed};
 use fulcrum_test_support::eventually;
 use fulcrum_types::{ErrorAction, GroupId};
@@ -22,7 +23,7 @@ async fn a_write_that_waits_for_a_silent_backup_ends_with_the_recovery_of_its_gr
             keyspace.put("k", "v").await.unwrap().receipt.acknowledged_by.len() == 3
         );
         sleep(ms(2_000)).await;
-        site.begin(Fault::Frozen(backup)).await;
+        site.begin(Fault::Pause, backup).await;
         let frozen_at = elapsed();
         let write_after = async |time: u64| {
             sleep(ms(time)).await;
@@ -35,7 +36,7 @@ async fn a_write_that_waits_for_a_silent_backup_ends_with_the_recovery_of_its_gr
         let recovery = ends.pop().unwrap();
         assert!(recovery < ms(1_200), "{recovery:?}");
         delays.extend(ends.into_iter().map(|end| end.saturating_sub(recovery)));
-        site.end(Fault::Frozen(backup)).await;
+        site.end(Fault::Pause, backup).await;
     }
     assert!(delays.iter().all(|delay| *delay <= ms(200)), "{delays:?}");
 }
@@ -77,10 +78,10 @@ async fn a_promotion_that_a_failover_overtakes_is_not_invalid() {
     let group = GroupId(admin.status(None).await.unwrap().groups[0].id);
     site.observer.keyspace("k").put("k", "v").await.unwrap();
 
-    site.begin(Fault::Frozen(Part::Node(Zone::B))).await;
+    site.begin(Fault::Pause, Part::Node(Zone::B)).await;
     let freeze_primary = async {
         sleep(ms(20)).await;
-        site.begin(Fault::Frozen(Part::Node(Zone::A))).await;
+        site.begin(Fault::Pause, Part::Node(Zone::A)).await;
     };
     let (promotion, ()) = tokio::join!(admin.promote(group, Some(node_in(Zone::B))), freeze_primary);
     let error = promotion.unwrap_err();

@@ -5,7 +5,8 @@
 use super::limits::{Ailment, Victim, limits, tolerated};
 use super::{Application, Waits};
 use crate::parallel;
-use crate::site::{Fault, MODES, Part, Site, Zone, listing_routers, ms};
+use crate::site::{MODES, Part, Site, Zone, listing_routers, ms};
+use fulcrum_lab::fault::Fault;
 use fulcrum_types::Mode;
 use futures::future::join_all;
 use std::time::Duration;
@@ -45,10 +46,10 @@ impl Row {
         };
         let end = sleep(self.duration());
         match self.ailment {
-            Ailment::Dead => site.begin(Fault::Dead(part)).await,
-            Ailment::Frozen => site.begin(Fault::Frozen(part)).await,
-            Ailment::Slow => site.begin(Fault::Slow(part)).await,
-            Ailment::Flapping => site.flap(Fault::Isolated(part), self.duration()).await,
+            Ailment::Dead => site.begin(Fault::Kill, part).await,
+            Ailment::Frozen => site.begin(Fault::Pause, part).await,
+            Ailment::Slow => site.begin(Fault::SlowCpu, part).await,
+            Ailment::Flapping => site.flap(Fault::ISOLATE, part, self.duration()).await,
         }
         end.await;
         applications.each_ref().map(Application::take_waits)

@@ -4,9 +4,9 @@
 //! processes, so that peers receive no notice. After a crash, the machine's supervisor starts a new kubelet. The kernel
 //! keeps running, so a crash loses no unsynced data.
 
-use super::super::MachineFault;
 use super::command::Release;
 use anyhow::{Context, Result, bail};
+use fulcrum_lab::fault::MachineFault;
 use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::time::Duration;
