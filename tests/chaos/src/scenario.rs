@@ -114,6 +114,7 @@ const NONE: Requirements = Requirements {
     forbidden_error: None,
     stalls_raft: false,
 };
+const NO_FAILOVER: Requirements = Requirements { no_failover: true, ..NONE };
 const AFTER_KILL: Requirements = Requirements { first_ack: Some(ms(3_000)), ..NONE };
 const AFTER_SILENCE: Requirements = Requirements { first_ack: Some(ms(5_000)), ..NONE };
 
@@ -121,16 +122,13 @@ const AFTER_SILENCE: Requirements = Requirements { first_ack: Some(ms(5_000)), .
 pub const ALL: &[Scenario] = &[
     scenario("kill-primary", "SIGKILL of a primary, restarted after 4 s", &[], AFTER_KILL, kill_primary),
     scenario("pause-long", "SIGSTOP of a primary for longer than its lease", &[], AFTER_SILENCE, pause_long),
-    Scenario {
-        bars: Requirements { no_failover: true, ..NONE },
-        ..scenario(
-            "short-stalls",
-            "repeated SIGSTOP of all nodes in turn, shorter than the lease",
-            &[],
-            NONE,
-            short_stalls,
-        )
-    },
+    scenario(
+        "short-stalls",
+        "repeated SIGSTOP of all nodes in turn, shorter than the lease",
+        &[],
+        NO_FAILOVER,
+        short_stalls,
+    ),
     scenario("blackhole", "a primary is partitioned from all other members", PARTITION, AFTER_SILENCE, blackhole),
     scenario(
         "partition-peers",
@@ -163,10 +161,7 @@ pub const ALL: &[Scenario] = &[
         Requirements { pause: Some(ms(5_000)), last_pause: Some(ms(800)), ..NONE },
         flapping_link,
     ),
-    Scenario {
-        bars: Requirements { no_failover: true, ..NONE },
-        ..scenario("partition-etcd", "a primary is partitioned only from etcd", PARTITION, NONE, partition_etcd)
-    },
+    scenario("partition-etcd", "a primary is partitioned only from etcd", PARTITION, NO_FAILOVER, partition_etcd),
     scenario("partition-routers", "a primary is partitioned only from the routers", PARTITION, NONE, partition_routers),
     scenario(
         "cut-off-router",
@@ -176,10 +171,13 @@ pub const ALL: &[Scenario] = &[
         Requirements { last_failure: Some(ms(10_000)), ..NONE },
         cut_off_router,
     ),
-    Scenario {
-        bars: Requirements { no_failure: true, no_failover: true, ..NONE },
-        ..scenario("etcd-down", "etcd is down for 60 s", &[], NONE, etcd_down)
-    },
+    scenario(
+        "etcd-down",
+        "etcd is down for 60 s",
+        &[],
+        Requirements { no_failure: true, no_failover: true, ..NONE },
+        etcd_down,
+    ),
     Scenario {
         needs_votes: true,
         replicas: 5,
@@ -227,18 +225,9 @@ pub const ALL: &[Scenario] = &[
     scenario("fsync-stall", "the fsyncs of a primary hang for 4 s", FAILPOINTS, AFTER_SILENCE, fsync_stall),
     scenario("fsync-error", "an fsync of a primary fails", FAILPOINTS, AFTER_SILENCE, fsync_error),
     scenario("slow-links", "all links of a primary are slow", &[Ability::Delay], NONE, slow_links),
-    Scenario {
-        bars: Requirements { no_failover: true, ..NONE },
-        ..scenario("clock-jump", "the wall clock of a primary jumps by hours and back", FAILPOINTS, NONE, clock_jump)
-    },
-    Scenario {
-        bars: PLANNED,
-        ..scenario("drain", "SIGTERM of a primary, which transfers its groups", &[], NONE, drain)
-    },
-    Scenario {
-        bars: PLANNED,
-        ..scenario("rolling-restart", "SIGTERM and restart of each node in turn", &[], NONE, rolling_restart)
-    },
+    scenario("clock-jump", "the wall clock of a primary jumps by hours and back", FAILPOINTS, NO_FAILOVER, clock_jump),
+    scenario("drain", "SIGTERM of a primary, which transfers its groups", &[], PLANNED, drain),
+    scenario("rolling-restart", "SIGTERM and restart of each node in turn", &[], PLANNED, rolling_restart),
     scenario(
         "kill-catching-up",
         "SIGKILL of a backup while it catches up, then of a primary",
@@ -281,26 +270,20 @@ pub const ALL: &[Scenario] = &[
         AFTER_SILENCE,
         machine_restart,
     ),
-    Scenario {
-        bars: Requirements { no_failure: true, ..NONE },
-        ..scenario(
-            "machine-drain",
-            "the machine of a primary is drained, as before maintenance",
-            MACHINES,
-            NONE,
-            machine_drain,
-        )
-    },
-    Scenario {
-        bars: PLANNED,
-        ..scenario(
-            "rollout",
-            "`helm upgrade` replaces all nodes and then all routers, one after another",
-            &[Ability::Rollouts],
-            NONE,
-            rollout,
-        )
-    },
+    scenario(
+        "machine-drain",
+        "the machine of a primary is drained, as before maintenance",
+        MACHINES,
+        Requirements { no_failure: true, ..NONE },
+        machine_drain,
+    ),
+    scenario(
+        "rollout",
+        "`helm upgrade` replaces all nodes and then all routers, one after another",
+        &[Ability::Rollouts],
+        PLANNED,
+        rollout,
+    ),
 ];
 
 /// Requirements for planned maintenance.
