@@ -1,13 +1,12 @@
 //! Code that all scenarios share: keyspaces, keys and values.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use fulcrum_client::{Client, Error, GroupStatus, Keyspace, Mode, Mutation, WriteOp};
-use fulcrum_lab::checked_load::spec;
+use fulcrum_client::{Client, Error, Keyspace, Mode, Mutation, WriteOp};
+use fulcrum_lab::checked_load::{health, spec};
 use futures::{StreamExt, TryStreamExt, stream};
+use std::ops::Range;
 use std::time::Duration;
-use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 /// Size of a value in bytes.
 pub(crate) const VALUE_BYTES: usize = 100;
@@ -18,9 +17,7 @@ pub(crate) const FEW_KEYS: u64 = 10_000;
 
 const BATCH: u64 = 500;
 const BATCH_BYTES: u64 = 512 << 10;
-const LOADERS: u64 = 8;
-/// Time limit for a new keyspace to serve requests.
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const LOADERS: usize = 8;
 
 pub(crate) fn key(number: u64) -> String {
     format!("user{number:012}")
@@ -37,48 +34,13 @@ pub(crate) fn value() -> Bytes {
 
 /// Creates a keyspace with fsync `always`, and waits until all its groups serve requests.
 pub(crate) async fn keyspace(client: &Client, name: &str, mode: Mode, replicas: u32, groups: u32) -> Result<Keyspace> {
-    client.admin().create_keyspace(name, spec(mode, groups, replicas)).await?;
-    let until = Instant::now() + READY_WITHIN;
-    loop {
-        let status = client.admin().status(Some(name)).await?;
-        if !status.groups.is_empty() && status.groups.iter().all(is_healthy) {
-            return Ok(client.keyspace(name));
-        }
-        if Instant::now() > until {
-            bail!("keyspace {name} does not serve requests after {} s: {:?}", READY_WITHIN.as_secs(), status.groups);
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    health::create_keyspaces(client, &[(name.to_owned(), spec(mode, groups, replicas))]).await?;
+    Ok(client.keyspace(name))
 }
 
-/// Whether the group serves requests, and all its replicas are reachable and in sync.
-fn is_healthy(group: &GroupStatus) -> bool {
-    group.ready && group.in_sync.len() == group.replicas.len() && group.replicas.iter().all(|replica| replica.reachable)
-}
-
-/// Writes the keys with numbers from 0 to `count`, exclusive.
-pub(crate) async fn fill(keyspace: &Keyspace, count: u64) -> Result<()> {
-    fill_with(keyspace, count, value()).await
-}
-
-/// Like [`fill`], with the given value.
-pub(crate) async fn fill_with(keyspace: &Keyspace, count: u64, value: Bytes) -> Result<()> {
-    let mut loaders = JoinSet::new();
-    for loader in 0..LOADERS {
-        let (keyspace, value) = (keyspace.clone(), value.clone());
-        loaders.spawn(async move {
-            let mut first = loader * BATCH;
-            while first < count {
-                fill_batch(&keyspace, first..count.min(first + BATCH), &value).await?;
-                first += LOADERS * BATCH;
-            }
-            anyhow::Ok(())
-        });
-    }
-    while let Some(loaded) = loaders.join_next().await {
-        loaded??;
-    }
-    Ok(())
+/// Gives the keys with numbers from 0 to `count`, exclusive, the same value.
+pub(crate) async fn fill(keyspace: &Keyspace, count: u64, value: Bytes) -> Result<()> {
+    write_all(keyspace, 0..count, BATCH, |number| WriteOp::new(key(number), Mutation::put(value.clone()))).await
 }
 
 /// Returns the value of a key. Its bytes are pseudorandom, so that compression cannot reduce the work.
@@ -89,23 +51,18 @@ fn random_value(number: u64, size: u64) -> Bytes {
 }
 
 /// Writes records of `record_bytes`, each with a [`scattered_key`] and a [`random_value`].
-pub(crate) async fn fill_scattered(
-    keyspace: &Keyspace,
-    numbers: std::ops::Range<u64>,
-    record_bytes: u64,
-) -> Result<()> {
+pub(crate) async fn fill_scattered(keyspace: &Keyspace, numbers: Range<u64>, record_bytes: u64) -> Result<()> {
     let size = record_bytes - scattered_key(0).len() as u64;
-    let batch = (BATCH_BYTES / size).clamp(1, BATCH);
-    let end = numbers.end;
     let put = |number| WriteOp::new(scattered_key(number), Mutation::put(random_value(number, size)));
-    let batches = stream::iter(numbers.step_by(batch as usize))
-        .map(|first| write_batch(keyspace, (first..end.min(first + batch)).map(put).collect()));
-    batches.buffer_unordered(LOADERS as usize).try_collect().await
+    write_all(keyspace, numbers, (BATCH_BYTES / size).clamp(1, BATCH), put).await
 }
 
-async fn fill_batch(keyspace: &Keyspace, numbers: std::ops::Range<u64>, value: &Bytes) -> Result<()> {
-    let ops = numbers.map(|number| WriteOp::new(key(number), Mutation::put(value.clone())));
-    write_batch(keyspace, ops.collect()).await
+/// Sends the write of each number, in concurrent batches of `batch` writes.
+async fn write_all(keyspace: &Keyspace, numbers: Range<u64>, batch: u64, write: impl Fn(u64) -> WriteOp) -> Result<()> {
+    let end = numbers.end;
+    let batches = stream::iter(numbers.step_by(batch as usize))
+        .map(|first| write_batch(keyspace, (first..end.min(first + batch)).map(&write).collect()));
+    batches.buffer_unordered(LOADERS).try_collect().await
 }
 
 /// Sends a batch of writes. Repeats it if any write fails.

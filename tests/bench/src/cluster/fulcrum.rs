@@ -66,9 +66,9 @@ impl Fulcrum {
         for (name, groups) in KEYSPACES {
             let keyspace = scenario::keyspace(&control, name, plan.mode, NODES, groups).await?;
             match name {
-                LARGE => scenario::fill(&keyspace, plan.keys).await?,
-                SMALL => scenario::fill(&keyspace, FEW_KEYS).await?,
-                _ => scenario::fill_with(&keyspace, ACCOUNTS, Bytes::from_static(b"0")).await?,
+                LARGE => scenario::fill(&keyspace, plan.keys, scenario::value()).await?,
+                SMALL => scenario::fill(&keyspace, FEW_KEYS, scenario::value()).await?,
+                _ => scenario::fill(&keyspace, ACCOUNTS, Bytes::from_static(b"0")).await?,
             }
         }
         let mut clients = Vec::new();
