@@ -1,9 +1,9 @@
 //! The checked load: clients that record every response, and the checks of these records. `fulcrum demo`, the chaos
-//! tool, the benchmarks and the end-to-end tests combine its parts.
+//! tool, the simulated cluster and the end-to-end tests combine its parts.
 //!
 //! - [`traffic`] reads and writes shared keys. Each of its clients records a history with a [`RecordingClient`].
 //! - [`ledger`] knows the exact state of keys that have one writer at a time.
-//! - [`inserts`] writes new keys, and finds the lost ones in any mode. It also checks the events of watches.
+//! - [`inserts`] writes new keys, and finds the lost ones in any mode.
 //! - [`leaderless`] replaces siblings and increments counters.
 //! - [`bank`] moves money in transactions.
 //! - [`health`] waits until the cluster is ready for the load, or has recovered from its faults.

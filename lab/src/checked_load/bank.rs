@@ -26,7 +26,7 @@ pub const DEADLINE: Duration = Duration::from_secs(4);
 /// Deadline for looking up the outcome of a transaction whose response was lost.
 const LOOK_UP_WITHIN: Duration = Duration::from_secs(6);
 /// The balance of each new account.
-pub const OPENING_BALANCE: i64 = 1_000;
+const OPENING_BALANCE: i64 = 1_000;
 const LARGEST_TRANSFER: u64 = 100;
 /// Client number of the final statement. It is greater than the numbers of all clients of the load.
 const FINAL_CLIENT: u64 = 1_000_000;
@@ -60,17 +60,6 @@ pub struct TransactionLimits {
     pub deadline: Duration,
     /// The maximum number of attempts. `None` selects the default of the client library.
     pub attempts: Option<u32>,
-}
-
-/// An order to move money. The accounts are positions in the list that has opened the bank.
-#[derive(Clone, Copy, Debug)]
-pub struct Transfer {
-    /// The account that pays. If its balance is too low, the transfer changes nothing.
-    pub from: usize,
-    /// The account that receives.
-    pub to: usize,
-    /// The amount.
-    pub amount: u64,
 }
 
 /// What the clients of the bank have measured.
@@ -163,22 +152,10 @@ impl Bank {
 
     /// Makes and records one random transfer. `number` identifies the client in the history.
     pub async fn transfer(&self, client: &Client, number: u64, rng: &mut Rng) {
-        let accounts = self.accounts.len();
-        let from = rng.usize(..accounts);
-        let to = (from + rng.usize(1..accounts)) % accounts;
-        let amount = rng.u64(1..=LARGEST_TRANSFER);
-
-        // The records have the failure.
-        let _ = self.execute(client, number, Transfer { from, to, amount }).await;
-    }
-
-    /// Makes and records this transfer.
-    ///
-    /// # Errors
-    /// The transaction has failed, or its response was lost.
-    pub async fn execute(&self, client: &Client, number: u64, transfer: Transfer) -> Result<(), Error> {
-        let Transfer { from, to, amount } = transfer;
         let accounts = &self.accounts;
+        let from = rng.usize(..accounts.len());
+        let to = (from + rng.usize(1..accounts.len())) % accounts.len();
+        let amount = rng.u64(1..=LARGEST_TRANSFER);
 
         let began = now();
         let result = move_money(self.transactions(client), &accounts[from], &accounts[to], amount.cast_signed()).await;
@@ -194,7 +171,6 @@ impl Bank {
         let ticket = log.begin(began, from, to, amount);
         log.end(ticket, now(), outcome);
         lock(&self.logs).push(log);
-        result.map(drop)
     }
 
     /// Takes statements until the load ends. `pause` is the time between two of them.

@@ -6,15 +6,14 @@
 use super::{Failures, LoadContext, between, now};
 use crate::mutex::lock;
 use anyhow::{Result, ensure};
-use bytes::Bytes;
-use fulcrum_client::{Certificate, Error, Keyspace, Range};
+use fulcrum_client::{Certificate, Error, Keyspace};
 use fulcrum_types::{Level, LogPosition, Receipt};
-use futures::TryStreamExt;
 use futures::future::try_join_all;
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+/// The value of all keys. A key with another value counts as lost.
+const VALUE: &str = "1";
 const READS_IN_FLIGHT: usize = 200;
 
 /// An acknowledged write of a new key.
@@ -24,8 +23,6 @@ pub struct Insert {
     pub key: String,
     /// The receipt of the write.
     pub receipt: Receipt,
-    /// When the response arrived.
-    pub ended: u64,
 }
 
 impl Insert {
@@ -54,42 +51,24 @@ pub struct InsertRecords {
     pub slowest: Duration,
 }
 
-impl InsertRecords {
-    /// The longest time between two acknowledgements, of which the second lies in `period`.
-    #[must_use]
-    pub fn longest_pause(&self, period: std::ops::Range<u64>) -> Duration {
-        let pairs = self.acknowledged.windows(2).filter(|pair| period.contains(&pair[1].ended));
-        pairs.map(|pair| between(pair[0].ended, pair[1].ended)).max().unwrap_or_default()
-    }
-}
-
-/// How an [`Inserter`] writes.
-#[derive(Clone, Debug)]
-pub struct InsertOptions {
-    /// The value of all keys. A key with another value counts as lost.
-    pub value: Bytes,
-    /// Whether a leaderless write omits the read of its context.
-    pub is_blind: bool,
-}
-
 /// Writes new keys to one keyspace. Several writers can share it.
 pub struct Inserter {
     keyspace: Keyspace,
-    options: InsertOptions,
+    is_blind: bool,
     records: Mutex<InsertRecords>,
 }
 
 impl Inserter {
-    /// Creates an inserter that writes values of 1 byte.
+    /// Creates an inserter.
     #[must_use]
     pub fn new(keyspace: Keyspace) -> Arc<Self> {
-        Self::with_options(keyspace, InsertOptions { value: Bytes::from_static(b"1"), is_blind: false })
+        Arc::new(Self { keyspace, is_blind: false, records: Mutex::default() })
     }
 
-    /// Like [`Self::new`], with other writes.
+    /// Creates an inserter for a leaderless keyspace, whose writes omit the read of their context.
     #[must_use]
-    pub fn with_options(keyspace: Keyspace, options: InsertOptions) -> Arc<Self> {
-        Arc::new(Self { keyspace, options, records: Mutex::default() })
+    pub fn blind(keyspace: Keyspace) -> Arc<Self> {
+        Arc::new(Self { keyspace, is_blind: true, records: Mutex::default() })
     }
 
     /// The keyspace, with the session and the level of all requests.
@@ -119,16 +98,15 @@ impl Inserter {
     /// # Errors
     /// The write has failed.
     pub async fn insert(&self, key: String) -> Result<(), Error> {
-        let put = self.keyspace.put(&key, self.options.value.clone());
-        let put = if self.options.is_blind { put.blind() } else { put };
+        let put = self.keyspace.put(&key, VALUE);
+        let put = if self.is_blind { put.blind() } else { put };
         let began = now();
         let response = put.send().await;
 
         let mut records = self.records();
-        let ended = now();
-        records.slowest = records.slowest.max(between(began, ended));
+        records.slowest = records.slowest.max(between(began, now()));
         let written = response.inspect_err(|error| records.failures.note(format!("put of {key}"), error))?;
-        records.acknowledged.push(Insert { key, receipt: written.receipt, ended });
+        records.acknowledged.push(Insert { key, receipt: written.receipt });
         Ok(())
     }
 
@@ -146,66 +124,12 @@ impl Inserter {
                 if read.receipt.mode.is_ordered() {
                     ensure!(read.receipt.achieved == Level::Linearizable, "a final read was not linearizable");
                 }
-                if read.value.is_none_or(|found| found.value != self.options.value) {
+                if read.value.is_none_or(|found| found.value != VALUE) {
                     lost.push(insert.clone());
                 }
             }
         }
         Ok(lost)
-    }
-
-    /// Like [`Self::find_lost`], with a scan of the whole keyspace at any level. Below `linearizable`, the keyspace
-    /// needs the session of the writes.
-    ///
-    /// # Errors
-    /// The scan has failed.
-    pub async fn find_lost_by_scan(&self) -> Result<Vec<Insert>, Error> {
-        let mut lost = self.records().acknowledged.clone();
-        let rows: Vec<_> = self.keyspace.scan(Range::all()).rows().try_collect().await?;
-        let own_rows = rows.into_iter().filter(|row| row.value.value == self.options.value);
-        let stored: BTreeSet<Bytes> = own_rows.map(|row| row.key).collect();
-
-        lost.retain(|insert| !stored.contains(insert.key.as_bytes()));
-        Ok(lost)
-    }
-}
-
-/// The keys that a watch has reported.
-pub struct WatchedKeys {
-    prefix: String,
-    keys: Vec<Bytes>,
-}
-
-impl WatchedKeys {
-    /// Creates the record of a watch of this prefix.
-    #[must_use]
-    pub fn new(prefix: String) -> Self {
-        Self { prefix, keys: Vec::new() }
-    }
-
-    /// Records a change. The key is copied, so that it does not keep the buffer of a whole response alive.
-    pub fn add(&mut self, key: &[u8]) {
-        self.keys.push(Bytes::copy_from_slice(key));
-    }
-
-    /// Compares the changes with the keys of all acknowledged writes to the keyspace.
-    ///
-    /// # Errors
-    /// The watch has not reported each key with its prefix exactly once, or it has reported another key.
-    pub fn check(&self, acknowledged: &BTreeSet<String>) -> Result<()> {
-        let expected = acknowledged.iter().filter(|key| key.starts_with(&self.prefix));
-        let expected = Vec::from_iter(expected.map(String::as_bytes));
-        let mut reported = Vec::from_iter(self.keys.iter().map(Bytes::as_ref));
-        reported.sort_unstable();
-
-        ensure!(
-            reported == expected,
-            "the {} events of a watch of {} differ from the {} acknowledged writes",
-            reported.len(),
-            self.prefix,
-            expected.len()
-        );
-        Ok(())
     }
 }
 
@@ -213,19 +137,6 @@ impl WatchedKeys {
 mod tests {
     use super::*;
     use crate::{KEYSPACES, Lab, LabOptions};
-
-    #[test]
-    fn a_missing_repeated_or_foreign_event_fails() {
-        let passes = |events: &[&str]| {
-            let mut watch = WatchedKeys::new("a/".into());
-            events.iter().for_each(|key| watch.add(key.as_bytes()));
-            watch.check(&["a/1", "a/2", "b/3"].map(String::from).into()).is_ok()
-        };
-        assert!(passes(&["a/2", "a/1"]));
-        assert!(!passes(&["a/1"]));
-        assert!(!passes(&["a/1", "a/2", "a/2"]));
-        assert!(!passes(&["a/1", "a/2", "b/3"]));
-    }
 
     #[fulcrum_simulator::test]
     async fn a_missing_key_and_a_key_with_another_value_are_lost() {
@@ -238,9 +149,8 @@ mod tests {
         keyspace.delete("deleted").await.unwrap();
         keyspace.put("replaced", "2").await.unwrap();
 
-        for lost in [inserter.find_lost().await.unwrap(), inserter.find_lost_by_scan().await.unwrap()] {
-            assert_eq!(Vec::from_iter(lost.iter().map(|insert| &insert.key)), ["deleted", "replaced"]);
-        }
+        let lost = inserter.find_lost().await.unwrap();
+        assert_eq!(Vec::from_iter(lost.iter().map(|insert| &insert.key)), ["deleted", "replaced"]);
         lab.stop().await;
     }
 }

@@ -19,8 +19,6 @@ const VALUE_BYTES: usize = 100;
 pub enum WriteKind {
     /// An unconditional put.
     Put,
-    /// A put that requires the previous value.
-    PutIfValue,
     /// A put that requires the version of the ledger's previous write.
     PutIfVersion,
     /// A delete that requires that version. A ledger that checks a watch must not delete.
@@ -123,7 +121,6 @@ impl Ledger {
         let condition = match kind {
             _ if !state.has_value => Condition::Absent,
             WriteKind::Put => Condition::None,
-            WriteKind::PutIfValue => Condition::ValueIs(self.value(number, state.generation)),
             WriteKind::PutIfVersion | WriteKind::DeleteIfVersion => {
                 state.version.map_or(Condition::None, Condition::VersionIs)
             }

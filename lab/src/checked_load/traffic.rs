@@ -28,8 +28,6 @@ pub struct OperationMix {
 impl OperationMix {
     /// As many reads as puts.
     pub const READS_AND_PUTS: Self = Self { reads: 1, puts: 1, compare_and_sets: 0, deletes: 0 };
-    /// Only reads.
-    pub const READS: Self = Self { puts: 0, ..Self::READS_AND_PUTS };
     /// Only puts.
     pub const PUTS: Self = Self { reads: 0, ..Self::READS_AND_PUTS };
 }

@@ -15,7 +15,7 @@ mod updates;
 
 use crate::site::{Part, Zone, ms};
 use fulcrum_client::{Client, Config};
-use fulcrum_lab::checked_load::inserts::{InsertOptions, Inserter};
+use fulcrum_lab::checked_load::inserts::Inserter;
 use fulcrum_simulator::elapsed;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -44,8 +44,8 @@ impl Application {
         let [writer, reader] = callers.clone();
         Part::Clients(Zone::A).host().spawn(async move {
             let keyspace = &Client::new(config).unwrap().keyspace(keyspace);
-            let is_blind = keyspace.name() == "leaderless";
-            let inserter = &Inserter::with_options(keyspace.clone(), InsertOptions { value: "1".into(), is_blind });
+            let new_inserter = if keyspace.name() == "leaderless" { Inserter::blind } else { Inserter::new };
+            let inserter = &new_inserter(keyspace.clone());
             let put = || async { inserter.insert(format!("{:x}", fastrand::u64(..))).await.is_ok() };
             let get = || async { keyspace.get("key").await.is_ok() };
             tokio::join!(keep_calling(writer, put), keep_calling(reader, get));
