@@ -249,7 +249,7 @@ impl Dispatch {
                 replica = replica.0,
                 epoch = position.epoch.0,
                 index = position.index.0,
-                operation = request.name,
+                operation = request.purpose.name(),
                 reason = %violation.reason,
                 "withheld a response: its receipt does not prove the requested guarantees; see docs/runbooks/receipt-violated.md"
             );

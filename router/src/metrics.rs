@@ -84,7 +84,7 @@ impl<'a> CompletedRequest<'a> {
             left_zone: false,
             is_lowered: false,
             kind: request.kind,
-            operation: request.name,
+            operation: request.purpose.name(),
             requests: request.operation.requests(),
             attempts,
         }
@@ -151,8 +151,8 @@ impl Metrics {
     pub(crate) fn request(&self, completed: &CompletedRequest<'_>, result: &Result<Reply, RequestError>) {
         let CompletedRequest { keyspace, kind, operation, .. } = *completed;
         let level = kind.read_level().map_or("write", Level::name);
-        // The polls of watches (`changes`) and the reads of snapshots do not count for the staleness.
-        let is_read = kind.read_level().is_some_and(|level| level != Level::Snapshot) && operation != "changes";
+        // The reads of snapshots do not count for the staleness.
+        let is_read = kind.read_level().is_some_and(|level| level != Level::Snapshot);
         let staleness = match result {
             Ok(reply) if is_read => Some(staleness_seconds(completed, reply)),
             _ => None,

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use foldhash::HashMap;
 use fulcrum_advice::{Access, ByZone, Clients, Demand, KeySample, Path, Request, UsedFeature, median};
 use fulcrum_cluster::{ClusterMap, Keyspace};
-use fulcrum_routing::{RoutedRequest, RoutingView};
+use fulcrum_routing::{Purpose, RoutedRequest, RoutingView};
 use fulcrum_types::{
     Condition, GroupId, KeyspaceId, Level, Mode, Mutation, Operation, Query, ReadRequest, WriteOp, splitmix,
 };
@@ -203,7 +203,7 @@ impl KeyspaceUsage {
     }
 
     fn add(&mut self, request: &RoutedRequest, took: Option<Duration>) {
-        if matches!(request.name, "watch" | "changes") {
+        if request.purpose == Purpose::Watch {
             return self.uses(UsedFeature::Watches);
         }
         if matches!(request.operation, Operation::Outcome { .. }) {
@@ -217,7 +217,7 @@ impl KeyspaceUsage {
         let count = request.operation.requests() as u64;
         let level = request.kind.read_level();
         // Batches and scans record the whole request instead of its parts.
-        if request.is_one_key || request.name == "await_lock" {
+        if request.is_one_key || request.purpose == Purpose::AwaitLock {
             let mut call = call_of(request);
             self.demand_read_lease(&mut call);
             self.add_requests(Request::at(level), count, || Sample { rounds: vec![vec![call]], keys: 1, took });

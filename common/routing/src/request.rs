@@ -32,8 +32,8 @@ pub struct RoutedRequest {
     pub only_node: Option<NodeId>,
     /// Set if the request repeats its part of a node scan.
     pub failed_attempt: Option<Box<FailedAttempt>>,
-    /// Name of the operation in metrics.
-    pub name: &'static str,
+    /// What the request is for.
+    pub purpose: Purpose,
     /// The deadline.
     pub until: Instant,
     /// Whether this is a client's get, put, delete or increment, or several coalesced ones. A part of a batch is not.
@@ -56,6 +56,45 @@ pub struct RoutedRequest {
     pub trace: Option<TraceContext>,
 }
 
+/// What a request to a group is for. Its [`Operation`] does not tell, because a watch or a lock also sends reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// A client's get, or several coalesced ones.
+    Get,
+    /// One group's part of a batch of gets.
+    BatchGet,
+    /// One or several writes.
+    Write,
+    /// A page of a scan.
+    Scan,
+    /// The lookup of a write's outcome.
+    GetOutcome,
+    /// A step of a client's wait for a lock.
+    AwaitLock,
+    /// A read of a watch.
+    Watch,
+    /// A call through a [`GroupClient`](crate::GroupClient), such as a step of a transaction.
+    Call,
+}
+
+impl Purpose {
+    /// The name of the operation in metrics, spans and logs.
+    #[must_use]
+    #[inline]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Get => "get",
+            Self::BatchGet => "batch_get",
+            Self::Write => "write",
+            Self::Scan => "scan",
+            Self::GetOutcome => "get_outcome",
+            Self::AwaitLock => "await_lock",
+            Self::Watch => "watch",
+            Self::Call => "call",
+        }
+    }
+}
+
 /// An attempt that another request has made on behalf of this one.
 #[derive(Clone, Copy, Debug)]
 pub struct FailedAttempt {
@@ -67,7 +106,7 @@ impl RoutedRequest {
     /// Creates a request without a session or a trace.
     #[must_use]
     pub fn new(
-        name: &'static str,
+        purpose: Purpose,
         kind: RequestKind,
         keyspace: Arc<Keyspace>,
         group: GroupId,
@@ -81,7 +120,7 @@ impl RoutedRequest {
             group,
             operation,
             kind,
-            name,
+            purpose,
             until,
             is_one_key: false,
             only_node: None,
@@ -98,7 +137,7 @@ impl RoutedRequest {
     /// [`Self::adapt_to_mode`] makes the exceptions for `leaderless` groups.
     #[must_use]
     pub fn write(keyspace: Arc<Keyspace>, group: GroupId, operation: Operation, until: Instant) -> Self {
-        Self::new("write", RequestKind::Write { idempotent: true }, keyspace, group, operation, until)
+        Self::new(Purpose::Write, RequestKind::Write { idempotent: true }, keyspace, group, operation, until)
     }
 
     /// Creates the request of a put, delete or increment.
@@ -142,7 +181,7 @@ impl RoutedRequest {
             may_be_local: consistency.may_be_local(group),
             session: consistency.session.map(Arc::new),
             fallback: consistency.fallback,
-            ..Self::new("get", kind, keyspace.clone(), group, operation, until)
+            ..Self::new(Purpose::Get, kind, keyspace.clone(), group, operation, until)
         })
     }
 
@@ -159,7 +198,7 @@ impl RoutedRequest {
 
         let kind = RequestKind::ReadAtPrimary(Level::Linearizable);
         let operation = Operation::Outcome { key: key.try_into()?, slot: keyspace.slot_of(&request.key) };
-        Ok(Self::new("get_outcome", kind, keyspace.clone(), keyspace.group_of(&request.key), operation, until))
+        Ok(Self::new(Purpose::GetOutcome, kind, keyspace.clone(), keyspace.group_of(&request.key), operation, until))
     }
 
     /// Rejects a request that exceeds a size limit. Every group would reject it, so it is not sent.

@@ -8,8 +8,8 @@ mod in_flight;
 pub use in_flight::RequestOwner;
 
 use crate::{
-    Attempts, Backends, GroupCall, GroupClient, Prober, RequestKind, ResponseCallback, RoutedRequest, RoutingTable,
-    home_slot,
+    Attempts, Backends, GroupCall, GroupClient, Prober, Purpose, RequestKind, ResponseCallback, RoutedRequest,
+    RoutingTable, home_slot,
 };
 use async_trait::async_trait;
 use fulcrum_api::wire::shard::Reply;
@@ -105,7 +105,7 @@ impl StreamedGroupClient {
 fn route(keyspace: Arc<Keyspace>, call: GroupCall, started: Instant) -> RoutedRequest {
     let kind = RequestKind::of(&call.operation);
     let until = started + call.deadline;
-    let request = RoutedRequest::new("call", kind, keyspace, call.to.group, call.operation, until);
+    let request = RoutedRequest::new(Purpose::Call, kind, keyspace, call.to.group, call.operation, until);
     RoutedRequest { trace: call.trace, ..request }
 }
 

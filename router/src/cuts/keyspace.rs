@@ -8,7 +8,7 @@ use crate::calls::charge_call;
 use crate::dispatch::{Dispatch, RoutedRequest};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
-use fulcrum_routing::RequestKind;
+use fulcrum_routing::{Purpose, RequestKind};
 use fulcrum_types::{GroupId, Operation, Query, RequestError, SlotSet, SnapshotToken};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -77,15 +77,15 @@ pub(crate) fn owners_at(
     Ok(owners)
 }
 
-/// Returns a client's read of a result of [`owner_at`]. `name` is its operation in metrics.
+/// Returns a client's read of a result of [`owner_at`].
 pub(crate) fn request_at(
     token: &SnapshotToken,
-    name: &'static str,
+    purpose: Purpose,
     keyspace: Arc<Keyspace>,
     owner: GroupId,
     query: Query,
     until: Instant,
 ) -> RoutedRequest {
     let operation = Operation::Cut(token.read(owner, None, query).expect("the token contains each owner"));
-    RoutedRequest::new(name, RequestKind::of(&operation), keyspace, owner, operation, until)
+    RoutedRequest::new(purpose, RequestKind::of(&operation), keyspace, owner, operation, until)
 }

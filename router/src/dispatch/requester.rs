@@ -187,7 +187,7 @@ impl<D: RequestCallback> Requester<D> {
         let Self { permit, span, callback, .. } = self;
         if span.recorded().is_some() {
             span.set_rpc("fulcrum.internal.v1.Shard", "Exchange");
-            span.set("db.operation.name", request.name);
+            span.set("db.operation.name", request.purpose.name());
             span.set("fulcrum.keyspace", request.keyspace.name.clone());
             span.set_number("fulcrum.group", request.group.number());
             span.set_number("fulcrum.first_node", self.first_node.unwrap_or_default().0);

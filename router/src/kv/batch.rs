@@ -15,7 +15,7 @@ use fulcrum_advice::{Access, Request};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{bytes_of, validate_batch};
-use fulcrum_routing::{ReadConsistency, RequestKind};
+use fulcrum_routing::{Purpose, ReadConsistency, RequestKind};
 use fulcrum_server::batch_get::BatchGetCollector;
 use fulcrum_types::{
     Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteFingerprint,
@@ -129,11 +129,12 @@ pub(crate) async fn get(
     let create_request = |newest: &Keyspace, group, positions: &[usize]| {
         let keys = positions.iter().map(|position| request.keys[*position].clone());
         let operation = consistency.request(newest, group, Query::get(keys.collect()));
+        let kind = RequestKind::of(&operation);
         RoutedRequest {
             session: session.clone(),
             may_be_local: consistency.may_be_local(group),
             fallback: consistency.fallback.clone(),
-            ..RoutedRequest::new("batch_get", RequestKind::of(&operation), keyspace.clone(), group, operation, until)
+            ..RoutedRequest::new(Purpose::BatchGet, kind, keyspace.clone(), group, operation, until)
         }
     };
 

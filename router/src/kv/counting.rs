@@ -202,7 +202,7 @@ impl<'a> CallKind<'a> {
             keyspace: &request.keyspace,
             groups: std::slice::from_ref(&request.group),
             level: request.kind.read_level().map_or("write", Level::name),
-            operation: request.name,
+            operation: request.purpose.name(),
         }
     }
 

@@ -25,7 +25,7 @@ use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::validate_key;
 use fulcrum_cluster::lock_queue::{self, ENTRY_TTL};
-use fulcrum_routing::RequestKind;
+use fulcrum_routing::{Purpose, RequestKind};
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::pools::Account;
 use fulcrum_types::{
@@ -354,6 +354,9 @@ impl Waiter {
     fn request_to_owner(&self, operation: Operation) -> RoutedRequest {
         let group = self.keyspace.group_of(&self.key);
         let until = Instant::now() + self.locks.default_deadline;
-        RoutedRequest { name: "await_lock", ..RoutedRequest::write(self.keyspace.clone(), group, operation, until) }
+        RoutedRequest {
+            purpose: Purpose::AwaitLock,
+            ..RoutedRequest::write(self.keyspace.clone(), group, operation, until)
+        }
     }
 }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::key::validate_key;
+use fulcrum_routing::Purpose;
 use fulcrum_server::batch_get::BatchGetCollector;
 use fulcrum_types::{Answer, GroupId, Query, RequestError, TraceContext};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -23,7 +24,7 @@ pub(super) async fn get(
     trace: Option<TraceContext>,
 ) -> Result<v1::GetResponse, RequestError> {
     validate_key(&request.key)?;
-    let mut reads = plan(dispatch, "get", &request.keyspace, &[request.key], request.options, until).await?;
+    let mut reads = plan(dispatch, Purpose::Get, &request.keyspace, &[request.key], request.options, until).await?;
     let (_, read) = reads.pop().expect("one key needs one read");
 
     let answered = dispatch.ask(read, trace).await?;
@@ -42,7 +43,7 @@ pub(super) async fn batch_get(
     until: Instant,
     trace: Option<TraceContext>,
 ) -> Result<v1::BatchGetResponse, RequestError> {
-    let reads = plan(dispatch, "batch_get", &request.keyspace, &request.keys, request.options, until).await?;
+    let reads = plan(dispatch, Purpose::BatchGet, &request.keyspace, &request.keys, request.options, until).await?;
     let mut in_flight = FuturesUnordered::new();
     for (positions, read) in reads {
         in_flight.push(async move { (positions, dispatch.ask(read, trace).await) });
@@ -55,10 +56,10 @@ pub(super) async fn batch_get(
     Ok(collector.finish())
 }
 
-/// Returns one read for each group, with the positions of its keys. `name` is their operation in metrics.
+/// Returns one read for each group, with the positions of its keys.
 async fn plan(
     dispatch: &Arc<Dispatch>,
-    name: &'static str,
+    purpose: Purpose,
     keyspace: &str,
     keys: &[Bytes],
     options: Option<v1::ReadOptions>,
@@ -74,7 +75,7 @@ async fn plan(
 
     let reads = parts.into_iter().map(|(owner, positions)| {
         let query = Query::get(positions.iter().map(|position| keys[*position].clone()).collect());
-        (positions, request_at(&token, name, keyspace.clone(), owner, query, until))
+        (positions, request_at(&token, purpose, keyspace.clone(), owner, query, until))
     });
     Ok(reads.collect())
 }

@@ -7,7 +7,7 @@ use super::merge::{READ_BYTES, Read};
 use super::{PageContent, Scan};
 use crate::dispatch::RoutedRequest;
 use fulcrum_cluster::Keyspace;
-use fulcrum_routing::{Fallback, RequestKind, RoutingView};
+use fulcrum_routing::{Fallback, Purpose, RequestKind, RoutingView};
 use fulcrum_types::{GroupId, Level, NodeId, NodeScan, Operation, Receipt, ScanQuery, ScanSource, ScannedGroup};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,7 +67,7 @@ impl Scan {
         let group = self.scanned_group(keyspace, read);
         let operation = group.into_read(self.level(), self.consistency.quorum, self.query(read));
         let kind = RequestKind::of(&operation);
-        let request = RoutedRequest::new("scan", kind, keyspace.clone(), read.group, operation, until);
+        let request = RoutedRequest::new(Purpose::Scan, kind, keyspace.clone(), read.group, operation, until);
         (RoutedRequest { fallback: self.fallback(read.group, until), ..request }, vec![read])
     }
 
@@ -88,7 +88,7 @@ impl Scan {
         let scan = NodeScan { level: self.level(), quorum: self.consistency.quorum, query, total_limit, groups };
         let operation = Operation::Scan(Box::new(scan));
         let kind = RequestKind::of(&operation);
-        let request = RoutedRequest::new("scan", kind, keyspace.clone(), reads[0].group, operation, until);
+        let request = RoutedRequest::new(Purpose::Scan, kind, keyspace.clone(), reads[0].group, operation, until);
         (RoutedRequest { only_node: Some(node), ..request }, reads.to_vec())
     }
 
