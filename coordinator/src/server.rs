@@ -1,6 +1,7 @@
 //! Starts a stand-alone coordinator. A router serves the same API in its own process.
 
 use crate::service::TransactionsService;
+use fulcrum_api::wire::ProcessKind;
 use fulcrum_api::wire::v1::transactions_server::TransactionsServer;
 use fulcrum_metadata::{ClusterStore, StartError};
 use fulcrum_os::Clock;
@@ -29,7 +30,7 @@ pub async fn start(config: ServerConfig, store: ClusterStore, clock: Arc<dyn Clo
         );
         (Routes::new(AuthenticationCheck::for_clients(&context.guard, transactions.into_server())), ())
     };
-    Server::start("coordinator", Port::Services, SERVICES, config, store, clock, create).await
+    Server::start(ProcessKind::Coordinator, Port::Services, SERVICES, config, store, clock, create).await
 }
 
 #[cfg(test)]

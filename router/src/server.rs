@@ -12,6 +12,7 @@ use crate::kv::KvService;
 use crate::metrics::Metrics;
 use crate::staleness::{Measurement, SampledGroups};
 use crate::usage::TransactionUsage;
+use fulcrum_api::wire::ProcessKind;
 use fulcrum_api::wire::v1::admin_server::AdminServer;
 use fulcrum_api::wire::v1::backup_server::BackupServer;
 use fulcrum_api::wire::v1::kv_server::KvServer;
@@ -57,7 +58,7 @@ impl Router {
     ) -> Result<RunningRouter, StartError> {
         let shared = config.server();
         let create = move |context: ServerContext| create_services(&config, context);
-        Server::start("router", Port::Clients, SERVICES, shared, store, clock, create).await
+        Server::start(ProcessKind::Router, Port::Clients, SERVICES, shared, store, clock, create).await
     }
 }
 

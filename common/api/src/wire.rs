@@ -41,7 +41,7 @@ pub mod transactions;
 pub mod types;
 pub mod watch;
 
-pub use admin::NodeAnswers;
+pub use admin::{NodeAnswers, ProcessKind};
 
 /// Generated code. The modules follow the protobuf packages.
 #[allow(missing_docs, clippy::all, clippy::allow_attributes_without_reason, reason = "generated code")]

@@ -10,6 +10,7 @@ use crate::timers::{DRAIN_TIMEOUT, FIRST_TRUST_TIMEOUT};
 use crate::{Backends, ClusterClock, Prober, RequestTap, RoutingTable, StreamedGroupClient, follow};
 use anyhow::{anyhow, bail};
 use fulcrum_api::sockets::ReservedPort;
+use fulcrum_api::wire::ProcessKind;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::{ClusterStore, StartError};
 use fulcrum_os::Clock;
@@ -87,9 +88,9 @@ impl ServerContext {
 }
 
 /// A running server. It stops on request or when dropped. `T` gives the owner access to the services.
-#[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the module `supervise` reads `name` and `store`"))]
+#[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the module `supervise` reads `kind` and `store`"))]
 pub struct Server<T> {
-    name: &'static str,
+    kind: ProcessKind,
     store: ClusterStore,
     address: SocketAddr,
     metrics_server: Option<MetricsServer>,
@@ -105,13 +106,13 @@ pub struct Server<T> {
 impl<T: Send + 'static> Server<T> {
     /// Starts a server. Returns when it listens and has the cluster map.
     ///
-    /// `name` appears in messages, for example `router`. `create` runs on the server's thread and returns the gRPC
-    /// services, which `service_names` lists for health checks and reflection.
+    /// `create` runs on the server's thread and returns the gRPC services, which `service_names` lists for health
+    /// checks and reflection.
     ///
     /// # Errors
     /// The configuration is invalid, a port is in use, or the metadata store cannot be read.
     pub async fn start(
-        name: &'static str,
+        kind: ProcessKind,
         port: Port,
         service_names: &'static [&'static str],
         config: ServerConfig,
@@ -119,6 +120,7 @@ impl<T: Send + 'static> Server<T> {
         clock: Arc<dyn Clock>,
         create: impl FnOnce(ServerContext) -> (Routes, T) + Send + 'static,
     ) -> Result<Self, StartError> {
+        let name = kind.name();
         let mut context = ServerContext::open(name, &config, store.clone(), clock).await?;
 
         // Take the port now, so that a conflict fails the start before any thread runs.
@@ -186,7 +188,7 @@ impl<T: Send + 'static> Server<T> {
         };
 
         let (services, thread) = ServiceThread::start(format!("fulcrum-{name}"), DRAIN_TIMEOUT, open).await?;
-        Ok(Self { name, store, address, metrics_server, registry, services, backends, lifecycle, crash, thread })
+        Ok(Self { kind, store, address, metrics_server, registry, services, backends, lifecycle, crash, thread })
     }
 
     /// Returns the address for client connections.

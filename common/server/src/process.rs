@@ -157,8 +157,17 @@ impl Signals {
     }
 }
 
-/// Prints the addresses of a service that is ready, as one line of JSON on standard output. The line has the field
-/// `console` only if the service has a console.
+/// The line with which a service reports that it is ready. Scripts parse it.
+#[derive(serde::Serialize)]
+struct Announcement<'a> {
+    serving: &'a str,
+    address: SocketAddr,
+    metrics: Option<SocketAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    console: Option<SocketAddr>,
+}
+
+/// Prints the addresses of a service that is ready, as one line of JSON on standard output.
 ///
 /// # Errors
 /// Standard output is closed.
@@ -168,9 +177,8 @@ pub fn announce(
     metrics: Option<SocketAddr>,
     console: Option<SocketAddr>,
 ) -> Result<(), ExitReason> {
-    let metrics = metrics.map_or("null".to_owned(), |metrics| format!("\"{metrics}\""));
-    let console = console.map_or(String::new(), |console| format!(",\"console\":\"{console}\""));
-    let line = format!("{{\"serving\":\"{what}\",\"address\":\"{address}\",\"metrics\":{metrics}{console}}}\n");
+    let announcement = Announcement { serving: what, address, metrics, console };
+    let line = serde_json::to_string(&announcement).expect("JSON can hold every name and address") + "\n";
     let mut stdout = std::io::stdout().lock();
     let written = stdout.write_all(line.as_bytes()).and_then(|()| stdout.flush());
     written.map_err(|error| ExitReason::Service(format!("cannot write to standard output: {error}")))

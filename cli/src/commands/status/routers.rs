@@ -3,6 +3,7 @@
 use super::hot_slots::rough_share;
 use super::zone_name;
 use crate::render::{Paint, Table, count, span, visible};
+use fulcrum_api::wire::ProcessKind;
 use fulcrum_client::ClusterStatus;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ pub(super) fn table(status: &ClusterStatus, paint: Paint) -> Table {
     let mut table = Table::new(&["router", "host", "zone"]).right(&["requests/s"]).left(&["state"]);
 
     // A router can reach the metadata store, but no node.
-    let registered = status.processes.iter().filter_map(|process| process.name.strip_prefix("router "));
+    let registered = status.processes.iter().filter_map(|process| ProcessKind::Router.address_of(process));
     for address in registered.filter(|address| status.routers.iter().all(|router| router.address != *address)) {
         table.row([visible(address.as_bytes()), "?".into(), "?".into(), "-".into(), paint.yellow("no report")]);
     }

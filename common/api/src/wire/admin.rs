@@ -1,6 +1,6 @@
 //! Methods of the messages for operators, and the parts of their JSON that `build.rs` cannot derive.
 
-use super::v1::status_response::{Group, Placement, Replica};
+use super::v1::status_response::{Group, Placement, Process, Replica};
 use super::{internal, types, v1};
 use crate::error::Unreachable;
 use fulcrum_types::{ClusterVersion, DataSize, Mode, NodeId, Release, Role, Traffic};
@@ -20,6 +20,38 @@ impl From<Release> for v1::Release {
 impl From<&v1::Release> for Release {
     fn from(wire: &v1::Release) -> Self {
         Self::new(&wire.name, ClusterVersion(wire.oldest_version), ClusterVersion(wire.newest_version))
+    }
+}
+
+/// The kind of a [`Process`]. The name of a process consists of its kind and its address, as in `router a:7400`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProcessKind {
+    /// A router, with the coordinator that it contains.
+    Router,
+    /// A coordinator in a process of its own.
+    Coordinator,
+}
+
+impl ProcessKind {
+    /// The word for this kind in names and messages.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Router => "router",
+            Self::Coordinator => "coordinator",
+        }
+    }
+
+    /// Returns the name under which a process of this kind registers.
+    #[must_use]
+    pub fn process_name(self, address: &str) -> String {
+        format!("{} {address}", self.name())
+    }
+
+    /// Returns the address of a registered process, if it is of this kind.
+    #[must_use]
+    pub fn address_of(self, process: &Process) -> Option<&str> {
+        process.name.strip_prefix(&self.process_name(""))
     }
 }
 

@@ -9,7 +9,7 @@ impl<T: Send + 'static> Server<T> {
     /// # Errors
     /// The server failed, or did not shut down cleanly.
     pub async fn supervise(self, mut signals: Signals, console: impl Send + 'static) -> Result<(), ExitReason> {
-        let mut registration = Registration::new(self.store.clone(), self.name, self.address());
+        let mut registration = Registration::new(self.store.clone(), self.kind, self.address());
         tokio::select! {
             ended = self.ended() => return Err(ExitReason::of_end(ended)),
             never = registration.keep_registered() => match never {},

@@ -2,6 +2,7 @@
 //! its release. The process serves without the registration too.
 
 use crate::timers::{REGISTRATION_CALL_TIMEOUT, REGISTRATION_LEASE, REGISTRATION_RENEW_EVERY};
+use fulcrum_api::wire::ProcessKind;
 use fulcrum_metadata::{ClusterStore, NodeLease};
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -19,8 +20,8 @@ pub struct Registration {
 
 impl Registration {
     /// Names the process by its kind and address.
-    pub fn new(store: ClusterStore, kind: &str, address: SocketAddr) -> Self {
-        let name = format!("{kind} {}", crate::machine::shown_address(address));
+    pub fn new(store: ClusterStore, kind: ProcessKind, address: SocketAddr) -> Self {
+        let name = kind.process_name(&crate::machine::shown_address(address));
         Self { store, name, lease: None }
     }
 
