@@ -253,7 +253,16 @@ fn node_state(node: &NodeStatus, status: &ClusterStatus, paint: Paint) -> String
         return paint.red(&format!("unreachable: {why}"));
     }
 
-    // A reachable node can have several problems at once. Optional fields are `None` if their state is unknown.
+    let remarks = node_remarks(node, status);
+    if remarks.is_empty() { paint.green("up") } else { paint.yellow(&format!("up, {}", remarks.join(", "))) }
+}
+
+fn is_healthy(node: &NodeStatus, status: &ClusterStatus) -> bool {
+    node.peer_problem.is_none() && node.error.is_none() && node_remarks(node, status).is_empty()
+}
+
+/// Lists the problems of a reachable node. Its optional fields are `None` if their state is unknown.
+fn node_remarks(node: &NodeStatus, status: &ClusterStatus) -> Vec<String> {
     let mut remarks = Vec::new();
     if node.draining {
         remarks.push("draining".to_owned());
@@ -274,8 +283,7 @@ fn node_state(node: &NodeStatus, status: &ClusterStatus, paint: Paint) -> String
             version => format!("old cluster map m{version}"),
         });
     }
-
-    if remarks.is_empty() { paint.green("up") } else { paint.yellow(&format!("up, {}", remarks.join(", "))) }
+    remarks
 }
 
 /// Lists under-replicated groups, rebuilds, drains and groups that could use more zones. Empty if there is nothing to

@@ -11,6 +11,26 @@ use fulcrum_client::{Error, WriteResult};
 use fulcrum_types::{Condition, Version, WriteOutcome};
 use serde_json::{Value, json};
 
+/// The command whose result [`show`] prints.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verb {
+    Put,
+    Cas,
+    Delete,
+    Increment,
+}
+
+impl Verb {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Cas => "cas",
+            Self::Delete => "delete",
+            Self::Increment => "increment",
+        }
+    }
+}
+
 /// Writes a key.
 pub async fn put(context: &Context, args: &PutArgs) -> CommandResult {
     let key = args.key.bytes()?;
@@ -21,7 +41,7 @@ pub async fn put(context: &Context, args: &PutArgs) -> CommandResult {
     if let Some(ttl) = args.ttl {
         put = put.expires_in(ttl);
     }
-    show(context, &session, "put", &args.key.describe(), put.await)
+    show(context, &session, Verb::Put, &args.key.describe(), put.await)
 }
 
 /// Writes a key if a condition holds. Otherwise changes nothing and exits with code 4.
@@ -35,7 +55,7 @@ pub async fn cas(context: &Context, args: &CasArgs) -> CommandResult {
     if let Some(ttl) = args.ttl {
         put = put.expires_in(ttl);
     }
-    show(context, &session, "cas", &args.key.describe(), put.await)
+    show(context, &session, Verb::Cas, &args.key.describe(), put.await)
 }
 
 /// Converts the `--expect` flag of `fulcrum cas`.
@@ -62,7 +82,7 @@ pub async fn delete(context: &Context, args: &DeleteArgs) -> CommandResult {
     if let Some(version) = args.if_version {
         delete = delete.only_if(Condition::VersionIs(Version(version)));
     }
-    show(context, &session, "delete", &args.key.describe(), delete.await)
+    show(context, &session, Verb::Delete, &args.key.describe(), delete.await)
 }
 
 /// Adds a number to a counter and prints the new value.
@@ -80,7 +100,7 @@ pub async fn increment(context: &Context, args: &IncrementArgs) -> CommandResult
     if let Some(quorum) = args.write_quorum {
         increment = increment.quorum(quorum);
     }
-    show(context, &session, "increment", &args.key.describe(), increment.await)
+    show(context, &session, Verb::Increment, &args.key.describe(), increment.await)
 }
 
 /// Extends the expiry of a key. Exits with code 3 if the key has no value.
@@ -102,16 +122,15 @@ pub async fn touch(context: &Context, args: &TouchArgs) -> CommandResult {
     Ok(Exit::NotFound)
 }
 
-/// Prints the result of a write. `subject` describes the key, and `verb` names the operation in error messages, for
-/// example "put".
+/// Prints the result of a write. `subject` describes the key.
 fn show(
     context: &Context,
     session: &SessionFile,
-    verb: &str,
+    verb: Verb,
     subject: &str,
     answer: Result<WriteResult, Error>,
 ) -> CommandResult {
-    let written = answer.or_fail(format!("cannot {verb} {subject}"))?;
+    let written = answer.or_fail(format!("cannot {} {subject}", verb.name()))?;
     session.save()?;
     let exit = if written.applied() { Exit::Ok } else { Exit::ConditionFailed };
     if context.json() {
@@ -120,9 +139,9 @@ fn show(
     }
 
     // A put leaves its own value, and a delete leaves none. Any other value was not covered by the context.
-    let own_values = if verb == "put" { 1 } else { 0 };
+    let own_values = if verb == Verb::Put { 1 } else { 0 };
     match written.outcome {
-        WriteOutcome::Applied { existed: false, .. } if verb == "delete" => print("ok, the key had no value\n")?,
+        WriteOutcome::Applied { existed: false, .. } if verb == Verb::Delete => print("ok, the key had no value\n")?,
         WriteOutcome::Applied { version, .. } => print(format!("ok, version {}\n", version.0))?,
         WriteOutcome::Incremented { value, .. } => print(format!("{value}\n"))?,
         WriteOutcome::Stored { siblings, .. } if siblings <= own_values => print("ok\n")?,
@@ -132,7 +151,7 @@ fn show(
         }
         WriteOutcome::ConditionFailed { current } => {
             let state = match current {
-                _ if verb == "increment" => "would be below --at-least".to_owned(),
+                _ if verb == Verb::Increment => "would be below --at-least".to_owned(),
                 Some(version) => format!("has a value of version {}", version.0),
                 None => "has no value".to_owned(),
             };

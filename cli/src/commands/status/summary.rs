@@ -3,8 +3,8 @@
 //! Each table begins with the rows that need attention, so that its limit omits healthy rows first.
 
 use super::{
-    absent_replicas, columns, data_on_node, failover_section, group_state, hot_slots, live_members, metadata_problems,
-    node_state, omitted, placement_section, routers, section, verdict, zone_name,
+    absent_replicas, columns, data_on_node, failover_section, group_state, hot_slots, is_healthy, live_members,
+    metadata_problems, node_state, omitted, placement_section, routers, section, verdict, zone_name,
 };
 use crate::commands::keyspace::scale;
 use crate::commands::upgrade;
@@ -87,10 +87,6 @@ fn remarks(status: &ClusterStatus, paint: Paint) -> String {
         parts.push(placement_section(status, paint, few_group_names));
     }
     parts.join("\n")
-}
-
-fn is_healthy(node: &NodeStatus, status: &ClusterStatus) -> bool {
-    node_state(node, status, Paint::plain()) == "up"
 }
 
 fn node_table(status: &ClusterStatus, paint: Paint) -> Table {
