@@ -205,7 +205,9 @@ fn check_final_values(
 }
 
 fn check_receipts(history: &History, mode: Mode) -> Check {
-    let min_in_sync = spec(mode, 1, REPLICAS).resolve().unwrap_or_default().min_in_sync as usize;
+    let groups = 1;
+    let options = spec(mode, groups, REPLICAS).resolve().expect("every mode has defaults for 3 replicas");
+    let min_in_sync = options.min_in_sync as usize;
     let report = receipts::check(history, &Promise { mode, fsync: Fsync::Always, min_in_sync, weaker_accepted: false });
     Check::new("receipts are correct", report.receipts, "receipts").with_violations_in(history, &report.violations)
 }

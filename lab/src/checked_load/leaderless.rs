@@ -6,13 +6,13 @@ mod siblings;
 use super::judge::Check;
 use super::{Failures, LoadContext, sleep_about, spec};
 use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Level, Mode, Session, SiblingsResult, WriteResult};
-use fulcrum_types::Receipt;
+use fulcrum_types::{Conflicts, Receipt};
 use siblings::{INCREMENTS, ValueLedger, WriteFate, check_counter};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The rules for conflicts, in the order of [`keyspaces`].
-pub const CONFLICTS: [&str; 3] = ["siblings", "last_writer_wins", "counter"];
+pub const CONFLICTS: [Conflicts; 3] = [Conflicts::Siblings, Conflicts::LastWriterWins, Conflicts::Counter];
 const CLIENTS: u64 = 3;
 const KEYS: usize = 8;
 /// Deadline of the reads after all faults have ended.
@@ -22,7 +22,7 @@ const FINAL_WITHIN: Duration = Duration::from_secs(20);
 #[must_use]
 pub fn keyspaces(tag: &str, replicas: u32) -> [(String, KeyspaceSpec); 3] {
     CONFLICTS.map(|conflicts| {
-        let spec = KeyspaceSpec { conflicts: Some(conflicts.to_owned()), ..spec(Mode::Leaderless, 3, replicas) };
+        let spec = KeyspaceSpec { conflicts: Some(conflicts.to_string()), ..spec(Mode::Leaderless, 3, replicas) };
         (format!("{conflicts}-{tag}"), spec)
     })
 }
@@ -41,7 +41,7 @@ pub fn clients(connections: &[Client; 2], names: &[String]) -> Vec<LeaderlessCli
 /// One client, with what it knows about its keys.
 pub struct LeaderlessClient {
     keyspace: Keyspace,
-    conflicts: &'static str,
+    conflicts: Conflicts,
     number: u64,
     values: Vec<ValueLedger>,
     /// The increments of each counter.
@@ -55,7 +55,7 @@ pub struct LeaderlessClient {
 impl LeaderlessClient {
     /// Creates a client with a new session. Each client of a keyspace needs its own number.
     #[must_use]
-    pub fn new(keyspace: Keyspace, conflicts: &'static str, number: u64) -> Self {
+    pub fn new(keyspace: Keyspace, conflicts: Conflicts, number: u64) -> Self {
         let promise = format!("leaderless, {conflicts}: each write counts once, and none is lost");
         Self {
             keyspace: keyspace.at(Level::Session).in_session(&Session::new()),
@@ -71,8 +71,8 @@ impl LeaderlessClient {
     /// Sends requests until the load ends. `pause` is the mean time between two writes.
     pub async fn run(mut self, context: Arc<LoadContext>, pause: Duration) -> Self {
         let mut rng = context.rng(self.number);
-        if self.conflicts != "counter" {
-            self.values.resize_with(KEYS, || ValueLedger::new(self.conflicts != "siblings"));
+        if self.conflicts != Conflicts::Counter {
+            self.values.resize_with(KEYS, || ValueLedger::new(self.conflicts == Conflicts::LastWriterWins));
         }
         for turn in (0..).take_while(|_| !context.is_over()) {
             if self.values.is_empty() {
