@@ -63,8 +63,9 @@ impl Coordinator {
     fn groups_to_list(&self, keyspace: Option<&str>, caller: &Caller) -> Result<Vec<Participant>, RequestError> {
         let map = self.map();
         let Some(name) = keyspace else {
-            let is_visible =
-                |group: &Participant| map.keyspace(group.keyspace).is_some_and(|keyspace| caller.sees(&keyspace.name));
+            let is_visible = |group: &Participant| {
+                map.keyspace(group.keyspace).is_some_and(|keyspace| caller.can_read(&keyspace.name))
+            };
             return Ok(map.transactional_groups().filter(is_visible).collect());
         };
 

@@ -26,11 +26,11 @@ pub trait LockRights: Sync {
 
 impl LockRights for Caller {
     fn may_write(&self, keyspace: &str) -> bool {
-        self.has(Right::Write, keyspace)
+        self.has_right(Right::Write, keyspace)
     }
 
     fn is_writer(&self) -> bool {
-        self.has_anywhere(Right::Write)
+        self.has_right_anywhere(Right::Write)
     }
 }
 

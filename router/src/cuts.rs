@@ -147,7 +147,7 @@ impl Cutter {
         for group in named {
             let Some(keyspace) = view.map.keyspace_of(group) else { continue };
             let denied = |_| RequestError::Denied { scope: format!("group {group}"), right: Right::Read };
-            caller.may(Right::Read, &keyspace.name).map_err(denied)?;
+            caller.authorize(Right::Read, &keyspace.name).map_err(denied)?;
             groups.push(Participant::new(keyspace.id, group));
         }
         Ok(groups)

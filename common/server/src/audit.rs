@@ -98,7 +98,7 @@ impl AuditedCall {
     /// # Errors
     /// If a right is missing.
     pub fn permitted(&self, keyspace: Option<&str>) -> Result<(), RequestError> {
-        self.caller.may_use(self.verb, keyspace)
+        self.caller.authorize_verb(self.verb, keyspace)
     }
 }
 

@@ -98,7 +98,7 @@ impl<'a> Measurement<'a> {
 
     fn begin(map: &ClusterMap, step: Step, caller: &Caller, history: Option<&'a CallHistory>) -> Self {
         let named = history.and_then(|history| map.keyspace_by_name(&history.keyspace));
-        let first_keyspace = named.filter(|keyspace| caller.knows(&keyspace.name)).cloned();
+        let first_keyspace = named.filter(|keyspace| caller.has_any_right(&keyspace.name)).cloned();
         Self { step, arrived: Instant::now(), history, first_keyspace, keyspaces: Vec::new(), groups: Vec::new() }
     }
 

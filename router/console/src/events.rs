@@ -49,7 +49,7 @@ impl Page {
     /// Waits for the next poll, and returns its events. `None` ends the stream.
     async fn next_events(&mut self) -> Option<Vec<PageEvent>> {
         let snapshot = self.next_snapshot().await?;
-        let state = PageState::of(&View::of(&snapshot, |keyspace| self.caller.sees(keyspace)));
+        let state = PageState::of(&View::of(&snapshot, |keyspace| self.caller.can_read(keyspace)));
         let events = state.events_after(self.sent.as_ref());
         self.sent = Some(state);
         Some(events)

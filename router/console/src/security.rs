@@ -73,7 +73,7 @@ pub(super) async fn authenticate(
     }
 
     let caller = inspector.guard().http_client(&request, client.peer())?;
-    caller.may_look()?;
+    caller.authorize_listing()?;
     client.mark_authenticated();
 
     request.extensions_mut().insert(caller);

@@ -124,7 +124,7 @@ fn decode_cut(wire: Option<&v1::Cut>) -> Result<Cut, Status> {
 
 /// Whether the caller can read all keyspaces. Otherwise, its cuts are restricted.
 fn reads_all_keyspaces<T>(request: &Request<T>) -> bool {
-    Caller::of(request).is_ok_and(|caller| caller.sees(Scope::ALL))
+    Caller::of(request).is_ok_and(|caller| caller.can_read(Scope::ALL))
 }
 
 #[tonic::async_trait]
@@ -251,7 +251,7 @@ impl BackupService {
     /// Each group gets a log entry.
     async fn decode_own_cut(&self, caller: &Caller, wire: Option<&v1::Cut>) -> Result<Cut, Status> {
         let cut = decode_cut(wire)?;
-        if caller.sees(Scope::ALL) {
+        if caller.can_read(Scope::ALL) {
             return Ok(cut);
         }
 
@@ -266,7 +266,8 @@ impl BackupService {
     /// Returns the groups that a backup by this caller can pin.
     async fn all_readable_groups(&self, caller: &Caller) -> Result<Vec<Participant>, Status> {
         let map = self.newest_map().await?;
-        let readable = map.keyspaces().values().filter(|keyspace| !keyspace.dropping && caller.sees(&keyspace.name));
+        let readable =
+            map.keyspaces().values().filter(|keyspace| !keyspace.dropping && caller.can_read(&keyspace.name));
         Ok(groups_of(&map, &ordered_keyspaces(&map, &readable.map(|keyspace| keyspace.name.clone()).collect())))
     }
 

@@ -115,7 +115,7 @@ impl v1::admin_server::Admin for AdminService {
             .map
             .keyspaces()
             .values()
-            .filter(|keyspace| caller.sees(&keyspace.name))
+            .filter(|keyspace| caller.can_read(&keyspace.name))
             .map(|keyspace| map::keyspace_to_wire(keyspace, view.map.groups_of(keyspace.id)));
         Ok(Response::new(v1::ListKeyspacesResponse { keyspaces: keyspaces.collect() }))
     }
@@ -123,7 +123,7 @@ impl v1::admin_server::Admin for AdminService {
     async fn get_keyspace(&self, request: Request<v1::GetKeyspaceRequest>) -> Result<Response<v1::Keyspace>, Status> {
         // Any right is enough, because a client that only writes must know whether the keyspace is leaderless.
         let caller = Caller::of(&request)?;
-        if !caller.knows(&request.get_ref().name) {
+        if !caller.has_any_right(&request.get_ref().name) {
             visible::require_read(&caller, &request.get_ref().name)?;
         }
 
@@ -194,8 +194,8 @@ impl v1::admin_server::Admin for AdminService {
 
         visible::filter_status(&caller, &view.map, &mut response);
         if with_verdict {
-            let sees = |keyspace: &str| caller.sees(keyspace) && (name.is_empty() || name == keyspace);
-            response.verdict = Some(self.verdict(&view.map, &response, &answers, sees).await);
+            let is_visible = |keyspace: &str| caller.can_read(keyspace) && (name.is_empty() || name == keyspace);
+            response.verdict = Some(self.verdict(&view.map, &response, &answers, is_visible).await);
         }
         Ok(Response::new(response))
     }
@@ -386,13 +386,13 @@ impl AdminService {
         lifts_quota: impl Fn(&KeyspaceOptions) -> bool,
     ) -> Result<(), Status> {
         let caller = Caller::of(request)?;
-        if caller.has(Right::Admin, Scope::ALL) {
+        if caller.has_right(Right::Admin, Scope::ALL) {
             return Ok(());
         }
 
         let map = self.store.load_map().await.map_err(store_error)?;
         if map.keyspace_by_name(name).is_some_and(|keyspace| lifts_quota(keyspace.target())) {
-            caller.may(Right::Admin, Scope::ALL).map_err(|error| status::error_to_status(&error))?;
+            caller.authorize(Right::Admin, Scope::ALL).map_err(|error| status::error_to_status(&error))?;
         }
         Ok(())
     }

@@ -12,25 +12,25 @@ use tonic::{Request, Status};
 /// Returns the caller of a list request. Fails if the caller has no read right in any keyspace.
 pub(crate) fn reader_of<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = Caller::of(request)?;
-    caller.may_look().map_err(|error| status::error_to_status(&error))?;
+    caller.authorize_listing().map_err(|error| status::error_to_status(&error))?;
     Ok(caller)
 }
 
 /// Fails if the caller may not read the keyspace. Call this before any other check, so that the response reveals
 /// nothing about the keyspace.
 pub(crate) fn require_read(caller: &Caller, keyspace: &str) -> Result<(), Status> {
-    caller.may(Right::Read, keyspace).map_err(|error| status::error_to_status(&error))
+    caller.authorize(Right::Read, keyspace).map_err(|error| status::error_to_status(&error))
 }
 
 /// Removes the groups, keys and failovers of keyspaces that the caller may not read.
 pub(crate) fn filter_status(caller: &Caller, map: &ClusterMap, response: &mut v1::StatusResponse) {
-    response.groups.retain(|group| caller.sees(&group.keyspace));
-    response.unreadable_keyspaces.retain(|keyspace| caller.sees(&keyspace.name));
-    response.quotas.retain(|keyspace, _| caller.sees(keyspace));
-    response.hot_keys.retain(|hot| caller.sees(&hot.keyspace));
+    response.groups.retain(|group| caller.can_read(&group.keyspace));
+    response.unreadable_keyspaces.retain(|keyspace| caller.can_read(&keyspace.name));
+    response.quotas.retain(|keyspace, _| caller.can_read(keyspace));
+    response.hot_keys.retain(|hot| caller.can_read(&hot.keyspace));
 
     // The clients and the load of the routers belong to all tenants.
-    if !caller.has(Right::Admin, Scope::ALL) {
+    if !caller.has_right(Right::Admin, Scope::ALL) {
         response.clients = None;
         response.routers.iter_mut().for_each(|router| router.requests_per_second = None);
     }
@@ -38,7 +38,7 @@ pub(crate) fn filter_status(caller: &Caller, map: &ClusterMap, response: &mut v1
     // A group of an unknown keyspace needs the right for all keyspaces.
     let is_visible = |group: u64| {
         let keyspace = map.keyspace_of(GroupId(group));
-        caller.sees(keyspace.map_or(Scope::ALL, |keyspace| &keyspace.name))
+        caller.can_read(keyspace.map_or(Scope::ALL, |keyspace| &keyspace.name))
     };
     response.failovers.retain(|failover| is_visible(failover.group));
 
@@ -49,7 +49,7 @@ pub(crate) fn filter_status(caller: &Caller, map: &ClusterMap, response: &mut v1
     placement.sharing_machine.retain(|group| is_visible(*group));
     placement.groups_without_room.retain(|group| is_visible(*group));
     placement.splitting.retain(|group| is_visible(*group));
-    placement.scales.retain(|scale| caller.sees(&scale.keyspace));
+    placement.scales.retain(|scale| caller.can_read(&scale.keyspace));
     placement.narrow.retain(|group| is_visible(*group));
     placement.outside_primary_zone.retain(|group| is_visible(*group));
     placement.rebuilds.retain(|rebuild| is_visible(rebuild.group));
@@ -57,7 +57,7 @@ pub(crate) fn filter_status(caller: &Caller, map: &ClusterMap, response: &mut v1
 
 /// Removes the keyspaces in which the caller has no right at all. A write right is enough to see a keyspace.
 pub(crate) fn filter_map(caller: &Caller, map: &mut v1::ClusterMap) {
-    map.keyspaces.retain(|keyspace| caller.knows(&keyspace.name));
+    map.keyspaces.retain(|keyspace| caller.has_any_right(&keyspace.name));
     let known: BTreeSet<u64> = map.keyspaces.iter().map(|keyspace| keyspace.id).collect();
     map.groups.retain(|group| known.contains(&group.keyspace));
 }
@@ -66,7 +66,7 @@ pub(crate) fn filter_map(caller: &Caller, map: &mut v1::ClusterMap) {
 /// for all keyspaces.
 pub(crate) fn may_see_certificate(caller: &Caller, certificate: &v1::failover_report_response::Certificate) -> bool {
     match certificate.keyspace.as_str() {
-        "" => caller.sees(Scope::ALL),
-        keyspace => caller.sees(keyspace),
+        "" => caller.can_read(Scope::ALL),
+        keyspace => caller.can_read(keyspace),
     }
 }

@@ -1,7 +1,7 @@
 //! The authenticated caller of a request, and its rights.
 //!
-//! The methods named `may...` authorize a request: they return an error, and log the denial. The methods that return a
-//! `bool` log nothing, and serve to filter lists.
+//! The methods named `authorize...` return an error, and log the denial. The methods that return a `bool` log nothing,
+//! and serve to filter lists.
 //!
 //! All calls with one token share an [`ActiveToken`]. Ending it cancels them, for example after a revocation.
 
@@ -78,7 +78,7 @@ impl Caller {
         Self { kind: CallerKind::Root, metered: None }
     }
 
-    pub(super) fn with(token: Arc<ActiveToken>) -> Self {
+    pub(super) fn of_token(token: Arc<ActiveToken>) -> Self {
         Self { kind: CallerKind::Token(token), metered: None }
     }
 
@@ -119,7 +119,7 @@ impl Caller {
     ///
     /// # Errors
     /// If the right is missing. The error is counted and logged.
-    pub fn may(&self, right: Right, keyspace: &str) -> Result<(), RequestError> {
+    pub fn authorize(&self, right: Right, keyspace: &str) -> Result<(), RequestError> {
         self.log_denial(authorize(self.grants(), keyspace, right))
     }
 
@@ -134,11 +134,11 @@ impl Caller {
     ///
     /// # Errors
     /// If the right is missing.
-    pub fn may_use(&self, verb: Verb, keyspace: Option<&str>) -> Result<(), RequestError> {
+    pub fn authorize_verb(&self, verb: Verb, keyspace: Option<&str>) -> Result<(), RequestError> {
         match verb.requirement() {
-            Requirement::InKeyspace(right) => self.may(right, keyspace.unwrap_or(Scope::ALL)),
-            Requirement::InAll(right) => self.may(right, Scope::ALL),
-            Requirement::AnyReader => self.may_look(),
+            Requirement::InKeyspace(right) => self.authorize(right, keyspace.unwrap_or(Scope::ALL)),
+            Requirement::InAll(right) => self.authorize(right, Scope::ALL),
+            Requirement::AnyReader => self.authorize_listing(),
         }
     }
 
@@ -147,35 +147,35 @@ impl Caller {
     ///
     /// # Errors
     /// If the caller cannot read any keyspace.
-    pub fn may_look(&self) -> Result<(), RequestError> {
-        if self.has_anywhere(Right::Read) {
+    pub fn authorize_listing(&self) -> Result<(), RequestError> {
+        if self.has_right_anywhere(Right::Read) {
             return Ok(());
         }
         self.log_denial(Err(RequestError::Denied { scope: "any keyspace".to_owned(), right: Right::Read }))
     }
 
-    /// Whether the caller has a right in the keyspace. Unlike [`Caller::may`], it logs no denial.
+    /// Whether the caller has a right in the keyspace. Unlike [`Caller::authorize`], it logs no denial.
     #[must_use]
-    pub fn has(&self, right: Right, keyspace: &str) -> bool {
+    pub fn has_right(&self, right: Right, keyspace: &str) -> bool {
         allows(self.grants(), keyspace, right)
     }
 
     /// Whether the caller has a right in at least one keyspace.
     #[must_use]
-    pub fn has_anywhere(&self, right: Right) -> bool {
+    pub fn has_right_anywhere(&self, right: Right) -> bool {
         self.grants().iter().any(|grant| grant.right.covers(right))
     }
 
     /// Whether the caller has any right in the keyspace. Such a caller may see where the keyspace's keys are stored.
     #[must_use]
-    pub fn knows(&self, keyspace: &str) -> bool {
-        Right::ALL.into_iter().any(|right| self.has(right, keyspace))
+    pub fn has_any_right(&self, keyspace: &str) -> bool {
+        Right::ALL.into_iter().any(|right| self.has_right(right, keyspace))
     }
 
-    /// Whether the keyspace is visible to the caller in lists and status output.
+    /// Whether the caller may read the keyspace. Lists and the status show only such keyspaces.
     #[must_use]
-    pub fn sees(&self, keyspace: &str) -> bool {
-        self.has(Right::Read, keyspace)
+    pub fn can_read(&self, keyspace: &str) -> bool {
+        self.has_right(Right::Read, keyspace)
     }
 
     /// Id and name of the token, for the audit log.

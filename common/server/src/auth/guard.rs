@@ -357,7 +357,7 @@ impl Guard {
             None => Err(Reason::Unknown),
             Some(_) if !is_correct => Err(Reason::WrongSecret),
             Some(token) if token.record.is_expired(self.clock.now().wall_ms) => Err(Reason::Expired),
-            Some(token) => Ok(Caller::with(token.clone())),
+            Some(token) => Ok(Caller::of_token(token.clone())),
         }
     }
 

@@ -48,14 +48,14 @@ pub fn permitted<T: Needs>(request: Request<T>) -> Result<T, Status> {
 /// Requires the admin right if the context marks the write as part of a restore.
 fn check_restore(caller: &Caller, keyspace: &str, context: &[u8]) -> Result<(), RequestError> {
     match WriteOp::restore_floor(context) {
-        Some(_) => caller.may(Right::Admin, keyspace),
+        Some(_) => caller.authorize(Right::Admin, keyspace),
         None => Ok(()),
     }
 }
 
 impl Needs for v1::GetRequest {
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
-        caller.may(Right::Read, &self.keyspace)
+        caller.authorize(Right::Read, &self.keyspace)
     }
 }
 
@@ -65,19 +65,19 @@ impl Needs for v1::BatchGetRequest {
     }
 
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
-        caller.may(Right::Read, &self.keyspace)
+        caller.authorize(Right::Read, &self.keyspace)
     }
 }
 
 impl Needs for v1::ScanRequest {
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
-        caller.may(Right::Read, &self.keyspace)
+        caller.authorize(Right::Read, &self.keyspace)
     }
 }
 
 impl Needs for v1::BeginSnapshotRequest {
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
-        self.keyspaces.iter().try_for_each(|keyspace| caller.may(Right::Read, keyspace))
+        self.keyspaces.iter().try_for_each(|keyspace| caller.authorize(Right::Read, keyspace))
     }
 }
 
@@ -90,7 +90,7 @@ impl Needs for v1::DeleteRangeRequest {
 
 impl Needs for v1::WatchRequest {
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
-        caller.may(Right::Read, &self.keyspace)
+        caller.authorize(Right::Read, &self.keyspace)
     }
 }
 
@@ -135,7 +135,7 @@ impl Needs for v1::BatchWriteRequest {
 
 impl Needs for v1::GetOutcomeRequest {
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
-        caller.may(Right::Write, &self.keyspace)
+        caller.authorize(Right::Write, &self.keyspace)
     }
 }
 
@@ -167,8 +167,8 @@ impl Needs for v1::TransactionReadRequest {
     }
 
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
-        self.keys.iter().try_for_each(|key| caller.may(Right::Read, &key.keyspace))?;
-        self.ranges.iter().try_for_each(|range| caller.may(Right::Read, &range.keyspace))
+        self.keys.iter().try_for_each(|key| caller.authorize(Right::Read, &key.keyspace))?;
+        self.ranges.iter().try_for_each(|range| caller.authorize(Right::Read, &range.keyspace))
     }
 }
 
@@ -179,13 +179,13 @@ impl Needs for v1::CommitRequest {
 
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         for read in &self.reads {
-            caller.may(Right::Read, &read.keyspace)?;
+            caller.authorize(Right::Read, &read.keyspace)?;
         }
         for range in &self.ranges {
-            caller.may(Right::Read, &range.keyspace)?;
+            caller.authorize(Right::Read, &range.keyspace)?;
         }
         for condition in &self.conditions {
-            caller.may(Right::Read, &condition.keyspace)?;
+            caller.authorize(Right::Read, &condition.keyspace)?;
         }
 
         for entry in &self.writes {
@@ -200,7 +200,7 @@ impl Needs for v1::TransactionOutcomeRequest {
     /// write right in all keyspaces.
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         let keyspace = self.first_written.as_ref().map(|key| key.keyspace.as_str());
-        caller.may(Right::Write, keyspace.unwrap_or(Scope::ALL))
+        caller.authorize(Right::Write, keyspace.unwrap_or(Scope::ALL))
     }
 }
 
@@ -209,7 +209,7 @@ impl Needs for v1::ListInDoubtRequest {
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         match self.keyspace.as_str() {
             "" => Ok(()),
-            keyspace => caller.may(Right::Read, keyspace),
+            keyspace => caller.authorize(Right::Read, keyspace),
         }
     }
 }
@@ -224,10 +224,10 @@ fn is_conditional(condition: Option<&v1::Condition>) -> bool {
 }
 
 fn check_write(caller: &Caller, keyspace: &str, reveals_data: bool) -> Result<(), RequestError> {
-    if reveals_data { check_read_and_write(caller, keyspace) } else { caller.may(Right::Write, keyspace) }
+    if reveals_data { check_read_and_write(caller, keyspace) } else { caller.authorize(Right::Write, keyspace) }
 }
 
 fn check_read_and_write(caller: &Caller, keyspace: &str) -> Result<(), RequestError> {
-    caller.may(Right::Write, keyspace)?;
-    caller.may(Right::Read, keyspace)
+    caller.authorize(Right::Write, keyspace)?;
+    caller.authorize(Right::Read, keyspace)
 }

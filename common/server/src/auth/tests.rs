@@ -174,18 +174,18 @@ async fn a_caller_has_the_rights_of_its_token() {
     world.learn(1, &["orders:read"], None);
     assert_eq!(world.reported(Some(&world.bearer())).await, None);
     let app = world.calls.recv().await.unwrap().unwrap();
-    assert!(app.may(Right::Read, "orders").is_ok() && app.sees("orders") && !app.sees("users"));
+    assert!(app.authorize(Right::Read, "orders").is_ok() && app.can_read("orders") && !app.can_read("users"));
     let denied = RequestError::Denied { scope: "orders".into(), right: Right::Write };
     assert_eq!(world.refused("denied"), 0, "checking what is visible must not count as a rejection");
-    assert_eq!(app.may(Right::Write, "orders"), Err(denied));
+    assert_eq!(app.authorize(Right::Write, "orders"), Err(denied));
     assert_eq!(world.refused("denied"), 1);
-    assert!(app.may_use(Verb::DropKeyspace, Some("orders")).is_err());
+    assert!(app.authorize_verb(Verb::DropKeyspace, Some("orders")).is_err());
     assert_eq!(app.token(), (Some("000000000000000a".into()), "app"));
 
     let root = format!("Bearer {}", world.root.to_text(ROOT));
     assert_eq!(world.reported(Some(&root)).await, None);
     let root = world.calls.recv().await.unwrap().unwrap();
-    assert!(Verb::ALL.into_iter().all(|verb| root.may_use(verb, Some("orders")).is_ok()));
+    assert!(Verb::ALL.into_iter().all(|verb| root.authorize_verb(verb, Some("orders")).is_ok()));
 }
 
 #[test]
@@ -197,9 +197,9 @@ fn admin_in_one_keyspace_does_not_allow_cluster_actions() {
     let caller = world.guard.client(&shown).unwrap();
     for verb in Verb::ALL.into_iter().filter(|verb| verb.requirement() != Requirement::AnyReader) {
         let is_of_one_keyspace = matches!(verb.requirement(), Requirement::InKeyspace(_));
-        assert_eq!(caller.may_use(verb, Some("orders")).is_ok(), is_of_one_keyspace, "{verb:?}");
-        assert!(caller.may_use(verb, Some("users")).is_err(), "{verb:?}");
-        assert!(caller.may_use(verb, None).is_err(), "{verb:?}");
+        assert_eq!(caller.authorize_verb(verb, Some("orders")).is_ok(), is_of_one_keyspace, "{verb:?}");
+        assert!(caller.authorize_verb(verb, Some("users")).is_err(), "{verb:?}");
+        assert!(caller.authorize_verb(verb, None).is_err(), "{verb:?}");
     }
 }
 
@@ -209,7 +209,7 @@ async fn tokens_are_ignored_if_they_are_not_required() {
     for shown in [None, Some("Bearer nonsense")] {
         assert_eq!(world.reported(shown).await, None);
         let caller = world.calls.recv().await.unwrap().unwrap();
-        assert!(caller.may(Right::Admin, Scope::ALL).is_ok());
+        assert!(caller.authorize(Right::Admin, Scope::ALL).is_ok());
     }
 }
 
