@@ -21,6 +21,8 @@ use std::time::Duration;
 
 /// The memory of each group in a message with the whole token.
 pub(super) const TOKEN_GROUP_BYTES: usize = 192;
+/// A poll asks for a page of twice the size only while the router watches at most this many groups.
+const DOUBLE_PAGES_GROUPS_MAX: u32 = 250;
 
 impl Watch {
     /// Sends the whole token to the client, and returns its groups.
@@ -198,7 +200,8 @@ impl<'a> GroupWatcher<'a> {
     /// Returns the changes after the cursor.
     pub(super) async fn poll(&self, wait: Duration) -> Result<WatchPage, RequestError> {
         // Many watches need the memory more than the speed, and so does a watch that holds a page of current values.
-        let has_memory = self.position.loading.is_empty() && !self.watch.watches.watched_groups.are_many();
+        let watched_groups = self.watch.watches.watched_groups.count();
+        let has_memory = self.position.loading.is_empty() && watched_groups <= DOUBLE_PAGES_GROUPS_MAX;
         let max_bytes = if has_memory { 2 * self.page_bytes } else { WATCH_PAGE_BYTES.min(self.page_bytes) };
         self.reader().poll(self.watch.selection.clone(), max_bytes, wait).await
     }

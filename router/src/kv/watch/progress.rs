@@ -8,8 +8,10 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The interval between reports of progress grows with the watched groups of the router, within these limits.
+/// The interval between reports of progress grows by this time per watched group, so a router reports on 500 groups per
+/// second.
 const PROGRESS_PER_GROUP: Duration = Duration::from_millis(2);
+/// The limits of that interval, which apply below 250 groups and above 5,000.
 pub(super) const PROGRESS_MIN: Duration = Duration::from_millis(500);
 const PROGRESS_MAX: Duration = Duration::from_secs(10);
 /// Reports begin at multiples of this time, so that they share wake-ups of the thread and writes to a connection.
@@ -28,20 +30,13 @@ impl WatchedGroups {
         self.0.fetch_add(change, Ordering::Relaxed);
     }
 
-    /// Whether the router watches so many groups that reports become rarer.
-    pub(super) fn are_many(&self) -> bool {
-        self.progress_interval() > PROGRESS_MIN
-    }
-
-    /// Whether the router watches at least 5,000 groups.
-    pub(super) fn are_thousands(&self) -> bool {
-        self.progress_interval() == PROGRESS_MAX
+    pub(super) fn count(&self) -> u32 {
+        u32::try_from(self.0.load(Ordering::Relaxed)).unwrap_or(u32::MAX)
     }
 
     /// Returns the interval between two reports of a watch.
     pub(super) fn progress_interval(&self) -> Duration {
-        let groups = u32::try_from(self.0.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
-        (PROGRESS_PER_GROUP * groups).clamp(PROGRESS_MIN, PROGRESS_MAX)
+        (PROGRESS_PER_GROUP * self.count()).clamp(PROGRESS_MIN, PROGRESS_MAX)
     }
 }
 

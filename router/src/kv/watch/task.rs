@@ -47,6 +47,8 @@ pub(super) const STEP_BYTES: usize = 4 * 1024;
 /// The sum of the page limits of all concurrent steps. A step with a page of current values needs more memory for its
 /// changes before it can send the page, so the pages alone must not use up the memory of the call.
 const STEPS_BYTES: usize = 8 * PAGE_BYTES_MAX;
+/// While the router watches at least this many groups, each step has the largest page limit, so that few steps run.
+const WHOLE_PAGES_GROUPS_MIN: u32 = 5_000;
 /// Pages of current values share those bytes down to this size. Each further step of a group doubles its page.
 const PAGE_BYTES_MIN: usize = 32 * 1024;
 
@@ -338,7 +340,7 @@ impl WatchTask {
 
         // A group that begins with changes can be far behind, and each page then has an entry of any size. Thousands of
         // steps would also need too much memory.
-        if (least == 0 && !is_loading) || self.watch.watches.watched_groups.are_thousands() {
+        if (least == 0 && !is_loading) || self.watch.watches.watched_groups.count() >= WHOLE_PAGES_GROUPS_MIN {
             return PAGE_BYTES_MAX;
         }
         (STEPS_BYTES / self.active.len().max(1)).max(least).clamp(PAGE_BYTES_MIN, PAGE_BYTES_MAX)
