@@ -21,7 +21,8 @@ impl ClusterStore {
         Ok(())
     }
 
-    /// Returns the start of the last verified backup, from this process's copy of the metadata.
+    /// Returns the start of the last verified backup, from this process's copy of the metadata. An invalid value counts
+    /// as no backup, and the next verified backup replaces it.
     ///
     /// # Errors
     /// The store is embedded, so the process has no copy, and it is unavailable.

@@ -165,11 +165,24 @@ fn find<'a>(listing: &'a Listing, key: &str) -> Option<&'a KeyValue> {
     position.ok().map(|position| &listing.entries[position])
 }
 
-/// Reads a counter. Returns 0 if it is absent or invalid.
-fn parse_counter(found: Option<&KeyValue>) -> u64 {
-    let text = found.and_then(|found| std::str::from_utf8(&found.value).ok());
-    let number = text.and_then(|text| text.split(' ').next()?.parse().ok());
-    number.unwrap_or(0)
+/// Reads the number with which a witness or the count of repairs begins.
+fn parse_counter(found: &KeyValue) -> Option<u64> {
+    let text = std::str::from_utf8(&found.value).ok()?;
+    text.split(' ').next()?.parse().ok()
+}
+
+/// Reads a counter. An invalid one counts as 0, like an absent one, so it cannot hide a rollback. An error would
+/// block all failovers, and the repair that restores the counter. Each check reports it (see [`invalid_counter`]).
+fn counter_or_zero(found: Option<&KeyValue>) -> u64 {
+    found.and_then(parse_counter).unwrap_or(0)
+}
+
+/// Returns the key of the first counter in a listing that is not a number.
+fn invalid_counter<'a>(keys: &Keys, listing: &'a Listing) -> Option<&'a str> {
+    let repairs = keys.repairs();
+    let witnesses = keys.witnesses();
+    let mut counters = listing.entries.iter().filter(|entry| entry.key == repairs || entry.key.starts_with(&witnesses));
+    counters.find(|counter| parse_counter(counter).is_none()).map(|counter| counter.key.as_str())
 }
 
 /// Suffix that is appended to a node's witness counter in the store when the node is removed from the cluster.
@@ -184,7 +197,7 @@ pub(super) async fn retire_witness(
 ) -> Result<Option<Op>, MetadataError> {
     let key = Keys { root: prefix.to_owned() }.witness(node);
     let found = metadata.get(&key).await?;
-    Ok(found.map(|found| Op::put(key, format!("{}{REMOVED}", parse_counter(Some(&found))))))
+    Ok(found.map(|found| Op::put(key, format!("{}{REMOVED}", counter_or_zero(Some(&found))))))
 }
 
 fn key_of(op: &Op) -> &str {

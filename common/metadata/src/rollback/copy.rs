@@ -4,7 +4,7 @@
 //! older than the copy ([`StoreCopy::contradiction`]). After a rollback, processes merge their copies, and a **repair**
 //! writes the result back. A process that cannot reach the store also serves from its copy.
 
-use super::{Keys, find, parse_counter, revision_of};
+use super::{Keys, counter_or_zero, find, revision_of};
 use crate::snapshot::MetadataSnapshot;
 use crate::stored_map::{MapKeys, MapReader};
 use crate::{Compare, KeyValue, LeaseId, Listing, Revision, StoreError, WatchEvent};
@@ -75,7 +75,7 @@ impl StoreCopy {
     }
 
     pub(super) fn version(&self, keys: &Keys) -> CopyVersion {
-        CopyVersion { repairs: parse_counter(self.get(&keys.repairs())), revision: self.revision }
+        CopyVersion { repairs: counter_or_zero(self.get(&keys.repairs())), revision: self.revision }
     }
 
     /// Returns the revision of the token table, or [`Revision::ABSENT`] if there is none.
@@ -186,8 +186,8 @@ impl StoreCopy {
     /// the listing could be the same state as the copy or a later one.
     pub(super) fn contradiction(&self, keys: &Keys, listing: &Listing) -> Option<String> {
         // A repair assigns new revisions, so revisions are comparable only between two repairs.
-        let store_repairs = parse_counter(find(listing, &keys.repairs()));
-        let known_repairs = parse_counter(self.get(&keys.repairs()));
+        let store_repairs = counter_or_zero(find(listing, &keys.repairs()));
+        let known_repairs = counter_or_zero(self.get(&keys.repairs()));
         if store_repairs > known_repairs {
             return None;
         }

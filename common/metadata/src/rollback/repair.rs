@@ -13,7 +13,7 @@
 
 use super::copy::StoreCopy;
 use super::saved::{OPS_IN_A_TRANSACTION, SavedCopy, find_saved, remove_leftovers};
-use super::{Keys, REMOVED, find, key_of, parse_counter};
+use super::{Keys, REMOVED, counter_or_zero, find, key_of};
 use crate::timers::{REPAIR_LEASE, REPAIR_RENEWAL};
 use crate::{Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Repair, Revision, TxnOutcome};
 use futures::future::try_join_all;
@@ -99,7 +99,7 @@ async fn write_back(
     }
 
     // This transaction makes the repaired state visible to all processes at once.
-    let repairs = parse_counter(find(&listing, &keys.repairs())).max(parse_counter(current.get(&keys.repairs())));
+    let repairs = counter_or_zero(find(&listing, &keys.repairs())).max(counter_or_zero(current.get(&keys.repairs())));
     let unmark = vec![Op::Delete { key: keys.mark() }, Op::put(keys.repairs(), (repairs + 1).to_string())];
     apply_if_unchanged(store, &unchanged, unmark).await?;
 

@@ -107,7 +107,7 @@ async fn kept(metadata: &EmbeddedMetadata, data_dir: &Path) {
     for _ in 0..1000 {
         tokio::time::sleep(Duration::from_millis(10)).await;
         let listing = metadata.list(&keys.root).await.unwrap();
-        let witness = parse_counter(find(&listing, &keys.witness(NODE)));
+        let witness = counter_or_zero(find(&listing, &keys.witness(NODE)));
         if let Some((known, copy)) = file::read(data_dir).unwrap()
             && known == witness
             && copy.contradiction(&keys, &listing).is_none()
@@ -139,6 +139,36 @@ async fn restored(data_dir: &Path) -> (TempDir, EmbeddedMetadata) {
     drop(node);
     let restored = open(snapshot.path());
     (snapshot, restored)
+}
+
+#[tokio::test]
+async fn an_invalid_witness_is_named_and_a_repair_restores_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
+    let metadata = open(directory.path());
+    let keys = Keys::of(&cluster());
+    let witness = keys.witness(NODE);
+    let node = Node::start(&metadata, NODE, data_dir.path()).await;
+    node.store.register_node(NODE, NodeInfo::new("127.0.0.1:1"), Duration::from_secs(60)).await.unwrap();
+    let first_increment = async {
+        while metadata.get(&witness).await.unwrap().is_none() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(10), first_increment).await.unwrap();
+    kept(&metadata, data_dir.path()).await;
+    drop(node);
+
+    // The stopping node must not see the damage, so it goes into a copy of the store.
+    let copied = snapshot(directory.path());
+    let metadata = open(copied.path());
+    metadata.txn(Vec::new(), vec![Op::put(witness.clone(), "seven")]).await.unwrap();
+    let node = Node::start(&metadata, NODE, data_dir.path()).await;
+    let reason = node.store.rollback().expect("an invalid witness must not pass as current");
+    assert!(reason.contains(&format!("{witness} is not a number")), "{reason}");
+
+    node.store.repair(false).await.unwrap();
+    assert_eq!(invalid_counter(&keys, &metadata.list(&keys.root).await.unwrap()), None);
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ use super::{GuardState, KnownState, Mode, Verdict};
 use crate::rollback::copy::StoreCopy;
 use crate::rollback::frozen::Rollback;
 use crate::rollback::saved::{SavedCopy, find_saved, save};
-use crate::rollback::{find, parse_counter};
+use crate::rollback::{counter_or_zero, find, invalid_counter};
 use crate::{Compare, KeyValue, Listing, Metadata, MetadataError, Op};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,7 +40,11 @@ impl GuardState {
             if self.is_other_cluster(&known.copy, &listing, saved.as_ref()) {
                 return Ok(self.reject_other_cluster(known.copy, listing));
             }
-            let evidence = self.rollback_evidence(&known, &listing);
+            let mut evidence = self.rollback_evidence(&known, &listing);
+            if let Some(key) = invalid_counter(&self.keys, &listing) {
+                tracing::warn!(key, "a counter in the metadata store is not a number; it counts as 0");
+                evidence = evidence.map(|reason| format!("{reason}, and {key} is not a number"));
+            }
 
             let Some(saved) = saved else {
                 let Some(reason) = evidence else { return Ok(self.accept_current_store(listing)) };
@@ -98,9 +102,9 @@ impl GuardState {
 
         // Only shard-nodes have a witness. A repair may have restored an older value of it.
         let (node, _) = self.node.as_ref()?;
-        let is_repaired =
-            parse_counter(find(listing, &self.keys.repairs())) > parse_counter(known.copy.get(&self.keys.repairs()));
-        let stored_witness = parse_counter(find(listing, &self.keys.witness(*node)));
+        let is_repaired = counter_or_zero(find(listing, &self.keys.repairs()))
+            > counter_or_zero(known.copy.get(&self.keys.repairs()));
+        let stored_witness = counter_or_zero(find(listing, &self.keys.witness(*node)));
         if is_repaired || stored_witness >= known.witness {
             return None;
         }
@@ -165,7 +169,7 @@ impl GuardState {
             && let Some((node, _)) = &self.node
         {
             // Reload the witness counter from the store, because the repair may have restored an older value.
-            memory.witness = parse_counter(copy.get(&self.keys.witness(*node)));
+            memory.witness = counter_or_zero(copy.get(&self.keys.witness(*node)));
             self.note_change(memory);
             self.must_register.store(true, Ordering::Relaxed);
         }

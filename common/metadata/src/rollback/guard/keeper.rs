@@ -9,7 +9,7 @@
 
 use super::GuardState;
 use crate::rollback::copy::StoreCopy;
-use crate::rollback::{parse_counter, revision_of};
+use crate::rollback::{counter_or_zero, revision_of};
 use crate::timers::{SAVE_PAUSE, WITNESS_PAUSE};
 use crate::{Compare, KeyValue, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use std::sync::Arc;
@@ -167,14 +167,14 @@ pub(in crate::rollback) async fn write_witness(shared: &GuardState) -> Result<()
     // A lower value is evidence of a rollback, which the increment would destroy.
     let known = shared.memory.lock().witness;
     let stored = shared.store.get(&key).await?;
-    if parse_counter(stored.as_ref()) < known {
+    if counter_or_zero(stored.as_ref()) < known {
         shared.ensure_current().await?;
     }
 
     // The new value must exceed every value that this node knows: in its memory, in its copy and in the store.
     let next = {
         let memory = shared.memory.lock();
-        memory.witness.max(parse_counter(memory.copy.get(&key))).max(parse_counter(stored.as_ref())) + 1
+        memory.witness.max(counter_or_zero(memory.copy.get(&key))).max(counter_or_zero(stored.as_ref())) + 1
     };
 
     let unchanged = Compare::new(key.clone(), revision_of(stored.as_ref()));

@@ -9,7 +9,7 @@
 use super::history::{Value, number_of};
 use super::world::{Episode, Observations, ROUTER, TOKENS, TRACKED, World};
 use super::{Feature, Property, Situation};
-use crate::rollback::{parse_counter, revision_of};
+use crate::rollback::{counter_or_zero, revision_of};
 use crate::{Metadata, MetadataError, Op, Revision, TxnOutcome};
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ impl World {
     /// Records which evidence a process has against a store that was just restored.
     pub(super) fn classify(&mut self, machine: usize) {
         let stored = self.stored_values();
-        let stored_witness = parse_counter(self.store.get(&format!("{}{machine}", self.keys.witnesses())));
+        let stored_witness = counter_or_zero(self.store.get(&format!("{}{machine}", self.keys.witnesses())));
         let is_unnoticed = self.is_restore_unnoticed();
         let Some(process) = &mut self.machines[machine].process else { return };
 
