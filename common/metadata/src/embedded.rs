@@ -68,16 +68,16 @@ impl EmbeddedMetadata {
     pub fn open(directory: &Path, expected: Option<&ClusterId>, clock: Arc<dyn Clock>) -> Result<Self, StartError> {
         let (file, snapshot) = StoreFile::open(directory, expected)?;
         let state = MetadataState::restore(snapshot, clock.now().mono);
-        Ok(Self::with(file.cluster_id().clone(), clock, Some(file), state))
+        Ok(Self::from_state(file.cluster_id().clone(), clock, Some(file), state))
     }
 
     /// Creates a store that exists only in memory.
     #[must_use]
     pub fn in_memory(cluster_id: ClusterId, clock: Arc<dyn Clock>) -> Self {
-        Self::with(cluster_id, clock, None, MetadataState::new())
+        Self::from_state(cluster_id, clock, None, MetadataState::new())
     }
 
-    fn with(cluster_id: ClusterId, clock: Arc<dyn Clock>, file: Option<StoreFile>, state: MetadataState) -> Self {
+    fn from_state(cluster_id: ClusterId, clock: Arc<dyn Clock>, file: Option<StoreFile>, state: MetadataState) -> Self {
         let inner = Inner {
             cluster_id,
             clock,

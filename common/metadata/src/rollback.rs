@@ -33,7 +33,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
-pub(super) use exchange::Stamp;
+pub(super) use exchange::{CopySource, Stamp};
 pub use guard::GuardedMetadata;
 
 use super::{KeyValue, Listing, Metadata, MetadataError, Op, Revision, TokenTable};

@@ -8,8 +8,9 @@
 //! of a restored store can be higher. The map is among those keys, so a node never counts in a map older than its own.
 
 use super::Network;
+use crate::rollback::CopySource;
 use crate::timers::{ROUND_EVERY, TRUST_RETRY};
-use crate::{GuardedMetadata, Metadata};
+use crate::{GuardedMetadata, Metadata, MetadataError};
 use fulcrum_api::wire::internal::{DescribeRequest, DescribeResponse};
 use fulcrum_types::{NodeId, RequestError};
 use futures::future::join_all;
@@ -65,22 +66,34 @@ impl GuardedMetadata {
     /// Asks all nodes once.
     pub(super) async fn has_enough_vouchers(&self, network: &dyn Network) -> bool {
         let nodes = self.describe_nodes(network).await;
-        let has_trusted_node = nodes.values().any(|node| node.is_trusted);
-        if !has_trusted_node && !self.is_majority(&nodes.keys().copied().collect()) {
+        if !self.can_establish_trust(&nodes) {
             return false;
         }
 
         // A listing after the responses has all that they name, unless the store was restored.
-        let is_offline = self.relay().is_offline();
-        if !is_offline && self.list(&self.relay().root).await.is_err() {
+        let Ok(source) = self.refresh_copy().await else { return false };
+
+        // Nothing overrules a node that knows more. The others may have been cut off, or have lost their disks.
+        if !nodes.values().all(|node| self.includes_copy_of(node, source)) {
             return false;
         }
 
-        let follows_store = !is_offline && self.rollback().is_none();
-        // Nothing overrules a node that knows more. The others may have been cut off, or have lost their disks.
-        let is_unanimous = nodes.values().all(|node| self.includes_copy_of(node, follows_store));
         // Count again, because the listing can have changed the map.
-        is_unanimous && (has_trusted_node || self.is_majority(&nodes.into_keys().collect()))
+        self.can_establish_trust(&nodes)
+    }
+
+    /// Whether it suffices that these nodes vouch.
+    fn can_establish_trust(&self, nodes: &BTreeMap<NodeId, DescribeResponse>) -> bool {
+        nodes.values().any(|node| node.is_trusted) || self.is_majority(&nodes.keys().copied().collect())
+    }
+
+    /// Updates the copy from the store, if this process reaches it.
+    async fn refresh_copy(&self) -> Result<CopySource, MetadataError> {
+        if self.relay().is_offline() {
+            return Ok(CopySource::Processes);
+        }
+        self.list(&self.relay().root).await?;
+        Ok(if self.rollback().is_some() { CopySource::Processes } else { CopySource::Store })
     }
 
     /// Returns the descriptions of the other nodes that respond, and that have a copy of this cluster's metadata.

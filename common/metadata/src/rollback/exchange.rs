@@ -27,6 +27,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::watch;
 
+/// Where the copy of a process gets its changes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CopySource {
+    /// The store, which is current.
+    Store,
+    /// The copies of other processes, because the store is unreachable or rolled back. The witnesses and the revision
+    /// can then be old, because processes exchange no copies that differ only in those.
+    Processes,
+}
+
 /// Orders copies of the metadata.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Stamp {
@@ -119,9 +129,8 @@ impl GuardedMetadata {
         newest.map(|found| (found.key.clone(), found.mod_revision)).collect()
     }
 
-    /// Whether this process's copy has the [newest keys](Self::newest_keys) of a node. The witnesses and the revision
-    /// count only if the copy `follows_store`, because processes exchange no copies that differ only in those.
-    pub(crate) fn includes_copy_of(&self, node: &DescribeResponse, follows_store: bool) -> bool {
+    /// Whether this process's copy has the [newest keys](Self::newest_keys) of a node.
+    pub(crate) fn includes_copy_of(&self, node: &DescribeResponse, source: CopySource) -> bool {
         let keys = &self.shared.keys;
         let memory = self.shared.memory.lock();
         let own = memory.copy.version(keys);
@@ -129,6 +138,7 @@ impl GuardedMetadata {
         if own.repairs != theirs.repairs {
             return own.repairs > theirs.repairs;
         }
+        let follows_store = source == CopySource::Store;
         if follows_store && own.revision < theirs.revision {
             return false;
         }

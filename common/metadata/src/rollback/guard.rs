@@ -140,14 +140,14 @@ impl GuardedMetadata {
     /// Wraps `store` for a router or coordinator.
     #[must_use]
     pub fn new(store: Arc<dyn Metadata>, cluster: &ClusterId) -> Self {
-        Self::with(store, cluster, None, Arc::new(SystemHost))
+        Self::with_host(store, cluster, None, Arc::new(SystemHost))
     }
 
     /// Wraps `store` for a shard-node, which keeps a copy of the metadata in its data directory. Blocks while it reads
     /// the copy from disk.
     #[must_use]
     pub fn of_node(store: Arc<dyn Metadata>, cluster: &ClusterId, node: NodeId, data_dir: &Path) -> Self {
-        Self::with(store, cluster, Some((node, data_dir.to_owned())), Arc::new(SystemHost))
+        Self::with_host(store, cluster, Some((node, data_dir.to_owned())), Arc::new(SystemHost))
     }
 
     /// Whether this process has compared its copy with the store.
@@ -156,7 +156,7 @@ impl GuardedMetadata {
     }
 
     /// Builds the state for both kinds of processes.
-    pub(super) fn with(
+    pub(super) fn with_host(
         store: Arc<dyn Metadata>,
         cluster: &ClusterId,
         node: Option<(NodeId, PathBuf)>,

@@ -26,7 +26,7 @@ pub(super) fn start(world: &SharedWorld, machine: usize) {
     let handle = Handle { world: world.clone(), machine, crashes: world.lock().machines[machine].crashes };
     let shared = Arc::new(handle.clone());
     let node = (machine != ROUTER).then(|| (NodeId(machine as u64), PathBuf::new()));
-    let guarded = GuardedMetadata::with(shared.clone(), &cluster(), node, shared.clone());
+    let guarded = GuardedMetadata::with_host(shared.clone(), &cluster(), node, shared.clone());
 
     let mut world = world.lock();
     let mut seeds = Vec::new();
