@@ -25,6 +25,23 @@ const ENTRIES_PER_SEARCH: usize = 4_096;
 /// limits.
 const OVERHEAD_BYTES: usize = 64;
 
+/// Where a watch ends.
+#[derive(Clone, Copy)]
+enum WatchEnd {
+    /// It follows the log, and needs only the changes.
+    Never,
+    /// It ends with this entry of a cut. It also needs the renewals and the resolved transactions.
+    AtCut(Index),
+}
+
+/// A change of the group's slots, at which a search stops.
+enum SlotChange {
+    /// The last entry searched has given slots to a child.
+    Split(Box<Split>),
+    /// No watch may pass this entry, which follows the last one searched. See [`resets_slots`].
+    Reset(Index),
+}
+
 /// The result of searching a part of the log.
 pub(super) struct FoundChanges {
     pub(super) changes: Vec<Change>,
@@ -32,10 +49,7 @@ pub(super) struct FoundChanges {
     pub(super) reached: Cursor,
     /// Replicated time of the last entry searched.
     time: ReplicatedTime,
-    /// Set if the search stopped because the entry at `reached` gave slots to a child.
-    split: Option<Box<Split>>,
-    /// The entry after `reached`, if no watch may pass it. See [`resets_slots`].
-    reset_at: Option<Index>,
+    stopped_at: Option<SlotChange>,
     resolved: Vec<(Version, TransactionId)>,
 }
 
@@ -70,16 +84,17 @@ pub(crate) fn answer_poll(
         }));
     }
 
-    // The changes before a reset are still valid. The next poll then fails.
-    let found =
-        search_log(replica, node, after, query.through, query.max_bytes, |key| is_watched(&query.selection, key))?;
-    if let Some(kept_after) = found.reset_at
-        && found.changes.is_empty()
-    {
-        return Ok(Err(RequestError::Compacted { group: replica.id, after: after.position, kept_after }));
-    }
-
-    let FoundChanges { changes, reached, time, split, resolved, .. } = found;
+    let end = query.through.map_or(WatchEnd::Never, WatchEnd::AtCut);
+    let found = search_log(replica, node, after, end, query.max_bytes, |key| is_watched(&query.selection, key))?;
+    let FoundChanges { changes, reached, time, stopped_at, resolved } = found;
+    let split = match stopped_at {
+        Some(SlotChange::Split(split)) => Some(split),
+        Some(SlotChange::Reset(kept_after)) if changes.is_empty() => {
+            return Ok(Err(RequestError::Compacted { group: replica.id, after: after.position, kept_after }));
+        }
+        // The changes before a reset are still valid. The next poll then fails.
+        Some(SlotChange::Reset(_)) | None => None,
+    };
     Ok(Ok(Answer::Changes { changes, reached, time, polled_at, split, resolved }))
 }
 
@@ -97,20 +112,20 @@ pub(super) fn search_in_memory(
         return Ok(None);
     }
 
-    match fetch.attempt(|| search_log(replica, node, after, None, max_bytes, selects)) {
+    match fetch.attempt(|| search_log(replica, node, after, WatchEnd::Never, max_bytes, selects)) {
         None | Some(Err(ReplicaFault::Unreadable(_))) => Ok(None),
-        Some(Ok(found)) if found.split.is_some() || found.reset_at.is_some() => Ok(None),
+        Some(Ok(found)) if found.stopped_at.is_some() => Ok(None),
         Some(found) => found.map(Some),
     }
 }
 
 /// Searches the log after a cursor. Stops when the response is full, when the bounds of one search are reached, or
-/// at a split. `through` is that of [`ChangesQuery`].
+/// at a change of the slots.
 fn search_log(
     replica: &LocalReplica,
     node: &NodeContext,
     after: Cursor,
-    through: Option<Index>,
+    end: WatchEnd,
     max_bytes: u32,
     selects: impl Fn(&[u8]) -> bool,
 ) -> Result<FoundChanges, ReplicaFault> {
@@ -120,13 +135,14 @@ fn search_log(
         changes: Vec::new(),
         reached: after,
         time: applied.time,
-        split: None,
-        reset_at: None,
+        stopped_at: None,
         resolved: Vec::new(),
     };
     let first = first_index_after(after);
-    let last = applied.position.index.min(Index(first.0 + ENTRIES_PER_SEARCH as u64 - 1));
-    let last = through.map_or(last, |through| through.min(last));
+    let mut last = applied.position.index.min(Index(first.0 + ENTRIES_PER_SEARCH as u64 - 1));
+    if let WatchEnd::AtCut(cut) = end {
+        last = last.min(cut);
+    }
     if first > last {
         return Ok(found);
     }
@@ -141,7 +157,7 @@ fn search_log(
 
         // No watch can follow a reset of the slots, so the search ends before it.
         if resets_slots(&annotated).map_err(damaged)? {
-            found.reset_at = Some(index);
+            found.stopped_at = Some(SlotChange::Reset(index));
             break;
         }
         found.time = annotated.entry.time;
@@ -152,19 +168,20 @@ fn search_log(
             && let Some(split) = split_of(&annotated).map_err(damaged)?
         {
             found.reached = Cursor::within(position);
-            found.split = Some(Box::new(split));
+            found.stopped_at = Some(SlotChange::Split(Box::new(split)));
             break;
         }
 
         // Collect the watched changes that an earlier response has not sent.
         let bases = replica.machine.version_bases();
-        let changes = if through.is_some() {
-            let effects = effects_of(&annotated, bases).map_err(damaged)?;
-            found_bytes += size_of_val(effects.resolved.as_slice());
-            found.resolved.extend(effects.resolved);
-            effects.changes
-        } else {
-            changes_of(&annotated, bases).map_err(damaged)?
+        let changes = match end {
+            WatchEnd::Never => changes_of(&annotated, bases).map_err(damaged)?,
+            WatchEnd::AtCut(_) => {
+                let effects = effects_of(&annotated, bases).map_err(damaged)?;
+                found_bytes += size_of_val(effects.resolved.as_slice());
+                found.resolved.extend(effects.resolved);
+                effects.changes
+            }
         };
         for change in changes {
             if change.ordinal >= already_sent.unwrap_or(0) && selects(&change.key) {

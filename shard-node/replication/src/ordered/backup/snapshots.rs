@@ -16,6 +16,23 @@ use crate::ordered::local::LocalState;
 use crate::ordered::snapshot::{FROM_VOTER, Incoming, TransferSource};
 use fulcrum_types::{Index, Mono, NodeId, Now};
 
+/// Whether the group may need the data of this replica, although its primary calls it dispensable.
+fn may_need_own_data(local: &LocalState) -> bool {
+    // A compare-and-swap with an unknown outcome may have promoted this replica.
+    if !local.metadata.changes().is_settled() {
+        return true;
+    }
+    if !local.is_member() {
+        return false;
+    }
+    // Two damaged voters can each be dispensable, but not both. The runner rebuilds them in turn.
+    if local.is_voting() {
+        return local.health.is_state_damaged;
+    }
+    // Outside `raft` and `paxos`, every member can be promoted.
+    true
+}
+
 impl Backup {
     /// Whether more chunks of a snapshot can follow.
     pub(crate) fn is_receiving_snapshot(&self) -> bool {
@@ -46,19 +63,22 @@ impl Backup {
         let Message { header, body: Body::Snapshot { transfer, chunk, .. } } = offer else { return };
         let Some(SnapshotOffer { meta, is_dispensable, .. }) = chunk.offer.as_deref() else { return };
 
-        // The offer must be current, and its snapshot must be ahead of the data that it would replace.
+        // Only the current primary knows whether the group can do without this replica.
         let is_current = header.epoch == local.epoch() && header.version == local.configuration().version;
-        let is_from_leader = is_current && self.leader == Some(from);
+        if !is_current || self.leader != Some(from) {
+            return;
+        }
+        if !is_dispensable || may_need_own_data(local) {
+            return;
+        }
+
+        // There must be data to delete, and the snapshot must be ahead of it.
         let last = local.log().last().index;
-        let has_outdated_state = last > Index::ZERO && last < meta.position.index;
+        if last == Index::ZERO || last >= meta.position.index {
+            return;
+        }
 
-        // The group must be able to do without this replica's data.
-        let may_be_promoted = (local.is_member() && !local.is_voting()) || !local.metadata.changes().is_settled();
-        // Two damaged voters can each be dispensable, but not both. The runner rebuilds them in turn.
-        let is_damaged_member = local.is_member() && local.health.is_state_damaged;
-        let is_spare = *is_dispensable && !may_be_promoted && !is_damaged_member;
-
-        if is_from_leader && has_outdated_state && is_spare && self.may_install(local, *transfer, meta) {
+        if self.may_install(local, *transfer, meta) {
             self.prepare_for_snapshot(local, meta, effects);
             self.drop_state(local, effects);
         }
