@@ -59,8 +59,6 @@ pub(crate) const CUT_STEP_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub(crate) const SNAPSHOT_PAUSE_MIN: Duration = Duration::from_millis(400);
 /// A router collects readers for this time between two cuts of the same keyspaces, and between two releases.
 pub(crate) const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a client renews its snapshot. The replicas keep it for four times as long.
-pub(crate) const SNAPSHOT_KEEP_EVERY: Duration = Duration::from_secs(15);
 
 const _: () = {
     assert!(CUT_STEP_TIMEOUT.as_millis() < CUT_PAUSE_MAX.as_millis(), "the pauses must outlast a slow step");

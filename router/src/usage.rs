@@ -12,10 +12,12 @@ pub(crate) use transactions::TransactionUsage;
 use bytes::Bytes;
 use foldhash::HashMap;
 use fulcrum_advice::{Access, ByZone, Clients, Demand, KeySample, Path, Request, UsedFeature, median};
+use fulcrum_cluster::keyspace::Timing;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_routing::{Purpose, RoutedRequest, RoutingView};
 use fulcrum_types::{
-    Condition, GroupId, KeyspaceId, Level, Mode, Mutation, Operation, Query, ReadRequest, WriteOp, splitmix,
+    Condition, GroupId, KeyspaceId, Level, Mode, Mutation, Operation, Query, READ_LEASE_DEMAND_HEARTBEATS, ReadRequest,
+    WriteOp, splitmix,
 };
 use parking_lot::Mutex;
 use samples::PathBuilder;
@@ -31,9 +33,11 @@ use tokio::time::Instant;
 const PERIOD: Duration = Duration::from_secs(30);
 /// Rates are averages over at least this time, so that the first requests do not look like a flood.
 const SPAN_MIN: Duration = Duration::from_secs(2);
-/// The first requests of a record can be probes long before the load. Once it has five times as many, rates ignore
-/// their time. Otherwise one early put would dilute the traffic of its router against that of the others.
+/// The first requests of a record can be probes long before the load. One early put would dilute the traffic of its
+/// router against that of the others.
 const EARLY_REQUESTS: u64 = 10;
+/// With this many requests, rates therefore ignore the time of the early ones.
+const LOAD_REQUESTS_MIN: u64 = 5 * EARLY_REQUESTS;
 /// A median uses at most this many of the newest samples.
 const SAMPLES_MAX: usize = 128;
 /// A series samples this many events of a period fully, half of as many further ones, then a third, and so on.
@@ -48,8 +52,6 @@ const CALLS_MAX: usize = 4096;
 const KEYS_PER_REQUEST: usize = 4;
 /// Short hashes keep the reports small.
 const KEY_HASHES: u64 = 1_000_000;
-/// A backup requests read leases for this long after a local read. A later get goes to the primary.
-const READ_LEASE_DEMAND: Duration = Duration::from_secs(10);
 
 /// The options under which a router has measured. A change of them discards the record.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -249,7 +251,8 @@ impl KeyspaceUsage {
             return;
         }
         let now = Instant::now();
-        if self.last_gets.insert(*group, now).is_none_or(|last| now - last > READ_LEASE_DEMAND) {
+        let demand_lasts = Timing::default().heartbeat * READ_LEASE_DEMAND_HEARTBEATS;
+        if self.last_gets.insert(*group, now).is_none_or(|last| now - last > demand_lasts) {
             *access = Access::Linearizable;
         }
     }
@@ -270,7 +273,7 @@ impl KeyspaceUsage {
     fn span(&self) -> Duration {
         let count = self.count();
         let span = match self.load_began {
-            Some(began) if began > self.began && count >= 5 * EARLY_REQUESTS => {
+            Some(began) if began > self.began && count >= LOAD_REQUESTS_MIN => {
                 began.elapsed().mul_f64(count as f64 / (count - EARLY_REQUESTS) as f64)
             }
             _ => self.began.elapsed(),

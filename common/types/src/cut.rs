@@ -21,6 +21,10 @@ use std::time::Duration;
 /// Duration of a pause that never ends. The groups of a dropped keyspace use it, so they never prepare or commit a
 /// transaction again.
 pub const PAUSE_FOREVER: Duration = Duration::from_millis(u64::MAX);
+/// How long a replica keeps a pin unless a `Keep` entry renews it.
+pub const PIN_LEASE: Duration = Duration::from_secs(60);
+/// How often a reader renews its cut. The pins then survive two failed renewals.
+pub const KEEP_EVERY: Duration = Duration::from_secs(PIN_LEASE.as_secs() / 4);
 
 /// Identifies one attempt to make a cut, or one of its readers. It is random, and never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

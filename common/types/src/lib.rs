@@ -85,7 +85,8 @@ pub use invalid_input::InvalidInput;
 pub use mode::{Conflicts, Feature, Fsync, Level, Mode};
 pub use operation::node_scan::{GroupPage, NodeScan, ScanSource, ScannedGroup};
 pub use operation::{
-    Answer, Answered, GroupRequest, IdempotencyKey, Operation, ReadRequest, RecordedOutcome, WriteRequest,
+    Answer, Answered, GroupRequest, IdempotencyKey, Operation, READ_LEASE_DEMAND_HEARTBEATS, ReadRequest,
+    RecordedOutcome, WriteRequest,
 };
 pub use query::{ChangesQuery, Query, ScanQuery};
 pub use range::{Direction, KeyRange};

@@ -22,6 +22,9 @@ use node_scan::{GroupPage, NodeScan};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+/// After a [local read](ReadRequest::is_local), a backup requests read leases for this many heartbeat intervals.
+pub const READ_LEASE_DEMAND_HEARTBEATS: u32 = 100;
+
 /// Makes retries of a write safe. The state machine stores the outcome under this key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IdempotencyKey {

@@ -8,6 +8,7 @@ use super::target::Target;
 use super::words::{self, span};
 use super::{Chapter, Scenario};
 use crate::timers::ISOLATED_WRITE_WITHIN;
+use fulcrum_cluster::keyspace::Timing;
 use fulcrum_types::{Level, NodeId, Role};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -34,8 +35,6 @@ pub(super) const SCENARIO: Scenario = Scenario {
     script: |stage| Box::pin(script(stage)),
 };
 
-/// The lease of an `async` primary.
-const LEASE: Duration = Duration::from_secs(1);
 /// Pause between two writes at the isolated node.
 const WRITE_EVERY: Duration = Duration::from_millis(200);
 
@@ -53,7 +52,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         orders.failover(stage, cut),
         feed.failover(stage, cut),
         write_while_isolated(stage, &orders, cut, Duration::ZERO),
-        write_while_isolated(stage, &feed, cut, LEASE),
+        write_while_isolated(stage, &feed, cut, Timing::default().lease),
     )?;
 
     // The same node answers or refuses, depending on the level of the read.

@@ -8,12 +8,13 @@
 use super::homes::ExpectedHomes;
 use super::{CutFailure, Cutter, groups_of};
 use crate::dispatch::find_keyspace;
-use crate::timers::{CUT_PAUSE_MAX, SNAPSHOT_INTERVAL, SNAPSHOT_KEEP_EVERY, SNAPSHOT_PAUSE_MIN};
+use crate::timers::{CUT_PAUSE_MAX, SNAPSHOT_INTERVAL, SNAPSHOT_PAUSE_MIN};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_server::auth::Caller;
 use fulcrum_two_phase::cut::CutError;
+use fulcrum_types::cut::KEEP_EVERY;
 use fulcrum_types::{
     Cut, CutId, CutOperation, CutPause, CutRetention, CutStep, Feature, KeyspaceId, Participant, RequestError,
     SnapshotToken,
@@ -71,7 +72,7 @@ impl Snapshots {
         while let Ok(Ok(result)) = timeout_at(until, self.enqueue(caller, request)?).await {
             match result {
                 Ok(token) => {
-                    let keep_every_ms = SNAPSHOT_KEEP_EVERY.as_millis() as u32;
+                    let keep_every_ms = KEEP_EVERY.as_millis() as u32;
                     return Ok(v1::BeginSnapshotResponse { snapshot: token.encode(), keep_every_ms });
                 }
                 Err(error @ RequestError::Unreachable { .. }) => last_error = error,

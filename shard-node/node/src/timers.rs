@@ -2,6 +2,7 @@
 
 use fulcrum_cluster::limits::{LEASE_TTL, MAX_TRANSACTION_AGE};
 use fulcrum_replication::contract::TIME_JUMP_MIN;
+use fulcrum_types::cut::{KEEP_EVERY, PIN_LEASE};
 use fulcrum_types::in_doubt::IN_DOUBT_MAX;
 use std::time::Duration;
 
@@ -58,14 +59,18 @@ const _: () = assert!(
 
 /// Maximum duration of a group's pause. Transactions wait until the pause ends.
 pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How long a pin stays unless a `Keep` entry renews it.
-pub(crate) const PIN_LEASE: Duration = Duration::from_secs(60);
 /// The pin of a client's snapshot ends at this age, counted from the pause or the last restart.
 pub(crate) const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// The store writes such a pin to disk after this time. Most snapshots end earlier.
 pub(crate) const SNAPSHOT_WRITTEN_AFTER: Duration = Duration::from_secs(5);
+/// For this long, a `Keep` entry also serves the other readers of its pin.
+pub(crate) const KEEP_SHARED_FOR: Duration = Duration::from_secs(5);
+/// After this time without a renewal or a read, a snapshot seems abandoned.
+pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(25);
 
 const _: () = assert!(ms(PAUSE_MAX) < ms(PIN_LEASE), "a pin must outlast its pause");
+const _: () =
+    assert!(ms(KEEP_EVERY) + ms(KEEP_SHARED_FOR) < ms(ABANDONED_AFTER), "a renewed pin must not seem abandoned");
 
 // ---- expiry ----
 

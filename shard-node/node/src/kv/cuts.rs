@@ -15,9 +15,10 @@ use super::replica::{LocalReplica, invalid, scan_bounds};
 use super::state_machine::{Command, PinnedState};
 use crate::context::NodeContext;
 use crate::log::ReplicatedLog;
-use crate::timers::{PAUSE_MAX, PIN_LEASE, SNAPSHOT_AGE_MAX, SNAPSHOT_WRITTEN_AFTER};
+use crate::timers::{ABANDONED_AFTER, KEEP_SHARED_FOR, PAUSE_MAX, SNAPSHOT_AGE_MAX, SNAPSHOT_WRITTEN_AFTER};
 use fulcrum_cluster::key::validate_keys;
 use fulcrum_storage::{Generation, PinId, PinRoom, StorageError, Store, StoreSnapshot};
+use fulcrum_types::cut::PIN_LEASE;
 use fulcrum_types::{
     Answer, CutAnswer, CutId, CutPause, CutPoint, CutRead, CutRetention, CutStep, Entry, GroupId, Index, Level, Mono,
     PAUSE_FOREVER, Payload, Query, ReplicatedTime, RequestError, ScanQuery, codec,
@@ -33,10 +34,6 @@ const RESTRICTED_BACKUPS_MAX: usize = 2;
 pub(crate) const SNAPSHOT_PINS_MAX: usize = 256;
 /// Maximum number of verdicts that one entry reads.
 const VERDICTS_MAX: usize = 16_384;
-/// For this long, a `Keep` entry also serves the other readers of its pin. It is a small part of [`PIN_LEASE`].
-const KEEP_SHARED_FOR: Duration = Duration::from_secs(5);
-/// After this time without a renewal or a read, a snapshot seems abandoned. Clients renew every 15 s.
-const ABANDONED_AFTER: Duration = Duration::from_secs(25);
 /// A primary proposes the `Keep` or `End` of one unknown reader in this time, on average.
 const UNKNOWN_KEEP_EVERY: Duration = Duration::from_millis(20);
 /// It can be ahead of that rate by this time.

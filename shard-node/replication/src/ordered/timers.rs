@@ -14,8 +14,6 @@ pub(super) const PROMPT_HEARTBEATS: u32 = 4;
 pub(super) const OWN_LAPSE_HEARTBEATS: u32 = 6;
 /// Length of a window of round-trip samples, in heartbeat intervals.
 pub(super) const WINDOW_HEARTBEATS: u32 = 5;
-/// After a local read, a backup requests read leases for this many heartbeat intervals.
-pub(super) const READ_LEASE_DEMAND_HEARTBEATS: u32 = 100;
 
 const _: () = assert!(RENEWAL_HEARTBEATS >= 2, "one late heartbeat must not start a campaign");
 const _: () = assert!(SILENT_HEARTBEATS > 2, "one lost heartbeat must not resume an idle replica");

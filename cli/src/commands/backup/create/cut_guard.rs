@@ -8,12 +8,11 @@ use crate::context::note;
 use crate::exit::{CliError, Exit};
 use fulcrum_client::{Client, Cut, Error, RequestError};
 use fulcrum_os::entropy::random_u64;
+use fulcrum_types::cut::{KEEP_EVERY, PIN_LEASE};
 use fulcrum_types::{CutId, CutRetention};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Interval between renewals of the cut. Nodes drop a cut 60 s after the last renewal.
-const RENEW_EVERY: Duration = Duration::from_secs(15);
 /// Pause after a failed renewal.
 const RENEW_RETRY_PAUSE: Duration = Duration::from_secs(2);
 
@@ -63,7 +62,7 @@ impl CutGuard {
 /// Renews the cut forever. If no renewal arrives within 60 s, reading the cut fails.
 async fn renew_forever(cut: Cut) {
     loop {
-        tokio::time::sleep(RENEW_EVERY).await;
+        tokio::time::sleep(KEEP_EVERY).await;
         while let Err(error) = cut.keep().await {
             note(format!(
                 "cannot renew {} on all nodes, retrying in {} s: {error}",
@@ -94,7 +93,7 @@ impl Drop for CutGuard {
                 None => client.end_cut(name).await,
             };
             if let Err(error) = ended {
-                note(format!("cannot release {name} ({error}); the nodes release it within 60 s"));
+                note(format!("cannot release {name} ({error}); the nodes release it within {} s", PIN_LEASE.as_secs()));
             }
         });
     }

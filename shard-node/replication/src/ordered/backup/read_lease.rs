@@ -9,8 +9,7 @@ use super::Backup;
 use crate::contract::body::HeartbeatClocks;
 use crate::contract::{Effect, ReadAnswer, ReadError, ReadPermit};
 use crate::ordered::local::LocalState;
-use crate::ordered::timers::READ_LEASE_DEMAND_HEARTBEATS;
-use fulcrum_types::{Mode, Mono, Now, StalenessBasis};
+use fulcrum_types::{Mode, Mono, Now, READ_LEASE_DEMAND_HEARTBEATS, StalenessBasis};
 
 /// The read lease, and the demand for it. All times are on this node's clock.
 #[derive(Clone, Debug, Default)]

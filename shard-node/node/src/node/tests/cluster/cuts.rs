@@ -4,8 +4,8 @@
 use super::*;
 use crate::DiskUse;
 use crate::kv::{BACKUPS_MAX, SNAPSHOT_PINS_MAX};
-use crate::timers::PIN_LEASE;
 use bytes::Bytes;
+use fulcrum_types::cut::PIN_LEASE;
 
 const PAUSE: Duration = Duration::from_secs(2);
 
