@@ -149,6 +149,7 @@ impl Table {
     /// Returns whether a cell bypasses the layout. It then stays complete, and widens only its own row.
     fn is_oversized(&self, column: usize, cell: &str, paint: Paint) -> bool {
         match paint.columns() {
+            // The other columns keep at least a quarter of the screen.
             Some(columns) => self.whole_column == Some(column) && width(cell) > columns * 3 / 4,
             None => cell.len() > CELL_BYTES_MAX,
         }

@@ -31,14 +31,23 @@ use std::time::Duration;
 
 /// A level counts as silent if it has not responded this long after the read has stopped waiting for it.
 pub const SILENT_AFTER: Duration = Duration::from_secs(1);
-/// The last quarter of a deadline, up to this time, is left for the way between client and router.
+/// The longest [`deadline_margin`]. It covers a round trip between continents.
 const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(250);
-/// The last tenth of a target is left for that way. A short target leaves this time, but at most a quarter.
+/// The shortest [`target_margin`], unless the target itself is very short.
 const TARGET_MARGIN_MIN: Duration = Duration::from_millis(5);
 /// Timers and scheduling delay a response by about this time.
 const JITTER: Duration = Duration::from_millis(2);
 /// A weaker response waits at most this long for a probe, in addition to two round trips.
 const PROBE_WAIT: Duration = Duration::from_millis(20);
+
+const _: () = {
+    assert!(JITTER.as_millis() < TARGET_MARGIN_MIN.as_millis(), "a late timer must not use up the margin");
+    assert!(JITTER.as_millis() < PROBE_WAIT.as_millis(), "a late timer must not fail a probe");
+    assert!(
+        STALLED_AFTER.as_millis() < SILENT_AFTER.as_millis(),
+        "a read must hedge against a stall before its last call"
+    );
+};
 
 /// One of the levels of a read.
 #[derive(Clone, Copy, Debug)]
@@ -110,7 +119,7 @@ impl LevelRead {
     /// Whether the response is expected within `target`. A level that queues for half of the deadline never counts,
     /// because each of its reads would reach the last call and send the weaker levels too.
     fn is_expected_within(&self, target: Duration, deadline: Duration) -> bool {
-        self.expected < target && self.expected < self.candidate.round_trip + deadline / 2
+        self.expected < target && self.expected < self.candidate.round_trip + last_call_delay(deadline)
     }
 
     /// Decides whether the level is expected in time, and why a weaker level would win.
@@ -164,13 +173,12 @@ impl LevelChoice {
         history.count_read();
         let mut levels: Vec<_> =
             candidates.into_iter().map(|candidate| LevelRead::new(now, candidate, history)).collect();
-        let limit = deadline - DEADLINE_MARGIN_MAX.min(deadline / 4);
+        let limit = deadline - deadline_margin(deadline);
         let wanted = within.map_or(limit, |within| within.max(JITTER).min(limit));
 
-        // If no level can meet the target, only a much faster level is worth its weaker guarantee.
         let usable = levels.iter().filter(|level| level.progress == Progress::Unsent);
         let fastest = usable.map(|level| level.expected).min().unwrap_or_default();
-        let target = if fastest < wanted { wanted } else { limit.min(fastest * 3 / 2 + JITTER) };
+        let target = if fastest < wanted { wanted } else { limit.min(raised_target(fastest)) };
         for level in &mut levels {
             level.assess(target, deadline, history);
         }
@@ -195,16 +203,17 @@ impl LevelChoice {
             level.awaited_until = now + if level.is_timely { patience } else { patience.min(probe_patience) };
         }
 
-        // Hedges start early enough to arrive within two thirds of the patience.
+        // Hedges start early enough to arrive within two thirds of the patience. The rest covers their queueing.
+        // They also start well before the last call, which ignores the budget.
         let hedges =
             self.levels[initial + 1..].iter().filter(|level| level.is_unsent_and_reachable_within(self.target));
         let hedge_round_trip = hedges.map(|level| level.candidate.round_trip).max().unwrap_or_default();
-        let hedge_delay = (patience * 2 / 3).saturating_sub(hedge_round_trip).min(deadline / 4);
+        let hedge_delay = (patience * 2 / 3).saturating_sub(hedge_round_trip).min(last_call_delay(deadline) / 2);
         self.hedge_at = Some(now + hedge_delay);
 
         self.initial = initial;
         self.late_at = Some(now + patience);
-        self.last_call_at = Some(now + (deadline / 2).saturating_sub(JITTER).min(patience + SILENT_AFTER));
+        self.last_call_at = Some(now + last_call_delay(deadline).saturating_sub(JITTER).min(patience + SILENT_AFTER));
     }
 
     /// Probes the slow levels whose recovery would change the choice.
@@ -274,9 +283,8 @@ impl LevelChoice {
     /// Marks the levels to send now: the preferred one, and weaker ones if a timer has fired.
     fn mark_due(&mut self, now: Mono, preferred: usize, history: &ReadHistory) {
         if self.levels[preferred].progress == Progress::Unsent {
-            // A read is not overdue before its usual latency has passed.
             let expected = self.levels[preferred].expected;
-            self.hedge_at = self.hedge_at.map(|at| at.max(now + expected + expected / 10 + JITTER));
+            self.hedge_at = self.hedge_at.map(|at| at.max(now + longest_usual_latency(expected)));
         }
 
         // An overdue read without a budget asks again later, when its node may count as stalled.
@@ -352,7 +360,28 @@ impl LevelChoice {
     }
 }
 
-/// The part of a target that is left for the way between client and router.
+/// The latest time for the last call. It leaves the weaker levels as much time as the preferred one has had.
+fn last_call_delay(deadline: Duration) -> Duration {
+    deadline / 2
+}
+
+/// The target if no level can meet the client's. A stronger level still wins unless it takes half as long again as the
+/// fastest one, because only a much faster level is worth its weaker guarantee.
+fn raised_target(fastest: Duration) -> Duration {
+    fastest * 3 / 2 + JITTER
+}
+
+/// A read is not overdue before this time, which allows its latency to vary by a tenth.
+fn longest_usual_latency(expected: Duration) -> Duration {
+    expected + expected / 10 + JITTER
+}
+
+/// The part of a deadline that is left for the way between client and router. The read keeps three quarters or more.
+fn deadline_margin(deadline: Duration) -> Duration {
+    DEADLINE_MARGIN_MAX.min(deadline / 4)
+}
+
+/// The part of a target that is left for that way: a tenth, or up to a quarter of a short target.
 fn target_margin(target: Duration) -> Duration {
     let least = TARGET_MARGIN_MIN.min(target / 4);
     least.max(target / 10)

@@ -9,20 +9,23 @@
 use super::precedence::may_have_precedence;
 use crate::timers::TARGET_DELAY_MAX;
 use fulcrum_types::Mono;
+use fulcrum_types::window::TARGET_DELAY;
 use std::time::Duration;
 
-/// The target rises while the other requests queue for less than this.
-const HARMLESS: Duration = Duration::from_millis(3);
+/// The target falls when another request queues for more than this. A queue at the lowest target of a router stays well
+/// below it.
+const HARMFUL: Duration = Duration::from_micros(TARGET_DELAY.as_micros() as u64 * 3 / 2);
+/// The target rises while the other requests queue for less than this. The gap to [`HARMFUL`] is wider than one
+/// halving, so that a fall does not lead straight to a rise.
+const HARMLESS: Duration = Duration::from_micros(HARMFUL.as_micros() as u64 / 4);
 /// The target does not rise for this long after a longer delay of a request that may have precedence. Such a request is
-/// often fast although the queue is long.
+/// often fast although the queue is long. At 10 requests per second, a rise then needs ten fast ones in a row.
 const RISE_AFTER: Duration = Duration::from_secs(1);
-/// The target falls when one of them queues for more than this.
-const HARMFUL: Duration = Duration::from_millis(12);
 /// A write that usually takes less may queue for the difference, on top of the lowest target. A flood would otherwise
 /// have so few writes in flight that its small batches cost a third of its rate.
 const BATCH_TIME: Duration = Duration::from_millis(9);
-/// Shortest time between two changes.
-const STEP: Duration = Duration::from_millis(80);
+/// Shortest time between two changes. A queue at the lowest target of a router turns over ten times meanwhile.
+const STEP: Duration = TARGET_DELAY.saturating_mul(10);
 
 /// The queueing delay that the windows of floods aim at.
 pub(super) struct Target {
@@ -53,6 +56,7 @@ impl Target {
 
     /// Takes the queueing delay of a flood.
     pub(super) fn observe_flood(&mut self, delay: Duration) {
+        // The queue varies around its target, so three quarters of it count as reached.
         self.is_limiting |= delay >= self.delay * 3 / 4;
     }
 
