@@ -12,19 +12,20 @@ use crate::placement::{Effect, Reason, RebuildBlocked, StoredHistory, StoredRepl
 use fastrand::Rng;
 use fulcrum_types::{GroupId, Mode, NodeId};
 use std::collections::BTreeSet;
-use world::World;
+use world::{Layout, World};
 
-/// Creates a world from the number of nodes, zones, groups and replicas per group.
-type Create = fn(u64, u64, u64, usize) -> World;
+type Create = fn(Layout) -> World;
 
 /// Constructors for simulated clusters of `sync`, `raft` and `leaderless` groups.
 const KINDS: [Create; 3] = [World::new, World::voting, World::leaderless];
+/// Those of them whose groups have a primary.
+const ORDERED_KINDS: [Create; 2] = [World::new, World::voting];
 
 #[test]
 fn nothing_moves_in_a_healthy_cluster() {
     for create in KINDS {
         for (nodes, zones, groups, wanted) in [(3, 0, 8, 3), (4, 3, 16, 3), (7, 2, 20, 3), (5, 5, 9, 5)] {
-            let mut world = create(nodes, zones, groups, wanted);
+            let mut world = create(Layout { nodes, zones, groups, replicas: wanted });
             assert_eq!(world.run_for(300), [], "{nodes} nodes");
         }
     }
@@ -32,7 +33,7 @@ fn nothing_moves_in_a_healthy_cluster() {
 
 #[test]
 fn a_draining_member_stays_until_the_new_one_has_its_change_history() {
-    let mut world = World::new(3, 0, 1, 3);
+    let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 1, replicas: 3 });
     world.add_node(None);
     world.cluster_state.nodes.get_mut(&NodeId(1)).unwrap().draining = true;
     for (new_after, replicas) in [(None, 1), (Some(9), 1), (Some(5), 0)] {
@@ -49,7 +50,7 @@ fn a_draining_member_stays_until_the_new_one_has_its_change_history() {
 
 #[test]
 fn a_dead_member_that_min_in_sync_keeps_is_replaced() {
-    let mut world = World::new(5, 0, 4, 2);
+    let mut world = World::new(Layout { nodes: 5, zones: 0, groups: 4, replicas: 2 });
     world.set_alive(1, false);
     world.run_for(200);
     assert_eq!(world.replicas_of(1), 0);
@@ -59,7 +60,7 @@ fn a_dead_member_that_min_in_sync_keeps_is_replaced() {
 #[test]
 fn a_group_that_needs_another_replica_to_elect_a_primary_gets_one() {
     for is_founded in [false, true] {
-        let mut world = World::new(3, 0, 1, 2);
+        let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 1, replicas: 2 });
         let configuration = &mut world.cluster_state.groups.get_mut(&GroupId(1)).unwrap().configuration;
         let lost = configuration.replicas[0];
         if !is_founded {
@@ -79,7 +80,7 @@ fn replicas_of_a_dead_node_are_rebuilt_in_its_zone_a_few_at_a_time() {
 }
 
 fn rebuild_a_dead_node(create: Create) {
-    let mut world = create(6, 3, 12, 3);
+    let mut world = create(Layout { nodes: 6, zones: 3, groups: 12, replicas: 3 });
     world.set_alive(1, false);
     assert_eq!(world.run_for(29), [], "nothing moves before rebuild_after");
     assert_eq!(assess(&world.cluster_state).under_replicated.len(), world.replicas_of(1));
@@ -98,7 +99,7 @@ fn a_node_that_returns_in_time_keeps_its_replicas() {
 }
 
 fn return_in_time(create: Create) {
-    let mut world = create(4, 0, 8, 3);
+    let mut world = create(Layout { nodes: 4, zones: 0, groups: 8, replicas: 3 });
     let before: Vec<_> = world.cluster_state.groups.values().map(|g| g.placed.clone()).collect();
     world.set_alive(2, false);
     world.run_for(25);
@@ -116,7 +117,7 @@ fn return_in_time(create: Create) {
 #[ignore = "long search"]
 fn long_search_a_node_can_return_while_its_replicas_are_rebuilt() {
     for (late, create) in (30..45).flat_map(|late| KINDS.map(|create| (late, create))) {
-        let mut world = create(5, 0, 6, 3);
+        let mut world = create(Layout { nodes: 5, zones: 0, groups: 6, replicas: 3 });
         world.set_alive(1, false);
         world.run_for(late);
         world.set_alive(1, true);
@@ -128,7 +129,7 @@ fn long_search_a_node_can_return_while_its_replicas_are_rebuilt() {
 
 #[test]
 fn time_without_observation_does_not_count_as_a_missing_lease() {
-    let mut world = World::new(4, 0, 4, 3);
+    let mut world = World::new(Layout { nodes: 4, zones: 0, groups: 4, replicas: 3 });
     world.set_alive(1, false);
     world.run_for(20);
     world.second += 1000;
@@ -137,7 +138,7 @@ fn time_without_observation_does_not_count_as_a_missing_lease() {
 
 #[test]
 fn nothing_is_rebuilt_while_half_of_the_nodes_are_gone() {
-    let mut world = World::new(6, 0, 6, 3);
+    let mut world = World::new(Layout { nodes: 6, zones: 0, groups: 6, replicas: 3 });
     for node in 1..=3 {
         world.set_alive(node, false);
     }
@@ -149,7 +150,7 @@ fn nothing_is_rebuilt_while_half_of_the_nodes_are_gone() {
 #[test]
 fn groups_recover_from_the_loss_of_most_nodes_once_these_are_replaced() {
     for (create, wanted) in KINDS.into_iter().flat_map(|create| [(create, 3), (create, 5)]) {
-        let mut world = create(wanted, 0, 3, wanted as usize);
+        let mut world = create(Layout { nodes: wanted, zones: 0, groups: 3, replicas: wanted as usize });
         for node in 2..=wanted {
             world.set_alive(node, false);
             world.add_node(None);
@@ -170,7 +171,7 @@ fn groups_recover_from_the_loss_of_most_nodes_once_these_are_replaced() {
 
 #[test]
 fn dead_nodes_that_are_draining_do_not_block_rebuilds() {
-    let mut world = World::new(3, 0, 3, 3);
+    let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 3, replicas: 3 });
     world.add_node(None);
     for node in [2, 3] {
         world.set_alive(node, false);
@@ -184,7 +185,7 @@ fn dead_nodes_that_are_draining_do_not_block_rebuilds() {
 
 #[test]
 fn a_group_without_a_spare_node_is_reported_as_blocked() {
-    let mut world = World::new(3, 0, 2, 3);
+    let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 2, replicas: 3 });
     world.set_alive(3, false);
     assert!(world.run_for(100).iter().all(|e| !matches!(e, Effect::Place { .. })));
     assert!(matches!(world.placement.rebuild_blocked(), Some(RebuildBlocked::NoRoom { groups }) if groups.len() == 2));
@@ -197,7 +198,7 @@ fn a_drain_empties_the_node_and_every_group_stays_fully_replicated() {
 }
 
 fn drain(create: Create) {
-    let mut world = create(5, 0, 10, 3);
+    let mut world = create(Layout { nodes: 5, zones: 0, groups: 10, replicas: 3 });
     world.cluster_state.nodes.get_mut(&NodeId(2)).unwrap().draining = true;
     for _ in 0..300 {
         world.tick(|| false);
@@ -214,7 +215,7 @@ fn drain(create: Create) {
 #[test]
 fn a_drain_of_all_nodes_of_a_group_ends() {
     for create in KINDS {
-        let mut world = create(6, 0, 1, 3);
+        let mut world = create(Layout { nodes: 6, zones: 0, groups: 1, replicas: 3 });
         let old = world.cluster_state.groups[&GroupId(1)].placed.clone();
         for node in &old {
             world.cluster_state.nodes.get_mut(node).unwrap().draining = true;
@@ -226,7 +227,7 @@ fn a_drain_of_all_nodes_of_a_group_ends() {
 
 #[test]
 fn a_cancelled_drain_moves_nothing_more() {
-    let mut world = World::new(5, 0, 10, 3);
+    let mut world = World::new(Layout { nodes: 5, zones: 0, groups: 10, replicas: 3 });
     world.cluster_state.settings.rebalance_after = std::time::Duration::ZERO;
     world.cluster_state.nodes.get_mut(&NodeId(2)).unwrap().draining = true;
     world.run_for(8);
@@ -240,7 +241,7 @@ fn a_cancelled_drain_moves_nothing_more() {
 #[test]
 fn a_rebuild_adds_a_replica_and_then_removes_the_dead_one() {
     let effects = |create: Create| {
-        let mut world = create(4, 0, 1, 3);
+        let mut world = create(Layout { nodes: 4, zones: 0, groups: 1, replicas: 3 });
         let dead = world.cluster_state.groups.values().next().unwrap().placed[0];
         world.set_alive(dead.0, false);
         world.run_for(60).iter().map(show).collect::<Vec<String>>()
@@ -263,7 +264,7 @@ fn a_rebuild_adds_a_replica_and_then_removes_the_dead_one() {
 
 #[test]
 fn dead_voters_are_replaced_one_by_one() {
-    let mut world = World::voting(9, 0, 4, 5);
+    let mut world = World::voting(Layout { nodes: 9, zones: 0, groups: 4, replicas: 5 });
     world.catch_up = 20;
     world.set_alive(1, false);
     world.set_alive(2, false);
@@ -275,7 +276,7 @@ fn dead_voters_are_replaced_one_by_one() {
 
 #[test]
 fn a_drain_does_not_wait_for_a_dead_voter() {
-    let mut world = World::voting(9, 0, 4, 3);
+    let mut world = World::voting(Layout { nodes: 9, zones: 0, groups: 4, replicas: 3 });
     world.cluster_state.nodes.get_mut(&NodeId(1)).unwrap().draining = true;
     world.set_alive(2, false);
     world.run_for(25);
@@ -285,7 +286,7 @@ fn a_drain_does_not_wait_for_a_dead_voter() {
 
 #[test]
 fn a_voting_group_without_a_majority_gets_no_replicas() {
-    let mut world = World::voting(9, 0, 6, 3);
+    let mut world = World::voting(Layout { nodes: 9, zones: 0, groups: 6, replicas: 3 });
     let voters = world.cluster_state.groups[&GroupId(1)].placed.clone();
     voters[1..].iter().for_each(|node| world.set_alive(node.0, false));
     world.run_for(100);
@@ -314,9 +315,13 @@ fn fail_and_drain(seeds: u64) {
         let wanted = if nodes > 5 { 3 + rng.usize(..2) } else { 3 };
         let mut world = match mode {
             // Voting groups have an odd number of replicas.
-            Mode::Raft => World::voting(nodes, rng.u64(..4), 1 + rng.u64(..20), wanted | 1),
-            Mode::Leaderless => World::leaderless(nodes, rng.u64(..4), 1 + rng.u64(..20), wanted),
-            _ => World::new(nodes, rng.u64(..4), 1 + rng.u64(..20), wanted),
+            Mode::Raft => {
+                World::voting(Layout { nodes, zones: rng.u64(..4), groups: 1 + rng.u64(..20), replicas: wanted | 1 })
+            }
+            Mode::Leaderless => {
+                World::leaderless(Layout { nodes, zones: rng.u64(..4), groups: 1 + rng.u64(..20), replicas: wanted })
+            }
+            _ => World::new(Layout { nodes, zones: rng.u64(..4), groups: 1 + rng.u64(..20), replicas: wanted }),
         };
         world.catch_up = 1 + rng.u64(..20);
         let mut dead: BTreeSet<u64> = BTreeSet::new();

@@ -1,7 +1,7 @@
 //! Scenarios in which nodes join, and groups differ in size and load.
 
 use super::KINDS;
-use super::world::World;
+use super::world::{Layout, World};
 use crate::placement::{DiskReport, Effect, Placement, Reason, Usage, assess};
 use fulcrum_types::{GroupId, Member, NodeId, Rate, splitmix};
 use std::time::Duration;
@@ -21,7 +21,7 @@ fn replicas(world: &World) -> Vec<usize> {
 #[test]
 fn new_nodes_receive_their_share_with_the_fewest_relocations() {
     for (create, wanted) in KINDS.into_iter().flat_map(|create| [(create, 1), (create, 3)]) {
-        let mut world = create(3, 0, 12, wanted);
+        let mut world = create(Layout { nodes: 3, zones: 0, groups: 12, replicas: wanted });
         world.run_for(60);
         (0..3).for_each(|_| _ = world.add_node(None));
         assert_eq!(world.run_for(20), [], "nothing moves before rebalance_after");
@@ -39,7 +39,7 @@ fn new_nodes_receive_their_share_with_the_fewest_relocations() {
 #[test]
 fn the_last_replica_with_the_pin_of_a_cut_stays_until_its_release() {
     for wanted in [1, 3] {
-        let mut world = World::new(3, 0, 12, wanted);
+        let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 12, replicas: wanted });
         for (id, group) in &world.cluster_state.groups {
             for node in &group.placed {
                 let disk = world.cluster_state.measured.disks.entry(*node).or_default();
@@ -63,12 +63,12 @@ fn the_last_replica_with_the_pin_of_a_cut_stays_until_its_release() {
 
 #[test]
 fn relocations_keep_and_widen_the_spread_over_zones() {
-    let mut world = World::new(3, 3, 8, 3);
+    let mut world = World::new(Layout { nodes: 3, zones: 3, groups: 8, replicas: 3 });
     world.add_node(Some("z1".into()));
     world.run_for(300);
     assert_eq!(replicas(&world), [4, 8, 8, 4]);
 
-    let mut world = World::new(4, 2, 8, 3);
+    let mut world = World::new(Layout { nodes: 4, zones: 2, groups: 8, replicas: 3 });
     world.add_node(Some("new".into()));
     assert_eq!(assess(&world.cluster_state).narrow.len(), 8);
     world.run_for(400);
@@ -78,7 +78,7 @@ fn relocations_keep_and_widen_the_spread_over_zones() {
 #[test]
 fn large_or_busy_groups_end_on_different_nodes() {
     for (bytes, requests) in [(50 * GIB, 0), (0, 20_000)] {
-        let mut world = World::new(3, 0, 9, 1);
+        let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 9, replicas: 1 });
         let node_of = |world: &World, group: u64| world.cluster_state.groups[&GroupId(group)].placed[0];
         let heavy: Vec<u64> = (1..=9).filter(|group| node_of(&world, *group) == NodeId(1)).collect();
         heavy.iter().for_each(|group| measure(&mut world, *group, bytes, requests));
@@ -93,7 +93,7 @@ fn large_or_busy_groups_end_on_different_nodes() {
 #[test]
 fn the_dip_in_the_load_of_a_relocated_group_causes_no_further_relocations() {
     let relocations = |dip: u64| {
-        let mut world = World::new(2, 0, 12, 1);
+        let mut world = World::new(Layout { nodes: 2, zones: 0, groups: 12, replicas: 1 });
         let mut removed = [0; 12];
         for second in 100..1000 {
             for (group, at) in (1..).zip(removed) {
@@ -117,7 +117,7 @@ fn the_dip_in_the_load_of_a_relocated_group_causes_no_further_relocations() {
 
 #[test]
 fn primaries_follow_a_lasting_load_but_not_a_burst() {
-    let mut world = World::new(3, 0, 9, 3);
+    let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 9, replicas: 3 });
     let led_by_first = |world: &World| {
         let groups = world.cluster_state.groups.iter();
         let led = groups.filter(|(_, group)| group.configuration.primary == Some(NodeId(1)));
@@ -137,7 +137,7 @@ fn primaries_follow_a_lasting_load_but_not_a_burst() {
 
 #[test]
 fn hundreds_of_primaries_return_to_a_restarted_node_within_a_few_intervals() {
-    let mut world = World::new(3, 0, 300, 3);
+    let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 300, replicas: 3 });
     world.cluster_state.settings.rebalance_interval = Duration::from_secs(10);
     world.set_alive(1, false);
     world.run_for(5);
@@ -158,7 +158,7 @@ fn replicas_stay_while_balancing_is_off_or_unsafe() {
     ];
     for (at, obstruct) in obstacles.iter().enumerate() {
         for create in KINDS {
-            let mut world = create(4, 0, 8, 3);
+            let mut world = create(Layout { nodes: 4, zones: 0, groups: 8, replicas: 3 });
             let new = world.add_node(None);
             obstruct(&mut world);
             world.run_for(200);
@@ -170,7 +170,7 @@ fn replicas_stay_while_balancing_is_off_or_unsafe() {
 #[test]
 fn a_repair_does_not_wait_for_slow_relocations() {
     for create in KINDS {
-        let mut world = create(6, 0, 16, 3);
+        let mut world = create(Layout { nodes: 6, zones: 0, groups: 16, replicas: 3 });
         world.catch_up = 1000;
         world.set_alive(1, false);
         world.add_node(None);
@@ -187,7 +187,7 @@ fn a_repair_does_not_wait_for_slow_relocations() {
 #[test]
 fn a_dead_node_pauses_only_the_balancing_of_its_own_groups() {
     for create in KINDS {
-        let mut world = create(6, 0, 16, 3);
+        let mut world = create(Layout { nodes: 6, zones: 0, groups: 16, replicas: 3 });
         world.cluster_state.settings.rebuild_after = Duration::from_secs(1000);
         world.set_alive(1, false);
         let new = world.add_node(None);
@@ -202,7 +202,7 @@ fn a_dead_node_pauses_only_the_balancing_of_its_own_groups() {
 
 #[test]
 fn a_group_that_is_lost_for_good_stops_no_balancing() {
-    let mut world = World::new(3, 0, 9, 3);
+    let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 9, replicas: 3 });
     let lost = world.add_node(None);
     let scratch = world.cluster_state.groups.get_mut(&GroupId(9)).unwrap();
     scratch.wanted = 1;
@@ -221,7 +221,7 @@ fn a_group_that_is_lost_for_good_stops_no_balancing() {
 #[ignore = "long search"]
 fn long_search_a_relocation_survives_the_loss_of_its_target_or_of_the_placement_node() {
     for (second, create) in (20..40).flat_map(|second| KINDS.map(|create| (second, create))) {
-        let mut world = create(3, 0, 8, 3);
+        let mut world = create(Layout { nodes: 3, zones: 0, groups: 8, replicas: 3 });
         let new = world.add_node(None);
         world.run_for(second);
         world.placement = Placement::new(Duration::from_secs(5));
@@ -240,7 +240,7 @@ fn long_search_a_relocation_survives_the_loss_of_its_target_or_of_the_placement_
 fn long_search_a_drain_alone_spreads_replicas_evenly() {
     for (nodes, groups) in [(5, 20), (6, 30), (7, 64), (9, 40)] {
         for create in KINDS {
-            let mut world = create(nodes, 0, groups, 3);
+            let mut world = create(Layout { nodes, zones: 0, groups, replicas: 3 });
             world.cluster_state.settings.rebalance_after = Duration::ZERO;
             let new = world.add_node(None);
             let drained = world.replicas_of(1);
@@ -275,7 +275,7 @@ fn grow_random_clusters(seeds: u64) {
     for seed in 0..seeds {
         let mut rng = Rng(seed);
         let (zones, groups) = (rng.below(4), 1 + rng.below(16));
-        let mut world = KINDS[seed as usize % 2](3 + rng.below(3), zones, groups, 3);
+        let mut world = KINDS[seed as usize % 2](Layout { nodes: 3 + rng.below(3), zones, groups, replicas: 3 });
         world.catch_up = 1 + rng.below(4);
         for _ in 0..=rng.below(3) {
             world.add_node((zones > 0).then(|| format!("z{}", rng.below(zones + 1))));
@@ -308,7 +308,7 @@ fn random_clusters_converge_and_then_stay_still_in_a_few_seeds() {
 #[test]
 fn a_group_is_concentrated_if_the_loss_of_one_zone_takes_its_majority() {
     for (zones, wanted, concentrated) in [(3, 3, 0), (2, 3, 4), (0, 3, 0), (3, 5, 0), (2, 4, 4), (2, 2, 0), (1, 1, 0)] {
-        let world = World::new(6, zones, 4, wanted);
+        let world = World::new(Layout { nodes: 6, zones, groups: 4, replicas: wanted });
         assert_eq!(assess(&world.cluster_state).concentrated.len(), concentrated, "{zones} zones, {wanted} replicas");
     }
 }

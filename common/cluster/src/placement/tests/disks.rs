@@ -1,7 +1,7 @@
 //! Scenarios with disks of limited and unequal sizes.
 
 use super::KINDS;
-use super::world::World;
+use super::world::{Layout, World};
 use crate::keyspace::KeyspaceOptions;
 use crate::map::{ClusterId, ClusterMap, NodeInfo, UnsuitableNodes};
 use crate::placement::{DiskReport, DiskShortage, Effect, RebuildBlocked, StoredReplica, assess};
@@ -122,7 +122,8 @@ fn assert_within_a_fifth_of_the_mean(values: &[u64]) {
 #[ignore = "slow"]
 fn unequal_disks_fill_evenly_also_under_load() {
     for (create, requests) in KINDS.into_iter().zip([0, 5_000, 5_000]) {
-        let mut cluster = Cluster::new(create(3, 0, 48, 3), &[60, 90, 120], 1);
+        let world = create(Layout { nodes: 3, zones: 0, groups: 48, replicas: 3 });
+        let mut cluster = Cluster::new(world, &[60, 90, 120], 1);
         cluster.world.cluster_state.measured.groups.values_mut().for_each(|usage| usage.rate.requests = requests);
         let new = [30, 30, 60, 120].map(|capacity| cluster.add_node(None, capacity));
         cluster.run_for(900);
@@ -137,13 +138,14 @@ fn unequal_disks_fill_evenly_also_under_load() {
 
 #[test]
 fn the_sizes_of_nearly_empty_disks_do_not_concentrate_the_replicas() {
-    let mut cluster = Cluster::new(World::new(4, 0, 12, 3), &[200, 200, 200, 10_000], 1);
+    let world = World::new(Layout { nodes: 4, zones: 0, groups: 12, replicas: 3 });
+    let mut cluster = Cluster::new(world, &[200, 200, 200, 10_000], 1);
     assert_eq!(cluster.run_for(200), []);
 }
 
 #[test]
 fn large_groups_and_busy_groups_are_both_spread() {
-    let mut cluster = Cluster::new(World::new(2, 0, 24, 1), &[100, 100], 6);
+    let mut cluster = Cluster::new(World::new(Layout { nodes: 2, zones: 0, groups: 24, replicas: 1 }), &[100, 100], 6);
     let state = &mut cluster.world.cluster_state;
     for (id, _) in state.groups.iter().filter(|(_, group)| group.involves(NodeId(1))) {
         let usage = state.measured.groups.get_mut(id).unwrap();
@@ -158,7 +160,7 @@ fn large_groups_and_busy_groups_are_both_spread() {
 
 #[test]
 fn nodes_on_one_disk_count_together() {
-    let mut cluster = Cluster::new(World::new(4, 0, 24, 1), &[40, 40], 1);
+    let mut cluster = Cluster::new(World::new(Layout { nodes: 4, zones: 0, groups: 24, replicas: 1 }), &[40, 40], 1);
     cluster.disks = [(NodeId(1), 0), (NodeId(2), 0), (NodeId(3), 0), (NodeId(4), 1)].into();
     cluster.run_for(300);
     assert_eq!(cluster.used_percent(), [30, 30]);
@@ -167,7 +169,8 @@ fn nodes_on_one_disk_count_together() {
 #[test]
 fn a_small_disk_does_not_limit_a_growing_cluster() {
     for create in KINDS {
-        let mut cluster = Cluster::new(create(6, 0, 8, 3), &[48, 192, 192, 192, 192, 192], 0);
+        let world = create(Layout { nodes: 6, zones: 0, groups: 8, replicas: 3 });
+        let mut cluster = Cluster::new(world, &[48, 192, 192, 192, 192, 192], 0);
         // At 30 GiB per group, the cluster is 71 % full.
         for size in 1..=30 {
             cluster.resize_groups(size * GIB);
@@ -181,7 +184,8 @@ fn a_small_disk_does_not_limit_a_growing_cluster() {
 #[test]
 fn a_rebuild_skips_a_node_without_room() {
     for create in KINDS {
-        let mut cluster = Cluster::new(create(3, 3, 1, 3), &[100; 3], 50).without_balancing();
+        let world = create(Layout { nodes: 3, zones: 3, groups: 1, replicas: 3 });
+        let mut cluster = Cluster::new(world, &[100; 3], 50).without_balancing();
         let small = cluster.add_node(Some("z1"), 60);
         cluster.add_node(Some("z2"), 100);
         cluster.world.set_alive(1, false);
@@ -193,7 +197,7 @@ fn a_rebuild_skips_a_node_without_room() {
 
 #[test]
 fn only_a_group_that_lacks_a_replica_accepts_a_tight_fit() {
-    let mut cluster = Cluster::new(World::new(3, 0, 1, 3), &[100; 3], 50);
+    let mut cluster = Cluster::new(World::new(Layout { nodes: 3, zones: 0, groups: 1, replicas: 3 }), &[100; 3], 50);
     cluster.add_node(None, 60);
     cluster.drain(1);
     cluster.run_for(100);
@@ -207,7 +211,7 @@ fn only_a_group_that_lacks_a_replica_accepts_a_tight_fit() {
 
 #[test]
 fn a_drain_does_not_overbook_a_disk_between_two_reports() {
-    let mut cluster = Cluster::new(World::new(3, 0, 8, 3), &[200; 3], 10);
+    let mut cluster = Cluster::new(World::new(Layout { nodes: 3, zones: 0, groups: 8, replicas: 3 }), &[200; 3], 10);
     cluster.world.catch_up = 2;
     let new = cluster.add_node(None, 32);
     cluster.drain(1);
@@ -219,7 +223,8 @@ fn a_drain_does_not_overbook_a_disk_between_two_reports() {
 #[test]
 fn a_learner_whose_disk_has_filled_is_replaced_even_by_a_tight_fit() {
     for (create, capacity) in KINDS.into_iter().zip([100, 60, 100]) {
-        let mut cluster = Cluster::new(create(3, 0, 1, 3), &[100; 3], 50).without_balancing();
+        let world = create(Layout { nodes: 3, zones: 0, groups: 1, replicas: 3 });
+        let mut cluster = Cluster::new(world, &[100; 3], 50).without_balancing();
         let first = cluster.add_node(None, 100);
         cluster.world.set_alive(1, false);
         cluster.run_for(32);
@@ -238,7 +243,7 @@ fn a_learner_whose_disk_has_filled_is_replaced_even_by_a_tight_fit() {
 #[test]
 fn a_relocation_to_a_disk_that_has_filled_is_cancelled() {
     for create in KINDS {
-        let mut cluster = Cluster::new(create(3, 0, 4, 3), &[100; 3], 10);
+        let mut cluster = Cluster::new(create(Layout { nodes: 3, zones: 0, groups: 4, replicas: 3 }), &[100; 3], 10);
         let new = cluster.add_node(None, 100);
         cluster.run_for(22);
         assert_eq!(cluster.world.relocations, 1);
@@ -252,7 +257,8 @@ fn a_relocation_to_a_disk_that_has_filled_is_cancelled() {
 
 #[test]
 fn an_overfull_zone_needs_a_disk_in_that_zone() {
-    let mut cluster = Cluster::new(World::new(3, 3, 9, 3), &[100, 500, 500], 10);
+    let world = World::new(Layout { nodes: 3, zones: 3, groups: 9, replicas: 3 });
+    let mut cluster = Cluster::new(world, &[100, 500, 500], 10);
     cluster.add_node(Some("z2"), 500);
     cluster.run_for(200);
     assert_eq!(cluster.world.replicas_of(1), 9);
@@ -268,7 +274,7 @@ fn an_overfull_zone_needs_a_disk_in_that_zone() {
 
 #[test]
 fn a_nearly_full_cluster_still_relieves_its_fullest_disk() {
-    let mut cluster = Cluster::new(World::new(2, 0, 80, 1), &[41, 56], 1);
+    let mut cluster = Cluster::new(World::new(Layout { nodes: 2, zones: 0, groups: 80, replicas: 1 }), &[41, 56], 1);
     cluster.run_for(200);
     assert!(cluster.used_percent()[0] <= 90, "{:?}", cluster.used_percent());
     assert!(cluster.shortage().overfull_nodes.contains(&NodeId(1)));
@@ -277,7 +283,7 @@ fn a_nearly_full_cluster_still_relieves_its_fullest_disk() {
 
 #[test]
 fn a_disk_that_was_just_overfull_gets_no_replica_back() {
-    let mut cluster = Cluster::new(World::new(2, 0, 2, 1), &[12, 30], 10);
+    let mut cluster = Cluster::new(World::new(Layout { nodes: 2, zones: 0, groups: 2, replicas: 1 }), &[12, 30], 10);
     cluster.run_for(50);
     assert_eq!(cluster.world.replicas_of(1), 0);
 
@@ -309,7 +315,8 @@ fn settle_random_disks(seeds: u64) {
     for seed in 0..seeds {
         let mut rng = Rng::with_seed(seed);
         let nodes = rng.u64(4..9);
-        let world = KINDS[rng.usize(..KINDS.len())](nodes, rng.u64(..4), rng.u64(4..24), 3);
+        let world =
+            KINDS[rng.usize(..KINDS.len())](Layout { nodes, zones: rng.u64(..4), groups: rng.u64(4..24), replicas: 3 });
         let mut cluster = Cluster::new(world, &vec![1; nodes as usize], 0);
         cluster.world.catch_up = 2;
         for usage in cluster.world.cluster_state.measured.groups.values_mut() {
@@ -349,7 +356,8 @@ fn relocations_between_random_disks_end_in_a_few_seeds() {
 #[ignore = "long search"]
 #[allow(clippy::disallowed_types, reason = "the test only prints the time")]
 fn long_search_a_cluster_of_300_nodes_settles() {
-    let mut cluster = Cluster::new(World::new(299, 3, 5_120, 3), &[400; 299], 4);
+    let world = World::new(Layout { nodes: 299, zones: 3, groups: 5_120, replicas: 3 });
+    let mut cluster = Cluster::new(world, &[400; 299], 4);
     cluster.world.catch_up = 1;
     cluster.world.cluster_state.settings.rebalance_after = Duration::from_secs(2);
     cluster.add_node(Some("z0"), 100);

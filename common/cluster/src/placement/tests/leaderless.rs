@@ -1,14 +1,14 @@
 //! Scenarios with groups that have no primary.
 
 use super::show;
-use super::world::World;
+use super::world::{Layout, World};
 use crate::placement::RebuildBlocked;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeSet;
 
 /// Kills `dead` of the 3 replicas of one group. Returns the world after 100 s, and what placement did.
 fn lose(write_quorum: usize, dead: usize) -> (World, Vec<String>) {
-    let mut world = World::leaderless(9, 0, 3, 3);
+    let mut world = World::leaderless(Layout { nodes: 9, zones: 0, groups: 3, replicas: 3 });
     let group = world.cluster_state.groups.get_mut(&GroupId(1)).unwrap();
     group.write_quorum = Some(write_quorum);
     for node in &group.placed.clone()[..dead] {
@@ -81,7 +81,7 @@ fn a_live_member_with_a_write_quorum_of_1_keeps_its_data_until_it_has_left() {
 
 #[test]
 fn many_groups_recover_from_two_drained_dead_nodes() {
-    let mut world = World::leaderless(5, 0, 20, 3);
+    let mut world = World::leaderless(Layout { nodes: 5, zones: 0, groups: 20, replicas: 3 });
     for node in [1, 2] {
         world.set_alive(node, false);
         drain(&mut world, NodeId(node));
@@ -97,7 +97,7 @@ fn a_group_without_a_live_member_keeps_its_replicas() {
 
 #[test]
 fn groups_follow_their_replication_factor() {
-    let mut world = World::leaderless(5, 0, 4, 3);
+    let mut world = World::leaderless(Layout { nodes: 5, zones: 0, groups: 4, replicas: 3 });
     for wanted in [5, 2] {
         let groups = world.cluster_state.groups.values_mut();
         groups.for_each(|group| group.wanted = wanted);

@@ -1,6 +1,6 @@
 //! Scenarios with several nodes on each machine.
 
-use super::world::World;
+use super::world::{Layout, World};
 use super::{Create, KINDS};
 use crate::placement::{Effect, Reason, RebuildBlocked, assess};
 use fastrand::Rng;
@@ -15,7 +15,7 @@ pub(super) fn set_machines(world: &mut World, machines: u64) {
 
 /// Returns 12 groups on one node per machine, and two more nodes without replicas on each machine.
 fn grown(create: Create, machines: u64) -> World {
-    let mut world = create(machines, 0, 12, 3);
+    let mut world = create(Layout { nodes: machines, zones: 0, groups: 12, replicas: 3 });
     for _ in 0..2 * machines {
         world.add_node(None);
     }
@@ -83,7 +83,7 @@ fn a_lost_machine_is_rebuilt_only_on_a_machine_without_a_replica() {
 
 #[test]
 fn a_move_within_a_machine_ends_although_another_machine_fails() {
-    let mut world = World::new(3, 0, 1, 3);
+    let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 1, replicas: 3 });
     world.add_node(None);
     set_machines(&mut world, 3);
     world.cluster_state.nodes.get_mut(&NodeId(1)).unwrap().draining = true;
@@ -98,7 +98,7 @@ fn a_move_within_a_machine_ends_although_another_machine_fails() {
 #[test]
 fn replicas_that_come_to_share_a_machine_are_separated() {
     for create in KINDS {
-        let mut world = create(9, 0, 12, 3);
+        let mut world = create(Layout { nodes: 9, zones: 0, groups: 12, replicas: 3 });
         set_machines(&mut world, 3);
         assert_ne!(assess(&world.cluster_state).sharing_machine, []);
         run_apart(&mut world, 400);
@@ -141,7 +141,7 @@ fn random_failures_and_drains_keep_replicas_apart_in_a_few_seeds() {
 #[test]
 fn a_larger_cluster_rebuilds_more_replicas_at_a_time() {
     let [small, large] = [4, 24].map(|nodes| {
-        let mut world = World::new(nodes, 0, 8 * nodes, 3);
+        let mut world = World::new(Layout { nodes, zones: 0, groups: 8 * nodes, replicas: 3 });
         world.catch_up = 1000;
         world.set_alive(1, false);
         world.run_for(35);

@@ -5,7 +5,7 @@ mod machines;
 mod used_space;
 
 use super::KINDS;
-use super::world::World;
+use super::world::{Layout, World};
 use crate::placement::{
     Contents, DiskReport, Effect, GroupEntry, KeyspaceEntry, Measurements, PlacementTimeouts, Reason, SplitObstacle,
     StoredReplica, Usage, assess,
@@ -212,7 +212,7 @@ impl Model {
 
 #[test]
 fn a_small_quiet_keyspace_and_single_large_or_hot_slots_cause_no_split() {
-    let mut model = Model::new(World::new(36, 0, 8, 3));
+    let mut model = Model::new(World::new(Layout { nodes: 36, zones: 0, groups: 8, replicas: 3 }));
     model.slot_requests.fill(5);
     model.slot_bytes[0] = 50 * GIB;
     model.slot_requests[1] = 100_000;
@@ -222,7 +222,7 @@ fn a_small_quiet_keyspace_and_single_large_or_hot_slots_cause_no_split() {
 #[test]
 fn a_group_splits_once_although_its_first_report_afterwards_is_stale() {
     for delay in 0..10 {
-        let mut model = Model::new(World::new(3, 0, 1, 3));
+        let mut model = Model::new(World::new(Layout { nodes: 3, zones: 0, groups: 1, replicas: 3 }));
         model.slot_bytes.fill(100 * MIB / 1024);
         model.keyspace().max_groups = 1;
         assert_eq!(model.run_for(2 + delay), 0);
@@ -234,7 +234,7 @@ fn a_group_splits_once_although_its_first_report_afterwards_is_stale() {
 
 #[test]
 fn only_lasting_load_splits_groups_and_only_until_all_nodes_can_share_it() {
-    let mut model = Model::new(World::new(4, 0, 1, 3));
+    let mut model = Model::new(World::new(Layout { nodes: 4, zones: 0, groups: 1, replicas: 3 }));
     for requests in [100, 0, 100, 0] {
         model.slot_requests.fill(requests);
         assert_eq!(model.run_for(50), 0);
@@ -246,7 +246,7 @@ fn only_lasting_load_splits_groups_and_only_until_all_nodes_can_share_it() {
 #[test]
 fn a_scale_is_prompt_and_even_without_balancing() {
     for (groups, seconds) in [(8, 4), (512, 70)] {
-        let mut model = Model::new(World::new(3, 0, 1, 3));
+        let mut model = Model::new(World::new(Layout { nodes: 3, zones: 0, groups: 1, replicas: 3 }));
         model.world.cluster_state.settings.rebalance_interval = Duration::ZERO;
         model.keyspace().target_groups = Some(groups);
         model.run_for(seconds);
@@ -257,7 +257,7 @@ fn a_scale_is_prompt_and_even_without_balancing() {
 #[test]
 fn a_scale_waits_for_an_unhealthy_group_and_names_it() {
     for create in KINDS {
-        let mut model = Model::new(create(6, 0, 2, 3));
+        let mut model = Model::new(create(Layout { nodes: 6, zones: 0, groups: 2, replicas: 3 }));
         let down = model.world.cluster_state.groups[&GroupId(1)].placed[1];
         model.world.set_alive(down.0, false);
         model.keyspace().target_groups = Some(8);
@@ -278,7 +278,8 @@ fn a_scale_waits_for_an_unhealthy_group_and_names_it() {
 #[test]
 fn aborts_delay_the_next_attempt_and_a_forgotten_plan_ends_after_a_minute() {
     for (replicas, attempts) in [(Replicas::Abort, 7), (Replicas::Ignore, 2)] {
-        let mut model = Model { replicas, ..Model::new(World::new(3, 0, 1, 3)) };
+        let world = World::new(Layout { nodes: 3, zones: 0, groups: 1, replicas: 3 });
+        let mut model = Model { replicas, ..Model::new(world) };
         model.keyspace().target_groups = Some(2);
         model.run_for(100);
         assert_eq!(model.attempts, attempts);
@@ -289,7 +290,8 @@ fn aborts_delay_the_next_attempt_and_a_forgotten_plan_ends_after_a_minute() {
 
 #[test]
 fn foreign_keys_delay_relocations_but_no_repair() {
-    let mut model = Model { foreign_for: 100_000, ..Model::new(World::new(3, 0, 1, 3)) };
+    let world = World::new(Layout { nodes: 3, zones: 0, groups: 1, replicas: 3 });
+    let mut model = Model { foreign_for: 100_000, ..Model::new(world) };
     model.keyspace().target_groups = Some(4);
     let new = model.world.add_node(None);
     model.settle();
@@ -302,7 +304,8 @@ fn foreign_keys_delay_relocations_but_no_repair() {
 #[test]
 fn new_nodes_relieve_short_disks_before_the_foreign_keys_are_gone() {
     for (mib_per_slot, starts_within) in [(9, 2), (7, 120)] {
-        let mut model = Model { foreign_for: 100_000, ..Model::new(World::new(3, 0, 8, 3)) };
+        let world = World::new(Layout { nodes: 3, zones: 0, groups: 8, replicas: 3 });
+        let mut model = Model { foreign_for: 100_000, ..Model::new(world) };
         model.disk_bytes = |_| 10 * GIB;
         model.slot_bytes.fill(mib_per_slot * MIB);
         assert_eq!(model.settle(), 8);
@@ -319,7 +322,7 @@ fn new_nodes_relieve_short_disks_before_the_foreign_keys_are_gone() {
 #[ignore = "slow"]
 fn nine_new_nodes_get_their_shares_of_a_growing_keyspace() {
     for (create, seconds_between_joins) in KINDS.into_iter().flat_map(|create| [(create, 0), (create, 100)]) {
-        let mut model = Model::new(create(3, 0, 8, 3));
+        let mut model = Model::new(create(Layout { nodes: 3, zones: 0, groups: 8, replicas: 3 }));
         model.disk_bytes = |node| (20 + 10 * (node.0 % 3)) * GIB;
         for joined in 0..9 {
             model.slot_bytes.fill((8 + joined) * MIB * 7 / 8);
@@ -342,7 +345,7 @@ fn cpu_time() -> Duration {
 #[test]
 #[ignore = "long search"]
 fn long_search_a_cluster_grows_to_300_nodes_and_20_terabytes_and_settles() {
-    let mut model = Model::new(World::new(36, 3, 8, 3));
+    let mut model = Model::new(World::new(Layout { nodes: 36, zones: 3, groups: 8, replicas: 3 }));
     model.disk_bytes = |_| 2000 * GIB;
     model.world.cluster_state.settings.rebalance_interval = Duration::from_secs(1);
     let mut longest_turn = Duration::ZERO;
@@ -371,7 +374,7 @@ fn long_search_a_cluster_grows_to_300_nodes_and_20_terabytes_and_settles() {
 
 #[test]
 fn scans_of_all_groups_cause_no_split_even_beside_a_hot_slot() {
-    let mut model = Model::new(World::new(3, 0, 1, 3));
+    let mut model = Model::new(World::new(Layout { nodes: 3, zones: 0, groups: 1, replicas: 3 }));
     model.scanned_rows = 100_000;
     assert_eq!(model.settle(), 1);
     model.slot_requests[1] = 10_000;

@@ -8,6 +8,16 @@ use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Member, M
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+/// The size of a new cluster.
+pub struct Layout {
+    pub nodes: u64,
+    /// Node i is in the zone i modulo this number. With 0, the nodes have no zone.
+    pub zones: u64,
+    pub groups: u64,
+    /// Replicas per group.
+    pub replicas: usize,
+}
+
 pub struct World {
     pub cluster_state: ClusterState,
     pub placement: Placement,
@@ -41,7 +51,7 @@ pub fn settings() -> PlacementTimeouts {
 }
 
 impl World {
-    pub fn new(nodes: u64, zones: u64, groups: u64, wanted: usize) -> Self {
+    pub fn new(Layout { nodes, zones, groups, replicas: wanted }: Layout) -> Self {
         let zone = |i: u64| (zones > 0).then(|| format!("z{}", i % zones));
         let mut cluster_state = ClusterState { settings: settings(), ..ClusterState::default() };
         for i in 1..=nodes {
@@ -87,8 +97,8 @@ impl World {
     }
 
     /// Like [`World::new`], but simulates `raft` groups, which elect their primaries by majority vote.
-    pub fn voting(nodes: u64, zones: u64, groups: u64, wanted: usize) -> Self {
-        let mut world = Self::new(nodes, zones, groups, wanted);
+    pub fn voting(layout: Layout) -> Self {
+        let mut world = Self::new(layout);
         for group in world.cluster_state.groups.values_mut() {
             group.configuration.version = ConfigVersion::first_of(Epoch(1));
             group.configuration.replicas_version = ConfigVersion(1);
@@ -97,11 +107,11 @@ impl World {
     }
 
     /// Like [`World::new`], but simulates `leaderless` groups with majorities as write quorums.
-    pub fn leaderless(nodes: u64, zones: u64, groups: u64, wanted: usize) -> Self {
-        let mut world = Self::new(nodes, zones, groups, wanted);
+    pub fn leaderless(layout: Layout) -> Self {
+        let mut world = Self::new(layout);
         for group in world.cluster_state.groups.values_mut() {
             (group.configuration.primary, group.configuration.epoch) = (None, Epoch::ZERO);
-            group.write_quorum = Some(wanted / 2 + 1);
+            group.write_quorum = Some(group.wanted / 2 + 1);
         }
         world
     }

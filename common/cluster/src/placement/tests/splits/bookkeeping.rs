@@ -1,9 +1,10 @@
 //! Splits of groups with many records of retries and transactions.
 
 use super::*;
+use crate::placement::tests::world::Layout;
 
 fn model(bookkeeping_bytes: u64) -> Model {
-    let mut model = Model::new(World::new(3, 0, 2, 3));
+    let mut model = Model::new(World::new(Layout { nodes: 3, zones: 0, groups: 2, replicas: 3 }));
     model.bookkeeping_bytes = bookkeeping_bytes;
     model.keyspace().idempotency_retention = Duration::from_secs(600);
     model.run_for(2);

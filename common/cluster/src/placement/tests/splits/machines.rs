@@ -2,11 +2,11 @@
 
 use super::{GIB, MIB, Model};
 use crate::placement::tests::machines::set_machines;
-use crate::placement::tests::world::World;
+use crate::placement::tests::world::{Layout, World};
 
 /// Returns one group on three machines with 14 nodes each.
 fn large_machines() -> Model {
-    let mut world = World::new(3, 0, 1, 3);
+    let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 1, replicas: 3 });
     for _ in 3..42 {
         world.add_node(None);
     }

@@ -1,6 +1,7 @@
 //! Variations of the benchmark `scale-out`. The disks also hold journals, ballast, logs and removed replicas.
 
 use super::{KINDS, MIB, Model};
+use crate::placement::tests::world::Layout;
 use crate::placement::{DiskReport, Measurements};
 use fastrand::Rng;
 use fulcrum_types::{GroupId, NodeId};
@@ -32,7 +33,7 @@ struct Growth {
 impl Growth {
     fn new(seed: u64, data_bytes: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
-        let mut model = Model::new(KINDS[rng.usize(..2)](3, 0, 8, 3));
+        let mut model = Model::new(KINDS[rng.usize(..2)](Layout { nodes: 3, zones: 0, groups: 8, replicas: 3 }));
         model.foreign_for = rng.u64(5..40);
         model.world.catch_up = rng.u64(1..5);
         model.slot_requests.fill(rng.u64(..3));
