@@ -78,7 +78,7 @@ async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), 
 
     // The node runs until it fails, the metadata access stops it, or a signal arrives.
     tokio::select! {
-        ended = node.ended() => return Err(ExitReason::of_end(ended)),
+        ended = node.ended() => return Err(ExitReason::of_unexpected_end(ended)),
         reason = metadata.stop_reason() => {
             // This process must stop: its data directory failed the startup check, or another process has taken its
             // node number. If the node was the primary of any groups, other nodes take them over.

@@ -394,7 +394,7 @@ impl ClusterMap {
         if let Some(name) = self.keyspace(id).map(|keyspace| keyspace.name.clone()) {
             self.note_dropped(name);
         }
-        self.remove_by_id(id);
+        self.remove_keyspace_by_id(id);
         if drained {
             self.make_room_for_drained(groups.len());
             groups.iter().for_each(|group| self.note_drained(*group));
@@ -405,11 +405,12 @@ impl ClusterMap {
     /// Removes a keyspace and its groups immediately, without regard to their transactions.
     pub fn remove_keyspace(&mut self, name: &str) -> Result<(KeyspaceId, Vec<GroupId>), MapError> {
         let id = self.begin_drop(name)?;
-        Ok((id, self.finish_drop(id, false)))
+        let drained = false;
+        Ok((id, self.finish_drop(id, drained)))
     }
 
     /// Removes a keyspace and its groups, if it exists.
-    pub fn remove_by_id(&mut self, id: KeyspaceId) {
+    pub fn remove_keyspace_by_id(&mut self, id: KeyspaceId) {
         self.unreadable.remove(&id);
         if self.keyspaces.remove(&id).is_none() {
             return;

@@ -167,7 +167,7 @@ impl MapReader {
 
     fn remove(&mut self, id: KeyspaceId) {
         self.parts.remove(&id);
-        self.map.remove_by_id(id);
+        self.map.remove_keyspace_by_id(id);
     }
 
     /// Returns the current map. Call this only after all changes of a transaction were applied.

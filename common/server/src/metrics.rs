@@ -180,7 +180,8 @@ pub struct Metrics {
 struct Keyspaces(RwLock<Option<BTreeSet<String>>>);
 
 impl Keyspaces {
-    fn has(&self, name: &str) -> bool {
+    /// Whether the series of this keyspace stay. Before the first cluster map, all do.
+    fn keeps_series_of(&self, name: &str) -> bool {
         let known = self.0.read();
         name == UNKNOWN_KEYSPACE || known.as_ref().is_none_or(|names| names.contains(name))
     }
@@ -196,7 +197,7 @@ impl<T: MetricVecBuilder> ByKeyspace<T> {
     /// Removes a series if its keyspace no longer exists. Returns whether the series stays.
     fn prune_unless_current(&self, metric: &proto::Metric) -> bool {
         let labels: HashMap<&str, &str> = metric.get_label().iter().map(|pair| (pair.name(), pair.value())).collect();
-        let stays = labels.get(KEYSPACE).is_none_or(|name| self.keyspaces.has(name));
+        let stays = labels.get(KEYSPACE).is_none_or(|name| self.keyspaces.keeps_series_of(name));
         if !stays {
             // Ignore the error: a concurrent scrape may already have removed the series.
             let _ = self.series.remove(&labels);

@@ -48,7 +48,7 @@ impl From<ConfigError> for ExitReason {
 impl ExitReason {
     /// The error for a service that stopped unexpectedly.
     #[must_use]
-    pub fn of_end(ended: anyhow::Result<()>) -> Self {
+    pub fn of_unexpected_end(ended: anyhow::Result<()>) -> Self {
         let reason = ended.err().map(|error| format!("{error:#}"));
         ExitReason::Service(reason.unwrap_or_else(|| "the service stopped without a reason".to_owned()))
     }

@@ -32,15 +32,17 @@ impl<'a> Accounts<'a> {
         let map = stage.lab.map().await?;
         let mut hosted: Vec<usize> = stage.lab.nodes().into_iter().map(|node| map.groups_on(node).count()).collect();
         hosted.sort_unstable();
-        let groups = 2 + (hosted[1] - hosted[0]) as u32;
-        stage.create(KEYSPACE, KeyspaceSpec { replication_factor: Some(replicas), ..spec(Mode::Raft, groups) }).await?;
+        let groups_for_emptiest_node = (hosted[1] - hosted[0]) as u32;
+        let raft = spec(Mode::Raft, 2 + groups_for_emptiest_node);
+        stage.create(KEYSPACE, KeyspaceSpec { replication_factor: Some(replicas), ..raft }).await?;
 
         let status = stage.lab.settle().await?;
         let map = stage.lab.map().await?;
         let groups = status.groups.iter().filter(|group| group.keyspace == KEYSPACE);
-        let mut groups: Vec<_> = groups.filter_map(|group| Some((GroupId(group.id), NodeId(group.primary?)))).collect();
-        groups.sort_by_key(|(_, primary)| *primary);
-        let [(a, primary_a), .., (b, primary_b)] = groups[..] else {
+        let mut led: Vec<_> = groups.filter_map(|group| Some((GroupId(group.id), NodeId(group.primary?)))).collect();
+        // The first and the last group then have different primaries, if any two have.
+        led.sort_by_key(|(_, primary)| *primary);
+        let [(a, primary_a), .., (b, primary_b)] = led[..] else {
             return Err(Failure::not_shown(format!("{KEYSPACE} has fewer than 2 primaries")));
         };
 

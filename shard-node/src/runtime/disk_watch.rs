@@ -47,7 +47,7 @@ struct SpaceReading {
     has_set_aside_files: bool,
     /// Whether the next measurement deletes those files first.
     are_set_aside_files_released: bool,
-    measuring: bool,
+    is_measuring: bool,
     next_measurement: Mono,
 }
 
@@ -186,10 +186,10 @@ impl DiskWatch {
     /// cannot block the event loop. Call this method within a tokio runtime.
     pub(crate) fn measure_space(self: &Arc<Self>, now: Mono) {
         let mut space = self.space.lock();
-        if space.measuring || now < space.next_measurement {
+        if space.is_measuring || now < space.next_measurement {
             return;
         }
-        space.measuring = true;
+        space.is_measuring = true;
         space.next_measurement = now + MEASURE_EVERY;
         let must_delete = space.has_set_aside_files && space.are_set_aside_files_released;
         drop(space);
@@ -212,7 +212,7 @@ impl DiskWatch {
             space.disk_id = disk_id;
             space.latest = latest.ok();
             space.has_set_aside_files = has_set_aside_files;
-            space.measuring = false;
+            space.is_measuring = false;
         }));
     }
 

@@ -34,7 +34,7 @@ pub struct UnreadableKeyspace {
 impl ClusterMap {
     /// Lists an unreadable keyspace, in place of its last readable version.
     pub fn insert_unreadable(&mut self, id: KeyspaceId, keyspace: UnreadableKeyspace) {
-        self.remove_by_id(id);
+        self.remove_keyspace_by_id(id);
         self.unreadable.insert(id, keyspace);
     }
 

@@ -248,7 +248,7 @@ impl Weights {
 fn relative_to_mean(groups: &BTreeMap<GroupId, Usage>, mean_bytes_min: u128) -> BTreeMap<GroupId, RelativeUsage> {
     let mean_bytes = mean(groups.values().map(|usage| usage.bytes)).max(mean_bytes_min);
     let mean_load = mean(groups.values().map(|usage| load_of(usage.rate))).max(MEAN_LOAD_MIN.into());
-    let scale = |value: u64, mean: u128| i64::try_from(u128::from(value) * MEAN_WEIGHT / mean).unwrap_or(0);
+    let scale = |value: u64, mean: u128| i64::try_from(u128::from(value) * MEAN_WEIGHT / mean).unwrap_or(i64::MAX);
 
     groups
         .iter()

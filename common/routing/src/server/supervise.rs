@@ -11,7 +11,7 @@ impl<T: Send + 'static> Server<T> {
     pub async fn supervise(self, mut signals: Signals, console: impl Send + 'static) -> Result<(), ExitReason> {
         let mut registration = Registration::new(self.store.clone(), self.kind, self.address());
         tokio::select! {
-            ended = self.ended() => return Err(ExitReason::of_end(ended)),
+            ended = self.ended() => return Err(ExitReason::of_unexpected_end(ended)),
             never = registration.keep_registered() => match never {},
             () = signals.next() => {}
         }

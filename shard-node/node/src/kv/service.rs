@@ -30,7 +30,7 @@ use super::requests::{Acknowledgement, Reads, Writes};
 use super::splits::{SplitTimers, detect_late_fork};
 use super::state_machine::StateMachine;
 use super::transactions::{CallPurpose, TransactionTasks};
-use super::watches::{Backfill, Watched, Watches};
+use super::watches::{Backfill, WatchDemand, Watches};
 use crate::context::{NodeContext, RequestProgress, Tick};
 use crate::event::{CallId, RequestId};
 use crate::log::{LogEvent, ReplicaFault, ReplicatedLog};
@@ -54,7 +54,7 @@ pub(crate) struct KeyValueService {
     writes: Writes,
     reads: Reads,
     watches: Watches,
-    watched: Watched,
+    watch_demand: WatchDemand,
     backfill: Backfill,
     expiry: ExpiryTicker,
     sweeps: SweepProposer,
@@ -80,7 +80,7 @@ impl KeyValueService {
             writes: Writes::default(),
             reads: Reads::default(),
             watches: Watches::default(),
-            watched: Watched::default(),
+            watch_demand: WatchDemand::default(),
             backfill: Backfill::default(),
             expiry: ExpiryTicker::default(),
             sweeps: SweepProposer::default(),
@@ -169,8 +169,8 @@ impl KeyValueService {
             // The log for a lagging peer may grow to half the size of the data. Beyond that, a snapshot is cheaper.
             let has_room = node.io.store.fullness() == Fullness::Normal;
             let catch_up_bytes = if has_room { self.replica.machine.applied().size.bytes as usize / 2 } else { 0 };
-            let is_short = self.replica.machine.is_restoring() && !self.replica.log.storage().is_watched();
-            let bytes_max = if is_short { RESTORE_RETAIN_BYTES } else { RETAIN_BYTES };
+            let is_unwatched_restore = self.replica.machine.is_restoring() && !self.replica.log.storage().is_watched();
+            let bytes_max = if is_unwatched_restore { RESTORE_RETAIN_BYTES } else { RETAIN_BYTES };
             let bytes = (node.settings.log_bytes / replicas.max(1)).min(bytes_max);
             self.replica.log.input(Input::Retain { bytes, catch_up_bytes });
         }
@@ -197,6 +197,7 @@ impl KeyValueService {
         from: NodeId,
         mut message: Message,
     ) -> Result<(), ReplicaFault> {
+        // The log must not grow without limit while the replica cannot apply it.
         let has_entries = matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty());
         if self.replica.log.awaits_repair() && is_backlogged(&self.replica.log, node) {
             self.replica.log.strip_entries(&mut message);
@@ -370,7 +371,7 @@ impl KeyValueService {
         let before = self.replica.log.refresh(&mut node.io, now);
         let status = self.replica.log.last_status();
         if status.version != before.version {
-            self.watched.repeat_notice();
+            self.watch_demand.repeat_notice();
         }
         if (status.role, status.epoch) != (before.role, before.epoch) {
             self.transaction_driver().role_changed(node, now);

@@ -28,4 +28,4 @@ pub(super) mod search;
 
 pub(crate) use backfill::{Backfill, BackfillMessage, HistoryTransfer, MissingEntries};
 pub(super) use polls::{WatchPoll, Watches};
-pub(super) use retention::{ChangeHistory, Watched};
+pub(super) use retention::{ChangeHistory, WatchDemand};

@@ -46,9 +46,10 @@ impl SizeReporter {
     }
 }
 
-/// Handles a [`Body::Sizes`].
+/// Handles a [`Body::Sizes`]. A malformed report counts as lost, and the next one replaces it.
 pub(super) fn receive(node: &mut NodeContext, now: Mono, from: NodeId, encoded: &[u8]) {
-    for size in codec::decode::<Vec<ReplicaSize>>(encoded).unwrap_or_default() {
+    let Ok(sizes) = codec::decode::<Vec<ReplicaSize>>(encoded) else { return };
+    for size in sizes {
         node.keyspace_sizes.note(now, from, size);
     }
 }

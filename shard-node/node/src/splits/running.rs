@@ -52,7 +52,8 @@ pub(super) struct RunningSplit {
     heard_store_at: Option<Mono>,
     /// That response has arrived in this iteration of the event loop.
     is_response_new: bool,
-    has_led: bool,
+    /// Whether this replica has asked the metadata store to decide the split.
+    has_requested_decision: bool,
     is_abandoned: bool,
     next_report: Mono,
     /// The earliest time of the next request to the metadata store.
@@ -72,7 +73,7 @@ impl RunningSplit {
             sealed_at: None,
             heard_store_at: None,
             is_response_new: false,
-            has_led: false,
+            has_requested_decision: false,
             is_abandoned: false,
             next_report: now,
             next_request: now,
@@ -109,8 +110,8 @@ impl RunningSplit {
     pub(super) fn end(self, node: &mut NodeContext, now: Mono, map: &ClusterMap) {
         let child = self.plan.child;
         node.forks.finish(&mut node.io.store, child);
-        debug_assert!(!self.has_led || self.sealed_at.is_some(), "a decision must follow a seal");
-        if self.has_led
+        debug_assert!(!self.has_requested_decision || self.sealed_at.is_some(), "a decision must follow a seal");
+        if self.has_requested_decision
             && map.groups().contains_key(&child)
             && let Some(sealed_at) = self.sealed_at
         {
@@ -149,7 +150,7 @@ impl RunningSplit {
                 configuration.primary.is_none_or(|node| configuration.is_in_sync(node)),
                 "a primary needs a fork"
             );
-            self.has_led = true;
+            self.has_requested_decision = true;
             self.request_end(node, now.mono, Some(configuration));
             return Ok(());
         }

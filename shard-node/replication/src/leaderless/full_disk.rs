@@ -75,6 +75,14 @@ fn reports_with_room(replica: &Replica) -> Vec<&Report> {
     membership.members_except(replica.options.node).filter_map(report_of).collect()
 }
 
+/// How many writes the replica may miss before it waives them.
+fn backlog_limit(replica: &Replica, peers_with_room: usize) -> u64 {
+    let is_needed_for_reads = replica.state.ready && peers_with_room < replica.quorums().read();
+    let factor = if is_needed_for_reads { BACKLOG_FACTOR_FOR_READS } else { 1 };
+    let writes_per_page = replica.options.page_bytes.div_ceil(BYTES_PER_DOT) as u64;
+    factor * writes_per_page.max(replica.state.totals.keys / BACKLOG_DIVISOR)
+}
+
 /// Returns the writes that the replica should waive now. A write quorum has them, so each later takeover brings them.
 pub(super) fn writes_to_waive(replica: &Replica, now: Mono) -> Option<VersionVector> {
     // A waiver makes a running copy obsolete, so a short wait for merges must not cause one.
@@ -84,17 +92,14 @@ pub(super) fn writes_to_waive(replica: &Replica, now: Mono) -> Option<VersionVec
     }
 
     let reports = reports_with_room(replica);
-    let quorums = replica.quorums();
-    if reports.len() < quorums.write() {
+    if reports.len() < replica.quorums().write() {
         return None;
     }
 
-    let is_needed_for_reads = replica.state.ready && reports.len() < quorums.read();
-    let factor = if is_needed_for_reads { BACKLOG_FACTOR_FOR_READS } else { 1 };
-    let writes_per_page = replica.options.page_bytes.div_ceil(BYTES_PER_DOT) as u64;
-    let limit = factor * writes_per_page.max(replica.state.totals.keys / BACKLOG_DIVISOR);
+    // The backlog consists of the writes that this replica lacks, and that the peers still keep.
     let Report { clock, floor, .. } = reports.first()?;
-    if clock.count_ahead_of(&replica.state.clock).min(clock.count_above(floor)) <= limit {
+    let backlog = clock.count_ahead_of(&replica.state.clock).min(clock.count_above(floor));
+    if backlog <= backlog_limit(replica, reports.len()) {
         return None;
     }
 

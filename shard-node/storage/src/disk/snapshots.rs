@@ -33,7 +33,10 @@ impl Snapshots {
     /// Returns `None` if the thread cannot start.
     pub(super) fn begin(&mut self, engine: &Arc<Engine>, state: TreeId) -> Option<IncomingTables> {
         if self.thread.is_none() {
-            self.thread = ReceiverThread::start(engine.clone()).ok();
+            let started = ReceiverThread::start(engine.clone());
+            self.thread = started
+                .inspect_err(|error| tracing::warn!(%error, "cannot start the thread that stores snapshots"))
+                .ok();
         }
         let tables = self.thread.as_mut()?.begin(state);
         let snapshot =

@@ -105,7 +105,7 @@ impl Turn<'_> {
     /// Whether the group can do without its replica on `node`.
     fn is_spare(&self, group: &GroupEntry, node: NodeId) -> bool {
         let others: Vec<NodeId> = self.other_staying_members(group, node).collect();
-        self.are_enough(group, &others, node) || self.is_replaced(group, node) || self.is_duplicate(group, node)
+        self.suffice_without(group, &others, node) || self.is_replaced(group, node) || self.is_duplicate(group, node)
     }
 
     /// Whether the member on `node` shares its machine with a member that stays, and no learner can complete the group.
@@ -120,7 +120,7 @@ impl Turn<'_> {
     }
 
     /// Whether the replicas on `nodes` suffice without the one on `removed`, by their number and by their machines.
-    fn are_enough(&self, group: &GroupEntry, nodes: &[NodeId], removed: NodeId) -> bool {
+    fn suffice_without(&self, group: &GroupEntry, nodes: &[NodeId], removed: NodeId) -> bool {
         let machines = |nodes: &[NodeId]| self.cluster_state.machines(nodes.iter().copied());
         let are_apart = machines(nodes) >= machines(&group.configuration.replicas).min(group.wanted);
         nodes.len() >= group.wanted && (are_apart || shares_machine(&self.loads, nodes, removed))
@@ -142,7 +142,7 @@ impl Turn<'_> {
         let usual_tolerance = group.wanted.saturating_sub(1) / 2;
         let required_tolerance = self.tolerated_failures(&voters).unwrap_or(0).min(usual_tolerance);
         voters.retain(|voter| *voter != node);
-        self.are_enough(group, &voters, node)
+        self.suffice_without(group, &voters, node)
             && self.tolerated_failures(&voters).is_some_and(|left| left >= required_tolerance)
     }
 
@@ -179,7 +179,7 @@ impl Turn<'_> {
         let may_go = |node: &NodeId| {
             let others: Vec<NodeId> = living_members(self.cluster_state, group).filter(|other| other != node).collect();
             let is_backup = configuration.is_in_sync(*node) && configuration.primary != Some(*node);
-            is_backup && self.leaving.contains(node) && self.are_enough(group, &others, *node)
+            is_backup && self.leaving.contains(node) && self.suffice_without(group, &others, *node)
         };
         configuration.replicas.iter().copied().filter(may_go).min_by_key(|node| self.cluster_state.is_alive(*node))
     }

@@ -19,11 +19,12 @@ const PAUSE_HEIGHT = 18;
 const ROW_HEIGHT = { band: 28, state: 26, text: 22, client: 22, send: 21, arrive: 11 };
 /** Steps that are further apart get a note of the time between them. */
 const PAUSE_US = 150_000;
-/** Widths in pixels: the column of the times, the least room of a replica, a log entry, and an average character. */
+/** Widths in pixels: the column of the times, the least room of a replica, and a log entry. */
 const GUTTER = 66;
 const LANE_MIN = 112;
 const ENTRY_WIDTH = 29;
-const CHARACTER = 7;
+/** Width in pixels of an average character, in the margin, in a label and in a pill. */
+const CHARACTER = { margin: 7, label: 6.4, pill: 6.6 };
 /** A narrower margin is omitted. */
 const MARGIN_MIN = 260;
 /** The drawing includes the arrows that began up to so many rows above it. */
@@ -52,7 +53,7 @@ export function layOut(diagram, room, showsLamport) {
   let top = 0;
   const rows = steps.map((step, index) => {
     const words = caption(step, diagram);
-    const lines = margin && words.major ? wrap(words.text, (margin - 16) / CHARACTER) : [];
+    const lines = margin && words.major ? wrap(words.text, (margin - 16) / CHARACTER.margin) : [];
 
     const waitUs = step.at_us - (steps[index - 1] ?? step).at_us;
     const pause = waitUs >= PAUSE_US ? PAUSE_HEIGHT : 0;
@@ -140,7 +141,7 @@ function background(row, { shift, width, current, first }, select) {
 }
 
 /** The role, the epoch and the health of a line in a world. */
-function condition({ id, node }, { replicas, faults, crashed }, { initial, campaigns }) {
+function laneState({ id, node }, { replicas, faults, crashed }, { initial, campaigns }) {
   const replica = replicas.get(id) ?? initial.get(id);
 
   let fault = null;
@@ -156,7 +157,7 @@ function condition({ id, node }, { replicas, faults, crashed }, { initial, campa
 function lifeline(lane, visible, before, frame) {
   const x = frame.xs.get(lane.id);
   const lookOf = (world) => {
-    const { replica, fault, role } = condition(lane, world, frame);
+    const { replica, fault, role } = laneState(lane, world, frame);
     if (fault) return "stopped";
     return replica?.epoch ? `${epochHue(replica.epoch)} ${role === "primary" ? "leads" : ""}` : "";
   };
@@ -225,7 +226,7 @@ function foreground(row, frame) {
 
 const point = (x, y) => el("circle.point", { cx: x, cy: y, r: 3 });
 const truncate = (text, pixels) =>
-  text.length * 6.4 > pixels ? `${text.slice(0, Math.max(3, pixels / 6.4 - 1))}…` : text;
+  text.length * CHARACTER.label > pixels ? `${text.slice(0, Math.max(3, pixels / CHARACTER.label - 1))}…` : text;
 
 /** The side of a line that has room for a label. The margin begins to the right of the last line. */
 const freeSide = (x, { right, gap }) => (x + gap > right ? -1 : 1);
@@ -237,7 +238,7 @@ function label(text, x, y, side, look) {
 
 /** A text in a rounded box around `center`. The box stays between the times and `right`. */
 function pill(text, center, y, look, right) {
-  const width = text.length * 6.6 + 18;
+  const width = text.length * CHARACTER.pill + 18;
   const x = Math.max(GUTTER + width / 2, Math.min(center, right - width / 2));
   return el(
     "g.pill",
@@ -298,7 +299,7 @@ const describeRole = (role, replica) =>
 /** The name of a party, with the role and the log or the values of its replica. */
 function state(lane, world, top, frame) {
   const x = frame.xs.get(lane.id);
-  const { replica, fault, role } = condition(lane, world, frame);
+  const { replica, fault, role } = laneState(lane, world, frame);
   const name = frame.groups.length > 1 && lane.group ? `g${lane.group} · ${lane.name}` : lane.name;
   // Above the lines, a name without a log moves down to its line.
   if (!replica && top === 0) top = fault ? 36 : 52;

@@ -145,7 +145,8 @@ impl LocalReplica {
     /// The position for the receipt of a read. The outcome of an earlier write gets that write's position, if its
     /// version tells the index.
     pub(crate) fn position_of(&self, answer: &Result<Answer, RequestError>) -> LogPosition {
-        let versions_are_indexes = !self.machine.ownership().has_split() && self.machine.version_bases().are_zero();
+        let versions_are_indexes =
+            !self.machine.ownership().has_split() && self.machine.version_bases().versions_equal_indexes();
         let written_at = match answer {
             Ok(Answer::Outcome(RecordedOutcome::Known(outcomes))) if versions_are_indexes => index_of(outcomes),
             _ => None,

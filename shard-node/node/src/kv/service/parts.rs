@@ -67,7 +67,7 @@ impl KeyValueService {
     }
 
     pub(crate) fn change_history(&mut self) -> ChangeHistory<'_> {
-        ChangeHistory::new(&mut self.replica, &mut self.watched, &mut self.backfill, &self.cuts)
+        ChangeHistory::new(&mut self.replica, &mut self.watch_demand, &mut self.backfill, &self.cuts)
     }
 
     pub(crate) fn cuts(&self) -> &Cuts {

@@ -35,7 +35,7 @@ impl KeyValueService {
             has_foreign_keys: false,
             sealed_for: None,
             oldest_cut: self.cuts.oldest_written(),
-            history: self.watched.history_status(replica, &self.backfill, now.mono),
+            history: self.watch_demand.history_status(replica, &self.backfill, now.mono),
             traffic: self.hot_slots.traffic(now.mono),
             hot_keys: self.hot_slots.hot_keys(),
             transactions: self.transactions_status(now.mono),
@@ -122,7 +122,7 @@ impl KeyValueService {
 
     /// For how much longer the group counts as watched.
     pub(crate) fn watched_for(&self, now: Mono) -> Duration {
-        self.watched.remaining(now)
+        self.watch_demand.remaining(now)
     }
 
     /// The peer from which this replica is copying history.

@@ -37,7 +37,7 @@ impl VersionBases {
 
     /// Whether every version equals the index of its entry.
     #[must_use]
-    pub fn are_zero(&self) -> bool {
+    pub fn versions_equal_indexes(&self) -> bool {
         self.0.is_empty()
     }
 

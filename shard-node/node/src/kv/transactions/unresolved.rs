@@ -39,12 +39,13 @@ fn children_of(node: &NodeContext, parent: Participant) -> impl Iterator<Item = 
     splits.filter(move |(_, group)| **group == parent.group).map(move |(&group, _)| Participant { group, ..parent })
 }
 
-/// Whether the group has recorded a commit before its last forced start.
+/// Whether the group has recorded a commit before its last forced start. It also returns true if it cannot tell.
 fn precedes_forced_start(replica: &LocalReplica, parts: &[CommittedPart]) -> bool {
     let Some(forced) = replica.log.forced_epoch() else { return false };
-    let start = replica.log.history().starts().iter().find(|(epoch, _)| *epoch >= forced);
-    let own = parts.iter().find(|part| part.participant.group == replica.id);
-    start.zip(own).is_none_or(|((_, first), own)| own.version < replica.machine.version_bases().version_at(*first))
+    let forced_start = replica.log.history().starts().iter().find(|(epoch, _)| *epoch >= forced);
+    let Some((_, first_index)) = forced_start else { return true };
+    let Some(own_part) = parts.iter().find(|part| part.participant.group == replica.id) else { return true };
+    own_part.version < replica.machine.version_bases().version_at(*first_index)
 }
 
 /// The unresolved commits of a home group, at its primary.

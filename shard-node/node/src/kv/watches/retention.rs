@@ -31,7 +31,7 @@ const PROTECT_FOR: Duration = Duration::from_secs(60);
 
 /// Whether a group counts as watched, and what its other replicas know about that.
 #[derive(Default)]
-pub(crate) struct Watched {
+pub(crate) struct WatchDemand {
     until: Mono,
     /// Whether a poll or a new configuration has arrived since the last notice.
     owes_notice: bool,
@@ -46,7 +46,7 @@ pub(crate) struct Watched {
     exceeds_quota: bool,
 }
 
-impl Watched {
+impl WatchDemand {
     /// For how much longer the group counts as watched.
     pub(in crate::kv) fn remaining(&self, now: Mono) -> Duration {
         self.until.since(now)
@@ -92,7 +92,7 @@ impl Watched {
 /// Sets the limits of a replica's change history, and tells the peers what they must keep.
 pub(crate) struct ChangeHistory<'a> {
     replica: &'a mut LocalReplica,
-    watched: &'a mut Watched,
+    demand: &'a mut WatchDemand,
     backfill: &'a mut Backfill,
     cuts: &'a Cuts,
 }
@@ -100,35 +100,35 @@ pub(crate) struct ChangeHistory<'a> {
 impl<'a> ChangeHistory<'a> {
     pub(in crate::kv) fn new(
         replica: &'a mut LocalReplica,
-        watched: &'a mut Watched,
+        demand: &'a mut WatchDemand,
         backfill: &'a mut Backfill,
         cuts: &'a Cuts,
     ) -> Self {
-        Self { replica, watched, backfill, cuts }
+        Self { replica, demand, backfill, cuts }
     }
 
     /// Sets the limits of an opened replica, before its core can compact the log.
     pub(in crate::kv) fn restore_retention(&mut self, node: &mut NodeContext, now: Mono) {
         if self.replica.log.storage().is_watched() {
-            self.watched.until = now + node.settings.watched_for;
+            self.demand.until = now + node.settings.watched_for;
         }
         if self.replica.keyspace().scaling.parents.contains_key(&self.replica.id)
             && self.replica.log.storage().backlog_bytes() > 0
         {
-            self.watched.awaits_parent_until = now + PROTECT_FOR;
+            self.demand.awaits_parent_until = now + PROTECT_FOR;
         }
         self.apply_retention(node, now);
     }
 
     pub(crate) fn note_poll(&mut self, node: &mut NodeContext, now: Mono) {
         self.count_as_watched(node, now, node.settings.watched_for);
-        self.watched.owes_notice = true;
+        self.demand.owes_notice = true;
         self.notify_watched(node, now);
     }
 
     /// Makes the group count as watched for at least this time.
     pub(crate) fn count_as_watched(&mut self, node: &mut NodeContext, now: Mono, time: Duration) {
-        self.watched.until = self.watched.until.max(now + time.min(node.settings.watched_for));
+        self.demand.until = self.demand.until.max(now + time.min(node.settings.watched_for));
         if !self.replica.log.storage().is_watched() {
             self.apply_retention(node, now);
         }
@@ -145,17 +145,17 @@ impl<'a> ChangeHistory<'a> {
     /// Passes the present limits to the storage, which deletes the entries beyond them.
     pub(crate) fn apply_retention(&mut self, node: &mut NodeContext, now: Mono) {
         let quota = node.exceeded_history_quota(self.replica.keyspace());
-        self.watched.exceeds_quota = quota.is_some();
+        self.demand.exceeds_quota = quota.is_some();
 
         let oldest_snapshot = self.recent_snapshots(now).keys().next().copied();
         if let Some(asked_at) = self.cuts.history_asked_at() {
             // The whole time would count as a recent poll.
             let time = node.settings.watched_for.saturating_sub(PROTECT_FOR);
-            self.watched.until = self.watched.until.max(asked_at + time);
+            self.demand.until = self.demand.until.max(asked_at + time);
         }
 
         let options = &self.replica.keyspace().options;
-        let is_watched = now < self.watched.until;
+        let is_watched = now < self.demand.until;
         let mut retention = Retention {
             keyspace_bytes: quota.unwrap_or(u64::MAX),
             slots: self.replica.slot_count(),
@@ -182,17 +182,17 @@ impl<'a> ChangeHistory<'a> {
 
     /// The times of the snapshots that protect entries, and until when they do.
     pub(crate) fn recent_snapshots(&mut self, now: Mono) -> &BTreeMap<ReplicatedTime, Mono> {
-        self.watched.snapshots.retain(|_, until| now < *until);
+        self.demand.snapshots.retain(|_, until| now < *until);
 
-        if let Some(time) = self.cuts.oldest_snapshot_time(now, self.watched.exceeds_quota) {
-            self.watched.snapshots.insert(time, now + PROTECT_FOR);
+        if let Some(time) = self.cuts.oldest_snapshot_time(now, self.demand.exceeds_quota) {
+            self.demand.snapshots.insert(time, now + PROTECT_FOR);
         }
-        &self.watched.snapshots
+        &self.demand.snapshots
     }
 
     /// Also protects the entries since a snapshot of the parent or a peer.
     pub(crate) fn protect_snapshot(&mut self, time: ReplicatedTime, until: Mono) {
-        let own = self.watched.snapshots.entry(time).or_insert(until);
+        let own = self.demand.snapshots.entry(time).or_insert(until);
         *own = until.max(*own);
     }
 
@@ -210,10 +210,10 @@ impl<'a> ChangeHistory<'a> {
         now: Mono,
         oldest_snapshot: Option<ReplicatedTime>,
     ) -> Option<ReplicatedTime> {
-        if now < self.watched.awaits_parent_until {
+        if now < self.demand.awaits_parent_until {
             return Some(ReplicatedTime(0));
         }
-        let is_polled = self.watched.remaining(now) > node.settings.watched_for.saturating_sub(PROTECT_FOR);
+        let is_polled = self.demand.remaining(now) > node.settings.watched_for.saturating_sub(PROTECT_FOR);
         if !is_polled {
             return oldest_snapshot;
         }
@@ -228,7 +228,7 @@ impl<'a> ChangeHistory<'a> {
     }
 
     fn notify_watched(&mut self, node: &mut NodeContext, now: Mono) {
-        let remaining = self.watched.remaining(now);
+        let remaining = self.demand.remaining(now);
         if remaining.is_zero() {
             return;
         }
@@ -236,15 +236,15 @@ impl<'a> ChangeHistory<'a> {
         let group = self.replica.id;
         let is_replacing = self.is_replacing(node);
         let applied = self.replica.applied().index;
-        let is_due = self.watched.notified.is_none_or(|(at, index)| {
+        let is_due = self.demand.notified.is_none_or(|(at, index)| {
             now.since(at) >= if index != applied || is_replacing { NOTIFY_BUSY_EVERY } else { NOTIFY_IDLE_EVERY }
         });
-        if !is_due || !(self.watched.owes_notice || self.replica.log.is_primary() || is_replacing) {
+        if !is_due || !(self.demand.owes_notice || self.replica.log.is_primary() || is_replacing) {
             return;
         }
 
-        self.watched.notified = Some((now, applied));
-        self.watched.owes_notice = false;
+        self.demand.notified = Some((now, applied));
+        self.demand.owes_notice = false;
         for peer in Vec::from_iter(peers(node, group)) {
             BackfillMessage::Watched { remaining_ms: remaining.as_millis() as u64 }.send(node, peer, group);
         }
@@ -252,16 +252,16 @@ impl<'a> ChangeHistory<'a> {
 
     /// Passes the recent snapshots to the peers, and to the children on nodes that lack this group.
     fn notify_snapshots(&mut self, node: &mut NodeContext, now: Mono) {
-        if self.watched.snapshots.is_empty() {
+        if self.demand.snapshots.is_empty() {
             return;
         }
         let interval = if self.is_replacing(node) { NOTIFY_BUSY_EVERY } else { NOTIFY_SNAPSHOTS_EVERY };
-        if now.since(self.watched.snapshots_notified_at) < interval {
+        if now.since(self.demand.snapshots_notified_at) < interval {
             return;
         }
-        self.watched.snapshots_notified_at = now;
+        self.demand.snapshots_notified_at = now;
 
-        let snapshots = self.watched.snapshots.iter().map(|(time, until)| (*time, until.since(now).as_millis() as u64));
+        let snapshots = self.demand.snapshots.iter().map(|(time, until)| (*time, until.since(now).as_millis() as u64));
         let notice = BackfillMessage::Protected(snapshots.collect());
         let group = self.replica.id;
         let own_peers = Vec::from_iter(peers(node, group));
