@@ -18,10 +18,10 @@ use std::time::Duration;
 /// A maximum transaction age short enough to elapse within a simulation, in milliseconds.
 const SHORT_MAX_AGE: u64 = 2_500;
 
-/// What a simulated client requested. `Look` is an outcome lookup, with the transaction id and the queried group.
-enum Asked {
+/// What a simulated client requested. `LookUp` is an outcome lookup, with the transaction id and the queried group.
+enum RequestKind {
     Commit(Plan),
-    Look(TransactionId, u64),
+    LookUp(TransactionId, u64),
     Values {
         counter: usize,
         consistent: bool,
@@ -32,7 +32,7 @@ enum Asked {
 
 struct Request {
     core: (char, u32),
-    asked: Asked,
+    kind: RequestKind,
     cancelled: bool,
     reported: bool,
 }
@@ -285,7 +285,7 @@ impl Simulation {
         })
     }
 
-    fn send(&mut self, asked: Asked, input: impl FnOnce(&Self, RequestId) -> Input) {
+    fn send(&mut self, kind: RequestKind, input: impl FnOnce(&Self, RequestId) -> Input) {
         let at = self.rng.index(self.names.len());
         let Some(name) = self.names.get(at).copied() else {
             return;
@@ -295,14 +295,14 @@ impl Simulation {
         };
         let request = RequestId(self.requests.len() as u64);
         let input = input(self, request);
-        let known = Request { core: (name, incarnation), asked, cancelled: false, reported: false };
+        let known = Request { core: (name, incarnation), kind, cancelled: false, reported: false };
         self.requests.insert(request, known);
         self.world.step(name, input);
     }
 
     fn commit(&mut self, plan: Plan) {
         let time = 100 + self.rng.below(3_000);
-        self.send(Asked::Commit(plan.clone()), |this, request| Input::Commit {
+        self.send(RequestKind::Commit(plan.clone()), |this, request| Input::Commit {
             request,
             plan,
             deadline: this.world.deadline(time),
@@ -322,7 +322,7 @@ impl Simulation {
             reservation: None,
         });
         let parts = parts.collect();
-        self.send(Asked::Values { counter, consistent }, |this, request| Input::Read {
+        self.send(RequestKind::Values { counter, consistent }, |this, request| Input::Read {
             request,
             id: this.new_id(),
             parts,
@@ -345,8 +345,8 @@ impl Simulation {
         let astray = self.rng.index(plan.parts.len());
         let astray = plan.parts.get(astray).filter(|_| self.rng.chance(30));
         let home = astray.map_or(plan.home, |planned| planned.participant);
-        let asked = Asked::Look(plan.id, home.group.0);
-        self.send(asked, |this, request| Input::LookUp {
+        let kind = RequestKind::LookUp(plan.id, home.group.0);
+        self.send(kind, |this, request| Input::LookUp {
             request,
             id: plan.id,
             places: vec![home],
@@ -468,12 +468,14 @@ impl Simulation {
             if std::mem::replace(&mut known.reported, true) || known.cancelled {
                 self.broken.push(format!("{request:?} received an unexpected response: {result:?}"));
             }
-            if let (Asked::Validity(values), Ok(Reply::Committed { .. })) = (&known.asked, result)
+            if let (RequestKind::Validity(values), Ok(Reply::Committed { .. })) = (&known.kind, result)
                 && values.windows(2).any(|two| two.first() != two.last())
             {
                 self.broken.push(format!("{request:?} validated inconsistent values: {values:?}"));
             }
-            if let (Asked::Values { counter, consistent }, Ok(Reply::Values { parts, .. })) = (&known.asked, result) {
+            if let (RequestKind::Values { counter, consistent }, Ok(Reply::Values { parts, .. })) =
+                (&known.kind, result)
+            {
                 let (counter, consistent) = (*counter, *consistent);
                 self.figures.reads += 1;
                 self.values_read(request, counter, consistent, parts);
@@ -511,7 +513,7 @@ impl Simulation {
             home_slot: None,
             parts: parts.collect(),
         };
-        self.send(Asked::Validity(values), |this, request| Input::Commit {
+        self.send(RequestKind::Validity(values), |this, request| Input::Commit {
             request,
             plan,
             deadline: this.world.deadline(1_000),

@@ -1,6 +1,6 @@
 //! Checks a finished simulation: everything that the groups applied, and every response to the clients.
 
-use super::{Asked, Simulation, key, number, value_of};
+use super::{RequestKind, Simulation, key, number, value_of};
 use crate::world::replica::place;
 use fulcrum_two_phase::{Plan, Reply};
 use fulcrum_types::{Decision, RequestError, TransactionId, TransactionState};
@@ -15,10 +15,10 @@ impl Simulation {
             let Some(known) = self.requests.get(request) else {
                 continue;
             };
-            match &known.asked {
-                Asked::Commit(plan) => broken.extend(self.judge_commit(plan, result)),
-                Asked::Look(id, group) => broken.extend(self.judge_look_up(*id, *group, result)),
-                Asked::Values { .. } | Asked::Validity(_) => {}
+            match &known.kind {
+                RequestKind::Commit(plan) => broken.extend(self.judge_commit(plan, result)),
+                RequestKind::LookUp(id, group) => broken.extend(self.judge_look_up(*id, *group, result)),
+                RequestKind::Values { .. } | RequestKind::Validity(_) => {}
             }
         }
         broken.extend(self.unanswered());
@@ -44,9 +44,9 @@ impl Simulation {
                 nowhere.then(|| format!("the lookup of {id} returned committed, but no group applied it"))
             }
             TransactionState::Decided(Decision::Aborted(cause)) => {
-                let meant = self.plans.iter().filter(|plan| plan.id == id);
-                let here = meant.filter(|plan| plan.parts.iter().any(|p| p.participant == place(group)));
-                let mut applied = here.filter(|plan| !self.world.applied(id, plan.fingerprint).is_empty());
+                let with_id = self.plans.iter().filter(|plan| plan.id == id);
+                let in_group = with_id.filter(|plan| plan.parts.iter().any(|part| part.participant == place(group)));
+                let mut applied = in_group.filter(|plan| !self.world.applied(id, plan.fingerprint).is_empty());
                 applied.next().map(|plan| {
                     format!(
                         "the lookup of {id} in g{group} returned aborted ({cause}), but it was applied; home group {:?}",
@@ -77,8 +77,8 @@ impl Simulation {
                     continue;
                 };
                 let applied = self.plans.iter().filter(|plan| {
-                    let here = plan.parts.iter().find(|p| p.participant == place(*number_of_group));
-                    let writes = here.is_some_and(|p| p.part.writes.iter().any(|w| w.key == key));
+                    let in_group = plan.parts.iter().find(|part| part.participant == place(*number_of_group));
+                    let writes = in_group.is_some_and(|own| own.part.writes.iter().any(|write| write.key == key));
                     writes && group.replica.history.applied.contains_key(&(plan.id, plan.fingerprint))
                 });
                 let plans: BTreeSet<_> = applied.map(|plan| (plan.id, plan.fingerprint)).collect();
