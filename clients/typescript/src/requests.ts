@@ -20,7 +20,7 @@ type Page = { resumeToken: Uint8Array; receipts: v1.Receipt[] };
 /** The read before a leaderless write accepts `eventual`, because a write may need fewer replicas than a read. */
 const CONTEXT_READ: ReadOptions = { level: 'session', accept: ['eventual'] };
 /** The limits of a router for the keys of one request, and for their size with the values. */
-const BATCH_MAX_KEYS = 1024;
+export const BATCH_MAX_KEYS = 1024;
 const BATCH_MAX_BYTES = 8 << 20;
 
 /** The requests of one session in one keyspace. Its handles, leases and transactions share this object. */

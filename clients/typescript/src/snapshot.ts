@@ -9,12 +9,11 @@ import { InvalidError } from './errors.js';
 import type { Key } from './keys.js';
 import { Keyspace } from './keyspace.js';
 import type { KeyRange, ScanOptions } from './options.js';
-import { Requests } from './requests.js';
+import { BATCH_MAX_KEYS, Requests } from './requests.js';
 import { outsideTrace } from './trace.js';
 import type { Entry, Row } from './values.js';
 import { rpc, type v1 } from './wire.js';
 
-const BATCH_MAX_KEYS = 1024;
 /** Time limit of the release. A snapshot expires without it. */
 const RELEASE_TIMEOUT_MS = 2000;
 
@@ -107,6 +106,11 @@ export class Snapshot implements AsyncDisposable {
     return this.view(keyspace).count(options);
   }
 
+  /** @internal */
+  get isClosed(): boolean {
+    return this.lease.isReleased;
+  }
+
   /** Releases the snapshot. It throws nothing: after a failure, the snapshot expires within 60 s. */
   close(): Promise<void> {
     return this.lease.release();
@@ -117,18 +121,28 @@ export class Snapshot implements AsyncDisposable {
     return this.close();
   }
 
-  /** Returns a handle with its own session, because a snapshot's receipts say nothing about the default level. */
   private view<V>(handle: Keyspace<V>): Keyspace<V> {
     if (!handle?.requests) {
       throw check.wrongType('the first argument', 'a keyspace handle, as in s.get(keyspace, key)', handle);
     }
+    return new Keyspace(new SnapshotRequests(this.core, handle.name, this), handle.codec);
+  }
+}
 
-    const requests = new Requests(this.core, handle.name);
-    requests.readOptions = () => {
-      if (!this.lease.isReleased) return { snapshot: this.token };
-      throw new InvalidError('SNAPSHOT_LOST', 'the snapshot is closed; nothing was read; await all reads before close');
-    };
-    return new Keyspace(requests, handle.codec);
+/** The reads of a snapshot. They have their own session, because their receipts say nothing about the default level. */
+class SnapshotRequests extends Requests {
+  /** A running scan keeps `snapshot` from the garbage collector, which would release it. */
+  constructor(
+    core: Core,
+    keyspace: string,
+    private readonly snapshot: Snapshot,
+  ) {
+    super(core, keyspace);
+  }
+
+  override readOptions(): v1.IReadOptions {
+    if (!this.snapshot.isClosed) return { snapshot: this.snapshot.token };
+    throw new InvalidError('SNAPSHOT_LOST', 'the snapshot is closed; nothing was read; await all reads before close');
   }
 }
 
