@@ -6,13 +6,13 @@
 //! monotonic clock. Until it learns a group's time, it returns the machine's wall clock time.
 
 use crate::timers::{READING_MAX_AGE, REFRESH_TIMEOUT};
+use fulcrum_api::wire::types::millis;
 use fulcrum_cluster::limits::MAX_GROUP_TIME_SPREAD;
 use fulcrum_os::Clock;
 use fulcrum_types::{Mono, NodeId, Now};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -37,10 +37,6 @@ fn newest_time(readings: impl Iterator<Item = GroupTimes>, now: Mono) -> Option<
 
     let limit = times.iter().min()?.saturating_add(millis(MAX_GROUP_TIME_SPREAD));
     times.into_iter().filter(|time| *time <= limit).max()
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The point from which the clock extrapolates.
@@ -118,6 +114,7 @@ impl ClusterClock {
 mod tests {
     use super::*;
     use fulcrum_os::ManualClock;
+    use std::time::Duration;
 
     const HOUR_MS: u64 = 3_600_000;
     const WALL_MS: u64 = 1_800_000_000_000;

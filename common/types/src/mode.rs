@@ -45,6 +45,7 @@ pub enum Conflicts {
 
 /// A part of the API that only some modes have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(strum::VariantArray)]
 pub enum Feature {
     /// Conditional writes. They need an order of writes.
     Conditions,
@@ -213,16 +214,7 @@ fn unknown_conflicts(text: &str) -> InvalidInput {
 
 impl Feature {
     /// All features.
-    pub const ALL: [Self; 8] = [
-        Self::Conditions,
-        Self::Watches,
-        Self::OutcomeLookups,
-        Self::CausalContexts,
-        Self::Quorums,
-        Self::ExpiringCounters,
-        Self::Renewals,
-        Self::Snapshots,
-    ];
+    pub const ALL: &[Self] = <Self as strum::VariantArray>::VARIANTS;
 
     /// The feature's name in errors.
     #[must_use]

@@ -373,7 +373,7 @@ async fn operator_commands_require_admin_and_are_audited() {
 
     let lines: Vec<Value> = world.audit().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     // The module `backups` tests the other actions.
-    for verb in fulcrum_server::auth::Verb::ALL.into_iter().filter(|verb| !verb.name().starts_with("backup.")) {
+    for verb in fulcrum_server::auth::Verb::ALL.iter().copied().filter(|verb| !verb.name().starts_with("backup.")) {
         let refused = lines.iter().find(|line| line["verb"] == verb.name() && line["phase"] == "refused");
         let refused = refused.unwrap_or_else(|| panic!("the rejected command {} is not in the audit log", verb.name()));
         assert_eq!((&refused["name"], &refused["outcome"]), (&"data".into(), &"PERMISSION_DENIED".into()));

@@ -230,7 +230,7 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
 
         // Writes that the keyspace cannot apply.
         "NOT_IN_MODE" => {
-            let feature = Feature::ALL.into_iter().find(|known| known.name() == error.feature);
+            let feature = Feature::ALL.iter().copied().find(|known| known.name() == error.feature);
             match (feature, types::mode(error.mode)) {
                 (Some(feature), Ok(mode)) => RequestError::NotInMode { feature, mode },
                 _ => error_from_action(error),

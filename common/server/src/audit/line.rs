@@ -11,7 +11,8 @@ const TEXT_CHARS_MAX: usize = 256;
 const LIST_ITEMS_MAX: usize = 64;
 
 /// Kind of an entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum AuditPhase {
     /// The action is about to start.
     Begin,
@@ -19,16 +20,6 @@ pub(super) enum AuditPhase {
     End,
     /// The action was rejected because a right is missing.
     Refused,
-}
-
-impl AuditPhase {
-    fn name(self) -> &'static str {
-        match self {
-            AuditPhase::Begin => "begin",
-            AuditPhase::End => "end",
-            AuditPhase::Refused => "refused",
-        }
-    }
 }
 
 /// Fields that all entries of one action share.
@@ -74,7 +65,7 @@ impl Line {
             "time_ms": time_ms,
             "call": self.call,
             "trace_id": self.trace_id,
-            "phase": phase.name(),
+            "phase": phase,
             "verb": self.verb,
             "token": self.token,
             "name": self.name,

@@ -14,13 +14,14 @@ use prometheus::IntCounterVec;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use strum::VariantArray;
 
 /// Maximum number of characters of a request's path in a log line.
 const PATH_CHARS_MAX: usize = 100;
 
 /// Why a call was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[derive(strum::IntoStaticStr)]
+#[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum Reason {
     Missing,
@@ -36,18 +37,6 @@ pub(super) enum Reason {
 }
 
 impl Reason {
-    const ALL: [Self; 9] = [
-        Self::Missing,
-        Self::Malformed,
-        Self::Unknown,
-        Self::WrongSecret,
-        Self::Expired,
-        Self::NoTokensKnown,
-        Self::UntrustedMetadata,
-        Self::NotInternal,
-        Self::Denied,
-    ];
-
     fn label(self) -> &'static str {
         self.into()
     }
@@ -93,7 +82,7 @@ impl RejectionLog {
             IntCounterVec[reason],
             "Rejected calls, by reason. The reason `denied` means that the token lacks a right."
         ));
-        for reason in Reason::ALL {
+        for reason in Reason::VARIANTS {
             count.with_label_values(&[reason.label()]);
         }
         Self { clock, count, limiter: Mutex::default() }

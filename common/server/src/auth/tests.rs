@@ -185,7 +185,7 @@ async fn a_caller_has_the_rights_of_its_token() {
     let root = format!("Bearer {}", world.root.to_text(ROOT));
     assert_eq!(world.reported(Some(&root)).await, None);
     let root = world.calls.recv().await.unwrap().unwrap();
-    assert!(Verb::ALL.into_iter().all(|verb| root.authorize_verb(verb, Some("orders")).is_ok()));
+    assert!(Verb::ALL.iter().all(|&verb| root.authorize_verb(verb, Some("orders")).is_ok()));
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn admin_in_one_keyspace_does_not_allow_cluster_actions() {
     let app = world.bearer();
     let shown = guard::Credentials { authorization: Some(app.as_bytes()), peer: None, path: "/" };
     let caller = world.guard.client(&shown).unwrap();
-    for verb in Verb::ALL.into_iter().filter(|verb| verb.requirement() != Requirement::AnyReader) {
+    for verb in Verb::ALL.iter().copied().filter(|verb| verb.requirement() != Requirement::AnyReader) {
         let is_of_one_keyspace = matches!(verb.requirement(), Requirement::InKeyspace(_));
         assert_eq!(caller.authorize_verb(verb, Some("orders")).is_ok(), is_of_one_keyspace, "{verb:?}");
         assert!(caller.authorize_verb(verb, Some("users")).is_err(), "{verb:?}");
@@ -352,7 +352,7 @@ async fn a_token_is_valid_again_after_the_wall_clock_is_corrected() {
 #[test]
 fn every_operator_action_is_documented() {
     let page = include_str!("../../../../docs/reference/security.md");
-    for verb in Verb::ALL {
+    for &verb in Verb::ALL {
         let needs = match verb.requirement() {
             Requirement::InKeyspace(right) => format!("`{right}` in the keyspace"),
             Requirement::InAll(right) => format!("`{right}` in `*`"),

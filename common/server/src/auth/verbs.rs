@@ -14,7 +14,7 @@ pub(super) enum Requirement {
 }
 
 /// An operator action.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantArray)]
 pub enum Verb {
     /// Creates a keyspace.
     CreateKeyspace,
@@ -68,32 +68,7 @@ pub enum Verb {
 
 impl Verb {
     /// All operator actions.
-    pub const ALL: [Self; 24] = [
-        Self::CreateKeyspace,
-        Self::AlterKeyspace,
-        Self::ScaleKeyspace,
-        Self::DropKeyspace,
-        Self::Promote,
-        Self::ForceStart,
-        Self::CloseLosses,
-        Self::DrainNode,
-        Self::RemoveNode,
-        Self::SetPlacement,
-        Self::RepairMetadata,
-        Self::FinalizeUpgrade,
-        Self::ResolveTransaction,
-        Self::BeginBackup,
-        Self::ReadBackup,
-        Self::KeepBackup,
-        Self::EndBackup,
-        Self::ReadBackupMetadata,
-        Self::RecordBackup,
-        Self::RestoreTokens,
-        Self::CreateToken,
-        Self::ListTokens,
-        Self::SetTokenRights,
-        Self::RevokeToken,
-    ];
+    pub const ALL: &[Self] = <Self as strum::VariantArray>::VARIANTS;
 
     /// The action's name in the audit log.
     #[must_use]

@@ -68,7 +68,7 @@ async fn without_read_every_call_is_rejected_and_audited() {
     assert!(needs(backup.get_metadata(v1::GetBackupMetadataRequest {}).await).is_some());
     assert!(needs(backup.record_verified(v1::RecordVerifiedRequest::default()).await).is_some());
 
-    for verb in Verb::ALL.into_iter().filter(|verb| verb.name().starts_with("backup.")) {
+    for verb in Verb::ALL.iter().copied().filter(|verb| verb.name().starts_with("backup.")) {
         let is_rejection = |line: Value| line["verb"] == verb.name() && line["phase"] == "refused";
         eventually!(verb.name(), world.audit().lines().flat_map(serde_json::from_str::<Value>).any(is_rejection));
     }
