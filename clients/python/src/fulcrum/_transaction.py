@@ -230,7 +230,8 @@ class Transaction:
         earlier = self._writes.get(place)
         if earlier and earlier.increment.HasField("at_least"):
             if place not in self._reads:
-                raise InvalidError(f"a write would drop the bound of an increment; read {shown(place[1])} first")
+                _, key = place
+                raise InvalidError(f"a write would drop the bound of an increment; read {shown(key)} first")
             # The group will not see the increment, so the client checks its bound.
             self._overlay(place, self._reads[place], BYTES)
 
@@ -384,12 +385,11 @@ def _combine_increments(first: pb.Write.Increment, second: pb.Write.Increment) -
 
 def _apply_increment(place: Place, counter: bytes, increment: pb.Write.Increment) -> bytes:
     """Applies an increment like a group does."""
+    keyspace, key = place
     if not counter.removeprefix(b"-").isdigit():
-        raise InvalidError(
-            f"the value of {shown(place[1])} is not a counter; nothing was applied", code="NOT_INCREMENTED"
-        )
+        raise InvalidError(f"the value of {shown(key)} is not a counter; nothing was applied", code="NOT_INCREMENTED")
     if increment.HasField("at_least") and int(counter) + increment.by < increment.at_least:
-        raise wire.condition_failed(*place, 0)
+        raise wire.condition_failed(keyspace, key, 0)
     return b"%d" % (int(counter) + increment.by)
 
 

@@ -8,9 +8,12 @@ The documentation of each call names the errors that are special to it. Every ca
 """
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from fulcrum.v1 import transactions_pb2 as _txn, types_pb2 as _pb
+
+if TYPE_CHECKING:
+    from fulcrum._session import Session
 
 
 class FulcrumError(Exception):
@@ -50,7 +53,7 @@ class UnknownOutcomeError(FulcrumError):
     code = "UNKNOWN"
     nothing_applied = False
     _commit: _txn.CommitRequest | None = None
-    _sessions: Sequence[Any] = ()
+    _sessions: Sequence["Session"] = ()
 
 
 class TransactionAbortedError(FulcrumError):

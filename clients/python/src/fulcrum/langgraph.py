@@ -6,27 +6,56 @@ The keyspace must exist, with the mode `sync`, `raft` or `paxos` and the default
 Each step stores the channels that it has changed, so a long conversation needs `Checkpointer.prune`.
 """
 
+from __future__ import annotations
+
 import asyncio
 import itertools
 import secrets
-from collections.abc import AsyncIterator, Iterator, Sequence
-from typing import Any
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from langgraph.checkpoint.base import WRITES_IDX_MAP, BaseCheckpointSaver, CheckpointTuple, get_checkpoint_metadata
 
 import fulcrum
 from fulcrum._large import LargeValues, TupleKey
 
+if TYPE_CHECKING:
+    from langchain_core.runnables import RunnableConfig
+    from langgraph.checkpoint.base import ChannelVersions, Checkpoint, CheckpointMetadata
+    from langgraph.checkpoint.serde.base import SerializerProtocol
+
+# The first part of a key. A deletion follows this order, so that no reader finds a checkpoint without its values.
+_Kind = Literal["checkpoint", "write", "value"]
+_KINDS: tuple[_Kind, ...] = ("checkpoint", "write", "value")
+
+
+class _Record(NamedTuple):
+    """A stored checkpoint, without its values. It is stored as a list, because `serde` would add the class's name."""
+
+    checkpoint: Checkpoint
+    metadata: CheckpointMetadata
+    parent_id: str | None
+
+
+class _Write(NamedTuple):
+    """A stored write of a task. It is also stored as a list."""
+
+    position: int
+    task_path: str
+    task_id: str
+    channel: str
+    value: object
+
 
 class Checkpointer(BaseCheckpointSaver[str]):
     """Stores each thread under its own partition key. Calls raise the errors of `fulcrum`."""
 
-    def __init__(self, db: fulcrum.Client, keyspace: str, *, serde: Any = None) -> None:
+    def __init__(self, db: fulcrum.Client, keyspace: str, *, serde: SerializerProtocol | None = None) -> None:
         super().__init__(serde=serde)
         self._keyspace = db.keyspace(keyspace)
         self._store = LargeValues(self._keyspace)
 
-    def _dump(self, value: Any) -> bytes:
+    def _dump(self, value: object) -> bytes:
         # LangGraph can replace `serde` in a copy of this object, so a codec must not capture it.
         kind, data = self.serde.dumps_typed(value)
         return b"%b\0%b" % (kind.encode(), data)
@@ -39,37 +68,52 @@ class Checkpointer(BaseCheckpointSaver[str]):
         kind, _, data = stored.partition(b"\0")
         return self.serde.loads_typed((kind.decode(), data))
 
-    def get_next_version(self, current: Any, channel: None) -> str:
+    def _load_record(self, row: fulcrum.Row | None) -> _Record | None:
+        fields = self._load(row)
+        return _Record(*fields) if fields else None
+
+    def _load_writes(self, row: fulcrum.Row | None) -> Sequence[_Write]:
+        return [_Write(*fields) for fields in self._load(row) or []]
+
+    def get_next_version(self, current: str | None, channel: None) -> str:
         # Two forks of a checkpoint must not store different values under one version.
         return f"{_number(current or 0) + 1:032}.{secrets.token_hex(8)}"
 
-    def put(self, config: Any, checkpoint: Any, metadata: Any, new_versions: Any) -> Any:
+    def put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
         thread, namespace, parent = _place(config)
         values = checkpoint["channel_values"]
         changed = {name: str(version) for name, version in new_versions.items() if name in values}
         stored = {_key("value", thread, namespace, name, changed[name]): self._dump(values[name]) for name in changed}
 
         # The checkpoint comes last, so that a reader finds all its values.
-        record = [{**checkpoint, "channel_values": {}}, get_checkpoint_metadata(config, metadata), parent]
-        stored[_key("checkpoint", thread, namespace, checkpoint["id"])] = self._dump(record)
+        record = _Record({**checkpoint, "channel_values": {}}, get_checkpoint_metadata(config, metadata), parent)
+        stored[_key("checkpoint", thread, namespace, checkpoint["id"])] = self._dump(list(record))
         self._store.create(stored)
         return _config(thread, namespace, checkpoint["id"])
 
-    def put_writes(self, config: Any, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = "") -> None:
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, object]], task_id: str, task_path: str = ""
+    ) -> None:
         # All writes of a task are one value. LangGraph takes a task with any stored write for finished.
         key = _key("write", *_place(config), task_id)
         while True:
             row = self._keyspace.get(key)
-            merged = {write[0]: write for write in self._load(row) or []}
+            merged = {write.position: write for write in self._load_writes(row)}
             for position, (channel, value) in enumerate(writes):
                 # A repeated task keeps its first results. Errors and interrupts, with negative indexes, replace theirs.
                 index = WRITES_IDX_MAP.get(channel, position)
                 if index < 0 or index not in merged:
-                    merged[index] = [index, task_path, task_id, channel, value]
-            if self._store.replace(key, row, self._dump([merged[index] for index in sorted(merged)])):
+                    merged[index] = _Write(index, task_path, task_id, channel, value)
+            if self._store.replace(key, row, self._dump([list(merged[index]) for index in sorted(merged)])):
                 return
 
-    def get_tuple(self, config: Any) -> Any:
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         thread, namespace, checkpoint_id = _place(config)
         prefix = _key("checkpoint", thread, namespace, *([checkpoint_id] if checkpoint_id else []))
         while rows := [*self._keyspace.scan(prefix, reverse=True, limit=1)]:
@@ -77,30 +121,37 @@ class Checkpointer(BaseCheckpointSaver[str]):
                 return found
         return None
 
-    def list(self, config: Any, *, filter: Any = None, before: Any = None, limit: int | None = None) -> Iterator[Any]:
-        prefix: tuple[Any, ...] = ("checkpoint",)
+    def list(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> Iterator[CheckpointTuple]:
+        prefix: TupleKey = ("checkpoint",)
         wanted_id = None
         if config:
             thread, namespace, wanted_id = _place(config)
             prefix = _key("checkpoint", thread)
             if config["configurable"].get("checkpoint_ns") is not None:
                 prefix += (namespace, wanted_id) if wanted_id else (namespace,)
-        before_id = before and before["configurable"].get("checkpoint_id")
+        before_id = before["configurable"].get("checkpoint_id") if before else None
 
         def matches(row: fulcrum.Row) -> bool:
             checkpoint_id = row.parts[-1]
             if (wanted_id and checkpoint_id != wanted_id) or (before_id and checkpoint_id >= before_id):
                 return False
-            return not filter or bool((record := self._load(row)) and filter.items() <= record[1].items())
+            return not filter or bool((record := self._load_record(row)) and filter.items() <= record.metadata.items())
 
         rows = self._keyspace.scan(prefix, reverse=True, limit=None if filter or before_id or wanted_id else limit)
         return itertools.islice((found for row in rows if matches(row) and (found := self._tuple(row))), limit)
 
-    def _tuple(self, row: fulcrum.Row) -> Any:
+    def _tuple(self, row: fulcrum.Row) -> CheckpointTuple | None:
         """Returns `None` if the checkpoint is deleted meanwhile."""
         _, partition, namespace, checkpoint_id = row.parts
         thread = partition.value
-        if not (record := self._load(row)):
+        if not (record := self._load_record(row)):
             return None
         checkpoint, metadata, parent = record
 
@@ -109,8 +160,9 @@ class Checkpointer(BaseCheckpointSaver[str]):
 
         # The writes are stored by task and index. LangGraph applies them by path first.
         tasks = self._keyspace.scan(_key("write", thread, namespace, checkpoint_id))
-        writes = [write for task in tasks for write in self._load(task) or []]
-        pending = [tuple(write[2:]) for write in sorted(writes, key=lambda write: write[1])]
+        writes = [write for task in tasks for write in self._load_writes(task)]
+        writes.sort(key=lambda write: write.task_path)
+        pending = [(write.task_id, write.channel, write.value) for write in writes]
 
         # A checkpoint is deleted before its values and writes. If it still exists, none of them was missing.
         if not self._keyspace.get(row.key):
@@ -119,7 +171,7 @@ class Checkpointer(BaseCheckpointSaver[str]):
         return CheckpointTuple(_config(thread, namespace, checkpoint_id), checkpoint, metadata, parent_config, pending)
 
     def delete_thread(self, thread_id: str) -> None:
-        for kind in ("checkpoint", "write", "value"):
+        for kind in _KINDS:
             self._store.delete_prefix(_key(kind, thread_id))
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
@@ -149,8 +201,8 @@ class Checkpointer(BaseCheckpointSaver[str]):
 
         A call of a subgraph appends `|node:task` to the namespace. A subgraph with a state of its own omits the task.
         """
-        record = self._load(self._keyspace.get(_key("checkpoint", thread, namespace, latest_ids[namespace])))
-        parents = record[1].get("parents", {}) if record else {}
+        record = self._load_record(self._keyspace.get(_key("checkpoint", thread, namespace, latest_ids[namespace])))
+        parents = record.metadata.get("parents", {}) if record else {}
         for parent, checkpoint_id in parents.items():
             call = namespace.removeprefix(parent).lstrip("|").partition("|")[0]
             if namespace.startswith(parent) and ":" in call and checkpoint_id < latest_ids.get(parent, ""):
@@ -158,8 +210,7 @@ class Checkpointer(BaseCheckpointSaver[str]):
         return False
 
     def _delete_namespace(self, thread: str, namespace: str) -> None:
-        # The checkpoint goes first, so that no reader finds it without its values.
-        for kind in ("checkpoint", "write", "value"):
+        for kind in _KINDS:
             self._store.delete_prefix(_key(kind, thread, namespace))
 
     def _prune_before(self, thread: str, namespace: str, latest_id: str) -> None:
@@ -184,10 +235,10 @@ class Checkpointer(BaseCheckpointSaver[str]):
 
         self._store.delete_rows(filter(is_obsolete, self._keyspace.scan(_key("value", thread, namespace))))
 
-    def _needed_checkpoints(self, thread: str, namespace: str, checkpoint_id: str) -> Iterator[tuple[str, Any]]:
+    def _needed_checkpoints(self, thread: str, namespace: str, checkpoint_id: str) -> Iterator[tuple[str, Checkpoint]]:
         """Yields a checkpoint, and its ancestors back to the last stored value of each `DeltaChannel`."""
-        deltas = None
-        while record := self._load(self._keyspace.get(_key("checkpoint", thread, namespace, checkpoint_id))):
+        deltas: Iterable[str] | None = None
+        while record := self._load_record(self._keyspace.get(_key("checkpoint", thread, namespace, checkpoint_id))):
             checkpoint, metadata, parent = record
             yield checkpoint_id, checkpoint
 
@@ -199,16 +250,16 @@ class Checkpointer(BaseCheckpointSaver[str]):
                 return
             checkpoint_id = parent
 
-    async def aput(self, *arguments: Any, **options: Any) -> Any:
+    async def aput(self, *arguments: Any, **options: Any) -> RunnableConfig:
         return await asyncio.to_thread(self.put, *arguments, **options)
 
     async def aput_writes(self, *arguments: Any, **options: Any) -> None:
         await asyncio.to_thread(self.put_writes, *arguments, **options)
 
-    async def aget_tuple(self, config: Any) -> Any:
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         return await asyncio.to_thread(self.get_tuple, config)
 
-    async def alist(self, config: Any, **options: Any) -> AsyncIterator[Any]:
+    async def alist(self, config: RunnableConfig | None, **options: Any) -> AsyncIterator[CheckpointTuple]:
         tuples = self.list(config, **options)
         while found := await asyncio.to_thread(next, tuples, None):
             yield found
@@ -220,11 +271,11 @@ class Checkpointer(BaseCheckpointSaver[str]):
         await asyncio.to_thread(self.prune, thread_ids, strategy=strategy)
 
 
-def _key(kind: str, thread: object, *parts: Any) -> TupleKey:
+def _key(kind: _Kind, thread: object, *parts: str | None) -> TupleKey:
     return kind, fulcrum.partition(str(thread)), *parts
 
 
-def _value_keys(thread: object, namespace: str, checkpoint: Any) -> dict[str, TupleKey]:
+def _value_keys(thread: object, namespace: str, checkpoint: Checkpoint) -> dict[str, TupleKey]:
     """The key of each channel's value. That of an empty channel does not exist."""
     versions = checkpoint["channel_versions"]
     return {name: _key("value", thread, namespace, name, str(version)) for name, version in versions.items()}
@@ -235,11 +286,11 @@ def _number(version: object) -> int:
     return int(str(version).split(".")[0])
 
 
-def _place(config: Any) -> tuple[Any, str, Any]:
+def _place(config: RunnableConfig) -> tuple[object, str, str | None]:
     """The thread, namespace and checkpoint id of a configuration."""
     named = config["configurable"]
     return named["thread_id"], named.get("checkpoint_ns") or "", named.get("checkpoint_id")
 
 
-def _config(thread: object, namespace: str, checkpoint_id: str | None) -> Any:
+def _config(thread: object, namespace: str, checkpoint_id: str | None) -> RunnableConfig:
     return {"configurable": {"thread_id": thread, "checkpoint_ns": namespace, "checkpoint_id": checkpoint_id}}
