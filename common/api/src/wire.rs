@@ -42,7 +42,7 @@ pub mod types;
 mod unary;
 pub mod watch;
 
-pub use admin::NodeAnswers;
+pub use admin::{NodeAnswers, ProcessKind};
 
 /// The code of `cargo xtask generate`. The modules follow the protobuf packages.
 #[allow(missing_docs, clippy::all, clippy::allow_attributes_without_reason, reason = "generated code")]
