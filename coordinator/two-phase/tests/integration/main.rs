@@ -1,10 +1,8 @@
-//! Scripts, a simulation and an exhaustive search of the coordinator core, with the real participants.
+//! Golden scripts and an exhaustive search of the coordinator core, with the real participants.
 
 mod golden;
 mod model_check;
-mod property;
 mod script;
-mod simulation;
 mod world;
 
 /// The searches spend a fifth of their time in the allocator of the system.

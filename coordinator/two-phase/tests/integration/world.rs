@@ -1,4 +1,4 @@
-//! Coordinators, groups and a router, and the calls between them. A script, a seed or the exhaustive search decides
+//! Coordinators, groups and a router, and the calls between them. A script or the exhaustive search decides
 //! which calls are lost, delayed, duplicated or reordered.
 
 mod checks;
@@ -18,7 +18,7 @@ use fulcrum_types::{
 use primary::Group;
 use replica::{Operation, Replica, Response, place};
 use shared::{Shared, Transitions, hash};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -142,8 +142,6 @@ pub struct World {
 
     /// If set, the number of effects left until a coordinator crashes.
     pub effects_left: Option<u64>,
-    /// Number of coordinator crashes just before each kind of effect.
-    pub crashes: BTreeMap<&'static str, u64>,
 }
 
 impl World {
@@ -165,7 +163,6 @@ impl World {
             trace: Vec::new(),
             silent: false,
             effects_left: None,
-            crashes: BTreeMap::new(),
         }
     }
 
@@ -236,7 +233,7 @@ impl World {
         self.step_with(name, || input.key(), || Input::clone(&input));
     }
 
-    /// Builds the input only if the cache lacks the step. The simulation may crash the coordinator between two effects.
+    /// Builds the input only if the cache lacks the step. A script may crash the coordinator between two effects.
     fn step_with(&mut self, name: char, input_key: impl FnOnce() -> u64, input: impl FnOnce() -> Input) {
         let Some(core) = self.cores.get_mut(&name) else { return };
         let Some(two_phase) = &mut core.two_phase else { return };
@@ -258,7 +255,6 @@ impl World {
                 *left = left.saturating_sub(1);
                 if *left == 0 {
                     self.effects_left = None;
-                    *self.crashes.entry(show::kind(output)).or_default() += 1;
                     return self.crash(name);
                 }
             }
@@ -379,11 +375,6 @@ impl World {
     pub fn jump_group(&mut self, number: u64, ms: u64) {
         self.group(number).ahead_ms += ms;
         self.execute(number, &Shared::new(Operation::Sweep));
-    }
-
-    /// Returns transactions that are in doubt or unresolved in any group.
-    pub fn unfinished(&self) -> BTreeSet<TransactionId> {
-        self.groups.values().flat_map(|group| &group.replica.open).map(|open| open.id).collect()
     }
 
     pub fn deadline(&self, ms: u64) -> Mono {

@@ -71,7 +71,7 @@ impl World {
     }
 
     /// Returns the groups that have applied a transaction.
-    pub fn applied(&self, id: TransactionId, fingerprint: Fingerprint) -> BTreeSet<u64> {
+    fn applied(&self, id: TransactionId, fingerprint: Fingerprint) -> BTreeSet<u64> {
         let groups = self.groups.iter();
         let applied = groups.filter(|(_, group)| group.replica.history.applied.contains_key(&(id, fingerprint)));
         applied.map(|(number, _)| *number).collect()
@@ -81,7 +81,7 @@ impl World {
         self.groups[&at.group.0].replica.history.applied.get(&(plan.id, plan.fingerprint)).copied()
     }
 
-    pub fn check_atomic(&self, plan: &Plan) -> Result<(), String> {
+    fn check_atomic(&self, plan: &Plan) -> Result<(), String> {
         let applied = self.applied(plan.id, plan.fingerprint);
         let all: BTreeSet<_> = plan.parts.iter().map(|planned| planned.participant.group.0).collect();
         if applied.is_empty() || applied == all {
@@ -91,7 +91,7 @@ impl World {
     }
 
     /// Checks that the groups agree with the response to a commit.
-    pub fn check_response(&self, plan: &Plan, result: &ClientResult) -> Result<(), String> {
+    fn check_response(&self, plan: &Plan, result: &ClientResult) -> Result<(), String> {
         let applied = self.applied(plan.id, plan.fingerprint);
         match result {
             Ok(Reply::Committed { parts, receipts, .. }) => self.check_parts(plan, parts, receipts),

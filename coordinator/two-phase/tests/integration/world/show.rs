@@ -201,17 +201,6 @@ pub fn client_result(result: &ClientResult) -> String {
     result.as_ref().map_or_else(refused, reply)
 }
 
-pub fn kind(output: &Output) -> &'static str {
-    match output {
-        Output::Call { operation, .. } => match &**operation {
-            Operation::Transaction(operation) => operation.name(),
-            _ => "other",
-        },
-        Output::Reply(..) => "reply",
-        Output::Observed(_) => "observed",
-    }
-}
-
 pub fn output(name: char, output: &Output) -> Option<String> {
     Some(match output {
         Output::Call { to, operation: asked, .. } => format!("{name} asks g{to} to {}", operation(asked)),
