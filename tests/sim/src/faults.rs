@@ -1,13 +1,11 @@
 //! The faults of a run.
 //!
 //! `injection` starts random faults: `crashes`, `partitions`, and faults of disks and clocks. Features add
-//! [`lasting`] faults, a [`flapping`] node, a node [`without_store`], and changes of the mode. Scripts aim [`scripted`]
-//! faults at requests.
+//! [`lasting`] faults, a [`flapping`] node, a node [`without_store`], and changes of the mode.
 
 pub mod flapping;
 pub mod lasting;
 pub mod limited_disks;
-pub mod scripted;
 pub mod without_store;
 
 pub(crate) mod read_leases;

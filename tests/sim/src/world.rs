@@ -30,7 +30,6 @@ use crate::faults::lasting::LastingFault;
 use crate::faults::lasting::waits::WaitCauses;
 use crate::faults::limited_disks::LimitedDisks;
 use crate::faults::read_leases::Holder;
-use crate::faults::scripted::ScriptedFaults;
 use crate::faults::without_store::WithoutStore;
 use crate::plan::Plan;
 use crate::plan::features::Feature;
@@ -123,8 +122,6 @@ pub struct World {
     pub(crate) injects_faults: bool,
     /// Random numbers for faults.
     pub(crate) fault_rng: Rng,
-    /// Faults that a script has scheduled for requests.
-    pub scripted_faults: ScriptedFaults,
     pub(crate) without_store: WithoutStore,
     pub(crate) disks: LimitedDisks,
     /// The nodes outside the core, during the check of liveness.
@@ -181,7 +178,6 @@ impl World {
             group_calls: GroupCalls::new(Rng::named(plan.seed, "group calls")),
             script_requests: ScriptRequests::default(),
             injects_faults: true,
-            scripted_faults: ScriptedFaults::default(),
             without_store: WithoutStore::default(),
             disks: LimitedDisks::new(&plan),
             lasting_faults: BTreeMap::new(),

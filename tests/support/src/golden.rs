@@ -49,19 +49,12 @@ impl Scripts {
     /// # Panics
     /// The output of a script differs, or there are no scripts.
     pub fn check<S: Script>(&self, script: impl Fn() -> S) {
-        self.check_and_inspect(script, |_, _, _| {});
-    }
-
-    /// Like [`Scripts::check`]. Passes the name, the output and the final state of each script to `inspect`.
-    pub fn check_and_inspect<S: Script>(&self, script: impl Fn() -> S, mut inspect: impl FnMut(&str, &str, &S)) {
         assert!(!self.paths.is_empty(), "the folder has no scripts");
         let update = std::env::var_os("UPDATE_GOLDEN").is_some();
         let mut wrong = Vec::new();
         for path in &self.paths {
             let expected = read(path);
-            let mut script = script();
-            let actual = replay(&mut script, &expected);
-            inspect(name(path), &actual, &script);
+            let actual = replay(&mut script(), &expected);
             if update {
                 std::fs::write(path, &actual).expect("the script must be writable");
             }

@@ -199,8 +199,7 @@ impl Host {
     }
 
     /// Returns whether a request waits for the next iteration of the event loop.
-    #[must_use]
-    pub fn has_in_inbox(&self, request: RequestId) -> bool {
+    fn has_in_inbox(&self, request: RequestId) -> bool {
         self.inbox.iter().any(|event| matches!(event, Event::Request { id, .. } if *id == request))
     }
 

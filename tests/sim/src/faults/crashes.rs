@@ -93,6 +93,16 @@ impl World {
         self.queue.at(self.now + lasts, SimulationEvent::Start(node));
     }
 
+    /// Crashes a machine, which loses all unsynced data and stays off until all faults end.
+    pub(crate) fn crash_without_restart(&mut self, node: NodeId) {
+        self.count_crash(node);
+        self.record.event(self.now, &[node.0], || format!("{node} crashes"));
+
+        let Some(host) = self.hosts.get_mut(&node) else { return };
+        host.lose_power(0);
+        host.off_at = Some(self.now);
+    }
+
     /// Stops a node, and keeps a random prefix of its unsynced batches.
     fn lose_unsynced_batches(&mut self, node: NodeId) -> Result<(), StorageError> {
         let Some(host) = self.hosts.get_mut(&node) else { return Ok(()) };
@@ -121,7 +131,7 @@ impl World {
     }
 
     /// Counts what a node is doing just before it crashes.
-    pub(super) fn count_crash(&mut self, node: NodeId) {
+    fn count_crash(&mut self, node: NodeId) {
         let host = &self.hosts[&node];
         let Some(running) = &host.node else { return };
         let is_syncing = host.syncing.is_some();

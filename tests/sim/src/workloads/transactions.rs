@@ -26,8 +26,6 @@ mod internal_attempts;
 mod key_queues;
 mod scripts;
 
-pub use scripts::ScriptCall;
-
 use crate::environment::rng::Rng;
 use crate::environment::time::{MS, Time};
 use crate::plan::Plan;

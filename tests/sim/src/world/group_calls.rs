@@ -312,10 +312,7 @@ impl World {
         }
 
         match result {
-            Ok(answered) => {
-                self.scripted_faults.note_response(call.owner, call.to.group, &call.operation, &answered.answer);
-                self.end_call(number, Ok(answered));
-            }
+            Ok(answered) => self.end_call(number, Ok(answered)),
             Err(RequestError::Unreachable { reason }) => self.fail_attempt(number, from, AttemptError::NotSent(reason)),
             Err(error) => self.fail_attempt(number, from, AttemptError::Rejected(error)),
         }

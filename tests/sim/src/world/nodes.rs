@@ -3,7 +3,6 @@
 use super::{SimulationEvent, World};
 use crate::environment::time::{MS, Time, US};
 use crate::faults::lasting::LastingFault;
-use crate::faults::scripted::CrashStep;
 use crate::plan::features::Feature;
 use crate::run::situations::Situation;
 use fulcrum_node::Cores;
@@ -179,14 +178,7 @@ impl World {
             self.send_commit_notices(node, &mut outputs);
         }
         self.check_node(node);
-        if self.crashes_in_iteration(node, CrashStep::Sent) {
-            return;
-        }
-
         self.execute_outputs(node, outputs);
-        if self.crashes_in_iteration(node, CrashStep::Committed) {
-            return;
-        }
 
         self.begin_sync(node);
         let Some(host) = self.hosts.get_mut(&node).filter(|host| host.is_running(boot)) else { return };

@@ -13,9 +13,6 @@ use fulcrum_types::{Answer, Answered, GroupId, NodeId, RequestError};
 
 impl World {
     pub(super) fn execute_outputs(&mut self, node: NodeId, outputs: Vec<Output>) {
-        if self.crashes_before_response(node, &outputs) {
-            return;
-        }
         for output in outputs {
             self.execute_output(node, output);
         }

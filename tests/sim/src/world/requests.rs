@@ -17,10 +17,8 @@ impl World {
             return self.queue.at(self.now + MS, SimulationEvent::Reply { from: to, caller, result });
         }
 
-        if let Some(request) = self.apply_scripted_fault(to, caller, request) {
-            self.note_written_keys(&request);
-            self.submit(to, caller, request);
-        }
+        self.note_written_keys(&request);
+        self.submit(to, caller, request);
     }
 
     /// Delivers a response to its caller.

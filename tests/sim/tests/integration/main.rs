@@ -1,9 +1,7 @@
-//! Scripts, scenarios and short runs of the simulation.
+//! Searches, scenarios and short runs of the simulation.
 
-mod anomalies;
 mod applications;
 mod clock_steps;
-mod crash_points;
 mod damage;
 mod determinism;
 mod distance;
@@ -20,9 +18,8 @@ mod real_engine;
 mod scrubs;
 mod searches;
 mod seeds;
+mod single_faults;
 mod snapshots;
 mod split_crashes;
 mod splits;
-mod stories;
-mod story;
 mod watches;

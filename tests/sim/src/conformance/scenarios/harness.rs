@@ -320,7 +320,7 @@ impl Harness {
             ..CommitRequest::default()
         };
 
-        self.world.transactions.coordinators[0].crashes_before = crash.map(|effect| (effect, 0));
+        self.world.transactions.coordinators[0].crashes_before = crash;
         let response = self.world.call_from_script(0, CoordinatorRequest::Commit(Box::new(commit)));
 
         let keys: Vec<String> = keys.iter().map(|key| format!("{} = 2", key.escape_ascii())).collect();

@@ -98,7 +98,7 @@ impl World {
         });
 
         self.has_load = false;
-        self.transactions.coordinators[0].crashes_before = Some((rng.one_of(&["decide commit", "resolve"]), 0));
+        self.transactions.coordinators[0].crashes_before = Some(rng.one_of(&["decide commit", "resolve"]));
         self.commit_probe();
         self.transactions.coordinators[0].crashes_before = None;
 

@@ -100,8 +100,7 @@ fn check_in_doubt(world: &mut World, in_doubt: &mut InDoubtSince) {
 }
 
 /// Returns whether no process has work in flight and no running replica has unfinished transactions.
-#[must_use]
-pub fn is_finished(world: &World) -> bool {
+fn is_finished(world: &World) -> bool {
     !world.transactions.clients.iter().any(Client::is_busy)
         && world.cuts.is_idle()
         && world.applications.is_idle()
@@ -110,8 +109,7 @@ pub fn is_finished(world: &World) -> bool {
 }
 
 /// Describes the work that is still in flight.
-#[must_use]
-pub fn unfinished_work(world: &World) -> String {
+fn unfinished_work(world: &World) -> String {
     let clients = world.transactions.clients.iter().filter(|client| client.is_busy()).count();
     let coordinators: Vec<_> = world.transactions.coordinators.iter().map(Coordinator::status).collect();
     format!("busy clients: {clients}, coordinators: {coordinators:?}, groups: {:?}", unfinished_at_replicas(world))

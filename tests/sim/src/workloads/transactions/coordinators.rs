@@ -59,9 +59,8 @@ pub struct Coordinator {
     pub(super) rng: Rng,
     pub(super) requests: BTreeMap<RequestId, OpenCall>,
     last_request: u64,
-    /// A crash that a script has scheduled. The coordinator executes this many effects with this name, and crashes
-    /// before the next one.
-    pub crashes_before: Option<(&'static str, usize)>,
+    /// A crash that a script has scheduled. The coordinator crashes before the next effect with this name.
+    pub(crate) crashes_before: Option<&'static str>,
     /// What this incarnation has done for each of its transactions.
     pub(super) commits: BTreeMap<TransactionId, CommitProgress>,
 }
@@ -110,18 +109,6 @@ impl Coordinator {
     /// Converts the true time `until` to a deadline on the coordinator's clock.
     pub(super) fn deadline(&self, now: Time, until: Time) -> Mono {
         self.clock.read(now).mono + Duration::from_nanos(until.saturating_sub(now))
-    }
-
-    /// Counts an effect towards the scripted crash. Returns whether the crash is due.
-    fn is_scripted_crash_due(&mut self, effect: &Effect) -> bool {
-        let Some((name, remaining)) = &mut self.crashes_before else { return false };
-        if *name != name_of_effect(effect) {
-            return false;
-        }
-
-        let is_due = *remaining == 0;
-        *remaining = remaining.saturating_sub(1);
-        is_due
     }
 }
 
@@ -239,7 +226,7 @@ impl World {
 
         for effect in effects {
             let coordinator = &mut self.transactions.coordinators[number];
-            let is_scripted = coordinator.is_scripted_crash_due(&effect);
+            let is_scripted = coordinator.crashes_before == Some(name_of_effect(&effect));
             if is_scripted || (self.injects_faults && coordinator.rng.ppm(coordinator.crash_ppm)) {
                 coordinator.crashes_before = None;
                 return self.crash_coordinator(number, &format!("before {effect:?}"));
@@ -289,7 +276,7 @@ impl World {
     }
 
     /// Crashes a coordinator, which loses its state and restarts later. `moment` appears in the trace.
-    pub fn crash_coordinator(&mut self, number: usize, moment: &str) {
+    fn crash_coordinator(&mut self, number: usize, moment: &str) {
         self.record.count(Situation::CoordinatorCrashed);
         self.record.event(self.now, &[number as u64], || format!("coordinator {number} crashes {moment}"));
         self.count_crash_points_of_coordinator(number);

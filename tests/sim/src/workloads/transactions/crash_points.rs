@@ -10,7 +10,7 @@ use fulcrum_types::{GroupId, NodeId, Operation, TransactionId, TransactionOperat
 /// A row of the table of crash points in `docs/design/transactions.md`. The letter names the process that crashes: the
 /// coordinator, a participant's primary, or the home group's primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[derive(strum::Display, strum::EnumString, strum::VariantArray)]
+#[derive(strum::Display, strum::VariantArray)]
 pub enum CrashPoint {
     /// Before any prepare.
     C1,
@@ -222,20 +222,11 @@ impl World {
     }
 }
 
-/// Returns the name of an operation in scripts.
-#[must_use]
-pub fn name_of_operation(operation: &TransactionOperation) -> &'static str {
-    match operation {
-        TransactionOperation::Prepare(prepare) if prepare.decides() => "decide commit",
-        TransactionOperation::Decide(_) => "decide abort",
-        other => other.name(),
-    }
-}
-
 /// Returns the name of an effect in scripts.
 pub(super) fn name_of_effect(effect: &Effect) -> &'static str {
     match effect {
-        Effect::Call { operation, .. } => name_of_operation(operation),
+        Effect::Call { operation: TransactionOperation::Prepare(prepare), .. } if prepare.decides() => "decide commit",
+        Effect::Call { operation, .. } => operation.name(),
         Effect::Reply { .. } => "answer",
         Effect::Observed(_) => "observation",
     }

@@ -12,15 +12,6 @@ use fulcrum_types::{Participant, Priority, RangeRead, RangeRows, RequestError, T
 /// How long a script waits beyond its deadline, so that a response sent right at the deadline still arrives.
 const LINGER: Time = 100 * MS;
 
-/// A script's call in flight.
-#[derive(Debug)]
-pub struct ScriptCall {
-    coordinator: usize,
-    incarnation: u64,
-    attempt: u64,
-    until: Time,
-}
-
 impl World {
     /// Calls a coordinator and waits. Returns `None` if no response arrives.
     pub fn call_from_script(
@@ -28,8 +19,24 @@ impl World {
         coordinator: usize,
         request: CoordinatorRequest,
     ) -> Option<Result<Reply, RequestError>> {
-        let call = self.begin_script_call(coordinator, request, SCRIPT_TIMEOUT);
-        self.await_script_response(&call)
+        let attempt = self.transactions.register_background(BackgroundCall::Script);
+        self.transactions.script_response = None;
+        let call = Call { client: 0, attempt, timeout: SCRIPT_TIMEOUT, request };
+        self.schedule_transaction_event(self.now + MS, TransactionEvent::Call(coordinator, Box::new(call)));
+
+        let incarnation = self.transactions.coordinators[coordinator].incarnation;
+        let until = self.now + SCRIPT_TIMEOUT + LINGER;
+        while self.now < until && self.transactions.script_response.is_none() && self.failure.is_none() {
+            self.run_until(self.now + MS);
+            if !self.transactions.coordinators[coordinator].is_running(incarnation) {
+                // Responses that the coordinator sent before its crash still arrive.
+                self.run_until(self.now + 10 * MS);
+                break;
+            }
+        }
+
+        self.transactions.background.remove(&attempt);
+        self.transactions.script_response.take()
     }
 
     /// Reads the keys with a prefix for a transaction.
@@ -50,31 +57,5 @@ impl World {
             Some(Ok(Reply::Values { mut parts, .. })) => Ok(parts.remove(0).ranges.remove(0).into()),
             other => Err(format!("no rows: {other:?}")),
         }
-    }
-
-    /// Calls a coordinator without waiting.
-    pub fn begin_script_call(&mut self, coordinator: usize, request: CoordinatorRequest, timeout: Time) -> ScriptCall {
-        let attempt = self.transactions.register_background(BackgroundCall::Script);
-        self.transactions.script_response = None;
-        let call = Call { client: 0, attempt, timeout, request };
-        self.schedule_transaction_event(self.now + MS, TransactionEvent::Call(coordinator, Box::new(call)));
-
-        let incarnation = self.transactions.coordinators[coordinator].incarnation;
-        ScriptCall { coordinator, incarnation, attempt, until: self.now + timeout + LINGER }
-    }
-
-    /// Waits for the response to the last call. Returns `None` if no response arrives.
-    pub fn await_script_response(&mut self, call: &ScriptCall) -> Option<Result<Reply, RequestError>> {
-        while self.now < call.until && self.transactions.script_response.is_none() && self.failure.is_none() {
-            self.run_until(self.now + MS);
-            if !self.transactions.coordinators[call.coordinator].is_running(call.incarnation) {
-                // Responses that the coordinator sent before its crash still arrive.
-                self.run_until(self.now + 10 * MS);
-                break;
-            }
-        }
-
-        self.transactions.background.remove(&call.attempt);
-        self.transactions.script_response.take()
     }
 }

@@ -1,4 +1,4 @@
-//! Simulated scenarios with one fault each, on three nodes with one group. All checkers examine the result.
+//! Measures what one fault costs a group of three nodes. Random runs check the guarantees, but not these amounts.
 
 use fulcrum_sim::checks::recovery::finish;
 use fulcrum_sim::environment::network::Endpoint;
@@ -6,7 +6,6 @@ use fulcrum_sim::environment::time::{MS, SEC, Time};
 use fulcrum_sim::plan::features::Feature;
 use fulcrum_sim::plan::zones::with_default_timers;
 use fulcrum_sim::plan::{Plan, PlanOptions, Workload};
-use fulcrum_sim::run::situations::Situation;
 use fulcrum_sim::world::World;
 use fulcrum_types::{GroupId, Mode, NodeId};
 
@@ -38,11 +37,6 @@ fn world(mode: Mode, change: impl FnOnce(&mut Plan)) -> World {
 
 fn primary(world: &World) -> NodeId {
     world.newest_configuration(GROUP).primary.unwrap()
-}
-
-fn any_backup(world: &World) -> NodeId {
-    let primary = primary(world);
-    *world.plan.nodes.iter().find(|node| **node != primary).unwrap()
 }
 
 fn answered(world: &World) -> u64 {
@@ -78,18 +72,6 @@ fn end_and_check(mut world: World) -> u64 {
     let lost = finish(&mut world);
     assert_eq!(world.failure, None);
     lost
-}
-
-#[test]
-fn a_failover_keeps_acknowledged_writes() {
-    let mut world = world(Mode::Sync, |_| {});
-    let old = primary(&world);
-    world.power_off(old, 60 * SEC);
-    await_failover(&mut world, old);
-    let before = answered(&world);
-    world.run_until(world.now + 2 * SEC);
-    assert!(answered(&world) > before + 20, "the new primary completed too few operations");
-    assert_eq!(end_and_check(world), 0);
 }
 
 /// Like [`world`], with the product's timers and the same delay on every link.
@@ -168,16 +150,6 @@ fn far_replicas_keep_their_lease_become_quiescent_and_elect_a_successor() {
 }
 
 #[test]
-fn an_isolated_primary_serves_no_stale_read() {
-    let mut world = world(Mode::Sync, |plan| plan.load.reads = 60);
-    let old = primary(&world);
-    partition_node(&mut world, old);
-    await_failover(&mut world, old);
-    world.run_until(world.now + 3 * SEC);
-    assert_eq!(end_and_check(world), 0);
-}
-
-#[test]
 fn a_loss_certificate_lists_every_entry_lost_in_an_async_failover() {
     let mut world = world(Mode::Async, |plan| plan.load.reads = 10);
     let old = primary(&world);
@@ -189,41 +161,6 @@ fn a_loss_certificate_lists_every_entry_lost_in_an_async_failover() {
     await_failover(&mut world, old);
     world.run_until(world.now + SEC);
     assert!(end_and_check(world) > 0, "the failover must lose writes, with a certificate");
-}
-
-#[test]
-fn a_restarted_backup_catches_up_by_snapshot() {
-    let mut world = world(Mode::Sync, |plan| plan.options.retain_bytes = 0);
-    let backup = any_backup(&world);
-    let installed = world.record.coverage.times(Situation::SnapshotInstalled);
-    world.power_off(backup, 3 * SEC);
-    world.run_until(world.now + 4 * SEC);
-    let due = world.now + failover_limit(&world);
-    world.wait("catching up", due, World::is_settled);
-    assert!(world.record.coverage.times(Situation::SnapshotInstalled) > installed);
-    assert_eq!(end_and_check(world), 0);
-}
-
-#[test]
-fn a_primary_with_a_stalled_disk_is_replaced() {
-    let mut world = world(Mode::Sync, |_| {});
-    let old = primary(&world);
-    world.stall_disk(old, 60 * SEC);
-    await_failover(&mut world, old);
-    let before = answered(&world);
-    world.run_until(world.now + 2 * SEC);
-    assert!(answered(&world) > before + 20, "the new primary completed too few operations");
-    assert_eq!(end_and_check(world), 0);
-}
-
-#[test]
-fn a_power_failure_of_all_nodes_loses_nothing() {
-    let mut world = world(Mode::Sync, |_| {});
-    for node in world.plan.nodes.clone() {
-        world.power_off(node, 100 * MS);
-    }
-    world.run_until(world.now + 2 * SEC);
-    assert_eq!(end_and_check(world), 0);
 }
 
 #[test]
@@ -240,34 +177,5 @@ fn a_metadata_outage_does_not_stop_serving() {
         let now = answered(&world) - before;
         assert!(now > usual / 2, "{now} operations in a second without the metadata store, {usual} with it");
     }
-    assert_eq!(end_and_check(world), 0);
-}
-
-#[test]
-#[ignore = "slow"]
-fn voting_groups_fail_over_repeatedly_without_the_metadata_store() {
-    for mode in [Mode::Raft, Mode::Paxos] {
-        let mut world = world(mode, |_| {});
-        world.metadata_outage(60 * SEC);
-        for _ in 0..3 {
-            let old = primary(&world);
-            world.power_off(old, 2 * SEC);
-            await_failover(&mut world, old);
-            let before = answered(&world);
-            world.run_until(world.now + 4 * SEC);
-            assert!(answered(&world) > before + 20, "the new primary completed too few operations");
-        }
-        assert_eq!(end_and_check(world), 0);
-    }
-}
-
-#[test]
-fn a_lost_disk_is_rebuilt_from_other_replicas() {
-    let mut world = world(Mode::Sync, |_| {});
-    let old = primary(&world);
-    world.wipe_disk(old, 100 * MS);
-    await_failover(&mut world, old);
-    let due = world.now + failover_limit(&world);
-    world.wait("rebuilding", due, World::is_settled);
     assert_eq!(end_and_check(world), 0);
 }
