@@ -52,6 +52,10 @@ impl LeaderlessService {
         (is_settled && self.core.is_ready()).then(|| self.core.status(now.mono).totals.size())
     }
 
+    pub(crate) fn check_invariants(&self) -> Result<(), &'static str> {
+        self.core.check_invariants()
+    }
+
     pub(crate) fn status(&self, now: Now) -> GroupStatus {
         let status = self.core.status(now.mono);
         GroupStatus {

@@ -266,6 +266,11 @@ impl Node {
         self.replicas.leaderless(group)?.status(now).leaderless
     }
 
+    /// Checks all invariants of a leaderless replica. Its steps check only those that no peer or disk can break.
+    pub fn check_leaderless_invariants(&self, group: GroupId) -> Result<(), &'static str> {
+        self.replicas.leaderless(group).map_or(Ok(()), |service| service.check_invariants())
+    }
+
     /// All objects of a leaderless replica, in key order. Intended for invariant checks.
     pub fn objects(&self, group: GroupId) -> Result<Option<Vec<(Bytes, Object)>>, StorageError> {
         let Some(service) = self.replicas.leaderless(group) else {

@@ -1,11 +1,9 @@
-//! Tests of the leaderless core: scenarios for single guarantees, and a seeded simulation with faults.
+//! Tests of the leaderless core: one scenario for each guarantee. The simulation of nodes injects random faults.
 
 mod attempts;
 mod large;
-mod ledger;
 mod removals;
 mod scenarios;
 mod script;
-mod simulation;
 mod timelines;
 mod world;

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// The world advances by this many milliseconds at a time.
-pub const STEP_MS: u64 = 10;
+const STEP_MS: u64 = 10;
 const EPOCH_MS: u64 = 1_800_000_000_000;
 
 pub type Outcome = Result<Reply, RequestError>;
@@ -40,8 +40,8 @@ pub struct Node {
     pub disk: MemoryStore,
     pub data: DataId,
     pub wall_offset_ms: i64,
-    /// Writes on their way to the disk, with the time at which they arrive.
-    writing: VecDeque<(u64, WriteId, Option<MemoryStore>)>,
+    /// Writes that reach the disk in the next step.
+    writing: VecDeque<(WriteId, Option<MemoryStore>)>,
     /// The monotonic clock starts anywhere, and is up to 0.9 % slow.
     mono: (u64, u64),
 }
@@ -60,8 +60,6 @@ pub struct World {
     pub configuration: GroupConfiguration,
     /// Pairs of a sender and a recipient that it cannot reach. Node 0 is the metadata store.
     pub cuts: BTreeSet<(NodeId, NodeId)>,
-    /// Percentage of messages that are lost. As many are duplicated, and as many are very late.
-    pub disorder: u64,
     /// Whether the world keeps a copy of each disk. Without one, nodes cannot crash.
     pub keeps_disks: bool,
     /// Messages above 1 MiB take this much longer.
@@ -69,14 +67,10 @@ pub struct World {
     /// Whether an operator forces the start of a group as soon as it waits for that.
     pub has_operator: bool,
     pub replies: BTreeMap<RequestId, Outcome>,
-    /// The first invariant that a core has broken.
-    pub broken_invariant: Option<String>,
     pub messages: u64,
     pub sent_bytes: u64,
     pub largest_message: usize,
     pub disk_writes: u64,
-    /// The lines that describe each node, if the world prints their changes.
-    pub traced: Option<BTreeMap<NodeId, BTreeSet<String>>>,
     events: BTreeMap<(u64, u64), Event>,
     sequence: u64,
 }
@@ -92,17 +86,14 @@ impl World {
             nodes: BTreeMap::new(),
             configuration: GroupConfiguration { version: ConfigVersion(1), replicas, ..GroupConfiguration::default() },
             cuts: BTreeSet::new(),
-            disorder: 0,
             keeps_disks: true,
             large_delay_ms: 0,
             has_operator: true,
             replies: BTreeMap::new(),
-            broken_invariant: None,
             messages: 0,
             sent_bytes: 0,
             largest_message: 0,
             disk_writes: 0,
-            traced: None,
             events: BTreeMap::new(),
             sequence: 0,
         }
@@ -175,9 +166,6 @@ impl World {
     pub fn reconfigure(&mut self, change: impl FnOnce(&mut GroupConfiguration)) {
         change(&mut self.configuration);
         self.configuration.version = self.configuration.version.next();
-        if self.traced.is_some() {
-            println!("{} {:?}", self.now_ms, self.configuration);
-        }
         self.announce();
     }
 
@@ -195,7 +183,7 @@ impl World {
 
     fn announce(&mut self) {
         for node in self.nodes.keys().copied().collect::<Vec<_>>() {
-            let delay = self.rng.below(20 + 20 * self.disorder);
+            let delay = self.rng.below(20);
             self.schedule(delay, Event::Configuration(node, self.configuration.clone()));
         }
     }
@@ -210,46 +198,16 @@ impl World {
         let node = self.node(id);
         let Some(core) = &mut node.core else { return };
         core.step(now, input, &mut node.store, &mut effects).expect("the store is readable");
-        if let Err(violation) = core.check_invariants() {
-            self.broken_invariant.get_or_insert(format!("{id}: {violation}"));
-        }
+        assert_eq!(core.check_invariants(), Ok(()), "{id}");
         effects.into_iter().for_each(|effect| self.execute(id, effect));
-        self.trace(id);
-    }
-
-    /// Prints what has changed on a node, if the world is traced.
-    fn trace(&mut self, id: NodeId) {
-        let (Some(printed), node) = (&mut self.traced, &self.nodes[&id]) else {
-            return;
-        };
-        let Some(core) = &node.core else { return };
-        let (status, mut lines) = (core.status(Mono(0)), BTreeSet::new());
-        let (copies, differences) = (status.counts.full_copies, status.counts.scrub_differences);
-        lines.insert(format!(
-            "{} {} ready={} copies={copies} differences={differences}",
-            status.data, status.version, status.ready
-        ));
-        lines.insert(format!("{:?}", core.clock()));
-        for (key, record) in node.store.table(Table::Objects) {
-            lines.insert(format!("key {}: {:?}", key[0] - b'a', Object::decode(record)));
-        }
-        lines.insert(format!(
-            "keys {:?}",
-            node.store.table(Table::Objects).keys().map(|key| key[0] - b'a').collect::<Vec<_>>()
-        ));
-        let old = printed.entry(id).or_default();
-        lines.difference(old).for_each(|line| println!("{} {id} {line}", self.now_ms));
-        *old = lines;
     }
 
     fn execute(&mut self, from: NodeId, effect: Effect) {
         match effect {
             Effect::Send { to, message } => self.send(from, to, &message),
             Effect::Persist(id) => {
-                let is_slow = self.rng.chance(self.disorder);
-                let at = self.now_ms + self.rng.below(if is_slow { 300 } else { 1 + 4 * self.disorder });
                 let copy = self.keeps_disks.then(|| self.nodes[&from].store.clone());
-                self.node(from).writing.push_back((at, id, copy));
+                self.node(from).writing.push_back((id, copy));
                 self.disk_writes += 1;
             }
             Effect::Reply { id, result } => assert!(self.replies.insert(id, result).is_none(), "two replies"),
@@ -269,15 +227,11 @@ impl World {
         self.messages += 1;
         self.sent_bytes += message.0.len() as u64;
         self.largest_message = self.largest_message.max(message.0.len());
-        if self.cuts.contains(&(from, to)) || self.rng.chance(self.disorder) {
+        if self.cuts.contains(&(from, to)) {
             return;
         }
-        for _ in 0..=u8::from(self.rng.chance(self.disorder)) {
-            let is_late = self.rng.chance(self.disorder);
-            let delay = self.rng.below(if is_late { 3000 } else { 1 + 3 * self.disorder });
-            let delay = delay + u64::from(message.0.len() > 1 << 20) * self.large_delay_ms;
-            self.schedule(1 + delay, Event::Message(from, to, message.clone()));
-        }
+        let delay = if message.0.len() > 1 << 20 { self.large_delay_ms } else { 0 };
+        self.schedule(1 + delay, Event::Message(from, to, message.clone()));
     }
 
     fn deliver(&mut self, event: Event) {
@@ -313,7 +267,7 @@ impl World {
         }
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             let now_ms = self.now_ms;
-            while let Some((_, write, copy)) = self.node(id).writing.pop_front_if(|(at, ..)| *at <= now_ms) {
+            while let Some((write, copy)) = self.node(id).writing.pop_front() {
                 self.node(id).disk = copy.unwrap_or_default();
                 self.input(id, Input::Persisted(write));
             }
@@ -363,7 +317,6 @@ impl World {
     }
 
     pub fn wait(&mut self, id: RequestId) -> Outcome {
-        assert_eq!(self.broken_invariant, None);
         self.run_until(|world| world.replies.contains_key(&id));
         self.replies.remove(&id).expect("every request gets a reply")
     }

@@ -9,9 +9,13 @@ use fulcrum_storage::MemoryDisk;
 use fulcrum_types::{ConfigVersion, DataId, Epoch, Fsync, GroupId, Index, Member, NodeId, Receipt};
 
 impl World {
-    /// Checks the ordered replicas of a node at the end of an iteration.
+    /// Checks the replicas of a node at the end of an iteration.
     pub(crate) fn check_node(&mut self, node: NodeId) {
-        let Some(running) = self.hosts[&node].node.as_ref().filter(|_| self.plan.leaderless.is_none()) else { return };
+        let Some(running) = &self.hosts[&node].node else { return };
+        if self.plan.leaderless.is_some() {
+            let verdict = self.plan.groups.iter().try_for_each(|plan| running.check_leaderless_invariants(plan.group));
+            return self.require("leaderless core", verdict.map_err(|broken| format!("{node}: {broken}")));
+        }
         if let Some((group, reason)) = running.status().stopped.pop_first() {
             return self.fail("primaries", format!("{node} stopped {group}: {reason}"));
         }
