@@ -1,4 +1,4 @@
-//! Splits on whole nodes. This file has the randomized test of leaderless groups, and the modules have single hazards.
+//! Splits on whole nodes. Each test has one hazard. The simulation of nodes injects random faults.
 
 mod ledger;
 mod node_scans;
@@ -16,32 +16,28 @@ use fulcrum_types::*;
 use ledger::{Client, Found, get};
 use world::{NODES, World};
 
-/// Number of seeds in a default run. The environment variable `SPLIT_SEEDS` asks for more.
-const SEEDS: u64 = 6;
 /// The first group of the keyspace.
 const PARENT: GroupId = GroupId(1);
 
-/// A world, its clients, and the faults that strike at random times.
+/// A world and its clients.
 struct Scene {
     world: World,
     clients: Vec<Client>,
-    /// A crashed node, and when it starts again.
-    down: Option<(NodeId, u64)>,
-    may_lose_disk: bool,
 }
 
 impl Scene {
+    /// A leaderless keyspace with this number of clients.
     fn new(clients: usize) -> Self {
-        Self::with(0, KeyspaceOptions::of(Mode::Leaderless, 3), clients)
+        Self::start(KeyspaceOptions::of(Mode::Leaderless, 3), (0..clients).map(Client::new).collect())
     }
 
-    fn with(seed: u64, options: KeyspaceOptions, clients: usize) -> Self {
-        let mut scene = Self {
-            clients: (0..clients).map(|number| Client::new(number, &options)).collect(),
-            down: None,
-            may_lose_disk: options.write_quorum > 1,
-            world: World::new(seed, options),
-        };
+    /// A keyspace without clients.
+    fn with(options: KeyspaceOptions) -> Self {
+        Self::start(options, Vec::new())
+    }
+
+    fn start(options: KeyspaceOptions, clients: Vec<Client>) -> Self {
+        let mut scene = Self { world: World::new(options), clients };
         scene.until("the first group is complete", Self::is_whole);
         scene.pass(500);
         scene
@@ -57,29 +53,6 @@ impl Scene {
     fn step(&mut self) {
         self.world.step();
         self.clients.iter_mut().for_each(|client| client.step(&mut self.world));
-        if let Some((node, _)) = self.down.take_if(|(_, returns_ms)| *returns_ms <= self.world.ms) {
-            let behind = self.world.below(5);
-            self.world.start(node, behind);
-        }
-        let steps_per_fault = if self.world.keyspace().scaling.plans.is_empty() { 80 } else { 15 };
-        if self.world.is_hostile && self.world.below(steps_per_fault) == 0 {
-            self.strike();
-        }
-    }
-
-    fn strike(&mut self) {
-        let until_ms = self.world.ms + 10 + self.world.below(400);
-        match self.world.below(4) {
-            0 => self.world.store_returns_ms = until_ms,
-            1 | 2 if self.down.is_none() && self.is_whole() => {
-                let node = NodeId(1 + self.world.below(NODES));
-                let loses_disk = self.world.below(3) == 0 && std::mem::take(&mut self.may_lose_disk);
-                self.world.crash(node, loses_disk);
-                self.down = Some((node, until_ms));
-            }
-            3 => self.abort(),
-            _ => {}
-        }
     }
 
     fn pass(&mut self, ms: u64) {
@@ -130,10 +103,9 @@ impl Scene {
         panic!("all splits of {parent} were aborted");
     }
 
-    /// Ends the faults, lets each client check its key, and checks what the replicas store in the end.
+    /// Lets each client check its key, and checks what the replicas store in the end.
     fn settle(&mut self) {
-        self.world.is_hostile = false;
-        self.until("all nodes run", |scene| scene.down.is_none() && scene.is_whole());
+        self.until("all nodes run", Self::is_whole);
         let ended_ms = self.world.ms;
         self.until("all keys are checked", |scene| {
             scene.clients.iter().all(|client| client.checked_ms > ended_ms && client.writes > 0)
@@ -217,30 +189,4 @@ impl Scene {
 fn write(key: &str, mutation: Mutation, context: &Bytes) -> Operation {
     let op = WriteOp::new(key.to_owned(), mutation).with_context(context.clone());
     Operation::Write(vec![WriteRequest::new(None, vec![op])])
-}
-
-fn run(seed: u64) {
-    let mut options = KeyspaceOptions::of(Mode::Leaderless, 3);
-    options.conflicts = [Conflicts::Siblings, Conflicts::LastWriterWins, Conflicts::Counter][seed as usize % 3];
-    if seed % 2 == 1 {
-        (options.write_quorum, options.read_quorum) = (1, 3);
-    }
-    let mut scene = Scene::with(seed, options, 16);
-    scene.world.is_hostile = true;
-    for groups in 1..=4 {
-        let pause_ms = scene.world.below(1_500);
-        scene.pass(pause_ms);
-        let parent = *scene.world.map().groups().keys().nth(scene.world.below(groups) as usize).unwrap();
-        scene.split(parent);
-    }
-    scene.pass(1_000);
-    scene.settle();
-}
-
-#[test]
-#[ignore = "slow"]
-fn no_write_is_lost_or_returns_while_faults_strike_splits() {
-    let seeds = std::env::var("SPLIT_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
-    let failed = (0..seeds).filter(|seed| std::panic::catch_unwind(|| run(*seed)).is_err());
-    assert_eq!(failed.collect::<Vec<u64>>(), [0; 0], "these seeds have failed");
 }

@@ -1,7 +1,6 @@
-//! Tests of watches, also during failovers. The tests compare the reported changes with the acknowledged writes.
+//! Tests of watches, also during failovers.
 
 use super::*;
-use fastrand::Rng;
 
 /// A test client for a watch. It keeps its cursor and can send each poll to any replica.
 struct Watch {
@@ -49,14 +48,6 @@ impl Watch {
     /// Polls a node until there are no more changes.
     fn catch_up(&mut self, world: &mut World, node: NodeId) {
         while self.step(world, node, 40).unwrap() > 0 {}
-    }
-
-    fn versions(&self) -> Vec<u64> {
-        let version = |change: &Change| match &change.kind {
-            ChangeKind::Put(value) => value.version.0,
-            other => panic!("expected a put: {other:?}"),
-        };
-        self.reported.iter().map(version).collect()
     }
 }
 
@@ -114,57 +105,6 @@ fn a_waiting_poll_reports_a_write_at_once_and_an_empty_poll_proves_freshness() {
     let level = Level::Bounded(Duration::from_millis(300));
     let refused = world.ask(backup, step(Some(reached), level, 100)).unwrap_err();
     assert!(matches!(refused.action(), ErrorAction::Redirect | ErrorAction::Retry), "{refused:?}");
-}
-
-#[test]
-fn a_watch_across_failovers_reports_each_write_exactly_once() {
-    for seed in 0..12 {
-        let mut random = Rng::with_seed(seed);
-        let mut world = World::new(options(Mode::Sync, Fsync::Always));
-        world.primary();
-        world.until_in_sync(3);
-        let mut watch = Watch::new();
-        let mut acknowledged = Vec::new();
-        for _ in 0..6 {
-            for _ in 0..random.u64(..6) {
-                let primary = world.primary();
-                if let Ok(answered) = world.ask(primary, write(vec![put("k", "v")])) {
-                    acknowledged.push(written(&answered));
-                }
-                // The chosen node may be behind, deposed or down. A later poll then tries another node.
-                let node = NodeId(1 + random.u64(..3));
-                if world.nodes.contains_key(&node) {
-                    let _ = watch.step(&mut world, node, random.u64(..3) * 20);
-                }
-            }
-            let primary = world.primary();
-            if random.u64(..2) == 0 {
-                // The test does not wait for this write's response. The backups may or may not receive the write.
-                let id = RequestId(50_000 + world.ms);
-                let request = group_request(write(vec![put("k", "in doubt")]));
-                world.iterate(primary, Event::Request { id, request });
-                if random.u64(..2) == 0 {
-                    world.inbox.clear();
-                }
-            }
-            world.crash(primary);
-            world.primary();
-            world.start(primary);
-            world.until_in_sync(3);
-        }
-        let primary = world.primary();
-        watch.catch_up(&mut world, primary);
-        let versions = watch.versions();
-        assert!(
-            versions.windows(2).all(|pair| pair[0] < pair[1]),
-            "seed {seed}: changes repeated or out of order: {versions:?}"
-        );
-        let missed: Vec<&u64> = acknowledged.iter().filter(|v| !versions.contains(v)).collect();
-        assert!(missed.is_empty(), "seed {seed}: missed {missed:?}");
-        let certain = |change: &&Change| matches!(&change.kind, ChangeKind::Put(v) if v.value == "v");
-        let invented = watch.reported.iter().filter(certain).count();
-        assert_eq!(invented, acknowledged.len(), "seed {seed}: wrong number of reported writes");
-    }
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use super::super::fake::{KEYSPACE, at};
 use super::world::World;
 use bytes::Bytes;
-use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_types::*;
 use std::collections::BTreeSet;
 
@@ -59,7 +58,6 @@ enum Stage {
 
 pub(super) struct Client {
     key: String,
-    is_counter: bool,
     /// Whether the client repeats each write until it is acknowledged.
     retries: bool,
     stage: Stage,
@@ -77,12 +75,10 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(number: usize, options: &KeyspaceOptions) -> Self {
-        let is_counter = options.conflicts == Conflicts::Counter;
+    pub(super) fn new(number: usize) -> Self {
         Self {
             key: format!("key/{number}"),
-            is_counter,
-            retries: !is_counter && options.write_quorum > 1 && number.is_multiple_of(2),
+            retries: number.is_multiple_of(2),
             stage: Stage::Idle,
             pending: None,
             acknowledged: None,
@@ -112,8 +108,7 @@ impl Client {
                 (self.stage, self.checked_ms) = (Stage::Holding(found.context), world.ms);
             }
             (Stage::Writing(value, _), Some(Ok(_))) => {
-                let counted = self.acknowledged.unwrap_or(0) + 1;
-                self.acknowledged = if self.is_counter { Some(counted) } else { value };
+                self.acknowledged = value;
                 (self.is_in_doubt, self.writes) = (false, self.writes + 1);
             }
             (stage @ Stage::Writing(..), _) if self.retries => self.stage = stage,
@@ -145,14 +140,12 @@ impl Client {
     }
 
     fn begin_write(&self, world: &mut World, context: Bytes) -> Stage {
-        let value = (self.is_counter || world.below(4) > 0).then_some(world.ms);
+        let value = (world.below(4) > 0).then_some(world.ms);
         let mutation = match value {
-            _ if self.is_counter => Mutation::increment(1),
             Some(value) if expiry_of(value) == 0 => Mutation::put(value.to_string()),
             Some(value) => Mutation::PutUntil { value: value.to_string().into(), expires_at_ms: expiry_of(value) },
             None => Mutation::Delete,
         };
-        let context = if self.is_counter { Bytes::new() } else { context };
         let op = WriteOp::new(self.key.clone(), mutation).with_context(context);
         Stage::Writing(value, WriteRequest::new(self.retries.then(|| idempotency(world.ms)), vec![op]))
     }
@@ -161,16 +154,12 @@ impl Client {
     fn check(&self, found: &Found) {
         let values: BTreeSet<u64> = found.values.iter().map(|(value, _)| value.parse().unwrap()).collect();
         let Self { key, acknowledged, unknown, .. } = self;
-        let is_right = if self.is_counter {
-            let least = acknowledged.unwrap_or(0);
-            (least..=least + unknown.len() as u64).contains(&values.first().copied().unwrap_or(0))
-        } else {
-            for (value, expires_at_ms) in &found.values {
-                assert_eq!(*expires_at_ms, expiry_of(value.parse().unwrap()));
-            }
-            let is_known = |value: &u64| Some(*value) == *acknowledged || unknown.contains(value);
-            values.iter().all(is_known) && (self.is_in_doubt || acknowledged.is_none_or(|last| values.contains(&last)))
-        };
+        for (value, expires_at_ms) in &found.values {
+            assert_eq!(*expires_at_ms, expiry_of(value.parse().unwrap()));
+        }
+        let is_known = |value: &u64| Some(*value) == *acknowledged || unknown.contains(value);
+        let has_last = self.is_in_doubt || acknowledged.is_none_or(|last| values.contains(&last));
+        let is_right = values.iter().all(is_known) && has_last;
         assert!(is_right, "{key} has {values:?}; acknowledged {acknowledged:?}, unknown {unknown:?}");
     }
 }

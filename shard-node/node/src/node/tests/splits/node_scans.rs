@@ -10,7 +10,7 @@ fn key(number: usize) -> String {
 
 /// Returns a scene with two groups on one node, and a scan of both.
 fn two_groups(mode: Mode) -> (Scene, NodeScan) {
-    let mut scene = Scene::with(0, KeyspaceOptions::of(mode, 3), 0);
+    let mut scene = Scene::with(KeyspaceOptions::of(mode, 3));
     (0..KEYS).for_each(|number| scene.put(&key(number), "1"));
     let child = scene.split(PARENT);
     scene.pass(1_000);

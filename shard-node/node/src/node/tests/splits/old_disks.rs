@@ -20,7 +20,7 @@ struct Copied {
 
 impl Copied {
     fn new(mode: Mode, replicas: u32) -> Self {
-        let mut scene = Scene::with(0, KeyspaceOptions::of(mode, replicas), 0);
+        let mut scene = Scene::with(KeyspaceOptions::of(mode, replicas));
         scene.split(PARENT);
         let slots = scene.world.keyspace().slots.set_of(PARENT);
         let keys = Vec::from_iter(slots.iter().take(4).map(|slot| scene.key_in(SlotSet::from_iter([slot]))));

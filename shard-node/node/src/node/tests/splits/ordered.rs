@@ -7,7 +7,7 @@ use std::time::Duration;
 #[test]
 fn the_first_primary_of_a_child_reports_a_planned_takeover() {
     for mode in [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos] {
-        let mut scene = Scene::with(0, KeyspaceOptions::of(mode, 3), 0);
+        let mut scene = Scene::with(KeyspaceOptions::of(mode, 3));
         let child = scene.split(PARENT);
         scene.pass(500);
         let is_planned = scene.world.observed.iter().find_map(|(_, observation)| match observation {
@@ -22,7 +22,7 @@ fn the_first_primary_of_a_child_reports_a_planned_takeover() {
 fn a_disk_that_fills_ends_a_split_at_once_and_writes_continue() {
     for mode in [Mode::Sync, Mode::Raft, Mode::Leaderless] {
         for (position, after_ms) in [(0, 0), (1, 20), (2, 60), (0, 120)] {
-            let mut scene = Scene::with(0, KeyspaceOptions::of(mode, 3), 0);
+            let mut scene = Scene::with(KeyspaceOptions::of(mode, 3));
             let key = scene.key_in(scene.half_of(PARENT));
             let full = scene.world.map().replicas(PARENT)[position];
             let child = scene.plan(PARENT);
@@ -42,7 +42,7 @@ fn a_disk_that_fills_ends_a_split_at_once_and_writes_continue() {
 
 #[test]
 fn a_split_expires_no_value_after_the_only_wall_clock_has_stepped_ahead() {
-    let mut scene = Scene::with(0, KeyspaceOptions::of(Mode::Sync, 1), 0);
+    let mut scene = Scene::with(KeyspaceOptions::of(Mode::Sync, 1));
     let key = scene.key_in(scene.half_of(PARENT));
     scene.write(&key, Mutation::Put { value: "1".into(), ttl: Some(Duration::from_secs(600)) }, &Bytes::new());
     scene.world.clock_step_ms = 86_400_000;
@@ -56,7 +56,7 @@ fn a_split_expires_no_value_after_the_only_wall_clock_has_stepped_ahead() {
 
 #[test]
 fn a_replica_of_a_child_that_has_lost_its_fork_serves_no_read() {
-    let mut scene = Scene::with(0, KeyspaceOptions::of(Mode::Sync, 3), 0);
+    let mut scene = Scene::with(KeyspaceOptions::of(Mode::Sync, 3));
     let key = scene.key_in(scene.half_of(PARENT));
     scene.put(&key, "1");
     let child = scene.split(PARENT);
@@ -71,7 +71,7 @@ fn a_replica_of_a_child_that_has_lost_its_fork_serves_no_read() {
 
 #[test]
 fn the_children_of_one_group_get_different_primaries() {
-    let mut scene = Scene::with(0, KeyspaceOptions::of(Mode::Raft, 3), 0);
+    let mut scene = Scene::with(KeyspaceOptions::of(Mode::Raft, 3));
     let children = [(); 3].map(|()| scene.split(PARENT));
     scene.pass(500);
     let node = &scene.world.nodes[&scene.world.map().replicas(PARENT)[0]];
@@ -104,7 +104,7 @@ fn ask_in_session(
 #[test]
 fn descendants_report_lost_history_only_to_sessions_whose_writes_the_parent_has_lost() {
     let put = |key: &str| write(key, Mutation::put("1"), &Bytes::new());
-    let mut scene = Scene::with(0, KeyspaceOptions::of(Mode::Async, 3), 0);
+    let mut scene = Scene::with(KeyspaceOptions::of(Mode::Async, 3));
     let key = scene.key_in(SlotSet::ALL - scene.half_of(PARENT));
     let kept = ask_in_session(&mut scene, &key, LogPosition::default(), put(&key)).unwrap();
     scene.pass(100);
@@ -136,7 +136,7 @@ fn descendants_report_lost_history_only_to_sessions_whose_writes_the_parent_has_
 
 #[test]
 fn a_child_keeps_its_changes_for_a_snapshot_of_its_parent() {
-    let mut scene = Scene::with(0, KeyspaceOptions::of(Mode::Sync, 3), 0);
+    let mut scene = Scene::with(KeyspaceOptions::of(Mode::Sync, 3));
     let key = scene.key_in(scene.half_of(PARENT));
     let pause = CutPause { is_limited: true, ..CutPause::of_backup(CutId(1), Duration::from_millis(100)) };
     scene.ask(&key, &Operation::Cut(CutOperation::Step(CutStep::Pause(pause))));
@@ -160,7 +160,7 @@ fn a_child_keeps_its_changes_for_a_snapshot_of_its_parent() {
 #[test]
 fn a_stopping_node_hands_over_a_child_that_it_learns_of_later() {
     for mode in [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos] {
-        let mut scene = Scene::with(0, KeyspaceOptions::of(mode, 3), 0);
+        let mut scene = Scene::with(KeyspaceOptions::of(mode, 3));
         scene.pass(1_500);
         let child = scene.plan(PARENT);
         let stopping = scene.world.map().replicas(PARENT)[child.first_candidate(3)];
@@ -179,7 +179,7 @@ fn a_stopping_node_hands_over_a_child_that_it_learns_of_later() {
 
 #[test]
 fn a_stopping_node_aborts_new_splits() {
-    let mut scene = Scene::with(0, KeyspaceOptions::of(Mode::Raft, 3), 0);
+    let mut scene = Scene::with(KeyspaceOptions::of(Mode::Raft, 3));
     let stopping = scene.world.map().replicas(PARENT)[2];
     scene.world.iterate(stopping, Event::Drain);
     let child = scene.plan(PARENT);

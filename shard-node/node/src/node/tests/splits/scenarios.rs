@@ -63,7 +63,7 @@ fn every_fork_has_a_write_that_its_replica_had_missed() {
 #[test]
 fn a_write_that_inquires_during_the_seal_is_not_applied_to_the_parent() {
     let options = KeyspaceOptions { conflicts: Conflicts::LastWriterWins, ..KeyspaceOptions::of(Mode::Leaderless, 3) };
-    let mut scene = Scene::with(0, options, 0);
+    let mut scene = Scene::with(options);
     let ([key, _], node) = (scene.keys_of_halves(), scene.replica(0));
     scene.world.drops = Box::new(|_, body| matches!(body, Body::Leaderless { .. }));
     let put = WriteRequest::new(Some(idempotency(1)), vec![WriteOp::new(key, Mutation::put("1"))]);
@@ -97,7 +97,7 @@ fn a_late_fork_does_not_make_the_other_replicas_copy_all_data() {
 #[test]
 fn a_child_serves_as_soon_as_a_quorum_has_the_map() {
     let options = KeyspaceOptions { write_quorum: 3, ..KeyspaceOptions::of(Mode::Leaderless, 3) };
-    let mut scene = Scene::with(0, options, 0);
+    let mut scene = Scene::with(options);
     let ([key, _], late) = (scene.keys_of_halves(), scene.replica(2));
     let (child, planned_ms) = (scene.plan(PARENT), scene.world.ms);
     scene.world.uninformed = Some(late);

@@ -7,7 +7,7 @@ const KEYS: usize = 12;
 
 /// Returns a sealed group with keys in both halves, and one of its sealed keys.
 fn sealed(mode: Mode) -> (Scene, String) {
-    let mut scene = Scene::with(0, KeyspaceOptions::of(mode, 3), 0);
+    let mut scene = Scene::with(KeyspaceOptions::of(mode, 3));
     let key = scene.key_in(scene.half_of(PARENT));
     scene.put(&key, "1");
     (1..KEYS).for_each(|number| scene.put(&format!("other {number}"), "1"));

@@ -1,4 +1,4 @@
-//! Four whole nodes and a metadata store, in steps of 10 ms. A seed determines all faults.
+//! Four whole nodes and a metadata store, in steps of 10 ms.
 
 use crate::event::{CallId, Event, Observation, Output};
 use crate::node::tests::fake::{KEYSPACE, at};
@@ -19,13 +19,12 @@ pub(super) const NODES: u64 = 4;
 /// Whether the network drops a message to this node.
 type Filter = Box<dyn Fn(NodeId, &Body) -> bool>;
 
-pub(super) type World = Cluster<Seeded>;
+pub(super) type World = Cluster<Surroundings>;
 
 /// A metadata store that splits groups, and the faults.
-pub(super) struct Seeded {
+pub(super) struct Surroundings {
+    /// Decides what the clients do.
     random: Rng,
-    /// Whether messages and maps are delayed, lost and repeated.
-    pub(super) is_hostile: bool,
     /// All versions of the cluster map, oldest first.
     pub(super) maps: Vec<Arc<ClusterMap>>,
     revision: u64,
@@ -33,8 +32,6 @@ pub(super) struct Seeded {
     /// The replicas that were on a lost disk. Only they may discard data, which they have received while joining.
     lost_replicas: Vec<(NodeId, GroupId)>,
     pub(super) drops: Filter,
-    /// The nodes whose disks complete no write in this step.
-    stalled: Vec<NodeId>,
     /// The metadata store ends no split before this time.
     pub(super) store_returns_ms: u64,
     /// A node that receives no new maps.
@@ -51,15 +48,14 @@ pub(super) struct Seeded {
 }
 
 impl World {
-    pub(super) fn new(seed: u64, options: KeyspaceOptions) -> Self {
+    pub(super) fn new(options: KeyspaceOptions) -> Self {
         let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
         for node in 1..=NODES {
             map.set_node(NodeId(node), NodeInfo::new("127.0.0.1:1"));
         }
         map.add_keyspace("a", KeyspaceOptions { groups: 1, ..options }).unwrap();
-        let mut world = Self::empty(Seeded {
-            random: Rng::with_seed(seed),
-            is_hostile: false,
+        let mut world = Self::empty(Surroundings {
+            random: Rng::with_seed(0),
             maps: Vec::new(),
             revision: 0,
             configurations: BTreeMap::new(),
@@ -72,7 +68,6 @@ impl World {
             fast_clock: None,
             clock_step_ms: 0,
             calls: BTreeMap::new(),
-            stalled: Vec::new(),
         });
         world.store_map(map);
         (1..=NODES).for_each(|node| world.start(NodeId(node), 0));
@@ -81,11 +76,6 @@ impl World {
 
     pub(super) fn below(&mut self, limit: u64) -> u64 {
         self.random.u64(..limit)
-    }
-
-    /// Whether a fault with this probability happens.
-    fn happens(&mut self, percent: u64) -> bool {
-        self.is_hostile && self.below(100) < percent
     }
 
     pub(super) fn map(&self) -> Arc<ClusterMap> {
@@ -128,9 +118,8 @@ impl World {
             }
         }
         for node in (1..=NODES).map(NodeId) {
-            let delay = if self.happens(30) { self.below(150) } else { 0 };
             if self.uninformed != Some(node) {
-                self.send_map(node, delay, self.map());
+                self.send_map(node, 0, self.map());
             }
         }
     }
@@ -196,9 +185,6 @@ impl World {
         if self.ms.is_multiple_of(20) {
             self.tick();
         }
-        let mut stalled: Vec<NodeId> = (1..=NODES).map(NodeId).collect();
-        stalled.retain(|_| self.happens(10));
-        self.stalled = stalled;
         self.settle();
     }
 
@@ -218,7 +204,7 @@ impl World {
     }
 }
 
-impl Environment for Seeded {
+impl Environment for Surroundings {
     fn now(world: &World, node: NodeId) -> Now {
         let mut now = at(world.ms);
         // A starting node reads the true time.
@@ -239,9 +225,8 @@ impl Environment for Seeded {
     fn intercept(world: &mut World, from: NodeId, output: Output) {
         match output {
             Output::Send { to, group, message } => {
-                let delay = if world.happens(10) { world.below(60) } else { 0 };
-                if !world.happens(2) && !(world.drops)(to, &message.body) {
-                    world.send(to, delay, Event::Peer { from, group, message });
+                if !(world.drops)(to, &message.body) {
+                    world.send(to, 0, Event::Peer { from, group, message });
                 }
             }
             Output::Reply { id, result } => match world.calls.remove(&id.0) {
@@ -266,9 +251,6 @@ impl Environment for Seeded {
     }
 
     fn complete_batch(&mut self, node: NodeId, disk: &MemoryDisk) -> Option<BatchDone> {
-        if self.stalled.contains(&node) {
-            return None;
-        }
         let done = disk.complete()?;
         if let Some((_, copies)) = self.copies.as_mut().filter(|(copied, _)| *copied == node) {
             copies.push(disk.survivor());

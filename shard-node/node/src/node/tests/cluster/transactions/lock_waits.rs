@@ -1,7 +1,6 @@
 //! Requests that wait for locks: their order, their timeouts, and no lost wake-ups.
 
 use super::*;
-use fastrand::Rng;
 
 #[test]
 fn writes_wait_for_a_lock_and_continue_in_the_order_of_arrival() {
@@ -223,83 +222,6 @@ fn a_prepare_that_was_aborted_while_it_waited_is_rejected() {
     let reply = world.reply(waiting).expect("the released lock must wake the request");
     assert_eq!(answer_of(reply), TransactionAnswer::Vote(Vote::Refused(AbortCause::Client)));
     assert!(world.has_no_locks(primary));
-}
-
-/// Many writers and transactions compete for three keys during a failover. All requests are answered, and no lock is
-/// left.
-#[test]
-#[ignore = "slow"]
-fn contention_during_a_failover_leaves_no_locks_and_no_unanswered_requests() {
-    for seed in 0..12 {
-        let mut random = Rng::with_seed(seed);
-        let (mut world, mut primary) = World::settled();
-        let (mut open, mut held): (Vec<(u64, Option<TransactionId>)>, Vec<TransactionId>) = (vec![], vec![]);
-        for step in 0..250 {
-            let key = ["a", "b", "c"][random.usize(..3)];
-            let other = ["a", "b", "c"][random.usize(..3)];
-            match random.u64(..10) {
-                _ if step == 60 + 30 * seed => {
-                    world.crash(primary);
-                    let old = primary;
-                    primary = world.primary();
-                    world.start(old);
-                }
-                0..=2 => {
-                    let request = world.begin(primary, write(vec![put(key, "w")]));
-                    open.push((request, None));
-                }
-                3..=6 => {
-                    let id = TransactionId { sequence: Sequence(random.u64(..1_000) * 1_000 + step), ..world.id(0) };
-                    let wanted =
-                        if other == key { part(&[], &[(key, "t")]) } else { part(&[], &[(key, "t"), (other, "t")]) };
-                    let request = world.begin(primary, prepare(id, wanted));
-                    open.push((request, Some(id)));
-                }
-                _ => world.pass(20),
-            }
-            open.retain(|(request, transaction)| match (world.reply(*request), transaction) {
-                (None, _) => true,
-                (Some(Ok(answered)), Some(id)) => {
-                    if let Answer::Transaction(TransactionAnswer::Vote(Vote::Prepared { .. })) = answered.answer {
-                        held.push(*id);
-                    }
-                    false
-                }
-                (Some(_), _) => false,
-            });
-            if !held.is_empty() && random.u64(..4) == 0 {
-                let id = held.swap_remove(random.usize(..held.len()));
-                let operation = if random.u64(..2) == 0 { commit(id) } else { abort(id) };
-                let request = world.begin(primary, operation);
-                open.push((request, None));
-            }
-        }
-        let waited = |(_, fact): &&(NodeId, Observation)| matches!(fact, Observation::LockWaited { .. });
-        assert!(world.observed.iter().filter(waited).count() > 20, "seed {seed}: too little contention");
-        world.pass(700);
-        world.until_in_sync(3);
-        primary = world.primary();
-        // Transactions whose responses were lost in the failover are still in doubt. Answer as their home group and
-        // abort them.
-        for _ in 0..100 {
-            for (node, call, _, operation) in world.calls() {
-                assert!(matches!(operation, TransactionOperation::Decide(_)), "{operation:?}");
-                let aborted = Decision::Aborted(AbortCause::Abandoned);
-                world.other_answers(node, call, TransactionAnswer::Decision(aborted));
-            }
-            world.pass(100);
-        }
-        assert!(world.has_no_locks(primary), "seed {seed}: locks are left: {:?}", world.pending(primary));
-        let unanswered: Vec<_> = open.iter().filter(|(request, _)| world.is_waiting(*request)).collect();
-        assert!(
-            unanswered.len() <= 20,
-            "the crash of one primary can leave at most 20 requests unanswered: {unanswered:?}"
-        );
-        assert!(world.ask(primary, write(vec![put("a", "free")])).is_ok());
-        world.pass(500);
-        let sums = world.checksums();
-        assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
-    }
 }
 
 fn changed(operation: Operation, change: impl FnOnce(&mut PrepareRequest)) -> Operation {

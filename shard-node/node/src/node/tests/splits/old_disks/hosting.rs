@@ -125,7 +125,7 @@ fn spares_and_returned_replicas_end_when_the_map_places_their_groups_on_the_node
 
 #[test]
 fn the_announcement_of_a_spare_counts_for_five_seconds() {
-    let mut scene = Scene::with(0, KeyspaceOptions::of(Mode::Sync, 1), 0);
+    let mut scene = Scene::with(KeyspaceOptions::of(Mode::Sync, 1));
     let message = Message { header: Header::default(), body: Body::Spare };
     scene.world.iterate(NodeId(1), Event::Peer { from: NodeId(2), group: PARENT, message });
     scene.pass(4_900);
