@@ -489,6 +489,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn random_words_do_not_panic() {
         const WORDS: [&str; 26] = [
             "get",

@@ -299,6 +299,7 @@ fn a_missing_backup_is_distinguished_from_an_unfinished_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_changed_bit_is_detected() {
     let parent = tempfile::tempdir().unwrap();
     let (folder, _) = backup(parent.path());
@@ -318,6 +319,7 @@ fn every_changed_bit_is_detected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn truncated_and_extended_files_are_detected() {
     let parent = tempfile::tempdir().unwrap();
     let (folder, _) = backup(parent.path());

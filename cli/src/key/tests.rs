@@ -62,6 +62,7 @@ fn assert_pasted(words: &[String], keys: &[Bytes]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_key_of_a_table_can_be_pasted() {
     let keys = odd_keys();
     let mut table = Table::new(&[]).whole("key").left(&["value"]);

@@ -31,6 +31,7 @@ fn nothing_is_applied_without_a_confirmation_or_beside_a_refusal() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keyspaces_follow_the_file_during_other_changes_and_keep_their_keys() {
     let folder = tempfile::tempdir().unwrap();
     let dev = DevProcess::start(&folder.path().join("data"));

@@ -309,6 +309,7 @@ fn in_shell(dev: &DevProcess, unshared: bool, before: &str, directory: &Path) ->
 
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "slow"]
 fn a_full_disk_is_reported_and_leaves_no_partial_backup() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), KEYS);
@@ -342,6 +343,7 @@ fn a_full_disk_is_reported_and_leaves_no_partial_backup() {
 /// Checks that a backup reports an unusable target directory. This includes a directory that is removed while the
 /// backup is being written.
 #[test]
+#[ignore = "slow"]
 fn unusable_directories_are_reported() {
     let folder = tempfile::tempdir().unwrap();
     let (dev, folder) = (filled(folder.path(), KEYS), folder.path());

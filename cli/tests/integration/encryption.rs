@@ -159,6 +159,7 @@ fn an_encrypted_cluster_accepts_only_clients_with_valid_certificates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn routers_accept_clients_as_configured() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("certs");

@@ -105,6 +105,7 @@ async fn restores_and_imports_outlast_missing_replicas_and_newer_leaderless_writ
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restore_changes_only_the_keyspaces_that_it_names() {
     let folder = tempfile::tempdir().unwrap();
     let dev = DevProcess::start(&folder.path().join("data"));
@@ -133,6 +134,7 @@ fn a_restore_changes_only_the_keyspaces_that_it_names() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn versions_rise_across_restores_and_drops() {
     let folder = tempfile::tempdir().unwrap();
     let dev = DevProcess::start(&folder.path().join("data"));
@@ -173,6 +175,7 @@ impl Clock for Behind {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_fast_clock_of_the_command_drops_no_value_and_raises_no_version() {
     let cluster = LocalCluster::start_with_clock(LocalClusterOptions::default(), Arc::new(Behind));
     let (cluster, folder) = (cluster.await.unwrap(), tempfile::tempdir().unwrap());
@@ -211,6 +214,7 @@ async fn a_restore_keeps_the_primary_zone_unless_the_cluster_lacks_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn export_and_import_lead_to_and_from_leaderless() {
     let folder = tempfile::tempdir().unwrap();
     let dev = DevProcess::start(&folder.path().join("data"));

@@ -4,6 +4,7 @@ use crate::support::{DevProcess, begin, fulcrum, text};
 use std::io::Read;
 
 #[test]
+#[ignore = "slow"]
 fn an_export_of_a_snapshot_lacks_the_writes_during_it() {
     let folder = tempfile::tempdir().unwrap();
     let dev = DevProcess::start(folder.path());

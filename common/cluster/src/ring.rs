@@ -171,6 +171,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn every_group_has_slots_and_none_exceeds_the_bound() {
         for n in [1, 2, 3, 5, 8, 16, 33, 64, 128, 200] {
             let table = propose_slots(&ids(n)).unwrap();

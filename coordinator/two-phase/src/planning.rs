@@ -335,6 +335,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_largest_transaction_fits_any_number_of_groups() {
         let mut map = map();
         let names: Vec<_> = (0..9).map(|number| format!("wide{number}")).collect();

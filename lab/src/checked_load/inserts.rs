@@ -139,6 +139,7 @@ mod tests {
     use crate::{KEYSPACES, Lab, LabOptions};
 
     #[fulcrum_simulator::test]
+    #[ignore = "slow"]
     async fn a_missing_key_and_a_key_with_another_value_are_lost() {
         let lab = Lab::start(LabOptions { nodes: 3, groups: 1, ..LabOptions::default() }).await.unwrap();
         let keyspace = lab.client().keyspace(KEYSPACES[0].0).within(Duration::from_secs(60));

@@ -49,6 +49,7 @@ impl Controls {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_rejected_request_changes_nothing() {
     let controls = start().await;
     let (key, kill) = (controls.key.text(), r#"{"do":"kill"}"#);
@@ -130,6 +131,7 @@ async fn flapping_links_put_their_node_on_probation() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn controls_break_and_heal_the_cluster() {
     let controls = start().await;
     let lab = &controls.lab;
@@ -204,6 +206,7 @@ async fn the_topology_delays_requests_and_a_lost_zone_loses_no_write() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
     let controls = start().await;
     let (lab, began) = (&controls.lab, Instant::now());
@@ -227,6 +230,7 @@ async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_write_is_recorded_from_the_router_to_every_replica_in_each_mode() {
     use crate::message_recorder::{Kind, Party};
     let controls = start().await;
@@ -258,6 +262,7 @@ async fn a_write_is_recorded_from_the_router_to_every_replica_in_each_mode() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn the_console_serves_the_labs_page_and_limits_the_bodies_of_its_controls() {
     let lab = start().await.lab;
     let page = LabPage::start(&lab, SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();

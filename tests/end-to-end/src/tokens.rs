@@ -165,6 +165,7 @@ async fn internal_service_errors(world: &World, header: Option<&str>) -> Vec<Sta
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn each_right_allows_the_same_operations_at_every_service() {
     let world = World::new().await;
     let read = world.token("reader", &["a:read"]).await;

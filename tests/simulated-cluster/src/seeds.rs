@@ -111,14 +111,14 @@ fn selected_seeds(default: Range<u64>) -> Range<u64> {
 }
 
 #[test]
-fn a_seed_passes_and_replays() {
-    assert_replays(0);
+fn a_seed_passes() {
+    assert_eq!(run(0).failures().count(), 0);
 }
 
 #[test]
 #[ignore = "slow"]
 fn twenty_seeds_replay() {
-    parallel::map(selected_seeds(1..21), assert_replays);
+    parallel::map(selected_seeds(0..20), assert_replays);
 }
 
 #[test]

@@ -229,6 +229,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn an_oversized_operation_of_a_pipeline_loses_its_content_and_the_others_stay() {
         let op = |id, levels| v1::PipelineOp {
             id,

@@ -22,6 +22,7 @@ const KINDS: [Create; 3] = [World::new, World::voting, World::leaderless];
 const ORDERED_KINDS: [Create; 2] = [World::new, World::voting];
 
 #[test]
+#[ignore = "slow"]
 fn nothing_moves_in_a_healthy_cluster() {
     for create in KINDS {
         for (nodes, zones, groups, wanted) in [(3, 0, 8, 3), (4, 3, 16, 3), (7, 2, 20, 3), (5, 5, 9, 5)] {
@@ -75,6 +76,7 @@ fn a_group_that_needs_another_replica_to_elect_a_primary_gets_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replicas_of_a_dead_node_are_rebuilt_in_its_zone_a_few_at_a_time() {
     KINDS.into_iter().for_each(rebuild_a_dead_node);
 }

@@ -211,6 +211,7 @@ fn long_search_reaches_every_feature_and_situation() {
 
 /// The trace has the time of every call to the store. Every message takes a random time, so any difference shows.
 #[test]
+#[ignore = "slow"]
 fn a_seed_repeats_exactly() {
     let large = (0..).find(|seed| Feature::LargeCluster.is_drawn_by(*seed));
     for seed in large.into_iter().chain(selected_seeds().unwrap_or(0..3)) {

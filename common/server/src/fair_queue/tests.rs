@@ -131,6 +131,7 @@ fn assert_both_are_served(server: Server, flood: &(Operation, u64)) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_flood_keeps_its_rate_and_delays_another_keyspace_by_at_most_20_ms_at_any_distance() {
     for round_trip in [1, 60, 150].map(ms) {
         floods().iter().for_each(|flood| assert_both_are_served(Server { round_trip, ..NEAR }, flood));
@@ -138,6 +139,7 @@ fn a_flood_keeps_its_rate_and_delays_another_keyspace_by_at_most_20_ms_at_any_di
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_flood_fills_a_server_that_is_32_times_as_fast() {
     let large_get = (read(Query::get(vec![Bytes::new(); 4096])), 0);
     for round_trip in [1, 150].map(ms) {

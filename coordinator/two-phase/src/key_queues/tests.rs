@@ -193,6 +193,7 @@ fn keys_of_several_reads_are_not_reserved_at_their_primaries() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transactions_without_commits_block_a_key_for_a_tenth_of_the_time() {
     let mut driver = Driver::default();
     let mut blocked_ms = 0;

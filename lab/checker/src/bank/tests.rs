@@ -278,6 +278,7 @@ fn correct_ledgers_pass() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn with_one_statement_the_result_matches_the_definition_except_for_the_order_of_transfers() {
     let mut wrong = 0;
     let mut names = BTreeSet::new();

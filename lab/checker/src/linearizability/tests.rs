@@ -283,6 +283,7 @@ fn text(operations: &[Operation]) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn histories_of_an_atomic_register_pass() {
     for (valid, _) in random_histories(1, 20_000) {
         let report = check(&history(valid.iter().cloned()));

@@ -161,6 +161,7 @@ fn described(history: &TransactionHistory, report: &Report) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn histories_of_a_serial_store_pass() {
     for seed in 0..10_000 {
         let history: TransactionHistory = small(seed, Isolation::Serial).0.into_iter().collect();

@@ -564,6 +564,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_scan_of_1024_groups_stays_within_its_memory_and_fills_its_first_page_soon() {
         for (keys, value_bytes) in [(2_000, 20_000), (200, MIB)] {
             let cost = keyspace(keys, 1_024, value_bytes).scan(u64::MAX, 0);

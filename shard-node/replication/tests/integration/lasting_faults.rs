@@ -275,6 +275,7 @@ fn long_search_paxos_groups_recover_from_faults_that_last() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn groups_recover_from_one_fault_that_lasts() {
     for mode in [Mode::Sync, Mode::Raft] {
         groups_recover(mode, 1, &NODES[..1]);

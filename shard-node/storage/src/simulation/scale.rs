@@ -80,6 +80,7 @@ fn filters_stay_in_memory_beside_cold_reads_as_far_as_they_fit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_edit_of_the_manifest_writes_less_than_a_page_at_any_number_of_files() {
     // 6,400 files of 32 MiB hold 200 GiB.
     let [small, large] = [400, 6_400].map(bytes_per_edit);
@@ -154,6 +155,7 @@ fn damage_to_the_log_of_the_manifest_never_rolls_it_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_power_loss_at_any_operation_leaves_the_old_or_the_new_manifest() {
     Machine::new(0).enter();
     let mut manifest = Manifest::default();

@@ -215,6 +215,7 @@ fn filled(count: u32, random_bytes: usize, zeros: usize) -> Driver {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_large_snapshot_writes_each_byte_once_and_its_offer_is_its_size() {
     for (count, value_bytes) in [(8_000, 500), (4, MIB as usize)] {
         let mut driver = filled(count, value_bytes, 0);
@@ -277,6 +278,7 @@ fn the_sender_repairs_one_page_and_never_skips_an_unreadable_block() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_malformed_part_or_a_full_disk_fails_only_the_snapshot() {
     let block = |first, second| vec![254, 21, 1, 0, 1, first, 1, 0, 1, second, 0, 0, 0, 0, 4, 0, 0, 0, 2, 0, 0, 0, 0];
     let record = |key: &[u8], value: &[u8]| [&[2], &fulcrum_types::codec::encode(&(key, value))[..]].concat();

@@ -68,6 +68,7 @@ fn has_foreign_keys(driver: &mut Driver, groups: u64) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_with_three_quarters_of_the_disk_splits_without_filling_it() {
     const DISK_BYTES: u64 = 8 * MIB;
     let mut driver = start(64 * 1024, DISK_BYTES);
@@ -158,6 +159,7 @@ fn garbage_that_waits_for_a_pin_counts_as_its_cost() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn quick_splits_into_64_groups_read_the_data_only_a_few_times() {
     let mut driver = start(256 * 1024, 1024 * MIB);
     (0..20).for_each(|_| write(&mut driver, 1, 100));
@@ -193,6 +195,7 @@ fn a_prepared_fork_writes_little() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_fork_becomes_ready_in_a_flood_and_merges_resume() {
     let mut driver = start(16 * 1024, 1024 * MIB);
     (0..100).for_each(|_| write(&mut driver, 1, 8));

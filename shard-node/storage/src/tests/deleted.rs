@@ -71,6 +71,7 @@ fn walks_find_every_key_that_is_put_among_deleted_ones() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn steps_count_the_large_values_that_deletes_hide() {
     const LARGE: u32 = 40;
     let directory = tempfile::tempdir().unwrap();

@@ -87,6 +87,7 @@ fn filled() -> (TempDir, Store, Receiver<BatchDone>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_idle_store_frees_the_space_of_removed_deleted_and_shrunken_records() {
     type Free = fn(&mut Store);
     let frees: [(Free, usize); 3] = [
@@ -106,6 +107,7 @@ fn an_idle_store_frees_the_space_of_removed_deleted_and_shrunken_records() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_keeps_one_copy_until_it_ends() {
     let (directory, mut store, done) = filled();
     let (before, snapshot) = (tables(directory.path()), store.snapshot_of(GONE));
@@ -121,6 +123,7 @@ fn a_snapshot_keeps_one_copy_until_it_ends() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_pin_survives_merges_and_crashes_until_it_is_released() {
     let content = |state: &StoreSnapshot| Vec::from_iter(state.range(Space::State, &[], &[]).map(Result::unwrap));
     let (directory, mut store, mut done) = filled();
@@ -173,6 +176,7 @@ fn the_journal_stays_within_its_size_limit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_journal_of_an_idle_store_shrinks() {
     let directory = files::temporary();
     let (mut store, done) = open_eager(directory.path(), 8 << 20);

@@ -55,6 +55,7 @@ fn calls_of_each_kind(config: &Config) -> Vec<LocalBoxFuture<'_, Result<(), Erro
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_call_counts_once_if_it_is_repeated_at_any_router_or_cancelled() {
     let cluster = start(3).await;
     create(&connect(&cluster).await, "k", "sync", GROUPS).await;

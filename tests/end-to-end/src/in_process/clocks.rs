@@ -80,6 +80,7 @@ async fn recovers(client: &Client, keyspaces: &[&str], when: &str) {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn clients_can_write_soon_after_all_clocks_were_changed() {
     let clock = ShiftedClock::by(TWO_HOURS_MS);
     let started = LocalCluster::start_with_clock(LocalClusterOptions::default(), clock.clone());

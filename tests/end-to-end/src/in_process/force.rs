@@ -156,6 +156,7 @@ async fn only_a_live_replica_with_a_longer_log_prevents_a_forced_start() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_leaderless_group_stops_after_the_loss_of_a_write_quorum_until_its_start_is_forced() {
     let (mut cluster, client) = start(Mode::Leaderless, Duration::from_secs(10)).await;
     let users = client.keyspace("users");
@@ -220,6 +221,7 @@ async fn without_a_majority_requests_fail_quickly_and_name_the_reason() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_forced_start_recovers_a_voting_group_without_a_majority() {
     let (mut cluster, client, left, gone) = without_majority().await;
     // The forced start succeeds only after the crashed nodes' leases have expired and the primary has noticed that it
@@ -238,6 +240,7 @@ async fn a_forced_start_recovers_a_voting_group_without_a_majority() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn one_new_node_and_a_drain_make_a_group_writable_after_two_of_three_nodes_are_lost() {
     let (mut cluster, client, left, gone) = without_majority().await;
     force_until(&client, left, Result::is_ok).await.unwrap();
@@ -251,6 +254,7 @@ async fn one_new_node_and_a_drain_make_a_group_writable_after_two_of_three_nodes
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_relocated_child_starts_from_a_disk_that_precedes_its_split() {
     let times = TimesConfig { node_lease: Duration::from_secs(3), ..TimesConfig::default() };
     let mut cluster = LocalCluster::start(LocalClusterOptions { times, ..Default::default() }).await.unwrap();

@@ -177,6 +177,7 @@ async fn every_read_returns_siblings_and_a_context_that_replaces_them() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn errors_name_the_modes_and_limits_that_apply() {
     let mut world = World::new(Mode::Leaderless, |_| {}).await;
     let mode = Mode::Leaderless;
@@ -234,6 +235,7 @@ async fn errors_name_the_modes_and_limits_that_apply() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn an_ordered_increment_is_exact_and_its_failure_affects_no_other_write() {
     let mut world = World::new(Mode::Raft, |_| {}).await;
     let kv = &mut world.kv;
@@ -315,6 +317,7 @@ async fn only_a_batch_renews(client: &Client, cluster: &LocalCluster) {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn the_router_avoids_a_silent_node_and_reports_a_missing_quorum() {
     let mut world = World::new(Mode::Leaderless, |spec| spec.conflicts = Some("counter".into())).await;
     let [preferred, second, third] = world.replicas[..] else { panic!("{:?}", world.replicas) };

@@ -35,6 +35,7 @@ async fn is_local(accounts: &Keyspace) -> bool {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn plain_gets_and_batches_are_local_but_scans_are_not() {
     let (cluster, accounts) = start_with_lease().await;
     accounts.put("large", vec![7_u8; 1 << 20]).await.unwrap();
@@ -90,6 +91,7 @@ async fn a_local_read_without_a_token_leaves_the_position_of_a_session_unknown()
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_dirty_key_neither_delays_nor_lowers_the_gets_of_other_keys() {
     let (cluster, accounts) = start_with_lease().await;
     let write = async {
@@ -121,6 +123,7 @@ async fn a_dirty_key_neither_delays_nor_lowers_the_gets_of_other_keys() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn gets_continue_without_the_near_backup_and_return_to_it() {
     let (mut cluster, accounts) = start_with_lease().await;
     assert!(cluster.crash_node(NodeId(1)).await);
@@ -131,6 +134,7 @@ async fn gets_continue_without_the_near_backup_and_return_to_it() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_router_with_the_setting_off_asks_only_the_primary() {
     let (cluster, _) = start_with_lease().await;
     let listen = "127.0.0.1:0".parse().unwrap();

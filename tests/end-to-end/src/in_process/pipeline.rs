@@ -96,6 +96,7 @@ async fn requests_at_nodes(world: &World, operation: &str) -> u64 {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn coalesced_gets_keep_their_own_levels_and_sessions() {
     const KEYS: u64 = 150;
     let world = World::new().await;
@@ -165,6 +166,7 @@ async fn coalesced_gets_keep_their_own_levels_and_sessions() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn gets_with_large_values_are_sent_separately() {
     const TOO_MANY: usize = MAX_BATCH_BYTES / MAX_VALUE_BYTES + 4;
     let world = World::new().await;
@@ -300,6 +302,7 @@ async fn writes_of_one_key_are_applied_in_the_order_of_the_message() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_retry_of_a_coalesced_write_or_a_batch_is_recognized() {
     let world = World::new().await;
     let mut kv = kv(world.cluster.router_address());

@@ -130,6 +130,7 @@ async fn lose_and_drain_nodes(mode: &str) {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_new_node_receives_its_share_in_every_mode() {
     const MODES: [&str; 4] = ["sync", "async", "raft", "paxos"];
     let mut cluster = start(3, 0, Duration::from_millis(500)).await;

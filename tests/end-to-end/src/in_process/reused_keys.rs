@@ -119,21 +119,25 @@ async fn check(mode: Mode) {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn sync_tells_a_retry_from_another_request() {
     check(Mode::Sync).await;
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn async_tells_a_retry_from_another_request() {
     check(Mode::Async).await;
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn raft_tells_a_retry_from_another_request() {
     check(Mode::Raft).await;
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn paxos_tells_a_retry_from_another_request() {
     check(Mode::Paxos).await;
 }

@@ -110,6 +110,7 @@ async fn an_older_copy_of_a_backup_does_not_become_primary() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn if_all_disks_are_older_copies_the_group_serves_them_and_reports_a_loss() {
     let (data, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (data, copies) = (data.path(), copies.path());

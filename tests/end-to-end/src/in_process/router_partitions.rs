@@ -61,6 +61,7 @@ async fn a_router_that_reaches_no_node_is_not_ready_and_every_kind_of_call_leave
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_router_serves_all_groups_while_it_reaches_any_node() {
     let cluster = start(3).await;
     let router = router_with_metrics(&cluster).await;

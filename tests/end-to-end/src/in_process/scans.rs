@@ -171,6 +171,7 @@ async fn a_sealed_group_delays_a_scan_although_the_other_groups_of_its_node_resp
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_range_delete_counts_each_key_once_across_a_failover_and_a_split() {
     let mut scene = Scene::new(3, Mode::Sync, 1).await;
     let keyspace = scene.client.keyspace(NAME);

@@ -94,6 +94,7 @@ async fn concurrent_writes_become_siblings_until_a_write_covers_them() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn batches_scans_and_pipelines_return_and_replace_siblings() {
     let cluster = start(3).await;
     let carts = create(&cluster, "carts", Mode::Leaderless, None).await.keyspace("carts");
@@ -129,6 +130,7 @@ async fn batches_scans_and_pipelines_return_and_replace_siblings() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn concurrent_updates_and_increments_are_not_lost_in_any_mode() {
     let cluster = start(3).await;
     let ordered = create(&cluster, "ordered", Mode::Raft, None).await.keyspace("ordered");

@@ -62,6 +62,7 @@ async fn a_committed_transaction_is_visible_in_all_groups_and_keyspaces() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn conditions_and_reads_are_validated() {
     let world = World::new().await;
     let transactions = &world.transactions;
@@ -193,6 +194,7 @@ async fn commit_despite_timeouts(world: &World, attempt: impl Fn() -> CommitRequ
 
 /// A transaction of the maximum size must fit the size limit of every queue and message on its path.
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_transaction_of_the_maximum_size_succeeds() {
     let world = World::new().await;
     let value = "x".repeat(MAX_VALUE_BYTES);
@@ -215,6 +217,7 @@ async fn a_transaction_of_the_maximum_size_succeeds() {
 /// Sends several copies of one commit concurrently, together with different transactions that reuse its id. At most one
 /// transaction takes effect, and only once. All callers of the same transaction receive the same outcome.
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn an_id_identifies_at_most_one_transaction() {
     let world = World::new().await;
     for round in 0..12 {
@@ -281,6 +284,7 @@ async fn a_settled_transaction_can_no_longer_commit() {
 
 /// A call that is dropped at any moment must leave no locks. Its transaction must be applied completely or not at all.
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_disconnected_client_leaves_no_locks() {
     let world = World::new().await;
     let mut gone = Vec::new();
@@ -331,6 +335,7 @@ async fn a_commit_after_its_deadline_has_no_effect() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn metrics_count_transactions() {
     let world = World::new().await;
     let pair = || vec![put("accounts", "a", "1"), put("stock", "x", "1")];

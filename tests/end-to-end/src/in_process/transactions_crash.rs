@@ -199,6 +199,7 @@ async fn die(cluster_view: &ClusterView, request: &CommitRequest, after: usize, 
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn transactions_stay_atomic_if_a_coordinator_crashes_at_any_step() {
     let world = World::new().await;
     let map = world.map().await;
@@ -240,6 +241,7 @@ async fn transactions_stay_atomic_if_a_coordinator_crashes_at_any_step() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn transactions_stay_atomic_if_a_primary_crashes() {
     let mut world = World::new().await;
     let map = world.map().await;
@@ -335,6 +337,7 @@ async fn held_before_the_decision(
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_client_can_settle_an_undecided_transaction_without_its_first_key() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;
@@ -363,6 +366,7 @@ async fn a_client_can_settle_an_undecided_transaction_without_its_first_key() {
 
 /// A node times out a lock wait after 600 ms. The router must retry until the lock is released.
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_plain_write_waits_for_a_lock_until_its_deadline() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;

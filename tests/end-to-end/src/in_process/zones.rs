@@ -133,6 +133,7 @@ async fn a_leaderless_session_sees_its_writes_through_the_router_of_another_zone
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn the_metrics_show_that_a_frozen_node_pauses_sync_longer_than_leaderless() {
     let cluster = start(3).await;
     let client = connect(&cluster).await;

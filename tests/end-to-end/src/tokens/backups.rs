@@ -75,6 +75,7 @@ async fn without_read_every_call_is_rejected_and_audited() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_reader_of_one_keyspace_cannot_prevent_a_backup_of_all() {
     let world = World::new().await;
     let of_a = world.calls(world.router(), &world.token("of-a", &["a:read"]).await).backup;

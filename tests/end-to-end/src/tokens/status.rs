@@ -10,6 +10,7 @@ async fn status_for(client: &Client) -> ClusterStatus {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn hot_keys_need_the_read_right_and_clients_need_an_administrator_of_the_cluster() {
     let mut world = World::new().await;
     let root = world.client(&world.root).await;

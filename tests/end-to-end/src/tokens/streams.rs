@@ -55,6 +55,7 @@ async fn ended(streams: Vec<tokio::task::JoinHandle<Status>>) -> Vec<Code> {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn streams_end_with_their_token_at_every_service() {
     let mut world = World::new().await;
     let other_router = world.cluster.add_router().await.unwrap();

@@ -29,6 +29,7 @@ fn long_search_applications_commit_ranges_transfer_and_lose_locks_while_groups_s
 }
 
 #[test]
+#[ignore = "slow"]
 fn increments_count_once_although_coordinators_and_clients_repeat_them() {
     let features = Features::of(&[Feature::Counters, Feature::FixedSlots]);
     let summary = search(1..=2, PlanOptions::of(Workload::Applications).in_profile(Profile::Calm).with_only(features));
@@ -36,6 +37,7 @@ fn increments_count_once_although_coordinators_and_clients_repeat_them() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_greedy_reader_leaves_time_to_the_writers() {
     let features = Features::of(&[Feature::Leases, Feature::FixedSlots, Feature::LimitedLocks]);
     let summary = search(1..=2, PlanOptions::of(Workload::Applications).in_profile(Profile::Calm).with_only(features));

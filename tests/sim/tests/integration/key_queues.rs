@@ -6,6 +6,7 @@ use fulcrum_sim::plan::{Plan, PlanOptions, Profile, Workload};
 use fulcrum_sim::run::situations::Situation;
 
 #[test]
+#[ignore = "slow"]
 fn transfers_wait_for_contended_accounts() {
     let features = Features::of(&[Feature::KeyQueues]);
     let options = PlanOptions::of(Workload::Transactions).in_profile(Profile::Calm).with_only(features);

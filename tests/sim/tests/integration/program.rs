@@ -5,10 +5,13 @@ use std::process::Command;
 
 const SIM: &str = env!("CARGO_BIN_EXE_sim");
 
+/// `cargo xtask test simulation` runs 100 seeds of each kind.
 #[test]
-fn the_first_seeds_of_each_kind_pass() {
-    let output = Command::new(SIM).args(["--all-kinds", "--seeds", "1"]).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+fn the_first_seed_of_an_ordered_and_of_a_leaderless_kind_passes() {
+    for kind in ["transactions", "leaderless"] {
+        let output = Command::new(SIM).args(["--kind", kind, "--seeds", "1"]).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    }
 }
 
 #[test]

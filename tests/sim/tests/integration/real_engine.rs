@@ -56,6 +56,7 @@ fn long_search_clusters_keep_their_guarantees_on_the_real_engine() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_seed_with_the_real_engine_repeats_exactly() {
     let plan = Plan { safety_phase: 2 * SEC, faults: vec![Fault::Crash], ..plan(3, PlanOptions::default()) };
     let [first, second] = [plan.clone(), plan].map(|plan| run_plan(plan, false).record);

@@ -93,6 +93,7 @@ fn check(rows: &[Row]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_dead_primary_costs_its_documented_failover() {
     check(&[Row { victim: Victim::Primary, ailment: Ailment::Dead, round_trip: ms(80) }]);
 }

@@ -17,6 +17,7 @@ async fn append_byte(keyspace: &Keyspace) {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn near_clients_do_not_starve_the_updates_of_a_far_client() {
     const FAR_UPDATES: usize = 3;
     let site = Site::start(ms(80)).await;

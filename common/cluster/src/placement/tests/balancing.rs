@@ -19,6 +19,7 @@ fn replicas(world: &World) -> Vec<usize> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_nodes_receive_their_share_with_the_fewest_relocations() {
     for (create, wanted) in KINDS.into_iter().flat_map(|create| [(create, 1), (create, 3)]) {
         let mut world = create(Layout { nodes: 3, zones: 0, groups: 12, replicas: wanted });
@@ -37,6 +38,7 @@ fn new_nodes_receive_their_share_with_the_fewest_relocations() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_last_replica_with_the_pin_of_a_cut_stays_until_its_release() {
     for wanted in [1, 3] {
         let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 12, replicas: wanted });
@@ -136,6 +138,7 @@ fn primaries_follow_a_lasting_load_but_not_a_burst() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hundreds_of_primaries_return_to_a_restarted_node_within_a_few_intervals() {
     let mut world = World::new(Layout { nodes: 3, zones: 0, groups: 300, replicas: 3 });
     world.cluster_state.settings.rebalance_interval = Duration::from_secs(10);

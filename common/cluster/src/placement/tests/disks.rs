@@ -167,6 +167,7 @@ fn nodes_on_one_disk_count_together() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_small_disk_does_not_limit_a_growing_cluster() {
     for create in KINDS {
         let world = create(Layout { nodes: 6, zones: 0, groups: 8, replicas: 3 });

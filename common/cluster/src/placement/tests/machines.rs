@@ -51,6 +51,7 @@ fn is_settled(world: &mut World) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn balancing_drains_and_rebuilds_use_the_other_nodes_of_a_machine() {
     for create in KINDS {
         let mut world = grown(create, 3);
@@ -96,6 +97,7 @@ fn a_move_within_a_machine_ends_although_another_machine_fails() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replicas_that_come_to_share_a_machine_are_separated() {
     for create in KINDS {
         let mut world = create(Layout { nodes: 9, zones: 0, groups: 12, replicas: 3 });

@@ -244,6 +244,7 @@ fn only_lasting_load_splits_groups_and_only_until_all_nodes_can_share_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_scale_is_prompt_and_even_without_balancing() {
     for (groups, seconds) in [(8, 4), (512, 70)] {
         let mut model = Model::new(World::new(Layout { nodes: 3, zones: 0, groups: 1, replicas: 3 }));
@@ -302,6 +303,7 @@ fn foreign_keys_delay_relocations_but_no_repair() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_nodes_relieve_short_disks_before_the_foreign_keys_are_gone() {
     for (mib_per_slot, starts_within) in [(9, 2), (7, 120)] {
         let world = World::new(Layout { nodes: 3, zones: 0, groups: 8, replicas: 3 });

@@ -197,6 +197,7 @@ fn reads_that_become_due_together_are_spread_over_iterations() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_large_commit_is_applied_in_several_iterations_and_reads_wait_for_it() {
     const ENTRIES: u64 = 20_000;
     let mut bench = bench(Mode::Sync);

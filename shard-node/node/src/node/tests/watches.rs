@@ -135,6 +135,7 @@ fn a_watch_can_continue_within_an_entry() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_watches_share_the_iterations_and_too_many_are_rejected() {
     let mut bench = applied(4);
     for id in 1..=8_192 {

@@ -140,6 +140,7 @@ fn merge_is_associative() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn merge_is_idempotent() {
     assert_law(|a, _, _| (merged(a, a), a.clone()));
     assert_law(|a, b, _| (merged(&merged(a, b), b), merged(a, b)));

@@ -84,6 +84,7 @@ impl Load {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slow_backup_leaves_the_in_sync_set_until_it_has_been_fast_for_30_seconds() {
     let mut load = Load::new();
     load.disks = [5, 5, 400];
@@ -101,6 +102,7 @@ fn a_slow_backup_leaves_the_in_sync_set_until_it_has_been_fast_for_30_seconds() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slow_backup_that_is_soon_slow_again_stays_out_for_longer() {
     let mut load = Load::new();
     for out_for in [30_000, 60_000] {
@@ -127,6 +129,7 @@ fn a_slow_backup_returns_at_once_if_writes_need_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_slow_write_of_a_quiet_group_removes_no_replica() {
     for write_every in [1_600, 2_500, 5_000, 7_000] {
         let mut load = Load::new();

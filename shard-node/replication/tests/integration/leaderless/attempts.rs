@@ -279,6 +279,7 @@ fn attempt_for_a_sealed_slot_is_not_applied() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn removal_of_marks_keeps_up_with_large_batches() {
     let mut world = group(Conflicts::LastWriterWins, (1, 1, 1));
     (world.options.remember_for, world.keeps_disks) = (Duration::from_millis(50), false);

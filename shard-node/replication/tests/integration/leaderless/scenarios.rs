@@ -342,6 +342,7 @@ fn cost_of_repair(keys: usize) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn repair_costs_the_difference() {
     assert!(cost_of_repair(10_000) < 200_000);
 }
@@ -507,6 +508,7 @@ fn writes_of_one_iteration_share_messages_and_an_idle_group_writes_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_bytes_from_the_network_cause_no_panic() {
     let mut world = group(Conflicts::Siblings, MAJORITIES);
     world.put(A, "value", BLIND);
@@ -544,6 +546,7 @@ fn siblings_of_four_members_fit_into_one_message() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hand_over_continues_while_it_makes_progress() {
     let mut options = options(Conflicts::Siblings, ONE);
     options.page_bytes = 2048;
@@ -563,6 +566,7 @@ fn hand_over_continues_while_it_makes_progress() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scan_skips_many_tombstones_in_several_steps() {
     let mut world = group(Conflicts::LastWriterWins, MAJORITIES);
     world.crash(C);

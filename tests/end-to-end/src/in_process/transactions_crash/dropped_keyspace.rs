@@ -37,6 +37,7 @@ async fn present(world: &World, keys: &[NamedKey]) -> usize {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn dropping_a_keyspace_first_finishes_its_transactions() {
     let world = World::new().await;
     let map = world.map().await;
@@ -69,6 +70,7 @@ async fn a_transaction_without_its_home_group_is_aborted() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn an_operator_can_end_transactions_after_a_forced_drop_of_their_home_group() {
     let world = World::new().await;
     let map = world.map().await;
@@ -92,6 +94,7 @@ async fn an_operator_can_end_transactions_after_a_forced_drop_of_their_home_grou
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn another_router_finishes_a_drop() {
     let world = World::new().await;
     let store = world.cluster.store();

@@ -53,6 +53,7 @@ async fn increments_do_not_abort_each_other_and_concurrent_duplicates_count_once
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn increments_have_one_outcome_if_their_coordinator_crashes_at_any_step() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;

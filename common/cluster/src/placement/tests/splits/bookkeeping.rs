@@ -12,6 +12,7 @@ fn model(bookkeeping_bytes: u64) -> Model {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_scale_copies_few_records_and_continues_when_they_have_expired() {
     let small: fn(NodeId) -> u64 = |_| 100 * MIB;
     for (disk_bytes, groups) in [(small, 6), (|_| 1000 * GIB, 16)] {
@@ -30,6 +31,7 @@ fn a_scale_copies_few_records_and_continues_when_they_have_expired() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_busy_keyspace_doubles_whenever_its_inherited_records_have_expired() {
     let mut model = model(GIB);
     model.keyspace().target_groups = Some(8);

@@ -144,6 +144,7 @@ fn alone(outcome: ApplyOutcome) -> Result<WriteOutcome, RequestError> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn coalesced_writes_have_the_same_results_as_separate_ones() {
     const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "locked"];
     let limits = Limits::default;

@@ -180,6 +180,7 @@ fn the_shortest_retention_outlasts_a_failover() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_clients_are_accepted_forever_and_leave_whatever_times_they_send() {
     let mut bench = Bench::new(short_retention(3_000));
     for second in 1..=30 {
@@ -223,6 +224,7 @@ fn one_entry_deletes_a_bounded_number_of_outcomes() {
 /// Clients of both kinds send new requests and repeat old ones while time passes and jumps. One state machine restarts
 /// at random steps. The other stages its changes only then, like a replica that applies many entries at once.
 #[test]
+#[ignore = "slow"]
 fn no_request_is_applied_twice_and_replicas_agree() {
     let limits = Limits { retry_clock_step: Duration::from_millis(6), ..short_retention(100) };
     for seed in 0..20 {

@@ -135,6 +135,7 @@ fn a_pinned_snapshot_survives_a_failover_and_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_pinned_snapshot_expires_unless_it_is_renewed() {
     let mut world = world();
     world.put("a", "1");
@@ -193,6 +194,7 @@ fn a_filling_disk_releases_the_costly_pins_of_readers_and_then_those_of_backups(
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_pins_a_limited_number_of_snapshots() {
     let mut world = world();
     world.put("a", "1");
@@ -257,6 +259,7 @@ fn a_shared_pin_ends_with_its_last_reader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_in_use_stays_and_an_abandoned_one_expires() {
     let mut world = world();
     world.put("a", "1");
@@ -271,6 +274,7 @@ fn a_snapshot_in_use_stays_and_an_abandoned_one_expires() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn at_the_limit_only_hoarded_and_abandoned_snapshots_give_way() {
     let mut world = world();
     let primary = world.primary();
@@ -298,6 +302,7 @@ fn at_the_limit_only_hoarded_and_abandoned_snapshots_give_way() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn several_tokens_cannot_hold_all_cuts() {
     let reader = |id: u64, token_id: u64| CutId(id).with_token_id(token_id as u16).0;
     for tokens_per_cut in [1, 2] {

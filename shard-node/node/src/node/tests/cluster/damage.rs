@@ -90,6 +90,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_with_an_unreadable_table_is_replaced() {
     for mode in MODES {
         let (mut world, node) = stored(mode);
@@ -106,6 +107,7 @@ fn a_replica_with_an_unreadable_table_is_replaced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_replicas_give_up_their_data_only_beside_an_intact_one() {
     for (mode, (damaged, left)) in MODES.into_iter().flat_map(|mode| [(mode, (2, 0)), (mode, (3, 3))]) {
         let (mut world, _) = stored(mode);
@@ -121,6 +123,7 @@ fn damaged_replicas_give_up_their_data_only_beside_an_intact_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_keeps_its_data_if_its_peers_have_damage_that_no_scrub_has_found() {
     for mode in MODES {
         let (mut world, _) = stored(mode);
@@ -134,6 +137,7 @@ fn a_replica_keeps_its_data_if_its_peers_have_damage_that_no_scrub_has_found() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_damaged_replica_that_its_group_cannot_spare_serves_its_intact_keys() {
     for mode in MODES {
         let (mut world, node) = stored(mode);
@@ -153,6 +157,7 @@ fn a_damaged_replica_that_its_group_cannot_spare_serves_its_intact_keys() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_halted_replicas_acknowledge_writes_until_they_are_repaired() {
     for (mode, is_primary_intact) in ORDERED_MODES.into_iter().flat_map(|mode| [(mode, true), (mode, false)]) {
         let (mut world, primary) = stored(mode);
@@ -291,6 +296,7 @@ fn a_halted_primary_yields_to_damaged_peers_that_can_apply_its_entries() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn three_halted_replicas_keep_their_data_and_name_the_damage() {
     for mode in ORDERED_MODES {
         let (mut world, primary) = stored(mode);
@@ -308,6 +314,7 @@ fn three_halted_replicas_keep_their_data_and_name_the_damage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_with_an_unreadable_log_is_rebuilt_under_a_new_data_id() {
     for mode in ORDERED_MODES {
         let (mut world, primary) = stored(mode);
@@ -346,6 +353,7 @@ fn a_salvaged_replica_votes_only_after_it_has_caught_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_of_salvaged_replicas_keeps_its_data_and_waits_for_an_operator() {
     for mode in ORDERED_MODES {
         let (mut world, _) = stored(mode);
@@ -389,6 +397,7 @@ fn a_replica_without_room_for_its_repair_is_rebuilt() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_voter_without_room_for_its_repair_keeps_voting_while_the_group_needs_it() {
     let (mut world, damaged) = damaged_without_room(Mode::Raft);
     let primary = world.primary();

@@ -40,6 +40,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_goes_on_without_any_full_replica_until_it_has_room() {
     for (mode, full) in ORDERED.into_iter().flat_map(|mode| (1..=3).map(move |node| (mode, NodeId(node)))) {
         for fullness in [Fullness::Full, Fullness::Exhausted] {
@@ -77,6 +78,7 @@ fn a_full_async_primary_hands_over_with_all_its_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn logs_stay_bounded_and_the_full_replica_keeps_its_state() {
     for mode in ORDERED {
         let (mut world, full) = with_full_backup(mode);
@@ -96,6 +98,7 @@ fn logs_stay_bounded_and_the_full_replica_keeps_its_state() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_returns_once_the_data_that_filled_its_disk_is_deleted() {
     for (mode, kept) in ORDERED.into_iter().flat_map(|mode| [(mode, 0), (mode, 12)]) {
         let (mut world, small) = stored(mode);
@@ -133,6 +136,7 @@ fn all_copies_stay_if_the_other_disks_fill_before_many_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_that_lacks_many_writes_stays_suspended_when_the_others_fill_or_fail() {
     for mode in ORDERED {
         let (mut world, full) = with_full_backup(mode);

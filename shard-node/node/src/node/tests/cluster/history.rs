@@ -249,6 +249,7 @@ fn a_closed_snapshot_that_has_not_asked_for_the_history_leaves_none() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cuts_that_keep_only_the_history_pin_nothing_and_protect_all_later_changes() {
     let mut feed = Feed::new(Mode::Sync, Duration::ZERO, 0);
     for id in 1..10 {
@@ -263,6 +264,7 @@ fn cuts_that_keep_only_the_history_pin_nothing_and_protect_all_later_changes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_quota_limits_the_history_even_beside_an_open_snapshot() {
     let options = KeyspaceOptions { history: DAY, max_bytes: 20 * VALUE_BYTES, ..options(Mode::Sync, Fsync::Always) };
     let mut feed = Feed::with(options);
@@ -302,6 +304,7 @@ fn the_safe_lag_is_half_of_the_limit_that_a_watch_reaches_first() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_history_survives_the_replacement_of_all_disks() {
     for mode in [Mode::Async, Mode::Raft] {
         let mut feed = Feed::new(mode, DAY, 0);

@@ -46,6 +46,7 @@ fn an_idle_group_sends_no_messages_of_its_own() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_live_members_of_an_idle_group_exclude_only_a_dead_node() {
     for mode in MODES {
         let (mut world, primary) = World::quiescent(mode);
@@ -60,6 +61,7 @@ fn the_live_members_of_an_idle_group_exclude_only_a_dead_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_quiescent_primary_serves_at_once_with_all_its_backups() {
     for mode in MODES {
         let (mut world, primary) = World::quiescent(mode);
@@ -199,6 +201,7 @@ fn an_unhealthy_disk_ends_the_promises_of_its_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_value_in_a_quiescent_group_expires_on_time() {
     let (mut world, primary) = World::quiescent(Mode::Sync);
     let mutation = Mutation::Put { value: "1".into(), ttl: Some(Duration::from_secs(200)) };

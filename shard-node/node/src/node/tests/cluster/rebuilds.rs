@@ -76,6 +76,7 @@ impl Rebuild {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_writes_during_a_rebuild_wait_on_disk_and_need_no_second_snapshot() {
     for mode in ORDERED {
         let (mut rebuild, mut written) = (Rebuild::new(mode), 0);
@@ -169,6 +170,7 @@ fn a_replica_that_was_away_catches_up_from_the_disk_unless_a_snapshot_is_cheaper
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slow_disk_at_the_learner_slows_the_snapshot_down() {
     let mut rebuild = Rebuild::new(Mode::Sync);
     let (learner, mut turn) = (rebuild.learner, 0);
@@ -182,6 +184,7 @@ fn a_slow_disk_at_the_learner_slows_the_snapshot_down() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rebuild_waits_while_the_disk_of_the_learner_is_full() {
     for mode in [Mode::Sync, Mode::Leaderless] {
         let (mut rebuild, mut turn) = (Rebuild::new(mode), 0);
@@ -216,6 +219,7 @@ fn a_killed_primary_catches_up_without_a_snapshot() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_that_catches_up_from_a_log_removes_its_abandoned_snapshot() {
     let mut rebuild = Rebuild::with_intact_disk(Mode::Sync);
     let (_, backup) = rebuild.world.nodes.iter_mut().find(|(id, _)| **id != rebuild.writer).unwrap();

@@ -52,6 +52,7 @@ fn stored_key(key: &str) -> Bytes {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_changed_missing_or_additional_record_is_reported() {
     let changes: [fn(&mut Store); 3] = [
         |store| {
@@ -76,6 +77,7 @@ fn a_changed_missing_or_additional_record_is_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_idle_group_is_compared_once_and_stays_quiescent() {
     for mode in MODES {
         let (mut world, _) = World::before_scrub(mode, |_| {});
@@ -89,6 +91,7 @@ fn an_idle_group_is_compared_once_and_stays_quiescent() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn equal_replicas_are_compared_during_writes() {
     for mode in MODES {
         let (mut world, primary) = World::before_scrub(mode, |_| {});

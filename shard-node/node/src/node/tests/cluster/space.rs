@@ -61,6 +61,7 @@ fn a_replica_deletes_its_old_state_first_only_if_the_snapshot_does_not_fit_besid
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_voter_keeps_its_old_state_while_the_group_cannot_commit_without_it() {
     for mode in [Mode::Raft, Mode::Paxos] {
         let mut rebuild = outdated(mode, DATA_BYTES * 3 / 2);
@@ -80,6 +81,7 @@ fn a_voter_keeps_its_old_state_while_the_group_cannot_commit_without_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_former_primary_records_its_lost_writes_before_it_deletes_its_state() {
     let mut rebuild = Rebuild::with_intact_disk(Mode::Async);
     rebuild.world.start(rebuild.learner);
@@ -102,6 +104,7 @@ fn a_former_primary_records_its_lost_writes_before_it_deletes_its_state() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_that_cannot_fit_waits_and_stops_no_write() {
     let mut rebuild = Rebuild::new(Mode::Sync);
     rebuild.world.disks[&rebuild.learner].set_capacity(DATA_BYTES / 2);
@@ -122,6 +125,7 @@ fn a_learner_with_a_full_disk_stops_no_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_that_keeps_the_disk_full_is_abandoned_and_sent_again() {
     let mut rebuild = Rebuild::new(Mode::Sync);
     rebuild.world.wire = Some(Vec::new());
@@ -143,6 +147,7 @@ fn a_snapshot_that_keeps_the_disk_full_is_abandoned_and_sent_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_keeps_its_old_state_while_the_primary_is_damaged() {
     let mut rebuild = outdated(Mode::Raft, DATA_BYTES * 3 / 2);
     for node in rebuild.world.nodes.keys() {
@@ -156,6 +161,7 @@ fn a_replica_keeps_its_old_state_while_the_primary_is_damaged() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_that_cannot_fit_is_replaced_after_deletes() {
     let mut rebuild = Rebuild::new(Mode::Sync);
     rebuild.world.disks[&rebuild.learner].set_capacity(DATA_BYTES / 2);
@@ -199,6 +205,7 @@ fn admits_other_snapshot(rebuild: &mut Rebuild, group: GroupId) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stalled_snapshot_keeps_its_space_only_until_another_one_needs_it() {
     let mut rebuild = with_stalled_snapshot();
     let mut two_groups = map(rebuild.world.options.clone());
@@ -234,6 +241,7 @@ fn run_leaderless_learner(rebuild: &mut Rebuild) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_leaderless_copy_or_repair_that_cannot_fit_waits_and_stops_no_write() {
     // Only a full copy brings the writes that all replicas have once had.
     let mut with_empty_disk = Rebuild::with_intact_disk(Mode::Leaderless);

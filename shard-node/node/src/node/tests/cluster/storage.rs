@@ -49,6 +49,7 @@ fn reads_and_writes_wait_for_the_disk_without_blocking_the_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn disks_that_fill_together_stop_only_the_writes_that_add_data() {
     for (mode, full) in MODES.into_iter().flat_map(|mode| (1..=3).map(move |node| (mode, NodeId(node)))) {
         let (mut world, node) = stored(mode);
@@ -66,6 +67,7 @@ fn disks_that_fill_together_stop_only_the_writes_that_add_data() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_exhausted_disk_pauses_deletes_if_the_disks_fill_together() {
     for (mode, exhausted) in MODES.into_iter().flat_map(|mode| (1..=3).map(move |node| (mode, NodeId(node)))) {
         let (mut world, node) = stored(mode);

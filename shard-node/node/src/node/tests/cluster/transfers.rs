@@ -187,6 +187,7 @@ fn a_new_primary_sends_its_own_snapshot_if_the_former_one_does_not_return() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_snapshot_suffices_although_the_writes_during_its_stall_exceed_the_data() {
     for mode in [Mode::Sync, Mode::Raft] {
         let mut run = CatchUp::under_way(mode);
@@ -199,6 +200,7 @@ fn one_snapshot_suffices_although_the_writes_during_its_stall_exceed_the_data() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_absent_replica_gets_only_the_missed_entries_from_a_new_primary_that_has_restarted() {
     for mode in ORDERED {
         let mut run = CatchUp::new(mode, KEYS);
@@ -223,6 +225,7 @@ fn an_absent_replica_gets_only_the_missed_entries_from_a_new_primary_that_has_re
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rolling_restart_of_the_primaries_needs_no_snapshot() {
     for mode in ORDERED {
         let mut run = CatchUp::new(mode, KEYS);

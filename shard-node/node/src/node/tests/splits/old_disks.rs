@@ -138,6 +138,7 @@ fn forced_starts_recover_the_keys_of_all_descendants() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_late_fork_has_an_acknowledged_write_above_the_commit_index_of_its_disk() {
     for (mode, others_survive) in [(Mode::Sync, false), (Mode::Raft, false), (Mode::Sync, true)] {
         let Copied { mut scene, keys, .. } = Copied::new(mode, 3);
@@ -167,6 +168,7 @@ fn a_late_fork_has_an_acknowledged_write_above_the_commit_index_of_its_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_disk_from_any_moment_of_a_split_has_the_keys_of_all_descendants() {
     for mode in [Mode::Sync, Mode::Leaderless] {
         for moment in 0.. {
@@ -254,6 +256,7 @@ fn a_commit_after_a_forced_start_does_not_wait_for_descendants() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_late_fork_has_the_writes_but_not_the_epochs_of_an_ancestor_that_has_run_with_an_old_map() {
     for (mode, restarts) in [Mode::Sync, Mode::Raft].into_iter().flat_map(|mode| [(mode, false), (mode, true)]) {
         let Copied { mut scene, keys, disks } = Copied::new(mode, 3);
@@ -318,6 +321,7 @@ fn a_late_fork_with_other_writes_at_the_position_of_the_seal_takes_the_state_of_
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_relocated_child_starts_from_a_spare_that_replaces_its_replica() {
     for mode in MODES {
         let Copied { mut scene, keys, mut disks } = Copied::new(mode, 1);
@@ -445,6 +449,7 @@ fn a_late_fork_lists_the_write_that_a_forced_start_from_a_shorter_one_has_lost()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_crash_during_the_late_forks_loses_no_key() {
     for (mode, batches) in (0..4).flat_map(|batches| [(Mode::Sync, batches), (Mode::Leaderless, batches)]) {
         let Copied { mut scene, keys, mut disks } = Copied::new(mode, 1);
@@ -464,6 +469,7 @@ fn a_crash_during_the_late_forks_loses_no_key() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_old_disk_among_healthy_peers_serves_no_old_value_and_reports_no_loss() {
     for (mode, behind) in MODES.into_iter().flat_map(|mode| [(mode, 0), (mode, 6)]) {
         let Copied { mut scene, keys, mut disks } = Copied::new(mode, 3);

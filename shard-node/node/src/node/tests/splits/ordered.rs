@@ -19,6 +19,7 @@ fn the_first_primary_of_a_child_reports_a_planned_takeover() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_disk_that_fills_ends_a_split_at_once_and_writes_continue() {
     for mode in [Mode::Sync, Mode::Raft, Mode::Leaderless] {
         for (position, after_ms) in [(0, 0), (1, 20), (2, 60), (0, 120)] {

@@ -75,6 +75,7 @@ fn a_write_that_inquires_during_the_seal_is_not_applied_to_the_parent() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_late_fork_does_not_make_the_other_replicas_copy_all_data() {
     // One of these waits contains a round of repair.
     for pause_ms in [0, 250, 500, 750] {

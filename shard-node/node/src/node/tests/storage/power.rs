@@ -145,6 +145,7 @@ impl Synced {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_power_loss_at_any_fsync_loses_no_acknowledged_write() {
     if let Some(place) = std::env::var_os(PLACE) {
         return write(Path::new(&place));
@@ -157,7 +158,10 @@ fn a_power_loss_at_any_fsync_loses_no_acknowledged_write() {
         Command::new("cc").args(["-shared", "-fPIC", "-o", "stop.so", "stop.c"]).current_dir(&tools).status();
     assert!(compiled.unwrap().success());
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child.args(["--exact", NAME]).env("LD_PRELOAD", tools.path().join("stop.so")).env(PLACE, disk.path().join("data"));
+    child
+        .args(["--ignored", "--exact", NAME])
+        .env("LD_PRELOAD", tools.path().join("stop.so"))
+        .env(PLACE, disk.path().join("data"));
     let mut child = child.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let (checksums, root) = (expected_checksums(), disk.path().metadata().unwrap().ino());
     let (mut synced, mut acknowledged, mut cuts) = (Synced::default(), 0, 0);

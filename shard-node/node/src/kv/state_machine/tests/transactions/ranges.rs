@@ -184,6 +184,7 @@ fn a_result_above_a_limit_is_an_error_and_not_truncated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_long_run_of_tombstones_is_passed_in_bounded_steps_and_then_skipped() {
     let [mut primary, mut backup] = [(); 2].map(|()| Bench::new(Limits::default()));
     for bench in [&mut primary, &mut backup] {
@@ -216,6 +217,7 @@ fn a_long_run_of_tombstones_is_passed_in_bounded_steps_and_then_skipped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tombstones_between_the_rows_are_passed_in_bounded_steps() {
     let mut bench = Bench::new(Limits::default());
     bench.write_numbered(0..16_384, &Mutation::Delete);

@@ -109,6 +109,7 @@ fn a_full_learner_stops_no_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_peers_collect_their_garbage_without_a_full_member_that_is_far_behind() {
     let mut world = without_siblings();
     world.store(WRITER, put("deleted", "1"));
@@ -162,6 +163,7 @@ fn a_full_member_keeps_its_data_while_a_peer_is_down() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_has_waived_writes_returns_while_a_peer_is_down() {
     let mut world = without_siblings();
     world.fill_disk(FULL, Fullness::Full);

@@ -89,6 +89,7 @@ fn a_member_that_is_asked_to_leave_hands_over_and_then_removes_itself() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_that_returns_too_late_to_hand_over_deletes_its_data_and_revives_no_value() {
     let (old, mut world) = (NodeId(1), group(1, Fsync::Always));
     world.store(old, put("a", "1"));

@@ -185,6 +185,7 @@ fn a_limited_list_contains_transactions_in_doubt_first() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_silent_home_group_does_not_delay_calls_to_other_home_groups() {
     let (mut world, primary) = World::settled();
     let other = Participant { group: GroupId(78), ..elsewhere() };

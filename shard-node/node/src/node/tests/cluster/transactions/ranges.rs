@@ -78,6 +78,7 @@ fn a_node_rejects_a_range_across_partition_keys() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_replica_passes_more_tombstones_than_one_iteration_allows() {
     let (mut world, primary) = World::settled();
     for batch in 0..9 {

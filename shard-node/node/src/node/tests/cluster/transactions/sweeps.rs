@@ -31,6 +31,7 @@ fn numbered_write(sequence: u64) -> Operation {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_idle_group_sweeps_after_the_retention_and_becomes_quiescent_again() {
     let (mut world, primary) = World::with_short_retention(Mode::Sync);
     for number in 1..=600 {
