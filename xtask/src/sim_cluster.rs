@@ -3,11 +3,9 @@
 use anyhow::Result;
 use clap::Args;
 
+use crate::tasks::OPTIMISED;
 use crate::workspace::cargo;
 use crate::{mutants, process};
-
-/// Selects the test program alone, without the libraries of the other tests.
-const PROGRAM: [&str; 2] = ["--package=fulcrum-simulated-cluster", "--test=simulated-cluster"];
 
 #[derive(Args)]
 pub(crate) struct SimClusterArgs {
@@ -32,11 +30,11 @@ pub(crate) struct SimClusterArgs {
 }
 
 pub(crate) fn run(args: &SimClusterArgs) -> Result<u8> {
-    let mut command = cargo(&["test", "--locked"]);
+    let mut command = cargo(&["test", "--locked", "--test=simulated-cluster"]);
     match args.seed {
         // One seed takes seconds, and the optimised build takes minutes.
-        Some(seed) => command.arg("--test=simulated-cluster").env("SEEDS", seed.to_string()).env("LOG", "info"),
-        None => command.arg("--profile=sim").args(PROGRAM),
+        Some(seed) => command.env("SEEDS", seed.to_string()).env("LOG", "info"),
+        None => command.args(OPTIMISED),
     };
     for (name, value) in [("SEEDS", &args.seeds), ("ONLY", &args.only), ("LOG", &args.log)] {
         command.envs(value.as_ref().map(|value| (name, value)));

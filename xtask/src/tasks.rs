@@ -10,6 +10,11 @@ use crate::report::Report;
 use crate::workspace::{cargo, root, target, with_clippy};
 use crate::{code_size, dependencies, generate, mutants, process, site, tidy};
 
+/// The optimised build of the simulations of nodes and of clusters. Each command selects both packages, because another
+/// selection has other features, and would compile the node again.
+pub(crate) const OPTIMISED: [&str; 3] =
+    ["--profile=sim", "--package=fulcrum-sim", "--package=fulcrum-simulated-cluster"];
+
 /// `cargo xtask sim` and `cargo xtask conformance`
 pub(crate) fn simulate(program: &str, flags: &[String]) -> Result<u8> {
     process::succeeds(&mut build_simulation(program))?;
@@ -29,7 +34,7 @@ pub(crate) fn mutants(flags: &[String]) -> Result<u8> {
 
 /// With `--examples`, Cargo selects the features of the tests. A replay then reuses the build of `cargo xtask test`.
 fn build_simulation(program: &str) -> Command {
-    cargo(&["build", "--locked", "--profile=sim", "--package=fulcrum-sim", "--examples", "--bin", program])
+    cargo(&[&["build", "--locked", "--examples", "--bin", program], &OPTIMISED[..]].concat())
 }
 
 /// Returns the command for a program of `tests/sim` that Cargo has just built in the folder `target`.

@@ -8,13 +8,13 @@ use anyhow::Result;
 use clap::{Args, ValueEnum};
 
 use crate::report::Report;
-use crate::tasks::built_simulation;
+use crate::tasks::{OPTIMISED, built_simulation};
 use crate::tools::NEXTEST;
 use crate::workspace::{cargo, root, target};
 use crate::{etcd, mutants, process};
 
-/// `fulcrum-cost` enables a feature of the node, so with it Cargo would compile the tests again.
-const WITH_TOOLS: [&str; 3] = ["--workspace", "--exclude", "fulcrum-cost"];
+/// The generator enables other features of some libraries, so with it Cargo would compile the tests again.
+const WITH_TOOLS: [&str; 3] = ["--workspace", "--exclude", "fulcrum-generate"];
 /// The packages of the simulations. Their searches take longer than an optimised build. Each step selects all of them,
 /// because another selection has other features, and would compile the node again.
 const SIMULATIONS: [&str; 4] = [
@@ -59,7 +59,7 @@ pub(crate) fn run(args: &TestArgs) -> Result<u8> {
         match part {
             Part::Fast => report.step("cargo test", || process::run(&mut cargo(&["test", "--locked"])))?,
             Part::Slow => report.step("slow tests", slow_tests)?,
-            Part::Tools => tools(&mut report)?,
+            Part::Tools => report.step("tools", tests_of_tools)?,
             Part::Simulation => simulation(&mut report)?,
         }
     }
@@ -70,13 +70,12 @@ fn slow_tests() -> Result<u8> {
     process::run(nextest("slow")?.args(WITH_TOOLS).args(["--run-ignored", "only"]))
 }
 
-fn tools(report: &mut Report) -> Result<()> {
-    report.step("tools", || process::run(nextest("tools")?.args(WITH_TOOLS)))?;
-    report.step("cost", || process::run(&mut cargo(&["test", "--locked", "--package=fulcrum-cost"])))
+fn tests_of_tools() -> Result<u8> {
+    process::run(nextest("tools")?.args(WITH_TOOLS))
 }
 
 fn simulation(report: &mut Report) -> Result<()> {
-    let tests = ["test", "--locked", "--profile=sim", "--package=fulcrum-sim", "--test=integration"];
+    let tests = [&["test", "--locked", "--test=integration"], &OPTIMISED[..]].concat();
     // This also builds the programs of the package. After a failure, the later steps would run old ones.
     process::succeeds(cargo(&tests).arg("--no-run"))?;
 
