@@ -4,13 +4,16 @@
 //! | --- | --- |
 //! | `cluster MODE N [min=N] [retain/catchup/append=BYTES] [lag=ENTRIES] [waiting=N]` | new group on N empty nodes |
 //! | `cluster ... timers=short` | `grace` is 345 ms, `silent_after` 200 ms, and failovers need no pause |
+//! | `cluster ... wait=true` | the option `wait_after_restart` |
 //! | `run MS`, `jump MS` | time passes in steps of 25 ms, or in one step: ticks, disks, network |
 //! | `jump MS lossy` | like `jump`, after each link has lost all messages but its oldest |
 //! | `settle` | disks and network finish all work; no time passes |
+//! | `steps N` | time passes until N disk writes or changes of the record have completed, or none does for 4 s |
 //! | `announce` | the newest commit notices leave; without this command, they are lost |
 //! | `tick A` | one tick of one node |
 //! | `evict A` | the node lacks memory for its log |
 //! | `propose NODE TEXT...`, `send NODE TEXT...` | client writes; `send` does not wait for disks and network |
+//! | `write TEXT` | like `send`, to every node; the text `step` is a step of a transaction |
 //! | `resolve NODE TEXT...` | like `propose`, for commands that resolve in-doubt transactions |
 //! | `expire NODE MS` | something expires at replicated time MS |
 //! | `read NODE LEVEL` | a client read: `linearizable`, `local`, `eventual`, `session [7@e2]` or `bounded MS` |
@@ -27,7 +30,10 @@
 //! | `holdapply A`, `apply A` | the state machine stops; it continues |
 //! | `crash A`, `start A`, `wipe A`, `reboot A` | loses unsynced data; starts; loses its disk; restarts with clock 0 |
 //! | `kill A`, `disconnect A B` | crash, after which no node can connect to A; B cannot connect to A |
+//! | `boot A...` | starts those of the nodes that are down |
 //! | `copy A`, `revert A [known]` | copies the disk; restores the copy (`known`: the runner notices) |
+//! | `revert A lossy` | like `revert`, but the group may lose acknowledged entries if it records them |
+//! | `tear A` | crash, after which the recovery reports that it has dropped a torn write |
 //! | `metadata up/down/swaps-lost/answers-lost/late`, `blind A` | state of the metadata store; A cannot reach it |
 //! | `land [A [N]]` | executes delayed compare-and-swaps: all, those of A, or its Nth from 0 |
 //! | `notify [A]` | reports the configuration to all nodes, or to A |
@@ -35,9 +41,12 @@
 //! | `swap A`, `timeout A` | after `manual`: executes A's compare-and-swap; delays it, with an unknown outcome |
 //! | `answer A` | delivers the next response of the metadata store |
 //! | `alter MODE NODE...` | requests a mode; these nodes learn of it now, the others at their next start |
+//! | `inform NODE...` | these nodes learn of the requested mode |
 //! | `replicas N...` | changes the replicas of the group |
 //! | `rate A PPM`, `wall A MS` | clock drift; offset of the wall clock |
 //! | `status`, `config`, `log A`, `disk A`, `times A`, `peers A`, `staleness A`, `certificates` | print state |
+//! | `serve` | checks that the group acknowledges a write within 12 s |
+//! | `recover` | repairs all faults, and checks progress, agreement, losses and certificates |
 //!
 //! `silently` as the last word of a command hides its output.
 
@@ -139,6 +148,7 @@ fn group(words: &[&str]) -> Result<World, String> {
             Some(("append", n)) => options.append_bytes = number(Some(&n))?,
             Some(("lag", n)) => options.lag_entries = number(Some(&n))?,
             Some(("waiting", n)) => options.waiting_max = number(Some(&n))?,
+            Some(("wait", "true")) => options.wait_after_restart = true,
             Some(("timers", "short")) => shorten_timers(&mut options),
             _ => return Err(format!("unknown option '{word}'")),
         }
@@ -170,6 +180,17 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
         "manual" => world.is_manual = true,
         "flap" => flap(world, rest)?,
         "settle" => world.settle(),
+        "steps" => {
+            for _ in 0..number(rest.first())? {
+                if !world.run_until_durable_step() {
+                    break;
+                }
+            }
+        }
+        "serve" | "recover" => {
+            let result = if verb == "serve" { world.check_serves() } else { world.check_recovers() };
+            world.checks.broken.extend(result.err());
+        }
         "announce" => world.send_commit_notices(),
         "tick" => world.tick(node(rest.first())?),
         "evict" => world.step(node(rest.first())?, Input::Evict),
@@ -187,6 +208,7 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
             world.settle();
         }
         "send" => world.propose(node(rest.first())?, &rest[1..]),
+        "write" => world.write(rest.first().ok_or("the text is missing")?),
         "read" => {
             world.read(node(rest.first())?, level(&rest[1..])?);
             world.settle();
@@ -279,6 +301,11 @@ fn act_as_store(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, St
         "alter" => {
             world.request_mode(rest.first().ok_or("the mode is missing")?.parse()?);
             for word in &rest[1..] {
+                world.send_map(node(Some(word))?);
+            }
+        }
+        "inform" => {
+            for word in rest {
                 world.send_map(node(Some(word))?);
             }
         }
@@ -382,8 +409,23 @@ fn disturb(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String>
             world.settle();
         }
         "start" => world.restart(id),
+        "boot" => {
+            for word in rest {
+                world.boot(node(Some(word))?);
+            }
+        }
+        "tear" => {
+            let tail = world.next_id();
+            world.nodes.get_mut(&id).ok_or("unknown node")?.durable.dropped_tail = tail;
+            world.crash(id);
+        }
         "wipe" => world.wipe(id),
         "copy" => world.copy_disk(id),
+        "revert" if rest.get(1) == Some(&"lossy") => {
+            world.revert_disk(id, false);
+            world.checks.may_lose_by_old_disk = true;
+            world.checks.forced = true;
+        }
         "revert" => world.revert_disk(id, rest.get(1) == Some(&"known")),
         "reboot" => {
             world.crash(id);

@@ -1,15 +1,16 @@
 //! A simulated cluster of protocol cores with minimal disks, network and metadata store. It has no clock of its own:
-//! golden scripts or a seeded simulation drive it.
+//! golden scripts or exhaustive searches drive it.
 
 pub mod checks;
 pub mod disk;
 pub mod guarantees;
 pub mod node;
+mod recovery;
 pub mod show;
 
 use checks::Checks;
 use disk::Disk;
-use fulcrum_replication::ordered::{Body, OrderedReplica};
+use fulcrum_replication::ordered::OrderedReplica;
 use fulcrum_replication::{
     CasId, CasOutcome, Effect, Input, LogChange, Message, Options, Proposal, ProposalId, Replica, SnapshotChunk,
     SnapshotMeta, Status, TransferId,
@@ -66,7 +67,7 @@ pub struct World {
     /// Older copies of disks.
     pub copies: BTreeMap<NodeId, Disk>,
     pub trace: Vec<String>,
-    /// Whether to record `trace`. Tracing takes most of a simulation's run time.
+    /// Whether to record `trace`. Tracing takes most of a search's run time.
     pub tracing: bool,
     pub checks: Checks,
     pub ids: u64,
@@ -116,6 +117,10 @@ impl World {
         self.ids
     }
 
+    pub fn node_ids(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
+    }
+
     pub fn say(&mut self, node: NodeId, what: impl std::fmt::Display) {
         if self.tracing {
             self.trace.push(format!("{node} {what}"));
@@ -147,7 +152,6 @@ impl World {
     pub fn step(&mut self, id: NodeId, input: Input) {
         let now = self.now(id);
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        node.note_record(&input);
         let Some(core) = &mut node.core else { return };
         let mut effects = Vec::new();
         core.step(now, input, &mut effects);
@@ -172,8 +176,6 @@ impl World {
         }
         if after.version != before.version && after.version.is_assigned_by_group() {
             self.say(id, format_args!("knows {}", show::configuration(&after.configuration)));
-            let changed = before.epoch == after.epoch && before.members != after.configuration.in_sync;
-            self.checks.voter_changes += u64::from(changed && after.role == Role::Primary);
         }
         if after.ready && !before.ready {
             self.say(id, "has taken over");
@@ -294,7 +296,6 @@ impl World {
                 CasOutcome::Unknown
             }
         };
-        self.checks.unknown_swaps += u64::from(matches!(outcome, CasOutcome::Unknown));
         self.later(id, Input::CasOutcome { attempt, outcome });
     }
 
@@ -331,7 +332,6 @@ impl World {
         if self.configuration.is_voting() && proposal.has_left_votes() {
             self.leave_votes(&proposal);
         }
-        self.checks.cancelled_changes += u64::from(proposal.leaving_votes && !self.configuration.leaving_votes);
         proposal = proposal.stored_in(expected.next());
         if let Some(broken) =
             checks::succession(self.configuration.mode(self.options.mode), &self.configuration, &proposal)
@@ -422,7 +422,6 @@ impl World {
         let wire = self.wires.entry((from, to)).or_default();
         let is_shown = self.tracing && wire.iter().all(|other| other.body != message.body);
         let line = is_shown.then(|| show::message(to, &message)).flatten();
-        self.checks.fetches += u64::from(matches!(message.body, Body::Fetched { .. }));
         wire.push_back(message);
         if let Some(line) = line {
             self.say(from, line);
@@ -450,6 +449,13 @@ impl World {
 
     pub fn propose(&mut self, id: NodeId, commands: &[&str]) {
         self.propose_as(id, commands, false);
+    }
+
+    /// Sends a write to every node. Only a primary accepts it.
+    pub fn write(&mut self, command: &str) {
+        for id in self.node_ids() {
+            self.propose_as(id, &[command], command == checks::TRANSACTION_STEP);
+        }
     }
 
     pub fn propose_as(&mut self, id: NodeId, commands: &[&str], ends_doubt: bool) {
@@ -505,6 +511,9 @@ impl World {
             return;
         };
         self.say(id, "reverts to an older copy of its disk");
+        if !known {
+            self.checks.on_old_disks.insert(id);
+        }
         let data = DataId(100 * id.0 + self.next_id());
         if let Some(node) = self.nodes.get_mut(&id) {
             node.crash();
@@ -514,6 +523,13 @@ impl World {
                 node.durable.reverted = true;
             }
             node.volatile = node.durable.clone();
+        }
+    }
+
+    /// Starts a node, unless it runs.
+    pub fn boot(&mut self, id: NodeId) {
+        if self.nodes[&id].core.is_none() {
+            self.restart(id);
         }
     }
 
@@ -583,6 +599,37 @@ impl World {
 
     fn is_settled(&self) -> bool {
         self.wires.values().all(VecDeque::is_empty) && !self.nodes.values().any(Node::has_work)
+    }
+
+    /// Runs the group until its next durable step: a disk completes one write, or the record in the metadata store
+    /// changes. Returns `false` if there is none within 4 s.
+    pub fn run_until_durable_step(&mut self) -> bool {
+        let end = self.time + 4_000;
+        let version = self.configuration.store_version();
+        while self.configuration.store_version() == version {
+            if self.deliver_any() {
+                continue;
+            }
+            let is_writing = |node: &&Node| !node.writes.is_empty() && !node.stalled && !node.slow;
+            if let Some(id) = self.nodes.values().find(is_writing).map(|node| node.id) {
+                return self.persist(id, 1);
+            }
+            if self.time >= end {
+                return false;
+            }
+            self.time += 25;
+            self.node_ids().into_iter().for_each(|id| self.tick(id));
+        }
+        true
+    }
+
+    /// Delivers one message, or else the queued inputs of one node. Returns `false` if nothing waits.
+    fn deliver_any(&mut self) -> bool {
+        let link = self.wires.iter().find(|(link, wire)| !wire.is_empty() && !self.held.contains(link));
+        match link.map(|(link, _)| *link) {
+            Some((from, to)) => self.deliver(from, to),
+            None => self.node_ids().into_iter().any(|id| self.drain_inbox(id)),
+        }
     }
 
     /// Lets real time pass, in steps of at most 25 ms.

@@ -12,7 +12,7 @@
 //!
 //! A message arrives at once or is lost. The model has no message delays. Instead, a replica that has missed newer
 //! events keeps sending its old messages, which has the same effect. Disk writes complete at once. States that differ
-//! only in timers and flow control count as one state. The simulations cover what these simplifications leave out.
+//! only in timers and flow control count as one state. The simulation covers what these simplifications leave out.
 //!
 //! `MODEL_FULL=1` searches 3 epochs and 2 changes. Otherwise the long search ends after 2 epochs.
 

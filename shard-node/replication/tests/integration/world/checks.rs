@@ -22,19 +22,11 @@ pub struct Checks {
     pub history: Vec<Entry>,
     /// Acknowledged entries, and when they were acknowledged, in real time.
     pub acknowledged: BTreeMap<(Index, Epoch), u64>,
-    /// Entries that a replica has recorded as lost. The record can still be in flight to the disk.
-    pub diverged: BTreeSet<(Index, Epoch)>,
     /// Reads in flight: the node, the highest acknowledged index when the read arrived, and the requested consistency.
     pub reads: BTreeMap<ReadId, (NodeId, Index, ReadWanted)>,
     pub served: u64,
-    /// Number of compare-and-swaps with an unknown outcome.
-    pub unknown_swaps: u64,
     /// Acknowledged entries that were already lost when the group left `async`.
     pub lost_in_async: BTreeSet<(Index, Epoch)>,
-    /// `voter_changes` counts changes of the voters. `fetches` counts how often a voter has sent missing entries to the
-    /// winner of an election.
-    pub voter_changes: u64,
-    pub fetches: u64,
     pub epochs_led: BTreeMap<Epoch, NodeId>,
     /// One epoch for each time that a replica began to lead.
     pub promotions: Vec<Epoch>,
@@ -42,10 +34,10 @@ pub struct Checks {
     pub committed_elsewhere: Index,
     /// For each change from `raft` or `paxos` to `sync`: its number, and the version of the last voting configuration.
     pub left_votes: Vec<(u64, ConfigVersion)>,
-    /// Number of changes to `sync` that a frozen voter has cancelled.
-    pub cancelled_changes: u64,
-    /// The node that runs on an older copy of its disk under its old data id.
-    pub undetected: Option<NodeId>,
+    /// The nodes that run on an older copy of their disk under their old data id.
+    pub on_old_disks: BTreeSet<NodeId>,
+    /// Whether a replica on such a disk may stop waiting for its peers, and lose entries with a record.
+    pub may_lose_by_old_disk: bool,
     /// All no-ops that were appended. No client waits for one, so a loss certificate need not list it.
     pub noops: BTreeSet<(Index, Epoch)>,
 }
@@ -59,9 +51,6 @@ impl Checks {
         match change {
             // Except in `async`, only a forced start opens a certificate.
             LogChange::OpenCertificate { .. } if !mode.may_lose_writes() => self.forced = true,
-            LogChange::Diverged(d) => {
-                self.diverged.extend(d.entries.iter().map(|e| (e.position.index, e.position.epoch)))
-            }
             LogChange::Append(entries) => {
                 let noops = entries.iter().filter(|e| e.payload == Payload::Noop);
                 self.noops.extend(noops.map(|e| (e.position.index, e.position.epoch)));
@@ -229,7 +218,7 @@ impl World {
             let listed = self.configuration.in_sync.iter().any(|m| m.node == *node && m.data == durable.data);
             if let Some(last) = last
                 && listed
-                && self.checks.undetected != Some(*node)
+                && !self.checks.on_old_disks.contains(node)
                 && !durable.holds(last.position)
             {
                 self.checks.fail(format!("{id} reports {} as durable on {node}, but it is not", last.position));

@@ -2,10 +2,8 @@
 
 use super::disk::Disk;
 use fulcrum_replication::ordered::OrderedReplica;
-use fulcrum_replication::{CasOutcome, Input, LogChange, Message, ReadId, ReadPermit, Replica, Status, TransferId};
-use fulcrum_types::{
-    ConfigVersion, DataId, Epoch, GroupConfiguration, Index, Member, Mono, NodeId, Now, Role, WriteId,
-};
+use fulcrum_replication::{Input, LogChange, Message, ReadId, ReadPermit, Replica, Status, TransferId};
+use fulcrum_types::{ConfigVersion, DataId, Epoch, Index, Mono, NodeId, Now, Role, WriteId};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The parts of a core's status that only a step changes.
@@ -14,17 +12,15 @@ pub struct Standing {
     pub role: Role,
     pub epoch: Epoch,
     pub version: ConfigVersion,
-    pub members: Vec<Member>,
     pub ready: bool,
 }
 
 impl Standing {
-    const STOPPED: Self =
-        Self { role: Role::Learner, epoch: Epoch::ZERO, version: ConfigVersion(0), members: Vec::new(), ready: false };
+    const STOPPED: Self = Self { role: Role::Learner, epoch: Epoch::ZERO, version: ConfigVersion(0), ready: false };
 
     pub fn of(status: &Status) -> Self {
         let Status { role, epoch, version, ready, .. } = *status;
-        Self { role, epoch, version, members: status.configuration.in_sync.clone(), ready }
+        Self { role, epoch, version, ready }
     }
 }
 
@@ -48,8 +44,6 @@ pub struct Node {
     /// The disk completes no writes, but seems healthy.
     pub slow: bool,
     pub apply_held: bool,
-    /// The newest group record that the core has received from the metadata store.
-    pub record: Option<GroupConfiguration>,
     /// The monotonic clock shows `base + (real - since) x (1 + ppm)`, with `ppm` in parts per million.
     pub base: u64,
     pub since: u64,
@@ -75,7 +69,6 @@ impl Node {
             stalled: false,
             slow: false,
             apply_held: false,
-            record: None,
             base: 1_000_000_000 * id.0,
             since: 1_000_000,
             ppm: 0,
@@ -96,18 +89,6 @@ impl Node {
         self.ppm = ppm;
     }
 
-    /// Remembers the configuration from the metadata store that `input` carries, if it is newer than any seen so far.
-    pub fn note_record(&mut self, input: &Input) {
-        let record = match input {
-            Input::Configuration { configuration } => configuration,
-            Input::CasOutcome { outcome: CasOutcome::Won(record) | CasOutcome::Lost(record), .. } => record,
-            _ => return,
-        };
-        if self.record.as_ref().map(GroupConfiguration::store_version) < Some(record.store_version()) {
-            self.record = Some(record.clone());
-        }
-    }
-
     pub fn crash(&mut self) {
         self.core = None;
         self.standing = Standing::STOPPED;
@@ -118,7 +99,6 @@ impl Node {
         self.inbox.clear();
         self.commit = Index::ZERO;
         self.staged = None;
-        self.record = None;
         self.reads.clear();
     }
 

@@ -29,7 +29,7 @@ const FOUND: [(&str, &[&str]); 13] = [
 ];
 
 /// The other bugs of the ordered core, with the reason why no scope has them. Seeds or golden scripts find them.
-const OUTSIDE: [(&str, &str); 9] = [
+const OUTSIDE: [(&str, &str); 10] = [
     (
         "it needs another mode, or a change of the mode",
         "AcknowledgeWithoutLease ForgetDivergence CompleteLostSnapshot OmitPlaceholders VoteWhileFrozen \
@@ -57,6 +57,7 @@ const OUTSIDE: [(&str, &str); 9] = [
         "a restarted replica also waits for the read leases that it may have granted",
         "ForgetGrace RestartWithShortPromise",
     ),
+    ("it needs a snapshot", "HardStateBeforeSnapshot"),
     ("a hand-over also releases the promises, which ends the lease", "KeepLeaseAtHandOver"),
     (
         "it is outside the core",
