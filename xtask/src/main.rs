@@ -98,7 +98,7 @@ enum Command {
     #[command(after_help = "Examples:\n  \
         cargo xtask conformance                         the matrix of modes and properties, with 200 seeds\n  \
         cargo xtask conformance --mode raft --seeds 1000  one mode\n  \
-        cargo xtask conformance --scenario lost-tail    play and print one scenario\n  \
+        cargo xtask conformance --scenario old-value    play and print one scenario\n  \
         cargo xtask conformance -o json                 the matrix as JSON\n  \
         cargo xtask conformance -- --help               all flags")]
     Conformance(PassThrough),

@@ -59,6 +59,11 @@ fn describe_cell(cell: &Cell) -> Vec<String> {
         }
         Cell::NotNeeded => vec!["not needed".into()],
         Cell::NotPromised { scenario } => vec!["not promised:".into(), "shown by".into(), (*scenario).into()],
+        Cell::ShownInLab { scenario } => {
+            // A long id breaks after a hyphen.
+            let id = wrap(&scenario.replace('-', "- "), CELL_WIDTH).into_iter().map(|line| line.replace(' ', ""));
+            ["not promised:".into(), "see the lab's".into()].into_iter().chain(id).collect()
+        }
         Cell::Failed { .. } => vec!["FAILED".into()],
     }
 }
@@ -93,6 +98,7 @@ fn cell_json(cell: &Cell) -> Value {
         }
         Cell::NotNeeded => json!({ "result": "not_needed" }),
         Cell::NotPromised { scenario } => json!({ "result": "not_promised", "scenario": scenario }),
+        Cell::ShownInLab { scenario } => json!({ "result": "not_promised", "lab_scenario": scenario }),
         Cell::Failed { reason } => json!({ "result": "failed", "reason": reason }),
     }
 }
@@ -100,12 +106,13 @@ fn cell_json(cell: &Cell) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conformance::properties::{MODES, Property};
+    use crate::conformance::properties::{LAB_SCENARIOS, MODES, Property};
 
     /// Returns a matrix without failures.
     fn columns() -> Vec<(Mode, Vec<Cell>)> {
         let seeds = 100_000;
         let cell = |mode, property: &Property| match (property.scenario_in(mode), property.exception_in(mode)) {
+            (Some(scenario), _) if LAB_SCENARIOS.contains(&scenario) => Cell::ShownInLab { scenario },
             (Some(scenario), _) => Cell::NotPromised { scenario },
             (None, Some((quorums, scenario))) => Cell::HoldsExcept { seeds, quorums, scenario },
             (None, None) => Cell::Holds { seeds },
@@ -122,8 +129,8 @@ mod tests {
 
 acknowledged writes survive a crash
   not promised:   holds           holds           holds           holds
-  shown by        (100000 seeds)  (100000 seeds)  (100000 seeds)  (100000 seeds)
-  lost-tail                                                       not if W = 1:
+  see the lab's   (100000 seeds)  (100000 seeds)  (100000 seeds)  (100000 seeds)
+  lose-a-write                                                    not if W = 1:
                                                                   lost-disk
 ";
         assert!(text.starts_with(expected), "{text}");

@@ -25,6 +25,10 @@ const STRICT: &[Mode] = &[Mode::Sync, Mode::Raft, Mode::Paxos];
 const ELECTED_BY_STORE: &[Mode] = &[Mode::Async, Mode::Sync];
 const VOTING: &[Mode] = &[Mode::Raft, Mode::Paxos];
 
+/// Scenarios of the lab that the matrix names. Each shows its anomaly in all modes of its cells. The lab's tests play
+/// them.
+pub const LAB_SCENARIOS: [&str; 5] = ["lose-a-write", "failover-without-etcd", "eventually", "siblings", "fast-clock"];
+
 /// How a promised property is checked.
 #[derive(Clone, Copy)]
 enum Proof {
@@ -70,7 +74,7 @@ pub static PROPERTIES: [Property; 17] = [
     Property {
         name: "acknowledged writes survive a crash",
         proof: Proof::Checkers(&["durability", "durable", "disk after a crash"]),
-        not_promised: &[(ASYNC, "lost-tail")],
+        not_promised: &[(ASYNC, "lose-a-write")],
         leaderless: Leaderless::Except { quorums: "W = 1", scenario: "lost-disk" },
     },
     Property {
@@ -112,7 +116,7 @@ pub static PROPERTIES: [Property; 17] = [
     Property {
         name: "eventual reads are fresh",
         proof: Proof::None,
-        not_promised: &[(ALL, "stale-read")],
+        not_promised: &[(ALL, "eventually")],
         leaderless: Leaderless::Same,
     },
     Property {
@@ -124,7 +128,7 @@ pub static PROPERTIES: [Property; 17] = [
     Property {
         name: "failover works without the metadata store",
         proof: Proof::Checkers(&["failover without the metadata store", "progress without the metadata store"]),
-        not_promised: &[(ELECTED_BY_STORE, "store-outage")],
+        not_promised: &[(ELECTED_BY_STORE, "failover-without-etcd")],
         leaderless: Leaderless::Proof("store-outage"),
     },
     Property {
@@ -154,7 +158,7 @@ pub static PROPERTIES: [Property; 17] = [
     Property {
         name: "an election succeeds under every schedule",
         proof: Proof::None,
-        not_promised: &[(ELECTED_BY_STORE, "store-outage"), (VOTING, "late-votes")],
+        not_promised: &[(ELECTED_BY_STORE, "failover-without-etcd"), (VOTING, "late-votes")],
         leaderless: Leaderless::NotNeeded,
     },
     Property {
@@ -192,6 +196,11 @@ pub enum Cell {
     NotNeeded,
     /// The mode does not promise the property, and the scenario has shown the anomaly.
     NotPromised {
+        /// The id of the scenario.
+        scenario: &'static str,
+    },
+    /// The mode does not promise the property, and one of [`LAB_SCENARIOS`] shows the anomaly.
+    ShownInLab {
         /// The id of the scenario.
         scenario: &'static str,
     },
@@ -248,6 +257,7 @@ pub fn check(mode: Mode, seeds: u64, threads: usize) -> Vec<Cell> {
         None => Cell::NotNeeded,
     };
     let cells = PROPERTIES.iter().map(|property| match property.scenario_in(mode) {
+        Some(scenario) if LAB_SCENARIOS.contains(&scenario) => Cell::ShownInLab { scenario },
         Some(id) => expect_anomaly(id, mode),
         None => with_exception(prove(property), property, mode),
     });
@@ -388,11 +398,19 @@ mod tests {
                     (None, _) => None,
                 };
                 for id in id.into_iter().chain(property.exception_in(mode).map(|(_, id)| id)) {
-                    assert!(scenarios::find(id, mode).is_some(), "{id}");
+                    assert!(scenarios::find(id, mode).is_some() != LAB_SCENARIOS.contains(&id), "{id}");
                     unused.retain(|scenario| *scenario != id);
                 }
             }
             assert_eq!(unused, [""; 0]);
+        }
+    }
+
+    #[test]
+    fn the_lab_has_the_scenarios_that_the_matrix_names() {
+        for id in LAB_SCENARIOS {
+            let path = format!("{}/../../lab/src/scenarios/{}.rs", env!("CARGO_MANIFEST_DIR"), id.replace('-', "_"));
+            assert!(std::fs::read_to_string(path).is_ok_and(|code| code.contains(&format!("id: {id:?}"))), "{id}");
         }
     }
 }

@@ -53,27 +53,13 @@ pub struct ScenarioRun {
 const THREE_REPLICAS: &[&[u64]] = &[&[1, 2, 3]];
 
 /// The scenarios of the ordered modes.
-static ORDERED: [Scenario; 13] = [
-    Scenario {
-        id: "lost-tail",
-        title: "a failover loses an acknowledged write",
-        groups: THREE_REPLICAS,
-        leaderless: None,
-        script: failovers::lost_tail,
-    },
+static ORDERED: [Scenario; 10] = [
     Scenario {
         id: "old-value",
         title: "after a failover, a client reads an older value than another client before",
         groups: THREE_REPLICAS,
         leaderless: None,
         script: failovers::old_value,
-    },
-    Scenario {
-        id: "store-outage",
-        title: "the primary crashes while the metadata store is down",
-        groups: THREE_REPLICAS,
-        leaderless: None,
-        script: failovers::store_outage,
     },
     Scenario {
         id: "two-of-four",
@@ -88,13 +74,6 @@ static ORDERED: [Scenario; 13] = [
         groups: THREE_REPLICAS,
         leaderless: None,
         script: failovers::late_votes,
-    },
-    Scenario {
-        id: "stale-read",
-        title: "an eventual read returns an old value",
-        groups: THREE_REPLICAS,
-        leaderless: None,
-        script: partitions::stale_read,
     },
     Scenario {
         id: "minority-side",

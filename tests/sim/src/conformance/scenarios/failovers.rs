@@ -1,51 +1,16 @@
 //! Scenarios in which replicas crash.
 
-use super::harness::{FAILOVER_MAX, Harness, RECOVERY_TIMEOUT};
+use super::harness::{FAILOVER_MAX, Harness};
 use super::{Anomaly, Outcome};
 use crate::environment::network::Quality;
 use crate::environment::time::{MS, SEC, Time};
 use crate::world::{SimulationEvent, World};
 use fulcrum_replication::ordered::Body;
-use fulcrum_types::{Level, LogPosition, NodeId};
+use fulcrum_types::Level;
 use std::time::Duration;
 
 /// How long the `late_votes` scenario keeps delaying votes.
 const VOTES_DELAYED_FOR: Time = 20 * SEC;
-
-/// The primary acknowledges a write that no backup receives, and crashes.
-pub(super) fn lost_tail(harness: &mut Harness) -> Outcome {
-    let old = harness.primary()?;
-    harness.isolate(old);
-    let lost = harness.write(old, "2")?.position();
-    harness.crash(old);
-    let new = harness.await_new_primary(old)?;
-    let (value, _) = harness.read(new, Level::Session)?;
-    if value == "2" {
-        return Ok(None);
-    }
-
-    harness.heal_links();
-    harness.restart(old);
-    let due = harness.world.now + RECOVERY_TIMEOUT;
-    while harness.world.now < due && harness.world.failure.is_none() {
-        harness.run_for(10 * MS);
-        if let Some(reported_by) = describe_certificate(&harness.world, old, lost) {
-            let what = format!("the value is {value}, although a client was told that 2 is written");
-            return Ok(Some(Anomaly { what, reported_by }));
-        }
-    }
-    Err(format!("no loss certificate lists entry {lost}"))
-}
-
-/// Describes the loss certificate on a node that lists this entry.
-fn describe_certificate(world: &World, node: NodeId, lost: LogPosition) -> Option<String> {
-    let certificates = world.hosts[&node].node.as_ref()?.certificates().ok()?;
-    let mut diverged = certificates.iter().flat_map(|certificate| &certificate.diverged);
-    let record = diverged.find(|record| record.entries.iter().any(|entry| entry.position == lost))?;
-    let from = record.old_epoch;
-    let to = record.new_epoch;
-    Some(format!("loss certificate on {node}: the failover from {from} to {to} lost entry {lost}"))
-}
 
 /// One client reads a newly written value. After a failover, a second client reads the previous value of the same key.
 pub(super) fn old_value(harness: &mut Harness) -> Outcome {
@@ -75,23 +40,6 @@ pub(super) fn old_value(harness: &mut Harness) -> Outcome {
             level_error.code()
         ),
     }))
-}
-
-/// The primary crashes while no node reaches the metadata store.
-pub(super) fn store_outage(harness: &mut Harness) -> Outcome {
-    let old = harness.primary()?;
-    let backup = harness.last_backup()?;
-    harness.log("the metadata store fails");
-    harness.world.metadata.is_unreachable = true;
-    harness.crash(old);
-    if harness.accepts_writes_within(FAILOVER_MAX) {
-        return Ok(None);
-    }
-
-    let response = harness.try_write_to(0, backup, "2", SEC);
-    harness.log("the metadata store works again");
-    harness.world.metadata.is_unreachable = false;
-    harness.expect_recovery(response, "no failover until the metadata store is back")
 }
 
 /// Two of a group's four replicas crash at once. Groups have four replicas while one replica is being replaced.

@@ -15,10 +15,9 @@ const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
 const N3: NodeId = NodeId(3);
 const FOUR_REPLICAS: &[&[u64]] = &[&[1, 2, 3, 4]];
-const HOUR_MS: i64 = 3_600_000;
 
 /// All scenarios of the mode.
-pub(super) static ALL: [Scenario; 14] = [
+pub(super) static ALL: [Scenario; 11] = [
     Scenario {
         id: "lost-disk",
         title: "the only replica that has a write loses its disk",
@@ -32,27 +31,6 @@ pub(super) static ALL: [Scenario; 14] = [
         groups: THREE_REPLICAS,
         leaderless: Some((Siblings, 2, 1)),
         script: missed_write,
-    },
-    Scenario {
-        id: "siblings",
-        title: "clients write one key on both sides of a partition",
-        groups: THREE_REPLICAS,
-        leaderless: Some((Siblings, 1, 1)),
-        script: siblings,
-    },
-    Scenario {
-        id: "fast-clock",
-        title: "the wall clocks of two replicas are an hour ahead",
-        groups: THREE_REPLICAS,
-        leaderless: Some((LastWriterWins, 1, 1)),
-        script: fast_clock,
-    },
-    Scenario {
-        id: "stale-read",
-        title: "an eventual read returns an old value",
-        groups: THREE_REPLICAS,
-        leaderless: Some((Siblings, 2, 2)),
-        script: stale_read,
     },
     Scenario {
         id: "both-sides",
@@ -198,73 +176,6 @@ fn missed_write(harness: &mut Harness) -> Outcome {
         what: format!("another client reads {value} after the write of 2 was acknowledged"),
         reported_by: format!("receipt: {answered} replica has answered; {code} for linearizable reads"),
     }))
-}
-
-/// Clients overwrite the same value on both sides of a partition. A later write merges the siblings.
-fn siblings(harness: &mut Harness) -> Outcome {
-    harness.isolate(N3);
-    harness.overwrite(N1, "2")?;
-    harness.overwrite(N3, "3")?;
-    harness.heal_links();
-    harness.await_repair();
-    let (values, receipt) = harness.read(N2, Level::Session)?;
-    harness.overwrite(N2, "5")?;
-    let (merged, _) = harness.read(N2, Level::Session)?;
-    if merged != "5" {
-        return Err(format!("a write with the context of both siblings has left {merged}"));
-    }
-    let siblings = receipt.quorum.map_or(0, |quorum| quorum.siblings);
-    Ok((siblings > 1).then(|| Anomaly {
-        what: format!("the key has the values {values}, until a client merges them"),
-        reported_by: format!("the response, which has both values, and its receipt: {siblings} siblings"),
-    }))
-}
-
-/// A replica whose wall clock is ahead accepts a write. A later write at a correct replica has an older timestamp.
-fn fast_clock(harness: &mut Harness) -> Outcome {
-    // The majority would correct a single wrong clock.
-    for (node, pause) in [(N2, 5 * SEC), (N3, 0)] {
-        if let Some(host) = harness.world.hosts.get_mut(&node) {
-            host.clock.set_wall_offset(HOUR_MS);
-        }
-        harness.log(format!("the wall clock of {node} is an hour ahead"));
-        harness.run_for(pause);
-    }
-    harness.isolate(N3);
-    harness.write(N3, "2")?;
-    harness.run_for(5 * SEC);
-    harness.write(N1, "3")?;
-    harness.heal_links();
-    harness.await_repair();
-    let (value, _) = harness.read(N1, Level::Session)?;
-    if value == "3" {
-        return Ok(None);
-    }
-
-    let group = harness.world.plan.groups[0].group;
-    let statuses = [N1, N2, N3].map(|node| harness.world.leaderless_status(group, node));
-    if statuses.iter().flatten().all(|status| status.counts.dropped_writes == 0) {
-        return Err("no replica has counted the dropped write".into());
-    }
-    Ok(Some(Anomaly {
-        what: format!("the value is {value}, although 3 was written 5 s later"),
-        reported_by: "the metric fulcrum_concurrent_writes_dropped_total".into(),
-    }))
-}
-
-/// A client reads at an isolated replica, 200 ms after a write at the other replicas.
-fn stale_read(harness: &mut Harness) -> Outcome {
-    harness.isolate(N3);
-    harness.overwrite(N1, "2")?;
-    harness.run_for(200 * MS);
-    let (value, receipt) = harness.read(N3, Level::Eventual)?;
-    let reported_by = match receipt.staleness.map(|bound| bound.as_millis()) {
-        Some(bound @ ..200) => return Err(format!("the receipt says {bound} ms, but 200 ms have passed")),
-        Some(bound) => format!("receipt: the value may be {bound} ms old"),
-        None => "receipt: the age of the value is unknown".to_owned(),
-    };
-    let what = format!("the value is {value}, 200 ms after 2 was written");
-    Ok((value != "2").then_some(Anomaly { what, reported_by }))
 }
 
 /// A client writes at the majority of a partition, and then at the isolated replica.

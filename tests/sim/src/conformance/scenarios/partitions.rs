@@ -3,32 +3,6 @@
 use super::harness::{FAILOVER_MAX, Harness};
 use super::{Anomaly, Outcome};
 use crate::environment::time::{MS, SEC};
-use fulcrum_types::Level;
-
-/// A client reads at a backup that is partitioned from its primary.
-pub(super) fn stale_read(harness: &mut Harness) -> Outcome {
-    let primary = harness.primary()?;
-    let backup = harness.last_backup()?;
-    harness.isolate(backup);
-    harness.write(primary, "2")?;
-    let acknowledged = harness.world.now;
-    harness.run_for(200 * MS);
-
-    let age = u128::from((harness.world.now - acknowledged) / MS);
-    let (value, receipt) = harness.read(backup, Level::Eventual)?;
-    if value == "2" {
-        return Ok(None);
-    }
-
-    let reported_by = match receipt.staleness.map(|bound| bound.as_millis()) {
-        Some(bound) if bound < age => {
-            return Err(format!("the receipt says {bound} ms, but the value is stale for {age} ms"));
-        }
-        Some(bound) => format!("receipt: the value may be {bound} ms old"),
-        None => "receipt: the age of the value is unknown".to_owned(),
-    };
-    Ok(Some(Anomaly { what: format!("the value is {value}, {age} ms after 2 was written"), reported_by }))
-}
 
 /// A partition isolates the primary. The other replicas elect a new primary.
 pub(super) fn minority_side(harness: &mut Harness) -> Outcome {
