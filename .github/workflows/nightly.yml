@@ -135,7 +135,7 @@ jobs:
           tools: valgrind=3.27
       - run: cargo xtask cost
 
-  # The slow suites and benchmarks of other projects. `cargo xtask clients` runs the fast ones for each change.
+  # The slow suites of other projects. `cargo xtask clients` runs the fast ones for each change.
   outside-suites:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
@@ -143,12 +143,8 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - name: go-ycsb
-            tools: etcd
-            command: |
-              for module in clients/go tests/chaos/porcupine tests/bench/ycsb; do go -C "$module" vet ./...; done
-              cargo programs
-              tests/bench/ycsb/run.sh target/release >>"$GITHUB_STEP_SUMMARY"
+          - name: go vet
+            command: for module in clients/go tests/chaos/porcupine; do go -C "$module" vet ./...; done
           - name: Django, LangGraph, nginx and protobuf 5
             # The runner has nginx.
             command: |
@@ -167,8 +163,6 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
-        with:
-          tools: ${{ matrix.tools }}
       - uses: actions/setup-go@v6
         with:
           go-version: "1.26"

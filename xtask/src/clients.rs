@@ -265,8 +265,7 @@ fn builds(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
 fn tests(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
     let has = |part| args.has_any(&[part]);
     let lints = ["ruff check . ../../examples/python", "ruff format --check . ../../examples/python", "mypy"];
-    let go_lints =
-        ["test -z \"$(gofmt -l . ../../tests/chaos/porcupine ../../tests/bench/ycsb)\"", "./generate.sh --check"];
+    let go_lints = ["test -z \"$(gofmt -l . ../../tests/chaos/porcupine)\"", "./generate.sh --check"];
     let go_tests = ["\"$OUT/go.test\" -test.parallel 8 -test.timeout 10m"];
     let breaking = args.against.as_ref().map_or_else(String::new, |revision| {
         format!("buf breaking common/proto --against '.git#ref={revision},subdir=common/proto'")
