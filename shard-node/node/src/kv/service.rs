@@ -266,6 +266,8 @@ impl KeyValueService {
 
     /// Ends an iteration of the event loop. Returns whether work remains, so that the loop must iterate again even
     /// without new events.
+    ///
+    /// Each iteration calls this for each active replica, so a step without work must be cheap.
     pub(crate) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
         if self.replica.log.has_committed() || self.replica.log.has_due_transfer(&node.io) {
             self.run_core(node, now)?;
@@ -282,7 +284,9 @@ impl KeyValueService {
 
         // Reads that are evaluated here are released by the next iteration, which has a later clock reading.
         self.reads.begin_iteration();
-        self.start_reserved_reads(node, now)?;
+        if !self.transactions.reservations.is_empty() {
+            self.start_reserved_reads(node, now)?;
+        }
         if self.reads.has_due(self.replica.applied().index) {
             self.read_path().evaluate_due(node)?;
         }

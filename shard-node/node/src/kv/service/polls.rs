@@ -35,6 +35,10 @@ impl KeyValueService {
 
     /// Continues the log search of the indexed polls, and of up to `watch_steps_per_iteration` other polls.
     pub(super) fn poll_watches(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        // Most iterations have nothing to search, and the setup of the loops below is costly.
+        if !self.watches.is_behind(self.replica.applied().index) {
+            return Ok(());
+        }
         self.watches.search_for_indexed(&self.replica, node)?;
 
         for _ in 0..node.settings.watch_steps_per_iteration {

@@ -43,7 +43,7 @@ impl<R> Reservations<R> {
         Self { holders: BTreeMap::new(), waiting: BTreeMap::new() }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.holders.is_empty() && self.waiting.is_empty()
     }
 
@@ -82,9 +82,6 @@ impl<R> Reservations<R> {
 
     /// Ends the expired reservations, and returns the oldest read that has waited enough.
     pub(crate) fn take_ready(&mut self, now: Mono) -> Option<(RequestId, R)> {
-        if self.is_empty() {
-            return None;
-        }
         self.holders.retain(|_, holder| now < holder.expires);
 
         let mut waiting = self.waiting.iter();
