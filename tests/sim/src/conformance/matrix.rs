@@ -57,7 +57,7 @@ fn describe_cell(cell: &Cell) -> Vec<String> {
             let exception = vec![format!("not if {quorums}:"), (*scenario).into()];
             [describe_cell(&Cell::Holds { seeds: *seeds }), exception].concat()
         }
-        Cell::NotNeeded => vec!["not needed".into()],
+        Cell::NotApplicable => vec!["does not apply".into()],
         Cell::NotPromised { scenario } => vec!["not promised:".into(), "shown by".into(), (*scenario).into()],
         Cell::ShownInLab { scenario } => {
             // A long id breaks after a hyphen.
@@ -96,7 +96,7 @@ fn cell_json(cell: &Cell) -> Value {
         Cell::HoldsExcept { seeds, quorums, scenario } => {
             json!({ "result": "holds", "seeds": seeds, "except": quorums, "scenario": scenario })
         }
-        Cell::NotNeeded => json!({ "result": "not_needed" }),
+        Cell::NotApplicable => json!({ "result": "not_applicable" }),
         Cell::NotPromised { scenario } => json!({ "result": "not_promised", "scenario": scenario }),
         Cell::ShownInLab { scenario } => json!({ "result": "not_promised", "lab_scenario": scenario }),
         Cell::Failed { reason } => json!({ "result": "failed", "reason": reason }),

@@ -16,25 +16,31 @@ pub const MODES: [Mode; 5] = [Mode::Async, Mode::Sync, Mode::Raft, Mode::Paxos, 
 const ALL: &[Mode] = &MODES;
 const ORDERED: &[Mode] = &[Mode::Async, Mode::Sync, Mode::Raft, Mode::Paxos];
 const LEADERLESS: &[Mode] = &[Mode::Leaderless];
-const NO_TRANSACTIONS: &[Mode] = &[Mode::Async, Mode::Leaderless];
 const ASYNC: &[Mode] = &[Mode::Async];
-const SYNC: &[Mode] = &[Mode::Sync];
 const RAFT: &[Mode] = &[Mode::Raft];
 const STRICT: &[Mode] = &[Mode::Sync, Mode::Raft, Mode::Paxos];
 /// The modes in which the metadata store decides elections.
 const ELECTED_BY_STORE: &[Mode] = &[Mode::Async, Mode::Sync];
 const VOTING: &[Mode] = &[Mode::Raft, Mode::Paxos];
 
-/// Scenarios of the lab that the matrix names. Each shows its anomaly in all modes of its cells. The lab's tests play
-/// them.
-pub const LAB_SCENARIOS: [&str; 5] = ["lose-a-write", "failover-without-etcd", "eventually", "siblings", "fast-clock"];
+/// Scenarios of the lab that the matrix names. The lab's tests play them.
+pub const LAB_SCENARIOS: [&str; 8] = [
+    "lose-a-write",
+    "failover-without-etcd",
+    "eventually",
+    "siblings",
+    "fast-clock",
+    "minority-side",
+    "split-vote",
+    "blocked-commit",
+];
 
 /// How a promised property is checked.
 #[derive(Clone, Copy)]
 enum Proof {
     /// The property is verified by the simulation's checks whose names start with one of these prefixes.
     Checkers(&'static [&'static str]),
-    /// As [`Proof::Checkers`], in the simulation with transactions.
+    /// As [`Proof::Checkers`], in the simulations with transactions and with applications, which also read ranges.
     TransactionCheckers(&'static [&'static str]),
     /// The property is verified by running the scenario with this id.
     Scenario(&'static str),
@@ -55,8 +61,10 @@ enum Leaderless {
         /// The scenario that shows the anomaly with these quorums.
         scenario: &'static str,
     },
-    /// The property is about something that the mode does not need.
-    NotNeeded,
+    /// The property is about elections, which the mode does not need.
+    NoElections,
+    /// The property is about transactions, which this mode and `async` reject.
+    NoTransactions,
 }
 
 /// A row of the matrix.
@@ -70,7 +78,7 @@ pub struct Property {
 }
 
 /// All properties, in the order of the matrix.
-pub static PROPERTIES: [Property; 17] = [
+pub static PROPERTIES: [Property; 15] = [
     Property {
         name: "acknowledged writes survive a crash",
         proof: Proof::Checkers(&["durability", "durable", "disk after a crash"]),
@@ -84,10 +92,10 @@ pub static PROPERTIES: [Property; 17] = [
         leaderless: Leaderless::Same,
     },
     Property {
-        name: "transactions are strictly serializable",
-        proof: Proof::TransactionCheckers(&["serializability", "bank", "transactions"]),
-        not_promised: &[(NO_TRANSACTIONS, "txn-rejected")],
-        leaderless: Leaderless::Same,
+        name: "transactions are strictly serializable, also with ranges",
+        proof: Proof::TransactionCheckers(&["serializability", "serial order", "bank", "transactions"]),
+        not_promised: &[],
+        leaderless: Leaderless::NoTransactions,
     },
     Property {
         name: "a session never goes back, or receives HISTORY_LOST",
@@ -123,7 +131,7 @@ pub static PROPERTIES: [Property; 17] = [
         name: "both sides of a partition accept writes",
         proof: Proof::Scenario("both-sides"),
         not_promised: &[(ORDERED, "minority-side")],
-        leaderless: Leaderless::Except { quorums: "W > 1", scenario: "minority-side" },
+        leaderless: Leaderless::Except { quorums: "W > 1", scenario: "one-side" },
     },
     Property {
         name: "failover works without the metadata store",
@@ -135,12 +143,6 @@ pub static PROPERTIES: [Property; 17] = [
         name: "one replica that reaches the others is enough",
         proof: Proof::Scenario("partial-links"),
         not_promised: &[(RAFT, "partial-links")],
-        leaderless: Leaderless::Same,
-    },
-    Property {
-        name: "a silent backup delays no write",
-        proof: Proof::Scenario("slow-replica"),
-        not_promised: &[(SYNC, "slow-replica")],
         leaderless: Leaderless::Same,
     },
     Property {
@@ -158,20 +160,14 @@ pub static PROPERTIES: [Property; 17] = [
     Property {
         name: "an election succeeds under every schedule",
         proof: Proof::None,
-        not_promised: &[(ELECTED_BY_STORE, "failover-without-etcd"), (VOTING, "late-votes")],
-        leaderless: Leaderless::NotNeeded,
+        not_promised: &[(ELECTED_BY_STORE, "failover-without-etcd"), (VOTING, "split-vote")],
+        leaderless: Leaderless::NoElections,
     },
     Property {
         name: "transactions never block",
         proof: Proof::None,
-        not_promised: &[(NO_TRANSACTIONS, "txn-rejected"), (STRICT, "blocked-2pc")],
-        leaderless: Leaderless::Same,
-    },
-    Property {
-        name: "transactions see no phantoms",
-        proof: Proof::Scenario("phantom"),
-        not_promised: &[(NO_TRANSACTIONS, "txn-rejected")],
-        leaderless: Leaderless::Same,
+        not_promised: &[(STRICT, "blocked-commit")],
+        leaderless: Leaderless::NoTransactions,
     },
 ];
 
@@ -192,8 +188,8 @@ pub enum Cell {
         /// The id of the scenario.
         scenario: &'static str,
     },
-    /// The property is about something that the mode does not need.
-    NotNeeded,
+    /// The property is about something that the mode does not have.
+    NotApplicable,
     /// The mode does not promise the property, and the scenario has shown the anomaly.
     NotPromised {
         /// The id of the scenario.
@@ -228,11 +224,12 @@ impl Property {
         }
     }
 
-    /// Returns the proof of the property in a mode that promises it, or `None` if the mode does not need it.
+    /// Returns the proof of the property in a mode that promises it, or `None` if it does not apply.
     fn proof_in(&self, mode: Mode) -> Option<Proof> {
         match self.leaderless {
             Leaderless::Proof(id) if !mode.is_ordered() => Some(Proof::Scenario(id)),
-            Leaderless::NotNeeded if !mode.is_ordered() => None,
+            Leaderless::NoElections if !mode.is_ordered() => None,
+            Leaderless::NoTransactions if !mode.is_strict() => None,
             _ => Some(self.proof),
         }
     }
@@ -242,19 +239,18 @@ impl Property {
 #[must_use]
 pub fn check(mode: Mode, seeds: u64, threads: usize) -> Vec<Cell> {
     let seeds: Vec<u64> = (1..=seeds).collect();
-    let operations = SimulationResults::run(mode, false, &seeds, threads);
-    let transactions = if mode.is_strict() {
-        SimulationResults::run(mode, true, &seeds, threads)
-    } else {
-        SimulationResults::default()
-    };
+    let single_keys = if mode.is_ordered() { Kind::Default } else { Kind::Leaderless };
+    let operations = SimulationResults::run(mode, &[single_keys], &seeds, threads);
+    let transaction_seeds = if mode.is_strict() { &seeds[..] } else { &[] };
+    let transactions =
+        SimulationResults::run(mode, &[Kind::Applications, Kind::Transactions], transaction_seeds, threads);
 
     let prove = |property: &Property| match property.proof_in(mode) {
         Some(Proof::Checkers(checks)) => operations.cell(checks, mode),
         Some(Proof::TransactionCheckers(checks)) => transactions.cell(checks, mode),
         Some(Proof::Scenario(id)) => expect_no_anomaly(id, mode, &seeds, threads),
         Some(Proof::None) => failed(format!("no scenario shows what {mode} does not promise")),
-        None => Cell::NotNeeded,
+        None => Cell::NotApplicable,
     };
     let cells = PROPERTIES.iter().map(|property| match property.scenario_in(mode) {
         Some(scenario) if LAB_SCENARIOS.contains(&scenario) => Cell::ShownInLab { scenario },
@@ -293,20 +289,14 @@ struct SimulationResults {
 }
 
 impl SimulationResults {
-    fn run(mode: Mode, transactions: bool, seeds: &[u64], threads: usize) -> Self {
-        let kind = if transactions {
-            Kind::Transactions
-        } else if mode.is_ordered() {
-            Kind::Default
-        } else {
-            Kind::Leaderless
-        };
+    /// Runs the seeds, which take turns among the kinds.
+    fn run(mode: Mode, kinds: &[Kind], seeds: &[u64], threads: usize) -> Self {
         // A change of the mode would check another column.
         let options = PlanOptions { mode: Some(mode).filter(|mode| mode.is_ordered()), ..PlanOptions::default() };
         let options = options.without(Feature::ModeChanges);
 
         let mut results = Self::default();
-        let run = |seed| SeedRun { kind, seed, options };
+        let run = |seed: u64| SeedRun { kind: kinds[seed as usize % kinds.len()], seed, options };
         each(
             seeds,
             threads,

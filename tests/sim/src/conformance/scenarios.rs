@@ -6,14 +6,11 @@
 
 mod cluster;
 mod describe;
-mod failovers;
 mod harness;
 mod leaderless;
-mod partitions;
-mod timing;
-mod transactions;
+mod ordered;
 
-use fulcrum_types::{Conflicts, Mode};
+use fulcrum_types::Mode;
 use harness::Harness;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -35,10 +32,10 @@ pub struct Scenario {
     pub id: &'static str,
     /// The anomaly that the scenario shows.
     pub title: &'static str,
-    /// The nodes of each group.
-    groups: &'static [&'static [u64]],
-    /// The conflict option, W and R, if the scenario is for the mode `leaderless`.
-    leaderless: Option<(Conflicts, u32, u32)>,
+    /// The number of nodes. Each has a replica of the only group.
+    replicas: u64,
+    /// W and R, if the scenario is for the mode `leaderless`.
+    quorums: Option<(u32, u32)>,
     script: fn(&mut Harness) -> Outcome,
 }
 
@@ -50,86 +47,14 @@ pub struct ScenarioRun {
     pub outcome: Outcome,
 }
 
-const THREE_REPLICAS: &[&[u64]] = &[&[1, 2, 3]];
-
-/// The scenarios of the ordered modes.
-static ORDERED: [Scenario; 10] = [
-    Scenario {
-        id: "old-value",
-        title: "after a failover, a client reads an older value than another client before",
-        groups: THREE_REPLICAS,
-        leaderless: None,
-        script: failovers::old_value,
-    },
-    Scenario {
-        id: "two-of-four",
-        title: "two of four replicas crash",
-        groups: &[&[1, 2, 3, 4]],
-        leaderless: None,
-        script: failovers::two_of_four,
-    },
-    Scenario {
-        id: "late-votes",
-        title: "an adversary delays every vote until its election is over",
-        groups: THREE_REPLICAS,
-        leaderless: None,
-        script: failovers::late_votes,
-    },
-    Scenario {
-        id: "minority-side",
-        title: "clients write on both sides of a partition",
-        groups: THREE_REPLICAS,
-        leaderless: None,
-        script: partitions::minority_side,
-    },
-    Scenario {
-        id: "partial-links",
-        title: "only one replica reaches the others, and it lacks the last write",
-        groups: &[&[1, 2, 3, 4, 5]],
-        leaderless: None,
-        script: partitions::partial_links,
-    },
-    Scenario {
-        id: "slow-replica",
-        title: "a backup stops responding",
-        groups: THREE_REPLICAS,
-        leaderless: None,
-        script: timing::slow_replica,
-    },
-    Scenario {
-        id: "slow-clock",
-        title: "the clock of a partitioned primary is slower than the drift bound allows",
-        groups: THREE_REPLICAS,
-        leaderless: None,
-        script: timing::slow_clock,
-    },
-    Scenario {
-        id: "txn-rejected",
-        title: "a client commits a transaction",
-        groups: THREE_REPLICAS,
-        leaderless: None,
-        script: transactions::txn_rejected,
-    },
-    Scenario {
-        id: "blocked-2pc",
-        title: "the coordinator crashes, and the home group cannot be reached",
-        groups: &[&[1, 2, 3], &[4, 5, 6]],
-        leaderless: None,
-        script: transactions::blocked_2pc,
-    },
-    Scenario {
-        id: "phantom",
-        title: "a key appears in a range that a transaction has read",
-        groups: &[&[1, 2, 3], &[1, 2, 3]],
-        leaderless: None,
-        script: transactions::phantom,
-    },
-];
+/// Rate error of a slow clock, in ppm: it runs at a tenth of normal speed. The drift bound allows only 10,000 ppm
+/// between two clocks.
+const SLOW_CLOCK_PPM: i64 = -900_000;
 
 /// Returns the scenarios that can run in a mode. Some ids name an ordered and a leaderless scenario.
 #[must_use]
 pub fn of(mode: Mode) -> &'static [Scenario] {
-    if mode.is_ordered() { &ORDERED } else { &leaderless::ALL }
+    if mode.is_ordered() { &ordered::ALL } else { &leaderless::ALL }
 }
 
 /// Returns the scenario with this id for a mode.

@@ -190,7 +190,7 @@ impl World {
     }
 
     /// Makes the metadata store unreachable from all nodes.
-    pub fn metadata_outage(&mut self, lasts: Time) {
+    pub(crate) fn metadata_outage(&mut self, lasts: Time) {
         self.metadata.outage_until = self.metadata.outage_until.max(self.now + lasts);
         self.record_fault(Fault::MetadataOutage, || format!("for {} ms", lasts / MS));
     }

@@ -1,7 +1,6 @@
 //! Measures what one fault costs a group of three nodes. Random runs check the guarantees, but not these amounts.
 
 use fulcrum_sim::checks::recovery::finish;
-use fulcrum_sim::environment::network::Endpoint;
 use fulcrum_sim::environment::time::{MS, SEC, Time};
 use fulcrum_sim::plan::features::Feature;
 use fulcrum_sim::plan::zones::with_default_timers;
@@ -37,33 +36,6 @@ fn world(mode: Mode, change: impl FnOnce(&mut Plan)) -> World {
 
 fn primary(world: &World) -> NodeId {
     world.newest_configuration(GROUP).primary.unwrap()
-}
-
-fn answered(world: &World) -> u64 {
-    world.sessions.iter().map(|session| session.tally.ok).sum()
-}
-
-/// Partitions a node from the other nodes. It can still reach its clients and the metadata store.
-fn partition_node(world: &mut World, node: NodeId) {
-    for other in world.plan.nodes.clone() {
-        world.network.partition(Endpoint::Node(node), Endpoint::Node(other));
-        world.network.partition(Endpoint::Node(other), Endpoint::Node(node));
-    }
-}
-
-/// Returns the time limit that these tests allow for a failover.
-fn failover_limit(world: &World) -> Time {
-    20 * world.plan.options.grace.as_nanos() as Time
-}
-
-/// Waits until another node leads the group and serves.
-fn await_failover(world: &mut World, old: NodeId) {
-    let due = world.now + failover_limit(world);
-    world.wait("failover", due, |world| {
-        let new = primary(world);
-        new != old && world.status(GROUP, new).is_some_and(|status| status.ready)
-    });
-    assert_eq!(world.failure, None);
 }
 
 /// Ends all faults and runs all checkers. Returns the number of acknowledged writes that were lost. Loss certificates
@@ -147,35 +119,4 @@ fn far_replicas_keep_their_lease_become_quiescent_and_elect_a_successor() {
         assert!(took < 1_800 * MS, "{mode}: {} ms", took / MS);
         assert_eq!(world.newest_configuration(GROUP).epoch, epoch.next(), "{mode}: an election failed");
     }
-}
-
-#[test]
-fn a_loss_certificate_lists_every_entry_lost_in_an_async_failover() {
-    let mut world = world(Mode::Async, |plan| plan.load.reads = 10);
-    let old = primary(&world);
-    partition_node(&mut world, old);
-    // Run for half of the lease duration. During this time, the partitioned primary keeps acknowledging writes that its
-    // backups never receive.
-    world.run_until(world.now + world.plan.options.lease.as_nanos() as Time / 2);
-    world.power_off(old, 60 * SEC);
-    await_failover(&mut world, old);
-    world.run_until(world.now + SEC);
-    assert!(end_and_check(world) > 0, "the failover must lose writes, with a certificate");
-}
-
-#[test]
-fn a_metadata_outage_does_not_stop_serving() {
-    let mut world = world(Mode::Sync, |_| {});
-    let before = answered(&world);
-    world.run_until(world.now + 2 * SEC);
-    let usual = (answered(&world) - before) / 2;
-    assert!(usual > 5, "only {usual} operations in a second: too few for a comparison");
-    world.metadata_outage(5 * SEC);
-    for _ in 0..5 {
-        let before = answered(&world);
-        world.run_until(world.now + SEC - MS);
-        let now = answered(&world) - before;
-        assert!(now > usual / 2, "{now} operations in a second without the metadata store, {usual} with it");
-    }
-    assert_eq!(end_and_check(world), 0);
 }

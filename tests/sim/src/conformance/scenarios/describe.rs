@@ -1,27 +1,10 @@
 //! Formats requests and responses for the transcript of a scenario.
 
-use super::harness::Response;
-use bytes::Bytes;
-use fulcrum_two_phase::Reply;
-use fulcrum_types::{Answer, Answered, NodeId, RequestError};
+use super::harness::{KEY, Response};
+use fulcrum_types::{Answer, Answered, NodeId};
 
-pub(super) fn describe_write(key: &Bytes, value: &str, node: NodeId) -> String {
-    format!("client writes {} = {value} at {node}", key.escape_ascii())
-}
-
-/// Describes an error with its code.
-fn describe_error(error: &RequestError) -> String {
-    format!("{}: {error}", error.code())
-}
-
-/// Describes the response to a commit. `None` means that the coordinator has crashed.
-pub(super) fn describe_commit(response: Option<&Result<Reply, RequestError>>) -> String {
-    match response {
-        Some(Ok(Reply::Committed { .. })) => "committed".to_owned(),
-        Some(Ok(other)) => format!("{other:?}"),
-        Some(Err(error)) => describe_error(error),
-        None => "no response, because the coordinator has crashed".to_owned(),
-    }
+pub(super) fn describe_write(value: &str, node: NodeId) -> String {
+    format!("client writes {} = {value} at {node}", KEY.escape_ascii())
 }
 
 /// Describes the value of the first key.
@@ -44,7 +27,7 @@ pub(super) fn describe_value(answer: &Answer) -> String {
 pub(super) fn describe_response(response: &Response) -> String {
     let Answered { answer, receipt } = match response {
         Ok(answered) => answered,
-        Err(error) => return describe_error(error),
+        Err(error) => return format!("{}: {error}", error.code()),
     };
 
     let nodes: Vec<String> = receipt.acknowledged_by.iter().map(ToString::to_string).collect();

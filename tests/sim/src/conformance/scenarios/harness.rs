@@ -4,22 +4,22 @@
 //! production defaults. The seed determines delays, clock rates and the speed of the disks.
 
 use super::cluster::plan;
-use super::describe::{describe_commit, describe_response, describe_value, describe_write};
+use super::describe::{describe_response, describe_value, describe_write};
 use super::{Anomaly, Outcome, Scenario};
 use crate::conformance::matrix::{WIDTH, wrap};
 use crate::environment::network::Endpoint;
-use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
-use crate::workloads::transactions::workload::CoordinatorRequest;
+use crate::environment::time::{MS, SEC, Time};
 use crate::world::{SimulationEvent, World};
 use bytes::Bytes;
-use fulcrum_two_phase::Reply;
 use fulcrum_types::{
-    Answered, CommitRequest, ErrorAction, InKeyspace, KeyWrite, KeyspaceId, Level, LogPosition, Mode, Mutation, NodeId,
-    Operation, Participant, Priority, Query, ReadRequest, Receipt, RequestError, TransactionId, WriteOp, WriteRequest,
+    Answered, ErrorAction, GroupId, Level, LogPosition, Mode, Mutation, NodeId, Operation, Query, ReadRequest, Receipt,
+    RequestError, WriteOp, WriteRequest,
 };
 
-pub(super) const KEYSPACE: KeyspaceId = KeyspaceId(1);
-pub(super) const KEYSPACE_NAME: &str = "orders";
+/// The only group.
+pub(super) const GROUP: GroupId = GroupId(1);
+/// The only key.
+pub(super) const KEY: Bytes = Bytes::from_static(b"k");
 /// Time limit for a cluster start, a failover, or a request with all its retries.
 pub(super) const RECOVERY_TIMEOUT: Time = 20 * SEC;
 /// A mode that promises availability must accept writes again within this time after a fault.
@@ -36,8 +36,6 @@ pub(super) type Response = Result<Answered, RequestError>;
 pub(super) struct Harness {
     pub(super) world: World,
     pub(super) lines: Vec<String>,
-    /// Number of transactions so far.
-    transactions: u64,
 }
 
 impl Harness {
@@ -47,7 +45,7 @@ impl Harness {
         world.has_load = false;
         world.group_calls.unknown_primary_percent = 0;
         world.begin();
-        Self { world, lines: Vec::new(), transactions: 0 }
+        Self { world, lines: Vec::new() }
     }
 
     /// Waits until all replicas are in sync, and writes the first value.
@@ -58,18 +56,20 @@ impl Harness {
         }
 
         let primary = self.primary()?;
-        for group in &self.world.plan.groups {
-            let nodes: Vec<String> = group.replicas.iter().map(ToString::to_string).collect();
-            let mode = self.world.plan.mode;
-            let min_in_sync = self.world.plan.options.min_in_sync;
-            let line = format!("{}: {mode}, replicas {}, min_in_sync {min_in_sync}", group.group, nodes.join(" "));
-            self.lines.push(line);
-        }
+        let mode = self.world.plan.mode;
+        let min_in_sync = self.world.plan.options.min_in_sync;
+        self.describe_group(&format!("{mode}, min_in_sync {min_in_sync}"));
 
         self.log(format!("{primary} is the primary of g1"));
         self.write(primary, "1")?;
         self.world.wait("replication", self.world.now + RECOVERY_TIMEOUT, World::is_quiet);
         Ok(())
+    }
+
+    /// Prints the replicas of the group, and its `options`.
+    pub(super) fn describe_group(&mut self, options: &str) {
+        let nodes: Vec<String> = self.world.plan.nodes.iter().map(ToString::to_string).collect();
+        self.lines.push(format!("{GROUP}: replicas {}, {options}", nodes.join(" ")));
     }
 
     pub(super) fn into_lines(self) -> Vec<String> {
@@ -96,22 +96,16 @@ impl Harness {
         self.lines.extend(lines.map(|line| " ".repeat(RESPONSE_INDENT) + &line));
     }
 
-    /// Returns the ready primary of the first group.
+    /// Returns the primary, or an error unless it is ready to serve.
     pub(super) fn primary(&self) -> Result<NodeId, String> {
-        self.primary_of(0).ok_or_else(|| "the group has no primary".to_owned())
+        let is_ready = |node: &NodeId| self.world.status(GROUP, *node).is_some_and(|status| status.ready);
+        let primary = self.world.newest_configuration(GROUP).primary;
+        primary.filter(is_ready).ok_or_else(|| "the group has no primary".to_owned())
     }
 
-    /// Returns the primary of a group if it is ready to serve.
-    pub(super) fn primary_of(&self, group: usize) -> Option<NodeId> {
-        let group = self.world.plan.groups[group].group;
-        let primary = self.world.newest_configuration(group).primary?;
-        self.world.status(group, primary)?.ready.then_some(primary)
-    }
-
-    /// Returns the nodes of the first group, except `node`.
+    /// Returns all nodes except `node`.
     pub(super) fn other_replicas(&self, node: NodeId) -> Vec<NodeId> {
-        let replicas = self.world.plan.groups[0].replicas.iter();
-        replicas.copied().filter(|other| *other != node).collect()
+        self.world.plan.nodes.iter().copied().filter(|other| *other != node).collect()
     }
 
     /// Returns the backup with the highest id.
@@ -145,7 +139,7 @@ impl Harness {
         self.world.network.partition(b, a);
     }
 
-    /// Partitions a node of the first group from the others and from the metadata store. Clients still reach it.
+    /// Partitions a node from the others and from the metadata store. Clients still reach it.
     pub(super) fn isolate(&mut self, node: NodeId) {
         for other in self.other_replicas(node) {
             self.cut_link(node, other);
@@ -167,7 +161,7 @@ impl Harness {
     pub(super) fn await_new_primary(&mut self, old: NodeId) -> Result<NodeId, String> {
         let due = self.world.now + RECOVERY_TIMEOUT;
         while self.world.now < due && self.world.failure.is_none() {
-            if let Some(new) = self.primary_of(0).filter(|new| *new != old) {
+            if let Some(new) = self.primary().ok().filter(|new| *new != old) {
                 self.log(format!("{new} is the new primary"));
                 return Ok(new);
             }
@@ -180,8 +174,8 @@ impl Harness {
     pub(super) fn accepts_writes_within(&mut self, limit: Time) -> bool {
         let since = self.world.now;
         while self.world.now < since + limit && self.world.failure.is_none() {
-            if let Some(primary) = self.primary_of(0)
-                && self.send(0, primary, put(self.key(0), "2"), SEC).is_ok()
+            if let Ok(primary) = self.primary()
+                && self.world.call_node(primary, GROUP, put("2"), SEC).is_ok()
             {
                 let after = (self.world.now - since) / MS;
                 self.log(format!("{primary} accepts writes, after {after} ms"));
@@ -205,21 +199,11 @@ impl Harness {
         Ok(Some(Anomaly { what: what.into(), reported_by: format!("the error {} to the client", error.code()) }))
     }
 
-    /// Returns the first of a group's two keys.
-    pub(super) fn key(&self, group: usize) -> Bytes {
-        self.world.plan.groups[group].keys[0].clone()
-    }
-
-    fn send(&mut self, group: usize, node: NodeId, operation: Operation, timeout: Time) -> Response {
-        let group = self.world.plan.groups[group].group;
-        self.world.call_node(node, group, operation, timeout)
-    }
-
     /// Sends a request, and repeats it after each retryable error.
-    pub(super) fn retry_until_done(&mut self, group: usize, node: NodeId, operation: &Operation) -> Response {
+    pub(super) fn retry_until_done(&mut self, node: NodeId, operation: &Operation) -> Response {
         let due = self.world.now + RECOVERY_TIMEOUT;
         loop {
-            let response = self.send(group, node, operation.clone(), due - self.world.now);
+            let response = self.world.call_node(node, GROUP, operation.clone(), due - self.world.now);
             match &response {
                 Err(error) if error.action() == ErrorAction::Retry && self.world.now + RETRY_AFTER < due => {
                     self.run_for(RETRY_AFTER);
@@ -229,111 +213,43 @@ impl Harness {
         }
     }
 
-    /// Writes to the key of a group until the write succeeds.
-    pub(super) fn write_to(&mut self, group: usize, node: NodeId, value: &str) -> Result<Receipt, String> {
+    /// Writes to the key until the write succeeds.
+    pub(super) fn write(&mut self, node: NodeId, value: &str) -> Result<Receipt, String> {
         let since = self.world.now;
-        let key = self.key(group);
-        let response = self.retry_until_done(group, node, &put(key.clone(), value));
-        self.log_request(since, &describe_write(&key, value, node), &describe_response(&response));
+        let response = self.retry_until_done(node, &put(value));
+        self.log_request(since, &describe_write(value, node), &describe_response(&response));
         let answered = response.map_err(|error| format!("a write at {node} failed: {error}"))?;
         Ok(answered.receipt)
     }
 
-    /// Writes to the key of the first group until the write succeeds.
-    pub(super) fn write(&mut self, node: NodeId, value: &str) -> Result<Receipt, String> {
-        self.write_to(0, node, value)
-    }
-
-    /// Sends one write to a group, and returns the response.
-    pub(super) fn try_write_to(&mut self, group: usize, node: NodeId, value: &str, timeout: Time) -> Response {
+    /// Sends one write, and returns the response.
+    pub(super) fn try_write(&mut self, node: NodeId, value: &str, timeout: Time) -> Response {
         let since = self.world.now;
-        let key = self.key(group);
-        let response = self.send(group, node, put(key.clone(), value), timeout);
-        self.log_request(since, &describe_write(&key, value, node), &describe_response(&response));
+        let response = self.world.call_node(node, GROUP, put(value), timeout);
+        self.log_request(since, &describe_write(value, node), &describe_response(&response));
         response
     }
 
-    /// Returns the time that a write to the first group takes. Prints nothing.
-    pub(super) fn time_write(&mut self, node: NodeId, value: &str) -> Result<Time, String> {
-        let since = self.world.now;
-        let operation = put(self.key(0), value);
-        let response = self.retry_until_done(0, node, &operation);
-        response.map_err(|error| format!("a write at {node} failed: {error}"))?;
-        Ok(self.world.now - since)
-    }
-
-    /// Reads the key of the first group. `seen` is the position in the client's session token.
+    /// Reads the key. `seen` is the position in the client's session token.
     pub(super) fn try_read(&mut self, node: NodeId, level: Level, seen: Option<LogPosition>) -> Response {
         let since = self.world.now;
-        let key = self.key(0);
         let session = if seen.is_some() { ", with its session token" } else { "" };
-        let request = format!("client reads {} at {node}, level {level}{session}", key.escape_ascii());
-        let read = ReadRequest { seen, ..ReadRequest::new(level, Query::get(vec![key])) };
-        let response = self.retry_until_done(0, node, &Operation::Read(read));
+        let request = format!("client reads {} at {node}, level {level}{session}", KEY.escape_ascii());
+        let read = ReadRequest { seen, ..ReadRequest::new(level, Query::get(vec![KEY])) };
+        let response = self.retry_until_done(node, &Operation::Read(read));
         self.log_request(since, &request, &describe_response(&response));
         response
     }
 
-    /// Reads the key of the first group. Returns the value and the receipt.
+    /// Reads the key. Returns the value and the receipt.
     pub(super) fn read(&mut self, node: NodeId, level: Level) -> Result<(String, Receipt), String> {
         let response = self.try_read(node, level, None);
         let answered = response.map_err(|error| format!("a read at {node} failed: {error}"))?;
         Ok((describe_value(&answered.answer), answered.receipt))
     }
-
-    fn next_transaction(&mut self) -> TransactionId {
-        self.run_for(MS);
-        self.transactions += 1;
-        TransactionId::new(WALL_ORIGIN_MS + self.world.now / MS, 1, self.transactions)
-    }
-
-    /// Reads the keys with a prefix in the first group. Returns the check for the commit.
-    pub(super) fn read_range(&mut self, client: &str, prefix: &str) -> Result<Bytes, String> {
-        let id = self.next_transaction();
-        let since = self.world.now;
-        let at = Participant::new(KEYSPACE, self.world.plan.groups[0].group);
-        let found = self.world.read_prefix_from_script(0, id, at, prefix.to_owned().into())?;
-        self.log_request(since, &format!("{client} reads the range {prefix}"), &format!("{} keys", found.rows.len()));
-        Ok(found.check)
-    }
-
-    /// Commits a transaction that checks a range and writes these keys. If `crash` names an effect, the coordinator
-    /// crashes before it executes that effect.
-    pub(super) fn commit(
-        &mut self,
-        client: &str,
-        range: Option<Bytes>,
-        keys: &[Bytes],
-        crash: Option<&'static str>,
-    ) -> Option<Result<Reply, RequestError>> {
-        let id = self.next_transaction();
-        let since = self.world.now;
-        let write = |key: &Bytes| InKeyspace {
-            keyspace: KEYSPACE_NAME.into(),
-            what: KeyWrite { key: key.clone(), mutation: Mutation::put("2") },
-        };
-        let commit = CommitRequest {
-            id,
-            priority: Priority(id),
-            ranges: Vec::from_iter(range.map(|what| InKeyspace { keyspace: KEYSPACE_NAME.into(), what })),
-            writes: keys.iter().map(write).collect(),
-            ..CommitRequest::default()
-        };
-
-        self.world.transactions.coordinators[0].crashes_before = crash;
-        let response = self.world.call_from_script(0, CoordinatorRequest::Commit(Box::new(commit)));
-
-        let keys: Vec<String> = keys.iter().map(|key| format!("{} = 2", key.escape_ascii())).collect();
-        self.log_request(
-            since,
-            &format!("{client} commits {}", keys.join(" and ")),
-            &describe_commit(response.as_ref()),
-        );
-        response
-    }
 }
 
-fn put(key: Bytes, value: &str) -> Operation {
-    let op = WriteOp::new(key, Mutation::put(value.to_owned()));
+fn put(value: &str) -> Operation {
+    let op = WriteOp::new(KEY, Mutation::put(value.to_owned()));
     Operation::Write(vec![WriteRequest::new(None, vec![op])])
 }

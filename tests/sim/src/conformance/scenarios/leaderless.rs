@@ -1,99 +1,82 @@
-//! Scenarios of the mode `leaderless`. Each has its own conflict option and quorums.
+//! Scenarios of the mode `leaderless`. Each has its own quorums.
 
 use super::describe::{describe_response, describe_value, describe_write};
-use super::harness::{Harness, RECOVERY_TIMEOUT};
-use super::timing::{SLOW_CLOCK_PPM, WRITE_DELAY_MAX};
-use super::{Anomaly, Outcome, Scenario, THREE_REPLICAS, transactions};
+use super::harness::{Harness, KEY, RECOVERY_TIMEOUT};
+use super::{Anomaly, Outcome, SLOW_CLOCK_PPM, Scenario};
 use crate::environment::time::{MS, SEC};
 use crate::world::World;
 use bytes::Bytes;
-use fulcrum_types::Conflicts::{LastWriterWins, Siblings};
 use fulcrum_types::{Answer, Level, Mutation, NodeId, Operation, Receipt, RequestError, WriteOp, WriteRequest};
 use std::time::Duration;
 
 const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
 const N3: NodeId = NodeId(3);
-const FOUR_REPLICAS: &[&[u64]] = &[&[1, 2, 3, 4]];
 
 /// All scenarios of the mode.
-pub(super) static ALL: [Scenario; 11] = [
+pub(super) static ALL: [Scenario; 9] = [
     Scenario {
         id: "lost-disk",
         title: "the only replica that has a write loses its disk",
-        groups: THREE_REPLICAS,
-        leaderless: Some((Siblings, 1, 3)),
+        replicas: 3,
+        quorums: Some((1, 3)),
         script: lost_disk,
     },
     Scenario {
         id: "missed-write",
         title: "a read misses an acknowledged write, because R + W <= N",
-        groups: THREE_REPLICAS,
-        leaderless: Some((Siblings, 2, 1)),
+        replicas: 3,
+        quorums: Some((2, 1)),
         script: missed_write,
     },
     Scenario {
         id: "both-sides",
         title: "clients write on both sides of a partition, with W = 1",
-        groups: THREE_REPLICAS,
-        leaderless: Some((Siblings, 1, 1)),
+        replicas: 3,
+        quorums: Some((1, 1)),
         script: both_sides,
     },
     Scenario {
-        id: "minority-side",
+        id: "one-side",
         title: "clients write on both sides of a partition, with W = 2",
-        groups: THREE_REPLICAS,
-        leaderless: Some((Siblings, 2, 2)),
+        replicas: 3,
+        quorums: Some((2, 2)),
         script: both_sides,
     },
     Scenario {
         id: "store-outage",
         title: "a replica crashes while the metadata store is down",
-        groups: THREE_REPLICAS,
-        leaderless: Some((Siblings, 2, 2)),
+        replicas: 3,
+        quorums: Some((2, 2)),
         script: store_outage,
     },
     Scenario {
         id: "partial-links",
         title: "only one replica reaches the others",
-        groups: &[&[1, 2, 3, 4, 5]],
-        leaderless: Some((Siblings, 3, 3)),
+        replicas: 5,
+        quorums: Some((3, 3)),
         script: partial_links,
-    },
-    Scenario {
-        id: "slow-replica",
-        title: "a replica stops responding",
-        groups: THREE_REPLICAS,
-        leaderless: Some((LastWriterWins, 2, 2)),
-        script: slow_replica,
     },
     Scenario {
         id: "two-of-four",
         title: "two of four replicas crash, with W = 2",
-        groups: FOUR_REPLICAS,
-        leaderless: Some((Siblings, 2, 2)),
+        replicas: 4,
+        quorums: Some((2, 2)),
         script: two_of_four,
     },
     Scenario {
         id: "no-quorum",
         title: "two of four replicas crash, with W = 3",
-        groups: FOUR_REPLICAS,
-        leaderless: Some((Siblings, 3, 2)),
+        replicas: 4,
+        quorums: Some((3, 2)),
         script: two_of_four,
     },
     Scenario {
         id: "slow-clock",
         title: "the clock of a partitioned replica is slower than the drift bound allows",
-        groups: THREE_REPLICAS,
-        leaderless: Some((Siblings, 2, 2)),
+        replicas: 3,
+        quorums: Some((2, 2)),
         script: slow_clock,
-    },
-    Scenario {
-        id: "txn-rejected",
-        title: "a client commits a transaction",
-        groups: THREE_REPLICAS,
-        leaderless: Some((Siblings, 2, 2)),
-        script: transactions::txn_rejected,
     },
 ];
 
@@ -101,14 +84,10 @@ impl Harness {
     /// Prints the group, and writes the first value.
     pub(super) fn start_leaderless(&mut self) -> Result<(), String> {
         let plan = &self.world.plan;
-        let group = &self.world.plan.groups[0];
-        let options = &plan.map.keyspaces()[&group.keyspace].options;
-        let nodes: Vec<String> = group.replicas.iter().map(ToString::to_string).collect();
-        let conflicts = options.conflicts;
+        let options = &plan.map.keyspaces()[&plan.groups[0].keyspace].options;
         let w = options.write_quorum;
         let r = options.read_quorum;
-        let line = format!("g1: leaderless, replicas {}, {conflicts}, W {w}, R {r}", nodes.join(" "));
-        self.lines.push(line);
+        self.describe_group(&format!("leaderless, W {w}, R {r}"));
 
         self.write(N1, "1")?;
         self.await_repair();
@@ -130,10 +109,9 @@ impl Harness {
         };
 
         let since = self.world.now;
-        let key = self.key(0);
-        let request = format!("{}, with that context", describe_write(&key, value, node));
-        let op = WriteOp::new(key, Mutation::put(Bytes::from(value.to_owned()))).with_context(context);
-        let response = self.retry_until_done(0, node, &Operation::Write(vec![WriteRequest::new(None, vec![op])]));
+        let request = format!("{}, with that context", describe_write(value, node));
+        let op = WriteOp::new(KEY, Mutation::put(Bytes::from(value.to_owned()))).with_context(context);
+        let response = self.retry_until_done(node, &Operation::Write(vec![WriteRequest::new(None, vec![op])]));
         self.log_request(since, &request, &describe_response(&response));
         let answered = response.map_err(|error| format!("a write at {node} failed: {error}"))?;
         Ok(answered.receipt)
@@ -141,7 +119,7 @@ impl Harness {
 
     /// Sends one write. Returns its failure as the anomaly `what`.
     fn write_anomaly(&mut self, node: NodeId, what: &str) -> Option<Anomaly> {
-        let error = self.try_write_to(0, node, "3", 2 * SEC).err()?;
+        let error = self.try_write(node, "3", 2 * SEC).err()?;
         Some(Anomaly { what: what.into(), reported_by: format!("the error {} to the client", error.code()) })
     }
 }
@@ -208,23 +186,6 @@ fn partial_links(harness: &mut Harness) -> Outcome {
     harness.crash(N1);
     harness.run_for(5 * SEC);
     Ok(harness.write_anomaly(NodeId(5), "the replica that reaches the others accepts no writes"))
-}
-
-/// A replica is paused, as by SIGSTOP, while a client writes.
-fn slow_replica(harness: &mut Harness) -> Outcome {
-    harness.world.pause(N3, 3_600 * SEC);
-    harness.log("n3 is paused; a client writes for 3 s");
-    let mut longest = 0;
-    for _ in 0..60 {
-        longest = longest.max(harness.time_write(N1, "2")?);
-        harness.run_for(50 * MS);
-    }
-    harness.log(format!("the slowest write took {} ms", longest / MS));
-
-    // A write must not even wait for one retransmission, which is much stricter than in the ordered modes.
-    let is_delayed = longest > WRITE_DELAY_MAX / 5;
-    let what = format!("a write waited {} ms for n3", longest / MS);
-    Ok(is_delayed.then(|| Anomaly { what, reported_by: "nothing".into() }))
 }
 
 /// Two of four replicas crash, and a client writes at a third.

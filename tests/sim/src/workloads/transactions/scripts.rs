@@ -5,9 +5,8 @@ use super::actions::BackgroundCall;
 use super::workload::{Call, CoordinatorRequest};
 use crate::environment::time::{MS, Time};
 use crate::world::{SCRIPT_TIMEOUT, World};
-use bytes::Bytes;
-use fulcrum_two_phase::{PlannedRead, Reply};
-use fulcrum_types::{Participant, Priority, RangeRead, RangeRows, RequestError, TransactionId};
+use fulcrum_two_phase::Reply;
+use fulcrum_types::RequestError;
 
 /// How long a script waits beyond its deadline, so that a response sent right at the deadline still arrives.
 const LINGER: Time = 100 * MS;
@@ -37,25 +36,5 @@ impl World {
 
         self.transactions.background.remove(&attempt);
         self.transactions.script_response.take()
-    }
-
-    /// Reads the keys with a prefix for a transaction.
-    ///
-    /// # Errors
-    /// The coordinator returned no rows.
-    pub fn read_prefix_from_script(
-        &mut self,
-        coordinator: usize,
-        id: TransactionId,
-        participant: Participant,
-        prefix: Bytes,
-    ) -> Result<RangeRows, String> {
-        let ranges = vec![RangeRead { prefix, ..RangeRead::default() }.query()];
-        let parts = vec![PlannedRead { participant, seen: None, keys: Vec::new(), ranges, reservation: None }];
-        let read = CoordinatorRequest::Read { id, priority: Priority(id), parts, consistent: false };
-        match self.call_from_script(coordinator, read) {
-            Some(Ok(Reply::Values { mut parts, .. })) => Ok(parts.remove(0).ranges.remove(0).into()),
-            other => Err(format!("no rows: {other:?}")),
-        }
     }
 }
