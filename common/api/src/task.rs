@@ -1,6 +1,6 @@
 //! Runs futures concurrently, in new tasks or within the current one.
 //!
-//! Tokio and `futures` compile 100 to 200 functions for each type of future that they spawn or join. The functions here
+//! Tokio and `futures` compile about 100 functions for each type of future that they spawn or join. The functions here
 //! box their futures first, so that all callers share that code. For the same reason, box the futures of a `JoinSet`.
 
 use futures::FutureExt;

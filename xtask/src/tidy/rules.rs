@@ -36,8 +36,7 @@ pub(super) fn module_docs(tree: &Tree) -> Vec<Finding> {
 /// Reports source files with more than `MAX_LINES` lines. Generated ones are exempt.
 pub(super) fn file_length(tree: &Tree) -> Vec<Finding> {
     let sources = [".rs", ".py", ".ts", ".mts", ".go"].into_iter().flat_map(|ending| tree.texts_ending_in(ending));
-    let written =
-        sources.filter(|(path, _)| !path.contains("_pb") && !path.ends_with(".pb.go") && !path.contains("/generated/"));
+    let written = sources.filter(|(path, _)| !path.contains("_pb") && !path.ends_with(".pb.go"));
     let lengths = written.map(|(path, text)| (path, text.lines().count()));
     let too_long = lengths.filter(|(_, lines)| *lines > MAX_LINES);
     too_long
