@@ -2,12 +2,14 @@
 //!
 //! The programs in `deploy/check` run Helm and kustomize, and compare their output. `promtool` tests the rules.
 
+use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use fulcrum_test_support::process::{on_path, search_path};
+use serde_json::Value;
 
 use crate::dashboards::prometheus_program;
 use crate::debian_fetch::{self, Package, Tools};
@@ -92,5 +94,22 @@ fn test_rules() -> Result<u8> {
         let files = entries_of(&root().join("deploy/prometheus").join(folder))?;
         process::succeeds(Command::new(&promtool).args([verb, "rules"]).args(files))?;
     }
+    process::succeeds(Command::new(&promtool).args(["test", "rules"]).arg(write_availability_test()?))?;
     Ok(0)
+}
+
+/// Writes the test of the panel "Available" with the panel's own query, and returns its path.
+fn write_availability_test() -> Result<PathBuf> {
+    let dashboard = fs::read(root().join("deploy/helm/fulcrum/dashboards/fulcrum-trade-offs.json"))?;
+    let dashboard: Value = serde_json::from_slice(&dashboard)?;
+    let panel = dashboard["panels"].as_array().into_iter().flatten().find(|panel| panel["title"] == "Available");
+    let mut query = panel.context("the dashboard has no panel Available")?["targets"][0]["expr"].to_string();
+    for (variable, value) in [("$__range", "10m"), ("$cluster", ".*"), ("$keyspace", ".*"), ("$zone", ".*")] {
+        query = query.replace(variable, value);
+    }
+
+    let test = fs::read_to_string(root().join("deploy/grafana/available.test.yml"))?;
+    let path = root().join("target/deploy/available.test.yml");
+    fs::write(&path, test.replace("QUERY", &query))?;
+    Ok(path)
 }

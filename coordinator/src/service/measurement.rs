@@ -143,7 +143,7 @@ impl<'a> Measurement<'a> {
         let Some(outcome) = self.outcome(error) else { return };
 
         let (level, operation) = Step::Commit.labels();
-        let CallProgress { began, state } = CallProgress::of(self.history, self.arrived);
+        let CallProgress { began, state, .. } = CallProgress::of(self.history, self.arrived);
         let latency = self.arrived - began + waited;
         let groups = &self.groups;
         let step = if self.step == Step::Read { CallStep::Part } else { CallStep::Main };
@@ -158,6 +158,7 @@ impl<'a> Measurement<'a> {
             outcome,
             latency,
             waited,
+            took: waited,
         });
 
         if let (Step::Commit, None, Some(history)) = (self.step, error, self.history) {

@@ -60,8 +60,11 @@ class Calls:
 
     def available(self):
         # A call can fail at one router and recover at another, so the sums precede the difference.
-        failed = f"({self.rate('calls_failed_total')} - {self.rate('calls_recovered_total')})"
-        return rounded_down(f"1 - {failed} / {self.per_second()}")
+        # Both counters rest on the claims of callers. Each keyspace and level fails between none and all of its calls.
+        each = replace(self, by=f"cluster, keyspace, level, {self.by}")
+        failed = f"clamp_min({each.rate('calls_failed_total')} - {each.rate('calls_recovered_total')}, 0)"
+        limited = union(f"{each.rate('calls_total')} < {failed}", failed)
+        return rounded_down(f"1 - sum by ({self.by}) {limited} / {self.per_second()}")
 
     def within_goal(self):
         return rounded_down(f"1 - {ratio(self.rate('calls_slow_total'), self.rate('request_duration_seconds_count'))}")

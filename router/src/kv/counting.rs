@@ -215,11 +215,12 @@ impl<'a> CallKind<'a> {
         error: Option<&RequestError>,
     ) {
         let Self { keyspace, groups, level, operation } = *self;
-        let CallProgress { began, state } = progress;
+        let CallProgress { began, arrived, state } = progress;
         let Some(outcome) = CallOutcome::of(error) else { return };
         let step = if state == CallState::Answered { CallStep::Part } else { CallStep::Main };
 
-        let latency = began.elapsed();
+        let took = arrived.elapsed();
+        let latency = arrived - began + took;
         metrics.record(&CallSample {
             keyspace,
             groups,
@@ -231,6 +232,7 @@ impl<'a> CallKind<'a> {
             outcome,
             latency,
             waited: latency,
+            took,
         });
     }
 }

@@ -12,6 +12,9 @@
 //!
 //! Summed over all routers, `failed - recovered` is the number of calls whose last response was a failure. A stand-alone
 //! coordinator exports the same names as a router, so that one query covers both.
+//!
+//! The state is the caller's own claim, so one request adds at most 1 to a counter. A query must limit the difference
+//! for each keyspace and level before it adds them up. Otherwise, false recoveries would hide the failures of others.
 
 use super::outcomes::is_failure;
 use super::pauses::{CallStep, LongestPause};
@@ -37,6 +40,8 @@ const PAUSE_PERIOD: Duration = Duration::from_secs(30);
 /// Limits the age of a call, which is the client's own statement.
 const ELAPSED_MAX: Duration = Duration::from_secs(600);
 const ATTEMPT_BUCKETS: &[f64] = &[1.0, 2.0, 3.0, 5.0, 10.0, 20.0];
+/// Limits the attempts of a transaction, which are the client's own statement too. It is just above the last bucket.
+const ATTEMPTS_MAX: u32 = 21;
 
 crate::declare_metrics! {
     /// The metrics of the calls at one router or coordinator.
@@ -55,7 +60,8 @@ crate::declare_metrics! {
             "Latency of answered calls, including their earlier attempts. That of a scan ends with its first page.",
         longest_pause_seconds: GaugeVec[keyspace, mode, level, operation] =
             "Longest time without an answer in the last 30 to 60 s. Consecutive failed calls count as one pause.",
-        transaction_attempts: HistogramVec[keyspace, mode](ATTEMPT_BUCKETS) = "Attempts per committed transaction.",
+        transaction_attempts: HistogramVec[keyspace, mode](ATTEMPT_BUCKETS) =
+            "Attempts per committed transaction. More than 20 count as 21.",
         latency_goal_seconds: Gauge = "The setting latency_goal.",
         farthest_zone_round_trip_seconds: Gauge =
             "Shortest round-trip time ever measured to the farthest shard-node. The goal of a call grows with it.",
@@ -72,6 +78,8 @@ crate::declare_metrics! {
 pub struct CallProgress {
     /// When the application made the call.
     pub began: Instant,
+    /// When this request arrived.
+    pub arrived: Instant,
     /// The state before this request.
     pub state: CallState,
 }
@@ -81,9 +89,9 @@ impl CallProgress {
     #[must_use]
     #[inline]
     pub fn of(history: Option<&CallHistory>, now: Instant) -> Self {
-        let Some(history) = history else { return Self { began: now, state: CallState::Unspecified } };
+        let Some(history) = history else { return Self { began: now, arrived: now, state: CallState::Unspecified } };
         let elapsed = Duration::from_micros(history.elapsed_us).min(ELAPSED_MAX);
-        Self { began: now.checked_sub(elapsed).unwrap_or(now), state: history.state() }
+        Self { began: now.checked_sub(elapsed).unwrap_or(now), arrived: now, state: history.state() }
     }
 }
 
@@ -131,8 +139,10 @@ pub struct CallSample<'a> {
     pub outcome: CallOutcome,
     /// Time since the application made the call.
     pub latency: Duration,
-    /// The part of `latency` that counts for the goal and as a pause. It omits the function of a transaction.
+    /// The part of `latency` that counts for the goal. It omits the function of a transaction.
     pub waited: Duration,
+    /// The time since this request arrived. Only this counts as a pause, because one claim would set a maximum.
+    pub took: Duration,
 }
 
 /// The series of one kind of call.
@@ -185,7 +195,8 @@ impl CallMetrics {
 
     /// Records a response.
     pub fn record(&self, sample: &CallSample<'_>) {
-        let CallSample { keyspace, groups, level, operation, calls, state, step, outcome, latency, waited } = *sample;
+        let CallSample { keyspace, groups, level, operation, calls, state, step, outcome, latency, waited, took } =
+            *sample;
         if state == CallState::Concurrent {
             return;
         }
@@ -194,7 +205,7 @@ impl CallMetrics {
         let key = SeriesKey::new(keyspace, level, operation);
         let series = series_by_kind.entry(key).or_insert_with(|| self.create_series(sample));
         series.count(calls, state, outcome);
-        series.longest_pause.observe(step, groups, waited, outcome == CallOutcome::Failed);
+        series.longest_pause.observe(step, groups, took, outcome == CallOutcome::Failed);
 
         if step == CallStep::Main && outcome == CallOutcome::Answered {
             series.latency.observe(latency.as_secs_f64(), calls);
@@ -207,7 +218,7 @@ impl CallMetrics {
     /// Records how many attempts a transaction has needed to commit.
     pub fn record_commit(&self, keyspace: &Keyspace, attempts: u32) {
         let labels = [keyspace.name.as_str(), keyspace.options.mode.name()];
-        self.transaction_attempts.with_label_values(&labels).observe(attempts.into());
+        self.transaction_attempts.with_label_values(&labels).observe(attempts.min(ATTEMPTS_MAX).into());
     }
 
     /// Creates all series at once. If one appeared with its first failures, `rate()` would miss a short outage.
@@ -283,7 +294,7 @@ mod tests {
     fn a_hostile_history_has_a_limited_age_and_begins_a_call() {
         let now = Instant::now() + ELAPSED_MAX;
         let history = CallHistory { elapsed_us: u64::MAX, state: 99, ..CallHistory::default() };
-        let expected = CallProgress { began: now - ELAPSED_MAX, state: CallState::Unspecified };
+        let expected = CallProgress { began: now - ELAPSED_MAX, arrived: now, state: CallState::Unspecified };
         assert_eq!(CallProgress::of(Some(&history), now), expected);
     }
 }

@@ -276,6 +276,7 @@ mod tests {
                 outcome,
                 latency: waited,
                 waited,
+                took: waited,
             });
             requests.record(&RequestSample {
                 keyspace,

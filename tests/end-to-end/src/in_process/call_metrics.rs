@@ -1,5 +1,6 @@
 //! The routers' metrics of calls agree with what the application has seen.
 
+use crate::in_process::pipeline::kv;
 use crate::in_process::router_partitions::{block_only, is_ready, router_with_metrics};
 use crate::in_process::support::{GROUPS, TIMEOUT, World, connect, create, key, put, start, timed, writes};
 use crate::in_process::zones::sum;
@@ -121,6 +122,27 @@ async fn a_transaction_is_one_call_whose_latency_includes_all_attempts() {
     let shown = Duration::from_secs_f64(in_stock("fulcrum_router_request_duration_seconds_sum").await);
     assert!((WORK..took).contains(&shown), "{shown:?} of {took:?}");
     cluster.stop().await;
+}
+
+#[fulcrum_simulator::test]
+async fn one_false_history_sets_no_pause_and_adds_few_attempts() {
+    let mut world = World::new().await;
+    let router = world.cluster.router_metrics_address().unwrap();
+    let history = v1::CallHistory { elapsed_us: u64::MAX, transaction_attempt: u32::MAX, ..Default::default() };
+
+    let mut commit = timed(v1::CommitRequest::from(writes(vec![put("stock", "tea", "1")])));
+    call_history::into_metadata(&history, commit.metadata_mut());
+    let attempts = total(router, "transaction_attempts_sum").await;
+    world.transactions.rpc.commit(commit).await.unwrap();
+    assert_eq!(total(router, "transaction_attempts_sum").await - attempts, 21.0);
+
+    // A process cannot date a call before its own start.
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    let mut get = timed(v1::GetRequest { keyspace: "stock".into(), key: "tea".into(), ..Default::default() });
+    call_history::into_metadata(&v1::CallHistory { elapsed_us: 20_000_000, ..Default::default() }, get.metadata_mut());
+    kv(world.cluster.router_address()).get(get).await.unwrap();
+    let pause = sum(router, "fulcrum_router_longest_pause_seconds", &["operation=\"get\""]).await;
+    assert!(pause < 10.0, "{pause}");
 }
 
 #[fulcrum_simulator::test]

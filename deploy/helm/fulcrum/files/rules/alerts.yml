@@ -89,11 +89,14 @@ groups:
           or max by (cluster) (max_over_time(etcd_server_has_leader[1h])) == 1
           unless on (cluster) etcd_server_has_leader == 1
 
-      # A call can fail at one router and recover at another.
+      # A call can fail at one router and recover at another. A recovery is the caller's claim, so it counts only
+      # against the failures of its own keyspace and level.
       - record: keyspace:fulcrum_failed_calls:increase2m
         expr: >-
-          sum by (cluster, keyspace) (increase(fulcrum_router_calls_failed_total[2m]))
-          - sum by (cluster, keyspace) (increase(fulcrum_router_calls_recovered_total[2m]))
+          sum by (cluster, keyspace) (clamp_min(
+            sum by (cluster, keyspace, level) (increase(fulcrum_router_calls_failed_total[2m]))
+            - sum by (cluster, keyspace, level) (increase(fulcrum_router_calls_recovered_total[2m])), 0
+          ))
 
       - record: keyspace:fulcrum_failed_calls:ratio_rate2m
         expr: >-
@@ -110,8 +113,8 @@ groups:
           group by (cluster) (
             keyspace:fulcrum_failed_calls:ratio_rate2m > 0.01
             and keyspace:fulcrum_failed_calls:increase2m >= 5
-            and sum by (cluster, keyspace) (irate(fulcrum_router_calls_failed_total[2m]))
-            > sum by (cluster, keyspace) (irate(fulcrum_router_calls_recovered_total[2m]))
+            and on (cluster, keyspace) sum by (cluster, keyspace, level) (irate(fulcrum_router_calls_failed_total[2m]))
+            > sum by (cluster, keyspace, level) (irate(fulcrum_router_calls_recovered_total[2m]))
             and on (cluster, keyspace) (
               irate(fulcrum_router_calls_failed_total[2m]) > 0
               and on (cluster, keyspace, instance) irate(fulcrum_router_calls_failed_total[2m] offset 30s) > 0
