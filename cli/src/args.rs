@@ -319,7 +319,7 @@ pub enum Command {
     #[command(subcommand, after_help = "Example:\n  fulcrum backup create ./backup")]
     Backup(BackupCommand),
     /// Show problems, nodes, routers and keyspaces. With -v, all groups
-    #[command(after_help = "Example:\n  fulcrum status users")]
+    #[command(after_help = "Examples:\n  fulcrum status users\n  fulcrum status --check")]
     Status(StatusArgs),
     /// Drain or remove a node, or check that it can stop
     #[command(subcommand, after_help = "Example:\n  fulcrum node drain n2")]

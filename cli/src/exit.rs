@@ -44,6 +44,21 @@ pub enum Exit {
     Interrupted,
     /// The exit code of the command that `fulcrum lock` has run.
     Command(u8),
+    /// The result of `fulcrum status --check`.
+    Check(CheckResult),
+}
+
+/// The exit codes that Nagios and compatible monitors expect of a plugin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckResult {
+    /// The cluster has no problem.
+    Ok = 0,
+    /// The worst problem is a warning.
+    Warning = 1,
+    /// A problem is critical.
+    Critical = 2,
+    /// The command has got no verdict.
+    Unknown = 3,
 }
 
 impl Exit {
@@ -66,6 +81,7 @@ impl Exit {
             Exit::LockLost => 12,
             Exit::Interrupted => 130,
             Exit::Command(code) => code,
+            Exit::Check(result) => result as u8,
         }
     }
 }

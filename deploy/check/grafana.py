@@ -55,7 +55,7 @@ def _panels():
 
 def _metrics(queries):
     """The names of Fulcrum's metrics and recording rules in the queries."""
-    return set(re.findall(r"[\w:]*fulcrum_[\w:]+|\bup\b", " ".join(queries)))
+    return set(re.findall(r"[\w:]*fulcrum_[\w:]+|\bup\b|\bprocess_\w+", " ".join(queries)))
 
 
 def _inputs(alert, rules):

@@ -114,8 +114,13 @@ impl AdminService {
         node: NodeId,
     ) -> Result<internal::NodeStatusResponse, Unreachable> {
         let mut client = self.client(view, node)?;
-        let call = client.node_status(node_request(internal::NodeStatusRequest {}));
-        Ok(call.await?.into_inner())
+        let asked_ms = self.clock.now().wall_ms;
+        let mut report = client.node_status(node_request(internal::NodeStatusRequest {})).await?.into_inner();
+        if let Some(node) = &mut report.node {
+            node.clock_offset_seconds =
+                cluster_status::clock_offset(report.wall_ms, asked_ms, self.clock.now().wall_ms);
+        }
+        Ok(report)
     }
 
     /// Returns the id of the group that an operator has named by its id or number. An unknown group stays as it is.

@@ -130,15 +130,18 @@ fn start_admin(
     transactions: TransactionsService,
 ) -> AdminService {
     let ServerContext { store, table, groups, .. } = context;
+    let address = machine::shown_address(context.address);
+    let clock = context.clock.clone();
+    let wall_ms = Box::new(move || clock.now().wall_ms);
     let admin = AdminService {
         dispatch: dispatch.clone(),
         losses: Arc::new(LossLedger::new(store.clone())),
         store: store.clone(),
         drops: KeyspaceDrops { groups: groups.clone(), table: table.clone(), store: store.clone() },
         transactions,
-        verdicts: Verdicts::start(context.metrics.registry().clone(), table.clone()),
+        verdicts: Verdicts::start(context.metrics.registry().clone(), table.clone(), address.clone(), wall_ms),
         router: Arc::new(status_response::Router {
-            address: machine::shown_address(context.address),
+            address,
             host: machine::host_name().unwrap_or_default(),
             zone: config.zone.clone().unwrap_or_default(),
             ..Default::default()

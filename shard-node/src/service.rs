@@ -22,11 +22,13 @@ pub(crate) use shard::ShardService;
 pub(crate) use submit::RequestBudgets;
 
 use crate::runtime::inbox::Inbox;
+use crate::telemetry::crashes::Crashes;
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_api::wire::{timeout, trace};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::GuardedMetadata;
 use fulcrum_os::Clock;
+use fulcrum_server::tls::Tls;
 use fulcrum_types::{RequestError, TraceContext};
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +46,8 @@ pub(crate) struct ServiceContext {
     pub(crate) budgets: RequestBudgets,
     pub(crate) measurements: Arc<Measurements>,
     pub(crate) routers: Arc<router_reports::RouterReports>,
+    pub(crate) crashes: Arc<Crashes>,
+    pub(crate) tls: Option<Arc<Tls>>,
 }
 
 impl ServiceContext {

@@ -6,6 +6,7 @@
 //! - [`staleness`] is for the routers' measurement of stale reads.
 //! - [`tap`] is for the lab.
 
+pub(crate) mod crashes;
 pub(crate) mod failover_history;
 pub(crate) mod metrics;
 pub(crate) mod observations;

@@ -148,6 +148,9 @@ pub struct AdviseArgs {
 pub struct StatusArgs {
     /// Show only the groups of this keyspace
     pub keyspace: Option<String>,
+    /// Use the exit codes of a monitoring plugin: 0 ok, 1 warning, 2 critical, 3 no verdict
+    #[arg(long)]
+    pub check: bool,
 }
 
 /// Subcommands of `fulcrum failover`.

@@ -202,3 +202,28 @@ fn as_json(cluster: &LocalCluster, console: &RunningConsole) -> Value {
         "data_dir": cluster.data_dir().display().to_string(),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::{Command, parse};
+
+    #[test]
+    fn the_targets_in_the_monitoring_guide_are_the_processes_of_its_command() {
+        let guide = include_str!("../../../docs/guides/observe.md");
+        let line = guide.lines().find_map(|line| line.strip_prefix("$ ")).unwrap();
+        let words = Vec::from_iter(line.split_whitespace().take_while(|word| *word != "#").map(Into::into));
+        let Command::Dev(args) = parse(&words).unwrap().command else { panic!("`{line}` starts no cluster") };
+        let first = args.metrics_listen.unwrap();
+        let target = |number| format!("{}:{}", first.ip(), u64::from(first.port()) + number);
+        let labels = |service| json!({"cluster": "local", "service": service});
+
+        let (_, example) = guide.split_once("```json").unwrap();
+        let example: Value = serde_json::from_str(example.split_once("```").unwrap().0).unwrap();
+        let expected = json!([
+            {"targets": [target(0)], "labels": labels("router")},
+            {"targets": Vec::from_iter((1..=args.nodes).map(target)), "labels": labels("shard-node")},
+        ]);
+        assert_eq!(example, expected);
+    }
+}

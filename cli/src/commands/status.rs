@@ -20,7 +20,7 @@ use super::keyspace::scale;
 use super::{node, upgrade};
 use crate::args::StatusArgs;
 use crate::context::{CommandResult, Context};
-use crate::exit::OrFail;
+use crate::exit::{CheckResult, CliError, Exit, OrFail};
 use crate::ids::group_names;
 use crate::render::{Paint, Table, bytes, count, names, number_of, percent, span, visible};
 use crate::timers::LONG_SILENCE_MS;
@@ -43,8 +43,16 @@ type GroupNames = fn(&[u64]) -> String;
 
 /// Shows the cluster status.
 pub(crate) async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
+    match show(context, args.keyspace.as_deref()).await {
+        Ok(result) if args.check => Ok(Exit::Check(result)),
+        Err(failure) if args.check => Err(CliError { exit: Exit::Check(CheckResult::Unknown), ..failure }),
+        shown => shown.map(|_| Exit::Ok),
+    }
+}
+
+/// Prints the status, and returns its verdict.
+async fn show(context: &Context, keyspace: Option<&str>) -> Result<CheckResult, CliError> {
     let admin = context.admin().await?;
-    let keyspace = args.keyspace.as_deref();
     let status = admin.status_with_verdict(keyspace).await.or_fail("cannot show the status")?;
     let paint = context.paint;
     let text = if context.global.verbose > 0 {
@@ -53,7 +61,14 @@ pub(crate) async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
     } else {
         summary::render(&status, paint)
     };
-    context.show(as_json(&status), text)
+    context.show(as_json(&status), text)?;
+
+    Ok(match status.verdict.as_ref().map(|verdict| verdict.level.as_str()) {
+        Some("ok") => CheckResult::Ok,
+        Some("warning") => CheckResult::Warning,
+        Some("critical") => CheckResult::Critical,
+        _ => CheckResult::Unknown,
+    })
 }
 
 /// Formats the sections from the problems to placement.
@@ -428,6 +443,7 @@ fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> Str
         (GroupState::Waiting, _) => paint.yellow(&format!("writes wait for {}", names('n', &group.blocked_by))),
         (GroupState::Sealed, _) => paint.red("sealed slots wait for a split; see docs/runbooks/split-stuck.md"),
         _ if !absent.is_empty() => paint.yellow(&absent),
+        _ if verdict::rejects_data(status, group.id) => paint.red("rejects new data"),
         _ if failover_risk(status, group).is_some() => paint.yellow("may not fail over"),
         _ => paint.green("ok"),
     }

@@ -382,6 +382,11 @@ fn status_and_failovers(dev: &DevProcess) {
     assert_eq!(groups.len(), 8);
     assert!(groups.iter().all(|group| group["ready"] == true), "{status}");
     assert!(dev.ok(&["status"]).contains("users"));
+    dev.ok(&["keyspace", "create", "full", "--groups", "1", "--max-bytes", "1KB"]);
+    dev.ok(&["put", "full", "key", &"x".repeat(2000)]);
+    until(TIMEOUT, || (dev.exit(&["status", "--check"]) == Some(2)).then_some(())).unwrap();
+    assert!(dev.ok(&["status", "full"]).starts_with("CRITICAL: The only group rejects new data"));
+    dev.ok(&["keyspace", "drop", "full", "--yes"]);
     assert!(dev.ok(&["failover", "report"]).contains("no loss certificates"));
     assert_eq!(dev.exit(&["failover", "force", "g1", "n1"]), Some(2), "--accept-loss is required");
 }
@@ -404,6 +409,12 @@ fn without_a_cluster_the_error_names_fulcrum_dev() {
         .unwrap();
     assert_eq!(output.status.code(), Some(6), "{output:?}");
     assert!(text(&output.stderr).contains("fulcrum dev"), "{output:?}");
+}
+
+#[test]
+fn a_check_without_a_cluster_has_exit_code_3() {
+    let arguments = ["status", "--check", "--deadline", "100ms", "--router", "127.0.0.1:1"];
+    assert_eq!(Command::new(FULCRUM).args(arguments).output().unwrap().status.code(), Some(3));
 }
 
 #[test]

@@ -1128,9 +1128,11 @@ type StatusResponse struct {
 	// The key with the most requests in each busy slot.
 	HotKeys []*StatusResponse_HotKey `protobuf:"bytes,20,rep,name=hot_keys,json=hotKeys,proto3" json:"hot_keys,omitempty"`
 	// The `max_bytes` of the keyspaces that have this option, by their names.
-	Quotas        map[string]uint64 `protobuf:"bytes,21,rep,name=quotas,proto3" json:"quotas,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Quotas map[string]uint64 `protobuf:"bytes,21,rep,name=quotas,proto3" json:"quotas,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// The highest size that a node compares with each of these quotas. It lacks a keyspace until a node has reported it.
+	QuotaUsedBytes map[string]uint64 `protobuf:"bytes,22,rep,name=quota_used_bytes,json=quotaUsedBytes,proto3" json:"quota_used_bytes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -1278,6 +1280,13 @@ func (x *StatusResponse) GetHotKeys() []*StatusResponse_HotKey {
 func (x *StatusResponse) GetQuotas() map[string]uint64 {
 	if x != nil {
 		return x.Quotas
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetQuotaUsedBytes() map[string]uint64 {
+	if x != nil {
+		return x.QuotaUsedBytes
 	}
 	return nil
 }
@@ -3091,10 +3100,10 @@ func (x *AdviseResponse) GetJson() string {
 // The headline and the problems of the web console, for the keyspaces in the response.
 type StatusResponse_Verdict struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// `ok`, or the severity of the first problem.
+	// `ok`, or the severity of the worst problem.
 	Level    string `protobuf:"bytes,1,opt,name=level,proto3" json:"level,omitempty"`
 	Headline string `protobuf:"bytes,2,opt,name=headline,proto3" json:"headline,omitempty"`
-	// Worst first.
+	// Causes come before their symptoms.
 	Problems      []*StatusResponse_Problem `protobuf:"bytes,3,rep,name=problems,proto3" json:"problems,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3102,7 +3111,7 @@ type StatusResponse_Verdict struct {
 
 func (x *StatusResponse_Verdict) Reset() {
 	*x = StatusResponse_Verdict{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3114,7 +3123,7 @@ func (x *StatusResponse_Verdict) String() string {
 func (*StatusResponse_Verdict) ProtoMessage() {}
 
 func (x *StatusResponse_Verdict) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3127,7 +3136,7 @@ func (x *StatusResponse_Verdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Verdict.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Verdict) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 2}
 }
 
 func (x *StatusResponse_Verdict) GetLevel() string {
@@ -3163,15 +3172,17 @@ type StatusResponse_Problem struct {
 	// The command to run next.
 	Command string `protobuf:"bytes,5,opt,name=command,proto3" json:"command,omitempty"`
 	// The name of a page in `docs/runbooks`.
-	Runbook       string   `protobuf:"bytes,6,opt,name=runbook,proto3" json:"runbook,omitempty"`
-	Groups        []uint64 `protobuf:"varint,7,rep,packed,name=groups,proto3" json:"groups,omitempty"`
+	Runbook string   `protobuf:"bytes,6,opt,name=runbook,proto3" json:"runbook,omitempty"`
+	Groups  []uint64 `protobuf:"varint,7,rep,packed,name=groups,proto3" json:"groups,omitempty"`
+	// Empty unless the problem concerns exactly one keyspace.
+	Keyspace      string `protobuf:"bytes,8,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusResponse_Problem) Reset() {
 	*x = StatusResponse_Problem{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3183,7 +3194,7 @@ func (x *StatusResponse_Problem) String() string {
 func (*StatusResponse_Problem) ProtoMessage() {}
 
 func (x *StatusResponse_Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3196,7 +3207,7 @@ func (x *StatusResponse_Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Problem.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Problem) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3}
 }
 
 func (x *StatusResponse_Problem) GetId() string {
@@ -3248,6 +3259,13 @@ func (x *StatusResponse_Problem) GetGroups() []uint64 {
 	return nil
 }
 
+func (x *StatusResponse_Problem) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
 type StatusResponse_Router struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Address string                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
@@ -3258,13 +3276,17 @@ type StatusResponse_Router struct {
 	SilentMs *uint64 `protobuf:"varint,4,opt,name=silent_ms,json=silentMs,proto3,oneof" json:"silent_ms,omitempty"`
 	// Absent if the router is silent, or the response lacks `clients`.
 	RequestsPerSecond *uint64 `protobuf:"varint,5,opt,name=requests_per_second,json=requestsPerSecond,proto3,oneof" json:"requests_per_second,omitempty"`
+	// Its starts without a preceding shutdown in the last 30 minutes.
+	Crashes uint32 `protobuf:"varint,6,opt,name=crashes,proto3" json:"crashes,omitempty"`
+	// The newest restorable moment that a backup follower has reported to it, in Unix time. 0 before the first one.
+	RestorableSeconds uint64 `protobuf:"varint,7,opt,name=restorable_seconds,json=restorableSeconds,proto3" json:"restorable_seconds,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
 
 func (x *StatusResponse_Router) Reset() {
 	*x = StatusResponse_Router{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3276,7 +3298,7 @@ func (x *StatusResponse_Router) String() string {
 func (*StatusResponse_Router) ProtoMessage() {}
 
 func (x *StatusResponse_Router) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3289,7 +3311,7 @@ func (x *StatusResponse_Router) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Router.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Router) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
 }
 
 func (x *StatusResponse_Router) GetAddress() string {
@@ -3327,6 +3349,20 @@ func (x *StatusResponse_Router) GetRequestsPerSecond() uint64 {
 	return 0
 }
 
+func (x *StatusResponse_Router) GetCrashes() uint32 {
+	if x != nil {
+		return x.Crashes
+	}
+	return 0
+}
+
+func (x *StatusResponse_Router) GetRestorableSeconds() uint64 {
+	if x != nil {
+		return x.RestorableSeconds
+	}
+	return 0
+}
+
 // The senders of the most requests, busiest first. The rates are estimates from samples of about 20 s.
 type StatusResponse_Clients struct {
 	state         protoimpl.MessageState   `protogen:"open.v1"`
@@ -3338,7 +3374,7 @@ type StatusResponse_Clients struct {
 
 func (x *StatusResponse_Clients) Reset() {
 	*x = StatusResponse_Clients{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3350,7 +3386,7 @@ func (x *StatusResponse_Clients) String() string {
 func (*StatusResponse_Clients) ProtoMessage() {}
 
 func (x *StatusResponse_Clients) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3363,7 +3399,7 @@ func (x *StatusResponse_Clients) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Clients.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Clients) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
 }
 
 func (x *StatusResponse_Clients) GetTokens() []*StatusResponse_Client {
@@ -3392,7 +3428,7 @@ type StatusResponse_Client struct {
 
 func (x *StatusResponse_Client) Reset() {
 	*x = StatusResponse_Client{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3404,7 +3440,7 @@ func (x *StatusResponse_Client) String() string {
 func (*StatusResponse_Client) ProtoMessage() {}
 
 func (x *StatusResponse_Client) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3417,7 +3453,7 @@ func (x *StatusResponse_Client) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Client.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Client) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
 }
 
 func (x *StatusResponse_Client) GetName() string {
@@ -3449,7 +3485,7 @@ type StatusResponse_HotKey struct {
 
 func (x *StatusResponse_HotKey) Reset() {
 	*x = StatusResponse_HotKey{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3461,7 +3497,7 @@ func (x *StatusResponse_HotKey) String() string {
 func (*StatusResponse_HotKey) ProtoMessage() {}
 
 func (x *StatusResponse_HotKey) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3474,7 +3510,7 @@ func (x *StatusResponse_HotKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_HotKey.ProtoReflect.Descriptor instead.
 func (*StatusResponse_HotKey) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
 }
 
 func (x *StatusResponse_HotKey) GetKeyspace() string {
@@ -3524,7 +3560,7 @@ type StatusResponse_MetadataMember struct {
 
 func (x *StatusResponse_MetadataMember) Reset() {
 	*x = StatusResponse_MetadataMember{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3536,7 +3572,7 @@ func (x *StatusResponse_MetadataMember) String() string {
 func (*StatusResponse_MetadataMember) ProtoMessage() {}
 
 func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3549,7 +3585,7 @@ func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_MetadataMember.ProtoReflect.Descriptor instead.
 func (*StatusResponse_MetadataMember) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 8}
 }
 
 func (x *StatusResponse_MetadataMember) GetName() string {
@@ -3584,7 +3620,7 @@ type StatusResponse_Process struct {
 
 func (x *StatusResponse_Process) Reset() {
 	*x = StatusResponse_Process{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3596,7 +3632,7 @@ func (x *StatusResponse_Process) String() string {
 func (*StatusResponse_Process) ProtoMessage() {}
 
 func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3609,7 +3645,7 @@ func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Process.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Process) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 8}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9}
 }
 
 func (x *StatusResponse_Process) GetName() string {
@@ -3637,7 +3673,7 @@ type StatusResponse_UnreadableKeyspace struct {
 
 func (x *StatusResponse_UnreadableKeyspace) Reset() {
 	*x = StatusResponse_UnreadableKeyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3649,7 +3685,7 @@ func (x *StatusResponse_UnreadableKeyspace) String() string {
 func (*StatusResponse_UnreadableKeyspace) ProtoMessage() {}
 
 func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3662,7 +3698,7 @@ func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_UnreadableKeyspace.ProtoReflect.Descriptor instead.
 func (*StatusResponse_UnreadableKeyspace) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10}
 }
 
 func (x *StatusResponse_UnreadableKeyspace) GetName() string {
@@ -3712,7 +3748,7 @@ type StatusResponse_Placement struct {
 
 func (x *StatusResponse_Placement) Reset() {
 	*x = StatusResponse_Placement{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3724,7 +3760,7 @@ func (x *StatusResponse_Placement) String() string {
 func (*StatusResponse_Placement) ProtoMessage() {}
 
 func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3737,7 +3773,7 @@ func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11}
 }
 
 func (x *StatusResponse_Placement) GetActing() uint64 {
@@ -3850,7 +3886,7 @@ type StatusResponse_DiskUse struct {
 
 func (x *StatusResponse_DiskUse) Reset() {
 	*x = StatusResponse_DiskUse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3862,7 +3898,7 @@ func (x *StatusResponse_DiskUse) String() string {
 func (*StatusResponse_DiskUse) ProtoMessage() {}
 
 func (x *StatusResponse_DiskUse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3875,7 +3911,7 @@ func (x *StatusResponse_DiskUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_DiskUse.ProtoReflect.Descriptor instead.
 func (*StatusResponse_DiskUse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 12}
 }
 
 func (x *StatusResponse_DiskUse) GetSurplusHistoryBytes() uint64 {
@@ -3951,14 +3987,24 @@ type StatusResponse_Node struct {
 	Machine *string `protobuf:"bytes,25,opt,name=machine,proto3,oneof" json:"machine,omitempty"`
 	// Why the node is isolated: it has a lease, but no working connections with its peers. Such a node gets no replicas
 	// and no primaries. Absent for all other nodes.
-	PeerProblem   *string `protobuf:"bytes,26,opt,name=peer_problem,json=peerProblem,proto3,oneof" json:"peer_problem,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	PeerProblem *string `protobuf:"bytes,26,opt,name=peer_problem,json=peerProblem,proto3,oneof" json:"peer_problem,omitempty"`
+	// Its starts after an unclean shutdown in the last 30 minutes.
+	Crashes uint32 `protobuf:"varint,31,opt,name=crashes,proto3" json:"crashes,omitempty"`
+	// By how much its wall clock is at least ahead of the router's. Negative if it is behind.
+	ClockOffsetSeconds int64 `protobuf:"zigzag64,32,opt,name=clock_offset_seconds,json=clockOffsetSeconds,proto3" json:"clock_offset_seconds,omitempty"`
+	// Expiry of its TLS certificate, in Unix time. Absent without TLS.
+	CertificateExpiresSeconds *uint64 `protobuf:"varint,33,opt,name=certificate_expires_seconds,json=certificateExpiresSeconds,proto3,oneof" json:"certificate_expires_seconds,omitempty"`
+	// Whether it has found damage in its files within the last hour, or still keeps damaged files.
+	HasDamagedFiles bool `protobuf:"varint,34,opt,name=has_damaged_files,json=hasDamagedFiles,proto3" json:"has_damaged_files,omitempty"`
+	// Whether its scrub has found a difference between replicas within the last day.
+	HasScrubDifferences bool `protobuf:"varint,35,opt,name=has_scrub_differences,json=hasScrubDifferences,proto3" json:"has_scrub_differences,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *StatusResponse_Node) Reset() {
 	*x = StatusResponse_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3970,7 +4016,7 @@ func (x *StatusResponse_Node) String() string {
 func (*StatusResponse_Node) ProtoMessage() {}
 
 func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3983,7 +4029,7 @@ func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Node.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Node) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 12}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13}
 }
 
 func (x *StatusResponse_Node) GetId() uint64 {
@@ -4126,6 +4172,41 @@ func (x *StatusResponse_Node) GetPeerProblem() string {
 	return ""
 }
 
+func (x *StatusResponse_Node) GetCrashes() uint32 {
+	if x != nil {
+		return x.Crashes
+	}
+	return 0
+}
+
+func (x *StatusResponse_Node) GetClockOffsetSeconds() int64 {
+	if x != nil {
+		return x.ClockOffsetSeconds
+	}
+	return 0
+}
+
+func (x *StatusResponse_Node) GetCertificateExpiresSeconds() uint64 {
+	if x != nil && x.CertificateExpiresSeconds != nil {
+		return *x.CertificateExpiresSeconds
+	}
+	return 0
+}
+
+func (x *StatusResponse_Node) GetHasDamagedFiles() bool {
+	if x != nil {
+		return x.HasDamagedFiles
+	}
+	return false
+}
+
+func (x *StatusResponse_Node) GetHasScrubDifferences() bool {
+	if x != nil {
+		return x.HasScrubDifferences
+	}
+	return false
+}
+
 type StatusResponse_Group struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Id       uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -4160,13 +4241,15 @@ type StatusResponse_Group struct {
 	BlockedBy []uint64 `protobuf:"varint,18,rep,packed,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
 	// Whether a split has kept slots of the group sealed for more than 500 ms.
 	HasOverdueSeal bool `protobuf:"varint,30,opt,name=has_overdue_seal,json=hasOverdueSeal,proto3" json:"has_overdue_seal,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The replicas without which the group continues, because their disks are full.
+	Suspended     []uint64 `protobuf:"varint,31,rep,packed,name=suspended,proto3" json:"suspended,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusResponse_Group) Reset() {
 	*x = StatusResponse_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4178,7 +4261,7 @@ func (x *StatusResponse_Group) String() string {
 func (*StatusResponse_Group) ProtoMessage() {}
 
 func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4191,7 +4274,7 @@ func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Group.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Group) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 14}
 }
 
 func (x *StatusResponse_Group) GetId() uint64 {
@@ -4320,6 +4403,13 @@ func (x *StatusResponse_Group) GetHasOverdueSeal() bool {
 	return false
 }
 
+func (x *StatusResponse_Group) GetSuspended() []uint64 {
+	if x != nil {
+		return x.Suspended
+	}
+	return nil
+}
+
 type StatusResponse_Replica struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Node         uint64                 `protobuf:"varint,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -4359,7 +4449,7 @@ type StatusResponse_Replica struct {
 
 func (x *StatusResponse_Replica) Reset() {
 	*x = StatusResponse_Replica{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4371,7 +4461,7 @@ func (x *StatusResponse_Replica) String() string {
 func (*StatusResponse_Replica) ProtoMessage() {}
 
 func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4384,7 +4474,7 @@ func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Replica.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Replica) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 14}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 15}
 }
 
 func (x *StatusResponse_Replica) GetNode() uint64 {
@@ -4539,7 +4629,7 @@ type StatusResponse_History struct {
 
 func (x *StatusResponse_History) Reset() {
 	*x = StatusResponse_History{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4551,7 +4641,7 @@ func (x *StatusResponse_History) String() string {
 func (*StatusResponse_History) ProtoMessage() {}
 
 func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4564,7 +4654,7 @@ func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_History.ProtoReflect.Descriptor instead.
 func (*StatusResponse_History) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 15}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 16}
 }
 
 func (x *StatusResponse_History) GetKeptAfter() uint64 {
@@ -4616,7 +4706,7 @@ type StatusResponse_Placement_Scale struct {
 
 func (x *StatusResponse_Placement_Scale) Reset() {
 	*x = StatusResponse_Placement_Scale{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4628,7 +4718,7 @@ func (x *StatusResponse_Placement_Scale) String() string {
 func (*StatusResponse_Placement_Scale) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4641,7 +4731,7 @@ func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Scale.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Scale) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 0}
 }
 
 func (x *StatusResponse_Placement_Scale) GetKeyspace() string {
@@ -4682,7 +4772,7 @@ type StatusResponse_Placement_Rebuild struct {
 
 func (x *StatusResponse_Placement_Rebuild) Reset() {
 	*x = StatusResponse_Placement_Rebuild{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4694,7 +4784,7 @@ func (x *StatusResponse_Placement_Rebuild) String() string {
 func (*StatusResponse_Placement_Rebuild) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4707,7 +4797,7 @@ func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Rebuild.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Rebuild) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 1}
 }
 
 func (x *StatusResponse_Placement_Rebuild) GetGroup() uint64 {
@@ -4736,7 +4826,7 @@ type StatusResponse_Placement_Draining struct {
 
 func (x *StatusResponse_Placement_Draining) Reset() {
 	*x = StatusResponse_Placement_Draining{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4748,7 +4838,7 @@ func (x *StatusResponse_Placement_Draining) String() string {
 func (*StatusResponse_Placement_Draining) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4761,7 +4851,7 @@ func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_Placement_Draining.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Draining) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 2}
 }
 
 func (x *StatusResponse_Placement_Draining) GetNode() uint64 {
@@ -4796,7 +4886,7 @@ type Traffic_Slot struct {
 
 func (x *Traffic_Slot) Reset() {
 	*x = Traffic_Slot{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4808,7 +4898,7 @@ func (x *Traffic_Slot) String() string {
 func (*Traffic_Slot) ProtoMessage() {}
 
 func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4856,7 +4946,7 @@ type ClusterMap_Node struct {
 
 func (x *ClusterMap_Node) Reset() {
 	*x = ClusterMap_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4868,7 +4958,7 @@ func (x *ClusterMap_Node) String() string {
 func (*ClusterMap_Node) ProtoMessage() {}
 
 func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4918,7 +5008,7 @@ type ClusterMap_Keyspace struct {
 
 func (x *ClusterMap_Keyspace) Reset() {
 	*x = ClusterMap_Keyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4930,7 +5020,7 @@ func (x *ClusterMap_Keyspace) String() string {
 func (*ClusterMap_Keyspace) ProtoMessage() {}
 
 func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4988,7 +5078,7 @@ type ClusterMap_Group struct {
 
 func (x *ClusterMap_Group) Reset() {
 	*x = ClusterMap_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5000,7 +5090,7 @@ func (x *ClusterMap_Group) String() string {
 func (*ClusterMap_Group) ProtoMessage() {}
 
 func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5084,7 +5174,7 @@ type FailoverReportResponse_Certificate struct {
 
 func (x *FailoverReportResponse_Certificate) Reset() {
 	*x = FailoverReportResponse_Certificate{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5096,7 +5186,7 @@ func (x *FailoverReportResponse_Certificate) String() string {
 func (*FailoverReportResponse_Certificate) ProtoMessage() {}
 
 func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5225,7 +5315,7 @@ type FailoverReportResponse_LostEntry struct {
 
 func (x *FailoverReportResponse_LostEntry) Reset() {
 	*x = FailoverReportResponse_LostEntry{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5237,7 +5327,7 @@ func (x *FailoverReportResponse_LostEntry) String() string {
 func (*FailoverReportResponse_LostEntry) ProtoMessage() {}
 
 func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5403,7 +5493,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x14DropKeyspaceResponse\"N\n" +
 	"\rStatusRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12!\n" +
-	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\xf4+\n" +
+	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\xa50\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -5424,14 +5514,18 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\arouters\x18\x12 \x03(\v2!.fulcrum.v1.StatusResponse.RouterR\arouters\x12<\n" +
 	"\aclients\x18\x13 \x01(\v2\".fulcrum.v1.StatusResponse.ClientsR\aclients\x12<\n" +
 	"\bhot_keys\x18\x14 \x03(\v2!.fulcrum.v1.StatusResponse.HotKeyR\ahotKeys\x12>\n" +
-	"\x06quotas\x18\x15 \x03(\v2&.fulcrum.v1.StatusResponse.QuotasEntryR\x06quotas\x1a9\n" +
+	"\x06quotas\x18\x15 \x03(\v2&.fulcrum.v1.StatusResponse.QuotasEntryR\x06quotas\x12X\n" +
+	"\x10quota_used_bytes\x18\x16 \x03(\v2..fulcrum.v1.StatusResponse.QuotaUsedBytesEntryR\x0equotaUsedBytes\x1a9\n" +
 	"\vQuotasEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aA\n" +
+	"\x13QuotaUsedBytesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a{\n" +
 	"\aVerdict\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\tR\x05level\x12\x1a\n" +
 	"\bheadline\x18\x02 \x01(\tR\bheadline\x12>\n" +
-	"\bproblems\x18\x03 \x03(\v2\".fulcrum.v1.StatusResponse.ProblemR\bproblems\x1a\xad\x01\n" +
+	"\bproblems\x18\x03 \x03(\v2\".fulcrum.v1.StatusResponse.ProblemR\bproblems\x1a\xc9\x01\n" +
 	"\aProblem\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
 	"\bseverity\x18\x02 \x01(\tR\bseverity\x12\x12\n" +
@@ -5439,13 +5533,16 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x06effect\x18\x04 \x01(\tR\x06effect\x12\x18\n" +
 	"\acommand\x18\x05 \x01(\tR\acommand\x12\x18\n" +
 	"\arunbook\x18\x06 \x01(\tR\arunbook\x12\x16\n" +
-	"\x06groups\x18\a \x03(\x04R\x06groups\x1a\xc7\x01\n" +
+	"\x06groups\x18\a \x03(\x04R\x06groups\x12\x1a\n" +
+	"\bkeyspace\x18\b \x01(\tR\bkeyspace\x1a\x90\x02\n" +
 	"\x06Router\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04host\x18\x02 \x01(\tR\x04host\x12\x12\n" +
 	"\x04zone\x18\x03 \x01(\tR\x04zone\x12 \n" +
 	"\tsilent_ms\x18\x04 \x01(\x04H\x00R\bsilentMs\x88\x01\x01\x123\n" +
-	"\x13requests_per_second\x18\x05 \x01(\x04H\x01R\x11requestsPerSecond\x88\x01\x01B\f\n" +
+	"\x13requests_per_second\x18\x05 \x01(\x04H\x01R\x11requestsPerSecond\x88\x01\x01\x12\x18\n" +
+	"\acrashes\x18\x06 \x01(\rR\acrashes\x12-\n" +
+	"\x12restorable_seconds\x18\a \x01(\x04R\x11restorableSecondsB\f\n" +
 	"\n" +
 	"_silent_msB\x16\n" +
 	"\x14_requests_per_second\x1a\x85\x01\n" +
@@ -5509,7 +5606,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\rhistory_bytes\x18\x03 \x01(\x04R\fhistoryBytes\x12(\n" +
 	"\x10backup_pin_bytes\x18\x04 \x01(\x04R\x0ebackupPinBytes\x12\x1f\n" +
 	"\vstate_bytes\x18\x05 \x01(\x04R\n" +
-	"stateBytes\x1a\x8e\x06\n" +
+	"stateBytes\x1a\x9f\b\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -5531,15 +5628,21 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x10metadata_problem\x18\x10 \x01(\tH\x03R\x0fmetadataProblem\x88\x01\x01\x12-\n" +
 	"\arelease\x18\x14 \x01(\v2\x13.fulcrum.v1.ReleaseR\arelease\x12\x1d\n" +
 	"\amachine\x18\x19 \x01(\tH\x04R\amachine\x88\x01\x01\x12&\n" +
-	"\fpeer_problem\x18\x1a \x01(\tH\x05R\vpeerProblem\x88\x01\x01B\b\n" +
+	"\fpeer_problem\x18\x1a \x01(\tH\x05R\vpeerProblem\x88\x01\x01\x12\x18\n" +
+	"\acrashes\x18\x1f \x01(\rR\acrashes\x120\n" +
+	"\x14clock_offset_seconds\x18  \x01(\x12R\x12clockOffsetSeconds\x12C\n" +
+	"\x1bcertificate_expires_seconds\x18! \x01(\x04H\x06R\x19certificateExpiresSeconds\x88\x01\x01\x12*\n" +
+	"\x11has_damaged_files\x18\" \x01(\bR\x0fhasDamagedFiles\x122\n" +
+	"\x15has_scrub_differences\x18# \x01(\bR\x13hasScrubDifferencesB\b\n" +
 	"\x06_errorB\t\n" +
 	"\a_leasedB\x0f\n" +
 	"\r_disk_healthyB\x13\n" +
 	"\x11_metadata_problemB\n" +
 	"\n" +
 	"\b_machineB\x0f\n" +
-	"\r_peer_problemJ\x04\b\n" +
-	"\x10\v\x1a\xf9\x04\n" +
+	"\r_peer_problemB\x1e\n" +
+	"\x1c_certificate_expires_secondsJ\x04\b\n" +
+	"\x10\v\x1a\x97\x05\n" +
 	"\x05Group\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12$\n" +
@@ -5561,7 +5664,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x05state\x18\x11 \x01(\x0e2\x16.fulcrum.v1.GroupStateR\x05state\x12\x1d\n" +
 	"\n" +
 	"blocked_by\x18\x12 \x03(\x04R\tblockedBy\x12(\n" +
-	"\x10has_overdue_seal\x18\x1e \x01(\bR\x0ehasOverdueSealB\n" +
+	"\x10has_overdue_seal\x18\x1e \x01(\bR\x0ehasOverdueSeal\x12\x1c\n" +
+	"\tsuspended\x18\x1f \x03(\x04R\tsuspendedB\n" +
 	"\n" +
 	"\b_primaryJ\x04\b\r\x10\x0e\x1a\xba\x05\n" +
 	"\aReplica\x12\x12\n" +
@@ -5818,7 +5922,7 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
+var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(GroupState)(0),                            // 0: fulcrum.v1.GroupState
 	(*KeyspaceOptions)(nil),                    // 1: fulcrum.v1.KeyspaceOptions
@@ -5868,146 +5972,148 @@ var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*AdviseRequest)(nil),                      // 45: fulcrum.v1.AdviseRequest
 	(*AdviseResponse)(nil),                     // 46: fulcrum.v1.AdviseResponse
 	nil,                                        // 47: fulcrum.v1.StatusResponse.QuotasEntry
-	(*StatusResponse_Verdict)(nil),             // 48: fulcrum.v1.StatusResponse.Verdict
-	(*StatusResponse_Problem)(nil),             // 49: fulcrum.v1.StatusResponse.Problem
-	(*StatusResponse_Router)(nil),              // 50: fulcrum.v1.StatusResponse.Router
-	(*StatusResponse_Clients)(nil),             // 51: fulcrum.v1.StatusResponse.Clients
-	(*StatusResponse_Client)(nil),              // 52: fulcrum.v1.StatusResponse.Client
-	(*StatusResponse_HotKey)(nil),              // 53: fulcrum.v1.StatusResponse.HotKey
-	(*StatusResponse_MetadataMember)(nil),      // 54: fulcrum.v1.StatusResponse.MetadataMember
-	(*StatusResponse_Process)(nil),             // 55: fulcrum.v1.StatusResponse.Process
-	(*StatusResponse_UnreadableKeyspace)(nil),  // 56: fulcrum.v1.StatusResponse.UnreadableKeyspace
-	(*StatusResponse_Placement)(nil),           // 57: fulcrum.v1.StatusResponse.Placement
-	(*StatusResponse_DiskUse)(nil),             // 58: fulcrum.v1.StatusResponse.DiskUse
-	(*StatusResponse_Node)(nil),                // 59: fulcrum.v1.StatusResponse.Node
-	(*StatusResponse_Group)(nil),               // 60: fulcrum.v1.StatusResponse.Group
-	(*StatusResponse_Replica)(nil),             // 61: fulcrum.v1.StatusResponse.Replica
-	(*StatusResponse_History)(nil),             // 62: fulcrum.v1.StatusResponse.History
-	(*StatusResponse_Placement_Scale)(nil),     // 63: fulcrum.v1.StatusResponse.Placement.Scale
-	(*StatusResponse_Placement_Rebuild)(nil),   // 64: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 65: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 66: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 67: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 68: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Group)(nil),                   // 69: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 70: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 71: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 72: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 73: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 74: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 75: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 76: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 77: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 78: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 79: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 80: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 81: fulcrum.v1.IdempotencyKey
+	nil,                                        // 48: fulcrum.v1.StatusResponse.QuotaUsedBytesEntry
+	(*StatusResponse_Verdict)(nil),             // 49: fulcrum.v1.StatusResponse.Verdict
+	(*StatusResponse_Problem)(nil),             // 50: fulcrum.v1.StatusResponse.Problem
+	(*StatusResponse_Router)(nil),              // 51: fulcrum.v1.StatusResponse.Router
+	(*StatusResponse_Clients)(nil),             // 52: fulcrum.v1.StatusResponse.Clients
+	(*StatusResponse_Client)(nil),              // 53: fulcrum.v1.StatusResponse.Client
+	(*StatusResponse_HotKey)(nil),              // 54: fulcrum.v1.StatusResponse.HotKey
+	(*StatusResponse_MetadataMember)(nil),      // 55: fulcrum.v1.StatusResponse.MetadataMember
+	(*StatusResponse_Process)(nil),             // 56: fulcrum.v1.StatusResponse.Process
+	(*StatusResponse_UnreadableKeyspace)(nil),  // 57: fulcrum.v1.StatusResponse.UnreadableKeyspace
+	(*StatusResponse_Placement)(nil),           // 58: fulcrum.v1.StatusResponse.Placement
+	(*StatusResponse_DiskUse)(nil),             // 59: fulcrum.v1.StatusResponse.DiskUse
+	(*StatusResponse_Node)(nil),                // 60: fulcrum.v1.StatusResponse.Node
+	(*StatusResponse_Group)(nil),               // 61: fulcrum.v1.StatusResponse.Group
+	(*StatusResponse_Replica)(nil),             // 62: fulcrum.v1.StatusResponse.Replica
+	(*StatusResponse_History)(nil),             // 63: fulcrum.v1.StatusResponse.History
+	(*StatusResponse_Placement_Scale)(nil),     // 64: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 65: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 66: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 67: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 68: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 69: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 70: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 71: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 72: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 73: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 74: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 75: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 76: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 77: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 78: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 79: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 80: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 81: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 82: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	72, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	73, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
-	74, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	75, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	73, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	74, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
+	75, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	76, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
 	1,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
 	1,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
 	2,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	2,  // 7: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	3,  // 8: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
-	59, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
-	60, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
-	57, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	76, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
-	56, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
-	55, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	77, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
-	54, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
-	48, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
-	50, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
-	51, // 19: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
-	53, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
+	60, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
+	61, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
+	58, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
+	77, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	57, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
+	56, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
+	78, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	55, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
+	49, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
+	51, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
+	52, // 19: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
+	54, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
 	47, // 21: fulcrum.v1.StatusResponse.quotas:type_name -> fulcrum.v1.StatusResponse.QuotasEntry
-	66, // 22: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	67, // 23: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	68, // 24: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	69, // 25: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	70, // 26: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
-	37, // 27: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
-	37, // 28: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
-	36, // 29: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
-	36, // 30: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
-	37, // 31: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
-	49, // 32: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
-	52, // 33: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
-	52, // 34: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
-	23, // 35: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	64, // 36: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	65, // 37: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	63, // 38: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	77, // 39: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
-	58, // 40: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
-	23, // 41: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	72, // 42: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	61, // 43: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	0,  // 44: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
-	78, // 45: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
-	14, // 46: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	62, // 47: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
-	1,  // 48: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	79, // 49: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	71, // 50: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	79, // 51: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	79, // 52: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	80, // 53: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	81, // 54: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	5,  // 55: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
-	7,  // 56: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
-	9,  // 57: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
-	6,  // 58: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
-	4,  // 59: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
-	10, // 60: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
-	12, // 61: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	45, // 62: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
-	26, // 63: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	28, // 64: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	30, // 65: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	32, // 66: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	34, // 67: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	15, // 68: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	17, // 69: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	19, // 70: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	21, // 71: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	24, // 72: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	38, // 73: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	40, // 74: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	42, // 75: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	43, // 76: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	3,  // 77: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	8,  // 78: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	3,  // 79: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 80: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 81: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	11, // 82: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	13, // 83: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	46, // 84: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
-	27, // 85: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	29, // 86: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	31, // 87: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	33, // 88: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	35, // 89: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	16, // 90: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	18, // 91: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	20, // 92: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	22, // 93: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	25, // 94: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	39, // 95: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	41, // 96: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	36, // 97: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	44, // 98: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	77, // [77:99] is the sub-list for method output_type
-	55, // [55:77] is the sub-list for method input_type
-	55, // [55:55] is the sub-list for extension type_name
-	55, // [55:55] is the sub-list for extension extendee
-	0,  // [0:55] is the sub-list for field type_name
+	48, // 22: fulcrum.v1.StatusResponse.quota_used_bytes:type_name -> fulcrum.v1.StatusResponse.QuotaUsedBytesEntry
+	67, // 23: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	68, // 24: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	69, // 25: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	70, // 26: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	71, // 27: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	37, // 28: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
+	37, // 29: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
+	36, // 30: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
+	36, // 31: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
+	37, // 32: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
+	50, // 33: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
+	53, // 34: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
+	53, // 35: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
+	23, // 36: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
+	65, // 37: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	66, // 38: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	64, // 39: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	78, // 40: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	59, // 41: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
+	23, // 42: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
+	73, // 43: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	62, // 44: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	0,  // 45: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
+	79, // 46: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	14, // 47: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
+	63, // 48: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
+	1,  // 49: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	80, // 50: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	72, // 51: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	80, // 52: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	80, // 53: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	81, // 54: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	82, // 55: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	5,  // 56: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
+	7,  // 57: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
+	9,  // 58: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
+	6,  // 59: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
+	4,  // 60: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
+	10, // 61: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
+	12, // 62: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
+	45, // 63: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	26, // 64: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	28, // 65: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	30, // 66: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	32, // 67: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	34, // 68: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	15, // 69: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	17, // 70: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	19, // 71: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	21, // 72: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	24, // 73: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	38, // 74: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	40, // 75: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	42, // 76: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	43, // 77: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	3,  // 78: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	8,  // 79: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	3,  // 80: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 81: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 82: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	11, // 83: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	13, // 84: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	46, // 85: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	27, // 86: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	29, // 87: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	31, // 88: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	33, // 89: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	35, // 90: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	16, // 91: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	18, // 92: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	20, // 93: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	22, // 94: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	25, // 95: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	39, // 96: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	41, // 97: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	36, // 98: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	44, // 99: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	78, // [78:100] is the sub-list for method output_type
+	56, // [56:78] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_admin_proto_init() }
@@ -6023,20 +6129,20 @@ func file_fulcrum_v1_admin_proto_init() {
 	file_fulcrum_v1_admin_proto_msgTypes[35].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[49].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[58].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[50].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[57].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[59].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[62].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[63].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   71,
+			NumMessages:   72,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

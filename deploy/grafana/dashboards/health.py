@@ -36,7 +36,8 @@ def by_group(metric):
     return f"max by ({GROUP}) ({node(metric)})"
 
 
-READY = f"{by_group('group_ready')} == 1"
+#: Backups vouch for their primary, which can be missing from the targets.
+READY = union(f"{by_group('group_ready')} == 1", f"{by_group('hears_primary')} == 1")
 #: Waits 30 s, because Prometheus scrapes the nodes at different times. A planned transfer would look like an outage.
 WITHOUT_PRIMARY = (
     f"({by_group('epoch')} and on ({GROUP}) {node('epoch')} offset 30s"
@@ -71,6 +72,12 @@ def unreachable_nodes():
     return union(running_peers(unreachable), with_node_name(in_minority))
 
 
+def missing_targets():
+    """Nodes that have a connection to a scraped node, but are no target themselves."""
+    connected = joined(f"{node('link_up')} == 1", "shard_node", "peer")
+    return f"{connected} unless on (cluster, shard_node) {node('info')} unless on (cluster) {up('shard-node')} == 0"
+
+
 def stopped_services():
     """Pending and deleted pods are no scrape targets, so a service is expected for a day after its last scrape."""
     targets = up("shard-node|router")
@@ -93,7 +100,8 @@ def failing_calls():
     """Over 1 % of the calls of a keyspace have failed, and the latest scrape has new failures."""
     by = "cluster, keyspace"
     failures = router("calls_failed_total")
-    failed = f"({rate(failures, by)} - {rate(router('calls_recovered_total'), by)})"
+    each = f"{by}, level"
+    failed = f"sum by ({by}) (clamp_min({rate(failures, each)} - {rate(router('calls_recovered_total'), each)}, 0))"
     share = ratio(failed, rate(router("calls_total"), by))
     return f"irate({failures}[{INTERVAL}]) > 0 and on ({by}) {share} > 0.01"
 
@@ -137,6 +145,8 @@ COMPACTED = recent(router("watches_ended_total", 'cause="compacted"'), "15m")
 VIOLATIONS = recent(router("receipts_violated_total"), "15m")
 DIFFERENCES = recent(node("scrub_differences_total"), "1d")
 FORCED_START = node("leaderless_needs_forced_start")
+STARTS = series("process_start_time_seconds", 'service=~"shard-node|router|coordinator"')
+CLOCK_OFFSET = f"abs({node('clock_seconds')} - timestamp({node('clock_seconds')}))"
 
 #: In the order of the table: causes precede their effects.
 PROBLEMS = [
@@ -158,6 +168,9 @@ PROBLEMS = [
     above_zero(NOW, "Watch missed changes", COMPACTED, "WatchCompacted", "keyspace"),
     above_zero(NOW, "Receipts were invalid", VIOLATIONS, "ReceiptViolated", "reason"),
     above_zero(NOW, "Commit received an abort", node("invalid_aborts_total"), "InvalidAborts", "keyspace"),
+    Problem(SOON, "Process keeps restarting", f"changes({STARTS}[30m]) >= 3", "service instance", "ProcessRestarts"),
+    Problem(SOON, "Node is no scrape target", missing_targets(), "shard_node", "TargetMissing"),
+    at_node(SOON, "Clock is off", f"{CLOCK_OFFSET} > 10", "ClockOff"),
     Problem(SOON, "Node is over 5 s behind", running_peers(f"{node('replication_lag_seconds')} > 5"), "shard_node"),
     Problem(SOON, "Node is on probation", running_peers(f"{node('replicas_on_probation')} > 0"), "shard_node"),
     Problem(SOON, "etcd member is down", f"{up('metadata')} == 0", "instance"),

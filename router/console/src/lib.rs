@@ -38,6 +38,6 @@ mod testing;
 pub use inspector::Inspector;
 pub use options::{ConsoleOptions, Extension};
 pub use poll::slots::{HOT_REQUESTS, HOT_SHARE};
-pub use poll::verdicts::{VerdictInput, Verdicts};
+pub use poll::verdicts::{RouterFindings, VerdictInput, Verdicts};
 pub use problems::IN_DOUBT_WARNING_MS;
 pub use server::{Console, RunningConsole};

@@ -3,7 +3,7 @@
 //! Nodes, groups and certificates are messages of the API, with the fields that the console computes.
 //! Fields that end with `_ms` and name a moment are milliseconds since the Unix epoch, on the router's clock.
 
-use fulcrum_api::wire::v1::{DiskSpace, failover_report_response, status_response};
+use fulcrum_api::wire::v1::{DiskSpace, StatusResponse, failover_report_response, status_response};
 use fulcrum_types::DataSize;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -24,6 +24,8 @@ pub(crate) struct Snapshot {
     pub(crate) metadata_members: Vec<status_response::MetadataMember>,
     /// Whether the cluster lacks space that no relocation can provide.
     pub(crate) needs_disks: bool,
+    /// The groups with two replicas on one machine.
+    pub(crate) sharing_machine: Vec<u64>,
     /// The names of the keyspaces whose metadata cannot be decoded.
     pub(crate) unreadable: Vec<String>,
     pub(crate) nodes: Vec<Node>,
@@ -84,6 +86,8 @@ pub(crate) struct Keyspace {
     pub(crate) levels: &'static [&'static str],
     pub(crate) keys: u64,
     pub(crate) bytes: u64,
+    #[serde(skip)]
+    pub(crate) quota: Option<Quota>,
     /// Acknowledged writes that the keyspace's certificates list as lost.
     pub(crate) lost: u64,
     /// Whether the extent of a loss is still unknown.
@@ -96,6 +100,23 @@ pub(crate) struct Keyspace {
     pub(crate) split_wait_ms: u64,
     /// The slots with the most requests, if they receive far more than their share.
     pub(crate) hot_slots: Vec<HotSlot>,
+}
+
+/// The option `max_bytes` of a keyspace, and the size that the nodes compare with it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Quota {
+    pub(crate) used_bytes: u64,
+    pub(crate) max_bytes: u64,
+}
+
+impl Quota {
+    pub(crate) fn of(keyspace: &str, status: &StatusResponse) -> Option<Self> {
+        Some(Self { used_bytes: *status.quota_used_bytes.get(keyspace)?, max_bytes: *status.quotas.get(keyspace)? })
+    }
+
+    pub(crate) fn is_exceeded(self) -> bool {
+        self.used_bytes > self.max_bytes
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -120,6 +141,8 @@ pub(crate) struct Group {
     /// `None` in a group with a primary.
     pub(crate) quorums: Option<Quorums>,
     pub(crate) writable: bool,
+    /// Whether a quota or a full disk leaves only the writes that add no data.
+    pub(crate) rejects_data: bool,
     pub(crate) paused_since_ms: Option<u64>,
     /// The replication factor of the keyspace.
     #[serde(skip)]
@@ -139,6 +162,11 @@ impl Group {
     pub(crate) fn live_in_sync(&self) -> usize {
         let live = self.replicas.iter().filter(|replica| replica.status.reachable && !replica.silent);
         live.filter(|replica| self.in_sync.contains(&replica.status.node)).count()
+    }
+
+    /// Whether writes need the replica on this node. The group continues without a suspended one.
+    pub(crate) fn writes_to(&self, node: u64) -> bool {
+        self.in_sync.contains(&node) && !self.suspended.contains(&node)
     }
 
     pub(crate) fn replica(&self, node: u64) -> Option<&status_response::Replica> {
@@ -186,6 +214,8 @@ pub(crate) struct Traffic {
     pub(crate) tokens_unreadable: bool,
     /// Expiry of the router's TLS certificate, in seconds since the Unix epoch.
     pub(crate) tls_expires: Option<u64>,
+    /// The newest moment that a backup follower has reported, in seconds since the Unix epoch. 0 if there is none.
+    pub(crate) restorable_seconds: u64,
 }
 
 /// Calls per second.

@@ -160,7 +160,7 @@ impl Poller {
     fn describe(&mut self, map: &ClusterMap, status: &v1::StatusResponse, time_ms: u64) -> Snapshot {
         let certificates = self.history.certificates();
         let groups = self.cluster.groups(map, status, time_ms);
-        let mut keyspaces = cluster::keyspaces(map, &groups, &certificates);
+        let mut keyspaces = cluster::keyspaces(map, status, &groups, &certificates);
         self.slots.add(&mut keyspaces, status, time_ms);
 
         Snapshot {
@@ -178,6 +178,7 @@ impl Poller {
             failovers: self.history.failovers(map),
             certificates,
             needs_disks: status.placement.as_ref().is_some_and(|placement| placement.needs_disks()),
+            sharing_machine: status.placement.iter().flat_map(|placement| placement.sharing_machine.clone()).collect(),
             metadata_rollback: status.metadata_rollback.clone(),
             metadata_space: status.metadata_space,
             metadata_members: status.metadata_members.clone(),

@@ -1,12 +1,14 @@
 //! Derives the problems and the headline from a view.
 //!
 //! The conditions and runbooks are those of `deploy/prometheus/rules/alerts.yml`. An alert waits before it fires, but a
-//! problem appears at once.
+//! problem appears at once. `docs/reference/problems.md` names the problem of each alert and error.
 
 mod data;
 mod groups;
+mod machines;
 mod processes;
 mod requests;
+mod space;
 
 #[cfg(test)]
 mod tests;
@@ -110,28 +112,64 @@ impl Problem {
     }
 }
 
-/// Returns all problems, worst first. Within one severity, causes come before their consequences.
+/// Returns all problems. Causes come before their symptoms, even if those are worse.
 pub(crate) fn find(view: &View<'_>) -> Vec<Problem> {
-    let mut problems = groups::unavailable(view);
-    problems.extend(processes::nodes(view));
-    problems.extend(processes::metadata(view));
+    let mut problems = Vec::new();
+    for mut layer in [causes(view), of_groups(view), of_data(view), of_router(view), risks(view)] {
+        layer.sort_by_key(|problem| problem.severity);
+        problems.append(&mut layer);
+    }
+    problems
+}
+
+/// The problems of the metadata store, of processes, and of disks and quotas. They explain those of the groups.
+fn causes(view: &View<'_>) -> Vec<Problem> {
+    let mut problems = processes::metadata(view);
     problems.extend(processes::etcd(view));
+    problems.extend(processes::nodes(view));
     problems.extend(processes::silent_routers(view));
+    problems.extend(machines::recent_faults(view));
+    problems.extend(machines::wrong_clocks(view));
+    problems.extend(space::full_disks(view));
+    problems.extend(space::exceeded_quotas(view));
+    problems.extend(space::disk_shortage(view));
     problems.extend(groups::damaged(view));
-    problems.extend(data::losses(view));
-    problems.extend(data::in_doubt(view));
     problems.extend(groups::slow_replica(view));
     problems.extend(groups::on_probation(view));
+    problems
+}
+
+fn of_groups(view: &View<'_>) -> Vec<Problem> {
+    let mut problems = groups::unavailable(view);
     problems.extend(groups::under_replicated(view));
     problems.extend(groups::lagging(view));
     problems.extend(groups::repair_backlogs(view));
     problems.extend(groups::stuck_splits(view));
-    problems.extend(processes::disk_shortage(view));
-    problems.extend(processes::full_disks(view));
-    problems.extend(requests::by_keyspace(view));
-    problems.extend(processes::router(view));
+    problems
+}
 
+fn of_data(view: &View<'_>) -> Vec<Problem> {
+    let mut problems = data::losses(view);
+    problems.extend(data::in_doubt(view));
+    problems.extend(data::old_moment(view));
+    problems.extend(groups::short_history(view));
+    problems
+}
+
+/// The problems that only the metrics of this router show, worst first.
+pub(crate) fn of_router(view: &View<'_>) -> Vec<Problem> {
+    let mut problems = processes::router(view);
+    problems.extend(requests::by_keyspace(view));
     problems.sort_by_key(|problem| problem.severity);
+    problems
+}
+
+/// The problems that have no effect on clients yet.
+fn risks(view: &View<'_>) -> Vec<Problem> {
+    let mut problems = processes::expiring_nodes(view);
+    problems.extend(space::filling_disks(view));
+    problems.extend(space::filling_quotas(view));
+    problems.extend(groups::sharing_machine(view));
     problems
 }
 
@@ -152,18 +190,24 @@ pub(crate) fn headline(view: &View<'_>, problems: &[Problem]) -> Headline {
     let writable = view.groups.iter().filter(|group| group.writable).count();
     let lacks_replicas = view.groups.iter().any(|group| group.live_in_sync() < group.wanted);
     let redundancy = if lacks_replicas { ", with less redundancy" } else { "" };
+    let rejecting = view.groups.iter().filter(|group| group.writable && group.rejects_data).count();
 
-    let text = match (groups, groups - writable) {
-        (0, _) => "No keyspace yet".to_owned(),
-        (1, 0) => format!("The only group accepts writes{redundancy}"),
-        (1, _) => "The only group does not accept writes".to_owned(),
-        (_, 0) => format!("All {groups} groups accept writes{redundancy}"),
-        (_, 1) => format!("1 of {groups} groups does not accept writes"),
-        (_, paused) => format!("{paused} of {groups} groups do not accept writes"),
+    let text = match (groups, groups - writable, rejecting) {
+        (0, ..) if !view.snapshot.nodes.iter().any(|node| node.reachable) => "No shard-node answers".to_owned(),
+        (0, ..) => "No keyspace yet".to_owned(),
+        (1, 0, 0) => format!("The only group accepts writes{redundancy}"),
+        (1, 0, _) => "The only group rejects new data".to_owned(),
+        (1, ..) => "The only group does not accept writes".to_owned(),
+        (_, 0, 0) => format!("All {groups} groups accept writes{redundancy}"),
+        (_, 0, 1) => format!("1 of {groups} groups rejects new data"),
+        (_, 0, _) => format!("{rejecting} of {groups} groups reject new data"),
+        (_, 1, 0) => format!("1 of {groups} groups does not accept writes"),
+        (_, paused, 0) => format!("{paused} of {groups} groups do not accept writes"),
+        (_, paused, _) => format!("{} of {groups} groups reject writes or new data", paused + rejecting),
     };
 
     Headline {
-        level: problems.first().map_or(Severity::Ok, |worst| worst.severity),
+        level: problems.iter().map(|problem| problem.severity).min().unwrap_or(Severity::Ok),
         text,
         groups,
         writable,
@@ -172,20 +216,37 @@ pub(crate) fn headline(view: &View<'_>, problems: &[Problem]) -> Headline {
     }
 }
 
-/// The headline and the problems, for a status response.
-pub(crate) fn verdict(view: &View<'_>) -> wire::Verdict {
-    let problems = find(view);
-    let Headline { level, text, .. } = headline(view, &problems);
-    let problems = problems.into_iter().map(|problem| wire::Problem {
-        id: problem.id.to_owned(),
-        severity: problem.severity.name().to_owned(),
-        what: problem.what,
-        effect: problem.effect,
-        command: problem.command,
-        runbook: problem.runbook.to_owned(),
-        groups: problem.groups,
-    });
-    wire::Verdict { level: level.name().to_owned(), headline: text, problems: problems.collect() }
+/// The headline and the problems, for a status response. `reported` has the problems of other routers.
+pub(crate) fn verdict(view: &View<'_>, reported: Vec<wire::Problem>) -> wire::Verdict {
+    let found = find(view);
+    let Headline { mut level, text, .. } = headline(view, &found);
+    let mut problems: Vec<wire::Problem> = found.into_iter().map(Into::into).collect();
+
+    // All routers see the failing calls of a keyspace. One problem suffices.
+    for other in reported {
+        let is_same = |known: &wire::Problem| known.id == other.id && known.keyspace == other.keyspace;
+        if other.keyspace.is_empty() || !problems.iter().any(is_same) {
+            let is_critical = other.severity == Severity::Critical.name();
+            level = level.min(if is_critical { Severity::Critical } else { Severity::Warning });
+            problems.push(other);
+        }
+    }
+    wire::Verdict { level: level.name().to_owned(), headline: text, problems }
+}
+
+impl From<Problem> for wire::Problem {
+    fn from(mut problem: Problem) -> Self {
+        Self {
+            id: problem.id.to_owned(),
+            severity: problem.severity.name().to_owned(),
+            what: problem.what,
+            effect: problem.effect,
+            command: problem.command,
+            runbook: problem.runbook.to_owned(),
+            groups: problem.groups,
+            keyspace: problem.keyspaces.pop_first().filter(|_| problem.keyspaces.is_empty()).unwrap_or_default(),
+        }
+    }
 }
 
 /// Names groups or nodes in a sentence: "g1", "g1 and g2", or "g1, g2, g3 and 9 more".
@@ -207,4 +268,14 @@ fn names(prefix: char, ids: impl IntoIterator<Item = u64>) -> String {
 /// A number with its noun: "1 group", "2 groups".
 fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// A time in its largest unit: "90 s", "5 minutes", "48 hours".
+fn rough_time(seconds: u64) -> String {
+    match seconds {
+        ..120 => format!("{seconds} s"),
+        120..7_200 => counted(seconds.div_ceil(30) / 2, "minute"),
+        7_200..259_200 => counted(seconds.div_ceil(1_800) / 2, "hour"),
+        _ => counted(seconds.div_ceil(43_200) / 2, "day"),
+    }
 }

@@ -11,6 +11,7 @@ const RUNBOOKS: &[(&str, &str)] = runbooks![
     "backup-too-old",
     "calls-rejected",
     "certificate-expires",
+    "clock-off",
     "concurrent-writes-dropped",
     "connections-full",
     "connections-refused",

@@ -81,9 +81,9 @@ impl Recording {
         let certificates = self.history.certificates();
         Snapshot {
             time_ms: Self::NOW_MS,
-            cluster: Cluster { metadata: true, ..Cluster::default() },
+            cluster: Cluster { metadata: true, router: "r:1".to_owned(), ..Cluster::default() },
             nodes: tracker.nodes(&self.status, Self::NOW_MS),
-            keyspaces: keyspaces(&self.map, &groups, &certificates),
+            keyspaces: keyspaces(&self.map, &self.status, &groups, &certificates),
             groups,
             failovers: self.history.failovers(&self.map),
             certificates,

@@ -48,8 +48,27 @@ pub(crate) fn status_response(
         clients: Some(clients),
         hot_keys: merge_hot_keys(only, answers),
         quotas: keyspaces.filter_map(|keyspace| Some((keyspace.name.clone(), keyspace.options.quota()?))).collect(),
+        quota_used_bytes: merge_quota_use(only, answers),
         ..Default::default()
     }
+}
+
+/// Takes the highest size of each keyspace, because a node rejects new data by its own figure.
+fn merge_quota_use(only: Option<&Keyspace>, answers: &NodeAnswers) -> BTreeMap<String, u64> {
+    let reported = answers.values().flatten().flat_map(|report| &report.quota_used_bytes);
+    let mut highest = BTreeMap::new();
+    for (name, bytes) in reported.filter(|(name, _)| only.is_none_or(|only| only.name == **name)) {
+        let known = highest.entry(name.clone()).or_insert(*bytes);
+        *known = *bytes.max(known);
+    }
+    highest
+}
+
+/// By how many seconds a node's clock is at least ahead of the router's. The node has read its clock between the
+/// router's two readings, so a slow response is no offset.
+pub(super) fn clock_offset(node_ms: u64, asked_ms: u64, answered_ms: u64) -> i64 {
+    let nearest_ms = node_ms.max(asked_ms).min(answered_ms);
+    ((i128::from(node_ms) - i128::from(nearest_ms)) / 1000) as i64
 }
 
 /// Adds up the rates of each key at all replicas, and keeps the hottest key of each slot.
@@ -130,6 +149,7 @@ fn merge_group(view: &RoutingView, id: GroupId, group: &ShardGroup, answers: &No
     // Writes wait only if every replica that could accept them is sealed.
     let mut serving = observers.iter().filter(|report| report.ready).peekable();
     let has_overdue_seal = serving.peek().is_some() && serving.all(|report| report.has_overdue_seal);
+    let suspended: BTreeSet<u64> = observers.iter().flat_map(|report| &report.suspended).copied().collect();
 
     let mut merged = Group {
         id: id.0,
@@ -142,6 +162,7 @@ fn merge_group(view: &RoutingView, id: GroupId, group: &ShardGroup, answers: &No
         has_overdue_seal,
         missing_voters: missing.cloned().unwrap_or_default(),
         waits_for: waits_for.into_iter().collect(),
+        suspended: suspended.into_iter().collect(),
         write_quorum: leaderless.map_or(0, |options| options.write_quorum),
         read_quorum: leaderless.map_or(0, |options| options.read_quorum),
         ..newest.cloned().unwrap_or_default()
@@ -183,6 +204,12 @@ fn group_report(answers: &NodeAnswers, node: NodeId, group: GroupId) -> Option<&
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_slow_response_is_no_clock_offset() {
+        let offsets = [9_000, 20_000, 35_000, 40_000, 52_500].map(|node_ms| clock_offset(node_ms, 20_000, 40_000));
+        assert_eq!(offsets, [-11, 0, 0, 0, 12]);
+    }
 
     #[test]
     fn a_damaged_primary_that_serves_still_describes_its_group() {

@@ -9,7 +9,8 @@ use fulcrum_api::task;
 use fulcrum_api::wire::NodeAnswers;
 use fulcrum_api::wire::internal::RouterReport;
 use fulcrum_api::wire::types::millis;
-use fulcrum_api::wire::v1::status_response::{Client, Clients, Router};
+use fulcrum_api::wire::v1::status_response::{Client, Clients, Problem, Router};
+use fulcrum_console::RouterFindings;
 use fulcrum_server::auth::ClientMeter;
 use fulcrum_types::NodeId;
 use std::cmp::Reverse;
@@ -29,23 +30,33 @@ impl AdminService {
     /// Reports this router until it stops. The last report tells a shutdown from a crash.
     pub(crate) async fn report_router(self, meter: Arc<ClientMeter>) {
         let mut failures = Failures::new();
+        let started_ms = self.clock.now().wall_ms;
         tokio::select! {
-            () = self.keep_reporting(&meter, &mut failures) => {}
+            () = self.keep_reporting(&meter, started_ms, &mut failures) => {}
             () = self.lifecycle.stopped() => {}
         }
         if self.lifecycle.failure().is_none() {
-            let last = RouterReport { router: Some(Router::clone(&self.router)), is_last: true, ..Default::default() };
+            let router = Some(Router::clone(&self.router));
+            let last = RouterReport { router, is_last: true, started_ms, ..Default::default() };
             self.send_to_nodes(&last, &mut failures).await;
         }
     }
 
-    async fn keep_reporting(&self, meter: &ClientMeter, failures: &mut Failures) {
+    async fn keep_reporting(&self, meter: &ClientMeter, started_ms: u64, failures: &mut Failures) {
         let mut period_start = Instant::now();
         loop {
             let (requests, clients) = meter.end_period(period_start.elapsed());
             period_start = Instant::now();
-            let router = Router { requests_per_second: Some(requests), ..Router::clone(&self.router) };
-            let report = RouterReport { router: Some(router), clients: Some(clients), ..Default::default() };
+            let RouterFindings { problems, restorable_seconds } = self.verdicts.findings();
+            let router =
+                Router { requests_per_second: Some(requests), restorable_seconds, ..Router::clone(&self.router) };
+            let report = RouterReport {
+                router: Some(router),
+                clients: Some(clients),
+                started_ms,
+                problems,
+                ..Default::default()
+            };
             tokio::join!(self.send_to_nodes(&report, failures), sleep(ROUTER_REPORT_EVERY));
         }
     }
@@ -70,20 +81,46 @@ impl AdminService {
     }
 }
 
-/// Combines the newest report of each router. The clients of a silent router do not count.
-pub(super) fn merge(answers: &NodeAnswers) -> (Vec<Router>, Clients) {
+/// The newest report of each router that has not shut down.
+fn newest_reports(answers: &NodeAnswers) -> Vec<(&Router, &RouterReport)> {
     let reports = answers.values().flatten().flat_map(|status| &status.routers);
     let mut newest: Vec<_> = reports.filter_map(|report| Some((report.router.as_ref()?, report))).collect();
     newest.sort_by_key(|&(router, report)| (&router.address, &router.host, report.age_ms));
     newest.dedup_by_key(|&mut (router, _)| (&router.address, &router.host));
+    newest.retain(|(_, report)| !report.is_last);
+    newest
+}
+
+fn is_silent(report: &RouterReport) -> bool {
+    report.age_ms > millis(ROUTER_SILENT_AFTER)
+}
+
+/// The problems that the other running routers have reported.
+pub(super) fn problems_of_others(answers: &NodeAnswers, own: &Router) -> Vec<Problem> {
+    let mut reports = newest_reports(answers);
+    reports
+        .retain(|(router, report)| !is_silent(report) && (&router.address, &router.host) != (&own.address, &own.host));
+    reports.into_iter().flat_map(|(_, report)| report.problems.clone()).collect()
+}
+
+/// Combines the newest report of each router. The clients of a silent router do not count.
+pub(super) fn merge(answers: &NodeAnswers) -> (Vec<Router>, Clients) {
+    // A node that has restarted itself knows fewer crashes.
+    let mut crashes = BTreeMap::new();
+    let reports = answers.values().flatten().flat_map(|status| &status.routers);
+    for router in reports.filter_map(|report| report.router.as_ref()) {
+        let most = crashes.entry((&router.address, &router.host)).or_insert(0);
+        *most = router.crashes.max(*most);
+    }
 
     let mut routers = Vec::new();
     let mut clients: Vec<&Clients> = Vec::new();
-    for (router, report) in newest.into_iter().filter(|(_, report)| !report.is_last) {
-        if report.age_ms > millis(ROUTER_SILENT_AFTER) {
-            routers.push(Router { silent_ms: Some(report.age_ms), requests_per_second: None, ..router.clone() });
+    for (router, report) in newest_reports(answers) {
+        let router = Router { crashes: crashes[&(&router.address, &router.host)], ..router.clone() };
+        if is_silent(report) {
+            routers.push(Router { silent_ms: Some(report.age_ms), requests_per_second: None, ..router });
         } else {
-            routers.push(router.clone());
+            routers.push(router);
             clients.extend(&report.clients);
         }
     }
@@ -123,20 +160,26 @@ mod tests {
     fn each_router_counts_once_and_only_a_crashed_one_is_silent() {
         let tokens = |requests_per_second| vec![Client { name: "shop".into(), requests_per_second }];
         let report = |host: &str, age_ms, is_last| RouterReport {
-            router: Some(Router { host: host.into(), ..Router::default() }),
+            router: Some(Router { host: host.into(), crashes: u32::from(age_ms == 60_000), ..Router::default() }),
             clients: Some(Clients { tokens: tokens(10), addresses: Vec::new() }),
             is_last,
             age_ms,
+            started_ms: 0,
+            problems: vec![Problem { what: host.into(), ..Problem::default() }],
         };
         let old = ["a", "crashed", "stopped"].map(|host| report(host, 60_000, false));
         let new = [report("a", 100, false), report("b", 100, false), report("stopped", 30_000, true)];
         let status =
             |routers: &[RouterReport]| Ok(NodeStatusResponse { routers: routers.to_vec(), ..Default::default() });
 
-        let (routers, clients) =
-            merge(&[(NodeId(1), status(&old)), (NodeId(2), status(&new)), (NodeId(3), status(&new))].into());
+        let answers = [(NodeId(1), status(&old)), (NodeId(2), status(&new)), (NodeId(3), status(&new))].into();
+        let (routers, clients) = merge(&answers);
         let states: Vec<_> = routers.iter().map(|router| (router.host.as_str(), router.silent_ms)).collect();
         assert_eq!(states, [("a", None), ("b", None), ("crashed", Some(60_000))]);
         assert_eq!(clients.tokens, tokens(20));
+        assert_eq!(Vec::from_iter(routers.iter().map(|router| router.crashes)), [1, 0, 1]);
+
+        let problems = problems_of_others(&answers, &routers[0]);
+        assert_eq!(Vec::from_iter(problems.iter().map(|problem| &problem.what)), ["b"]);
     }
 }

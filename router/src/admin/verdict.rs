@@ -31,7 +31,7 @@ impl AdminService {
             status,
             certificates: self.losses.known_certificates(map),
             in_doubt: listed.map(Response::into_inner).unwrap_or_default(),
-            time_ms: self.clock.now().wall_ms,
+            reported: super::routers::problems_of_others(answers, &self.router),
         };
         self.verdicts.verdict(input, sees).await
     }

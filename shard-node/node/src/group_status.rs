@@ -24,6 +24,8 @@ pub struct GroupStatus {
     pub missing_voters: Vec<NodeId>,
     /// At a primary: the members that answer, including itself. A dead voter of `raft` or `paxos` stays a member.
     pub live_members: usize,
+    /// Whether a serving primary has recently proved the freshness of this replica.
+    pub hears_primary: bool,
     /// Status of the protocol core.
     pub core: Status,
     /// How much data the replica holds, as of the last entry applied.

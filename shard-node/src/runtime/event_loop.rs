@@ -325,6 +325,8 @@ impl EventLoop {
                     failovers: self.effects.failovers().to_vec(),
                     commit_waits: self.metrics.commit_waits(),
                     invalid_aborts: self.metrics.invalid_aborts(),
+                    has_damaged_files: self.metrics.has_damaged_files(),
+                    has_scrub_differences: self.metrics.has_scrub_differences(),
                 });
             }
             Inquiry::Probe(reply) => {

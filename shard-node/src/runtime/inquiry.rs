@@ -51,4 +51,6 @@ pub(crate) struct NodeHealth {
     /// How often a commit waited only for one peer, by peer.
     pub(crate) commit_waits: BTreeMap<NodeId, u64>,
     pub(crate) invalid_aborts: u64,
+    pub(crate) has_damaged_files: bool,
+    pub(crate) has_scrub_differences: bool,
 }

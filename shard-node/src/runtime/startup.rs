@@ -16,6 +16,7 @@ use crate::runtime::inbox::{Bounds, Inbox};
 use crate::service::listen::serve;
 use crate::service::{Measurements, RequestBudgets, ServiceContext};
 use crate::stop_signals::StopSignals;
+use crate::telemetry::crashes::Crashes;
 use crate::telemetry::metrics::{NodeMetrics, PlacementMetrics};
 use crate::timers::{TICK_MAX, TICKS_PER_HEARTBEAT};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
@@ -88,7 +89,7 @@ pub(crate) async fn start(
     // An old release must not open data of a newer cluster version.
     let version_file = VersionFile::open(&parts.config.data_dir)?;
     let disk = DiskWatch::new(parts.clock.clone(), &parts.config.data_dir, parts.config.times.sync_overdue);
-    let (node, disk_version) = parts.open_node(&disk).map_err(|error| start_error(&parts.config, error))?;
+    let (node, disk_version, crashes) = parts.open_node(&disk).map_err(|error| start_error(&parts.config, error))?;
     let advertised = parts.config.advertise.clone().unwrap_or_else(|| address.to_string());
     let facts = StartFacts { listen: address, advertised: advertised.clone(), disk_version };
 
@@ -117,7 +118,7 @@ pub(crate) async fn start(
     let closing = CancellationToken::new();
     let port = parts.grpc_port(port).map_err(bind_error)?;
     let relay = Relay::new(parts.table.clone(), parts.backends());
-    let context = parts.service_context(guarded, disk.clone());
+    let context = parts.service_context(guarded, disk.clone(), crashes);
     let serving = serve(port, parts.guard.clone(), context, parts.peer_service(), relay, closing.clone());
     let server = AbortOnDropHandle::new(task::spawn(serving));
 
@@ -189,6 +190,7 @@ impl SharedParts {
         if let Some(failpoints) = &failpoints {
             clock = failpoints.wrap_clock(clock);
         }
+        metrics.export_clock(clock.clone());
 
         let table = Arc::new(RoutingTable::new(map.borrow().clone()));
         Ok(Self {
@@ -213,8 +215,9 @@ impl SharedParts {
         })
     }
 
-    /// Opens the data directory, and the node on it. Also returns the disk version, if it is readable.
-    fn open_node(&self, disk: &Arc<DiskWatch>) -> Result<(Node, Option<u64>), StorageError> {
+    /// Opens the data directory, and the node on it. Also returns the disk version, if it is readable, and
+    /// the recent crashes.
+    fn open_node(&self, disk: &Arc<DiskWatch>) -> Result<(Node, Option<u64>, Crashes), StorageError> {
         let Self { config, memory, local, .. } = self;
 
         // The storage threads report to the event loop through its inbox.
@@ -246,6 +249,7 @@ impl SharedParts {
             }
             opened => opened?,
         };
+        let crashes = Crashes::at_start(&config.data_dir, clean, self.clock.now().wall_ms);
         let store = Store::new(Box::new(WatchedBackend { backend, watch: disk.clone() }));
 
         let settings = NodeSettings {
@@ -260,7 +264,7 @@ impl SharedParts {
         };
         let disk_version = fulcrum_storage::disk_version(&store).ok();
         let node = Node::open(settings, store, Boot { id: local.boot, clean }, random_u64, self.clock.now())?;
-        Ok((node, disk_version))
+        Ok((node, disk_version, crashes))
     }
 
     fn connect_metadata(
@@ -328,7 +332,12 @@ impl SharedParts {
         })
     }
 
-    fn service_context(&self, metadata: Option<GuardedMetadata>, disk: Arc<DiskWatch>) -> ServiceContext {
+    fn service_context(
+        &self,
+        metadata: Option<GuardedMetadata>,
+        disk: Arc<DiskWatch>,
+        crashes: Crashes,
+    ) -> ServiceContext {
         ServiceContext {
             inbox: self.inbox.clone(),
             map: self.map.clone(),
@@ -338,6 +347,8 @@ impl SharedParts {
             budgets: RequestBudgets::new(self.memory.large_requests),
             measurements: Arc::new(Measurements::new(disk, self.table.clone(), self.backends())),
             routers: Arc::default(),
+            crashes: Arc::new(crashes),
+            tls: self.tls.clone(),
         }
     }
 

@@ -93,9 +93,7 @@ impl internal::shard_server::Shard for ShardService {
         let status = self.context.inquire(Inquiry::Status);
         let ((node, groups), health) = tokio::try_join!(status, self.context.inquire(Inquiry::Health))?;
 
-        let metadata_problem = self.context.metadata.as_ref().and_then(|metadata| metadata.connection_problem());
-        let routers = self.context.routers.list();
-        Ok(Response::new(status_to_wire(&node, &groups, &health, &map, metadata_problem, routers)))
+        Ok(Response::new(status_to_wire(&self.context, &node, &groups, &health, &map)))
     }
 
     async fn probe(&self, _: Request<internal::ProbeRequest>) -> Result<Response<internal::ProbeResponse>, Status> {
@@ -161,7 +159,7 @@ impl internal::shard_server::Shard for ShardService {
         &self,
         request: Request<internal::RouterReport>,
     ) -> Result<Response<internal::ReportRouterResponse>, Status> {
-        self.context.routers.store(request.into_inner())?;
+        self.context.routers.store(request.into_inner(), self.context.clock.now().wall_ms)?;
         Ok(Response::new(internal::ReportRouterResponse {}))
     }
 

@@ -1,5 +1,6 @@
 //! Converts the status of the node and its replicas to wire types. A router combines the reports of all nodes.
 
+use super::ServiceContext;
 use crate::runtime::inquiry::NodeHealth;
 use crate::telemetry::failover_history::PastFailover;
 use fulcrum_api::wire::internal;
@@ -18,12 +19,11 @@ const HOT_KEYS_MAX: usize = 256;
 
 /// Assembles the whole report of a node. `map` must not be newer than the sizes in `groups`.
 pub(super) fn status_to_wire(
+    context: &ServiceContext,
     node: &NodeStatus,
     groups: &[GroupStatus],
     health: &NodeHealth,
     map: &ClusterMap,
-    metadata_problem: Option<String>,
-    routers: Vec<internal::RouterReport>,
 ) -> internal::NodeStatusResponse {
     let running = groups.iter().map(|group| Group {
         slots: map.keyspace(group.keyspace).map_or(0, |keyspace| keyspace.slots.set_of(group.group).len() as u32),
@@ -31,9 +31,15 @@ pub(super) fn status_to_wire(
     });
     let stopped = node.stopped.keys().map(|group| stopped_group_to_wire(*group, node.node));
     let failovers = health.failovers.iter().map(|failover| failover_to_wire(failover, node.node, health.now));
+    let wall_ms = context.clock.now().wall_ms;
 
     internal::NodeStatusResponse {
-        node: Some(Node { metadata_problem, ..node_to_wire(node, groups, health) }),
+        node: Some(Node {
+            metadata_problem: context.metadata.as_ref().and_then(|metadata| metadata.connection_problem()),
+            crashes: context.crashes.recent(wall_ms),
+            certificate_expires_seconds: context.tls.as_ref().and_then(|tls| tls.expires()),
+            ..node_to_wire(node, groups, health)
+        }),
         groups: running.chain(stopped).collect(),
         failovers: failovers.collect(),
         commit_waits: health.commit_waits.iter().map(|(peer, waits)| (peer.0, *waits)).collect(),
@@ -42,8 +48,10 @@ pub(super) fn status_to_wire(
         disk: disk_to_wire(health),
         oldest_cuts: groups.iter().filter_map(|group| Some((group.group.0, group.oldest_cut?.0))).collect(),
         in_doubt_ms: groups.iter().map(|group| millis(group.transactions.oldest)).max().unwrap_or(0),
-        routers,
+        routers: context.routers.list(wall_ms),
         hot_keys: hot_keys_to_wire(groups),
+        wall_ms,
+        quota_used_bytes: node.quotas.iter().map(|(name, (used_bytes, _))| (name.clone(), *used_bytes)).collect(),
     }
 }
 
@@ -85,6 +93,8 @@ fn node_to_wire(node: &NodeStatus, groups: &[GroupStatus], health: &NodeHealth) 
         disk_healthy: Some(health.disk_healthy),
         disk_full: node.is_disk_full,
         invalid_aborts: health.invalid_aborts,
+        has_damaged_files: health.has_damaged_files,
+        has_scrub_differences: health.has_scrub_differences,
         release: Some(Release::current().into()),
         ..Node::default()
     }
@@ -168,6 +178,7 @@ fn group_to_wire(status: &GroupStatus, node: NodeId, is_damaged: bool) -> Group 
         has_overdue_seal: status.sealed_for.is_some_and(|age| age > SEAL_OVERDUE),
         missing_voters: status.missing_voters.iter().map(|node| node.0).collect(),
         waits_for: core.waits_for.iter().map(|node| node.0).collect(),
+        suspended: core.suspended.iter().map(|node| node.0).collect(),
         ..Group::default()
     }
 }

@@ -14,11 +14,16 @@ pub(crate) use requests::{RequestLabels, RequestMetrics};
 
 use crate::telemetry::failover_history::is_failover;
 use fulcrum_node::event::{FailoverPhases, Observation};
-use fulcrum_server::metrics::{Metrics, STALENESS_BUCKETS};
+use fulcrum_os::Clock;
+use fulcrum_server::metric;
+use fulcrum_server::metrics::{Metrics, STALENESS_BUCKETS, gauge};
 use fulcrum_types::Role;
 use leaderless::LeaderlessMetrics;
+use parking_lot::Mutex;
 use prometheus::IntCounterVec;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 use traffic::TrafficMetrics;
 
 const COUNT_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0];
@@ -97,6 +102,8 @@ fulcrum_server::declare_metrics! {
             "Minimum in-sync replicas required to accept writes, for each group led by this node.",
         group_ready: IntGaugeVec[keyspace, group] =
             "1 while this node is the primary of the group and serves requests.",
+        hears_primary: IntGaugeVec[keyspace, group] =
+            "1 while a backup on this node hears from a serving primary, otherwise 0.",
         majority_lost: IntGaugeVec[keyspace, group] =
             "1 while this node cannot reach a majority of the voters, otherwise 0. `raft` and `paxos` only.",
         replicas_on_probation: IntGaugeVec[peer] =
@@ -150,6 +157,8 @@ fulcrum_server::declare_metrics! {
         registry: Metrics = registry.clone(),
         traffic: TrafficMetrics = TrafficMetrics::new(registry),
         leaderless: LeaderlessMetrics = LeaderlessMetrics::new(registry),
+        last_damage: Mutex<Option<Instant>> = Mutex::default(),
+        last_scrub_difference: Mutex<Option<Instant>> = Mutex::default(),
     }
 }
 
@@ -157,6 +166,12 @@ impl NodeMetrics {
     /// The registry served at `/metrics`. Other components of the node add their metrics to it.
     pub(crate) fn served(&self) -> &Metrics {
         &self.registry
+    }
+
+    /// Exports the wall clock, which Prometheus compares with the time of its scrape.
+    pub(crate) fn export_clock(&self, clock: Arc<dyn Clock>) {
+        let declared = metric!("fulcrum_shard_node_clock_seconds", IntGauge, "The node's wall clock, in Unix time.");
+        self.registry.gauge_read_by(declared, move || gauge(clock.now().wall_ms / 1000));
     }
 
     pub(crate) fn metadata_call(&self, operation: &str, outcome: &str) {
@@ -225,10 +240,10 @@ impl NodeMetrics {
             // Scrubs, and leaderless groups.
             Observation::RangeCompared { is_equal, .. } => {
                 count(&self.scrub_comparisons_total, 1);
-                count(&self.scrub_differences_total, usize::from(!is_equal));
+                self.count_scrub_differences(keyspace, u64::from(!is_equal));
             }
             Observation::LeaderlessCounts { scrub_differences, .. } => {
-                count(&self.scrub_differences_total, *scrub_differences as usize);
+                self.count_scrub_differences(keyspace, *scrub_differences);
                 self.leaderless.observe(keyspace, observation);
             }
             Observation::SiblingsRead { .. } => self.leaderless.observe(keyspace, observation),
@@ -249,6 +264,13 @@ impl NodeMetrics {
             | Observation::WaitsAfterRestart { .. }
             | Observation::ProbationBegan { .. }
             | Observation::ReplicaRemoved { .. } => {}
+        }
+    }
+
+    fn count_scrub_differences(&self, keyspace: &str, differences: u64) {
+        self.scrub_differences_total.with_label_values(&[keyspace]).inc_by(differences);
+        if differences > 0 {
+            *self.last_scrub_difference.lock() = Some(Instant::now());
         }
     }
 
@@ -360,6 +382,7 @@ mod tests {
             core,
             missing_voters: Vec::new(),
             live_members: 3,
+            hears_primary: group == 9,
             size: DataSize { keys: 10 * group, bytes: 1000 * group },
             largest_slot: DataSize::default(),
             has_foreign_keys: false,
@@ -455,6 +478,24 @@ mod tests {
         assert!(has("garbage_collection_blocked_seconds{keyspace=\"users\",peer=\"n2\"} 4"));
         assert!(has("leaderless_accepts_writes{"), "{text}");
         assert!(!has("epoch") && !has("group_ready") && !has("in_sync_replicas"));
+    }
+
+    #[test]
+    fn a_backup_exports_whether_it_hears_a_primary() {
+        let metrics = NodeMetrics::new(&Metrics::new());
+        metrics.refresh_replicas(&[status(8, Role::Backup, 2), status(9, Role::Backup, 2)]);
+        assert_eq!(["8", "9"].map(|group| metrics.hears_primary.with_label_values(&["users", group]).get()), [0, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_scrub_difference_is_reported_for_a_day() {
+        let metrics = NodeMetrics::new(&Metrics::new());
+        metrics.count_scrub_differences("users", 0);
+        assert!(!metrics.has_scrub_differences());
+        metrics.count_scrub_differences("users", 1);
+        assert!(metrics.has_scrub_differences());
+        tokio::time::advance(Duration::from_secs(24 * 3600)).await;
+        assert!(!metrics.has_scrub_differences());
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //! - `ballast`, `spare-inodes`: a part of the [reserve](super::reserve).
 //! - `damaged`: the files that a [salvage](super::salvage()) has set aside.
 //! - `cluster-version`, `cluster-version-copy`: the newest cluster version that the node has used.
+//! - `crashes`: the times of the node's recent starts after an unclean shutdown.
 
 pub(super) mod identity;
 

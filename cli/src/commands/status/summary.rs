@@ -29,6 +29,7 @@ const NAMES_MAX: usize = 6;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Health {
     Unavailable,
+    RejectsData,
     Degraded,
     Ok,
 }
@@ -134,6 +135,7 @@ fn rated_groups(status: &ClusterStatus) -> Vec<RatedGroup<'_>> {
     let named: BTreeSet<&u64> = problems.flat_map(|problem| &problem.groups).collect();
     let health = |group: &GroupStatus| match group.state() {
         GroupState::Ok if !named.contains(&group.id) && absent_replicas(group, status).is_empty() => Health::Ok,
+        GroupState::Ok if verdict::rejects_data(status, group.id) => Health::RejectsData,
         GroupState::Ok => Health::Degraded,
         _ => Health::Unavailable,
     };
@@ -171,6 +173,7 @@ fn keyspace_table(groups: &[RatedGroup<'_>], paint: Paint) -> Table {
             count(requests(&groups)),
             match worst {
                 Health::Unavailable => paint.red(&format!("no writes in {affected}")),
+                Health::RejectsData => paint.red(&format!("no new data in {affected}")),
                 Health::Degraded => paint.yellow(&format!("{affected} degraded")),
                 Health::Ok => paint.green("ok"),
             },
@@ -190,7 +193,7 @@ fn group_table(groups: &[RatedGroup<'_>], status: &ClusterStatus, paint: Paint) 
             group.keyspace.clone(),
             group.primary.filter(|_| group.ready).map_or("-".to_owned(), |node| format!("n{node}")),
             if live.is_empty() { "-".to_owned() } else { names('n', &live) },
-            if *health == Health::Unavailable { paint.red(&reason) } else { paint.yellow(&reason) },
+            if *health < Health::Degraded { paint.red(&reason) } else { paint.yellow(&reason) },
         ]);
     }
     table
@@ -266,6 +269,15 @@ mod tests {
             assert!(words.contains(part), "{part} is missing in\n{shown}");
         }
         assert!(!shown.contains("g2"), "{shown}");
+    }
+
+    #[test]
+    fn the_tables_show_a_group_above_its_quota_as_rejecting_data() {
+        let mut status = incident();
+        let problem = Problem { id: "quota-exceeded".into(), groups: vec![2], ..Problem::default() };
+        status.verdict.as_mut().unwrap().problems.push(problem);
+        let shown = render(&status, Paint::plain());
+        assert!(shown.contains("no new data in 1 group") && shown.contains("rejects new data"), "{shown}");
     }
 
     #[test]

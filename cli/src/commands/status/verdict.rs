@@ -29,6 +29,12 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint, per_kind: usize) -> S
     text + &omitted(seen_by_kind.values().map(|seen| seen.saturating_sub(per_kind)).sum(), paint)
 }
 
+/// Whether a quota or a full disk leaves a group only the writes that add no data.
+pub(super) fn rejects_data(status: &ClusterStatus, group: u64) -> bool {
+    let mut problems = status.verdict.iter().flat_map(|verdict| &verdict.problems);
+    problems.any(|problem| matches!(&*problem.id, "quota-exceeded" | "disk-full") && problem.groups.contains(&group))
+}
+
 /// Says what is wrong and what that means. The next steps follow on lines of their own.
 fn describe(problem: &Problem, paint: Paint) -> String {
     let Problem { severity, what, effect, command, runbook, .. } = problem;

@@ -94,6 +94,12 @@ impl Tls {
         self.material().client.clone()
     }
 
+    /// The expiry of this process's certificate, in seconds since the Unix epoch.
+    #[must_use]
+    pub fn expires(&self) -> Option<u64> {
+        self.material().not_after
+    }
+
     pub(super) fn role(&self) -> &RoleName {
         &self.role
     }

@@ -79,7 +79,7 @@ spec:
     {{- end }}
     {{- end }}
     {{- $base := .runbookBaseUrl | trimSuffix "/" }}
-    {{- $metric := `\b(up|ALERTS|service:expected|(cluster:|etcd_|(\w+:)?fulcrum_)[\w:]+)\b` }}
+    {{- $metric := `\b(up|ALERTS|service:expected|(cluster:|etcd_|process_|(\w+:)?fulcrum_)[\w:]+)\b` }}
     {{- range list "files/rules/recording.yml" "files/rules/alerts.yml" }}
     {{- $text := $.Files.Get . }}
     {{- if $base }}

@@ -40,6 +40,7 @@ function headline({ headline, groups }) {
   if (!view.keyspace) return headline.text;
   const paused = groups.filter((group) => !group.writable).length;
   if (!groups.length) return `${view.keyspace} does not exist at this moment`;
+  if (!paused && groups.some((group) => group.rejects_data)) return `${view.keyspace} rejects new data`;
   if (!paused) return `All groups of ${view.keyspace} accept writes`;
   return `${paused} of ${plural(groups.length, "group")} of ${view.keyspace} ${paused === 1 ? "does" : "do"} not accept writes`;
 }

@@ -3,7 +3,7 @@
 //! The console calls this module once per poll. A replica is *silent* if its peers have not heard from it for a while.
 //! A group is *paused* while it accepts no writes.
 
-use crate::model::{Certificate, Group, Keyspace, Node, Quorums, Replica};
+use crate::model::{Certificate, Group, Keyspace, Node, Quorums, Quota, Replica};
 use fulcrum_api::wire::v1::{GroupState, StatusResponse, status_response as wire};
 use fulcrum_cluster::{ClusterMap, KeyspaceOptions};
 use fulcrum_types::{GroupId, Mode};
@@ -36,11 +36,15 @@ impl ClusterTracker {
     /// Describes the groups, and records which of them have stopped accepting writes. Omits the groups of keyspaces
     /// that are being dropped.
     pub(crate) fn groups(&mut self, map: &ClusterMap, status: &StatusResponse, now_ms: u64) -> Vec<Group> {
+        let full: Vec<u64> = status.nodes.iter().filter(|node| node.disk_full).map(|node| node.id).collect();
         let mut groups = Vec::new();
         for wire in &status.groups {
             let Some(keyspace) = map.keyspace_of(GroupId(wire.id)) else { continue };
             if !keyspace.dropping {
-                groups.push(describe_group(wire, &keyspace.options));
+                let mut group = describe_group(wire, &keyspace.options);
+                let is_above_quota = Quota::of(&keyspace.name, status).is_some_and(Quota::is_exceeded);
+                group.rejects_data = is_above_quota || full.iter().any(|node| group.writes_to(*node));
+                groups.push(group);
             }
         }
 
@@ -72,13 +76,19 @@ fn describe_group(wire: &wire::Group, options: &KeyspaceOptions) -> Group {
         data: wire.data(),
         quorums: wire.is_leaderless().then_some(Quorums { write: wire.write_quorum, read: wire.read_quorum }),
         writable: wire.state() == GroupState::Ok,
+        rejects_data: false,
         paused_since_ms: None,
         wanted: options.replication_factor as usize,
     }
 }
 
 /// Returns the keyspaces with the sums of their groups and certificates.
-pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Certificate]) -> Vec<Keyspace> {
+pub(crate) fn keyspaces(
+    map: &ClusterMap,
+    status: &StatusResponse,
+    groups: &[Group],
+    certificates: &[Certificate],
+) -> Vec<Keyspace> {
     let mut by_keyspace: BTreeMap<&str, Vec<&Group>> = BTreeMap::new();
     for group in groups {
         by_keyspace.entry(&group.keyspace).or_default().push(group);
@@ -93,7 +103,7 @@ pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Cert
         keyspaces.push(Keyspace {
             name: keyspace.name.clone(),
             mode: options.mode.name(),
-            groups: groups.iter().map(|group| group.id).collect(),
+            groups: keyspace.slots.sets().keys().map(|group| group.0).collect(),
             replication_factor: options.replication_factor,
             min_in_sync: options.min_in_sync,
             default_level: options.default_level.to_string(),
@@ -101,6 +111,7 @@ pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Cert
             levels: levels_of(options.mode),
             keys: groups.iter().map(|group| group.data.keys).sum(),
             bytes: groups.iter().map(|group| group.data.bytes).sum(),
+            quota: Quota::of(&keyspace.name, status),
             lost: losses().map(|loss| loss.acknowledged_lost).sum(),
             lost_unknown: losses().any(|loss| !loss.extent_known),
             scale_target: keyspace.scaling.target,

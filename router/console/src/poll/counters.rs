@@ -27,6 +27,7 @@ pub(super) struct Counters {
     pub(super) receipts_violated: u64,
     pub(super) tokens_unreadable: bool,
     pub(super) tls_expires: Option<u64>,
+    pub(super) restorable_seconds: u64,
 }
 
 #[derive(Clone, Default)]
@@ -90,6 +91,7 @@ impl Counters {
             "fulcrum_connections_refused_total" => self.rejections.connections += count,
             "fulcrum_auth_tokens_unreadable" => self.tokens_unreadable = gauge > 0,
             "fulcrum_tls_certificate_expires_seconds" => self.tls_expires = Some(gauge),
+            "fulcrum_router_restorable_timestamp_seconds" => self.restorable_seconds = gauge,
             _ => {}
         }
     }

@@ -13,7 +13,7 @@ pub const HOT_SHARE: f64 = 0.05;
 pub const HOT_REQUESTS: u64 = 50;
 
 /// Remembers since when each keyspace has been waiting for a split.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct SlotTracker {
     /// By the name and the number of groups, so that a new group ends the wait.
     waiting_since: BTreeMap<(String, usize), u64>,

@@ -85,6 +85,7 @@ fn traffic_in(map: &ClusterMap, windows: &Windows<'_>, now: &Counters) -> Traffi
         receipts_violated: now.receipts_violated,
         tokens_unreadable: now.tokens_unreadable,
         tls_expires: now.tls_expires,
+        restorable_seconds: now.restorable_seconds,
         ..Traffic::default()
     };
 

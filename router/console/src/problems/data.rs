@@ -1,11 +1,12 @@
-//! Problems of the data: lost writes, and transactions that keep their locks.
+//! Problems of the data: lost writes, transactions that keep their locks, and changes without a backup.
 
 use super::Severity::{Critical, Warning};
-use super::{Problem, counted, names};
+use super::{Problem, counted, names, rough_time};
 use crate::model::Certificate;
 use crate::view::View;
 use fulcrum_types::GroupId;
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 /// How long a failover whose loss is unknown stays a problem, unless its old primary is down.
 const UNKNOWN_SHOWN_MS: u64 = 15 * 60 * 1000;
@@ -13,6 +14,8 @@ const UNKNOWN_SHOWN_MS: u64 = 15 * 60 * 1000;
 pub const IN_DOUBT_WARNING_MS: u64 = 1_000;
 /// Age from which it is critical.
 const IN_DOUBT_CRITICAL_MS: u64 = 10_000;
+/// Ages at which the newest restorable moment is a problem. After a day, the follower counts as switched off.
+const OLD_MOMENT_SECONDS: Range<u64> = 300..86_400;
 
 /// For each keyspace: the lost writes that no operator has closed, and the failovers whose loss is unknown.
 pub(super) fn losses(view: &View<'_>) -> Vec<Problem> {
@@ -85,4 +88,14 @@ pub(super) fn in_doubt(view: &View<'_>) -> Option<Problem> {
     groups.retain(|group| entries.iter().any(|entry| entry.group == group.id));
     let problem = Problem::new("transaction-in-doubt", severity, what, effect);
     Some(problem.command("fulcrum txn list").about_groups(&groups))
+}
+
+/// A backup follower that has stopped storing moments. It reports to one router at a time.
+pub(super) fn old_moment(view: &View<'_>) -> Option<Problem> {
+    let newest =
+        view.snapshot.routers.iter().map(|router| router.restorable_seconds).filter(|seconds| *seconds > 0).max()?;
+    let age = (view.snapshot.time_ms / 1000).saturating_sub(newest);
+    let what = format!("The newest restorable moment is {} old.", rough_time(age));
+    let effect = "No backup has the later changes. Check `fulcrum backup create --follow`.";
+    OLD_MOMENT_SECONDS.contains(&age).then(|| Problem::new("restorable-moment-too-old", Warning, what, effect))
 }

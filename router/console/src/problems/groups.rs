@@ -161,6 +161,24 @@ pub(super) fn damaged(view: &View<'_>) -> Option<Problem> {
     Some(Problem::new("data-damaged", Warning, what, effect).about_groups(&groups))
 }
 
+/// Groups with two replicas on one machine.
+pub(super) fn sharing_machine(view: &View<'_>) -> Option<Problem> {
+    let groups = groups_where(view, |group| view.snapshot.sharing_machine.contains(&group.id))?;
+    let what = format!("{} two replicas on one machine.", groups_have(&groups));
+    let problem = Problem::new("replicas-share-machine", Warning, what, "The loss of that machine can stop writes.");
+    Some(problem.runbook("replicas-share-zone").about_groups(&groups))
+}
+
+/// Groups whose change history has given way to a lack of disk space.
+pub(super) fn short_history(view: &View<'_>) -> Option<Problem> {
+    let groups = groups_where(view, |group| {
+        group.replicas.iter().any(|replica| replica.status.history.is_some_and(|history| history.lacks_space))
+    })?;
+    let what = format!("{} too little disk space for the change history.", groups_have(&groups));
+    let problem = Problem::new("history-shortened", Warning, what, "Watches that resume can fail with COMPACTED.");
+    Some(problem.runbook("disk-almost-full").about_groups(&groups))
+}
+
 /// Nodes that answer, but whose replicas are more than 5 s behind.
 pub(super) fn lagging(view: &View<'_>) -> Vec<Problem> {
     view.snapshot.nodes.iter().filter(|node| node.reachable).filter_map(|node| lag_of(view, node.id)).collect()

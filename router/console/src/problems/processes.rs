@@ -8,10 +8,6 @@ use super::{Problem, counted, names};
 use crate::model::{Node, Rejections};
 use crate::view::View;
 
-/// Free share of a disk below which it is almost full.
-const DISK_FREE_MIN: f64 = 0.15;
-/// In the lab, a disk with so many free bytes is never almost full.
-const LAB_FREE_BYTES_MIN: u64 = 1 << 30;
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// Remaining days below which the expiry of a certificate is a warning, and below which it is critical.
 const EXPIRY_WARNING_DAYS: u64 = 14;
@@ -23,6 +19,12 @@ const CALLS_MAX: u64 = 60;
 /// The problems of single nodes: no answer, isolation, a stalled disk, or an invalid abort.
 pub(super) fn nodes(view: &View<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
+    if view.snapshot.nodes.is_empty() {
+        let effect = "It serves no request. Start shard-nodes with the same metadata store and cluster id.";
+        problems.push(
+            Problem::new("no-nodes", Critical, "The router knows no shard-node.", effect).runbook("process-down"),
+        );
+    }
     for node in &view.snapshot.nodes {
         if !node.reachable {
             problems.push(down(view, node).about_node(node.id));
@@ -92,43 +94,6 @@ fn stalled_disk(node: &Node) -> Problem {
     Problem::new("fsync-slow", Critical, what, "The node stops serving as a primary.")
 }
 
-/// A lack of space that placement cannot resolve.
-pub(super) fn disk_shortage(view: &View<'_>) -> Option<Problem> {
-    if !view.snapshot.needs_disks {
-        return None;
-    }
-    let effect = "Replicas that must move find no room. Start more nodes, or enlarge the disks.";
-    Some(Problem::new("needs-disks", Warning, "The cluster needs more disks.", effect).runbook("disk-almost-full"))
-}
-
-/// One problem for all disks that are almost full. The lab's nodes keep a few megabytes on the disk of a workstation,
-/// so the free share of that disk says nothing about them.
-pub(super) fn full_disks(view: &View<'_>) -> Option<Problem> {
-    let is_lab = !view.snapshot.lab.is_null();
-    let mut nodes = Vec::new();
-    let mut least_free = DISK_FREE_MIN;
-    for node in &view.snapshot.nodes {
-        let Some(disk) = node.disk else { continue };
-        let free_share = disk.free_bytes as f64 / disk.size_bytes as f64;
-        let suffices_for_lab = is_lab && disk.free_bytes >= LAB_FREE_BYTES_MIN;
-        if free_share < DISK_FREE_MIN && !suffices_for_lab {
-            nodes.push(node.id);
-            least_free = least_free.min(free_share);
-        }
-    }
-
-    // The text names the fullest disk's share.
-    let percent = (least_free * 100.0).floor();
-    let what = match &nodes[..] {
-        [] => return None,
-        [node] => format!("The disk of n{node} has {percent} % left."),
-        more => format!("The disks of {} have as little as {percent} % left.", names('n', more.to_vec())),
-    };
-    let effect = "A full disk takes no new data. Its groups continue only if enough other replicas have room.";
-    let problem = Problem::new("disk-almost-full", Warning, what, effect);
-    Some(Problem { nodes, ..problem })
-}
-
 fn invalid_aborts(node: &Node) -> Problem {
     let what = format!("n{} received an abort for a committed transaction.", node.id);
     let effect = "This is a bug. The node's log names the transaction.";
@@ -181,31 +146,32 @@ fn disconnected(view: &View<'_>) -> Option<Problem> {
     Some(Problem { nodes, ..problem })
 }
 
-/// The problems of this router itself. The console does not see those of other routers.
+/// The problems of this router itself. A verdict adds those of other routers, but the console does not.
 pub(super) fn router(view: &View<'_>) -> Vec<Problem> {
     let traffic = &view.snapshot.traffic;
-    let mut problems: Vec<Problem> = expiring_certificate(view).into_iter().collect();
+    let router = &view.snapshot.cluster.router;
+    let mut problems = Vec::from_iter(expiring_certificate(view, &format!("the router {router}"), traffic.tls_expires));
 
     if traffic.receipts_violated > 0 {
         let responses = counted(traffic.receipts_violated, "response");
-        let what = format!("This router has withheld {responses} with an invalid receipt.");
+        let what = format!("The router {router} has withheld {responses} with an invalid receipt.");
         let effect = "A node did not prove the requested consistency level. The clients received errors.";
         problems.push(Problem::new("receipt-violated", Critical, what, effect));
     }
 
     if traffic.tokens_unreadable {
-        let what = "This router cannot read the tokens in the metadata store.";
-        let problem = Problem::new("tokens-unreadable", Critical, what, "Revoked tokens still work here.");
+        let what = format!("The router {router} cannot read the tokens in the metadata store.");
+        let problem = Problem::new("tokens-unreadable", Critical, what, "Revoked tokens still work there.");
         problems.push(problem.command("fulcrum token list"));
     }
 
-    problems.extend(rejections(traffic.rejections));
+    problems.extend(rejections(router, traffic.rejections));
     problems
 }
 
 /// The connections, handshakes and calls that this router has rejected. A few handshakes and calls are normal.
-fn rejections(counts: Rejections) -> Vec<Problem> {
-    let what = |count, noun| format!("This router rejected {} in the last minute.", counted(count, noun));
+fn rejections(router: &str, counts: Rejections) -> Vec<Problem> {
+    let what = |count, noun| format!("The router {router} rejected {} in the last minute.", counted(count, noun));
     let mut problems = Vec::new();
 
     if counts.connections > 0 {
@@ -224,15 +190,23 @@ fn rejections(counts: Rejections) -> Vec<Problem> {
     problems
 }
 
-fn expiring_certificate(view: &View<'_>) -> Option<Problem> {
-    let expires = view.snapshot.traffic.tls_expires?;
-    let days = expires.saturating_sub(view.snapshot.time_ms / 1000) / DAY_SECONDS;
+/// The nodes whose certificates expire soon.
+pub(super) fn expiring_nodes(view: &View<'_>) -> Vec<Problem> {
+    let of_node = |node: &Node| {
+        let problem = expiring_certificate(view, &format!("n{}", node.id), node.certificate_expires_seconds)?;
+        Some(problem.about_node(node.id))
+    };
+    view.snapshot.nodes.iter().filter_map(of_node).collect()
+}
+
+fn expiring_certificate(view: &View<'_>, process: &str, expires: Option<u64>) -> Option<Problem> {
+    let days = expires?.saturating_sub(view.snapshot.time_ms / 1000) / DAY_SECONDS;
     if days >= EXPIRY_WARNING_DAYS {
         return None;
     }
 
     let severity = if days < EXPIRY_CRITICAL_DAYS { Critical } else { Warning };
-    let what = format!("The TLS certificate of this router expires within {}.", counted(days + 1, "day"));
-    let effect = "After that, clients and nodes reject the router's connections.";
+    let what = format!("The TLS certificate of {process} expires within {}.", counted(days + 1, "day"));
+    let effect = "After that, clients and nodes reject its connections.";
     Some(Problem::new("certificate-expires", severity, what, effect).command("openssl x509 -noout -enddate -in FILE"))
 }

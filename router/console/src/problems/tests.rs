@@ -26,17 +26,17 @@ fn a_healthy_cluster_has_no_problems() {
 }
 
 #[test]
-fn a_dead_primary_is_reported_before_its_node_and_the_effect_names_a_missing_store() {
+fn a_dead_node_is_reported_before_its_groups_and_the_effect_names_a_missing_store() {
     let mut snapshot = Recording::healthy().without_node(1).snapshot();
     let (headline, problems) = look(&snapshot);
     assert_eq!(headline, "2 of 2 groups do not accept writes");
     let texts: Vec<&str> = problems.iter().map(|problem| problem.what.as_str()).collect();
-    assert_eq!(texts, ["g1 and g2 have no primary.", "n1 does not answer."]);
-    assert!(!problems[0].effect.contains("metadata store"));
+    assert_eq!(texts, ["n1 does not answer.", "g1 and g2 have no primary."]);
+    assert!(!problems[1].effect.contains("metadata store"));
 
     snapshot.cluster.metadata = false;
-    assert!(look(&snapshot).1[0].effect.contains("metadata store"));
-    assert!(ids(&snapshot).contains(&"metadata-unreachable"));
+    assert!(look(&snapshot).1[2].effect.contains("metadata store"));
+    assert_eq!(ids(&snapshot), ["metadata-unreachable", "process-down", "group-without-primary"]);
 }
 
 #[test]
@@ -50,9 +50,9 @@ fn faults_that_stop_no_group_yet_are_warnings() {
         metadata_members: vec![wire::MetadataMember { reachable: Some(false), ..Default::default() }],
         ..recording.snapshot()
     };
-    let expected = ["node-isolated", "metadata-fills-up", "metadata-member-down", "router-silent", "data-damaged"];
+    let expected = ["metadata-fills-up", "metadata-member-down", "node-isolated", "router-silent", "data-damaged"];
     assert_eq!(ids(&snapshot), expected);
-    assert_eq!(verdict(&View::of(&snapshot, |_| true)).level, "warning");
+    assert_eq!(verdict(&View::of(&snapshot, |_| true), Vec::new()).level, "warning");
 }
 
 #[test]
@@ -185,12 +185,12 @@ fn disks_requests_and_the_router_have_the_conditions_of_their_alerts() {
     (traffic.receipts_violated, traffic.tokens_unreadable) = (1, true);
     traffic.tls_expires = Some(Recording::NOW_MS / 1000 + 13 * 86_400);
     traffic.rejections = Rejections { handshakes: 7, calls: 61, connections: 1 };
-    let outcomes = Outcomes { calls: 100, failed: 2, errors: [("deadline".to_owned(), 2)].into(), timed: 98, slow: 15 };
+    let outcomes = Outcomes { calls: 100, failed: 5, errors: [("deadline".to_owned(), 5)].into(), timed: 95, slow: 15 };
     traffic.outcomes.insert("orders".to_owned(), outcomes);
-    let critical = "fsync-slow invalid-aborts metadata-rolled-back receipt-violated tokens-unreadable";
-    let warnings = "needs-disks disk-almost-full request-errors latency-budget-burns certificate-expires \
-                    connections-full connections-refused calls-rejected";
-    assert_eq!(ids(&snapshot).join(" "), format!("{critical} {warnings}"));
+    let causes = "metadata-rolled-back fsync-slow invalid-aborts needs-disks";
+    let of_router = "receipt-violated tokens-unreadable certificate-expires connections-full connections-refused \
+                     calls-rejected request-errors latency-budget-burns";
+    assert_eq!(ids(&snapshot).join(" "), format!("{causes} {of_router} disk-almost-full"));
 }
 
 #[test]
@@ -224,6 +224,154 @@ fn a_hot_slot_is_no_problem() {
     assert_eq!(ids(&snapshot), [""; 0]);
     let hot = snapshot.keyspaces.iter().flat_map(|keyspace| &keyspace.hot_slots);
     assert_eq!(hot.map(|hot| (hot.slot, hot.share)).collect::<Vec<_>>(), [(7, 0.4)]);
+}
+
+#[test]
+fn a_cluster_without_nodes_is_critical() {
+    let snapshot = Snapshot { cluster: Recording::healthy().snapshot().cluster, ..Snapshot::default() };
+    let verdict = verdict(&View::of(&snapshot, |_| true), Vec::new());
+    assert_eq!([verdict.level, verdict.headline], ["critical", "No shard-node answers"]);
+    assert_eq!(ids(&snapshot), ["no-nodes"]);
+}
+
+#[test]
+fn a_quota_warns_from_80_percent_and_changes_the_headline_above_100() {
+    let with_bytes = |used_bytes| {
+        let mut recording = Recording::healthy();
+        recording.status.quotas.insert("orders".to_owned(), 1000);
+        recording.status.quota_used_bytes.insert("orders".to_owned(), used_bytes);
+        recording.snapshot()
+    };
+    assert_eq!(ids(&with_bytes(799)), [""; 0]);
+    assert_eq!([800, 1000].map(|bytes| ids(&with_bytes(bytes))), [["quota-almost-full"]; 2]);
+
+    let above = with_bytes(1001);
+    let (headline, problems) = look(&above);
+    assert_eq!([&headline, &problems[0].what], ["1 of 2 groups rejects new data", "orders uses 101 % of its quota."]);
+    assert_eq!(ids(&above), ["quota-exceeded"]);
+    assert_eq!(verdict(&View::of(&above, |name| name == "feed"), Vec::new()).level, "ok");
+}
+
+#[test]
+fn a_full_disk_stops_only_the_groups_that_have_not_suspended_its_replica() {
+    let mut recording = Recording::healthy().with_leaderless();
+    recording.status.nodes[2].disk_full = true;
+    recording.status.groups[0].suspended = vec![3];
+    let (headline, problems) = look(&recording.snapshot());
+    assert_eq!(headline, "2 of 3 groups reject new data");
+    assert_eq!((problems[0].id, &problems[0].groups[..]), ("disk-full", &[2, 3][..]));
+}
+
+#[test]
+fn a_warning_that_is_a_cause_precedes_a_critical_symptom_and_does_not_lower_the_level() {
+    let mut recording = Recording::healthy();
+    recording.status.nodes[0].crashes = 3;
+    recording.status.nodes[1].crashes = 2;
+    recording.status.groups[0].ready = false;
+    let verdict = verdict(&View::of(&recording.snapshot(), |_| true), Vec::new());
+    let texts = Vec::from_iter(verdict.problems.iter().map(|problem| &problem.what));
+    assert_eq!(texts, ["n1 has crashed 3 times in the last 30 minutes.", "g1 has no primary."]);
+    assert_eq!(verdict.level, "critical");
+}
+
+#[test]
+fn the_findings_of_nodes_routers_and_placement_are_problems() {
+    let now_seconds = Recording::NOW_MS / 1000;
+    let mut recording = Recording::healthy();
+    let node = &mut recording.status.nodes[0];
+    node.has_damaged_files = true;
+    node.has_scrub_differences = true;
+    node.certificate_expires_seconds = Some(now_seconds + 60);
+    recording.status.groups[0].replicas[0].history = Some(wire::History { lacks_space: true, ..Default::default() });
+    let router = wire::Router { crashes: 3, restorable_seconds: now_seconds - 300, ..Default::default() };
+    let mut snapshot = Snapshot { routers: vec![router], sharing_machine: vec![2], ..recording.snapshot() };
+    let expected = "files-damaged scrub-differences process-crashes restorable-moment-too-old history-shortened \
+                    certificate-expires replicas-share-machine";
+    assert_eq!(ids(&snapshot).join(" "), expected);
+
+    // The follower has moved to another router.
+    snapshot.routers.push(wire::Router { restorable_seconds: now_seconds - 299, ..Default::default() });
+    assert!(!ids(&snapshot).contains(&"restorable-moment-too-old"));
+}
+
+#[test]
+fn a_wrong_clock_names_its_node_and_also_the_router_if_the_nodes_outvote_it() {
+    let texts = |offsets: [i64; 3]| {
+        let mut recording = Recording::healthy();
+        for (node, offset) in recording.status.nodes.iter_mut().zip(offsets) {
+            node.clock_offset_seconds = offset;
+        }
+        Vec::from_iter(look(&recording.snapshot()).1.into_iter().map(|problem| problem.what))
+    };
+    assert_eq!(texts([10, -10, 0]), [""; 0]);
+    let two = ["The clock of n1 is 48 hours ahead of the router's.", "The clock of n3 is 11 s behind the router's."];
+    assert_eq!(texts([172_799, 0, -11]), two);
+    assert_eq!(
+        texts([600; 3]),
+        ["The clock of the router r:1 differs from those of n1, n2 and n3 by up to 10 minutes."]
+    );
+}
+
+#[test]
+fn five_failed_calls_are_a_problem_which_other_routers_report_once() {
+    let with_failures = |failed| {
+        let mut snapshot = Recording::healthy().snapshot();
+        let errors = [("overload".to_owned(), failed)].into();
+        snapshot.traffic.outcomes.insert("orders".to_owned(), Outcomes { calls: 5, failed, errors, timed: 0, slow: 0 });
+        snapshot
+    };
+    assert_eq!(ids(&with_failures(4)), [""; 0]);
+
+    let failing = with_failures(5);
+    let reported = wire::Problem::from(of_router(&View::of(&failing, |_| true)).remove(0));
+    for snapshot in [Recording::healthy().snapshot(), failing] {
+        let verdict = verdict(&View::of(&snapshot, |_| true), vec![reported.clone(); 2]);
+        assert_eq!((verdict.level.as_str(), &verdict.problems), ("warning", &vec![reported.clone()]));
+    }
+}
+
+const REFERENCE: &str = include_str!("../../../../docs/reference/problems.md");
+
+/// The cells of the rows in the tables of the reference.
+fn reference_rows() -> impl Iterator<Item = Vec<&'static str>> {
+    REFERENCE.lines().filter_map(|line| line.strip_prefix('|')).map(|row| row.split('|').map(str::trim).collect())
+}
+
+#[test]
+fn the_reference_has_a_row_for_each_alert_and_names_each_error() {
+    let rules = include_str!("../../../../deploy/helm/fulcrum/files/rules/alerts.yml");
+    let alerts = BTreeSet::from_iter(rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")));
+    let listed = BTreeSet::from_iter(reference_rows().map(|row| row[0]).filter(|name| name.starts_with("Fulcrum")));
+    let differing = Vec::from_iter(alerts.symmetric_difference(&listed));
+    assert!(differing.is_empty(), "docs/reference/problems.md needs one row for each alert: {differing:?}");
+
+    let errors = include_str!("../../../../common/types/src/error.rs");
+    let is_code = |text: &&str| text.len() > 3 && text.chars().all(|c| c.is_ascii_uppercase() || c == '_');
+    let codes = Vec::from_iter(errors.split('"').filter(is_code));
+    assert!(codes.contains(&"DISK_FULL"));
+    for code in codes {
+        assert!(REFERENCE.contains(&format!("`{code}`")), "docs/reference/problems.md lacks {code}");
+    }
+}
+
+#[test]
+fn each_row_of_the_reference_names_existing_problems_or_gives_a_reason() {
+    let sources = [
+        include_str!("data.rs"),
+        include_str!("groups.rs"),
+        include_str!("machines.rs"),
+        include_str!("processes.rs"),
+        include_str!("requests.rs"),
+        include_str!("space.rs"),
+    ];
+    let sources = sources.concat();
+    for row in reference_rows().filter(|row| row[0].starts_with(['F', '`'])) {
+        let problems = Vec::from_iter(row[1].split('`').skip(1).step_by(2));
+        assert!(!problems.is_empty() || !row[2].is_empty(), "{} needs a problem or a reason", row[0]);
+        for id in problems {
+            assert!(sources.contains(&format!("Problem::new(\"{id}\"")), "{} names no problem: {id}", row[0]);
+        }
+    }
 }
 
 #[test]

@@ -66,6 +66,7 @@ impl LeaderlessService {
             min_in_sync: self.keyspace.options.write_quorum,
             missing_voters: Vec::new(),
             live_members: 0,
+            hears_primary: false,
             core: self.common_status(&status),
             size: status.totals.size(),
             largest_slot: self.core.largest_slot(),
@@ -114,6 +115,9 @@ impl LeaderlessService {
             snapshot: false,
         };
 
+        let members = configuration.in_sync.iter().map(|member| member.node);
+        let suspended = members.filter(|member| self.core.suspends(*member)).collect();
+
         // A replica that has not taken over the data yet appears as a learner.
         Status {
             role: if status.ready { Role::Peer } else { Role::Learner },
@@ -133,7 +137,7 @@ impl LeaderlessService {
             peers: status.peers.iter().map(peer).collect(),
             waits_for: Vec::new(),
             missing_members: Vec::new(),
-            suspended: Vec::new(),
+            suspended,
             probed: Vec::new(),
         }
     }

@@ -158,6 +158,7 @@ impl Node {
             // The core of a quiescent replica sees no heartbeats. A silent member would have resumed it.
             if self.replicas.quiescence().contains(*id) {
                 status.live_members = status.core.configuration.in_sync.len();
+                status.hears_primary = true;
             }
             status
         })

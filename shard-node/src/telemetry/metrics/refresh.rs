@@ -1,7 +1,7 @@
 //! Gauges that are updated once per second from the status of the replicas.
 //!
 //! Each refresh of the replicas removes their series and builds them again. Several groups can share a series, so the
-//! `add_*` methods add to it or keep the maximum. Status responses also read two of the counters back from here.
+//! `add_*` methods add to it or keep the maximum. Status responses also read some counters back from here.
 
 use super::NodeMetrics;
 use crate::runtime::inbox::ShedCounts;
@@ -13,6 +13,12 @@ use fulcrum_types::{NodeId, Role};
 use prometheus::IntCounterVec;
 use prometheus::core::Collector;
 use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The status reports findings for as long as `FulcrumDataDamaged` and `FulcrumScrubDifferences` fire.
+const DAMAGE_REPORTED_FOR: Duration = Duration::from_secs(3600);
+const DIFFERENCE_REPORTED_FOR: Duration = Duration::from_secs(24 * 3600);
 
 impl NodeMetrics {
     /// Adds the transaction counts of a group that this node leads to its keyspace's gauges.
@@ -53,6 +59,7 @@ impl NodeMetrics {
             &self.in_sync_replicas,
             &self.min_in_sync,
             &self.group_ready,
+            &self.hears_primary,
             &self.majority_lost,
             &self.replicas_on_probation,
             &self.replication_lag_entries,
@@ -94,6 +101,9 @@ impl NodeMetrics {
         if status.mode.is_ordered() {
             self.epoch.with_label_values(labels).set(gauge(status.core.epoch.0));
             self.add_failover_series(keyspace);
+            if status.core.role != Role::Primary {
+                self.hears_primary.with_label_values(labels).set(status.hears_primary.into());
+            }
         }
         if status.mode.is_voting() {
             self.majority_lost.with_label_values(labels).set(i64::from(!status.missing_voters.is_empty()));
@@ -149,6 +159,17 @@ impl NodeMetrics {
         totals(&self.invalid_aborts_total).iter().map(|(_, total)| total).sum()
     }
 
+    /// Whether the node has recently found damage in its files, or still keeps damaged files.
+    pub(crate) fn has_damaged_files(&self) -> bool {
+        let is_recent = self.last_damage.lock().is_some_and(|found| found.elapsed() < DAMAGE_REPORTED_FOR);
+        is_recent || self.damaged_files_kept.get() > 0
+    }
+
+    /// Whether the scrub has recently found a difference between replicas.
+    pub(crate) fn has_scrub_differences(&self) -> bool {
+        self.last_scrub_difference.lock().is_some_and(|found| found.elapsed() < DIFFERENCE_REPORTED_FOR)
+    }
+
     /// Updates the metrics of all queues.
     pub(crate) fn refresh_queues(
         &self,
@@ -192,6 +213,9 @@ impl NodeMetrics {
 
         self.damaged_replicas.set(gauge(status.damaged.len()));
         self.damaged_files_kept.set(i64::from(has_set_aside_files));
+        if status.storage.damaged_files > self.damaged_files_total.get() {
+            *self.last_damage.lock() = Some(Instant::now());
+        }
 
         // The storage engine keeps running totals. The counters catch up with them.
         for (counter, total) in [

@@ -148,6 +148,15 @@ pub struct NodeStatusResponse {
     /// The hottest key of each of the 256 busiest slots.
     #[prost(message, repeated, tag = "11")]
     pub hot_keys: ::prost::alloc::vec::Vec<super::super::v1::status_response::HotKey>,
+    /// The node's wall clock, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "20")]
+    pub wall_ms: u64,
+    /// The size that this node compares with the quota of each keyspace, by its name.
+    #[prost(map = "string, uint64", tag = "21")]
+    pub quota_used_bytes: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
 }
 /// Nested message and enum types in `NodeStatusResponse`.
 pub mod node_status_response {
@@ -310,6 +319,12 @@ pub struct RouterReport {
     /// Time since the node has received the report. Routers send 0.
     #[prost(uint64, tag = "4")]
     pub age_ms: u64,
+    /// The router's wall clock at its start. Another value shows a restart.
+    #[prost(uint64, tag = "5")]
+    pub started_ms: u64,
+    /// The worst problems that only the metrics of this router show.
+    #[prost(message, repeated, tag = "6")]
+    pub problems: ::prost::alloc::vec::Vec<super::super::v1::status_response::Problem>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportRouterResponse {}

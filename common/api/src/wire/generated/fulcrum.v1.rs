@@ -3349,6 +3349,12 @@ pub struct StatusResponse {
         ::prost::alloc::string::String,
         u64,
     >,
+    /// The highest size that a node compares with each of these quotas. It lacks a keyspace until a node has reported it.
+    #[prost(btree_map = "string, uint64", tag = "22")]
+    pub quota_used_bytes: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {
@@ -3356,12 +3362,12 @@ pub mod status_response {
     #[derive(serde::Serialize)]
     #[derive(Clone, PartialEq, ::prost::Message)]
     pub struct Verdict {
-        /// `ok`, or the severity of the first problem.
+        /// `ok`, or the severity of the worst problem.
         #[prost(string, tag = "1")]
         pub level: ::prost::alloc::string::String,
         #[prost(string, tag = "2")]
         pub headline: ::prost::alloc::string::String,
-        /// Worst first.
+        /// Causes come before their symptoms.
         #[prost(message, repeated, tag = "3")]
         pub problems: ::prost::alloc::vec::Vec<Problem>,
     }
@@ -3387,6 +3393,9 @@ pub mod status_response {
         pub runbook: ::prost::alloc::string::String,
         #[prost(uint64, repeated, tag = "7")]
         pub groups: ::prost::alloc::vec::Vec<u64>,
+        /// Empty unless the problem concerns exactly one keyspace.
+        #[prost(string, tag = "8")]
+        pub keyspace: ::prost::alloc::string::String,
     }
     #[derive(serde::Serialize)]
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3404,6 +3413,12 @@ pub mod status_response {
         /// Absent if the router is silent, or the response lacks `clients`.
         #[prost(uint64, optional, tag = "5")]
         pub requests_per_second: ::core::option::Option<u64>,
+        /// Its starts without a preceding shutdown in the last 30 minutes.
+        #[prost(uint32, tag = "6")]
+        pub crashes: u32,
+        /// The newest restorable moment that a backup follower has reported to it, in Unix time. 0 before the first one.
+        #[prost(uint64, tag = "7")]
+        pub restorable_seconds: u64,
     }
     /// The senders of the most requests, busiest first. The rates are estimates from samples of about 20 s.
     #[derive(serde::Serialize)]
@@ -3627,6 +3642,21 @@ pub mod status_response {
         /// and no primaries. Absent for all other nodes.
         #[prost(string, optional, tag = "26")]
         pub peer_problem: ::core::option::Option<::prost::alloc::string::String>,
+        /// Its starts after an unclean shutdown in the last 30 minutes.
+        #[prost(uint32, tag = "31")]
+        pub crashes: u32,
+        /// By how much its wall clock is at least ahead of the router's. Negative if it is behind.
+        #[prost(sint64, tag = "32")]
+        pub clock_offset_seconds: i64,
+        /// Expiry of its TLS certificate, in Unix time. Absent without TLS.
+        #[prost(uint64, optional, tag = "33")]
+        pub certificate_expires_seconds: ::core::option::Option<u64>,
+        /// Whether it has found damage in its files within the last hour, or still keeps damaged files.
+        #[prost(bool, tag = "34")]
+        pub has_damaged_files: bool,
+        /// Whether its scrub has found a difference between replicas within the last day.
+        #[prost(bool, tag = "35")]
+        pub has_scrub_differences: bool,
     }
     #[derive(serde::Serialize)]
     #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3684,6 +3714,9 @@ pub mod status_response {
         /// Whether a split has kept slots of the group sealed for more than 500 ms.
         #[prost(bool, tag = "30")]
         pub has_overdue_seal: bool,
+        /// The replicas without which the group continues, because their disks are full.
+        #[prost(uint64, repeated, tag = "31")]
+        pub suspended: ::prost::alloc::vec::Vec<u64>,
     }
     #[derive(serde::Serialize)]
     #[derive(Clone, PartialEq, ::prost::Message)]

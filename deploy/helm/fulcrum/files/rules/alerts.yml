@@ -33,17 +33,20 @@ groups:
           unless on (cluster) cluster:fulcrum_restarting
 
       # Why a group rejects writes: 1 no majority, 2 below min_in_sync, 3 no primary, 4 no write quorum. A group that
-      # serves on one side of a partition has no series.
+      # serves on one side of a partition has no series. Backups vouch for their primary, which can be missing from the
+      # targets.
       - record: group:fulcrum_outage_reason
         expr: >-
           1 * group by (cluster, keyspace, group) (fulcrum_shard_node_majority_lost == 1)
           unless on (cluster, keyspace, group) fulcrum_shard_node_group_ready == 1
+          unless on (cluster, keyspace, group) fulcrum_shard_node_hears_primary == 1
           or 2 * group by (cluster, keyspace, group) (
             max by (cluster, keyspace, group) (fulcrum_shard_node_in_sync_replicas)
             < max by (cluster, keyspace, group) (fulcrum_shard_node_min_in_sync)
           )
           or 3 * group by (cluster, keyspace, group) (fulcrum_shard_node_epoch)
           unless on (cluster, keyspace, group) fulcrum_shard_node_group_ready == 1
+          unless on (cluster, keyspace, group) fulcrum_shard_node_hears_primary == 1
           or 4 * group by (cluster, keyspace, group) (fulcrum_shard_node_leaderless_accepts_writes)
           unless on (cluster, keyspace, group) fulcrum_shard_node_leaderless_accepts_writes == 1
 
@@ -427,6 +430,42 @@ groups:
 
   - name: independent alerts
     rules:
+      # A supervisor can restart a process between two scrapes.
+      - alert: FulcrumProcessRestarts
+        expr: >-
+          max by (cluster, service, instance) (
+            changes(process_start_time_seconds{service=~"shard-node|router|coordinator"}[30m])
+          ) >= 3
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.service }} {{ $labels.instance }} of {{ $labels.cluster }} has restarted {{ $value }} times in 30 minutes"
+          runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/process-down.md'
+
+      # A node that has a connection to a scraped one is running. A failed scrape hides its name too, but pages.
+      - alert: FulcrumTargetMissing
+        expr: >-
+          group by (cluster, shard_node) (label_join(fulcrum_shard_node_link_up == 1, "shard_node", "", "peer"))
+          unless on (cluster, shard_node) fulcrum_shard_node_info
+          unless on (cluster) up{service="shard-node"} == 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.shard_node }} of {{ $labels.cluster }} is running, but is no target of Prometheus"
+          runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/process-down.md'
+
+      - record: shard_node:fulcrum_clock_offset:seconds
+        expr: >-
+          abs(fulcrum_shard_node_clock_seconds - timestamp(fulcrum_shard_node_clock_seconds))
+          * on (cluster, instance) group_left (shard_node) fulcrum_shard_node_info
+
+      # A scrape ends after 10 s, so a slow one cannot fire the alert. The range keeps a short error visible.
+      - alert: FulcrumClockOff
+        expr: max by (cluster, shard_node) (max_over_time(shard_node:fulcrum_clock_offset:seconds[5m])) > 10
+        labels: { severity: ticket }
+        annotations:
+          summary: "the clock of {{ $labels.shard_node }} of {{ $labels.cluster }} is off by {{ $value | humanizeDuration }}"
+          runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/clock-off.md'
+
       - alert: FulcrumUnderReplicated
         # A voter on probation stays in sync, so placement does not count it.
         expr: |

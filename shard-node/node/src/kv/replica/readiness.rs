@@ -37,13 +37,18 @@ impl LocalReplica {
             return if status.ready { Ok(()) } else { Err(Unready::TakingOver(self.id)) };
         }
 
-        let heard_within = self.keyspace().options.timing.grace * SILENT_GRACE_PERIODS;
-        if status.staleness.is_none_or(|staleness| staleness > heard_within) {
+        if !self.hears_primary(status) {
             return Err(Unready::NoPrimary(self.id));
         }
         if !status.configuration.is_in_sync(node) {
             return Err(Unready::NotInSync(self.id));
         }
         Ok(())
+    }
+
+    /// Whether a serving primary has recently proved the freshness of this replica.
+    pub(crate) fn hears_primary(&self, status: &Status) -> bool {
+        let heard_within = self.keyspace().options.timing.grace * SILENT_GRACE_PERIODS;
+        status.staleness.is_some_and(|staleness| staleness <= heard_within)
     }
 }

@@ -29,6 +29,7 @@ impl KeyValueService {
             min_in_sync: keyspace.options.min_in_sync,
             missing_voters: last_status.missing_voters.clone(),
             live_members: core.present_members().min(live_peers + 1),
+            hears_primary: replica.hears_primary(&core),
             core,
             size: replica.machine.applied().size,
             largest_slot: replica.machine.largest_slot(),
