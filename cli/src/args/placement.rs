@@ -1,7 +1,7 @@
 //! Arguments of `fulcrum node` and `fulcrum placement`.
 
 use super::positive;
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use fulcrum_api::config::duration;
 use fulcrum_server::memory::ByteSize;
 use std::time::Duration;
@@ -26,19 +26,28 @@ pub enum NodeCommand {
     ///
     /// All other replicas of its groups must be in sync, and the groups must be able to fail over.
     #[command(after_help = "Example:\n  fulcrum node can-stop n2")]
-    CanStop {
-        /// The node, for example n2 [default: each node, one at a time]
-        node: Option<String>,
-        /// Check that all nodes of this machine can stop together
-        #[arg(long, value_name = "NAME", conflicts_with = "node")]
-        machine: Option<String>,
-    },
+    CanStop(CanStopArgs),
     /// Remove a drained and stopped node from the cluster map
     #[command(after_help = "Example:\n  fulcrum node remove n2")]
     Remove {
         /// The node, for example n2
         node: String,
     },
+}
+
+/// Arguments of `fulcrum node can-stop`.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("stopping").args(["nodes", "machine"]).multiple(true)))]
+pub struct CanStopArgs {
+    /// The nodes that stop together, for example n2 [default: each node, one at a time]
+    #[arg(value_name = "NODE")]
+    pub nodes: Vec<String>,
+    /// Check that all nodes of this machine can stop together, or those of them that are named
+    #[arg(long, value_name = "NAME")]
+    pub machine: Option<String>,
+    /// After a successful check, other checks count the nodes as down until they restart, for at most TIME (1s to 1h)
+    #[arg(long, value_parser = positive, value_name = "TIME", requires = "stopping")]
+    pub reserve: Option<Duration>,
 }
 
 /// Subcommands of `fulcrum placement`.

@@ -93,6 +93,16 @@ pub(super) fn without_machine(status: &ClusterStatus, group: &GroupStatus, stopp
     without_nodes(status, group, stopping)
 }
 
+/// Marks the members of etcd on the machines of these nodes as stopped, except those on `own_machine`.
+pub(super) fn stop_members_beside(status: &mut ClusterStatus, nodes: &[u64], own_machine: &str) {
+    let is_elsewhere = |node: &&NodeStatus| nodes.contains(&node.id) && node.machine.as_deref() != Some(own_machine);
+    for member in &mut status.metadata_members {
+        if status.nodes.iter().filter(is_elsewhere).any(|node| shares_machine(node, member)) {
+            member.reachable = Some(false);
+        }
+    }
+}
+
 /// Whether a group loses a running member, and has another member to continue with.
 fn must_fail_over(status: &ClusterStatus, group: &GroupStatus, stopping: &[u64]) -> bool {
     let is_down =
@@ -186,6 +196,17 @@ mod tests {
         assert_eq!(relayed, [Some(Risk::NoRouteToStore(2)), None]);
         assert_eq!(risks(|s| s.metadata_members[0].reachable = Some(false)), [None, None]);
         assert_eq!(risks(|s| s.metadata_members[1].reachable = Some(false)), [Some(Risk::StoreLosesMajority), None]);
+    }
+
+    #[test]
+    fn the_reserved_stop_of_another_machine_includes_its_member_of_etcd() {
+        assert_eq!(risks(|s| stop_members_beside(s, &[2], "m1")), [Some(Risk::StoreLosesMajority), None]);
+        let repeated = risks(|s| {
+            s.nodes[0].machine = Some("m1".to_owned());
+            s.metadata_members[1].reachable = Some(false);
+            stop_members_beside(s, &[1], "m1");
+        });
+        assert_eq!(repeated, [Some(Risk::StoreLosesMajority), None]);
     }
 
     #[test]

@@ -21,9 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Runs a `fulcrum node` subcommand.
 pub(crate) async fn run(context: &Context, command: &NodeCommand) -> CommandResult {
     match command {
-        NodeCommand::CanStop { node, machine } => {
-            can_stop::run(context, node.as_deref().map(node_id).transpose()?, machine.as_deref()).await
-        }
+        NodeCommand::CanStop(args) => can_stop::run(context, args).await,
         NodeCommand::Remove { node } => remove(context, node_id(node)?).await,
         NodeCommand::Drain { nodes, abort, within } => drain(context, nodes, *abort, *within).await,
     }

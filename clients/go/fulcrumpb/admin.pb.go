@@ -1531,6 +1531,132 @@ func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
 	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
+type ReserveStopRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If empty, the call only reads the reservations.
+	Nodes []uint64 `protobuf:"varint,1,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
+	// The reservation of a node ends after this time, or when the node has restarted. From 1 s to 1 hour.
+	DurationMs uint64 `protobuf:"varint,2,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
+	// The call reserves nothing unless this is still the version of the reservations.
+	Version       uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReserveStopRequest) Reset() {
+	*x = ReserveStopRequest{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReserveStopRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReserveStopRequest) ProtoMessage() {}
+
+func (x *ReserveStopRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReserveStopRequest.ProtoReflect.Descriptor instead.
+func (*ReserveStopRequest) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *ReserveStopRequest) GetNodes() []uint64 {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+func (x *ReserveStopRequest) GetDurationMs() uint64 {
+	if x != nil {
+		return x.DurationMs
+	}
+	return 0
+}
+
+func (x *ReserveStopRequest) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+type ReserveStopResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether this call has reserved its nodes.
+	Granted bool `protobuf:"varint,1,opt,name=granted,proto3" json:"granted,omitempty"`
+	// Only for a read: the reserved nodes.
+	Nodes []uint64 `protobuf:"varint,2,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
+	// Only for a read. It changes with each reservation. Absent if the metadata store does not respond.
+	Version       *uint64 `protobuf:"varint,3,opt,name=version,proto3,oneof" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReserveStopResponse) Reset() {
+	*x = ReserveStopResponse{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReserveStopResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReserveStopResponse) ProtoMessage() {}
+
+func (x *ReserveStopResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReserveStopResponse.ProtoReflect.Descriptor instead.
+func (*ReserveStopResponse) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ReserveStopResponse) GetGranted() bool {
+	if x != nil {
+		return x.Granted
+	}
+	return false
+}
+
+func (x *ReserveStopResponse) GetNodes() []uint64 {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+func (x *ReserveStopResponse) GetVersion() uint64 {
+	if x != nil && x.Version != nil {
+		return *x.Version
+	}
+	return 0
+}
+
 // Absent fields leave the setting unchanged.
 type PlacementRequest struct {
 	state               protoimpl.MessageState `protogen:"open.v1"`
@@ -1548,7 +1674,7 @@ type PlacementRequest struct {
 
 func (x *PlacementRequest) Reset() {
 	*x = PlacementRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[18]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1560,7 +1686,7 @@ func (x *PlacementRequest) String() string {
 func (*PlacementRequest) ProtoMessage() {}
 
 func (x *PlacementRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[18]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1573,7 +1699,7 @@ func (x *PlacementRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementRequest.ProtoReflect.Descriptor instead.
 func (*PlacementRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PlacementRequest) GetRebuildAfterMs() uint64 {
@@ -1655,7 +1781,7 @@ type PlacementSettings struct {
 
 func (x *PlacementSettings) Reset() {
 	*x = PlacementSettings{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[19]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1667,7 +1793,7 @@ func (x *PlacementSettings) String() string {
 func (*PlacementSettings) ProtoMessage() {}
 
 func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[19]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1680,7 +1806,7 @@ func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementSettings.ProtoReflect.Descriptor instead.
 func (*PlacementSettings) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PlacementSettings) GetRebuildAfterMs() uint64 {
@@ -1749,7 +1875,7 @@ type RepairMetadataRequest struct {
 
 func (x *RepairMetadataRequest) Reset() {
 	*x = RepairMetadataRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[20]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1761,7 +1887,7 @@ func (x *RepairMetadataRequest) String() string {
 func (*RepairMetadataRequest) ProtoMessage() {}
 
 func (x *RepairMetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[20]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1774,7 +1900,7 @@ func (x *RepairMetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairMetadataRequest.ProtoReflect.Descriptor instead.
 func (*RepairMetadataRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RepairMetadataRequest) GetForce() bool {
@@ -1800,7 +1926,7 @@ type RepairMetadataResponse struct {
 
 func (x *RepairMetadataResponse) Reset() {
 	*x = RepairMetadataResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[21]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1812,7 +1938,7 @@ func (x *RepairMetadataResponse) String() string {
 func (*RepairMetadataResponse) ProtoMessage() {}
 
 func (x *RepairMetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[21]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1825,7 +1951,7 @@ func (x *RepairMetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairMetadataResponse.ProtoReflect.Descriptor instead.
 func (*RepairMetadataResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RepairMetadataResponse) GetWasNeeded() bool {
@@ -1868,7 +1994,7 @@ type Release struct {
 
 func (x *Release) Reset() {
 	*x = Release{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[22]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1880,7 +2006,7 @@ func (x *Release) String() string {
 func (*Release) ProtoMessage() {}
 
 func (x *Release) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[22]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1893,7 +2019,7 @@ func (x *Release) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Release.ProtoReflect.Descriptor instead.
 func (*Release) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Release) GetName() string {
@@ -1925,7 +2051,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[23]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1937,7 +2063,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[23]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1950,7 +2076,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 // The active cluster version before and after the call. Both are equal if no process supports a newer one.
@@ -1964,7 +2090,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[24]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1976,7 +2102,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[24]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1989,7 +2115,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FinalizeUpgradeResponse) GetPreviousVersion() uint32 {
@@ -2014,7 +2140,7 @@ type WatchMapRequest struct {
 
 func (x *WatchMapRequest) Reset() {
 	*x = WatchMapRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2026,7 +2152,7 @@ func (x *WatchMapRequest) String() string {
 func (*WatchMapRequest) ProtoMessage() {}
 
 func (x *WatchMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2039,7 +2165,7 @@ func (x *WatchMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchMapRequest.ProtoReflect.Descriptor instead.
 func (*WatchMapRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 // The cluster map. A client uses it to find the primary of a key's group.
@@ -2056,7 +2182,7 @@ type ClusterMap struct {
 
 func (x *ClusterMap) Reset() {
 	*x = ClusterMap{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2068,7 +2194,7 @@ func (x *ClusterMap) String() string {
 func (*ClusterMap) ProtoMessage() {}
 
 func (x *ClusterMap) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2081,7 +2207,7 @@ func (x *ClusterMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMap.ProtoReflect.Descriptor instead.
 func (*ClusterMap) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ClusterMap) GetClusterId() string {
@@ -2131,7 +2257,7 @@ type FailoverReportRequest struct {
 
 func (x *FailoverReportRequest) Reset() {
 	*x = FailoverReportRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2143,7 +2269,7 @@ func (x *FailoverReportRequest) String() string {
 func (*FailoverReportRequest) ProtoMessage() {}
 
 func (x *FailoverReportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2156,7 +2282,7 @@ func (x *FailoverReportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailoverReportRequest.ProtoReflect.Descriptor instead.
 func (*FailoverReportRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *FailoverReportRequest) GetGroup() uint64 {
@@ -2184,7 +2310,7 @@ type FailoverReportResponse struct {
 
 func (x *FailoverReportResponse) Reset() {
 	*x = FailoverReportResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2196,7 +2322,7 @@ func (x *FailoverReportResponse) String() string {
 func (*FailoverReportResponse) ProtoMessage() {}
 
 func (x *FailoverReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2209,7 +2335,7 @@ func (x *FailoverReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailoverReportResponse.ProtoReflect.Descriptor instead.
 func (*FailoverReportResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *FailoverReportResponse) GetCertificates() []*FailoverReportResponse_Certificate {
@@ -2237,7 +2363,7 @@ type CloseLossesRequest struct {
 
 func (x *CloseLossesRequest) Reset() {
 	*x = CloseLossesRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2249,7 +2375,7 @@ func (x *CloseLossesRequest) String() string {
 func (*CloseLossesRequest) ProtoMessage() {}
 
 func (x *CloseLossesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2262,7 +2388,7 @@ func (x *CloseLossesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseLossesRequest.ProtoReflect.Descriptor instead.
 func (*CloseLossesRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CloseLossesRequest) GetGroup() uint64 {
@@ -2287,7 +2413,7 @@ type CloseLossesResponse struct {
 
 func (x *CloseLossesResponse) Reset() {
 	*x = CloseLossesResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2299,7 +2425,7 @@ func (x *CloseLossesResponse) String() string {
 func (*CloseLossesResponse) ProtoMessage() {}
 
 func (x *CloseLossesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2312,7 +2438,7 @@ func (x *CloseLossesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseLossesResponse.ProtoReflect.Descriptor instead.
 func (*CloseLossesResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 type PromoteRequest struct {
@@ -2326,7 +2452,7 @@ type PromoteRequest struct {
 
 func (x *PromoteRequest) Reset() {
 	*x = PromoteRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2338,7 +2464,7 @@ func (x *PromoteRequest) String() string {
 func (*PromoteRequest) ProtoMessage() {}
 
 func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2351,7 +2477,7 @@ func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteRequest.ProtoReflect.Descriptor instead.
 func (*PromoteRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PromoteRequest) GetGroup() uint64 {
@@ -2379,7 +2505,7 @@ type PromoteResponse struct {
 
 func (x *PromoteResponse) Reset() {
 	*x = PromoteResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2391,7 +2517,7 @@ func (x *PromoteResponse) String() string {
 func (*PromoteResponse) ProtoMessage() {}
 
 func (x *PromoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2404,7 +2530,7 @@ func (x *PromoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteResponse.ProtoReflect.Descriptor instead.
 func (*PromoteResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PromoteResponse) GetNode() uint64 {
@@ -2432,7 +2558,7 @@ type ForceStartRequest struct {
 
 func (x *ForceStartRequest) Reset() {
 	*x = ForceStartRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2444,7 +2570,7 @@ func (x *ForceStartRequest) String() string {
 func (*ForceStartRequest) ProtoMessage() {}
 
 func (x *ForceStartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2457,7 +2583,7 @@ func (x *ForceStartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForceStartRequest.ProtoReflect.Descriptor instead.
 func (*ForceStartRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ForceStartRequest) GetGroup() uint64 {
@@ -2484,7 +2610,7 @@ type ForceStartResponse struct {
 
 func (x *ForceStartResponse) Reset() {
 	*x = ForceStartResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2496,7 +2622,7 @@ func (x *ForceStartResponse) String() string {
 func (*ForceStartResponse) ProtoMessage() {}
 
 func (x *ForceStartResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2509,7 +2635,7 @@ func (x *ForceStartResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForceStartResponse.ProtoReflect.Descriptor instead.
 func (*ForceStartResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ForceStartResponse) GetEpoch() uint64 {
@@ -2536,7 +2662,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2548,7 +2674,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2561,7 +2687,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Token) GetId() string {
@@ -2611,7 +2737,7 @@ type TokenRight struct {
 
 func (x *TokenRight) Reset() {
 	*x = TokenRight{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2623,7 +2749,7 @@ func (x *TokenRight) String() string {
 func (*TokenRight) ProtoMessage() {}
 
 func (x *TokenRight) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2636,7 +2762,7 @@ func (x *TokenRight) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRight.ProtoReflect.Descriptor instead.
 func (*TokenRight) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *TokenRight) GetKeyspace() string {
@@ -2665,7 +2791,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2677,7 +2803,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2690,7 +2816,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CreateTokenRequest) GetName() string {
@@ -2725,7 +2851,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[38]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2737,7 +2863,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[38]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2750,7 +2876,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *CreateTokenResponse) GetToken() *Token {
@@ -2775,7 +2901,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[39]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2787,7 +2913,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[39]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2800,7 +2926,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 type ListTokensResponse struct {
@@ -2812,7 +2938,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[40]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2824,7 +2950,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[40]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2837,7 +2963,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ListTokensResponse) GetTokens() []*Token {
@@ -2858,7 +2984,7 @@ type SetTokenRightsRequest struct {
 
 func (x *SetTokenRightsRequest) Reset() {
 	*x = SetTokenRightsRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[41]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2870,7 +2996,7 @@ func (x *SetTokenRightsRequest) String() string {
 func (*SetTokenRightsRequest) ProtoMessage() {}
 
 func (x *SetTokenRightsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[41]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2883,7 +3009,7 @@ func (x *SetTokenRightsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTokenRightsRequest.ProtoReflect.Descriptor instead.
 func (*SetTokenRightsRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *SetTokenRightsRequest) GetToken() string {
@@ -2910,7 +3036,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[42]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2922,7 +3048,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[42]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2935,7 +3061,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RevokeTokenRequest) GetToken() string {
@@ -2955,7 +3081,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[43]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2967,7 +3093,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[43]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2980,7 +3106,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RevokeTokenResponse) GetId() string {
@@ -3001,7 +3127,7 @@ type AdviseRequest struct {
 
 func (x *AdviseRequest) Reset() {
 	*x = AdviseRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[44]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3013,7 +3139,7 @@ func (x *AdviseRequest) String() string {
 func (*AdviseRequest) ProtoMessage() {}
 
 func (x *AdviseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[44]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3026,7 +3152,7 @@ func (x *AdviseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdviseRequest.ProtoReflect.Descriptor instead.
 func (*AdviseRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *AdviseRequest) GetKeyspace() string {
@@ -3053,7 +3179,7 @@ type AdviseResponse struct {
 
 func (x *AdviseResponse) Reset() {
 	*x = AdviseResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[45]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3065,7 +3191,7 @@ func (x *AdviseResponse) String() string {
 func (*AdviseResponse) ProtoMessage() {}
 
 func (x *AdviseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[45]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3078,7 +3204,7 @@ func (x *AdviseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdviseResponse.ProtoReflect.Descriptor instead.
 func (*AdviseResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *AdviseResponse) GetJson() string {
@@ -3102,7 +3228,7 @@ type StatusResponse_Verdict struct {
 
 func (x *StatusResponse_Verdict) Reset() {
 	*x = StatusResponse_Verdict{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3114,7 +3240,7 @@ func (x *StatusResponse_Verdict) String() string {
 func (*StatusResponse_Verdict) ProtoMessage() {}
 
 func (x *StatusResponse_Verdict) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3171,7 +3297,7 @@ type StatusResponse_Problem struct {
 
 func (x *StatusResponse_Problem) Reset() {
 	*x = StatusResponse_Problem{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3183,7 +3309,7 @@ func (x *StatusResponse_Problem) String() string {
 func (*StatusResponse_Problem) ProtoMessage() {}
 
 func (x *StatusResponse_Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3264,7 +3390,7 @@ type StatusResponse_Router struct {
 
 func (x *StatusResponse_Router) Reset() {
 	*x = StatusResponse_Router{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3276,7 +3402,7 @@ func (x *StatusResponse_Router) String() string {
 func (*StatusResponse_Router) ProtoMessage() {}
 
 func (x *StatusResponse_Router) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3338,7 +3464,7 @@ type StatusResponse_Clients struct {
 
 func (x *StatusResponse_Clients) Reset() {
 	*x = StatusResponse_Clients{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3350,7 +3476,7 @@ func (x *StatusResponse_Clients) String() string {
 func (*StatusResponse_Clients) ProtoMessage() {}
 
 func (x *StatusResponse_Clients) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3392,7 +3518,7 @@ type StatusResponse_Client struct {
 
 func (x *StatusResponse_Client) Reset() {
 	*x = StatusResponse_Client{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3404,7 +3530,7 @@ func (x *StatusResponse_Client) String() string {
 func (*StatusResponse_Client) ProtoMessage() {}
 
 func (x *StatusResponse_Client) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3449,7 +3575,7 @@ type StatusResponse_HotKey struct {
 
 func (x *StatusResponse_HotKey) Reset() {
 	*x = StatusResponse_HotKey{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3461,7 +3587,7 @@ func (x *StatusResponse_HotKey) String() string {
 func (*StatusResponse_HotKey) ProtoMessage() {}
 
 func (x *StatusResponse_HotKey) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3524,7 +3650,7 @@ type StatusResponse_MetadataMember struct {
 
 func (x *StatusResponse_MetadataMember) Reset() {
 	*x = StatusResponse_MetadataMember{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3536,7 +3662,7 @@ func (x *StatusResponse_MetadataMember) String() string {
 func (*StatusResponse_MetadataMember) ProtoMessage() {}
 
 func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3584,7 +3710,7 @@ type StatusResponse_Process struct {
 
 func (x *StatusResponse_Process) Reset() {
 	*x = StatusResponse_Process{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3596,7 +3722,7 @@ func (x *StatusResponse_Process) String() string {
 func (*StatusResponse_Process) ProtoMessage() {}
 
 func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3637,7 +3763,7 @@ type StatusResponse_UnreadableKeyspace struct {
 
 func (x *StatusResponse_UnreadableKeyspace) Reset() {
 	*x = StatusResponse_UnreadableKeyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3649,7 +3775,7 @@ func (x *StatusResponse_UnreadableKeyspace) String() string {
 func (*StatusResponse_UnreadableKeyspace) ProtoMessage() {}
 
 func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3712,7 +3838,7 @@ type StatusResponse_Placement struct {
 
 func (x *StatusResponse_Placement) Reset() {
 	*x = StatusResponse_Placement{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3724,7 +3850,7 @@ func (x *StatusResponse_Placement) String() string {
 func (*StatusResponse_Placement) ProtoMessage() {}
 
 func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3850,7 +3976,7 @@ type StatusResponse_DiskUse struct {
 
 func (x *StatusResponse_DiskUse) Reset() {
 	*x = StatusResponse_DiskUse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3862,7 +3988,7 @@ func (x *StatusResponse_DiskUse) String() string {
 func (*StatusResponse_DiskUse) ProtoMessage() {}
 
 func (x *StatusResponse_DiskUse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3958,7 +4084,7 @@ type StatusResponse_Node struct {
 
 func (x *StatusResponse_Node) Reset() {
 	*x = StatusResponse_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3970,7 +4096,7 @@ func (x *StatusResponse_Node) String() string {
 func (*StatusResponse_Node) ProtoMessage() {}
 
 func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4166,7 +4292,7 @@ type StatusResponse_Group struct {
 
 func (x *StatusResponse_Group) Reset() {
 	*x = StatusResponse_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4178,7 +4304,7 @@ func (x *StatusResponse_Group) String() string {
 func (*StatusResponse_Group) ProtoMessage() {}
 
 func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4359,7 +4485,7 @@ type StatusResponse_Replica struct {
 
 func (x *StatusResponse_Replica) Reset() {
 	*x = StatusResponse_Replica{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4371,7 +4497,7 @@ func (x *StatusResponse_Replica) String() string {
 func (*StatusResponse_Replica) ProtoMessage() {}
 
 func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4539,7 +4665,7 @@ type StatusResponse_History struct {
 
 func (x *StatusResponse_History) Reset() {
 	*x = StatusResponse_History{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4551,7 +4677,7 @@ func (x *StatusResponse_History) String() string {
 func (*StatusResponse_History) ProtoMessage() {}
 
 func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4616,7 +4742,7 @@ type StatusResponse_Placement_Scale struct {
 
 func (x *StatusResponse_Placement_Scale) Reset() {
 	*x = StatusResponse_Placement_Scale{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4628,7 +4754,7 @@ func (x *StatusResponse_Placement_Scale) String() string {
 func (*StatusResponse_Placement_Scale) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4682,7 +4808,7 @@ type StatusResponse_Placement_Rebuild struct {
 
 func (x *StatusResponse_Placement_Rebuild) Reset() {
 	*x = StatusResponse_Placement_Rebuild{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4694,7 +4820,7 @@ func (x *StatusResponse_Placement_Rebuild) String() string {
 func (*StatusResponse_Placement_Rebuild) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4736,7 +4862,7 @@ type StatusResponse_Placement_Draining struct {
 
 func (x *StatusResponse_Placement_Draining) Reset() {
 	*x = StatusResponse_Placement_Draining{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4748,7 +4874,7 @@ func (x *StatusResponse_Placement_Draining) String() string {
 func (*StatusResponse_Placement_Draining) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4796,7 +4922,7 @@ type Traffic_Slot struct {
 
 func (x *Traffic_Slot) Reset() {
 	*x = Traffic_Slot{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4808,7 +4934,7 @@ func (x *Traffic_Slot) String() string {
 func (*Traffic_Slot) ProtoMessage() {}
 
 func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4856,7 +4982,7 @@ type ClusterMap_Node struct {
 
 func (x *ClusterMap_Node) Reset() {
 	*x = ClusterMap_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4868,7 +4994,7 @@ func (x *ClusterMap_Node) String() string {
 func (*ClusterMap_Node) ProtoMessage() {}
 
 func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4881,7 +5007,7 @@ func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMap_Node.ProtoReflect.Descriptor instead.
 func (*ClusterMap_Node) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{26, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{28, 0}
 }
 
 func (x *ClusterMap_Node) GetId() uint64 {
@@ -4918,7 +5044,7 @@ type ClusterMap_Keyspace struct {
 
 func (x *ClusterMap_Keyspace) Reset() {
 	*x = ClusterMap_Keyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4930,7 +5056,7 @@ func (x *ClusterMap_Keyspace) String() string {
 func (*ClusterMap_Keyspace) ProtoMessage() {}
 
 func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4943,7 +5069,7 @@ func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMap_Keyspace.ProtoReflect.Descriptor instead.
 func (*ClusterMap_Keyspace) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{26, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{28, 1}
 }
 
 func (x *ClusterMap_Keyspace) GetId() uint64 {
@@ -4988,7 +5114,7 @@ type ClusterMap_Group struct {
 
 func (x *ClusterMap_Group) Reset() {
 	*x = ClusterMap_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5000,7 +5126,7 @@ func (x *ClusterMap_Group) String() string {
 func (*ClusterMap_Group) ProtoMessage() {}
 
 func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5013,7 +5139,7 @@ func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMap_Group.ProtoReflect.Descriptor instead.
 func (*ClusterMap_Group) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{26, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{28, 2}
 }
 
 func (x *ClusterMap_Group) GetId() uint64 {
@@ -5084,7 +5210,7 @@ type FailoverReportResponse_Certificate struct {
 
 func (x *FailoverReportResponse_Certificate) Reset() {
 	*x = FailoverReportResponse_Certificate{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5096,7 +5222,7 @@ func (x *FailoverReportResponse_Certificate) String() string {
 func (*FailoverReportResponse_Certificate) ProtoMessage() {}
 
 func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5109,7 +5235,7 @@ func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use FailoverReportResponse_Certificate.ProtoReflect.Descriptor instead.
 func (*FailoverReportResponse_Certificate) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{28, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{30, 0}
 }
 
 func (x *FailoverReportResponse_Certificate) GetGroup() uint64 {
@@ -5225,7 +5351,7 @@ type FailoverReportResponse_LostEntry struct {
 
 func (x *FailoverReportResponse_LostEntry) Reset() {
 	*x = FailoverReportResponse_LostEntry{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5237,7 +5363,7 @@ func (x *FailoverReportResponse_LostEntry) String() string {
 func (*FailoverReportResponse_LostEntry) ProtoMessage() {}
 
 func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5250,7 +5376,7 @@ func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailoverReportResponse_LostEntry.ProtoReflect.Descriptor instead.
 func (*FailoverReportResponse_LostEntry) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{28, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{30, 1}
 }
 
 func (x *FailoverReportResponse_LostEntry) GetPosition() *LogPosition {
@@ -5616,7 +5742,18 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x11DrainNodeResponse\"'\n" +
 	"\x11RemoveNodeRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\"\x14\n" +
-	"\x12RemoveNodeResponse\"\xa6\x04\n" +
+	"\x12RemoveNodeResponse\"e\n" +
+	"\x12ReserveStopRequest\x12\x14\n" +
+	"\x05nodes\x18\x01 \x03(\x04R\x05nodes\x12\x1f\n" +
+	"\vduration_ms\x18\x02 \x01(\x04R\n" +
+	"durationMs\x12\x18\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\"p\n" +
+	"\x13ReserveStopResponse\x12\x18\n" +
+	"\agranted\x18\x01 \x01(\bR\agranted\x12\x14\n" +
+	"\x05nodes\x18\x02 \x03(\x04R\x05nodes\x12\x1d\n" +
+	"\aversion\x18\x03 \x01(\x04H\x00R\aversion\x88\x01\x01B\n" +
+	"\n" +
+	"\b_version\"\xa6\x04\n" +
 	"\x10PlacementRequest\x12-\n" +
 	"\x10rebuild_after_ms\x18\x01 \x01(\x04H\x00R\x0erebuildAfterMs\x88\x01\x01\x12\x1f\n" +
 	"\brebuilds\x18\x02 \x01(\rH\x01R\brebuilds\x88\x01\x01\x127\n" +
@@ -5776,7 +5913,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x16GROUP_STATE_NO_PRIMARY\x10\x05\x12\x17\n" +
 	"\x13GROUP_STATE_WAITING\x10\x06\x12\x19\n" +
 	"\x15GROUP_STATE_NO_QUORUM\x10\a\x12\x16\n" +
-	"\x12GROUP_STATE_SEALED\x10\b2\x9c\r\n" +
+	"\x12GROUP_STATE_SEALED\x10\b2\xec\r\n" +
 	"\x05Admin\x12I\n" +
 	"\x0eCreateKeyspace\x12!.fulcrum.v1.CreateKeyspaceRequest\x1a\x14.fulcrum.v1.Keyspace\x12T\n" +
 	"\rListKeyspaces\x12 .fulcrum.v1.ListKeyspacesRequest\x1a!.fulcrum.v1.ListKeyspacesResponse\x12C\n" +
@@ -5794,7 +5931,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"ForceStart\x12\x1d.fulcrum.v1.ForceStartRequest\x1a\x1e.fulcrum.v1.ForceStartResponse\x12H\n" +
 	"\tDrainNode\x12\x1c.fulcrum.v1.DrainNodeRequest\x1a\x1d.fulcrum.v1.DrainNodeResponse\x12K\n" +
 	"\n" +
-	"RemoveNode\x12\x1d.fulcrum.v1.RemoveNodeRequest\x1a\x1e.fulcrum.v1.RemoveNodeResponse\x12H\n" +
+	"RemoveNode\x12\x1d.fulcrum.v1.RemoveNodeRequest\x1a\x1e.fulcrum.v1.RemoveNodeResponse\x12N\n" +
+	"\vReserveStop\x12\x1e.fulcrum.v1.ReserveStopRequest\x1a\x1f.fulcrum.v1.ReserveStopResponse\x12H\n" +
 	"\tPlacement\x12\x1c.fulcrum.v1.PlacementRequest\x1a\x1d.fulcrum.v1.PlacementSettings\x12W\n" +
 	"\x0eRepairMetadata\x12!.fulcrum.v1.RepairMetadataRequest\x1a\".fulcrum.v1.RepairMetadataResponse\x12Z\n" +
 	"\x0fFinalizeUpgrade\x12\".fulcrum.v1.FinalizeUpgradeRequest\x1a#.fulcrum.v1.FinalizeUpgradeResponse\x12N\n" +
@@ -5818,7 +5956,7 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
+var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(GroupState)(0),                            // 0: fulcrum.v1.GroupState
 	(*KeyspaceOptions)(nil),                    // 1: fulcrum.v1.KeyspaceOptions
@@ -5839,126 +5977,128 @@ var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*DrainNodeResponse)(nil),                  // 16: fulcrum.v1.DrainNodeResponse
 	(*RemoveNodeRequest)(nil),                  // 17: fulcrum.v1.RemoveNodeRequest
 	(*RemoveNodeResponse)(nil),                 // 18: fulcrum.v1.RemoveNodeResponse
-	(*PlacementRequest)(nil),                   // 19: fulcrum.v1.PlacementRequest
-	(*PlacementSettings)(nil),                  // 20: fulcrum.v1.PlacementSettings
-	(*RepairMetadataRequest)(nil),              // 21: fulcrum.v1.RepairMetadataRequest
-	(*RepairMetadataResponse)(nil),             // 22: fulcrum.v1.RepairMetadataResponse
-	(*Release)(nil),                            // 23: fulcrum.v1.Release
-	(*FinalizeUpgradeRequest)(nil),             // 24: fulcrum.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),            // 25: fulcrum.v1.FinalizeUpgradeResponse
-	(*WatchMapRequest)(nil),                    // 26: fulcrum.v1.WatchMapRequest
-	(*ClusterMap)(nil),                         // 27: fulcrum.v1.ClusterMap
-	(*FailoverReportRequest)(nil),              // 28: fulcrum.v1.FailoverReportRequest
-	(*FailoverReportResponse)(nil),             // 29: fulcrum.v1.FailoverReportResponse
-	(*CloseLossesRequest)(nil),                 // 30: fulcrum.v1.CloseLossesRequest
-	(*CloseLossesResponse)(nil),                // 31: fulcrum.v1.CloseLossesResponse
-	(*PromoteRequest)(nil),                     // 32: fulcrum.v1.PromoteRequest
-	(*PromoteResponse)(nil),                    // 33: fulcrum.v1.PromoteResponse
-	(*ForceStartRequest)(nil),                  // 34: fulcrum.v1.ForceStartRequest
-	(*ForceStartResponse)(nil),                 // 35: fulcrum.v1.ForceStartResponse
-	(*Token)(nil),                              // 36: fulcrum.v1.Token
-	(*TokenRight)(nil),                         // 37: fulcrum.v1.TokenRight
-	(*CreateTokenRequest)(nil),                 // 38: fulcrum.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),                // 39: fulcrum.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),                  // 40: fulcrum.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),                 // 41: fulcrum.v1.ListTokensResponse
-	(*SetTokenRightsRequest)(nil),              // 42: fulcrum.v1.SetTokenRightsRequest
-	(*RevokeTokenRequest)(nil),                 // 43: fulcrum.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),                // 44: fulcrum.v1.RevokeTokenResponse
-	(*AdviseRequest)(nil),                      // 45: fulcrum.v1.AdviseRequest
-	(*AdviseResponse)(nil),                     // 46: fulcrum.v1.AdviseResponse
-	nil,                                        // 47: fulcrum.v1.StatusResponse.QuotasEntry
-	(*StatusResponse_Verdict)(nil),             // 48: fulcrum.v1.StatusResponse.Verdict
-	(*StatusResponse_Problem)(nil),             // 49: fulcrum.v1.StatusResponse.Problem
-	(*StatusResponse_Router)(nil),              // 50: fulcrum.v1.StatusResponse.Router
-	(*StatusResponse_Clients)(nil),             // 51: fulcrum.v1.StatusResponse.Clients
-	(*StatusResponse_Client)(nil),              // 52: fulcrum.v1.StatusResponse.Client
-	(*StatusResponse_HotKey)(nil),              // 53: fulcrum.v1.StatusResponse.HotKey
-	(*StatusResponse_MetadataMember)(nil),      // 54: fulcrum.v1.StatusResponse.MetadataMember
-	(*StatusResponse_Process)(nil),             // 55: fulcrum.v1.StatusResponse.Process
-	(*StatusResponse_UnreadableKeyspace)(nil),  // 56: fulcrum.v1.StatusResponse.UnreadableKeyspace
-	(*StatusResponse_Placement)(nil),           // 57: fulcrum.v1.StatusResponse.Placement
-	(*StatusResponse_DiskUse)(nil),             // 58: fulcrum.v1.StatusResponse.DiskUse
-	(*StatusResponse_Node)(nil),                // 59: fulcrum.v1.StatusResponse.Node
-	(*StatusResponse_Group)(nil),               // 60: fulcrum.v1.StatusResponse.Group
-	(*StatusResponse_Replica)(nil),             // 61: fulcrum.v1.StatusResponse.Replica
-	(*StatusResponse_History)(nil),             // 62: fulcrum.v1.StatusResponse.History
-	(*StatusResponse_Placement_Scale)(nil),     // 63: fulcrum.v1.StatusResponse.Placement.Scale
-	(*StatusResponse_Placement_Rebuild)(nil),   // 64: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 65: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 66: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 67: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 68: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Group)(nil),                   // 69: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 70: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 71: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 72: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 73: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 74: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 75: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 76: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 77: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 78: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 79: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 80: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 81: fulcrum.v1.IdempotencyKey
+	(*ReserveStopRequest)(nil),                 // 19: fulcrum.v1.ReserveStopRequest
+	(*ReserveStopResponse)(nil),                // 20: fulcrum.v1.ReserveStopResponse
+	(*PlacementRequest)(nil),                   // 21: fulcrum.v1.PlacementRequest
+	(*PlacementSettings)(nil),                  // 22: fulcrum.v1.PlacementSettings
+	(*RepairMetadataRequest)(nil),              // 23: fulcrum.v1.RepairMetadataRequest
+	(*RepairMetadataResponse)(nil),             // 24: fulcrum.v1.RepairMetadataResponse
+	(*Release)(nil),                            // 25: fulcrum.v1.Release
+	(*FinalizeUpgradeRequest)(nil),             // 26: fulcrum.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),            // 27: fulcrum.v1.FinalizeUpgradeResponse
+	(*WatchMapRequest)(nil),                    // 28: fulcrum.v1.WatchMapRequest
+	(*ClusterMap)(nil),                         // 29: fulcrum.v1.ClusterMap
+	(*FailoverReportRequest)(nil),              // 30: fulcrum.v1.FailoverReportRequest
+	(*FailoverReportResponse)(nil),             // 31: fulcrum.v1.FailoverReportResponse
+	(*CloseLossesRequest)(nil),                 // 32: fulcrum.v1.CloseLossesRequest
+	(*CloseLossesResponse)(nil),                // 33: fulcrum.v1.CloseLossesResponse
+	(*PromoteRequest)(nil),                     // 34: fulcrum.v1.PromoteRequest
+	(*PromoteResponse)(nil),                    // 35: fulcrum.v1.PromoteResponse
+	(*ForceStartRequest)(nil),                  // 36: fulcrum.v1.ForceStartRequest
+	(*ForceStartResponse)(nil),                 // 37: fulcrum.v1.ForceStartResponse
+	(*Token)(nil),                              // 38: fulcrum.v1.Token
+	(*TokenRight)(nil),                         // 39: fulcrum.v1.TokenRight
+	(*CreateTokenRequest)(nil),                 // 40: fulcrum.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),                // 41: fulcrum.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),                  // 42: fulcrum.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),                 // 43: fulcrum.v1.ListTokensResponse
+	(*SetTokenRightsRequest)(nil),              // 44: fulcrum.v1.SetTokenRightsRequest
+	(*RevokeTokenRequest)(nil),                 // 45: fulcrum.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),                // 46: fulcrum.v1.RevokeTokenResponse
+	(*AdviseRequest)(nil),                      // 47: fulcrum.v1.AdviseRequest
+	(*AdviseResponse)(nil),                     // 48: fulcrum.v1.AdviseResponse
+	nil,                                        // 49: fulcrum.v1.StatusResponse.QuotasEntry
+	(*StatusResponse_Verdict)(nil),             // 50: fulcrum.v1.StatusResponse.Verdict
+	(*StatusResponse_Problem)(nil),             // 51: fulcrum.v1.StatusResponse.Problem
+	(*StatusResponse_Router)(nil),              // 52: fulcrum.v1.StatusResponse.Router
+	(*StatusResponse_Clients)(nil),             // 53: fulcrum.v1.StatusResponse.Clients
+	(*StatusResponse_Client)(nil),              // 54: fulcrum.v1.StatusResponse.Client
+	(*StatusResponse_HotKey)(nil),              // 55: fulcrum.v1.StatusResponse.HotKey
+	(*StatusResponse_MetadataMember)(nil),      // 56: fulcrum.v1.StatusResponse.MetadataMember
+	(*StatusResponse_Process)(nil),             // 57: fulcrum.v1.StatusResponse.Process
+	(*StatusResponse_UnreadableKeyspace)(nil),  // 58: fulcrum.v1.StatusResponse.UnreadableKeyspace
+	(*StatusResponse_Placement)(nil),           // 59: fulcrum.v1.StatusResponse.Placement
+	(*StatusResponse_DiskUse)(nil),             // 60: fulcrum.v1.StatusResponse.DiskUse
+	(*StatusResponse_Node)(nil),                // 61: fulcrum.v1.StatusResponse.Node
+	(*StatusResponse_Group)(nil),               // 62: fulcrum.v1.StatusResponse.Group
+	(*StatusResponse_Replica)(nil),             // 63: fulcrum.v1.StatusResponse.Replica
+	(*StatusResponse_History)(nil),             // 64: fulcrum.v1.StatusResponse.History
+	(*StatusResponse_Placement_Scale)(nil),     // 65: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 66: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 67: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 68: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 69: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 70: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 71: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 72: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 73: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 74: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 75: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 76: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 77: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 78: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 79: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 80: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 81: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 82: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 83: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	72, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	73, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
-	74, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	75, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	74, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	75, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
+	76, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	77, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
 	1,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
 	1,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
 	2,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	2,  // 7: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	3,  // 8: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
-	59, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
-	60, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
-	57, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	76, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
-	56, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
-	55, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	77, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
-	54, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
-	48, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
-	50, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
-	51, // 19: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
-	53, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
-	47, // 21: fulcrum.v1.StatusResponse.quotas:type_name -> fulcrum.v1.StatusResponse.QuotasEntry
-	66, // 22: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	67, // 23: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	68, // 24: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	69, // 25: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	70, // 26: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
-	37, // 27: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
-	37, // 28: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
-	36, // 29: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
-	36, // 30: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
-	37, // 31: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
-	49, // 32: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
-	52, // 33: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
-	52, // 34: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
-	23, // 35: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	64, // 36: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	65, // 37: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	63, // 38: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	77, // 39: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
-	58, // 40: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
-	23, // 41: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	72, // 42: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	61, // 43: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	61, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
+	62, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
+	59, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
+	78, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	58, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
+	57, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
+	79, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	56, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
+	50, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
+	52, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
+	53, // 19: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
+	55, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
+	49, // 21: fulcrum.v1.StatusResponse.quotas:type_name -> fulcrum.v1.StatusResponse.QuotasEntry
+	68, // 22: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	69, // 23: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	70, // 24: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	71, // 25: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	72, // 26: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	39, // 27: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
+	39, // 28: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
+	38, // 29: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
+	38, // 30: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
+	39, // 31: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
+	51, // 32: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
+	54, // 33: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
+	54, // 34: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
+	25, // 35: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
+	66, // 36: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	67, // 37: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	65, // 38: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	79, // 39: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	60, // 40: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
+	25, // 41: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
+	74, // 42: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	63, // 43: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
 	0,  // 44: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
-	78, // 45: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	80, // 45: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
 	14, // 46: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	62, // 47: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
+	64, // 47: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
 	1,  // 48: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	79, // 49: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	71, // 50: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	79, // 51: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	79, // 52: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	80, // 53: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	81, // 54: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	81, // 49: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	73, // 50: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	81, // 51: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	81, // 52: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	82, // 53: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	83, // 54: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
 	5,  // 55: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
 	7,  // 56: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
 	9,  // 57: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
@@ -5966,45 +6106,47 @@ var file_fulcrum_v1_admin_proto_depIdxs = []int32{
 	4,  // 59: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
 	10, // 60: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
 	12, // 61: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	45, // 62: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
-	26, // 63: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	28, // 64: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	30, // 65: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	32, // 66: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	34, // 67: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	47, // 62: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	28, // 63: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	30, // 64: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	32, // 65: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	34, // 66: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	36, // 67: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
 	15, // 68: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
 	17, // 69: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	19, // 70: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	21, // 71: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	24, // 72: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	38, // 73: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	40, // 74: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	42, // 75: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	43, // 76: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	3,  // 77: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	8,  // 78: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	3,  // 79: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 80: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 81: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	11, // 82: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	13, // 83: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	46, // 84: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
-	27, // 85: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	29, // 86: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	31, // 87: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	33, // 88: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	35, // 89: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	16, // 90: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	18, // 91: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	20, // 92: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	22, // 93: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	25, // 94: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	39, // 95: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	41, // 96: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	36, // 97: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	44, // 98: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	77, // [77:99] is the sub-list for method output_type
-	55, // [55:77] is the sub-list for method input_type
+	19, // 70: fulcrum.v1.Admin.ReserveStop:input_type -> fulcrum.v1.ReserveStopRequest
+	21, // 71: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	23, // 72: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	26, // 73: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	40, // 74: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	42, // 75: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	44, // 76: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	45, // 77: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	3,  // 78: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	8,  // 79: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	3,  // 80: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 81: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 82: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	11, // 83: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	13, // 84: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	48, // 85: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	29, // 86: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	31, // 87: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	33, // 88: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	35, // 89: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	37, // 90: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	16, // 91: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	18, // 92: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	20, // 93: fulcrum.v1.Admin.ReserveStop:output_type -> fulcrum.v1.ReserveStopResponse
+	22, // 94: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	24, // 95: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	27, // 96: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	41, // 97: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	43, // 98: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	38, // 99: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	46, // 100: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	78, // [78:101] is the sub-list for method output_type
+	55, // [55:78] is the sub-list for method input_type
 	55, // [55:55] is the sub-list for extension type_name
 	55, // [55:55] is the sub-list for extension extendee
 	0,  // [0:55] is the sub-list for field type_name
@@ -6019,24 +6161,25 @@ func file_fulcrum_v1_admin_proto_init() {
 	file_fulcrum_v1_admin_proto_msgTypes[1].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[2].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[35].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[19].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[20].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[49].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[39].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[46].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[58].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[59].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[62].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[64].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   71,
+			NumMessages:   73,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

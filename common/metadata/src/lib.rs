@@ -58,7 +58,7 @@ pub use error::StartError;
 pub use format::Process;
 pub use losses::LossStore;
 pub use peers::{MetadataPeerService, Occupant, Peers, UnsavedTokens, UntrustedMetadata};
-pub use placing::{Leader, PlacementView, Replacement};
+pub use placing::{Leader, PlacementView, Replacement, StopReservations};
 pub use rollback::GuardedMetadata;
 pub use scaling::SplitEnd;
 pub use store_error::StoreError;

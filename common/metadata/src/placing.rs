@@ -1,10 +1,12 @@
-//! Metadata for placement: the cluster state as of one revision, the placement leader, drained nodes and placement
-//! timeouts.
+//! Metadata for placement: the cluster state as of one revision, the placement leader, drained nodes, reserved
+//! stops and placement timeouts.
 //!
 //! Keys, in addition to those in `cluster_store`:
 //! - `placement/leader`: the node that acts as placement leader. Attached to that node's lease.
 //! - `placement/settings`: the placement timeouts.
 //! - `placement/drained/<node>`: exists while the node is drained.
+//! - `placement/stops/<node>`: the node may stop at any moment. Attached to a lease that limits the reservation.
+//! - `placement/stops/version`: every reservation writes this key, so that concurrent ones conflict.
 //!
 //! A group's replicas are stored in two places. The map lists the nodes that keep the group's data, and the
 //! configuration lists the members of the group. One transaction changes both. It fails if the map, the configuration
@@ -22,6 +24,7 @@ use fulcrum_cluster::placement::{ClusterState, GroupEntry, KeyspaceEntry, NodeEn
 use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, MapVersion, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The placement leader: the only node that changes the placement of replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +57,15 @@ pub struct Replacement {
     pub replicas: Vec<NodeId>,
 }
 
+/// The nodes that have permission to stop, and have not restarted since.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StopReservations {
+    /// The nodes. They may be down already.
+    pub nodes: BTreeSet<NodeId>,
+    /// The revision of the newest reservation.
+    pub version: Revision,
+}
+
 impl ClusterStore {
     fn leader_key(&self) -> String {
         format!("{}placement/leader", self.prefix)
@@ -65,6 +77,14 @@ impl ClusterStore {
 
     fn drained_prefix(&self) -> String {
         format!("{}placement/drained/", self.prefix)
+    }
+
+    fn stops_prefix(&self) -> String {
+        format!("{}placement/stops/", self.prefix)
+    }
+
+    fn stops_version_key(&self) -> String {
+        format!("{}version", self.stops_prefix())
     }
 
     /// Returns the placement leader, if there is one.
@@ -202,6 +222,46 @@ impl ClusterStore {
         let op = if drained { Op::put(key, Bytes::from_static(b"{}")) } else { Op::Delete { key } };
         self.metadata.txn(Vec::new(), vec![op]).await?;
         Ok(())
+    }
+
+    /// Returns the reserved stops.
+    pub async fn stop_reservations(&self) -> Result<StopReservations, StoreError> {
+        let prefix = self.stops_prefix();
+        let version_key = self.stops_version_key();
+        let stops = self.metadata.list(&prefix).await?.entries;
+        let nodes = stops.iter().filter_map(|stop| node_of_key(stop, &prefix)).collect();
+        let version = stops.iter().find(|entry| entry.key == version_key);
+        Ok(StopReservations { nodes, version: version.map_or(Revision::ABSENT, |version| version.mod_revision) })
+    }
+
+    /// Ends the reservation of a node that has restarted. The node's lease cannot decide that, because a running node
+    /// can lose it and register again.
+    pub async fn end_stop_reservation(&self, node: NodeId) -> Result<(), StoreError> {
+        let key = format!("{}{}", self.stops_prefix(), node.0);
+        if let Some(found) = self.metadata.get(&key).await? {
+            let unchanged = Compare::new(key.clone(), found.mod_revision);
+            self.metadata.txn(vec![unchanged], vec![Op::Delete { key }]).await?;
+        }
+        Ok(())
+    }
+
+    /// Reserves the stop of `nodes` for at most `duration`. Returns false, and reserves nothing, if another reservation
+    /// was made since the caller has read `version`.
+    pub async fn reserve_stop(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+        duration: Duration,
+        version: Revision,
+    ) -> Result<bool, StoreError> {
+        let prefix = self.stops_prefix();
+        let lease = Some(self.metadata.grant_lease(duration).await?);
+        let put = |node: &NodeId| Op::Put { key: format!("{prefix}{}", node.0), value: "{}".into(), lease };
+        let mut ops: Vec<Op> = nodes.iter().map(put).collect();
+        ops.push(Op::put(self.stops_version_key(), "{}"));
+
+        let unchanged = Compare::new(self.stops_version_key(), version);
+        let outcome = self.metadata.txn(vec![unchanged], ops).await?;
+        Ok(matches!(outcome, TxnOutcome::Succeeded { .. }))
     }
 
     /// Removes a stopped node without replicas from the cluster map, and deletes its drain mark. Returns the new map.

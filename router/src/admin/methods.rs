@@ -276,6 +276,20 @@ impl v1::admin_server::Admin for AdminService {
         self.audited(&request, Verb::RemoveNode, None, work).await
     }
 
+    async fn reserve_stop(
+        &self,
+        request: Request<v1::ReserveStopRequest>,
+    ) -> Result<Response<v1::ReserveStopResponse>, Status> {
+        if request.get_ref().nodes.is_empty() {
+            visible::reader_of(&request)?;
+            return Ok(Response::new(self.reserved_stops().await));
+        }
+
+        let until = deadline_of(&request, self.default_deadline);
+        let work = async { in_time(until, self.reserve(request.get_ref())).await? };
+        self.audited(&request, Verb::ReserveStop, None, work).await
+    }
+
     async fn placement(
         &self,
         request: Request<v1::PlacementRequest>,

@@ -14,17 +14,20 @@ use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::status_response::{MetadataMember, Node, Placement, Process, placement};
 use fulcrum_cluster::map::NodeSurvey;
 use fulcrum_cluster::placement::{ClusterState, Measurements, PlacementTimeouts, assess};
-use fulcrum_metadata::{PlacementView, StoreError};
+use fulcrum_metadata::{PlacementView, Revision, StoreError};
 use fulcrum_routing::timers::ISOLATION_TIMEOUT;
 use fulcrum_routing::{IsolatedNodes, RoutingView, isolated_nodes};
 use fulcrum_types::NodeId;
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
 /// Time limit for reading the metadata store. If it is exceeded, the status lacks the placement information.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The durations of a reserved stop. A relay of the metadata store grants no longer lease.
+const RESERVATION_MS: RangeInclusive<u64> = 1000..=3_600_000;
 
 impl AdminService {
     /// Reads the input of placement. Returns `None` if the metadata store does not answer.
@@ -113,6 +116,28 @@ impl AdminService {
 
         self.store.set_drained(node, !request.abort).await.map_err(store_error)?;
         Ok(v1::DrainNodeResponse {})
+    }
+
+    /// Returns the reserved stops. The response has no version if the metadata store does not answer.
+    pub(super) async fn reserved_stops(&self) -> v1::ReserveStopResponse {
+        let Ok(Ok(reservations)) = tokio::time::timeout(STORE_TIMEOUT, self.store.stop_reservations()).await else {
+            return v1::ReserveStopResponse::default();
+        };
+        let nodes = reservations.nodes.iter().map(|node| node.0).collect();
+        v1::ReserveStopResponse { granted: false, nodes, version: Some(reservations.version.0) }
+    }
+
+    /// Reserves a stop, unless the caller has missed another reservation.
+    pub(super) async fn reserve(&self, request: &v1::ReserveStopRequest) -> Result<v1::ReserveStopResponse, Status> {
+        if !RESERVATION_MS.contains(&request.duration_ms) {
+            return Err(invalid("no stop was reserved; choose a duration from 1 s to 1 hour"));
+        }
+
+        let nodes = request.nodes.iter().copied().map(NodeId).collect();
+        let duration = Duration::from_millis(request.duration_ms);
+        let granted =
+            self.store.reserve_stop(&nodes, duration, Revision(request.version)).await.map_err(store_error)?;
+        Ok(v1::ReserveStopResponse { granted, ..Default::default() })
     }
 
     /// Changes the settings that the request contains, and returns all settings in force.

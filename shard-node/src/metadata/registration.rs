@@ -45,8 +45,14 @@ impl Registration {
             return;
         };
 
+        let mut is_first = true;
         while let Some(lease) = self.register(&store).await {
             self.lease.send_replace(Some(lease));
+            if std::mem::take(&mut is_first)
+                && let Err(error) = with_deadline(store.end_stop_reservation(self.membership.node)).await
+            {
+                tracing::warn!(%error, "cannot end the reserved stop of this node; it will expire on its own");
+            }
             self.renew_until_ended(&store, lease).await;
         }
     }

@@ -349,6 +349,9 @@ async fn operator_commands_require_admin_and_are_audited() {
     assert_eq!(needs(calls.admin.drain_node(drain).await).unwrap(), "*:admin");
     let remove = v1::RemoveNodeRequest { node: 1 };
     assert_eq!(needs(calls.admin.remove_node(remove).await).unwrap(), "*:admin");
+    let reserve = v1::ReserveStopRequest { nodes: vec![1], duration_ms: 1000, version: 0 };
+    assert_eq!(needs(calls.admin.reserve_stop(reserve).await).unwrap(), "*:admin");
+    assert_eq!(needs(calls.admin.reserve_stop(v1::ReserveStopRequest::default()).await), None);
     let settings = v1::PlacementRequest { rebuilds: Some(1), ..v1::PlacementRequest::default() };
     assert_eq!(needs(calls.admin.placement(settings).await).unwrap(), "*:admin");
     assert_eq!(needs(calls.admin.finalize_upgrade(v1::FinalizeUpgradeRequest {}).await).unwrap(), "*:admin");

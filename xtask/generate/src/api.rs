@@ -59,6 +59,7 @@ const JSON: &[&str] = &[
     "RemoveNodeRequest",
     "RepairMetadataRequest",
     "RepairMetadataResponse",
+    "ReserveStopRequest",
     "RevokeTokenRequest",
     "ScaleKeyspaceRequest",
     "SetTokenRightsRequest",

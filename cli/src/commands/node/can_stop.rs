@@ -1,99 +1,155 @@
 //! `fulcrum node can-stop`: checks that stopping a node or a machine leaves no group with two missing replicas.
 //! The groups must also have [everything else that a failover needs](failover_risks).
 //!
-//! The check reserves nothing. The caller must stop one node or machine at a time.
+//! Concurrent callers need `--reserve`, which records the permission in the metadata store. It writes by
+//! compare-and-swap, so the loser of a race checks again.
 //!
 //! A replica is **missing** if it is down, damaged, not in sync, silent, lagging, on probation or copying its change
-//! history. For example, a group is on n1, n2 and n3, and n2 is down. Then n1 and n3 cannot stop, but n2 can.
+//! history, or if the stop of its node is reserved.
+//! For example, a group is on n1, n2 and n3, and n2 is down. Then n1 and n3 cannot stop, but n2 can.
 //!
 //! Below, `stopping` lists the ids of the nodes to stop together. An empty list asks whether any one node can stop.
 
+use crate::args::CanStopArgs;
 use crate::commands::failover_risks::{self, Risk};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
+use crate::ids::node_id;
 use crate::render::{names, number_of};
 use fulcrum_api::wire::types::millis;
-use fulcrum_client::v1::Role;
+use fulcrum_client::v1::{ReserveStopRequest, Role};
 use fulcrum_client::{Admin, ClusterStatus, Error, GroupStatus, KeyspaceInfo, NodeStatus, ReplicaStatus};
 use fulcrum_cluster::rights::Scope;
-use fulcrum_types::{NodeId, RequestError};
+use fulcrum_types::RequestError;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// A replica with more lag counts as missing. The alert `FulcrumReplicationLag` uses the same limit.
 const LAG_MAX_MS: u64 = 5000;
 /// A replica counts as missing if its peers have not heard from it for one heartbeat interval and this long.
 const SILENCE_MAX_MS: u64 = 5000;
+/// The command checks at most this often, if other stops are reserved during its checks.
+const RESERVE_ATTEMPTS: u32 = 8;
+const CANNOT_READ: &str = "cannot read the status of all keyspaces";
 
-/// Checks one node, or all nodes of a machine together. Without either, checks each node.
-pub(super) async fn run(context: &Context, node: Option<NodeId>, machine: Option<&str>) -> CommandResult {
+/// Checks the named nodes, or those of a machine, together. Without either, checks each node.
+pub(super) async fn run(context: &Context, args: &CanStopArgs) -> CommandResult {
+    let named = args.nodes.iter().map(|name| node_id(name).map(|node| node.0)).collect::<Result<Vec<_>, _>>()?;
+    let stop = Stop { named, machine: args.machine.as_deref() };
     let admin = context.admin().await?;
-    let answers = tokio::try_join!(admin.status(None), admin.list_keyspaces(), check_may_read_all(&admin));
-    let (status, keyspaces, ()) = answers.or_fail("cannot read the status of all keyspaces")?;
 
-    // Find the nodes that the arguments name. An unknown name must not be mistaken for "any one node".
-    let name = match (node, machine) {
-        (Some(node), _) => Some(node.to_string()),
-        (None, Some(machine)) => Some(format!("machine {machine}")),
-        (None, None) => None,
-    };
-    let stopping = selected_nodes(&status, node, machine);
-    if let Some(name) = &name
-        && stopping.is_empty()
-    {
-        let what = format!("cannot check {name}");
-        let failure = CliError::new(Exit::Failed, "UNKNOWN_NODE", what, "it is not in the cluster map");
-        return Err(failure.remedy("run `fulcrum status` to list the nodes"));
-    }
+    for _ in 0..RESERVE_ATTEMPTS {
+        // The reservations must be older than the status. Otherwise a node could restart unseen between the two.
+        let reserved = admin.reserve_stop(ReserveStopRequest::default()).await.or_fail(CANNOT_READ)?;
+        let answers = tokio::try_join!(admin.status(None), admin.list_keyspaces(), check_may_read_all(&admin));
+        let (mut status, keyspaces, ()) = answers.or_fail(CANNOT_READ)?;
+        if let Some(machine) = stop.machine {
+            failover_risks::stop_members_beside(&mut status, &reserved.nodes, machine);
+        }
 
-    // No group may lose a second replica, and each must be able to fail over.
-    let subject = name.as_deref().unwrap_or("another node");
-    let obstacles = find_obstacles(&status, &keyspaces, &stopping);
-    if obstacles.groups > 0 {
-        return Err(refusal(subject, &obstacles, &stopping));
-    }
-    if let Some(risk) = find_risk(&status, &stopping, machine) {
-        return Err(node_needed(subject, format!("its groups may not fail over, because {risk}"), risk.remedy()));
-    }
+        let stopping = stop.check(&status, &keyspaces, &reserved.nodes)?;
+        if let Some(duration) = args.reserve
+            && !stop.reserve(&admin, &stopping, duration, reserved.version).await?
+        {
+            continue;
+        }
 
-    warn_of_outages(&status, &keyspaces, &stopping);
-    let answer = json!({"node": node.map(|node| node.0), "machine": machine, "can_stop": true});
-    context.show(answer, format!("{} can stop\n", name.as_deref().unwrap_or("any one node")))
+        warn_of_outages(&status, &keyspaces, &stopping);
+        let answer = json!({"nodes": stopping, "machine": stop.machine, "can_stop": true});
+        return context.show(answer, format!("{} can stop\n", stop.name().as_deref().unwrap_or("any one node")));
+    }
+    Err(stop.refused("other stops were reserved during each check".to_owned(), "repeat the command"))
 }
 
-/// Returns the ids of the nodes that the arguments name.
-fn selected_nodes(status: &ClusterStatus, id: Option<NodeId>, machine: Option<&str>) -> Vec<u64> {
-    let is_selected = |node: &&NodeStatus| {
-        let is_on_machine = machine.is_some() && node.machine.as_deref() == machine;
-        is_on_machine || id == Some(NodeId(node.id))
-    };
-    status.nodes.iter().filter(is_selected).map(|node| node.id).collect()
+/// The stop that the arguments describe.
+struct Stop<'a> {
+    named: Vec<u64>,
+    machine: Option<&'a str>,
+}
+
+impl Stop<'_> {
+    /// Describes the nodes. `None` stands for any one node.
+    fn name(&self) -> Option<String> {
+        let nodes = names('n', &self.named);
+        match (self.machine, self.named.is_empty()) {
+            (None, true) => None,
+            (None, false) => Some(nodes),
+            (Some(machine), true) => Some(format!("machine {machine}")),
+            (Some(machine), false) => Some(format!("machine {machine} ({nodes})")),
+        }
+    }
+
+    /// Returns the ids of the nodes that stop. An unknown name must not be mistaken for "any one node".
+    fn nodes(&self, status: &ClusterStatus) -> Result<Vec<u64>, CliError> {
+        let Some(name) = self.name() else { return Ok(Vec::new()) };
+        let is_selected = |node: &&NodeStatus| {
+            let is_on_machine = self.machine.is_none() || node.machine.as_deref() == self.machine;
+            is_on_machine && (self.named.is_empty() || self.named.contains(&node.id))
+        };
+        let stopping: Vec<u64> = status.nodes.iter().filter(is_selected).map(|node| node.id).collect();
+
+        // With a machine, the names only filter its nodes. A pod can name a node that has never started.
+        let lacks_node = self.machine.is_none() && self.named.iter().any(|node| !stopping.contains(node));
+        if stopping.is_empty() || lacks_node {
+            let what = format!("cannot check {name}");
+            let failure = CliError::new(Exit::Failed, "UNKNOWN_NODE", what, "it is not in the cluster map");
+            return Err(failure.remedy("run `fulcrum status` to list the nodes"));
+        }
+        Ok(stopping)
+    }
+
+    /// Returns the ids of the nodes if no group would lose a second replica, and each could fail over.
+    fn check(
+        &self,
+        status: &ClusterStatus,
+        keyspaces: &[KeyspaceInfo],
+        reserved: &[u64],
+    ) -> Result<Vec<u64>, CliError> {
+        let stopping = self.nodes(status)?;
+        let obstacles = find_obstacles(status, keyspaces, &stopping, reserved);
+        if obstacles.groups > 0 {
+            let (why, remedy) = obstacles.explain(&stopping);
+            return Err(self.refused(why, remedy));
+        }
+        if let Some(risk) = find_risk(status, &stopping, self.machine) {
+            return Err(self.refused(format!("its groups may not fail over, because {risk}"), risk.remedy()));
+        }
+        Ok(stopping)
+    }
+
+    /// Reserves the stop. Returns false if another one was reserved since `version`.
+    ///
+    /// A fault of the metadata store is a refusal, because a caller may stop anyway if the command fails otherwise.
+    async fn reserve(
+        &self,
+        admin: &Admin,
+        stopping: &[u64],
+        duration: Duration,
+        version: Option<u64>,
+    ) -> Result<bool, CliError> {
+        let unreserved =
+            |why: String| self.refused(format!("the stop cannot be reserved: {why}"), "repeat the command");
+        let Some(version) = version else { return Err(unreserved(Risk::StoreSilent.to_string())) };
+
+        let request = ReserveStopRequest { nodes: stopping.to_vec(), duration_ms: millis(duration), version };
+        match admin.reserve_stop(request).await {
+            Ok(response) => Ok(response.granted),
+            Err(error) if is_denial(&error) => Err(CliError::client("cannot reserve the stop", &error)),
+            Err(error) => Err(unreserved(error.to_string())),
+        }
+    }
+
+    fn refused(&self, why: String, remedy: &str) -> CliError {
+        let what = format!("the cluster cannot spare {}", self.name().as_deref().unwrap_or("another node"));
+        CliError::new(Exit::ConditionFailed, "NODE_NEEDED", what, why)
+            .remedy(format!("{remedy} (see `fulcrum status`)"))
+    }
 }
 
 /// Whether the stop can affect this replica. An empty list stands for any one node.
 fn may_stop(replica: &ReplicaStatus, stopping: &[u64]) -> bool {
     stopping.is_empty() || stopping.contains(&replica.node)
-}
-
-/// The error for a stop that would leave groups with two missing replicas.
-fn refusal(subject: &str, obstacles: &Obstacles, stopping: &[u64]) -> CliError {
-    let share_a_machine = obstacles.nodes.iter().any(|node| stopping.contains(node));
-    let (state, remedy) = if share_a_machine {
-        ("would be missing together", "wait until placement has separated the replicas")
-    } else if obstacles.probation_ms > 0 {
-        ("are on probation or behind", "repair these nodes, and wait until their probation has ended")
-    } else {
-        ("are down or behind", "start these nodes, or wait until their replicas have caught up")
-    };
-
-    let why =
-        format!("replicas on {} {state} in {}", names('n', &obstacles.nodes), number_of(obstacles.groups, "group"));
-    node_needed(subject, why, remedy)
-}
-
-fn node_needed(subject: &str, why: String, remedy: &str) -> CliError {
-    let what = format!("the cluster cannot spare {subject}");
-    CliError::new(Exit::ConditionFailed, "NODE_NEEDED", what, why).remedy(format!("{remedy} (see `fulcrum status`)"))
 }
 
 /// Returns the first reason, other than a missing replica, why a group may not survive the stop.
@@ -126,9 +182,13 @@ fn warn_of_outages(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping:
 /// matters here.
 async fn check_may_read_all(admin: &Admin) -> Result<(), Error> {
     match admin.status(Some(Scope::ALL)).await {
-        Err(error) if matches!(error.request_error(), Some(RequestError::Denied { .. })) => Err(error),
+        Err(error) if is_denial(&error) => Err(error),
         _ => Ok(()),
     }
+}
+
+fn is_denial(error: &Error) -> bool {
+    matches!(error.request_error(), Some(RequestError::Denied { .. }))
 }
 
 /// Whether requests fail with one replica down. That causes only a warning, because waiting would not help.
@@ -145,10 +205,29 @@ struct Obstacles {
     nodes: Vec<u64>,
     /// The longest remaining probation of these replicas.
     probation_ms: u64,
+    /// Whether the stop of one of these nodes is reserved.
+    has_reservation: bool,
+}
+
+impl Obstacles {
+    /// Returns the reason for the refusal, and its remedy.
+    fn explain(&self, stopping: &[u64]) -> (String, &'static str) {
+        let stop_together = self.nodes.iter().any(|node| stopping.contains(node));
+        let (state, remedy) = if stop_together {
+            ("would be missing together", "stop fewer nodes, or wait until placement has separated the replicas")
+        } else if self.probation_ms > 0 {
+            ("are on probation or behind", "repair these nodes, and wait until their probation has ended")
+        } else if self.has_reservation {
+            ("are down or about to stop", "wait until these nodes have restarted, or their reservation has ended")
+        } else {
+            ("are down or behind", "start these nodes, or wait until their replicas have caught up")
+        };
+        (format!("replicas on {} {state} in {}", names('n', &self.nodes), number_of(self.groups, "group")), remedy)
+    }
 }
 
 /// Finds the groups that would lose a serving replica while another one is missing.
-fn find_obstacles(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping: &[u64]) -> Obstacles {
+fn find_obstacles(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping: &[u64], reserved: &[u64]) -> Obstacles {
     let heartbeats_ms: BTreeMap<&str, u64> =
         keyspaces.iter().map(|keyspace| (keyspace.name.as_str(), millis(keyspace.options.timing.heartbeat))).collect();
     // A node that does not answer the router can still serve its groups.
@@ -165,16 +244,22 @@ fn find_obstacles(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping: 
             let may_serve = is_live_member(group, replica) || unreachable_with_lease.contains(&replica.node);
             may_serve && may_stop(replica, stopping)
         });
-        if !loses_member {
-            continue;
-        }
 
         // A second replica is missing if it is not current, or if it stops too.
-        let silence_max_ms = SILENCE_MAX_MS + heartbeats_ms.get(group.keyspace.as_str()).copied().unwrap_or(0);
-        let (stopped, mut missing): (Vec<_>, Vec<_>) = replicas.partition(|replica| stopping.contains(&replica.node));
-        missing.retain(|replica| !is_current(group, replica, silence_max_ms));
-        if stopped.len() > 1 {
-            missing.extend(stopped);
+        let mut missing = Vec::new();
+        if loses_member {
+            let silence_max_ms = SILENCE_MAX_MS + heartbeats_ms.get(group.keyspace.as_str()).copied().unwrap_or(0);
+            let (stopped, others): (Vec<_>, Vec<_>) = replicas.partition(|replica| stopping.contains(&replica.node));
+            missing.extend(others.into_iter().filter(|replica| !is_current(group, replica, silence_max_ms)));
+            if stopped.len() > 1 {
+                missing.extend(stopped);
+            }
+        }
+
+        // Learners count on both sides of a reservation, because they can become members before the stops.
+        if loses_member || group.replicas.iter().any(|replica| replica.reachable && may_stop(replica, stopping)) {
+            let others = group.replicas.iter().filter(|replica| !stopping.contains(&replica.node));
+            missing.extend(others.filter(|replica| reserved.contains(&replica.node)));
         }
 
         if !missing.is_empty() {
@@ -183,7 +268,8 @@ fn find_obstacles(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping: 
             nodes.extend(missing.iter().map(|replica| replica.node));
         }
     }
-    Obstacles { groups, nodes: nodes.into_iter().collect(), probation_ms }
+    let has_reservation = reserved.iter().any(|node| nodes.contains(node));
+    Obstacles { groups, nodes: nodes.into_iter().collect(), probation_ms, has_reservation }
 }
 
 /// Returns the group and the node of each learner whose group has enough members without it.
@@ -240,7 +326,7 @@ mod tests {
     }
 
     fn obstacles(status: &ClusterStatus, stopping: &[u64]) -> (u64, Vec<u64>) {
-        let found = find_obstacles(status, &[], stopping);
+        let found = find_obstacles(status, &[], stopping, &[]);
         (found.groups, found.nodes)
     }
 
@@ -265,6 +351,35 @@ mod tests {
             fault(&mut status.groups[0]);
             assert_eq!((needed(&status), obstacles(&status, &[])), (vec![2, 3], (1, vec![1])));
         }
+    }
+
+    #[test]
+    fn a_reserved_stop_keeps_only_the_peers_of_its_node_running() {
+        let is_needed = |node: &u64| find_obstacles(&cluster(), &[], &[*node], &[1]).groups > 0;
+        assert_eq!((1..=5).filter(is_needed).collect::<Vec<_>>(), [2, 3]);
+        assert_eq!(find_obstacles(&cluster(), &[], &[], &[1]).nodes, [1]);
+    }
+
+    #[test]
+    fn a_learner_and_a_member_cannot_both_reserve_their_stop() {
+        let mut status = cluster();
+        status.groups[0].replicas.push(ReplicaStatus { node: 4, reachable: true, ..ReplicaStatus::default() });
+        status.placement = Some(Placement { rebuilds: vec![Rebuild { group: 1, node: 4 }], ..Placement::default() });
+        assert_eq!(find_obstacles(&status, &[], &[1], &[4]).nodes, [4]);
+        assert_eq!(find_obstacles(&status, &[], &[4], &[1]).nodes, [1]);
+    }
+
+    #[test]
+    fn names_filter_the_nodes_of_a_machine_and_must_otherwise_exist() {
+        let node = |id, machine: &str| NodeStatus { id, machine: Some(machine.to_owned()), ..NodeStatus::default() };
+        let status = ClusterStatus { nodes: vec![node(1, "a"), node(2, "a"), node(3, "b")], ..cluster() };
+        let nodes = |machine, named: &[u64]| Stop { named: named.to_vec(), machine }.nodes(&status).ok();
+        assert_eq!(nodes(None, &[]), Some(vec![]));
+        assert_eq!(nodes(None, &[1, 3]), Some(vec![1, 3]));
+        assert_eq!(nodes(None, &[1, 9]), None);
+        assert_eq!(nodes(Some("a"), &[]), Some(vec![1, 2]));
+        assert_eq!(nodes(Some("a"), &[2, 9]), Some(vec![2]));
+        assert_eq!(nodes(Some("a"), &[3]), None);
     }
 
     #[test]

@@ -266,6 +266,15 @@ impl Admin {
         self.call(v1::RemoveNodeRequest { node: node.0 }).await.map(drop)
     }
 
+    /// Reserves the stop of the given nodes, as `fulcrum node can-stop --reserve` does after its check. Without nodes,
+    /// returns the reservations.
+    ///
+    /// # Errors
+    /// The duration is invalid, or the metadata store cannot be changed.
+    pub async fn reserve_stop(&self, request: v1::ReserveStopRequest) -> Result<v1::ReserveStopResponse, Error> {
+        self.call(request).await
+    }
+
     /// Changes the given settings, if any, and returns the settings in force.
     ///
     /// # Errors

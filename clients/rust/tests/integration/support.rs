@@ -540,6 +540,7 @@ not_needed!(
     force_start(ForceStartRequest) -> ForceStartResponse,
     drain_node(DrainNodeRequest) -> DrainNodeResponse,
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse,
+    reserve_stop(ReserveStopRequest) -> ReserveStopResponse,
     placement(PlacementRequest) -> PlacementSettings,
     repair_metadata(RepairMetadataRequest) -> RepairMetadataResponse,
     finalize_upgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse,

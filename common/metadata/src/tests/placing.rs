@@ -218,6 +218,49 @@ async fn a_node_is_removed_only_when_it_is_stopped_and_empty() {
     assert!(!here.store.placement_view().await.unwrap().cluster_state.nodes.contains_key(&free));
 }
 
+async fn reserve(here: &Here, nodes: &[u64], version: Revision) -> bool {
+    let nodes = nodes.iter().copied().map(NodeId).collect();
+    here.store.reserve_stop(&nodes, TTL / 2, version).await.unwrap()
+}
+
+async fn reserved(here: &Here) -> Vec<u64> {
+    here.store.stop_reservations().await.unwrap().nodes.iter().map(|node| node.0).collect()
+}
+
+#[tokio::test]
+async fn only_one_of_two_concurrent_stops_is_reserved() {
+    let here = cluster(3).await;
+    let version = here.store.stop_reservations().await.unwrap().version;
+    assert!(reserve(&here, &[1], version).await);
+    assert!(!reserve(&here, &[2], version).await);
+    assert_eq!(reserved(&here).await, [1]);
+
+    let version = here.store.stop_reservations().await.unwrap().version;
+    assert!(reserve(&here, &[2], version).await);
+    assert!(!reserve(&here, &[3], version).await);
+    assert_eq!(reserved(&here).await, [1, 2]);
+}
+
+#[tokio::test]
+async fn a_reserved_stop_ends_with_the_restart_of_its_node_or_after_its_duration() {
+    let here = cluster(3).await;
+    assert!(reserve(&here, &[1, 2], Revision::ABSENT).await);
+    here.store.leave_node(here.leases[0]).await.unwrap();
+    assert_eq!(reserved(&here).await, [1, 2]);
+
+    let info = here.store.load_map().await.unwrap().nodes()[&NodeId(1)].clone();
+    here.store.register_node(NodeId(1), info, TTL).await.unwrap();
+    assert_eq!(reserved(&here).await, [1, 2], "the same process has only renewed its registration");
+
+    here.store.end_stop_reservation(NodeId(1)).await.unwrap();
+    assert_eq!(reserved(&here).await, [2]);
+
+    here.clock.advance(TTL / 2 + Duration::from_secs(1));
+    here.metadata.expire_leases().await.unwrap();
+    assert!(reserved(&here).await.is_empty());
+    assert!(!reserve(&here, &[3], Revision::ABSENT).await, "the version must outlast the reservation");
+}
+
 #[tokio::test]
 async fn placement_settings_are_stored_and_invalid_ones_rejected() {
     let here = cluster(1).await;

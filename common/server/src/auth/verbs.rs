@@ -34,6 +34,8 @@ pub enum Verb {
     DrainNode,
     /// Removes a stopped, empty node.
     RemoveNode,
+    /// Reserves the stop of nodes.
+    ReserveStop,
     /// Changes the placement timeouts and limits.
     SetPlacement,
     /// Repairs a metadata store that was restored to an earlier state.
@@ -83,6 +85,7 @@ impl Verb {
             Verb::CloseLosses => "failover.close",
             Verb::DrainNode => "node.drain",
             Verb::RemoveNode => "node.remove",
+            Verb::ReserveStop => "node.reserve",
             Verb::SetPlacement => "placement.set",
             Verb::RepairMetadata => "metadata.repair",
             Verb::FinalizeUpgrade => "upgrade.finalize",
@@ -114,6 +117,7 @@ impl Verb {
             // Transactions and nodes can involve several keyspaces. A new token can carry any right.
             Verb::DrainNode
             | Verb::RemoveNode
+            | Verb::ReserveStop
             | Verb::SetPlacement
             | Verb::RepairMetadata
             | Verb::FinalizeUpgrade

@@ -32,6 +32,34 @@ async fn replicas_of_a_lost_node_are_rebuilt_and_a_drained_node_is_emptied() {
     assert_eq!(world.ok(&["node", "drain", "n2", "--abort"])["draining"], false);
 }
 
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn only_one_node_of_a_group_gets_permission_to_stop_until_it_has_restarted() {
+    let mut world = World::new();
+    world.start(3);
+    world.ok(&["keyspace", "create", "users", "--mode", "raft", "--groups", "1"]);
+    let can_stop = |world: &World, node: &str| world.fulcrum(&["node", "can-stop", node]).status.success();
+    eventually!("plain checks reserve nothing", can_stop(&world, "n1") && can_stop(&world, "n2"));
+
+    let reserve = |world: &World, node: &str| world.command(&["node", "can-stop", node, "--reserve", "1h"]);
+    let racing = ["n1", "n2", "n3"].map(|node| reserve(&world, node).spawn().unwrap());
+    let codes = racing.map(|mut command| command.wait().unwrap().code());
+    assert_eq!(codes.iter().filter(|code| **code == Some(4)).count(), 2, "{codes:?}");
+    let winner = codes.iter().position(|code| *code == Some(0)).unwrap() + 1;
+    let loser = format!("n{}", winner % 3 + 1);
+    assert!(!can_stop(&world, &loser));
+    eventually!("the winner can ask again", reserve(&world, &format!("n{winner}")).status().unwrap().success());
+
+    world.kill_node(winner);
+    world.restart_node(winner);
+    eventually!("the restart ends the reservation", can_stop(&world, &loser));
+
+    // A raft group needs no metadata store, but a reservation does.
+    world.etcd.stop();
+    eventually!("the plain check succeeds", can_stop(&world, &loser));
+    assert_eq!(reserve(&world, &loser).status().unwrap().code(), Some(4));
+}
+
 /// Starts the cluster with short placement timeouts, and writes data.
 async fn start(world: &mut World) {
     world.start(4);

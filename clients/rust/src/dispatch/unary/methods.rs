@@ -173,6 +173,12 @@ unary!(admin.create_token(CreateTokenRequest) -> CreateTokenResponse, Write);
 unary!(admin.list_tokens(ListTokensRequest) -> ListTokensResponse, Read);
 unary!(admin.set_token_rights(SetTokenRightsRequest) -> Token, Write);
 unary!(admin.revoke_token(RevokeTokenRequest) -> RevokeTokenResponse, Write);
+unary!(admin.reserve_stop(ReserveStopRequest) -> ReserveStopResponse, Write, {
+    /// A request without nodes only returns the reservations.
+    fn is_write(&self) -> bool {
+        !self.nodes.is_empty()
+    }
+});
 unary!(admin.placement(PlacementRequest) -> PlacementSettings, Write, {
     /// A request that changes no setting only returns the settings.
     fn is_write(&self) -> bool {

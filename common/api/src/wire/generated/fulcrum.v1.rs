@@ -3811,6 +3811,31 @@ pub struct RemoveNodeRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeResponse {}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReserveStopRequest {
+    /// If empty, the call only reads the reservations.
+    #[prost(uint64, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<u64>,
+    /// The reservation of a node ends after this time, or when the node has restarted. From 1 s to 1 hour.
+    #[prost(uint64, tag = "2")]
+    pub duration_ms: u64,
+    /// The call reserves nothing unless this is still the version of the reservations.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReserveStopResponse {
+    /// Whether this call has reserved its nodes.
+    #[prost(bool, tag = "1")]
+    pub granted: bool,
+    /// Only for a read: the reserved nodes.
+    #[prost(uint64, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<u64>,
+    /// Only for a read. It changes with each reservation. Absent if the metadata store does not respond.
+    #[prost(uint64, optional, tag = "3")]
+    pub version: ::core::option::Option<u64>,
+}
 /// Absent fields leave the setting unchanged.
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4667,6 +4692,32 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("fulcrum.v1.Admin", "RemoveNode"));
             crate::wire::unary::call(&mut self.inner, req, path, codec).await
         }
+        /// Reserves the stop of nodes, so that a check of another stop counts their replicas as missing. It checks no group.
+        /// Read the reservations, then check the status, and then reserve with the version that was read.
+        pub async fn reserve_stop(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReserveStopRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReserveStopResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/fulcrum.v1.Admin/ReserveStop",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("fulcrum.v1.Admin", "ReserveStop"));
+            crate::wire::unary::call(&mut self.inner, req, path, codec).await
+        }
         /// Changes the given placement settings and returns all current ones.
         pub async fn placement(
             &mut self,
@@ -4956,6 +5007,15 @@ pub mod admin_server {
             request: tonic::Request<super::RemoveNodeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RemoveNodeResponse>,
+            tonic::Status,
+        >;
+        /// Reserves the stop of nodes, so that a check of another stop counts their replicas as missing. It checks no group.
+        /// Read the reservations, then check the status, and then reserve with the version that was read.
+        async fn reserve_stop(
+            &self,
+            request: tonic::Request<super::ReserveStopRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReserveStopResponse>,
             tonic::Status,
         >;
         /// Changes the given placement settings and returns all current ones.
@@ -5735,6 +5795,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveNodeSvc(inner);
+                        let codec = crate::wire::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = crate::wire::unary::serve(&mut grpc, method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/fulcrum.v1.Admin/ReserveStop" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReserveStopSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::ReserveStopRequest>
+                    for ReserveStopSvc<T> {
+                        type Response = super::ReserveStopResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReserveStopRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::reserve_stop(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReserveStopSvc(inner);
                         let codec = crate::wire::codec::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
