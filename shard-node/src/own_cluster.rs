@@ -24,8 +24,8 @@ use async_trait::async_trait;
 use claim::{Claim, ClaimOutcome, Claimant, Location};
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::{
-    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreError, StoreSpace, TxnOutcome,
-    WatchStream, cluster_name,
+    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreError, StoreMember, StoreSpace,
+    TxnOutcome, WatchStream, cluster_name,
 };
 use fulcrum_os::durable_file;
 use fulcrum_os::entropy::random_u64;
@@ -326,6 +326,10 @@ impl Metadata for OwnCluster {
         let claimed = self.ensure_claim().await.map_err(not_applied)?;
         self.verify_claim(claimed).await.map_err(not_applied)?;
         self.metadata.raise_counter(&self.counter_name(name), value).await
+    }
+
+    async fn voters(&self) -> Vec<StoreMember> {
+        self.metadata.voters().await
     }
 
     async fn space(&self) -> Result<Option<StoreSpace>, MetadataError> {

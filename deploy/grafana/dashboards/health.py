@@ -132,6 +132,8 @@ DAMAGE = union(
     f"{recent(node('damaged_files_total'), '1h')} > 0",
 )
 ETCD_USED = ratio(placement("metadata_used_bytes"), placement("metadata_quota_bytes"))
+#: A pending or deleted pod appears only here.
+SILENT_MEMBERS = f"{placement('metadata_members_silent')} > 0 unless on (cluster) {up('metadata')} == 0"
 DISCONNECTED = f"{series('fulcrum_metadata_disconnected')} == 1 unless on (cluster) {etcd_unavailable()}"
 COMPACTED = recent(router("watches_ended_total", 'cause="compacted"'), "15m")
 VIOLATIONS = recent(router("receipts_violated_total"), "15m")
@@ -161,6 +163,7 @@ PROBLEMS = [
     Problem(SOON, "Node is over 5 s behind", running_peers(f"{node('replication_lag_seconds')} > 5"), "shard_node"),
     Problem(SOON, "Node is on probation", running_peers(f"{node('replicas_on_probation')} > 0"), "shard_node"),
     Problem(SOON, "etcd member is down", f"{up('metadata')} == 0", "instance"),
+    Problem(SOON, "etcd member is missing", SILENT_MEMBERS, alert="MetadataMemberMissing"),
     Problem(SOON, "No connection to etcd", DISCONNECTED, "service instance"),
     Problem(SOON, "etcd is over half of its quota", f"{ETCD_USED} > 0.5", alert="MetadataFillsUp"),
     above_zero(SOON, "Writes were lost", router("open_lost_writes"), "AcknowledgedWritesLost", "keyspace"),

@@ -54,6 +54,31 @@ tests:
               description: "Problems: service_down router"
               runbook_url: docs/runbooks/process-down.md
 
+  - name: fires if a member of etcd is silent, down, cut off or removed, but not for a restart or beside a page
+    interval: 1m
+    input_series:
+      - { series: 'fulcrum_placement_metadata_members_silent{cluster="pending",instance="n1"}', values: "0 1x9" }
+      - { series: 'fulcrum_placement_metadata_members_silent{cluster="restarted",instance="n1"}', values: "0 1x3 0x5" }
+      - { series: 'up{cluster="down",service="metadata",instance="e1"}', values: "1 0x9" }
+      - { series: 'etcd_server_has_leader{cluster="cut-off",instance="e1"}', values: "1 0x9" }
+      - { series: 'etcd_server_has_leader{cluster="cut-off",instance="e2"}', values: "1x10" }
+      - { series: 'etcd_server_has_leader{cluster="leaderless",instance="e1"}', values: "1 0x9" }
+      - { series: 'fulcrum_placement_metadata_members{cluster="removed",instance="n1"}', values: "3 2x9" }
+      - { series: 'cluster:metadata_members:expected{cluster="removed"}', values: "3x10" }
+      - { series: 'fulcrum_placement_metadata_members{cluster="well",instance="n1"}', values: "3x10" }
+      - { series: 'fulcrum_placement_metadata_members{cluster="well",instance="n2"}', values: "0x10" }
+      - { series: 'cluster:metadata_members:expected{cluster="well"}', values: "3x10" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: FulcrumMetadataMemberMissing }
+    promql_expr_test:
+      - eval_time: 7m
+        expr: group by (cluster) (ALERTS{alertname="FulcrumMetadataMemberMissing", alertstate="firing"})
+        exp_samples:
+          - { labels: '{cluster="pending"}', value: 1 }
+          - { labels: '{cluster="down"}', value: 1 }
+          - { labels: '{cluster="cut-off"}', value: 1 }
+          - { labels: '{cluster="removed"}', value: 1 }
+
   - name: fires if etcd is more than half full
     interval: 1m
     input_series:

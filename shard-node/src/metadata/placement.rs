@@ -109,8 +109,24 @@ pub(crate) struct Placer {
 }
 
 impl Placer {
-    /// Runs a placement check at regular intervals until the future is dropped.
+    /// Runs until the future is dropped.
     pub(crate) async fn run(self) {
+        tokio::join!(self.place(), self.count_store_members());
+    }
+
+    /// Exports the members of the store once per lease. A silent member delays this by 2 s, so no check waits for it.
+    async fn count_store_members(&self) {
+        loop {
+            tokio::time::sleep(self.lease_duration).await;
+            let store = self.store.borrow().clone();
+            if let Some(store) = store.filter(|_| self.metrics.is_active()) {
+                self.metrics.set_store_members(&store.voters().await);
+            }
+        }
+    }
+
+    /// Runs a placement check at regular intervals.
+    async fn place(&self) {
         // Placement forgets its measurements of absent nodes if its checks are further apart than `gap_max`.
         let interval = (self.lease_duration / CHECKS_PER_LEASE).min(CHECK_INTERVAL_MAX);
         let gap_max = (interval + STORE_DEADLINE) * MISSED_CHECKS_MAX;

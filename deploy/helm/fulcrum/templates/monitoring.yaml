@@ -67,6 +67,11 @@ spec:
         {{- range list "shard-node" "router" }}
         - {record: "service:expected", expr: vector(1), labels: {cluster: {{ $cluster | quote }}, service: {{ . }}}}
         {{- end }}
+        {{- if $.Values.etcd.enabled }}
+        - record: cluster:metadata_members:expected
+          expr: vector({{ $.Values.etcd.replicas }})
+          labels: {cluster: {{ $cluster | quote }}}
+        {{- end }}
         {{- if $.Values.backup.target }}
         - record: cluster:backup_age_limit:seconds
           expr: vector({{ mul $.Values.backup.maxAgeHours 3600 }})

@@ -1,7 +1,7 @@
 //! Prometheus metrics of placement. The gauges are zero on all nodes except the one where placement is active.
 
 use fulcrum_cluster::placement::{Assessment, Placement};
-use fulcrum_metadata::StoreSpace;
+use fulcrum_metadata::{StoreMember, StoreSpace};
 use fulcrum_server::metrics::{NO_LABELS, gauge};
 
 fulcrum_server::declare_metrics! {
@@ -23,6 +23,9 @@ fulcrum_server::declare_metrics! {
             "1 while no relocation can bring a disk below 80 %, or no disk has room for a replica that must be replaced.",
         metadata_used_bytes: IntGauge = "Size of etcd's database, including its history.",
         metadata_quota_bytes: IntGauge = "Size at which etcd rejects writes.",
+        metadata_members: IntGauge = "Voting members of etcd. 0 while the node has no connection of its own to etcd.",
+        metadata_members_silent: IntGauge =
+            "Voting members of etcd that do not respond. It needs an entry in `etcd.endpoints` for each member.",
         rebuilds_done_total: IntCounterVec = "Rebuilt replicas that joined the in-sync set.",
         changes_total: IntCounterVec[change] =
             "Changes that placement made, by kind: rebuild (add a replica), rebalance (add a replica for balance), \
@@ -55,6 +58,8 @@ impl PlacementMetrics {
             &self.needs_disks,
             &self.metadata_used_bytes,
             &self.metadata_quota_bytes,
+            &self.metadata_members,
+            &self.metadata_members_silent,
         ];
         for gauge in gauges {
             gauge.set(0);
@@ -82,6 +87,16 @@ impl PlacementMetrics {
     pub(crate) fn set_store_space(&self, space: StoreSpace) {
         self.metadata_used_bytes.set(gauge(space.used_bytes));
         self.metadata_quota_bytes.set(gauge(space.quota_bytes));
+    }
+
+    pub(crate) fn set_store_members(&self, members: &[StoreMember]) {
+        let silent = members.iter().filter(|member| member.reachable == Some(false));
+        self.metadata_members.set(gauge(members.len()));
+        self.metadata_members_silent.set(gauge(silent.count()));
+    }
+
+    pub(crate) fn is_active(&self) -> bool {
+        self.active.get() == 1
     }
 
     pub(crate) fn count_change(&self, change: &str) {

@@ -657,6 +657,23 @@ groups:
           summary: "processes of {{ $labels.cluster }} cannot reach the metadata store"
           runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/metadata-unreachable.md'
 
+      # A pending pod is no scrape target, so the placement leader also asks the members. Only the Helm chart's number
+      # reveals a member that was removed and not added again.
+      - alert: FulcrumMetadataMemberMissing
+        expr: >-
+          group by (cluster) (
+            fulcrum_placement_metadata_members_silent > 0
+            or up{service="metadata"} == 0
+            or etcd_server_has_leader == 0
+            or (fulcrum_placement_metadata_members > 0) < on (cluster) group_left cluster:metadata_members:expected
+          )
+          unless on (cluster) kind:fulcrum_problem{kind="metadata"}
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "the etcd of {{ $labels.cluster }} lacks a member: another failure can stop it"
+          runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/metadata-unreachable.md'
+
       - alert: FulcrumMetadataFillsUp
         expr: >-
           max by (cluster) (fulcrum_placement_metadata_used_bytes / (fulcrum_placement_metadata_quota_bytes > 0)) > 0.5
