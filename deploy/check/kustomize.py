@@ -25,8 +25,9 @@ HEADER = """\
 
 
 def rendered(files):
-    """Returns the chart's objects, without hooks and labels that only Helm needs."""
+    """Returns the chart's objects, without what only Helm needs: the hooks, their ConfigMap and some labels."""
     objects = chart.render([chart.VALUES / file for file in files], "--no-hooks")
+    objects = [thing for thing in objects if thing["metadata"]["name"] != "fulcrum-shard-node-names"]
     for thing in objects:
         for label in HELM_ONLY:
             thing["metadata"].get("labels", {}).pop(label, None)

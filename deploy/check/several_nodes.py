@@ -62,6 +62,7 @@ def comparisons():
     yield "drain of a pod", hook_nodes("drain", "shardNode.resize.from=4"), fourth_pod
     yield "drain of an index", hook_nodes("drain", "shardNode.resize.fromNodesPerPod=13"), ["n112", "n212", "n312"]
     yield "new nodes", hook_nodes("admit", "shardNode.resize.fromNodesPerPod=11"), ["n111", "n211", "n311"]
+    yield "nodes for a rollback", hook_nodes("pre-rollback")[-2:], ["n310", "n311"]
 
     pods = [spec["template"]["spec"] for (kind, _), spec in specs.items() if kind in ("StatefulSet", "Deployment")]
     requested = sum(cores(container) for pod in pods for container in pod["containers"])

@@ -194,7 +194,6 @@ spec:
         - --initial-advertise-peer-urls=http://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2380
         - --initial-cluster=fulcrum-etcd-0=http://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2380,fulcrum-etcd-1=http://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2380,fulcrum-etcd-2=http://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2380
         - --initial-cluster-token=fulcrum-etcd
-        - --initial-cluster-state=new
         - --auto-compaction-mode=periodic
         - --auto-compaction-retention=1h
         - --quota-backend-bytes=2147483648
@@ -207,6 +206,12 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.namespace
+        - name: ETCD_INITIAL_CLUSTER_STATE
+          valueFrom:
+            configMapKeyRef:
+              name: fulcrum-etcd-join
+              key: state
+              optional: true
         ports:
         - name: client
           containerPort: 2379

@@ -174,7 +174,8 @@ spec:
         command:
         - /bin/sh
         - -c
-        - exec fulcrum-shard-node --node "$(((${POD_NAME##*-} + 1) * 100))" --zone "${ZONE:?is empty; add the label shardNode.zoneLabel to the pod, or change shardNode.zoneFrom}" "$@"
+        - rm -f /dev/shm/fulcrum-stop; exec fulcrum-shard-node --node "$(((${POD_NAME##*-} + 1) * 100))" --zone "${ZONE:?is empty; add the label shardNode.zoneLabel to the pod, or change shardNode.zoneFrom}"
+          "$@"
         - fulcrum-shard-node
         args:
         - --data-dir=/var/lib/fulcrum/data
@@ -246,16 +247,21 @@ spec:
               command:
               - /bin/sh
               - -c
-              - "# Waits until the cluster can spare the nodes of this machine. Kubernetes itself ignores pods with lower numbers during a\n# rollout. The nodes stop anyway after 3 failed questions in a\
-                \ row, for example if the routers or their Service are gone.\nif [ -n \"${FULCRUM__TLS__CA:-}\" ]; then\n  export FULCRUM_TLS_CA=\"$FULCRUM__TLS__CA\" FULCRUM_TLS_CERT=\"$FULCRUM__TLS__CERT\"\
-                \ FULCRUM_TLS_KEY=\"$FULCRUM__TLS__KEY\"\n  export FULCRUM_TLS_SERVER_NAME=\"$FULCRUM__TLS__SERVER_NAME\"\nfi\nif [ -f /etc/fulcrum/token/token ]; then export FULCRUM_TOKEN_FILE=/etc/fulcrum/token/token;\
-                \ fi\n\n# The first decision to stop applies to all containers of the pod, which share /dev/shm. Otherwise two half-stopped pods\n# could wait for each other. It expires after 60 s, because\
-                \ a failed probe also runs this script, for one container.\ndecision=/dev/shm/fulcrum-stop\nis_decided() { decided_at=$(cat $decision 2>/dev/null) && [ $(($(date +%s) - ${decided_at:-0}))\
-                \ -lt 60 ]; }\n\nfailures=0 before=\"\"\nwhile [ \"$failures\" -lt 3 ]; do\n  if is_decided; then exit 0; fi\n  answer=$(fulcrum --router \"$1\" --token-in-clear node can-stop --machine\
-                \ \"$FULCRUM__SHARD_NODE__MACHINE\" 2>&1) && break\n  if [ $? = 4 ]; then failures=0; else failures=$((failures + 1)); fi\n  # Kubernetes discards the output of this script, so write to\
-                \ the log of the node.\n  [ \"$answer\" = \"$before\" ] || echo \"before the stop: $answer\" >/proc/1/fd/2\n  before=$answer\n  sleep 1\ndone\ndate +%s >$decision\n"
+              - "# Waits until the cluster can spare the nodes of this pod. Takes the router, and the seconds that a node needs to stop.\n# Kubernetes itself ignores pods with lower numbers during a rollout,\
+                \ and deletes all surplus pods at once.\n# The nodes stop anyway after 3 failed questions in a row, for example if the routers or their Service are gone.\nif [ -n \"${FULCRUM__TLS__CA:-}\"\
+                \ ]; then\n  export FULCRUM_TLS_CA=\"$FULCRUM__TLS__CA\" FULCRUM_TLS_CERT=\"$FULCRUM__TLS__CERT\" FULCRUM_TLS_KEY=\"$FULCRUM__TLS__KEY\"\n  export FULCRUM_TLS_SERVER_NAME=\"$FULCRUM__TLS__SERVER_NAME\"\
+                \nfi\nif [ -f /etc/fulcrum/token/token ]; then export FULCRUM_TOKEN_FILE=/etc/fulcrum/token/token; fi\n\n# The first decision to stop applies to all containers of the pod, which share /dev/shm.\
+                \ Otherwise two half-stopped pods\n# could wait for each other. A failed probe also runs this script, for one container. The decision therefore expires\n# after 60 s, and the start of a\
+                \ container removes it.\ndecision=/dev/shm/fulcrum-stop\nis_decided() { decided_at=$(cat $decision 2>/dev/null) && [ $(($(date +%s) - ${decided_at:-0})) -lt 60 ]; }\n\n# Other pods count\
+                \ these nodes as down for as long as the decision lasts, and then for the time of the stop.\nreservation=$((60 + ${2:-30}))s\n# Other pods can share the machine. Their nodes do not restart,\
+                \ so their reservations would have to expire.\nnodes=\"\"\nif [ -n \"${POD_NAME:-}\" ]; then\n  first=$(((${POD_NAME##*-} + 1) * 100))\n  nodes=$(seq \"$first\" $((first + FULCRUM__SHARD_NODE__NODES_PER_MACHINE\
+                \ - 1)))\nfi\n\nfailures=0 before=\"\"\nwhile [ \"$failures\" -lt 3 ]; do\n  if is_decided; then exit 0; fi\n  answer=$(fulcrum --router \"$1\" --token-in-clear node can-stop $nodes \\\n\
+                \    --machine \"$FULCRUM__SHARD_NODE__MACHINE\" --reserve \"$reservation\" 2>&1) && break\n  if [ $? = 4 ]; then failures=0; else failures=$((failures + 1)); fi\n  # Kubernetes discards\
+                \ the output of this script, so write to the log of the node.\n  [ \"$answer\" = \"$before\" ] || echo \"before the stop: $answer\" >/proc/1/fd/2\n  before=$answer\n  sleep 1\ndone\ndate\
+                \ +%s >$decision\n"
               - can-stop
               - fulcrum-router-can-stop:7400
+              - '33'
         resources:
           limits:
             memory: 2Gi

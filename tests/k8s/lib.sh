@@ -95,6 +95,13 @@ under_load() {
     step "none of $(jq -s '[.[].operations[].answered] | add' "$results") requests failed"
 }
 
+# Runs the commands in the text on standard input. The argument is a script for sed that replaces their placeholders.
+follow() {
+    local commands && commands=$(sed -n '/^```console/,/^```$/ { /^```/d; s/^\$ //; p }' | sed "$1")
+    [ -n "$commands" ] || fail "the document has no commands"
+    bash -exo pipefail -c "$commands" >>"$K8S_RUN/followed.log" 2>&1 </dev/null || fail "$(tail -n 20 "$K8S_RUN/followed.log")"
+}
+
 # Starts object storage with the bucket `backups`, and creates the secret fulcrum-s3. Pods reach it at $S3_FOR_PODS. That is
 # a NodePort, because this machine may have no route to the pods of kind.
 start_s3() {
@@ -121,7 +128,11 @@ END
 start_prometheus() {
     cp -rL deploy/prometheus/rules tests/k8s/prometheus.yml "$K8S_RUN"
     [ $# = 0 ] || { rm "$K8S_RUN"/rules/* && cp "$1" "$K8S_RUN/rules"; }
-    (cd "$K8S_RUN" && setsid --fork "$K8S/prometheus/bin/prometheus" >prometheus.log 2>&1)
+    [ "$KUBECONFIG" = "$K8S_RUN/kubeconfig" ] || cp "$KUBECONFIG" "$K8S_RUN/kubeconfig"
+    setpriv --pdeathsig KILL kubectl proxy >"$K8S_RUN/proxy.log" 2>&1 &
+    disown
+    setpriv --pdeathsig KILL env --chdir "$K8S_RUN" "$K8S/prometheus/bin/prometheus" >"$K8S_RUN/prometheus.log" 2>&1 &
+    disown
     eventually 60 curl --silent --fail http://127.0.0.1:9090/-/ready
 }
 alert_fires() {

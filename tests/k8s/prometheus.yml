@@ -11,3 +11,10 @@ scrape_configs:
       - {source_labels: [__meta_kubernetes_service_label_app_kubernetes_io_component], target_label: service}
       - {source_labels: [service], regex: etcd, target_label: service, replacement: metadata}
       - {target_label: cluster, replacement: fulcrum/fulcrum}
+      # Scrapes through `kubectl proxy`, because this machine may have no route to the pods of kind.
+      - {source_labels: [__address__], target_label: instance}
+      - source_labels: [pod, __meta_kubernetes_pod_container_port_number]
+        separator: ":"
+        target_label: __metrics_path__
+        replacement: /api/v1/namespaces/fulcrum/pods/$1/proxy/metrics
+      - {target_label: __address__, replacement: "127.0.0.1:8001"}

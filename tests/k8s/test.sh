@@ -14,7 +14,7 @@ trap 'exit 130' INT TERM
 
 build_images() {
     [ ! -e "$images/fulcrum.tar" ] || return 0
-    tests/k8s/image.sh etcd:local "$(type -P "${FULCRUM_ETCD:-etcd}")" >"$images/etcd.tar"
+    tests/k8s/image.sh etcd:local "$(type -P "${FULCRUM_ETCD:-etcd}")" $(type -P etcdctl) >"$images/etcd.tar"
     tests/k8s/image.sh fulcrum:local "$PROGRAMS"/fulcrum{,-shard-node,-router,-coordinator} >"$images/fulcrum.tar"
 }
 

@@ -104,9 +104,9 @@ shardNode:
   # -- Number of shard-nodes in each pod. Each has its own container and uses about one core. They share the pod's volume. A hook drains the nodes that a smaller number removes
   nodesPerPod: 1
   resize:
-    # -- Runs hooks if an upgrade changes `shardNode.replicas` or `shardNode.nodesPerPod`. They use the certificate and the token of `helm test`
+    # -- Runs hooks if an upgrade or a rollback changes `shardNode.replicas` or `shardNode.nodesPerPod`. They use the certificate and the token of `helm test`
     hooks: true
-    # -- Time limit for draining the nodes, in seconds. `helm upgrade --timeout` must be at least as long
+    # -- Time limit for draining the nodes, in seconds. Helm's `--timeout` must be at least as long
     drainSeconds: 3600
     # -- `shardNode.replicas` before this upgrade, for tools that render the chart without access to the cluster. Ignored if Helm can read the StatefulSet. 0: unchanged
     from: 0

@@ -8,21 +8,16 @@ machine load "$K8S_RUN/image.tar"
 root=$PWD PATH=$PROGRAMS:$PATH
 mkdir "$K8S_RUN/reader" && cd "$K8S_RUN/reader" && ln -s "$root"/{deploy,k8s} .
 
-# Runs the commands in the text on standard input. Only placeholders and the requests for CPU change.
-follow() {
-    local commands && commands=$(sed -n '/^```console/,/^```$/ { /^```/d; s/^\$ //; p }' |
-        sed 's|REGISTRY/fulcrum|fulcrum --set={shardNode,router,coordinator,etcd}.resources.requests.cpu=50m|
-             s/MACHINE/node-2/; s/& *# wait.*/\& sleep 5/')
-    [ -n "$commands" ] || fail "the document has no commands"
-    bash -exo pipefail -c "$commands" >>output 2>&1 </dev/null || fail "$(tail -n 20 output)"
-}
+# Only placeholders and the requests for CPU change.
+placeholders='s|REGISTRY/fulcrum|fulcrum --set={shardNode,router,coordinator,etcd}.resources.requests.cpu=50m|
+    s/MACHINE/node-2/; s/& *# wait.*/\& sleep 5/'
 start_over() {
     helm uninstall fulcrum >/dev/null
     kubectl delete pvc --all >/dev/null
 }
 
 step "the chart's README"
-follow <$CHART/README.md
+follow "$placeholders" <$CHART/README.md
 refused UNAUTHENTICATED kubectl exec deployment/fulcrum-router -- \
     fulcrum --tls-ca /etc/fulcrum/tls/ca.crt status -o json
 
@@ -32,12 +27,12 @@ kubectl exec fulcrum-shard-node-0 -- sh -c "$hook"'; echo "$answer"' can-stop fu
 start_over
 
 step "the guide"
-sed -n '/^## On Kubernetes/,/^### Encryption/p' "$root/docs/guides/deploy.md" | follow
+sed -n '/^## On Kubernetes/,/^### Encryption/p' "$root/docs/guides/deploy.md" | follow "$placeholders"
 in_router() { kubectl exec deployment/fulcrum-router -- fulcrum --deadline 30s "$@"; }
 in_router put orders key value >/dev/null
 for section in Upgrades "More or fewer" "Taking a machine"; do
     step "the guide: $section"
-    sed -n "/^### $section/,/^##/p" "$root/docs/guides/deploy.md" | follow
+    sed -n "/^### $section/,/^##/p" "$root/docs/guides/deploy.md" | follow "$placeholders"
 done
 eventually 300 rolled_out
 eventually 120 in_router node can-stop

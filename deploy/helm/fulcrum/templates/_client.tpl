@@ -81,7 +81,11 @@ env:
     valueFrom: {secretKeyRef: {name: {{ .tokenSecret }}, key: token, optional: true}}
   {{- end }}
   {{- range $name, $value := .env }}
+  {{- if kindIs "map" $value }}
+  - {name: {{ $name }}, valueFrom: {{ toJson $value }}}
+  {{- else }}
   - {name: {{ $name }}, value: {{ $value | quote }}}
+  {{- end }}
   {{- end }}
 securityContext:
   {{- include "fulcrum.containerSecurity" . | nindent 2 }}

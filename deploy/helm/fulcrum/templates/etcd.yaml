@@ -61,7 +61,6 @@ spec:
             - --initial-advertise-peer-urls=http://$(POD_NAME).{{ $domain }}:2380
             - --initial-cluster={{ join "," $members }}
             - --initial-cluster-token={{ $name }}
-            - --initial-cluster-state=new
             - --auto-compaction-mode=periodic
             - --auto-compaction-retention={{ .Values.etcd.autoCompactionRetention }}
             - --quota-backend-bytes={{ .Values.etcd.quotaBytes | int64 }}
@@ -70,6 +69,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            # A member without data founds the cluster. While this ConfigMap exists, it joins the others instead.
+            # A value of the chart would restart the remaining members while they are the last majority.
+            - name: ETCD_INITIAL_CLUSTER_STATE
+              valueFrom: {configMapKeyRef: {name: {{ $name }}-join, key: state, optional: true}}
           ports:
             - {name: client, containerPort: 2379, protocol: TCP}
             - {name: peer, containerPort: 2380, protocol: TCP}

@@ -62,7 +62,7 @@ spec:
             {{- else if ne $.Values.shardNode.zoneFrom "none" }}
             {{- $zone = ` --zone "${ZONE:?is empty; add the label shardNode.zoneLabel to the pod, or change shardNode.zoneFrom}"` }}
             {{- end }}
-            - exec fulcrum-shard-node --node "$(((${POD_NAME##*-} + 1) * 100))"{{ $zone }} "$@"
+            - rm -f /dev/shm/fulcrum-stop; exec fulcrum-shard-node --node "$(((${POD_NAME##*-} + 1) * 100))"{{ $zone }} "$@"
             - fulcrum-shard-node
           args:
             - --data-dir=/var/lib/fulcrum/data
@@ -98,6 +98,7 @@ spec:
                     {{- $.Files.Get "files/can-stop.sh" | trim | nindent 20 }}
                   - can-stop
                   - {{ include "fulcrum.fullname" $ }}-router-can-stop:7400
+                  - {{ add $.Values.shardNode.handOverSeconds 30 | quote }}
           resources:
             {{- toYaml $.Values.shardNode.resources | nindent 12 }}
           securityContext:
