@@ -3,7 +3,7 @@
 mod measurement;
 mod pipeline;
 
-use crate::coordinator::Coordinator;
+use crate::coordinator::{Coordinator, with_lookup_hint};
 use crate::metrics::Metrics;
 use fulcrum_api::wire::batch::{TransactionPipelineRequest, TransactionPipelineResponse};
 use fulcrum_api::wire::v1::transactions_server::{Transactions, TransactionsServer};
@@ -129,11 +129,7 @@ impl TransactionsService {
 
         let measurement = Measurement::of_read(&self.coordinator.map(), &read, caller, history);
         let is_consistent = read.consistent;
-        let values = if self.contact.is_cut_off() {
-            Err(cut_off_error())
-        } else {
-            self.coordinator.read(read, caller, until, trace).await
-        };
+        let values = self.contact.read_until_cut_off(self.coordinator.read(read, caller, until, trace)).await;
         let took = measurement.end(&self.calls, &self.requests, values.as_ref().err());
         if let (Some(observer), Ok(values)) = (self.active_observer(), &values) {
             observer.on_read(is_consistent, &values.receipts, took);
@@ -162,23 +158,20 @@ impl TransactionsService {
 
         let measurement = Measurement::of_commit(&self.coordinator.map(), &commit, caller, history);
         let observed = self.active_observer().map(|observer| (observer, Box::new(commit.clone())));
-        let committed = if self.contact.is_cut_off() {
-            Err(cut_off_error())
-        } else {
-            self.coordinator.commit(commit, caller, until, trace).await
+        let id = commit.id;
+        let has_writes = !commit.writes.is_empty();
+        let cancelled = || {
+            let unknown = RequestError::Unknown { reason: "no shard-node responds".into() };
+            if has_writes { with_lookup_hint(id, unknown) } else { unknown.of_read() }
         };
+        let committed =
+            self.contact.until_cut_off(self.coordinator.commit(commit, caller, until, trace), cancelled).await;
         let took = measurement.end(&self.calls, &self.requests, committed.as_ref().err());
         if let (Some((observer, commit)), Ok(committed)) = (observed, &committed) {
             observer.on_commit(&commit, &committed.receipts, took);
         }
         Ok(committed?.into())
     }
-}
-
-/// Rejects a call that the coordinator would retry until its deadline. The client then has time for another router.
-fn cut_off_error() -> RequestError {
-    let reason = "no shard-node responds; this attempt was not applied; see `fulcrum status`".to_owned();
-    RequestError::Unreachable { reason }
 }
 
 #[tonic::async_trait]
@@ -234,7 +227,8 @@ impl Transactions for TransactionsService {
 
             let measure = |(home, history)| Measurement::of_lookup(&self.coordinator.map(), home, &caller, history);
             let measurement = lookup.first_written.as_ref().zip(history.as_ref()).map(measure);
-            let response = self.coordinator.outcome(lookup, verified, until).await?;
+            // A lookup can abort its transaction, but a repeated one finds that decision.
+            let response = self.contact.read_until_cut_off(self.coordinator.outcome(lookup, verified, until)).await?;
             if let (Some(measurement), TransactionOutcome::Committed(_)) = (measurement, &response.outcome) {
                 measurement.end(&self.calls, &self.requests, None);
             }

@@ -9,8 +9,8 @@
 use crate::timers::CUT_OFF_ROUNDS;
 use fulcrum_api::wire::internal::ProbeResponse;
 use fulcrum_server::fair_queue::KeyspaceLoads;
-use fulcrum_types::KeyspaceId;
 use fulcrum_types::window::WINDOW_MIN;
+use fulcrum_types::{KeyspaceId, RequestError};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
 
@@ -30,6 +30,38 @@ impl NodeContact {
     #[must_use]
     pub fn is_cut_off(&self) -> bool {
         self.rounds_begun.load(Ordering::Relaxed) > CUT_OFF_ROUNDS
+    }
+
+    /// Runs a call that would retry until its deadline, and cancels it when the process is cut off. The client then
+    /// has time for another router.
+    ///
+    /// # Errors
+    /// The call has failed, or the process is cut off.
+    pub async fn read_until_cut_off<T>(
+        &self,
+        call: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<T, RequestError> {
+        self.until_cut_off(call, cut_off_error).await
+    }
+
+    /// Like [`Self::read_until_cut_off`], for a call that may have an effect.
+    ///
+    /// # Errors
+    /// If the call had begun when the process was cut off, the result of `cancelled`.
+    pub async fn until_cut_off<T>(
+        &self,
+        call: impl Future<Output = Result<T, RequestError>>,
+        cancelled: impl FnOnce() -> RequestError,
+    ) -> Result<T, RequestError> {
+        if self.is_cut_off() {
+            return Err(cut_off_error());
+        }
+        let mut cut_off = self.follow_cut_off();
+        tokio::select! {
+            biased;
+            result = call => result,
+            _ = cut_off.wait_for(|is_cut_off| *is_cut_off) => Err(cancelled()),
+        }
     }
 
     pub(crate) fn follow_cut_off(&self) -> watch::Receiver<bool> {
@@ -74,4 +106,9 @@ impl NodeContact {
         self.rounds_begun.store(0, Ordering::Relaxed);
         self.is_established.store(true, Ordering::Relaxed);
     }
+}
+
+fn cut_off_error() -> RequestError {
+    let reason = "no shard-node responds; this attempt was not applied; see `fulcrum status`".to_owned();
+    RequestError::Unreachable { reason }
 }

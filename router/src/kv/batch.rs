@@ -3,6 +3,9 @@
 //!
 //! If a group splits meanwhile, the router divides its part again. All parts have the same idempotency key and
 //! fingerprint, so that each group recognises a retry.
+//!
+//! At a router that is cut off, the whole call fails instead of its items. Clients repeat a failed call at another
+//! router under the same idempotency key, but they take the result of an item as final.
 
 use crate::calls::{read_map_version, session_map_version};
 use crate::cuts::names_snapshot;
@@ -18,8 +21,8 @@ use fulcrum_cluster::key::{bytes_of, validate_batch};
 use fulcrum_routing::{Purpose, ReadConsistency, RequestKind};
 use fulcrum_server::batch_get::BatchGetCollector;
 use fulcrum_types::{
-    Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteFingerprint,
-    WriteOp, WriteRequest,
+    Answered, ErrorAction, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext,
+    WriteFingerprint, WriteOp, WriteRequest,
 };
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
@@ -107,6 +110,13 @@ async fn run_parts(
     usage.sample(keyspace, kind, Sample { rounds: vec![round], keys, took: is_typical.then(|| began.elapsed()) });
 }
 
+/// Returns the error of a part that has failed because this router reaches no node.
+pub(super) fn cut_off_error(dispatch: &Dispatch, result: &Result<Answered, RequestError>) -> Option<RequestError> {
+    let error = result.as_ref().err()?;
+    let lacks_response = matches!(error, RequestError::Unreachable { .. } | RequestError::Unknown { .. });
+    (lacks_response && dispatch.backends.contact().is_cut_off()).then(|| error.clone())
+}
+
 /// Serves `Kv.BatchGet`.
 pub(crate) async fn get(
     dispatch: &Arc<Dispatch>,
@@ -140,11 +150,13 @@ pub(crate) async fn get(
 
     // The collector puts the values back into the requested order.
     let mut collector = BatchGetCollector::new(request.keys.len());
+    let mut cut_off = None;
     let on_result = |positions: Vec<usize>, result: Result<Answered, RequestError>| {
+        cut_off = cut_off.take().or_else(|| cut_off_error(dispatch, &result));
         collector.add(&positions, result.and_then(|answered| read_items(answered, positions.len())));
     };
     run_parts(dispatch, &keyspace, &request.keys, trace, create_request, on_result).await;
-    Ok(collector.finish())
+    cut_off.map_or_else(|| Ok(collector.finish()), Err)
 }
 
 /// Serves `Kv.BatchWrite`.
@@ -154,6 +166,19 @@ pub(crate) async fn write(
     until: Instant,
     trace: Option<TraceContext>,
 ) -> Result<v1::BatchWriteResponse, RequestError> {
+    // Only a client that has its own idempotency key can repeat a batch.
+    let has_key = request.idempotency.is_some();
+    let (response, cut_off) = write_items(dispatch, request, until, trace).await?;
+    cut_off.filter(|_| has_key).map_or(Ok(response), Err)
+}
+
+/// Returns the result of each write. If this router is cut off, also returns the error of the whole call.
+pub(crate) async fn write_items(
+    dispatch: &Arc<Dispatch>,
+    request: v1::BatchWriteRequest,
+    until: Instant,
+    trace: Option<TraceContext>,
+) -> Result<(v1::BatchWriteResponse, Option<RequestError>), RequestError> {
     use v1::batch_write_response::Item;
     // Check the whole batch first, so that no group applies a part of an invalid one.
     let ops = request.writes.into_iter().map(TryInto::try_into).collect::<Result<Vec<WriteOp>, _>>()?;
@@ -188,8 +213,12 @@ pub(crate) async fn write(
     // The error of a group becomes the result of each of its items.
     let mut items = vec![Item::default(); ops.len()];
     let mut receipts = Vec::<v1::Receipt>::new();
-    let on_result =
-        |positions: Vec<usize>, result: Result<Answered, RequestError>| match result.and_then(write_outcomes) {
+    let mut cut_off = None;
+    let mut may_be_applied = false;
+    let on_result = |positions: Vec<usize>, result: Result<Answered, RequestError>| {
+        cut_off = cut_off.take().or_else(|| cut_off_error(dispatch, &result));
+        may_be_applied |= result.as_ref().err().is_none_or(|error| error.action() == ErrorAction::CheckOutcome);
+        match result.and_then(write_outcomes) {
             Ok((outcomes, receipt)) => {
                 receipts.push(receipt.into());
                 for (position, outcome) in positions.iter().zip(outcomes) {
@@ -201,12 +230,22 @@ pub(crate) async fn write(
                     items[position] = Item::from(&error);
                 }
             }
-        };
+        }
+    };
 
     let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
     run_parts(dispatch, &keyspace, &keys, trace, create_request, on_result).await;
     receipts.sort_by_key(|receipt| receipt.group);
-    Ok(v1::BatchWriteResponse { items, receipts })
+
+    // If the client must not repeat the batch, the items tell it more.
+    let may_repeat = keyspace.options.mode.is_ordered() || ops.iter().all(|op| keyspace.options.may_repeat(op));
+    let cut_off = cut_off.filter(|_| may_repeat || !may_be_applied).map(|error| match error {
+        RequestError::Unreachable { .. } if may_be_applied => {
+            RequestError::Unknown { reason: "the router has lost contact with all nodes during the batch".into() }
+        }
+        error => error,
+    });
+    Ok((v1::BatchWriteResponse { items, receipts }, cut_off))
 }
 
 #[cfg(test)]

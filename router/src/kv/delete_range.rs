@@ -116,7 +116,8 @@ impl RangeDelete {
 
             let mut written = v1::BatchWriteResponse::default();
             if !page.rows.is_empty() {
-                written = batch::write(&self.dispatch, self.batch_of_deletes(page.rows), until, trace).await?;
+                (written, _) =
+                    batch::write_items(&self.dispatch, self.batch_of_deletes(page.rows), until, trace).await?;
             }
             let (mut progress, error) = summarise(written);
             self.dispatch.metrics.range_deleted(&self.keyspace, progress.deleted);

@@ -234,7 +234,9 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/BeginSnapshot", &request);
         let until = self.unary_deadline(&request);
         let caller = Caller::of(&request)?;
-        end(span, self.snapshots.begin(&caller, &permitted(request)?, until).await)
+        let request = permitted(request)?;
+        let begin = self.snapshots.begin(&caller, &request, until);
+        end(span, self.dispatch.backends.contact().read_until_cut_off(begin).await)
     }
 
     async fn keep_snapshot(
@@ -242,7 +244,9 @@ impl v1::kv_server::Kv for KvService {
         request: Request<v1::KeepSnapshotRequest>,
     ) -> Result<Response<v1::KeepSnapshotResponse>, Status> {
         let span = begin_for("fulcrum.v1.Kv/KeepSnapshot", &request);
-        let result = self.snapshots.keep(&Caller::of(&request)?, &request.get_ref().snapshot).await;
+        let caller = Caller::of(&request)?;
+        let keep = self.snapshots.keep(&caller, &request.get_ref().snapshot);
+        let result = self.dispatch.backends.contact().read_until_cut_off(keep).await;
         end(span, result.map(|()| v1::KeepSnapshotResponse {}))
     }
 

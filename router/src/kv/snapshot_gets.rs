@@ -3,6 +3,7 @@
 use crate::calls::charge_call;
 use crate::cuts::{decode_with_map, owner_at, request_at};
 use crate::dispatch::{Dispatch, RoutedRequest};
+use crate::kv::batch::cut_off_error;
 use crate::replies::{read_items, unexpected_answer};
 use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
@@ -51,6 +52,9 @@ pub(super) async fn batch_get(
 
     let mut collector = BatchGetCollector::new(request.keys.len());
     while let Some((positions, result)) = in_flight.next().await {
+        if let Some(error) = cut_off_error(dispatch, &result) {
+            return Err(error);
+        }
         collector.add(&positions, result.and_then(|answered| read_items(answered, positions.len())));
     }
     Ok(collector.finish())

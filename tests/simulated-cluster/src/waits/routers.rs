@@ -3,7 +3,9 @@
 use super::Application;
 use crate::site::{Part, SERVICE, Site, Zone, address_of, listing_routers, ms, node_in};
 use fulcrum_api::task;
-use fulcrum_client::{Client, Config, Keyspace, Mode, WatchEvent, WatchEvents};
+use fulcrum_client::{
+    Client, Config, Error, Keyspace, Mode, Mutation, Range, RequestError, WatchEvent, WatchEvents, WriteOp,
+};
 use fulcrum_lab::fault::{Direction, Fault, Peers};
 use fulcrum_simulator::{Host, LinkState, elapsed, set_endpoints};
 use fulcrum_test_support::eventually;
@@ -74,6 +76,90 @@ async fn assert_clients_leave(faults: &[(Fault, Part)]) {
 #[ignore = "slow"]
 async fn calls_watches_and_locks_leave_a_cut_off_router() {
     assert_clients_leave(&cut_off(Zone::A)).await;
+}
+
+fn check_items<T>(items: Vec<Result<T, RequestError>>) -> Result<(), Error> {
+    items.into_iter().try_for_each(|item| item.map(drop).map_err(Error::Request))
+}
+
+/// Makes one call of a kind, with keys of its own in several groups.
+async fn call(client: &Client, keyspace: &Keyspace, kind: &str) -> Result<(), Error> {
+    let name = keyspace.name();
+    let keys = Vec::from_iter((0..8).map(|number| format!("{kind}/{number}")));
+    let key = keys[0].as_str();
+    let batch =
+        |mutation: Mutation| keyspace.batch_write(keys.iter().map(|key| WriteOp::new(key.clone(), mutation.clone())));
+    match kind {
+        "get" => drop(keyspace.get(key).await?),
+        "put" => drop(keyspace.put(key, "1").await?),
+        "delete" => drop(keyspace.delete(key).await?),
+        "update" => drop(keyspace.update(key, |_| "1").await?),
+        "touch" => drop(keyspace.touch(key, ms(60_000)).await?),
+        "batch_get" => check_items(keyspace.batch_get(keys.clone()).await?.items)?,
+        "batch_put" => check_items(batch(Mutation::put("1")).await?.items)?,
+        "batch_delete" => check_items(batch(Mutation::Delete).await?.items)?,
+        "count" => drop(keyspace.scan(Range::all()).count().await?),
+        "delete_range" => drop(keyspace.delete_prefix("delete_range/").await?),
+        "increment" => drop(keyspace.increment(key, 1).await?),
+        "batch_increment" => check_items(batch(Mutation::increment(1)).await?.items)?,
+        "transaction" | "blind_transaction" => {
+            let transaction = client.transaction(async |t| {
+                if kind == "transaction" {
+                    t.get(name, key).await?;
+                }
+                keys.iter().for_each(|key| drop(t.increment(name, key.clone(), 1)));
+                Ok::<_, Error>(())
+            });
+            transaction.await?;
+        }
+        "snapshot" => drop(client.snapshot([name]).await?.keyspace(name).get(key).await?),
+        "try_lock" => drop(keyspace.lock(key).ttl(ms(30_000)).try_lock().await?.unwrap().release().await?),
+        "lease" => {
+            let lease = keyspace.lease(ms(30_000)).await?;
+            lease.put(key, "1").await?;
+            lease.release().await?;
+        }
+        _ => unreachable!("{kind}"),
+    }
+    Ok(())
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn each_kind_of_call_succeeds_once_if_its_router_is_cut_off_meanwhile() {
+    let in_all_modes =
+        ["get", "put", "delete", "update", "touch", "batch_get", "batch_put", "batch_delete", "count", "delete_range"];
+    let counting = ["increment", "batch_increment", "transaction", "blind_transaction"];
+    let ordered = [&in_all_modes[..], &counting, &["snapshot", "try_lock", "lease"]].concat();
+    let mut site = Site::start(ms(0)).await;
+    site.create_in_zone_a("ordered", Mode::Sync, 2).await;
+    site.create_in_zone_a("leaderless", Mode::Leaderless, 2).await;
+
+    // Each call has its own client, so that no other call shows it the way.
+    let mut callers = Vec::new();
+    for (name, kind) in
+        ordered.iter().map(|kind| ("ordered", *kind)).chain(in_all_modes.map(|kind| ("leaderless", kind)))
+    {
+        let client = Client::new(listing_routers(Zone::A).deadline(ms(30_000))).unwrap();
+        let keyspace = client.keyspace(name);
+        call(&client, &keyspace, kind).await.unwrap();
+        callers.push((client, keyspace, kind));
+    }
+    for (fault, part) in cut_off(Zone::A) {
+        site.begin(fault, part).await;
+    }
+
+    let began = elapsed();
+    let calls = callers.iter().map(async |(client, keyspace, kind)| {
+        let result = call(client, keyspace, kind).await;
+        println!("{kind} in {}: {result:?} after {:?}", keyspace.name(), elapsed() - began);
+        result.is_ok() && elapsed() - began < ms(6_000)
+    });
+    assert!(task::join_all(calls).await.into_iter().all(|has_succeeded| has_succeeded));
+    for kind in counting {
+        let counter = site.observer.keyspace("ordered").get(format!("{kind}/0")).await.unwrap();
+        assert_eq!(counter.value.unwrap().value, "2", "{kind}");
+    }
 }
 
 #[fulcrum_simulator::test]
