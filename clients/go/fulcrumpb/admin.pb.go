@@ -142,7 +142,7 @@ type KeyspaceOptions struct {
 	// Size of one copy of that history. The groups share it by their slots. 0 means no limit on the size.
 	// If both limits are 0, only watched groups keep a history, of 36 MiB each.
 	HistoryBytes uint64 `protobuf:"varint,23,opt,name=history_bytes,json=historyBytes,proto3" json:"history_bytes,omitempty"`
-	// Above this size of its keys and values, the keyspace rejects puts and increments. 0 means no limit.
+	// Above this size of its keys and values, the keyspace rejects writes that add data. 0 means no limit.
 	MaxBytes      uint64 `protobuf:"varint,24,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -236,11 +236,11 @@ pub enum RequestError {
     IdempotencyKeyReused,
     /// The router is retiring this connection. Nothing was applied, and a new connection can serve the request at once.
     Reconnect,
-    /// The keyspace is above its `max_bytes`, and the request would add data. Nothing was applied.
+    /// The keyspace is above its `max_bytes`, and the request would add to its usage. Nothing was applied.
     QuotaExceeded {
         /// Name of the keyspace.
         keyspace: String,
-        /// Size of its keys and values.
+        /// Size of its keys and values, or the share of its limit that its retained bytes use.
         used_bytes: u64,
         /// Its limit.
         max_bytes: u64,
@@ -590,7 +590,8 @@ impl fmt::Display for RequestError {
             }
             RequestError::QuotaExceeded { .. } => {
                 "the write was not applied; delete data, or ask an administrator to raise the limit with \
-                 `fulcrum keyspace alter --max-bytes`"
+                 `fulcrum keyspace alter --max-bytes`; if the data is smaller, the size counts tombstones, stored \
+                 outcomes or history: write less until they expire"
             }
             RequestError::DiskFull { .. } => {
                 "the write was not applied; delete data, enlarge the volumes or start stopped nodes, and writes resume"

@@ -187,7 +187,7 @@ DETAILS = [
     ).span(12),
     graph(
         "Quota used",
-        "Live data as a share of max_bytes, for each keyspace with a quota. Above 100 %, puts and increments fail.",
+        "Usage as a share of max_bytes, for each keyspace with a quota. Above 100 %, writes that add data fail.",
         {"{{keyspace}}": or_none(highest("quota_used_ratio", "keyspace"), "keyspace", NODES)},
         "percentunit",
         limit=0.8,

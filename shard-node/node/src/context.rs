@@ -8,7 +8,7 @@ mod requests;
 mod rooms;
 
 pub(crate) use forks::ForkId;
-pub(crate) use quotas::ReplicaSize;
+pub(crate) use quotas::{Certainty, ReplicaSize, RequestEffect, tombstone_bytes, writes_of};
 pub(crate) use requests::{RequestProgress, quorum_read};
 
 use crate::event::{Observation, Output, RequestId};

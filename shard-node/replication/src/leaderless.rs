@@ -66,7 +66,7 @@ mod time;
 mod timeline;
 mod writes;
 
-pub use self::core::{Core, PeerTimes, StoredBytes};
+pub use self::core::{Core, PeerTimes, StoredBytes, WriteTarget};
 pub use clock::Clock;
 pub use context::context_entries;
 pub use contract::*;

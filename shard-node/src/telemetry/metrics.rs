@@ -117,7 +117,7 @@ fulcrum_server::declare_metrics! {
             "Age of the oldest change from which a watch can resume, per replica on this node that keeps a history.",
         history_safe_lag_seconds: IntGaugeVec[keyspace, group] =
             "Lag at which a watch has used half of a replica's history, by age or size. At least 15 s.",
-        quota_used_ratio: GaugeVec[keyspace] = "Size of the whole keyspace, as a share of its max_bytes.",
+        quota_used_ratio: GaugeVec[keyspace] = "Usage of the whole keyspace, as a share of its max_bytes.",
         history_bytes: IntGaugeVec[keyspace] = "Size of the change history of all replicas on this node.",
         history_lacks_space: IntGaugeVec[keyspace] =
             "Replicas on this node whose change history has given way to a lack of disk space in the last minute.",

@@ -21,6 +21,10 @@ pub struct Applied {
     /// Size of the data. It is exact, because each write knows the record that it replaces. Expired values count until
     /// they are removed.
     pub size: DataSize,
+    /// Approximate size of the stored outcomes of writes, and of the records of their clients.
+    pub retry_bytes: u64,
+    /// Approximate size of the records of finished transactions.
+    pub transaction_bytes: u64,
 }
 
 impl Applied {

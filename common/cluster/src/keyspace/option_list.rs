@@ -116,7 +116,7 @@ macro_rules! with_keyspace_options {
             { spec u64, help("SIZE", "unset"), modes Ordered, change AtOnce,
               serde(default, skip_serializing_if = "is_zero") }
 
-            /// Quota for the keys and values, for example 10GB. Above it, puts and increments fail. 0 means unset.
+            /// Quota for the keys and values, for example 10GB. Above it, writes that add data fail. 0 means unset.
             /// Only an administrator of the cluster can raise it.
             max_bytes: u64 = 0, wire max_bytes,
             { spec u64, help("SIZE", "unset"), modes All, change AtOnce,

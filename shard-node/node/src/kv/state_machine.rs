@@ -46,11 +46,13 @@ mod pinned;
 mod place;
 mod prefetch;
 pub mod queries;
+mod quota;
 mod read;
 mod retry;
 mod splits;
 #[cfg(test)]
 mod tests;
+mod tombstone_sizes;
 mod transactions;
 mod upgrade;
 mod value;
@@ -162,9 +164,9 @@ impl StateMachine {
             position: applied.position,
             time: applied.time,
             expiry_clock: ExpiryClock::load(store, place, applied.time)?,
-            retries: RetryTable::load(store, place, &limits)?,
+            retries: RetryTable::load(store, place, &limits, applied.retry_bytes)?,
             values: Values::load(store, place, &limits, applied.size, cache_bytes)?,
-            transactions: Transactions::load(store, place, &limits)?,
+            transactions: Transactions::load(store, place, &limits, applied.transaction_bytes)?,
             pauses: Pauses::load(store, place)?,
             ownership: Ownership::load(store, place, &limits)?,
             restoring_until: ReplicatedTime(0),
@@ -227,7 +229,13 @@ impl StateMachine {
     /// Position and replicated time of the last applied entry.
     #[must_use]
     pub fn applied(&self) -> Applied {
-        Applied { position: self.position, time: self.time, size: self.values.size() }
+        Applied {
+            position: self.position,
+            time: self.time,
+            size: self.values.size(),
+            retry_bytes: self.retries.bytes(),
+            transaction_bytes: self.transactions.finished_bytes(),
+        }
     }
 
     /// Applies the next entry and stages the applied position.

@@ -7,14 +7,14 @@
 //! - While the replica is busy with large objects, it *throttles* further requests, and their router retries them.
 
 use super::LeaderlessService;
-use crate::context::NodeContext;
+use crate::context::{Certainty, NodeContext, RequestEffect};
 use crate::event::RequestId;
 use crate::kv::scan_bounds;
 use crate::log::ReplicaFault;
 use bytes::Bytes;
-use fulcrum_cluster::key::{validate_keys, validate_writes};
+use fulcrum_cluster::key::{bytes_of, validate_keys, validate_writes};
 use fulcrum_cluster::limits::LARGE_BYTES;
-use fulcrum_replication::leaderless::{self, Core, Input, StoredBytes};
+use fulcrum_replication::leaderless::{self, Core, Input, StoredBytes, WriteTarget};
 use fulcrum_types::budget::{Budget, Share};
 use fulcrum_types::{
     GroupRequest, Level, Mono, NodeId, Now, Operation, Query, ReadRequest, RequestError, Slot, SlotSet, WriteRequest,
@@ -103,6 +103,11 @@ impl LeaderlessService {
         if let Operation::Write(requests) = &request.operation
             && let Some(error) = self.stored_size_error(node, requests)?
         {
+            node.reply(id, Err(error));
+            return Ok(());
+        }
+
+        if let Some(error) = self.quota_refusal(node, &request.operation, now.mono, deadline)? {
             node.reply(id, Err(error));
             return Ok(());
         }
@@ -244,6 +249,52 @@ impl LeaderlessService {
         Ok(Some(RequestError::Invalid { reason }))
     }
 
+    /// Returns the error for writes that the quota forbids or delays.
+    fn quota_refusal(
+        &mut self,
+        node: &mut NodeContext,
+        operation: &Operation,
+        now: Mono,
+        deadline: Mono,
+    ) -> Result<Option<RequestError>, ReplicaFault> {
+        let Operation::Write(requests) = operation else { return Ok(None) };
+        if node.is_above_quota(&self.keyspace) {
+            let effects = requests.iter().map(|request| self.effect_of(node, request));
+            let effects = effects.collect::<Result<Vec<_>, _>>()?;
+            if let Err(error) = node.check_quota(&self.keyspace, &effects, now, deadline) {
+                // Another replica or group can have the values that this one lacks.
+                let mut ops = requests.iter().flat_map(|request| &request.ops);
+                let wrong_owner = ops.find_map(|op| self.check_slot(node, self.keyspace.slot_of(&op.key)).err());
+                let unready = (!self.core.is_ready()).then_some(RequestError::NotReady);
+                return Ok(Some(wrong_owner.or(unready).unwrap_or(error)));
+            }
+        }
+        node.expect_tombstones(&self.keyspace, operation);
+        Ok(None)
+    }
+
+    fn effect_of<'a>(
+        &mut self,
+        node: &mut NodeContext,
+        request: &'a WriteRequest,
+    ) -> Result<RequestEffect<'a>, ReplicaFault> {
+        let mut effect = RequestEffect::default();
+        for op in &request.ops {
+            let (found_bytes, certainty) =
+                match self.with_core(node, |core, store| core.target_of(request, op, store))? {
+                    WriteTarget::Repeated => {
+                        effect.add_exempt(bytes_of(op));
+                        continue;
+                    }
+                    WriteTarget::Values(bytes) => (bytes, Certainty::Certain),
+                    WriteTarget::Absent => (0, Certainty::Certain),
+                    WriteTarget::Unseen => (0, Certainty::Possible),
+                };
+            effect.add_write(&op.key, &op.mutation, bytes_of(op), found_bytes, certainty);
+        }
+        Ok(effect)
+    }
+
     fn no_log_error(&self) -> RequestError {
         let reason = format!(
             "{} is leaderless and has no log; the request was not applied; use a sync, async, raft or paxos keyspace",
@@ -262,7 +313,6 @@ impl LeaderlessService {
             return Err(RequestError::NotReady);
         }
         self.check_room(node, requests)?;
-        node.check_quota(&self.keyspace, ops.clone().map(|op| &op.mutation))?;
 
         for op in ops {
             let slot = self.keyspace.slot_of(&op.key);

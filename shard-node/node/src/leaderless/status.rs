@@ -52,6 +52,10 @@ impl LeaderlessService {
         (is_settled && self.core.is_ready()).then(|| self.core.status(now.mono).totals.size())
     }
 
+    pub(crate) fn retained_bytes(&self) -> u64 {
+        self.core.retained_bytes()
+    }
+
     pub(crate) fn check_invariants(&self) -> Result<(), &'static str> {
         self.core.check_invariants()
     }

@@ -1,8 +1,8 @@
 //! Requests and messages that wait for the disk before their replica sees them.
 //!
 //! A leaderless core reads while it changes its state, so it cannot stop at a missing block. The node therefore first
-//! reads what the replica will read, as an attempt of a [`Fetch`]. Pages of backups and the last part of a snapshot
-//! take the same way. To the replica, the wait looks like a delay of the network.
+//! reads what the replica will read, as an attempt of a [`Fetch`]. Pages of backups, writes above a quota and the
+//! last part of a snapshot take the same way. To the replica, the wait looks like a delay of the network.
 //!
 //! An attempt returns `None` if it has missed a block. Background threads then load the block, and [`Node::unpark`]
 //! handles the event again from the start.
@@ -47,7 +47,7 @@ impl Node {
 
         // Most requests can wait for the disk inside their replica.
         let replica = self.replicas.get_mut(request.group)?;
-        if !replica.reads_at_once(&request.operation) {
+        if !replica.reads_at_once(&self.context, &request.operation) {
             return Some(request);
         }
 

@@ -42,7 +42,7 @@ impl SizeReporter {
         for (peer, sizes) in by_node {
             node.notify_peer(peer, GroupId::ZERO, Body::Sizes(codec::encode(&sizes)));
         }
-        node.keyspace_sizes.add_up(&map, &by_keyspace.into_keys().collect());
+        node.keyspace_sizes.add_up(now.mono, &map, &by_keyspace.into_keys().collect());
     }
 }
 

@@ -52,7 +52,7 @@ pub struct NodeStatus {
     pub disk_use: DiskUse,
     /// Whether the disk has reached its reserve, so that the node rejects writes that add data.
     pub is_disk_full: bool,
-    /// The keyspaces with a quota and a replica here, by name: their size and their limit in bytes.
+    /// The keyspaces with a quota and a replica here, by name: their usage and their limit in bytes.
     pub quotas: BTreeMap<String, (u64, u64)>,
     /// Counts of the storage.
     pub storage: StorageCounts,

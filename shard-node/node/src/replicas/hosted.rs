@@ -74,8 +74,13 @@ impl HostedReplica {
     }
 
     /// Whether the replica reads for this request at once, and cannot park it.
-    pub(crate) fn reads_at_once(&self, operation: &Operation) -> bool {
-        matches!(self, Self::Leaderless(_)) || matches!(operation, Operation::Cut(_))
+    pub(crate) fn reads_at_once(&self, node: &NodeContext, operation: &Operation) -> bool {
+        match self {
+            Self::Ordered(service) => {
+                matches!(operation, Operation::Cut(_)) || service.replica().measures(node, operation)
+            }
+            Self::Leaderless(_) => true,
+        }
     }
 
     /// Reads the records that such a request will need. For the read of a pin, that already yields the response.
@@ -90,7 +95,10 @@ impl HostedReplica {
             (Self::Ordered(service), Operation::Cut(CutOperation::Read(read))) => {
                 service.read_cut(node, now, read).map(Some)
             }
-            (Self::Ordered(_), _) => Ok(None),
+            (Self::Ordered(service), _) => {
+                service.prefetch_for_quota(node, operation);
+                Ok(None)
+            }
         }
     }
 
@@ -163,12 +171,12 @@ impl HostedReplica {
 
     /// Returns the size of exactly the slots that the cluster map assigns. It is unknown at the end of a split.
     pub(crate) fn size(&self, now: Now) -> Option<ReplicaSize> {
-        let (position, size) = match self {
+        let (position, size, retained_bytes) = match self {
             Self::Ordered(service) if !service.replica().lacks_split() => {
                 let applied = service.machine().applied();
-                ((applied.position.epoch, applied.position.index), applied.size)
+                ((applied.position.epoch, applied.position.index), applied.size, service.machine().retained_bytes())
             }
-            Self::Leaderless(service) => (Default::default(), service.size(now)?),
+            Self::Leaderless(service) => (Default::default(), service.size(now)?, service.retained_bytes()),
             Self::Ordered(_) => return None,
         };
 
@@ -178,6 +186,7 @@ impl HostedReplica {
             position,
             bytes: size.bytes,
             history_bytes: self.storage().deletable_bytes(),
+            retained_bytes: retained_bytes + self.storage().surplus_bytes(),
             slots: self.keyspace().slots.set_of(group).len(),
         })
     }

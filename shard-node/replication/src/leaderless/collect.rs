@@ -52,7 +52,7 @@ pub(super) struct Collector {
 impl Collector {
     /// A collector that starts at the first key, if the replica is discarding its data.
     pub fn new(now: Mono, state: &State) -> Self {
-        let marks = if state.discarding { MarkSweep::Running(Bytes::new()) } else { MarkSweep::Ended(now) };
+        let marks = if state.discarding { MarkSweep::Running(Bytes::new(), 0) } else { MarkSweep::Ended(now) };
         Self { marks, discard_from: Bytes::new(), task_slots: SlotSet::ALL, next_task: None }
     }
 
@@ -164,11 +164,13 @@ fn sweep_index(replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Resu
     replica.state.set_swept(swept);
 
     // A record whose key continues after the dot names an object with garbage.
-    for (index_key, _) in &page.records {
+    for (index_key, record) in &page.records {
         replica.state.stage(step, Table::Dots, index_key, None);
         let names_garbage = index_key.len() > DOT_BYTES;
         if names_garbage {
             collect_object(replica, step, &index_key.slice(GARBAGE_PREFIX_BYTES..), BEFORE_ANY_EXPIRY)?;
+        } else {
+            replica.state.resize_index(0, record.len());
         }
     }
     Ok(())
@@ -294,13 +296,13 @@ fn read_with_objects(
 enum MarkSweep {
     /// The last pass ended at this time.
     Ended(Mono),
-    /// A pass continues at this key.
-    Running(Bytes),
+    /// A pass continues at this key. It has not found this many of the marks that were counted at its start.
+    Running(Bytes, u64),
 }
 
 impl MarkSweep {
     fn is_running(&self) -> bool {
-        matches!(self, Self::Running(_))
+        matches!(self, Self::Running(..))
     }
 
     /// Examines up to `limit` marks, and removes the old ones. A pass begins every `remember_for`. A replica
@@ -309,10 +311,10 @@ impl MarkSweep {
         let now = step.now.mono;
 
         // Begin a pass if one is due, or continue the running one. The step waits if the page needs the disk.
-        let start: &[u8] = match self {
+        let (start, missing): (&[u8], u64) = match self {
             Self::Ended(ended_at) if now.since(*ended_at) < replica.options.remember_for => return Ok(()),
-            Self::Ended(_) => &[],
-            Self::Running(key) => key,
+            Self::Ended(_) => (&[], replica.state.marks),
+            Self::Running(key, missing) => (key, *missing),
         };
         let kind = BackgroundRead::Garbage(Table::Marks);
         let page = step.try_read(kind, |step| step.read_forward(Table::Marks, (start, &[]), limit, usize::MAX))?;
@@ -320,17 +322,23 @@ impl MarkSweep {
             return Ok(());
         };
 
+        let missing = missing.saturating_sub(page.records.len() as u64);
+
         // Remove the marks that no retry can need any more.
         let until_ms = forget_until_ms(replica, step.own_wall_ms);
         for (key, record) in page.records {
             if marks::stored_at_ms(&key, &record)? < until_ms || replica.state.discarding {
                 replica.state.stage(step, Table::Marks, &key, None);
+                replica.state.count_marks(0, 1);
             }
         }
 
         *self = match page.next {
-            Some(key) => Self::Running(key),
-            None => Self::Ended(now),
+            Some(key) => Self::Running(key, missing),
+            None => {
+                replica.state.count_marks(0, missing);
+                Self::Ended(now)
+            }
         };
         Ok(())
     }

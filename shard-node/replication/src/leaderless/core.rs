@@ -37,7 +37,7 @@ use super::{inquiry, pages};
 use fulcrum_types::{DataId, Mono, NodeId, Now, WriteId, codec};
 use std::collections::BTreeMap;
 
-pub use rewrites::StoredBytes;
+pub use rewrites::{StoredBytes, WriteTarget};
 pub use splits::PeerTimes;
 
 /// Maximum number of records that a tick of one replica processes for one kind of background work.

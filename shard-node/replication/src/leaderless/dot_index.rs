@@ -63,7 +63,9 @@ impl DotIndex {
             let last = run[run.len() - 1].write.dot;
             if !state.swept.covers(last) {
                 let records: Vec<_> = run.iter().map(|entry| (&entry.key, &entry.write.marks)).collect();
-                state.stage(step, Table::Dots, &dot_key(last), Some(codec::encode(&records)));
+                let record = codec::encode(&records);
+                state.resize_index(record.len(), 0);
+                state.stage(step, Table::Dots, &dot_key(last), Some(record));
             }
         }
         self.buffer.clear();

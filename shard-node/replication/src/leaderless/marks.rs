@@ -87,6 +87,7 @@ pub(super) fn store(
         {
             duplicate.get_or_insert(DuplicateIncrement { lower: first.min(second), higher: first.max(second) });
         }
+        state.count_marks(old.is_none().into(), 0);
         if old.is_none_or(|old| old.rank() < new.rank()) {
             state.stage(step, Table::Marks, &mark.request.table_key(), Some(new.encode()));
         }

@@ -78,6 +78,10 @@ pub(super) struct State {
     pub owed: Option<VersionVector>,
     /// The writes that the replica has removed from a full disk since it was last ready.
     pub cleared: Clock,
+    /// Size of the runs of the dot index.
+    pub index_bytes: u64,
+    /// Number of marks. A replaced mark counts twice, until the next pass over the marks.
+    pub marks: u64,
 }
 
 /// What a replica keeps when it removes its data from a full disk.
@@ -137,6 +141,8 @@ impl State {
         self.swept = VersionVector::new();
         self.copying = VersionVector::new();
         self.totals = Totals::default();
+        self.index_bytes = 0;
+        self.marks = 0;
         self.has_unlisted = false;
     }
 
@@ -406,6 +412,18 @@ impl DurableState {
     pub fn update_totals(&mut self, slot: Slot, old: Totals, new: Totals) {
         self.modify().totals.replace(old, new);
         self.slot_totals.replace(slot, old, new);
+    }
+
+    pub fn resize_index(&mut self, added_bytes: usize, removed_bytes: usize) {
+        let state = self.modify();
+        state.index_bytes = (state.index_bytes + added_bytes as u64).saturating_sub(removed_bytes as u64);
+    }
+
+    pub fn count_marks(&mut self, added: u64, removed: u64) {
+        if added != removed {
+            let state = self.modify();
+            state.marks = (state.marks + added).saturating_sub(removed);
+        }
     }
 
     /// Removes all other slots from the totals.

@@ -3107,7 +3107,7 @@ pub struct KeyspaceOptions {
     /// If both limits are 0, only watched groups keep a history, of 36 MiB each.
     #[prost(uint64, tag = "23")]
     pub history_bytes: u64,
-    /// Above this size of its keys and values, the keyspace rejects puts and increments. 0 means no limit.
+    /// Above this size of its keys and values, the keyspace rejects writes that add data. 0 means no limit.
     #[prost(uint64, tag = "24")]
     pub max_bytes: u64,
 }

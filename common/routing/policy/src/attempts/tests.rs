@@ -245,6 +245,12 @@ fn a_coalesced_request_fails_if_one_operation_fails_and_is_retried_after_other_e
 }
 
 #[test]
+fn a_rejected_put_does_not_fail_the_delete_that_is_coalesced_with_it() {
+    assert!(requires_split(&RequestError::QuotaExceeded { keyspace: "orders".into(), used_bytes: 11, max_bytes: 10 }));
+    assert!(requires_split(&RequestError::DiskFull { node: NodeId(1) }));
+}
+
+#[test]
 fn a_write_outlasts_a_seal_and_pauses_briefly_at_first() {
     let (view, group) = led_by(1);
     let mut write = Attempts::new(group, SAFE, 0);

@@ -38,7 +38,7 @@ impl KeyValueService {
         if let Err(error) = self.check_state(node) {
             return arrival.reject(node, error);
         }
-        if let Some(error) = self.replica.quota_refusal(node, &request.operation)? {
+        if let Some(error) = self.replica.quota_refusal(node, arrival, &request.operation)? {
             return arrival.reject(node, error);
         }
 
@@ -61,6 +61,11 @@ impl KeyValueService {
                 self.start_new_read(node, arrival, read)
             }
         }
+    }
+
+    /// Reads the records by which the quota judges a request.
+    pub(crate) fn prefetch_for_quota(&mut self, node: &NodeContext, operation: &Operation) {
+        self.replica.prefetch_effects(&node.io.store, operation);
     }
 
     /// Checks write requests, and queues them as one command.

@@ -56,9 +56,17 @@ impl DueIndex {
     }
 
     pub(super) fn schedule(&mut self, store: &mut Store, at_ms: u64, subject: &[u8]) {
-        let key = [&self.place.prefix(self.kind)[..], &at_ms.to_be_bytes(), subject].concat();
-        store.put(Space::State, Bytes::from(key), Bytes::new());
+        store.put(Space::State, self.key(at_ms, subject), Bytes::new());
         self.next_ms = self.next_ms.min(at_ms);
+    }
+
+    /// Deletes an entry, if it exists.
+    pub(super) fn cancel(&self, store: &mut Store, at_ms: u64, subject: &[u8]) {
+        store.delete(Space::State, self.key(at_ms, subject));
+    }
+
+    fn key(&self, at_ms: u64, subject: &[u8]) -> Bytes {
+        [&self.place.prefix(self.kind)[..], &at_ms.to_be_bytes(), subject].concat().into()
     }
 
     /// Returns up to `limit` due entries, and moves past them. The caller must delete them from the store, or call

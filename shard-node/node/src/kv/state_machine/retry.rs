@@ -60,6 +60,8 @@ const TRIM_EVERY: u64 = 64;
 const TRIM_MAX: usize = 2 * TRIM_EVERY as usize;
 /// At most this many retention periods are unconfirmed. The records that follow a real jump stay that much longer.
 const UNCONFIRMED_PERIODS_MAX: u64 = 2;
+/// Approximate size of the key of an outcome.
+const OUTCOME_KEY_BYTES: u64 = 32;
 
 /// What the table knows about a request before it is applied.
 pub(super) enum RetryStatus {
@@ -84,6 +86,8 @@ pub(crate) struct RetryTable {
     staged_times: StoredTimes,
     /// The records of the clients that have sent requests or have changed since the table was last staged.
     unstaged_clients: BTreeMap<ClientId, Client>,
+    /// Approximate size of all clients and outcomes.
+    bytes: u64,
 }
 
 /// The times of the table, as they are in the store.
@@ -132,7 +136,7 @@ impl Place {
 }
 
 impl RetryTable {
-    pub(super) fn load(reader: &impl Reader, place: Place, limits: &Limits) -> Result<Self, StorageError> {
+    pub(super) fn load(reader: &impl Reader, place: Place, limits: &Limits, bytes: u64) -> Result<Self, StorageError> {
         let stored = read_decoded(reader, &place.times(), "retry table")?;
         let times = stored.unwrap_or(StoredTimes { skipped_ms: 0, unconfirmed_ms: 0, next_visit_ms: NEVER });
         Ok(Self {
@@ -143,7 +147,12 @@ impl RetryTable {
             visits: DueIndex::starting_at(place, StateKind::ClientDue, times.next_visit_ms),
             staged_times: times,
             unstaged_clients: BTreeMap::new(),
+            bytes,
         })
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Stages the client records that are in memory, and the times if they have changed.
@@ -291,6 +300,7 @@ impl RetryTable {
             Entry::Occupied(loaded) => loaded.into_mut(),
             Entry::Vacant(missing) => missing.insert(self.place.read_client(writer.store, id)?.unwrap_or_default()),
         };
+        self.bytes = self.bytes.saturating_sub(client.bytes());
         client.keep_until(retained_until.saturating_add(self.limits.idle_client_ms()));
         client.raise_mark(key.low_water.0);
 
@@ -302,14 +312,16 @@ impl RetryTable {
         } else {
             let record = codec::encode(&RequestOutcomes { fingerprint, writes: outcomes.collect() });
             client.note_stored(key.sequence.0);
+            self.bytes += OUTCOME_KEY_BYTES + record.len() as u64;
             writer.store.put_new(Space::State, self.place.outcome(id, key.sequence.0), record);
         }
 
         // Delete old outcomes in batches, so that most writes cause no scan.
         client.since_trim = (client.since_trim + 1) % TRIM_EVERY;
         if client.since_trim == 0 {
-            client.trim(writer.store, self.place, id, TRIM_MAX)?;
+            client.trim(writer.store, self.place, id, TRIM_MAX, &mut self.bytes)?;
         }
+        self.bytes += client.bytes();
         client.schedule_visit(writer.store, &mut self.visits, id, retained_until);
         Ok(())
     }

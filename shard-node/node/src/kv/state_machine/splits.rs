@@ -74,8 +74,8 @@ pub(super) fn begin_child(writer: &mut EntryWriter<'_>, transactions: &mut Trans
 }
 
 fn keep_only(writer: &mut EntryWriter<'_>, slots: SlotSet) {
-    writer.ownership.record.owned = Some(slots);
-    writer.values.retain(writer.store, slots);
+    let owned_before = writer.ownership.record.owned.replace(slots).unwrap_or(SlotSet::ALL);
+    writer.values.retain(writer.store, slots, owned_before.len());
 }
 
 /// Stops serving the slots of a plan, unless they have locks.

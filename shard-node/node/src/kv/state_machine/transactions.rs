@@ -92,10 +92,17 @@ pub struct Transactions {
     /// The events since the last [`Transactions::take_events`].
     events: Vec<TransactionEvent>,
     entry_ranges: EntryRanges,
+    /// The sum of [`TransactionRecord::finished_bytes`].
+    finished_bytes: u64,
 }
 
 impl Transactions {
-    pub(super) fn load(reader: &impl Reader, place: Place, limits: &Limits) -> Result<Self, StorageError> {
+    pub(super) fn load(
+        reader: &impl Reader,
+        place: Place,
+        limits: &Limits,
+        finished_bytes: u64,
+    ) -> Result<Self, StorageError> {
         Ok(Self {
             place,
             limits: limits.clone(),
@@ -103,7 +110,12 @@ impl Transactions {
             open: OpenTransactions::load(reader, place, limits.partitioning)?,
             events: Vec::new(),
             entry_ranges: EntryRanges::default(),
+            finished_bytes,
         })
+    }
+
+    pub(super) fn finished_bytes(&self) -> u64 {
+        self.finished_bytes
     }
 
     /// Transactions that are prepared in this group, oldest first.
@@ -212,7 +224,9 @@ impl Transactions {
         TransactionRecord::read(store, self.place, id)
     }
 
-    fn put_record(&self, writer: &mut EntryWriter<'_>, id: TransactionId, record: &TransactionRecord) {
+    /// Writes a record. It never replaces that of a finished transaction, which only the sweep removes.
+    fn put_record(&mut self, writer: &mut EntryWriter<'_>, id: TransactionId, record: &TransactionRecord) {
+        self.finished_bytes += record.finished_bytes();
         writer.store.put(Space::State, TransactionRecord::key(self.place, id), record.encode());
     }
 

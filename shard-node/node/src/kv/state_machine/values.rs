@@ -10,6 +10,7 @@ use super::cache::{Cache, touch};
 use super::due::{DueEntry, DueIndex};
 use super::limits::Limits;
 use super::place::Place;
+use super::tombstone_sizes::TombstoneSizes;
 use super::value::{Content, LARGE_VALUE_BYTES, NO_EXPIRY, Summary, ValueRecord};
 use super::{damaged, read_decoded};
 use bytes::Bytes;
@@ -18,6 +19,9 @@ use fulcrum_storage::{KeptSlots, Reader, RecordIter, Space, StateKind, StorageEr
 use fulcrum_types::{
     Condition, DataSize, Direction, KeyRange, ReadCheck, ReplicatedTime, SlotSet, SlotSizes, Version, WriteOp, codec,
 };
+
+/// The key of the [`TombstoneSizes`] among the records of the kind `SlotSizes`.
+const TOMBSTONE_SIZES_KEY: &[u8] = b"tombstones";
 
 /// The records of a group's keys.
 pub(crate) struct Values {
@@ -33,6 +37,8 @@ pub(crate) struct Values {
     partitioning: Partitioning,
     slot_sizes: SlotSizes,
     has_unstaged_sizes: bool,
+    tombstone_sizes: TombstoneSizes,
+    has_unstaged_tombstone_sizes: bool,
 }
 
 impl Values {
@@ -46,6 +52,8 @@ impl Values {
         let due = DueIndex::load(store, place, StateKind::Due)?;
         let stored = store.get(Space::State, &place.key(StateKind::SlotSizes, &[]))?.unwrap_or_default();
         let purged = read_decoded(store, &place.key(StateKind::Purged, &[]), "purged version")?;
+        let tombstone_sizes =
+            read_decoded(store, &place.key(StateKind::SlotSizes, TOMBSTONE_SIZES_KEY), "sizes of tombstones")?;
         Ok(Self {
             place,
             cache: Cache::new(cache_bytes),
@@ -56,11 +64,17 @@ impl Values {
             partitioning: limits.partitioning,
             slot_sizes: SlotSizes::decode(&stored).map_err(|e| damaged("sizes of slots", e))?,
             has_unstaged_sizes: false,
+            tombstone_sizes: tombstone_sizes.unwrap_or_default(),
+            has_unstaged_tombstone_sizes: false,
         })
     }
 
     pub(super) fn size(&self) -> DataSize {
         self.size
+    }
+
+    pub(super) fn tombstone_bytes(&self) -> u64 {
+        self.tombstone_sizes.bytes_from(self.due.next_ms())
     }
 
     pub(super) fn largest_slot(&self) -> DataSize {
@@ -240,9 +254,22 @@ impl Values {
 
         let due_ms = record.due_ms();
         let is_scheduled = replaced.due_ms > now.0 && replaced.due_ms <= due_ms;
-        if due_ms != NO_EXPIRY && !is_scheduled {
-            self.schedule(store, due_ms, key);
+        if is_scheduled || (due_ms == NO_EXPIRY && replaced.due_ms == NO_EXPIRY) {
+            return;
         }
+
+        // The entry of a deleted value would otherwise stay for its whole time to live.
+        if self.is_distant(replaced.due_ms, now) {
+            self.due.cancel(store, replaced.due_ms, key);
+        }
+        if due_ms != NO_EXPIRY {
+            self.schedule(store, due_ms, key, now);
+        }
+    }
+
+    /// Whether a time is later than the end of any tombstone.
+    fn is_distant(&self, due_ms: u64, now: ReplicatedTime) -> bool {
+        due_ms > now.0.saturating_add(self.tombstone_ms)
     }
 
     pub(super) fn put_tombstone(
@@ -259,7 +286,7 @@ impl Values {
     }
 
     /// Removes the keys of all other slots. No command reads them again, so their cached records just age.
-    pub(super) fn retain(&mut self, store: &mut Store, slots: SlotSet) {
+    pub(super) fn retain(&mut self, store: &mut Store, slots: SlotSet, slots_before: usize) {
         store.retain_slots(
             self.place.group,
             self.place.generation,
@@ -268,13 +295,19 @@ impl Values {
         self.slot_sizes.retain(&slots);
         self.size = self.slot_sizes.total();
         self.has_unstaged_sizes = true;
+        self.tombstone_sizes.scale(slots.len(), slots_before);
+        self.has_unstaged_tombstone_sizes = true;
     }
 
-    /// Stores the sizes of the slots, if they have changed.
+    /// Stores the sizes of the slots and of the tombstones, if they have changed.
     pub(super) fn stage_sizes(&mut self, store: &mut Store) {
         if std::mem::take(&mut self.has_unstaged_sizes) {
             let sizes = self.slot_sizes.as_bytes();
             store.put_encoded(self.place.prefix(StateKind::SlotSizes), &[], |to| to.extend_from_slice(sizes));
+        }
+        if std::mem::take(&mut self.has_unstaged_tombstone_sizes) {
+            let prefix = self.place.prefix(StateKind::SlotSizes);
+            store.put_encoded(prefix, TOMBSTONE_SIZES_KEY, |to| codec::put(to, &self.tombstone_sizes));
         }
     }
 
@@ -306,8 +339,13 @@ impl Values {
     }
 
     /// Schedules a key to be checked at `at_ms`.
-    pub(super) fn schedule(&mut self, store: &mut Store, at_ms: u64, key: &[u8]) {
+    pub(super) fn schedule(&mut self, store: &mut Store, at_ms: u64, key: &[u8], now: ReplicatedTime) {
         self.due.schedule(store, at_ms, key);
+        if !self.is_distant(at_ms, now) {
+            self.tombstone_sizes.advance(now.0);
+            self.tombstone_sizes.add(key, at_ms, self.tombstone_ms);
+            self.has_unstaged_tombstone_sizes = true;
+        }
     }
 
     /// See [`DueIndex::take`].

@@ -178,7 +178,7 @@ impl<'a> EntryWriter<'a> {
 
                 // The key has no expired value. It may have been renewed or overwritten since it was scheduled.
                 None if found.is_due_tombstone(now) => self.values.purge(self.store, &key, &found),
-                None if found.due_ms > now.0 => self.values.schedule(self.store, found.due_ms, &key),
+                None if found.due_ms > now.0 => self.values.schedule(self.store, found.due_ms, &key, self.moment.time),
                 None => {}
             }
         }
@@ -201,7 +201,7 @@ impl<'a> EntryWriter<'a> {
         // The delay equals the time since the expiry, so it doubles with each postponement, within its limits.
         let now = self.moment.expiry_time;
         let delay_ms = (now.0 - expired.due_ms).clamp(POSTPONE_MIN_MS, POSTPONE_MAX_MS);
-        self.values.schedule(self.store, now.0.saturating_add(delay_ms), key);
+        self.values.schedule(self.store, now.0.saturating_add(delay_ms), key, self.moment.time);
     }
 }
 

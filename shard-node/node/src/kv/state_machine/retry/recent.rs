@@ -43,6 +43,10 @@ impl RecentOutcomes {
         items.binary_search_by_key(&sequence, sequence_of)
     }
 
+    pub(super) fn bytes(&self) -> u64 {
+        self.0.len() as u64
+    }
+
     /// Number of outcomes that still fit.
     pub(super) fn room(&self) -> usize {
         RECENT_MAX.saturating_sub(self.items().len())

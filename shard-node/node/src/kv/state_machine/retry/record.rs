@@ -9,6 +9,8 @@ use std::ops::Range;
 
 /// The [`Client::due_ms`] of a client without a scheduled visit.
 pub(super) const NO_VISIT: u64 = 0;
+/// Approximate size of the record of a client without its recent outcomes, and of its scheduled visit.
+const CLIENT_BYTES: u64 = 96;
 
 /// What a group knows about a client. All times are on the table's clock, in milliseconds.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -30,6 +32,11 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// Approximate size of this record. It is 0 before the first write of the client.
+    pub(super) fn bytes(&self) -> u64 {
+        if self.forget_ms == 0 { 0 } else { CLIENT_BYTES + self.recent.bytes() }
+    }
+
     pub(super) fn has_scheduled_visit(&self) -> bool {
         self.due_ms != NO_VISIT
     }

@@ -8,8 +8,8 @@
 //! them. For example, a visit finds outcomes up to number 9, and sets `next_low_water` to 10. The next visit raises the
 //! mark to 10, and deletes these outcomes.
 
-use super::RetryTable;
 use super::record::{Client, NO_VISIT};
+use super::{OUTCOME_KEY_BYTES, RetryTable};
 use crate::kv::state_machine::due::{DueIndex, NEVER};
 use crate::kv::state_machine::place::Place;
 use crate::kv::state_machine::writer::EntryWriter;
@@ -64,8 +64,10 @@ impl RetryTable {
 
         // The outcomes that the previous visit saw are now older than the retention.
         let low_water = client.next_low_water.unwrap_or(0);
+        let bytes_before = client.bytes();
         client.raise_mark(low_water);
-        *budget -= client.trim(writer.store, self.place, id, *budget)?;
+        self.bytes = self.bytes.saturating_sub(bytes_before - client.bytes());
+        *budget -= client.trim(writer.store, self.place, id, *budget, &mut self.bytes)?;
         let has_old_outcomes = !client.stored.is_empty() && client.stored.start < low_water;
         if has_old_outcomes {
             self.unstaged_clients.insert(id, client);
@@ -75,6 +77,7 @@ impl RetryTable {
         // Forget an idle client. Any other needs its next visit.
         if client.outcomes_end().is_none() && client.forget_ms <= self.clock(writer.moment.time) {
             self.unstaged_clients.remove(&id);
+            self.bytes = self.bytes.saturating_sub(client.bytes());
             writer.store.delete(Space::State, self.place.client(id));
         } else {
             client.next_low_water = None;
@@ -112,13 +115,14 @@ impl Client {
         visits.schedule(store, self.due_ms, &id.0.to_be_bytes());
     }
 
-    /// Deletes up to `limit` outcomes below the mark. Returns their number.
+    /// Deletes up to `limit` outcomes below the mark, and subtracts them from `table_bytes`. Returns their number.
     pub(super) fn trim(
         &mut self,
         store: &mut Store,
         place: Place,
         id: ClientId,
         limit: usize,
+        table_bytes: &mut u64,
     ) -> Result<usize, StorageError> {
         let end = self.low_water.min(self.stored.end);
         if self.stored.start >= end {
@@ -130,7 +134,8 @@ impl Client {
         let last = place.outcome(id, end);
         let records: Vec<_> = store.range(Space::State, &first, &last).take(limit).collect::<Result<_, _>>()?;
         let deleted = records.len();
-        for (key, _) in records {
+        for (key, record) in records {
+            *table_bytes = table_bytes.saturating_sub(OUTCOME_KEY_BYTES + record.len() as u64);
             let [_, sequence] = key_numbers(&key[STATE_PREFIX..]).map_err(|e| damaged("outcome", e))?;
             store.delete(Space::State, key);
             self.stored.start = sequence + 1;

@@ -5,6 +5,7 @@ use crate::kv::state_machine::cut::Pauses;
 use crate::kv::state_machine::expiry_clock::Leases;
 use crate::kv::state_machine::ownership::OwnershipRecord;
 use crate::kv::state_machine::retry::{Client, RequestOutcomes};
+use crate::kv::state_machine::tombstone_sizes::TombstoneSizes;
 use crate::kv::state_machine::transactions::TransactionRecord;
 use crate::kv::state_machine::value::{Content, ValueRecord};
 use bytes::Bytes;
@@ -34,6 +35,7 @@ fn encodings_match_the_golden_file() {
         .with::<RequestOutcomes>("RequestOutcomes")
         .with::<TransactionRecord>("TransactionRecord")
         .with::<Leases>("Leases")
+        .with::<TombstoneSizes>("TombstoneSizes")
         .with::<crate::kv::BackfillMessage>("BackfillMessage")
         .with::<crate::context::ReplicaSize>("ReplicaSize")
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");

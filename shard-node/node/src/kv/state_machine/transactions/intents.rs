@@ -94,7 +94,7 @@ impl Transactions {
                 writer.commit_intent(id.of_client(prepared.priority), key, record)?;
             } else if writer.read_summary(key)?.expired_version(now).is_some() {
                 // The sweep has skipped this key because of the intent. Schedule its expiry again.
-                writer.values.schedule(writer.store, now.0, key);
+                writer.values.schedule(writer.store, now.0, key, writer.moment.time);
             }
         }
         Ok(())

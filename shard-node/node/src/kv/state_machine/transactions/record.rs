@@ -10,6 +10,11 @@ use fulcrum_types::{
 };
 use serde::{Deserialize, Serialize};
 
+/// Approximate size of a record without its participants, and of its entry in the index of expiries.
+const RECORD_BYTES: u64 = 96;
+/// Approximate size of one participant in the record of a commit.
+const PART_BYTES: u64 = 16;
+
 /// State of a transaction in this group. `Committed` and `Aborted` occur only in the home group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransactionRecord {
@@ -107,6 +112,15 @@ impl TransactionRecord {
     /// Reads the record of a transaction.
     pub(crate) fn read(reader: &impl Reader, place: Place, id: TransactionId) -> Result<Option<Self>, StorageError> {
         read_decoded(reader, &Self::key(place, id), "transaction")
+    }
+
+    /// Approximate size of the record of a finished transaction. It is 0 while the transaction is open.
+    pub(super) fn finished_bytes(&self) -> u64 {
+        match self {
+            Self::Prepared(_) | Self::Committed(CommitRecord { unresolved: true, .. }) => 0,
+            Self::Committed(commit) => RECORD_BYTES + PART_BYTES * commit.parts.len() as u64,
+            Self::Refused(_) | Self::Resolved { .. } | Self::Aborted(_) => RECORD_BYTES,
+        }
     }
 
     pub(super) fn encode(&self) -> Bytes {

@@ -53,14 +53,15 @@ impl Transactions {
     }
 
     /// Removes the record of a transaction, unless the transaction is still open.
-    fn expire_record(&self, store: &mut Store, id: TransactionId) -> Result<(), StorageError> {
+    fn expire_record(&mut self, store: &mut Store, id: TransactionId) -> Result<(), StorageError> {
         let Some(record) = self.record(store, id)? else { return Ok(()) };
-        let is_open = match record {
+        let is_open = match &record {
             TransactionRecord::Prepared(_) => true,
             TransactionRecord::Committed(commit) => commit.unresolved,
             TransactionRecord::Refused(_) | TransactionRecord::Resolved { .. } | TransactionRecord::Aborted(_) => false,
         };
         if !is_open {
+            self.finished_bytes = self.finished_bytes.saturating_sub(record.finished_bytes());
             self.delete_record(store, id);
         }
         Ok(())

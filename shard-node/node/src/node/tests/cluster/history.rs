@@ -273,6 +273,24 @@ fn a_quota_limits_the_history_even_beside_an_open_snapshot() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn the_history_that_an_operator_needs_stays_above_a_quota_and_stops_the_writes() {
+    let options = KeyspaceOptions { max_bytes: 20 * VALUE_BYTES, ..options(Mode::Sync, Fsync::Always) };
+    let mut feed = Feed::with(options);
+    feed.hold(pause(1, false, CutRetention::History));
+    assert!(feed.kept_values().iter().all(|values| *values >= 56), "{:?}", feed.kept_values());
+
+    let primary = feed.world.primary();
+    let overwrite = write(vec![WriteOp::new("key", Mutation::put(vec![7; 12 * VALUE_BYTES as usize]))]);
+    let refusal = (0..200).find_map(|_| {
+        feed.world.pass(100);
+        feed.world.ask(primary, overwrite.clone()).err()
+    });
+    assert_eq!(refusal.unwrap().code(), "QUOTA_EXCEEDED");
+    assert!((8_000_000..11_000_000).contains(&feed.status(primary).bytes), "{}", feed.status(primary).bytes);
+}
+
+#[test]
 fn the_history_ends_at_its_size_and_expires_in_an_idle_group() {
     let mut feed = Feed::new(Mode::Raft, Duration::from_secs(10), 20 * VALUE_BYTES);
     feed.write(40);

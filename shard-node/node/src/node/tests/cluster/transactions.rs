@@ -6,6 +6,7 @@ mod failovers;
 mod intent_reads;
 mod lock_waits;
 mod pauses;
+mod quota;
 mod ranges;
 mod sweeps;
 

@@ -88,3 +88,16 @@ fn a_replica_with_an_old_map_reads_no_sealed_slot_after_its_peers_have_dropped_t
         assert!(read(&mut scene, 1, late, get_at(Level::Eventual, &key)).is_err(), "{mode}");
     }
 }
+
+#[test]
+fn a_parent_reports_no_size_for_a_quota_before_its_log_has_settled_the_split() {
+    let (mut scene, _) = sealed(Mode::Raft);
+    scene.world.drops = Box::new(|_, _| true);
+    scene.world.store_returns_ms = 0;
+    scene.until("the split is decided", |scene| scene.world.keyspace().slots.set_of(PARENT).len() == 512);
+    scene.step();
+
+    for node in scene.world.map().replicas(PARENT) {
+        assert_eq!(scene.world.nodes[node].replicas.running()[&PARENT].size(at(scene.world.ms)), None);
+    }
+}
