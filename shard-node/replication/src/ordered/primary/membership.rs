@@ -16,7 +16,7 @@
 //! The primary adds a learner to the set once the learner has persisted all committed entries in this epoch. Commits
 //! start to wait for the learner when that change is proposed. Under load, a learner that is slower than the members
 //! would never quite catch up. In `sync`, the primary therefore delays commits briefly when a learner has almost caught
-//! up. A learner on probation joins only if `min_in_sync` needs it (rule "probation").
+//! up. A learner on probation joins only if the group is short of members (rule "probation").
 
 use super::commit::Commits;
 use super::hand_over::HandOver;
@@ -160,7 +160,7 @@ impl Membership<'_> {
     pub(super) fn track_lag(&mut self, local: &LocalState, now: Mono) {
         let configuration = local.configuration();
         let may_admit = local.metadata.changes().may_try(now) && !self.hand_over.is_active();
-        let needs_learners = self.peers.needs_learners(local, now);
+        let present = self.peers.present_members(local, now);
 
         for peer in self.peers.iter_mut() {
             peer.update_lag(local, now);
@@ -174,7 +174,7 @@ impl Membership<'_> {
             }
 
             // Commits wait briefly for a learner that is close, so that it can close the gap.
-            let is_admissible = is_learner && !peer.is_leaving && (needs_learners || !is_unreliable(local, now, peer));
+            let is_admissible = is_learner && !peer.is_leaving && is_welcome(local, now, peer, present);
             if may_admit && is_admissible && peer.is_almost_caught_up(local, now) {
                 // The wait is shorter than a read lease, so it would be in vain before the leases have expired.
                 self.read_leases.withhold(now, local.options());
@@ -312,13 +312,12 @@ impl Peers {
         // to list them in the loss certificate.
         let has_entries = peer.persisted >= required.max(local.log().compacted().index);
 
-        let is_welcome = !is_unreliable(local, now, peer) || self.needs_learners(local, now);
-        has_entries && is_welcome && !peer.is_leaving && peer.is_almost_caught_up(local, now)
+        let is_ready = has_entries && !peer.is_leaving && peer.is_almost_caught_up(local, now);
+        is_ready && is_welcome(local, now, peer, self.present_members(local, now))
     }
 
-    /// Whether fewer than `min_in_sync` members are responsive, keep running and have room. Writes then need even the
-    /// learners that are on probation.
-    pub(super) fn needs_learners(&self, local: &LocalState, now: Mono) -> bool {
+    /// Number of members that are responsive, keep running and have room.
+    pub(super) fn present_members(&self, local: &LocalState, now: Mono) -> usize {
         // A new primary trusts the members that have had no time to answer. It would otherwise admit a nearer learner.
         let is_present = |member: &&Member| match self.get(member.node) {
             Some(peer) => {
@@ -327,8 +326,17 @@ impl Peers {
             None => !local.health.is_leaving,
         };
         let present = local.configuration().in_sync.iter().filter(is_present);
-        present.filter(|member| !local.rooms.of(member.node).is_full()).count() < local.options().min_in_sync
+        present.filter(|member| !local.rooms.of(member.node).is_full()).count()
     }
+}
+
+/// Whether a group with this many [present members](Peers::present_members) wants a learner that has caught up.
+fn is_welcome(local: &LocalState, now: Mono, peer: &PeerProgress, present: usize) -> bool {
+    let options = local.options();
+    let writes_need_it = present < options.min_in_sync;
+    // A single member has no successor. That outweighs a probation, but not a disk that still delays commits.
+    let failover_needs_it = present < options.enough_members() && !peer.pace.is_delaying();
+    writes_need_it || failover_needs_it || !is_unreliable(local, now, peer)
 }
 
 /// Whether the group is faster without a peer. That never holds for a voter, because no commit waits for it alone.

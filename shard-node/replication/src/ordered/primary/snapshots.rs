@@ -140,7 +140,7 @@ impl Peers {
 
     /// Whether the peers that follow the log in memory are too few for writes.
     pub(super) fn awaits_catch_up(&self, local: &LocalState, now: Mono) -> bool {
-        self.needs_learners(local, now) || !self.has_quorum_on_log(local, now)
+        self.present_members(local, now) < local.options().min_in_sync || !self.has_quorum_on_log(local, now)
     }
 
     /// Whether the members that follow the log in memory can commit without `node`.
