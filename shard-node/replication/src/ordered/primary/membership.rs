@@ -35,6 +35,8 @@ struct Tolerance {
     silence: Duration,
     /// Whether slow or stopping members stay, because the group would fall below `min_in_sync` without them.
     keeps_slow: bool,
+    /// Whether a member on probation stays while its disk delays commits, until that disk counts as slow.
+    keeps_delaying: bool,
     /// Whether a member stays although its connection has closed, or it has begun to relapse.
     keeps_disconnected: bool,
     /// Whether a member stays although the group should go on without its full disk.
@@ -43,12 +45,23 @@ struct Tolerance {
 
 impl Tolerance {
     fn usual(options: &Options) -> Self {
-        Self { silence: options.silent_after, keeps_slow: false, keeps_disconnected: false, keeps_full: false }
+        Self {
+            silence: options.silent_after,
+            keeps_slow: false,
+            keeps_delaying: false,
+            keeps_disconnected: false,
+            keeps_full: false,
+        }
     }
 
     /// Keeps every member that still has its data.
-    const UNLIMITED: Self =
-        Self { silence: Duration::MAX, keeps_slow: true, keeps_disconnected: true, keeps_full: true };
+    const UNLIMITED: Self = Self {
+        silence: Duration::MAX,
+        keeps_slow: true,
+        keeps_delaying: true,
+        keeps_disconnected: true,
+        keeps_full: true,
+    };
 
     /// How long members may be silent before the primary removes them, if only `remaining` members would remain.
     ///
@@ -71,7 +84,13 @@ impl Tolerance {
             options.silent_after + options.grace * 2
         };
 
-        Self { silence, keeps_slow: writes_stop, keeps_disconnected: true, keeps_full: writes_stop }
+        Self {
+            silence,
+            keeps_slow: writes_stop,
+            keeps_delaying: true,
+            keeps_disconnected: true,
+            keeps_full: writes_stop,
+        }
     }
 
     /// Whether a member should stay in the in-sync set.
@@ -91,7 +110,8 @@ impl Tolerance {
         }
         let is_stuck = peer.stalled_for(now) > options.lag_after.max(self.silence);
         let is_lagging = local.is_async() && peer.lagging_for(now) > options.lag_after;
-        let delays_commits = peer.is_leaving || (peer.pace.is_delaying() && is_unreliable(local, now, peer));
+        let delays_again = peer.pace.is_delaying() && peer.is_on_probation(local, now) && !self.keeps_delaying;
+        let delays_commits = peer.is_leaving || delays_again || peer.pace.is_slow(now, &options.slow);
         !is_stuck && !is_lagging && (!delays_commits || self.keeps_slow)
     }
 }
@@ -195,6 +215,9 @@ impl Membership<'_> {
     fn wanted_in_sync(&self, local: &LocalState, now: Mono) -> Vec<Member> {
         let usual = Tolerance::usual(local.options());
         let mut wanted = self.members_within(local, now, usual);
+        if wanted.len() < local.options().enough_members() {
+            wanted = self.members_within(local, now, Tolerance { keeps_delaying: true, ..usual });
+        }
         if wanted.len() < local.options().min_in_sync {
             wanted = self.members_within(local, now, Tolerance { keeps_slow: true, ..usual });
         }
@@ -333,15 +356,14 @@ impl Peers {
 /// Whether a group with this many [present members](Peers::present_members) wants a learner that has caught up.
 fn is_welcome(local: &LocalState, now: Mono, peer: &PeerProgress, present: usize) -> bool {
     let options = local.options();
-    let writes_need_it = present < options.min_in_sync;
-    // A single member has no successor. That outweighs a probation, but not a disk that still delays commits.
-    let failover_needs_it = present < options.enough_members() && !peer.pace.is_delaying();
-    writes_need_it || failover_needs_it || !is_unreliable(local, now, peer)
-}
+    // No commit waits for one voter alone.
+    if local.is_voting() || present < options.min_in_sync {
+        return true;
+    }
 
-/// Whether the group is faster without a peer. That never holds for a voter, because no commit waits for it alone.
-fn is_unreliable(local: &LocalState, now: Mono, peer: &PeerProgress) -> bool {
-    !local.is_voting() && (peer.is_on_probation(local, now) || peer.pace.is_slow(now, &local.options().slow))
+    // A single member has no successor. That outweighs a probation, but not a disk that is still slow.
+    let is_barred = present >= options.enough_members() && peer.is_on_probation(local, now);
+    !is_barred && !peer.pace.is_slow(now, &options.slow)
 }
 
 /// The entry that the in-sync set has for a node, with any data id.
