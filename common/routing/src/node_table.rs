@@ -24,6 +24,9 @@ use tokio::time::Instant;
 const SAMPLES_KEPT: usize = 8;
 /// A round-trip time is unknown until it has this many measurements. The first one includes the time to connect.
 pub(crate) const SAMPLES_NEEDED: usize = 4;
+/// A node seems starved if [`LATE_SAMPLES`] measurements exceed the shortest one by this time.
+const LATE_BY: Duration = Duration::from_millis(50);
+const LATE_SAMPLES: usize = 3;
 /// Number of silences in a row from which a node is flapping.
 const FLAPPING_SILENCES: u32 = 3;
 
@@ -41,6 +44,7 @@ pub(crate) struct NodeHealth {
     is_suspected: AtomicBool,
     is_disk_full: AtomicBool,
     is_flapping: AtomicBool,
+    seems_starved: AtomicBool,
     /// The number of silences in a row, and the start of the last one.
     silences: Mutex<Option<(u32, Instant)>>,
     /// Number of messages and probe responses received.
@@ -119,6 +123,9 @@ impl NodeHealth {
         samples.push_front(sample);
         samples.truncate(SAMPLES_KEPT);
         let shortest = samples.iter().copied().fold(sample, Duration::min);
+        let late = samples.iter().filter(|sample| **sample >= shortest + LATE_BY).count();
+        self.seems_starved.store(late >= LATE_SAMPLES, Ordering::Relaxed);
+
         let stored = shortest.as_nanos() as u64 + 1;
         if samples.len() >= SAMPLES_NEEDED {
             self.round_trip_ns.store(stored, Ordering::Relaxed);
@@ -134,6 +141,11 @@ impl NodeHealth {
 
     pub(crate) fn round_trip(&self) -> Option<Duration> {
         self.round_trip_ns.load(Ordering::Relaxed).checked_sub(1).map(Duration::from_nanos)
+    }
+
+    /// Whether several recent probes have waited for the node, as they do if it lacks CPU time.
+    pub(crate) fn seems_starved(&self) -> bool {
+        self.seems_starved.load(Ordering::Relaxed)
     }
 
     /// Returns the shortest recent measurement, even if there are too few for [`NodeTable::round_trip`].

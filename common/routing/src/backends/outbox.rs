@@ -135,7 +135,8 @@ impl Outbox {
 
         let mut queue = self.queue.lock();
         // A frozen node seems busy too, but only until a missed ping ends its stream.
-        if is_write && queue.pending_writes >= BUSY_WRITES && !self.node.is_suspected() {
+        let is_busy = queue.pending_writes >= BUSY_WRITES || self.node.seems_starved();
+        if is_write && is_busy && !self.node.is_suspected() {
             attempt.extend_for_queue(handler.request());
         }
         let pushed = match &queue.rejection {
@@ -472,6 +473,19 @@ mod tests {
         queue.remove(1);
         queue.extract(|_, _| true);
         assert_eq!(queue.pending_writes, 0);
+    }
+
+    #[test]
+    fn a_write_to_a_node_with_three_late_probes_gets_half_of_its_time() {
+        let (outbox, ended) = (Outbox::new(Arc::default()), Ended::default());
+        let until = Instant::now() + Duration::from_secs(600);
+        for (number, sample_ms) in (0..).zip([150, 151, 400, 300, 250]) {
+            outbox.node.record_round_trip(Duration::from_millis(sample_ms));
+            submit_until(&outbox, &ended, number, 1, until);
+        }
+
+        let has_half = |pending: &&PendingResponse| pending.give_up == pending.started + (until - pending.started) / 2;
+        assert_eq!(outbox.queue.lock().pending.values().filter(has_half).count(), 1);
     }
 
     #[test]
