@@ -19,7 +19,7 @@ use crate::log::{ReplicaFault, durability};
 use fulcrum_replication::leaderless::{Input, Options, Status};
 use fulcrum_replication::{CasId, CasOutcome, HardState, LogChange};
 use fulcrum_storage::{BatchId, Durability};
-use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, GroupId, Member, Mono, Now};
+use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, GroupId, Member, Mono, NodeId, Now};
 use std::time::Duration;
 
 /// What a replica knows about its membership.
@@ -129,7 +129,11 @@ impl Membership {
     pub(super) fn check(&mut self, node: &mut NodeContext, now: Mono, status: &Status, options: &Options) {
         // Read the configuration after a start, and whenever a peer or the cluster map suggests a newer one.
         let known = &self.configuration;
-        let differs_from_map = node.map.as_ref().is_some_and(|map| map.replicas(self.group) != known.replicas);
+        // The two lists can differ in their order.
+        let is_known = |placed: &[NodeId]| {
+            placed.len() == known.replicas.len() && placed.iter().all(|replica| known.replicas.contains(replica))
+        };
+        let differs_from_map = node.map.as_ref().is_some_and(|map| !is_known(map.replicas(self.group)));
         if !self.is_confirmed || status.version > known.version || differs_from_map {
             node.emit(Output::ReadConfiguration { group: self.group });
         }

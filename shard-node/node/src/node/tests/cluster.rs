@@ -56,6 +56,8 @@ struct OneGroup {
     stalled: Option<NodeId>,
     /// Number of messages between the group's replicas. Node heartbeats do not count.
     group_messages: usize,
+    /// Number of reads of the configuration.
+    store_reads: usize,
 }
 
 impl Environment for OneGroup {
@@ -77,6 +79,10 @@ impl Environment for OneGroup {
             Output::Send { message, .. } if world.loses_snapshots && matches!(message.body, Body::Snapshot { .. }) => {}
             Output::Send { group: GROUP, .. } => {
                 world.group_messages += 1;
+                world.output(from, output);
+            }
+            Output::ReadConfiguration { .. } => {
+                world.store_reads += 1;
                 world.output(from, output);
             }
             Output::ReadLease { group, node } if !world.nodes.contains_key(&node) => {
@@ -129,6 +135,7 @@ impl World {
             loses_snapshots: false,
             stalled: None,
             group_messages: 0,
+            store_reads: 0,
         });
         nodes.for_each(|node| world.start(node));
         world

@@ -400,3 +400,19 @@ fn deleted_keys_leave_no_bytes_on_any_disk() {
         assert_eq!(status.size, DataSize::default());
     }
 }
+
+#[test]
+fn an_idle_group_reads_no_configuration_although_the_map_lists_its_replicas_in_another_order() {
+    let mut world = group(2, Fsync::Always);
+    let mut rotated = world.configuration.clone();
+    rotated.replicas.rotate_right(1);
+    OneGroup::store_configuration(&mut world, GROUP, rotated);
+    for node in NODES {
+        world.send_configuration(node, 0, GROUP);
+    }
+    world.pass(600);
+
+    world.store_reads = 0;
+    world.pass(1_200);
+    assert_eq!(world.store_reads, 0);
+}
