@@ -11,6 +11,7 @@ pub(crate) mod inbox;
 pub(crate) mod inquiry;
 mod shutdown;
 pub(crate) mod startup;
+mod ticks;
 
 use crate::metadata::MetadataConnection;
 use crate::runtime::event_loop::{EventLoop, LoopExit};

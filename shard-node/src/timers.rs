@@ -57,6 +57,10 @@ const _: () = {
 pub(crate) const TICK_MAX: Duration = Duration::from_millis(25);
 /// The node ticks at least this many times per heartbeat of any keyspace.
 pub(crate) const TICKS_PER_HEARTBEAT: u32 = 4;
+/// A tick that is late by this much shows a stall of the node.
+pub(crate) const STALL_MIN: Duration = Duration::from_millis(50);
+/// A stall counts for this long.
+pub(crate) const STALLS_WITHIN: Duration = Duration::from_secs(3);
 /// The default of the setting `times.sync_overdue`.
 pub(crate) const DEFAULT_SYNC_OVERDUE: Duration = Duration::from_millis(750);
 

@@ -127,6 +127,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::Backfill(_) => content(Kind::Heartbeat, "history"),
         Body::Probation { .. } => content(Kind::Heartbeat, "probation"),
         Body::Intact => content(Kind::Heartbeat, "intact"),
+        Body::Stalls(_) => content(Kind::Heartbeat, "starved"),
         Body::Room(_) | Body::Sizes(_) | Body::StateSize(_) | Body::SnapshotRequest => {
             content(Kind::Heartbeat, "disk space")
         }

@@ -104,6 +104,7 @@ fn is_exempt_from_fencing(kind: Kind, message: &Message) -> bool {
                 | Body::Scrub(_)
                 | Body::Scrubbed { .. }
                 | Body::Room(_)
+                | Body::Stalls(_)
                 | Body::Sizes(_)
                 | Body::StateSize(_)
                 | Body::SnapshotRequest

@@ -6,6 +6,7 @@ mod node_scans;
 mod quotas;
 mod requests;
 mod rooms;
+mod stalls;
 
 pub(crate) use forks::ForkId;
 pub(crate) use quotas::ReplicaSize;
@@ -26,6 +27,7 @@ use node_scans::NodeScans;
 use quotas::KeyspaceSizes;
 use requests::{PendingCalls, Requests};
 use rooms::RoomReports;
+use stalls::StallReports;
 use std::sync::Arc;
 
 /// The bit that is set in the ids of internal proposals, which belong to no request. Request ids count up from 1, so
@@ -64,6 +66,7 @@ pub(crate) struct NodeContext {
     /// How many bytes of hot records each replica may cache.
     pub(crate) cache_share: usize,
     pub(crate) room_reports: RoomReports,
+    pub(crate) stall_reports: StallReports,
     pub(crate) keyspace_sizes: KeyspaceSizes,
     /// The work of the entries and reads of this iteration.
     pub(crate) work: usize,
@@ -94,6 +97,7 @@ impl NodeContext {
             internal_ids: 0,
             work: 0,
             room_reports: RoomReports::default(),
+            stall_reports: StallReports::default(),
             keyspace_sizes: KeyspaceSizes::default(),
             read_results: Budget::new(READ_RESULT_BYTES),
             reply_shares: Vec::new(),
@@ -126,6 +130,11 @@ impl NodeContext {
     /// Whether a replica may continue in this iteration, after it has `done` some of the work that its `limit` allows.
     pub(crate) fn allows_work(&self, done: usize, limit: usize) -> bool {
         done < WORK_RESERVED || (done < limit && self.work < WORK_PER_ITERATION)
+    }
+
+    /// Whether a disk of the cluster is full, or the logs of this node exceed their memory.
+    pub(crate) fn lacks_room_or_memory(&self) -> bool {
+        self.room_reports.rooms().has_full_disk() || self.io.logs.bytes > self.settings.log_bytes_max
     }
 
     pub(crate) fn map_version(&self) -> MapVersion {

@@ -30,6 +30,11 @@ pub enum Event {
         /// Whether the disk completed a sync recently and none is overdue. If false, the node renews no lease.
         disk_healthy: bool,
     },
+    /// The node has become starved of CPU time, or the length of its stalls has changed.
+    Stalls {
+        /// For how long the node repeatedly does not run. Zero if it is no longer starved.
+        length: Duration,
+    },
     /// A message from the group's replica on another node.
     Peer {
         /// The sender.

@@ -158,6 +158,15 @@ impl LeaderlessService {
         self.flush(node, now)
     }
 
+    pub(crate) fn next_tick(&self, now: Mono) -> Mono {
+        if self.disk_healthy { self.next_check.min(self.core.next_tick()) } else { now }
+    }
+
+    pub(crate) fn has_pending_work(&self) -> bool {
+        let awaits_batch = !self.writes.is_empty() || self.membership.awaits_batch();
+        awaits_batch || !self.evaluated_reads.is_empty() || self.core.needs_flush()
+    }
+
     /// Passes changed options to the core, follows the membership, and reports the counts.
     fn run_periodic_checks(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.next_check = now.mono + CHECK_EVERY;
@@ -379,6 +388,13 @@ fn options(node: &NodeContext, group: GroupId, keyspace: &Keyspace, is_disk_unch
     let mut options = node.settings.leaderless_options(group, keyspace);
     options.root = splits::root_of(keyspace, group);
     options.wait_after_restart |= is_disk_unchecked;
+
+    // A starved group repeats fewer messages, and waits longer for their responses (rule "starved nodes").
+    let margin = node.common_stall(group).saturating_mul(2).min(options.silent_after);
+    options.retry_after += margin;
+    options.silent_after += margin;
+    options.repair_every = (options.repair_every + 2 * margin).min(options.idle_repair_every);
+
     options.page_bytes = options.page_bytes.min(node.io.page_bytes(node.io.replicas));
     options
 }

@@ -326,8 +326,12 @@ impl ReplicatedLog {
     /// Whether a message of a transfer has waited, and [`ReplicatedLog::next_event`] would send it now.
     #[inline]
     pub(crate) fn has_due_transfer(&self, io: &NodeIo) -> bool {
-        let has_transfer = !self.transfers.is_empty() || self.delayed_progress.is_some();
-        has_transfer && self.is_transfer_due(io)
+        self.has_transfer() && self.is_transfer_due(io)
+    }
+
+    #[inline]
+    fn has_transfer(&self) -> bool {
+        !self.transfers.is_empty() || self.delayed_progress.is_some()
     }
 
     #[cold]

@@ -5,8 +5,8 @@
 //! requires.
 //!
 //! **Protocol.** The caller is an event loop. In each iteration it
-//! 1. passes all waiting events to [`Node::handle`], one at a time. Each goes to one replica. Ticks go to all
-//!    replicas, except those of idle groups (`quiescence`).
+//! 1. passes all waiting events to [`Node::handle`], one at a time. Each goes to one replica. Ticks go to the
+//!    replicas with a due timer.
 //! 2. calls [`Node::end_iteration`] with a fresh clock reading. The replicas send the responses that are ready and
 //!    propose the writes that arrived. The node then closes the storage batch. All replicas share that batch, and thus
 //!    one fsync.
@@ -141,6 +141,7 @@ impl Node {
 
         match event {
             Event::Tick { disk_healthy } => self.tick(now, disk_healthy),
+            Event::Stalls { length } => self.context.stall_reports.note(now.mono, self.context.io.node, length),
             Event::Peer { from, group, message } => self.receive(now, from, group, message, Fetch::default()),
             Event::Request { id, request } => self.request(now, id, request, Fetch::default()),
             Event::Cancel { id } => self.cancel(now, id),
@@ -181,7 +182,7 @@ impl Node {
     /// [`Node::end_iteration`].
     pub fn release(&mut self, now: Now, out: &mut Vec<Output>) {
         if self.replicas.fatal().is_none() {
-            self.replicas.for_each_active(&mut self.context, now, |replica, node| replica.release(node, now));
+            self.replicas.for_each_busy(&mut self.context, now, |replica, node| replica.release(node, now));
         }
         self.take_outputs(out);
     }
@@ -195,10 +196,7 @@ impl Node {
         if self.replicas.fatal().is_none() {
             self.unpark(now);
             self.splits.advance(&mut self.context, &mut self.replicas, now);
-            self.replicas.for_each_active(&mut self.context, now, |replica, node| {
-                has_work |= replica.end_iteration(node, now)?;
-                Ok(())
-            });
+            has_work = self.replicas.end_iteration(&mut self.context, now);
         }
 
         // A replica may have found a fault of the storage just now.
@@ -275,6 +273,7 @@ impl Node {
             return;
         }
         self.hosting.follow_map(&mut self.context, &mut self.replicas, now, &map);
+        self.replicas.mark_active_busy();
 
         // The children of decided splits now run. They need the state of their splits, which the last step forgets.
         self.splits.serve_leaderless_forks(&mut self.replicas, self.context.io.node);
@@ -284,16 +283,21 @@ impl Node {
         self.splits.follow_map(&mut self.context, &mut self.replicas, self.hosting.stored_mut(), now.mono, &map);
     }
 
-    /// Drives the timers of the requests, of all active replicas, and of the node itself.
+    /// Drives the timers of the requests, of the active replicas, and of the node itself.
     fn tick(&mut self, now: Now, disk_healthy: bool) {
         self.expire_requests(now);
+        let have_stalls_changed = self.context.exchange_stalls(now.mono);
+        if have_stalls_changed {
+            self.heartbeats().resume_recovered(now);
+        }
         self.heartbeats().tick(now, disk_healthy);
         self.disk_budget.update_rooms(&mut self.context, &mut self.replicas, now);
         self.replicas.measure_logs(&mut self.context);
 
         self.ticks = self.ticks.wrapping_add(1);
         let tick = Tick { disk_healthy, number: self.ticks, replicas: self.replicas.running().len() };
-        self.replicas.for_each_active(&mut self.context, now, |replica, node| replica.tick(node, now, tick));
+        let needs_all = have_stalls_changed || !disk_healthy || self.context.lacks_room_or_memory();
+        self.replicas.tick(&mut self.context, now, tick, needs_all);
         self.replicas.continue_leaving(&mut self.context, now);
 
         // The tasks of the node itself.
@@ -334,6 +338,7 @@ impl Node {
             Body::Scrubbed { range, checksum } => return scrub::note_checksum(replicas, group, from, &range, checksum),
             Body::Damaged { is_halted } => return self.repairs().note_damaged_peer(now, group, from, is_halted),
             Body::Sizes(encoded) => return quotas::receive(node, now.mono, from, &encoded),
+            Body::Stalls(length) => return node.stall_reports.note(now.mono, from, length),
             Body::Spare => return self.hosting.note_spare(now.mono, from, group),
             Body::Split(report) => return self.splits.note_report(now.mono, from, group, &report),
             Body::Leaderless { .. } if !replicas.is_running(group) => {
@@ -473,7 +478,7 @@ impl Node {
         self.context.io.store.persisted(done.id);
         self.context.forks.batch_done(done.id);
         self.disk_version.batch_done(&mut self.context, done.id);
-        self.replicas.for_each_active(&mut self.context, now, |replica, node| replica.batch_done(node, now, done.id));
+        self.replicas.for_each_busy(&mut self.context, now, |replica, node| replica.batch_done(node, now, done.id));
     }
 
     fn reject_after_stop(&mut self, event: Event) {

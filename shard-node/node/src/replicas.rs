@@ -3,9 +3,11 @@
 //! A replica is *running* or *stopped*. A running one is active or [quiescent](quiescence). A stopped one keeps
 //! its data, and receives no events. Both kinds can be [damaged](damage).
 //!
-//! This file finds replicas and passes work to them. [`lifecycle`] starts and stops them, and handles their faults.
+//! This file finds replicas and passes work to them. [`busy`] selects those that an iteration visits.
+//! [`lifecycle`] starts and stops them, and handles their faults.
 //! [`stored`] and [`spares`] track the data on the disk that has no replica.
 
+mod busy;
 mod clocks;
 mod damage;
 mod heartbeats;
@@ -29,6 +31,7 @@ use crate::context::NodeContext;
 use crate::kv::KeyValueService;
 use crate::leaderless::LeaderlessService;
 use crate::log::{LogLoad, ReplicaFault};
+use busy::BusyReplicas;
 use fulcrum_replication::{Contact, Input};
 use fulcrum_types::{GroupId, Now};
 use quiescence::Quiescence;
@@ -42,6 +45,7 @@ pub(crate) struct Replicas {
     running: BTreeMap<GroupId, HostedReplica>,
     /// Has exactly the running replicas.
     quiescence: Quiescence,
+    busy: BusyReplicas,
     /// Replicas that must not continue, with the reason.
     stopped: BTreeMap<GroupId, String>,
     /// Replicas with an unreadable table.
@@ -58,6 +62,7 @@ impl Replicas {
         Self {
             running: BTreeMap::new(),
             quiescence: Quiescence::default(),
+            busy: BusyReplicas::default(),
             stopped: BTreeMap::new(),
             damaged: BTreeMap::new(),
             fatal: None,
@@ -97,8 +102,11 @@ impl Replicas {
         self.running.get(&group)
     }
 
+    /// The replica becomes [busy], so that the end of the iteration completes the caller's work.
     pub(crate) fn get_mut(&mut self, group: GroupId) -> Option<&mut HostedReplica> {
-        self.running.get_mut(&group)
+        let replica = self.running.get_mut(&group)?;
+        self.busy.insert(group);
+        Some(replica)
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&GroupId, &mut HostedReplica)> {
@@ -110,8 +118,9 @@ impl Replicas {
         self.get(group)?.ordered()
     }
 
+    /// Use it only for work that a quiescent replica can do too. The replica does not become busy.
     pub(crate) fn service_mut(&mut self, group: GroupId) -> Option<&mut KeyValueService> {
-        self.get_mut(group)?.ordered_mut()
+        self.running.get_mut(&group)?.ordered_mut()
     }
 
     pub(crate) fn services(&self) -> impl Iterator<Item = &KeyValueService> {
@@ -164,22 +173,10 @@ impl Replicas {
         &mut self,
         node: &mut NodeContext,
         now: Now,
-        mut work: impl FnMut(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
+        work: impl FnMut(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
     ) {
-        let mut failed = Vec::new();
-        for id in self.quiescence.active_groups() {
-            let Some(replica) = self.running.get_mut(&id) else {
-                debug_assert!(false, "{id} is active, but does not run");
-                continue;
-            };
-            if let Err(fault) = work(replica, node) {
-                failed.push((id, fault));
-            }
-        }
-
-        for (id, fault) in failed {
-            self.on_fault(node, now, id, fault);
-        }
+        self.mark_active_busy();
+        self.for_each_busy(node, now, work);
     }
 
     /// Calls `work` for one replica, which then stays active for some time.
@@ -202,9 +199,7 @@ impl Replicas {
         id: GroupId,
         work: impl FnOnce(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
     ) {
-        let Some(replica) = self.running.get_mut(&id) else {
-            return;
-        };
+        let Some(replica) = self.get_mut(id) else { return };
         if let Err(fault) = work(replica, node) {
             self.on_fault(node, now, id, fault);
         }
@@ -241,6 +236,7 @@ impl Replicas {
     pub(crate) fn keep_active(&mut self, node: &mut NodeContext, now: Now, group: GroupId) {
         self.resume(node, now, group);
         self.quiescence.note_event(now.mono, group);
+        self.busy.insert(group);
     }
 
     /// Gives a replica the heartbeats that the node has received on its behalf.

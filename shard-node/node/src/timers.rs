@@ -10,6 +10,11 @@ const fn ms(duration: Duration) -> u128 {
     duration.as_millis()
 }
 
+// ---- ticks ----
+
+/// An active replica gets a tick after this time, even if none of its timers is due. Stalls can double the time.
+pub(crate) const TICK_REPLICA_WITHIN: Duration = Duration::from_millis(500);
+
 // ---- waits for locks and decisions ----
 
 /// How long a request waits for locks by default. Must be shorter than the router's timeout for an unresponsive node.
@@ -97,6 +102,10 @@ pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(2);
 pub(crate) const ANNOUNCE_ROOM_EVERY: Duration = Duration::from_millis(250);
 /// Such a report counts for this long.
 pub(crate) const ROOM_LIFETIME: Duration = Duration::from_secs(1);
+/// Interval at which a starved node repeats the length of its stalls.
+pub(crate) const ANNOUNCE_STALLS_EVERY: Duration = Duration::from_millis(500);
+/// Such a report counts for this long. The stalls of both nodes delay the next one.
+pub(crate) const STALLS_LIFETIME: Duration = Duration::from_secs(3);
 /// A group usually goes on without a full replica within this time. Until then, routers retry its writes.
 pub(crate) const LEAVE_BEHIND_WITHIN: Duration = Duration::from_secs(2);
 /// Interval at which a primary reports the size of its state to suspended replicas.

@@ -12,6 +12,7 @@ mod probation;
 mod quiescence;
 mod rooms;
 mod snapshot;
+mod stalls;
 mod status;
 
 pub use body::Seal;
@@ -26,6 +27,7 @@ pub use probation::{Probation, ProbationCause, Probations};
 pub use quiescence::{Contact, Idle, IdleState, ListedGroup, NodeHeartbeat};
 pub use rooms::{Room, Rooms};
 pub use snapshot::{SnapshotChunk, SnapshotMeta, SnapshotOffer, TransferId};
+pub use stalls::StallAllowance;
 pub use status::{HardState, PeerStatus, ProbedReplica, Status};
 
 use fulcrum_types::{Mono, NodeId, Now, ReplicatedTime};
@@ -58,6 +60,10 @@ pub trait Replica {
     /// Whether more chunks of the staged snapshot can follow. Otherwise the runner may discard the staged chunks, once
     /// it has executed all effects.
     fn is_receiving_snapshot(&self) -> bool;
+
+    /// When the replica needs its next tick, unless another input arrives. A healthy replica needs few ticks, because
+    /// only heartbeats are due. The runner must not skip a tick that reports an unhealthy disk.
+    fn next_tick(&self, now: Mono) -> Mono;
 
     /// Describes the replica if it has nothing to do except exchange heartbeats. The runner may then stop sending
     /// ticks, and exchange [`NodeHeartbeat`]s for the replica.

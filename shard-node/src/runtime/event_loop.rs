@@ -32,6 +32,8 @@ use tokio::time::{Instant, Sleep};
 const REQUESTS_PER_RELEASE: usize = 64;
 /// Interval between updates of the gauges and of the readiness.
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
+/// A starved node updates the gauges of its replicas less often. With 128 groups, they took 8 % of its time.
+const STARVED_REFRESH_EVERY: Duration = Duration::from_secs(5);
 
 /// Why the loop ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,6 +59,9 @@ pub(crate) struct EventLoop {
     /// Client writes since the last fsync, for a metric.
     writes_since_sync: u64,
     next_refresh: Mono,
+    /// When the gauges of the replicas were last updated.
+    replicas_refreshed: Mono,
+    is_starved: bool,
     /// When the node must send its waiting commit notices. Ticks are too far apart for that.
     commit_notices_due: Option<Mono>,
     /// An observer of all events and outputs. Only the lab installs one.
@@ -85,6 +90,8 @@ impl EventLoop {
             outputs: Vec::new(),
             writes_since_sync: 0,
             next_refresh,
+            replicas_refreshed: next_refresh,
+            is_starved: false,
             commit_notices_due: None,
             tap: None,
         }
@@ -227,6 +234,7 @@ impl EventLoop {
     fn handle_event(&mut self, now: Now, event: Event) {
         match &event {
             Event::Map(map) => self.effects.set_map(map),
+            Event::Stalls { length } => self.is_starved = !length.is_zero(),
             Event::BatchDone(done) => {
                 self.record_batch(done);
                 self.effects.traces().batch_done(done);
@@ -286,9 +294,10 @@ impl EventLoop {
 
     /// Updates the gauges and the readiness.
     fn refresh_status(&mut self, now: Now, disk_healthy: bool) {
+        let is_due = !self.is_starved || now.mono.since(self.replicas_refreshed) >= STARVED_REFRESH_EVERY;
         // Request rates keep decaying after all replicas have become quiescent.
-        let was_active = self.node.take_activity();
-        if was_active || self.metrics.has_traffic() {
+        if is_due && (self.node.take_activity() || self.metrics.has_traffic()) {
+            self.replicas_refreshed = now.mono;
             let statuses: Vec<GroupStatus> = self.node.group_statuses(now).collect();
             self.metrics.refresh_replicas(&statuses);
         }

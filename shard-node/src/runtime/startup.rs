@@ -13,11 +13,11 @@ use crate::runtime::effects::{Effects, GroupCaller};
 use crate::runtime::event_loop::EventLoop;
 use crate::runtime::failpoints::Failpoints;
 use crate::runtime::inbox::{Bounds, Inbox};
+use crate::runtime::ticks;
 use crate::service::listen::serve;
 use crate::service::{Measurements, RequestBudgets, ServiceContext};
 use crate::stop_signals::StopSignals;
 use crate::telemetry::metrics::{NodeMetrics, PlacementMetrics};
-use crate::timers::{TICK_MAX, TICKS_PER_HEARTBEAT};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
 use fulcrum_api::sockets::ReservedPort;
 use fulcrum_api::task;
@@ -39,7 +39,6 @@ use fulcrum_types::BootId;
 use prometheus::Registry;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -124,7 +123,7 @@ pub(crate) async fn start(
     // The event loop, and the tasks that live as long as it does.
     let SharedParts { config, local, clock, network, metrics, guard, inbox, map, .. } = parts;
     let event_loop = EventLoop::new(node, effects, inbox.clone(), clock, disk, metrics, ready_sender);
-    let background = [task::spawn(guard.end_expired()), task::spawn(tick(inbox.clone(), map))];
+    let background = [task::spawn(guard.end_expired()), task::spawn(ticks::run(inbox.clone(), map))];
     let tasks = NodeTasks {
         inbox,
         metadata: connection,
@@ -379,18 +378,4 @@ fn readiness(ready: watch::Receiver<Result<(), String>>, stopping: CancellationT
         }
         ready.borrow().clone().map_err(anyhow::Error::msg)
     })
-}
-
-/// Sends ticks to the event loop, at least four times per shortest heartbeat interval of any keyspace.
-async fn tick(inbox: Arc<Inbox>, map: watch::Receiver<Arc<ClusterMap>>) {
-    loop {
-        let interval = map
-            .borrow()
-            .keyspaces()
-            .values()
-            .map(|keyspace| keyspace.options.timing.heartbeat / TICKS_PER_HEARTBEAT)
-            .fold(TICK_MAX, Duration::min);
-        tokio::time::sleep(interval).await;
-        inbox.tick();
-    }
 }

@@ -287,7 +287,7 @@ impl Plan {
     fn can_use(&self, feature: Feature) -> bool {
         let has_faults = self.profile != Profile::Calm;
         match feature {
-            Feature::Drains | Feature::SwapTimeouts | Feature::FlappingMembers => has_faults,
+            Feature::Drains | Feature::SwapTimeouts | Feature::FlappingMembers | Feature::StarvedNodes => has_faults,
             // A single node has no relay.
             Feature::StoreLoss => has_faults && self.nodes.len() > 1,
             Feature::ModeChanges => self.mode.is_voting(),

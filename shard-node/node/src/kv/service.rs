@@ -34,13 +34,15 @@ use super::watches::{Backfill, WatchDemand, Watches};
 use crate::context::{NodeContext, RequestProgress, Tick};
 use crate::event::{CallId, RequestId};
 use crate::log::{LogEvent, ReplicaFault, ReplicatedLog};
+use crate::timers::TICK_REPLICA_WITHIN;
 use applier::{Applier, has_entries_to_apply, is_backlogged};
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::ordered::{Body, StateSize};
 use fulcrum_replication::{Input, Message, Probations, RETAIN_BYTES, Rooms};
 use fulcrum_storage::{BatchId, Fullness, Store};
-use fulcrum_types::{Answered, NodeId, Now, RequestError};
+use fulcrum_types::{Answered, Mono, NodeId, Now, RequestError};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Replaces [`RETAIN_BYTES`] while a restore fills an unwatched group. Each checkpoint writes the retained entries, so
 /// it would otherwise write most restored values twice.
@@ -69,6 +71,12 @@ pub(crate) struct KeyValueService {
     rooms: Rooms,
     /// The probations that the core has last received.
     probations: Probations,
+    /// The length of the stalls for which the core allows.
+    stall: Duration,
+    /// The share of the log's memory that the core knows.
+    retain_bytes: usize,
+    /// The latest time for the next tick.
+    tick_by: Mono,
 }
 
 impl KeyValueService {
@@ -91,6 +99,9 @@ impl KeyValueService {
             scrub: Scrub::default(),
             rooms: Rooms::default(),
             probations: Probations::default(),
+            stall: Duration::ZERO,
+            retain_bytes: 0,
+            tick_by: Mono::default(),
         }
     }
 
@@ -116,11 +127,8 @@ impl KeyValueService {
     /// Runs the timers of the core and of the service.
     pub(crate) fn tick(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
         self.limit_log_memory(node, tick.replicas);
-        if self.rooms != *node.room_reports.rooms() {
-            self.rooms = node.room_reports.rooms().clone();
-            self.replica.log.input(Input::Rooms(self.rooms.clone()));
-        }
-        self.pass_probations(node);
+        self.pass_reports(node, tick.replicas);
+        self.tick_by = now.mono + TICK_REPLICA_WITHIN + self.stall.min(TICK_REPLICA_WITHIN);
         self.control(node, now, Input::Tick { disk_healthy: tick.disk_healthy })?;
         if !self.replica.log.is_halted() {
             self.run_background_tasks(node, now, tick)?;
@@ -136,8 +144,17 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Tells the core what the other groups of this node have found.
-    fn pass_probations(&mut self, node: &NodeContext) {
+    /// Tells the core what this node knows about the other nodes.
+    fn pass_reports(&mut self, node: &NodeContext, replicas: usize) {
+        if self.rooms != *node.room_reports.rooms() {
+            self.rooms = node.room_reports.rooms().clone();
+            self.replica.log.input(Input::Rooms(self.rooms.clone()));
+        }
+        let stall = node.common_stall(self.replica.id);
+        if self.stall != stall {
+            self.stall = stall;
+            self.replica.log.input(Input::Stall { length: stall, replicas });
+        }
         if self.probations != node.io.probations {
             self.probations = node.io.probations.clone();
             self.replica.log.input(Input::Probations(self.probations.clone()));
@@ -169,14 +186,19 @@ impl KeyValueService {
             // The log for a lagging peer may grow to half the size of the data. Beyond that, a snapshot is cheaper.
             let has_room = node.io.store.fullness() == Fullness::Normal;
             let catch_up_bytes = if has_room { self.replica.machine.applied().size.bytes as usize / 2 } else { 0 };
-            let is_unwatched_restore = self.replica.machine.is_restoring() && !self.replica.log.storage().is_watched();
-            let bytes_max = if is_unwatched_restore { RESTORE_RETAIN_BYTES } else { RETAIN_BYTES };
-            let bytes = (node.settings.log_bytes / replicas.max(1)).min(bytes_max);
-            self.replica.log.input(Input::Retain { bytes, catch_up_bytes });
+            self.retain_bytes = self.log_share(node, replicas);
+            self.replica.log.input(Input::Retain { bytes: self.retain_bytes, catch_up_bytes });
         }
         if node.io.logs.bytes > node.settings.log_bytes_max {
             self.replica.log.input(Input::Evict);
         }
+    }
+
+    /// How many bytes of applied entries the log should retain.
+    fn log_share(&self, node: &NodeContext, replicas: usize) -> usize {
+        let is_unwatched_restore = self.replica.machine.is_restoring() && !self.replica.log.storage().is_watched();
+        let bytes_max = if is_unwatched_restore { RESTORE_RETAIN_BYTES } else { RETAIN_BYTES };
+        (node.settings.log_bytes / replicas.max(1)).min(bytes_max)
     }
 
     pub(crate) fn log(&self) -> &ReplicatedLog {
@@ -267,7 +289,7 @@ impl KeyValueService {
     /// Ends an iteration of the event loop. Returns whether work remains, so that the loop must iterate again even
     /// without new events.
     ///
-    /// Each iteration calls this for each active replica, so a step without work must be cheap.
+    /// Each iteration calls this for each busy replica, so a step without work must be cheap.
     pub(crate) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
         if self.replica.log.has_committed() || self.replica.log.has_due_transfer(&node.io) {
             self.run_core(node, now)?;

@@ -125,6 +125,10 @@ impl Membership {
         self.attempt = Some(attempt);
     }
 
+    pub(super) fn awaits_batch(&self) -> bool {
+        self.proposal.is_some()
+    }
+
     /// Reads the configuration if it is outdated, and decides whether a removed replica may be deleted.
     pub(super) fn check(&mut self, node: &mut NodeContext, now: Mono, status: &Status, options: &Options) {
         // Read the configuration after a start, and whenever a peer or the cluster map suggests a newer one.

@@ -99,6 +99,17 @@ impl ReplicatedLog {
         if is_done { self.core.idle(now) } else { None }
     }
 
+    /// When the log needs its next tick, unless another input arrives.
+    pub(crate) fn next_tick(&self, now: Mono) -> Mono {
+        let has_timers = !self.inputs.is_empty() || self.has_transfer() || self.has_leftovers() || self.is_halted();
+        if has_timers { now } else { self.core.next_tick(now) }
+    }
+
+    /// Whether the log waits for the disk, or has committed entries or transfers to continue.
+    pub(crate) fn has_pending_work(&self) -> bool {
+        !self.pending.is_empty() || self.has_committed() || self.has_transfer()
+    }
+
     /// Whether [`ReplicatedLog::clear_leftovers`] has work, or will have if a transfer is abandoned.
     pub(crate) fn has_leftovers(&self) -> bool {
         self.store.has_leftovers()

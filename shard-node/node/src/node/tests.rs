@@ -10,5 +10,6 @@ mod reads;
 mod snapshots;
 mod splits;
 mod storage;
+mod ticks;
 mod watches;
 mod writes;

@@ -32,6 +32,16 @@ impl NodeHeartbeats<'_> {
         self.resume_where(now, |quiescent| quiescent.idle.peers.contains(&node));
     }
 
+    /// Resumes the replicas whose group is no longer starved. Their long promises would delay a failover.
+    pub(crate) fn resume_recovered(&mut self, now: Now) {
+        for group in self.replicas.running_groups() {
+            let was_starved = self.replicas.service(group).is_some_and(|service| service.allows_for_stalls());
+            if was_starved && self.node.common_stall(group).is_zero() {
+                self.replicas.keep_active(self.node, now, group);
+            }
+        }
+    }
+
     /// Passes the newest heartbeats to all quiescent replicas. They stay quiescent.
     pub(crate) fn pass_contacts(&mut self, now: Now) {
         let contacts: Vec<_> = self

@@ -37,6 +37,22 @@ impl HostedReplica {
         }
     }
 
+    /// When the replica needs its next tick, unless an event arrives.
+    pub(super) fn next_tick(&self, node: &NodeContext, now: Mono, tick: Tick) -> Mono {
+        match self {
+            Self::Ordered(service) => service.next_tick(node, now, tick),
+            Self::Leaderless(service) => service.next_tick(now),
+        }
+    }
+
+    /// Whether a later iteration or a completed batch can give the replica work, without an event of its group.
+    pub(super) fn has_pending_work(&self) -> bool {
+        match self {
+            Self::Ordered(service) => service.has_pending_work(),
+            Self::Leaderless(service) => service.has_pending_work(),
+        }
+    }
+
     /// Processes a message from another replica of the group.
     pub(crate) fn receive(
         &mut self,

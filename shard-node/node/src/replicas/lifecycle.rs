@@ -144,6 +144,7 @@ impl Replicas {
 
         self.running.insert(id, replica);
         self.quiescence.add(id, now.mono);
+        self.busy.insert(id);
         inheritance::inherit_watches(node, self, now.mono, id);
         if let Some(StateHealth::Halted(reason)) = self.state_health(id) {
             self.note_damage(node, now, id, reason.clone());

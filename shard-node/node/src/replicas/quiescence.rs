@@ -38,8 +38,7 @@ pub(super) const NO_PROMISE: Duration = Duration::ZERO;
 /// Which replicas of a node are active, and which are quiescent.
 #[derive(Default)]
 pub(crate) struct Quiescence {
-    /// The active replicas. The value is the time of the last event. Messages from other replicas do not count.
-    active: BTreeMap<GroupId, Mono>,
+    pub(super) active: BTreeMap<GroupId, ActiveReplica>,
     pub(super) quiescent: BTreeMap<GroupId, QuiescentReplica>,
     /// The incarnation and clock in the last acknowledgement of each peer.
     acknowledged: BTreeMap<NodeId, (BootId, Mono)>,
@@ -47,6 +46,20 @@ pub(crate) struct Quiescence {
     pub(super) schedule: Schedule,
     /// Whether a replica has become quiescent or was removed since the last call of [`Self::take_activity`].
     was_active: bool,
+}
+
+/// What the node keeps for a replica that gets ticks.
+pub(super) struct ActiveReplica {
+    /// The time of the last event. Messages from other replicas do not count.
+    last_event: Mono,
+    /// The replica needs no tick before this time, unless it is [busy](super::busy).
+    pub(super) next_tick: Mono,
+}
+
+impl ActiveReplica {
+    fn new(last_event: Mono) -> Self {
+        Self { last_event, next_tick: Mono::default() }
+    }
 }
 
 /// What the node keeps for a replica that gets no ticks.
@@ -88,21 +101,21 @@ impl Quiescence {
     /// Adds a replica that has just started. It is active.
     pub(super) fn add(&mut self, group: GroupId, now: Mono) {
         debug_assert!(!self.active.contains_key(&group) && !self.contains(group), "{group} has started twice");
-        self.active.insert(group, now);
+        self.active.insert(group, ActiveReplica::new(now));
     }
 
     /// Makes a replica active. If it was quiescent, returns the messages that it must receive first.
     pub(super) fn activate(&mut self, group: GroupId) -> Option<Vec<Contact>> {
         let quiescent = self.quiescent.remove(&group)?;
-        self.active.insert(group, quiescent.last_event);
+        self.active.insert(group, ActiveReplica::new(quiescent.last_event));
         Some(quiescent.contacts)
     }
 
     /// Records an event that keeps a replica active.
     pub(super) fn note_event(&mut self, now: Mono, group: GroupId) {
         debug_assert!(!self.contains(group), "{group} must resume before an event");
-        if let Some(last_event) = self.active.get_mut(&group) {
-            *last_event = now;
+        if let Some(active) = self.active.get_mut(&group) {
+            active.last_event = now;
         }
     }
 
@@ -142,14 +155,14 @@ impl Quiescence {
     pub(super) fn quiesce(&mut self, now: Mono, group: GroupId, idle: Idle) {
         debug_assert!(self.active.contains_key(&group), "only an active replica becomes quiescent");
         self.schedule.check_by(now + idle.heartbeat);
-        let last_event = self.active.remove(&group).unwrap_or(now);
+        let last_event = self.active.remove(&group).map_or(now, |active| active.last_event);
         self.quiescent.insert(group, QuiescentReplica { idle, contacts: Vec::new(), last_event, since: now });
         self.was_active = true;
     }
 
     /// The active replicas that have had no event for `duration`.
     pub(super) fn unused_for(&self, now: Mono, duration: Duration) -> Vec<GroupId> {
-        let unused = self.active.iter().filter(|(_, last_event)| now.since(**last_event) >= duration);
+        let unused = self.active.iter().filter(|(_, active)| now.since(active.last_event) >= duration);
         unused.map(|(group, _)| *group).collect()
     }
 

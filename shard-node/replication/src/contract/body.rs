@@ -44,6 +44,7 @@ pub struct HeartbeatClocks {
     /// replicated time to this value (rule "replicated time").
     pub time: Option<ReplicatedTime>,
     /// The round-trip time from the primary to its farthest member. The length of the backup's promise follows it.
+    /// A primary that delays its heartbeats adds twice that delay (rule "starved nodes").
     #[serde(with = "fulcrum_types::codec::millis")]
     pub round_trip: Duration,
     /// Set if the primary cannot get a lease. Such a heartbeat does not ask the backup to promise not to take over. It
@@ -321,4 +322,6 @@ pub enum Body {
     },
     /// The encoded sizes of the sender's replicas in keyspaces with a quota. The runner handles this message.
     Sizes(#[serde(deserialize_with = "fulcrum_types::codec::shared")] bytes::Bytes),
+    /// Node to node: the length of the sender's stalls while it lacks CPU time. The runner handles this message.
+    Stalls(#[serde(with = "fulcrum_types::codec::millis")] Duration),
 }

@@ -208,6 +208,13 @@ pub enum Input {
     },
     /// The room on a disk has changed. A primary goes on without full replicas if it can (rule "full disks").
     Rooms(super::Rooms),
+    /// Most replicas lack CPU time, or no longer do. The core adapts its timeouts (rule "starved nodes").
+    Stall {
+        /// The length that their stalls reach. Zero restores the timeouts.
+        length: Duration,
+        /// Number of replicas on this node.
+        replicas: usize,
+    },
     /// The probations that all replicas of this node have [reported](super::Effect::Probation).
     Probations(super::Probations),
     /// A suspended peer needs a snapshot, because only a smaller state can give its disk room again.

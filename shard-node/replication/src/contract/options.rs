@@ -1,6 +1,7 @@
 //! Options of a core: the part of the configuration that replication needs.
 
 use super::invariant::{BrokenInvariant, ensure};
+use super::stalls::StallAllowance;
 use fulcrum_types::{GroupId, Mode, ModeChange, NodeId};
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ impl Default for SlowLimits {
     }
 }
 
-/// Options of a core. Only [`super::Input::Alter`] and [`super::Input::Retain`] change them while the core runs.
+/// Options of a core. While it runs, only the inputs `Alter`, `Retain` and `Stall` change them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The group.
@@ -61,6 +62,8 @@ pub struct Options {
     pub grace: Duration,
     /// Maximum difference between the rates of any two clocks, in parts per million.
     pub drift_ppm: u32,
+    /// See [`super::Input::Stall`]. It is empty at the start.
+    pub stalls: StallAllowance,
 
     /// The primary removes a backup from the in-sync set if the backup has not acknowledged a heartbeat for this long.
     pub silent_after: Duration,
@@ -131,6 +134,7 @@ impl Options {
             lease: Duration::from_millis(1000),
             grace: Duration::from_millis(1300),
             drift_ppm: 10_000,
+            stalls: StallAllowance::default(),
 
             // Membership of the in-sync set.
             silent_after: Duration::from_millis(1000),

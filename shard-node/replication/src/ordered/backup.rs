@@ -197,6 +197,16 @@ impl Backup {
 
     // ---- quiescence ----
 
+    /// See [`crate::Replica::next_tick`]. A backup that follows its primary has no timer until it suspects it.
+    pub(super) fn next_tick(&self, local: &LocalState, now: Mono) -> Mono {
+        let follows = self.leader.is_some() && self.promises.disconnected_at().is_none();
+        let may_claim_placeholder = local.is_voting() && !local.is_member();
+        if !follows || may_claim_placeholder || self.is_receiving_snapshot() || self.supplied_snapshot.is_some() {
+            return now;
+        }
+        self.promises.trusts_until().min(self.promises.election_timeout())
+    }
+
     /// Returns the primary if this backup is idle.
     pub(super) fn idle_leader(&self, local: &LocalState) -> Option<NodeId> {
         let has_caught_up = local.restart.is_log_confirmed() && self.matched == local.commit();

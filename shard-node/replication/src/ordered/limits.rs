@@ -4,7 +4,7 @@
 //! The runner signals a full disk by setting `catch_up_bytes` to 0.
 
 use crate::contract::Options;
-use crate::ordered::timers::PROMPT_HEARTBEATS;
+use crate::ordered::timers::{PROMPT_HEARTBEATS, SILENT_HEARTBEATS};
 use std::time::Duration;
 
 /// The log keeps nothing for a peer that has been silent for longer.
@@ -39,7 +39,12 @@ impl Options {
 
     /// The longest silence of a peer on which the primary still relies for a change of the configuration.
     pub(super) fn prompt_within(&self) -> Duration {
-        self.heartbeat * PROMPT_HEARTBEATS
+        self.heartbeat * PROMPT_HEARTBEATS + self.stalls.margin
+    }
+
+    /// The longest silence of a peer that has missed no more than one heartbeat.
+    pub(super) fn gap_after(&self) -> Duration {
+        self.heartbeat * SILENT_HEARTBEATS + self.stalls.margin
     }
 
     /// Whether the replica keeps entries and snapshots for silent peers. False while the disk is full.

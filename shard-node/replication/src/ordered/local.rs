@@ -35,6 +35,7 @@ use fulcrum_types::{
 };
 use metadata::MetadataView;
 use restart::Restart;
+use std::time::Duration;
 
 /// The state that the primary role and the backup role share.
 #[derive(Clone, Debug)]
@@ -146,6 +147,12 @@ impl LocalState {
 
     pub(super) fn options(&self) -> &Options {
         &self.options
+    }
+
+    pub(super) fn allow_for_stalls(&mut self, length: Duration, replicas: usize) {
+        self.options.allow_for_stalls(length, replicas);
+        // A read of the store costs as much as several heartbeats.
+        self.metadata.set_retry_after(self.options.retry_after + self.options.stalls.heartbeat_delay * 4);
     }
 
     pub(super) fn me(&self) -> Member {

@@ -200,7 +200,7 @@ impl Primary {
         }
 
         let last_heard = self.peers.quorum_value(local, now, self.since, |peer| peer.last_heard());
-        now.since(last_heard) > local.options().grace
+        now.since(last_heard) > local.options().grace + local.options().stalls.margin
     }
 
     pub(super) fn on_persisted(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {

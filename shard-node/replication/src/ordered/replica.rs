@@ -71,6 +71,7 @@ impl OrderedReplica {
                 self.on_snapshot_part(now, to, transfer, chunk, effects)
             }
             (Input::Rooms(rooms), _) => local.rooms = rooms,
+            (Input::Stall { length, replicas }, _) => local.allow_for_stalls(length, replicas),
             (Input::Probations(probations), _) => local.probations = probations,
             (Input::SnapshotRequested { by }, Some(primary)) => {
                 primary.peers.offer_snapshot(local, now.mono, by, effects)
@@ -302,6 +303,20 @@ impl Replica for OrderedReplica {
 
     fn is_receiving_snapshot(&self) -> bool {
         self.backup.is_receiving_snapshot()
+    }
+
+    fn next_tick(&self, now: Mono) -> Mono {
+        let local = &self.local;
+        let is_settled = local.has_current_configuration() && local.metadata.changes().is_settled();
+        let may_compact = local.has_surplus_entries() && self.last_unneeded(now) > local.log().stored_after();
+        let has_work = may_compact || local.health.is_leaving || !local.transfers.detached().is_empty();
+        if has_work || !is_settled || !local.is_healthy(now) {
+            return now;
+        }
+        match &self.primary {
+            Some(primary) => primary.next_tick(local, now),
+            None => self.backup.next_tick(local, now),
+        }
     }
 
     fn idle(&self, now: Now) -> Option<Idle> {

@@ -11,6 +11,7 @@
 //! | `steps N` | time passes until N disk writes or changes of the record have completed, or none does for 4 s |
 //! | `announce` | the newest commit notices leave; without this command, they are lost |
 //! | `tick A` | one tick of one node |
+//! | `starve MS REPLICAS` | all nodes learn that they have stalls of MS, and host this many replicas |
 //! | `evict A` | the node lacks memory for its log |
 //! | `propose NODE TEXT...`, `send NODE TEXT...` | client writes; `send` does not wait for disks and network |
 //! | `write TEXT` | like `send`, to every node; the text `step` is a step of a transaction |
@@ -193,6 +194,7 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
         }
         "announce" => world.send_commit_notices(),
         "tick" => world.tick(node(rest.first())?),
+        "starve" => starve(world, rest)?,
         "evict" => world.step(node(rest.first())?, Input::Evict),
         "propose" => {
             world.propose(node(rest.first())?, &rest[1..]);
@@ -330,6 +332,15 @@ fn flap(world: &mut World, words: &[&str]) -> Result<(), String> {
         world.pass(number(words.get(1))?);
         world.partitioned.clear();
         world.pass(number(words.get(2))?);
+    }
+    Ok(())
+}
+
+fn starve(world: &mut World, words: &[&str]) -> Result<(), String> {
+    let length = Duration::from_millis(number(words.first())?);
+    let replicas = number(words.get(1))?;
+    for id in Vec::from_iter(world.nodes.keys().copied()) {
+        world.step(id, Input::Stall { length, replicas });
     }
     Ok(())
 }

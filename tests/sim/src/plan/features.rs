@@ -89,6 +89,8 @@ pub enum Feature {
     KeyQueues,
     /// One node stalls or loses its links again and again, beside the other faults.
     FlappingMembers,
+    /// The nodes report stalls of changing length, so that timeouts and promises grow and shrink during the faults.
+    StarvedNodes,
 }
 
 /// A run draws at most one feature of each set. They contradict each other, or the checks of one do not allow for the
@@ -151,7 +153,7 @@ impl Feature {
             Self::Footprint => 25,
             Self::LocalReads => 0,
             Self::KeyQueues => 25,
-            Self::FlappingMembers => 5,
+            Self::FlappingMembers | Self::StarvedNodes => 5,
         }
     }
 
@@ -171,7 +173,7 @@ impl Feature {
             }
             Self::TornWrites => !is_ordered,
             Self::LogEviction | Self::IdleClients | Self::Scrubs | Self::CommitNotices => is_ordered,
-            Self::Snapshots | Self::History | Self::FlappingMembers => is_ordered,
+            Self::Snapshots | Self::History | Self::FlappingMembers | Self::StarvedNodes => is_ordered,
             Self::ModeChanges => is_ordered && workload != Workload::Applications,
             Self::ClockSteps => is_ordered && has_fixed_groups,
             Self::KeyspaceWatches => is_ordered && !has_fixed_groups,

@@ -81,6 +81,9 @@ impl World {
         }
         let is_overdue = host.syncing.is_some_and(|(_, since)| self.now - since > self.plan.sync_overdue());
         if !host.inbox.iter().any(|event| matches!(event, Event::Tick { .. })) {
+            if self.plan.has(Feature::StarvedNodes) {
+                self.deliver(node, Event::Stalls { length: self.stall_length(node) });
+            }
             self.deliver(node, Event::Tick { disk_healthy: !is_overdue });
             if is_overdue {
                 self.note_overdue_sync(node);
@@ -88,6 +91,12 @@ impl World {
         }
 
         self.queue.at(self.now + interval, SimulationEvent::Tick(node, boot));
+    }
+
+    /// The length of the stalls that a node reports. It grows in steps of 400 ms, and then falls back to zero.
+    fn stall_length(&self, node: NodeId) -> Duration {
+        let step = if self.injects_faults { (self.now / (400 * MS) + node.0) % 6 } else { 0 };
+        self.plan.options.heartbeat * step as u32
     }
 
     pub(super) fn on_peer_message(&mut self, from: NodeId, to: NodeId, group: GroupId, message: Message) {

@@ -1,6 +1,7 @@
 //! What the service reports about its replica.
 
 use super::KeyValueService;
+use crate::context::{NodeContext, Tick};
 use crate::event::RequestId;
 use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
 use crate::kv::background::must_expire_within;
@@ -94,6 +95,29 @@ impl KeyValueService {
             || must_expire_within(&self.replica, now, expiry_within)
     }
 
+    /// When the service or its log needs the next tick, unless an event arrives.
+    pub(crate) fn next_tick(&self, node: &NodeContext, now: Mono, tick: Tick) -> Mono {
+        let next = self.replica.log.next_tick(now).min(self.tick_by);
+        let has_timers = next <= now
+            || self.retain_bytes != self.log_share(node, tick.replicas)
+            || !self.transactions.is_empty()
+            || self.cuts.len() > 0
+            || self.writes.has_paused()
+            || self.replica.is_unsettled()
+            || self.sweeps.is_due(&self.replica, now)
+            || must_expire_within(&self.replica, now, next.since(now));
+        if has_timers { now } else { self.watches.next_overdue().map_or(next, |overdue| overdue.min(next)) }
+    }
+
+    /// Whether a later iteration or a completed batch can give the service work.
+    pub(crate) fn has_pending_work(&self) -> bool {
+        self.replica.log.has_pending_work()
+            || !self.writes.is_empty()
+            || !self.reads.is_empty()
+            || !self.transactions.is_empty()
+            || self.watches.is_behind(self.replica.applied().index)
+    }
+
     // ---- accessors for the node ----
 
     pub(crate) fn keyspace(&self) -> &Arc<Keyspace> {
@@ -103,6 +127,11 @@ impl KeyValueService {
     /// Applies changed options of the keyspace.
     pub(crate) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
         self.replica.set_keyspace(keyspace);
+    }
+
+    /// Whether the core has the longer timeouts of a starved group.
+    pub(crate) fn allows_for_stalls(&self) -> bool {
+        !self.stall.is_zero()
     }
 
     /// The state, as of the last entry applied.

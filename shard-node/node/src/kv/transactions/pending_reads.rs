@@ -174,7 +174,7 @@ impl PendingReads {
     /// Stops further reads from sharing the unsent decision lookups, which are about to be sent. Later reads need new
     /// lookups.
     pub(crate) fn close_lookups(&mut self) {
-        // Each iteration calls this for each active replica, and `clear` is costly even for an empty tree.
+        // Each iteration calls this for each busy replica, and `clear` is costly even for an empty tree.
         if !self.unsent.is_empty() {
             self.unsent.clear();
         }

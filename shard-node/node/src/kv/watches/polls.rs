@@ -193,4 +193,9 @@ impl Watches {
         let (_, id) = *self.waits.first().filter(|(until, _)| *until <= now)?;
         self.take(id).map(|poll| (id, poll))
     }
+
+    /// When the first wait time ends.
+    pub(crate) fn next_overdue(&self) -> Option<Mono> {
+        self.waits.first().map(|(until, _)| *until)
+    }
 }

@@ -17,6 +17,7 @@ mod rebuilds;
 mod restarts;
 mod scrub;
 mod space;
+mod starvation;
 mod storage;
 mod transactions;
 mod transfers;

@@ -26,6 +26,7 @@ pub(super) struct Stage {
     pub(super) inputs: Arc<Mutex<Vec<Input>>>,
     pub(super) status: Arc<Mutex<Status>>,
     pub(super) restored: Arc<Mutex<Vec<RestoredState>>>,
+    pub(super) next_tick: Arc<Mutex<Mono>>,
 }
 
 struct Scripted(Stage);
@@ -43,6 +44,10 @@ impl Replica for Scripted {
 
     fn replicated_time(&self, _now: Mono) -> Option<ReplicatedTime> {
         None
+    }
+
+    fn next_tick(&self, _now: Mono) -> Mono {
+        *self.0.next_tick.lock().unwrap()
     }
 
     fn log_bytes(&self) -> usize {
@@ -142,6 +147,7 @@ impl Bench {
             inputs: Arc::default(),
             status: Arc::new(Mutex::new(status(Role::Primary))),
             restored: Arc::default(),
+            next_tick: Arc::default(),
         };
         let (backend, clean) = disk.open(Arc::new(|_: BatchDone| {}));
         let cast = stage.clone();

@@ -43,6 +43,10 @@ impl MetadataView {
         Self { retry_after, ..Self::default() }
     }
 
+    pub(super) fn set_retry_after(&mut self, retry_after: Duration) {
+        self.retry_after = retry_after;
+    }
+
     pub(crate) fn changes(&self) -> &Changes {
         &self.changes
     }

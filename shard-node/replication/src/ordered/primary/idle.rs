@@ -1,4 +1,4 @@
-//! Decides whether a primary is idle, and applies the acknowledgements that the runner has received for it.
+//! Decides which ticks a primary needs, and applies the acknowledgements that the runner has received for an idle one.
 //!
 //! A primary is idle if it has a lease, all peers have applied its whole log, and no request or change is pending. The
 //! runner then stops its ticks, and sends one heartbeat per node for all idle groups. Before the next input, it passes
@@ -38,6 +38,15 @@ impl Primary {
             silent_at = silent_at.min(peer.promised_heartbeat()? + silent_after).min(peer.lease_end()?);
         }
         Some(silent_at)
+    }
+
+    /// See [`crate::Replica::next_tick`]. No timeout is near while all peers answer and make progress.
+    pub(crate) fn next_tick(&self, local: &LocalState, now: Mono) -> Mono {
+        let is_steady = self.is_ready()
+            && !self.has_work(local)
+            && self.lease().has_contact(local, now)
+            && self.peers.iter().all(|peer| is_peer_steady(local, now, peer));
+        if is_steady { self.renewal.next_heartbeat } else { now }
     }
 
     /// Whether a request, a slow disk or a change still needs the primary's attention.
@@ -89,7 +98,20 @@ fn is_on_time(local: &LocalState, now: Now) -> bool {
 
 /// Whether a peer is a member that has applied the whole log, and has no reason to leave the in-sync set.
 fn is_peer_idle(local: &LocalState, peer: &PeerProgress) -> bool {
-    let has_caught_up = peer.is_following(local) && peer.persisted == local.commit() && peer.applied == local.commit();
+    stays_member(local, peer) && peer.persisted == local.commit() && peer.applied == local.commit()
+}
+
+/// Whether a peer is a member that keeps up, or a silent replica for which the group no longer waits.
+fn is_peer_steady(local: &LocalState, now: Mono, peer: &PeerProgress) -> bool {
+    let options = local.options();
+    if peer.silence(now) > options.silent_after {
+        return local.is_voting() || !local.configuration().is_in_sync(peer.node);
+    }
+    stays_member(local, peer) && peer.silence(now).max(peer.stalled_for(now)) <= options.gap_after()
+}
+
+/// Whether a peer is a member that follows the log, and has no reason to leave the in-sync set.
+fn stays_member(local: &LocalState, peer: &PeerProgress) -> bool {
     let may_be_removed = peer.is_leaving || peer.is_left_behind() || peer.is_disconnected() || peer.pace.is_delaying();
-    peer.is_member(local) && has_caught_up && !may_be_removed
+    peer.is_member(local) && peer.is_following(local) && !may_be_removed
 }

@@ -51,9 +51,11 @@ impl Lease<'_> {
         self.may_hold_lease(local, now).then_some(until.min(now))
     }
 
-    /// Whether a quorum has acknowledged heartbeats that were sent less than `lease` ago. A lease implies contact.
+    /// Whether a quorum has acknowledged heartbeats that were sent less than `lease` ago, apart from stalls. A lease
+    /// implies contact.
     pub(crate) fn has_contact(&self, local: &LocalState, now: Mono) -> bool {
-        self.quorum_until(local, now, |peer| Some(peer.promised_heartbeat()? + local.options().lease)).is_some()
+        let lasts = local.options().lease + local.options().stalls.margin;
+        self.quorum_until(local, now, |peer| Some(peer.promised_heartbeat()? + lasts)).is_some()
     }
 
     /// The latest time that a quorum has reached, if that time is in the future and this primary may hold a lease.

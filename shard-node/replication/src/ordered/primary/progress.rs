@@ -19,7 +19,6 @@ use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::pace::Pace;
 use crate::ordered::snapshot::Outgoing;
-use crate::ordered::timers::SILENT_HEARTBEATS;
 use fulcrum_types::{BootId, ConfigVersion, DataId, Index, Member, Mode, Mono, NodeId, Now};
 use std::ops::Range;
 use std::time::Duration;
@@ -267,7 +266,7 @@ impl PeerProgress {
     /// Records that the peer's node has acknowledged the node heartbeat that was `sent` at that time.
     pub(super) fn note_contact(&mut self, contact: &Contact, sent: Mono, options: &Options) {
         // The acknowledgement may have waited for this node, which must not blame the other peers for that time.
-        if contact.received.since(sent) > options.heartbeat * SILENT_HEARTBEATS + self.round_trip() {
+        if contact.received.since(sent) > options.gap_after() + self.round_trip() {
             self.liveness.gap = sent..contact.received;
         }
         self.liveness.last_heard = self.liveness.last_heard.max(contact.received);
@@ -316,13 +315,14 @@ impl PeerProgress {
 
     /// The current or the last period of several heartbeats without a response. Every lapse is also a gap.
     pub(super) fn last_gap(&self, now: Mono, options: &Options) -> Range<Mono> {
-        let is_current = self.silence(now) > options.heartbeat * SILENT_HEARTBEATS;
+        let is_current = self.silence(now) > options.gap_after();
         if is_current { self.liveness.last_heard..now } else { self.liveness.gap.clone() }
     }
 
-    /// Whether the peer has been silent for so long that clients would notice. See [`super::silences`].
+    /// Whether the peer has been silent for so long that clients would notice. See [`super::silences`]. In a starved
+    /// group, all nodes have such silences.
     pub(super) fn is_lapsing(&self, now: Mono, options: &Options) -> bool {
-        self.silence(now) > options.prompt_within() + self.round_trip() * 2
+        !options.is_starved() && self.silence(now) > options.prompt_within() + self.round_trip() * 2
     }
 
     /// For how much longer this group treats the peer as on probation (rule "probation").

@@ -49,7 +49,7 @@ impl ReadLeases {
 
     /// A renewal takes two heartbeats: one for the promises, and one for the grant. Both must fit into a promise.
     pub(super) fn heartbeat_interval(&self, now: Mono, options: &Options) -> Duration {
-        if self.are_requested(now) { options.heartbeat / 2 } else { options.heartbeat }
+        if self.are_requested(now) { options.heartbeat / 2 } else { options.heartbeat + options.stalls.heartbeat_delay }
     }
 
     /// Stops the grants for `retry_after`. Repeat the call for as long as a change is wanted.

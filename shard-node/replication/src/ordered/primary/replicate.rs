@@ -134,7 +134,8 @@ impl Replicator<'_> {
             releases_promises: !self.renewal.asks_for_promises(lease, self.read_leases, local, now.mono),
             held,
             needed_after: self.peers.needed_after(local, now.mono, held),
-            round_trip: self.peers.longest_round_trip(local, now.mono),
+            // The promises must outlast a delayed heartbeat, and the stalls that it meets.
+            round_trip: self.peers.longest_round_trip(local, now.mono) + local.options().stalls.heartbeat_delay * 2,
         };
 
         // The primary must stop counting the promises before a message releases them.

@@ -196,6 +196,7 @@ impl OrderedReplica {
             | Body::Scrub(_)
             | Body::Scrubbed { .. }
             | Body::Room(_)
+            | Body::Stalls(_)
             | Body::Sizes(_)
             | Body::StateSize(_)
             | Body::SnapshotRequest

@@ -24,7 +24,7 @@ impl OrderedReplica {
             Some(primary) => primary.peers.longest_round_trip(local, now.mono),
             None => Duration::ZERO,
         };
-        let silent_after = (options.heartbeat * SILENT_HEARTBEATS + round_trip * 2).min(options.lease);
+        let silent_after = (options.gap_after() + round_trip * 2).min(options.lease);
 
         if let Some(primary) = &self.primary {
             let silent_at = primary.idle_until(local, now, silent_after)?;

@@ -25,7 +25,11 @@ struct Load {
 
 impl Load {
     fn new() -> Self {
-        let mut rig = Rig::new(Mode::Sync, |options, _| options.min_in_sync = 2);
+        Self::with_min_in_sync(2)
+    }
+
+    fn with_min_in_sync(min_in_sync: usize) -> Self {
+        let mut rig = Rig::new(Mode::Sync, |options, _| options.min_in_sync = min_in_sync);
         rig.configure(new_group(&[1, 2, 3]));
         rig.found_with(&[2, 3]);
         let mut load = Self {
@@ -125,6 +129,34 @@ fn a_slow_backup_returns_at_once_if_writes_need_it() {
     load.silent = Some(2);
     load.run(2_000);
     assert!(load.rig.status().configuration.is_in_sync(NodeId(3)));
+    assert_eq!(load.in_sync(), 2);
+}
+
+#[test]
+fn short_delays_of_a_backup_on_probation_do_not_leave_a_single_member() {
+    let mut load = Load::with_min_in_sync(1);
+    load.disks = [5, 5, 400];
+    load.run(8_000);
+    load.disks = [5, 5, 5];
+    load.silent = Some(2);
+    load.run(3_000);
+
+    load.disks = [5, 5, 400];
+    let version = load.rig.status().version;
+    load.run(3_000);
+    assert!(load.rig.status().configuration.is_in_sync(NodeId(3)));
+    assert_eq!(load.rig.status().version, version);
+}
+
+#[test]
+fn starved_nodes_lose_only_a_disk_that_is_slower_than_their_stalls() {
+    let mut load = Load::new();
+    load.rig.give(Input::Stall { length: Duration::from_millis(200), replicas: 1 });
+    load.disks = [5, 5, 400];
+    load.run(8_000);
+    assert_eq!(load.in_sync(), 3);
+    load.disks = [5, 5, 700];
+    load.run(7_000);
     assert_eq!(load.in_sync(), 2);
 }
 

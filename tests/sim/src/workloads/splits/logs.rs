@@ -98,6 +98,10 @@ impl<R: Replica> Replica for TappedCore<R> {
         self.core.replicated_time(now)
     }
 
+    fn next_tick(&self, now: Mono) -> Mono {
+        self.core.next_tick(now)
+    }
+
     fn log_bytes(&self) -> usize {
         self.core.log_bytes()
     }
