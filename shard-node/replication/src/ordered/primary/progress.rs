@@ -320,9 +320,10 @@ impl PeerProgress {
     }
 
     /// Whether the peer has been silent for so long that clients would notice. See [`super::silences`]. In a starved
-    /// group, all nodes have such silences.
+    /// group, all nodes have short silences, so only one that suffices for a removal counts.
     pub(super) fn is_lapsing(&self, now: Mono, options: &Options) -> bool {
-        !options.is_starved() && self.silence(now) > options.prompt_within() + self.round_trip() * 2
+        let noticeable = options.prompt_within() + self.round_trip() * 2;
+        self.silence(now) > if options.is_starved() { noticeable.max(options.silent_after) } else { noticeable }
     }
 
     /// For how much longer this group treats the peer as on probation (rule "probation").
