@@ -16,7 +16,7 @@
 //! The primary adds a learner to the set once the learner has persisted all committed entries in this epoch. Commits
 //! start to wait for the learner when that change is proposed. Under load, a learner that is slower than the members
 //! would never quite catch up. In `sync`, the primary therefore delays commits briefly when a learner has almost caught
-//! up. A learner on probation joins only if `min_in_sync` needs it (rule "probation").
+//! up. A learner on probation joins only if the group is short of members (rule "probation").
 
 use super::commit::Commits;
 use super::hand_over::HandOver;
@@ -35,6 +35,8 @@ struct Tolerance {
     silence: Duration,
     /// Whether slow or stopping members stay, because the group would fall below `min_in_sync` without them.
     keeps_slow: bool,
+    /// Whether a member on probation stays while its disk delays commits, until that disk counts as slow.
+    keeps_delaying: bool,
     /// Whether a member stays although its connection has closed, or it has begun to relapse.
     keeps_disconnected: bool,
     /// Whether a member stays although the group should go on without its full disk.
@@ -43,12 +45,23 @@ struct Tolerance {
 
 impl Tolerance {
     fn usual(options: &Options) -> Self {
-        Self { silence: options.silent_after, keeps_slow: false, keeps_disconnected: false, keeps_full: false }
+        Self {
+            silence: options.silent_after,
+            keeps_slow: false,
+            keeps_delaying: false,
+            keeps_disconnected: false,
+            keeps_full: false,
+        }
     }
 
     /// Keeps every member that still has its data.
-    const UNLIMITED: Self =
-        Self { silence: Duration::MAX, keeps_slow: true, keeps_disconnected: true, keeps_full: true };
+    const UNLIMITED: Self = Self {
+        silence: Duration::MAX,
+        keeps_slow: true,
+        keeps_delaying: true,
+        keeps_disconnected: true,
+        keeps_full: true,
+    };
 
     /// How long members may be silent before the primary removes them, if only `remaining` members would remain.
     ///
@@ -71,7 +84,13 @@ impl Tolerance {
             options.silent_after + options.grace * 2
         };
 
-        Self { silence, keeps_slow: writes_stop, keeps_disconnected: true, keeps_full: writes_stop }
+        Self {
+            silence,
+            keeps_slow: writes_stop,
+            keeps_delaying: true,
+            keeps_disconnected: true,
+            keeps_full: writes_stop,
+        }
     }
 
     /// Whether a member should stay in the in-sync set.
@@ -91,7 +110,8 @@ impl Tolerance {
         }
         let is_stuck = peer.stalled_for(now) > options.lag_after.max(self.silence);
         let is_lagging = local.is_async() && peer.lagging_for(now) > options.lag_after;
-        let delays_commits = peer.is_leaving || (peer.pace.is_delaying() && is_unreliable(local, now, peer));
+        let delays_again = peer.pace.is_delaying() && peer.is_on_probation(local, now) && !self.keeps_delaying;
+        let delays_commits = peer.is_leaving || delays_again || peer.pace.is_slow(now, &options.slow);
         !is_stuck && !is_lagging && (!delays_commits || self.keeps_slow)
     }
 }
@@ -160,7 +180,7 @@ impl Membership<'_> {
     pub(super) fn track_lag(&mut self, local: &LocalState, now: Mono) {
         let configuration = local.configuration();
         let may_admit = local.metadata.changes().may_try(now) && !self.hand_over.is_active();
-        let needs_learners = self.peers.needs_learners(local, now);
+        let present = self.peers.present_members(local, now);
 
         for peer in self.peers.iter_mut() {
             peer.update_lag(local, now);
@@ -174,7 +194,7 @@ impl Membership<'_> {
             }
 
             // Commits wait briefly for a learner that is close, so that it can close the gap.
-            let is_admissible = is_learner && !peer.is_leaving && (needs_learners || !is_unreliable(local, now, peer));
+            let is_admissible = is_learner && !peer.is_leaving && is_welcome(local, now, peer, present);
             if may_admit && is_admissible && peer.is_almost_caught_up(local, now) {
                 // The wait is shorter than a read lease, so it would be in vain before the leases have expired.
                 self.read_leases.withhold(now, local.options());
@@ -195,6 +215,9 @@ impl Membership<'_> {
     fn wanted_in_sync(&self, local: &LocalState, now: Mono) -> Vec<Member> {
         let usual = Tolerance::usual(local.options());
         let mut wanted = self.members_within(local, now, usual);
+        if wanted.len() < local.options().enough_members() {
+            wanted = self.members_within(local, now, Tolerance { keeps_delaying: true, ..usual });
+        }
         if wanted.len() < local.options().min_in_sync {
             wanted = self.members_within(local, now, Tolerance { keeps_slow: true, ..usual });
         }
@@ -312,13 +335,12 @@ impl Peers {
         // to list them in the loss certificate.
         let has_entries = peer.persisted >= required.max(local.log().compacted().index);
 
-        let is_welcome = !is_unreliable(local, now, peer) || self.needs_learners(local, now);
-        has_entries && is_welcome && !peer.is_leaving && peer.is_almost_caught_up(local, now)
+        let is_ready = has_entries && !peer.is_leaving && peer.is_almost_caught_up(local, now);
+        is_ready && is_welcome(local, now, peer, self.present_members(local, now))
     }
 
-    /// Whether fewer than `min_in_sync` members are responsive, keep running and have room. Writes then need even the
-    /// learners that are on probation.
-    pub(super) fn needs_learners(&self, local: &LocalState, now: Mono) -> bool {
+    /// Number of members that are responsive, keep running and have room.
+    pub(super) fn present_members(&self, local: &LocalState, now: Mono) -> usize {
         // A new primary trusts the members that have had no time to answer. It would otherwise admit a nearer learner.
         let is_present = |member: &&Member| match self.get(member.node) {
             Some(peer) => {
@@ -327,13 +349,21 @@ impl Peers {
             None => !local.health.is_leaving,
         };
         let present = local.configuration().in_sync.iter().filter(is_present);
-        present.filter(|member| !local.rooms.of(member.node).is_full()).count() < local.options().min_in_sync
+        present.filter(|member| !local.rooms.of(member.node).is_full()).count()
     }
 }
 
-/// Whether the group is faster without a peer. That never holds for a voter, because no commit waits for it alone.
-fn is_unreliable(local: &LocalState, now: Mono, peer: &PeerProgress) -> bool {
-    !local.is_voting() && (peer.is_on_probation(local, now) || peer.pace.is_slow(now, &local.options().slow))
+/// Whether a group with this many [present members](Peers::present_members) wants a learner that has caught up.
+fn is_welcome(local: &LocalState, now: Mono, peer: &PeerProgress, present: usize) -> bool {
+    let options = local.options();
+    // No commit waits for one voter alone.
+    if local.is_voting() || present < options.min_in_sync {
+        return true;
+    }
+
+    // A single member has no successor. That outweighs a probation, but not a disk that is still slow.
+    let is_barred = present >= options.enough_members() && peer.is_on_probation(local, now);
+    !is_barred && !peer.pace.is_slow(now, &options.slow)
 }
 
 /// The entry that the in-sync set has for a node, with any data id.
