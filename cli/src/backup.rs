@@ -11,7 +11,7 @@
 //! keyspace, the siblings of a key are consecutive records.
 //!
 //! **Recovery to a time.** A follower adds [`increment`]s to a backup. Together they form a [`chain`], which a restore
-//! [`merge`]s into the files of one full backup.
+//! [`merge`]s into the files of one full backup. The [`timeline`] finds the moment for a time.
 //!
 //! **Not included.** Versions of values are not saved: a restored value gets a new version. Backups are not encrypted.
 //! Checksums detect accidental damage, not deliberate changes.
@@ -27,9 +27,10 @@ pub mod order;
 pub mod reader;
 #[cfg(feature = "s3")]
 mod s3;
-mod scratch;
+pub mod scratch;
 pub mod series;
 pub mod storage;
+pub mod timeline;
 pub mod writer;
 
 pub use crate::records::KeyValueRecord;

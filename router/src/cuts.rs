@@ -70,15 +70,25 @@ impl Cutter {
     /// Checks that the groups respond, so that a silent one does not keep the others paused. Returns how long a limited
     /// pause should wait.
     pub(crate) async fn probe(&self, groups: Vec<Participant>) -> Result<Duration, CutFailure> {
+        let (wait, silent) = self.probe_each(groups).await;
+        silent.into_iter().next().map_or(Ok(wait), |(_, failure)| Err(failure))
+    }
+
+    /// Like [`Self::probe`], but returns all silent groups.
+    pub(crate) async fn probe_each(&self, groups: Vec<Participant>) -> (Duration, Vec<(Participant, CutFailure)>) {
         let probe = |at| self.ask(at, CutOperation::Step(CutStep::Probe), CUT_STEP_TIMEOUT);
         let mut wait = Duration::ZERO;
+        let mut silent = Vec::new();
         for (at, answer) in task::join_all(groups.into_iter().map(probe)).await {
-            let silent = |error| CutFailure::Silent { group: describe_group(&self.table.view().map, at), error };
-            if let CutAnswer::Resting(rest) = answer.map_err(silent)? {
-                wait = wait.max(rest);
+            match answer {
+                Ok(CutAnswer::Resting(rest)) => wait = wait.max(rest),
+                Ok(_) => {}
+                Err(error) => {
+                    silent.push((at, CutFailure::Silent { group: describe_group(&self.table.view().map, at), error }));
+                }
             }
         }
-        Ok(wait)
+        (wait, silent)
     }
 
     /// Makes one attempt to cut these keyspaces. Returns the cut, and a map that has exactly its groups. The first

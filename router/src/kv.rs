@@ -24,6 +24,7 @@ mod watch;
 use crate::cuts::{Cutter, Snapshots};
 use crate::dispatch::Dispatch;
 use fulcrum_routing::ClusterClock;
+use fulcrum_server::audit::Audit;
 use fulcrum_server::lifecycle::Lifecycle;
 use locks::Locks;
 use std::sync::Arc;
@@ -46,6 +47,8 @@ pub(crate) struct KvService {
     locks: Arc<Locks>,
     /// The router's lifecycle. Range deletes end when the router stops.
     lifecycle: Lifecycle,
+    /// Records the range deletes.
+    audit: Audit,
 }
 
 impl KvService {
@@ -55,6 +58,7 @@ impl KvService {
         clock: Arc<ClusterClock>,
         default_deadline: Duration,
         lifecycle: Lifecycle,
+        audit: Audit,
     ) -> Self {
         Self {
             snapshots: Snapshots::new(cutter),
@@ -64,6 +68,7 @@ impl KvService {
             clock,
             default_deadline,
             lifecycle,
+            audit,
         }
     }
 }

@@ -75,8 +75,14 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, Ro
     let admin = start_admin(config, &context, &dispatch, transactions.clone());
     let meter = Arc::new(ClientMeter::default());
     context.final_tasks.spawn(admin.clone().report_router(meter.clone()).boxed());
-    let kv =
-        KvService::new(dispatch, backup.cutter(), context.cluster_clock, config.default_deadline, context.lifecycle);
+    let kv = KvService::new(
+        dispatch,
+        backup.cutter(),
+        context.cluster_clock,
+        config.default_deadline,
+        context.lifecycle,
+        context.audit,
+    );
 
     // Every service requires a client's token.
     let guard = context.guard;
@@ -118,7 +124,7 @@ fn start_backup(context: &ServerContext, dispatch: &Dispatch) -> BackupService {
         audit: context.audit.clone(),
         clock: context.clock.clone(),
         last_restricted_cut: Default::default(),
-        restorable_timestamp: dispatch.metrics.restorable_timestamp_seconds.clone(),
+        metrics: dispatch.metrics.clone(),
     }
 }
 

@@ -27,7 +27,8 @@ plan and checks the whole backup. After any interruption, the same command conti
 
 Examples:
   fulcrum backup restore ./backup --as users=users-restored
-  fulcrum backup restore s3://backups/shop/ --at 2027-01-02T14:31:00Z --as orders=orders-before
+  fulcrum backup restore s3://backups/shop/ --at 2027-01-02T14:31:00+01:00 --as orders=orders-before
+  fulcrum backup restore s3://backups/shop/ --at '5m ago' --keyspace orders --prefix customer/7/
   fulcrum backup restore s3://backups/shop/20261228T031500.250Z --metadata";
 
 /// Subcommands of `fulcrum backup`.
@@ -97,9 +98,16 @@ pub struct BackupVerifyArgs {
 pub struct BackupRestoreArgs {
     /// Directory of a backup or of several ones, or s3://BUCKET/PREFIX
     pub directory: PathBuf,
-    /// Restore the last moment up to this time, such as 2027-01-02T14:31:00Z [default: the newest moment]
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    pub at: Option<u64>,
+    /// Restore the last moment up to this time: 2027-01-02T14:31:00Z, 2027-01-02T15:31:00+01:00, '5m ago' or -5m. A
+    /// time after the newest moment is refused
+    #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "newest", allow_hyphen_values = true)]
+    pub at: RestoreTime,
+    /// Write only the absent keys with this prefix into one existing keyspace, and report the others. '' selects all
+    /// keys
+    #[arg(long, allow_negative_numbers = true)]
+    #[arg(conflicts_with_all = ["groups", "replication_factor", "over_existing", "absent_keys"])]
+    #[arg(conflicts_with_all = ["metadata", "no_verify"])]
+    pub prefix: Option<String>,
     /// Restore only this keyspace (may be repeated)
     #[arg(long, value_name = "NAME")]
     pub keyspace: Vec<String>,
@@ -137,6 +145,17 @@ pub struct BackupRestoreArgs {
     pub parallel: u64,
 }
 
+/// The value of `fulcrum backup restore --at`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoreTime {
+    /// The newest moment.
+    Newest,
+    /// Milliseconds since the Unix epoch.
+    At(u64),
+    /// This long before the start of the command, by the clock of its machine.
+    Ago(Duration),
+}
+
 /// The values of `fulcrum backup restore --absent-keys`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum AbsentKeys {
@@ -154,9 +173,70 @@ fn parse_renaming(text: &str) -> anyhow::Result<(String, String)> {
     }
 }
 
-/// Parses a time in UTC into milliseconds since the Unix epoch.
-fn parse_time(text: &str) -> anyhow::Result<u64> {
-    let time = humantime::parse_rfc3339(text).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    let time = time.context("expected a time in UTC, for example 2027-01-02T14:31:00Z")?;
-    Ok(time.as_millis() as u64)
+fn parse_time(text: &str) -> anyhow::Result<RestoreTime> {
+    if text == "newest" {
+        return Ok(RestoreTime::Newest);
+    }
+    let relative = text.strip_prefix('-').or(text.strip_suffix(" ago")).unwrap_or(text);
+    if let Ok(ago) = humantime::parse_duration(relative) {
+        return Ok(RestoreTime::Ago(ago));
+    }
+    parse_timestamp(text).map(RestoreTime::At).context(
+        "expected a time with its offset, such as 2027-01-02T14:31:00Z or 2027-01-02T15:31:00+01:00, \
+         a relative time such as '5m ago', or 'newest'",
+    )
+}
+
+/// Parses RFC 3339, and the variants of it that `date` prints, into milliseconds since the Unix epoch.
+fn parse_timestamp(text: &str) -> Option<u64> {
+    let text = text.to_uppercase().replace(',', ".");
+    let (date, rest) = text.split_once(['T', ' '])?;
+    let (time, zone) = rest.split_at(rest.find(['Z', '+', '-'])?);
+    let time = time.trim_end();
+    let seconds = if time.len() == "14:31".len() { ":00" } else { "" };
+    let local = humantime::parse_rfc3339(&format!("{date}T{time}{seconds}Z")).ok()?;
+    let local_ms = local.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64;
+
+    match zone.split_at(1) {
+        ("Z", "") => Some(local_ms),
+        ("+", offset) => local_ms.checked_sub(parse_offset(offset)?),
+        ("-", offset) => local_ms.checked_add(parse_offset(offset)?),
+        _ => None,
+    }
+}
+
+/// Parses `01:30`, `0130` or `01` into milliseconds.
+fn parse_offset(text: &str) -> Option<u64> {
+    let (hours, rest) = text.split_at_checked(2)?;
+    let minutes = if rest.is_empty() { "00" } else { rest.strip_prefix(':').unwrap_or(rest) };
+    let number = |digits: &str, end: u64| {
+        let is_valid = digits.len() == 2 && digits.bytes().all(|byte| byte.is_ascii_digit());
+        digits.parse::<u64>().ok().filter(|number| is_valid && *number < end)
+    };
+    Some((number(hours, 24)? * 60 + number(minutes, 60)?) * 60_000)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_has_an_offset_or_is_relative() {
+        for text in [
+            "1970-01-02T00:00:00Z",
+            "1970-01-02T01:00:00+01:00",
+            "1970-01-01 18:30:00,000000000-05:30",
+            "1970-01-02 01:00:00 +0100",
+            "1970-01-02t02:00+02",
+        ] {
+            assert_eq!(parse_time(text).unwrap(), RestoreTime::At(86_400_000), "{text}");
+        }
+        for text in ["90s ago", "-90s", "1m 30s"] {
+            assert_eq!(parse_time(text).unwrap(), RestoreTime::Ago(Duration::from_secs(90)), "{text}");
+        }
+        assert_eq!(parse_time("newest").unwrap(), RestoreTime::Newest);
+        for zone in ["", "+1", "+24:00", "+01:60", "+01:", "Z+01:00", "+é"] {
+            parse_time(&format!("1970-01-02T00:00:00{zone}")).unwrap_err();
+        }
+    }
 }

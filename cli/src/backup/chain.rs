@@ -3,10 +3,14 @@
 //! A moment can be restored if its *path* is intact: the increments that lead from the full backup to it. Two followers
 //! make the chain branch, and each branch is valid by itself.
 
+mod rolling_check;
+
+pub use rolling_check::RollingCheck;
+
 use super::check::{ANOTHER_COPY, Backup, Problem, ProblemKind, REMOVE, read_whole_file, regular_file_size};
 use super::file::{self, Block, Damage, HEADER_BYTES};
-use super::increment::{Increment, IncrementName, Moment, StoredChange};
-use super::manifest::{FileEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
+use super::increment::{Increment, IncrementName, StoredChange};
+use super::manifest::{FileEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, Moment, OlderKeyspace, checksum};
 use super::series::{is_named_after_time, show_time};
 use super::storage::{Directory, INCREMENTS, Listing, PARALLEL_REQUESTS, in_parallel, list_if_present};
 use serde::Serialize;
@@ -68,26 +72,58 @@ impl Chain {
     /// See [`Backup::open`].
     pub fn open(directory: &Directory) -> Result<Self, Problem> {
         let backup = Backup::open(directory)?;
-        let directory = directory.child(INCREMENTS);
-        let mut listing = Listing::new();
-        if backup.listing.contains_key(INCREMENTS) {
-            listing = list_if_present(&directory).map_err(|error| Problem::unreadable(INCREMENTS, error))?;
+        let mut chain =
+            Self { backup, directory: directory.child(INCREMENTS), listing: Listing::new(), increments: [].into() };
+        if chain.backup.listing.contains_key(INCREMENTS) {
+            chain.list(u64::MAX)?;
         }
-
-        let names = listing.keys().filter_map(|name| IncrementName::parse(name));
-        let increments = names.map(|name| (name.moment, name)).collect();
-        Ok(Self { backup, directory, listing, increments })
+        // A listing can show an increment that was written meanwhile, and miss its earlier files.
+        if chain.is_broken() {
+            chain.list(chain.last_moment().sequence)?;
+        }
+        Ok(chain)
     }
 
-    fn first(&self) -> Moment {
+    /// Lists the increments up to a sequence.
+    fn list(&mut self, last_sequence: u64) -> Result<(), Problem> {
+        self.listing = list_if_present(&self.directory).map_err(|error| Problem::unreadable(INCREMENTS, error))?;
+        let names = self.listing.keys().filter_map(|name| IncrementName::parse(name));
+        let names = names.filter(|name| name.is_idle || name.moment.sequence <= last_sequence);
+        self.increments = names.map(|name| (name.moment, name)).collect();
+        Ok(())
+    }
+
+    /// The moment of the full backup.
+    #[must_use]
+    pub fn first(&self) -> Moment {
         Moment::of(&self.backup.manifest)
     }
 
-    /// Returns the last moment up to a time. It includes missing parents, so that no restore silently skips one.
+    /// Returns all moments. They include missing parents, so that no restore silently skips one.
     #[must_use]
-    pub fn last_moment(&self, until_ms: u64) -> Option<Moment> {
+    pub fn moments(&self) -> BTreeSet<Moment> {
+        let first = self.first();
         let named = self.increments.values().flat_map(|name| [name.moment, name.parent]);
-        named.chain([self.first()]).filter(|moment| *moment >= self.first() && moment.time_ms <= until_ms).max()
+        named.chain([first]).filter(|moment| *moment >= first).collect()
+    }
+
+    /// The newest moment.
+    #[must_use]
+    pub fn last_moment(&self) -> Moment {
+        self.increments.keys().next_back().map_or(self.first(), |last| self.first().max(*last))
+    }
+
+    /// Returns the keyspaces whose data is older than a moment. It reads at most one description.
+    ///
+    /// # Errors
+    /// That description is missing or damaged.
+    pub fn older_at(&self, moment: Moment) -> Result<Vec<OlderKeyspace>, Problem> {
+        let moment = self.last_change(moment);
+        match self.increments.get(&moment) {
+            Some(name) => Ok(self.read(*name)?.1.older),
+            None if moment == self.first() => Ok(self.backup.manifest.older.clone()),
+            None => Err(missing(moment)),
+        }
     }
 
     /// Returns the earliest moment with the same state. Unlike an idle increment, it is never replaced.
@@ -115,7 +151,7 @@ impl Chain {
     #[must_use]
     pub fn spans(&self) -> Vec<Span> {
         let span_of = |moment: Moment| Span { from_ms: self.last_change(moment).time_ms, to_ms: moment.time_ms };
-        let mut spans = Vec::from_iter(self.connected(|_| true).into_iter().map(span_of));
+        let mut spans = Vec::from_iter(self.connected(|name| self.has_files(name)).into_iter().map(span_of));
         spans.sort_unstable();
         spans.dedup_by(|later, earlier| {
             let is_joined = later.from_ms <= earlier.to_ms.saturating_add(self.step_max_ms());
@@ -133,10 +169,17 @@ impl Chain {
         self.listing.keys().filter_map(|name| regular_file_size(&self.listing, name).ok()).sum()
     }
 
-    /// Whether the parent of an increment is missing.
+    /// Whether the parent or a data file of an increment is missing or truncated.
     #[must_use]
     pub fn is_broken(&self) -> bool {
-        self.increments.values().any(|name| !self.has(name.parent))
+        self.increments.values().any(|name| !self.has(name.parent) || !self.has_files(name))
+    }
+
+    /// Whether the data files of an increment have the size that its name states.
+    fn has_files(&self, name: &IncrementName) -> bool {
+        let sizes =
+            (1..).map_while(|number| regular_file_size(&self.listing, &file::name(name.moment.id, number)).ok());
+        sizes.fold(0, u64::saturating_add) == name.data_bytes
     }
 
     fn has(&self, moment: Moment) -> bool {
@@ -144,10 +187,10 @@ impl Chain {
     }
 
     /// Returns the moments whose whole paths are intact.
-    fn connected(&self, is_intact: impl Fn(Moment) -> bool) -> BTreeSet<Moment> {
+    fn connected(&self, is_intact: impl Fn(&IncrementName) -> bool) -> BTreeSet<Moment> {
         let mut moments = BTreeSet::from([self.first()]);
         for name in self.increments.values() {
-            if moments.contains(&name.parent) && is_intact(name.moment) {
+            if moments.contains(&name.parent) && is_intact(name) {
                 moments.insert(name.moment);
             }
         }
@@ -158,14 +201,8 @@ impl Chain {
     ///
     /// # Errors
     /// One is missing, damaged or foreign.
-    pub fn path(&self, mut moment: Moment) -> Result<Vec<Link>, Problem> {
-        let mut names = Vec::new();
-        while let Some(name) = self.increments.get(&moment) {
-            names.push(*name);
-            moment = name.parent;
-        }
-        names.reverse();
-
+    pub fn path(&self, moment: Moment) -> Result<Vec<Link>, Problem> {
+        let (start, names) = self.names_up_to(moment);
         let mut path: Vec<Link> = Vec::new();
         for link in in_parallel(&names, |name| self.read(*name)) {
             if let Some((_, previous)) = path.last_mut() {
@@ -173,7 +210,18 @@ impl Chain {
             }
             path.push(link?);
         }
-        if moment == self.first() { Ok(path) } else { Err(missing(moment)) }
+        if start == self.first() { Ok(path) } else { Err(missing(start)) }
+    }
+
+    /// Returns the names on the path to a moment, oldest first, and the moment at which they start.
+    fn names_up_to(&self, mut moment: Moment) -> (Moment, Vec<IncrementName>) {
+        let mut names = Vec::new();
+        while let Some(name) = self.increments.get(&moment) {
+            names.push(*name);
+            moment = name.parent;
+        }
+        names.reverse();
+        (moment, names)
     }
 
     fn read(&self, name: IncrementName) -> Result<Link, Problem> {
@@ -189,13 +237,16 @@ impl Chain {
         Ok((name, increment))
     }
 
-    /// Checks that the files of the full backup and of a path exist, without reading them.
+    /// Checks that the files of the full backup and of the path to a moment exist, without reading them.
     #[must_use]
-    pub fn first_problem_of_listing(&self, path: &[Link]) -> Option<Problem> {
-        let mut files = path.iter().flat_map(|(_, increment)| &increment.files);
-        let wrong = files.find(|file| regular_file_size(&self.listing, &file.name) != Ok(file.size));
-        let problem = wrong.map(|file| Problem::damaged(&file.name, "the file is missing or truncated", ANOTHER_COPY));
-        self.backup.first_problem_of_listing().or(problem.map(in_increments))
+    pub fn first_problem_of_listing(&self, moment: Moment) -> Option<Problem> {
+        let (start, names) = self.names_up_to(moment);
+        let incomplete = names.iter().find(|name| !self.has_files(name)).map(|name| {
+            let files = format!("group-{}-*.data", name.moment.id);
+            in_increments(Problem::damaged(&files, "a file is missing or truncated", ANOTHER_COPY))
+        });
+        let without_start = (start != self.first()).then(|| missing(start));
+        self.backup.first_problem_of_listing().or(without_start).or(incomplete)
     }
 
     /// Returns the keyspaces and the metadata at the end of a path. The groups are those of the full backup.
@@ -205,20 +256,23 @@ impl Chain {
         for (name, increment) in path {
             manifest.cut = name.moment.to_string();
             manifest.moment_ms = name.moment.time_ms;
+            manifest.sequence = name.moment.sequence;
+            manifest.older.clone_from(&increment.older);
             if let Some(metadata) = &increment.metadata {
                 manifest.metadata = metadata.clone();
             }
             let Some(keyspaces) = &increment.keyspaces else { continue };
 
-            // A new leaderless keyspace is neither copied nor known.
             let with_data = |new: &KeyspaceEntry| {
-                if increment.copied.contains(&new.id) {
-                    return Some(new.clone());
+                let old = manifest.keyspaces.iter().find(|old| old.id == new.id && old.name == new.name);
+                match old.filter(|_| !increment.copied.contains(&new.id)) {
+                    Some(old) => {
+                        KeyspaceEntry { settings: new.settings.clone(), receipt: new.receipt.clone(), ..old.clone() }
+                    }
+                    None => new.clone(),
                 }
-                let old = manifest.keyspaces.iter().find(|old| old.id == new.id && old.name == new.name)?;
-                Some(KeyspaceEntry { settings: new.settings.clone(), receipt: new.receipt.clone(), ..old.clone() })
             };
-            manifest.keyspaces = keyspaces.iter().filter_map(with_data).collect();
+            manifest.keyspaces = keyspaces.iter().map(with_data).collect();
         }
         manifest
     }
@@ -272,7 +326,7 @@ impl Chain {
             }
         }
 
-        let intact = self.connected(|moment| !problems.contains_key(&moment));
+        let intact = self.connected(|name| !problems.contains_key(&name.moment));
         (problems.into_values().collect(), intact)
     }
 

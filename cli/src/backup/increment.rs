@@ -1,12 +1,13 @@
 //! Increments: the changes between two cuts.
 //!
 //! An increment consists of data files, and a description that is written last. Its name has its own moment and that of
-//! its *parent*, so a listing shows a whole chain. Names have a random part, so two followers never write the same file.
+//! its *parent*, and the size of its data files. A listing thus shows a whole chain, and whether a file is missing.
+//! Names have a random part, so two followers never write the same file.
 //!
 //! An *idle* increment has no changes, and is never a parent. The next idle one replaces it.
 
 use super::KeyValueRecord;
-use super::manifest::{FileEntry, KeyspaceEntry, Manifest, checksum};
+use super::manifest::{FileEntry, KeyspaceEntry, Manifest, Moment, OlderKeyspace, checksum};
 use bytes::{Buf, Bytes};
 use fulcrum_client::v1;
 use serde::{Deserialize, Serialize};
@@ -18,31 +19,23 @@ const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const RENEW: u8 = 3;
 
-/// A cut that can be restored. Moments sort by their times.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Moment {
-    /// The cut lacks all writes that began after this time, in milliseconds since the Unix epoch.
-    pub time_ms: u64,
-    /// A random number. The data files of an increment have it in place of a group.
-    pub id: u64,
-}
-
 impl Moment {
     /// The moment of a full backup.
     #[must_use]
     pub fn of(manifest: &Manifest) -> Self {
-        Self { time_ms: manifest.moment_ms, id: xxh3_64(manifest.cut.as_bytes()) }
+        Self { sequence: manifest.sequence, time_ms: manifest.moment_ms, id: xxh3_64(manifest.cut.as_bytes()) }
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let (time_ms, id) = text.split_once('-')?;
-        Some(Self { time_ms: time_ms.parse().ok()?, id: id.parse().ok()? })
+        let (time_ms, rest) = text.split_once('-')?;
+        let (sequence, id) = rest.split_once('-')?;
+        Some(Self { sequence: sequence.parse().ok()?, time_ms: time_ms.parse().ok()?, id: id.parse().ok()? })
     }
 }
 
 impl fmt::Display for Moment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.time_ms, self.id)
+        write!(f, "{}-{}-{}", self.time_ms, self.sequence, self.id)
     }
 }
 
@@ -53,16 +46,23 @@ pub struct IncrementName {
     pub moment: Moment,
     /// They begin at this earlier one.
     pub parent: Moment,
-    /// Whether there are no changes.
+    /// The total size of the data files, in bytes.
+    pub data_bytes: u64,
+    /// Whether nothing has changed since the time of the parent.
     pub is_idle: bool,
 }
 
 impl IncrementName {
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (moments, extension) = text.split_once('.')?;
-        let (moment, parent) = moments.split_once('_')?;
-        let name =
-            Self { moment: Moment::parse(moment)?, parent: Moment::parse(parent)?, is_idle: extension == "idle" };
+        let (moment, rest) = moments.split_once('_')?;
+        let (parent, data_bytes) = rest.split_once('_')?;
+        let name = Self {
+            moment: Moment::parse(moment)?,
+            parent: Moment::parse(parent)?,
+            data_bytes: data_bytes.parse().ok()?,
+            is_idle: extension == "idle",
+        };
         (name.parent < name.moment && name.to_string() == text).then_some(name)
     }
 
@@ -75,7 +75,8 @@ impl IncrementName {
 
 impl fmt::Display for IncrementName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}_{}.{}", self.moment, self.parent, if self.is_idle { "idle" } else { "changes" })
+        let extension = if self.is_idle { "idle" } else { "changes" };
+        write!(f, "{}_{}_{}.{extension}", self.moment, self.parent, self.data_bytes)
     }
 }
 
@@ -85,14 +86,16 @@ impl fmt::Display for IncrementName {
 pub struct Increment {
     /// The cut of its full backup.
     pub backup: String,
-    /// The token of its own cut, in base64.
+    /// The token of its own cut, in base64. The groups of an `older` keyspace keep their earlier positions.
     pub token: String,
     /// The changes. Those of each key are in order.
     pub files: Vec<FileEntry>,
     /// The highest version of a value in them.
     pub highest_version: u64,
-    /// The ids of new keyspaces. The files have a put for each of their keys.
+    /// The ids of the keyspaces that begin here. The files have a put for each of their values.
     pub copied: Vec<u64>,
+    /// All keyspaces whose changes it lacks. Their records in its files are incomplete, and do not count.
+    pub older: Vec<OlderKeyspace>,
     /// All keyspaces without their groups, if one was created, altered or dropped.
     pub keyspaces: Option<Vec<KeyspaceEntry>>,
     /// The tokens and the placement settings, if they have changed.
@@ -100,10 +103,17 @@ pub struct Increment {
 }
 
 impl Increment {
-    /// Whether nothing has changed.
+    /// Whether nothing has changed since a moment with these `older` keyspaces.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
-        self.files.is_empty() && self.copied.is_empty() && self.keyspaces.is_none() && self.metadata.is_none()
+    pub fn is_idle(&self, older: &[OlderKeyspace]) -> bool {
+        let has_same_data = self.files.is_empty() && self.copied.is_empty() && self.older == older;
+        has_same_data && self.keyspaces.is_none() && self.metadata.is_none()
+    }
+
+    /// The total size of the data files, in bytes.
+    #[must_use]
+    pub fn data_bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.size).sum()
     }
 
     /// Returns a line of JSON, and a line with its checksum. That also covers the name.

@@ -11,7 +11,7 @@ pub const MANIFEST: &str = "MANIFEST.json";
 /// File name of the manifest's checksum.
 pub const MANIFEST_SUM: &str = "MANIFEST.sum";
 /// Version of the backup format that this program reads and writes.
-pub const FORMAT: u32 = 5;
+pub const FORMAT: u32 = 6;
 
 /// Description of a backup, stored as JSON.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -31,6 +31,8 @@ pub struct Manifest {
     pub begun_at_ms: u64,
     /// The cut lacks all writes that began after this time, in milliseconds since the Unix epoch.
     pub moment_ms: u64,
+    /// The place of the cut in its series. See [`Moment::sequence`].
+    pub sequence: u64,
     /// Set if a follower has made the backup.
     pub follower: Option<FollowerEntry>,
     /// When all data had been read, in milliseconds since the Unix epoch.
@@ -41,6 +43,33 @@ pub struct Manifest {
     pub metadata: v1::BackupMetadata,
     /// The keyspaces in the backup.
     pub keyspaces: Vec<KeyspaceEntry>,
+    /// Those of them that were unavailable. Only the backup of a follower continues without their data.
+    pub older: Vec<OlderKeyspace>,
+}
+
+/// A cut that can be restored. Moments sort by their sequence, which depends on no wall clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Moment {
+    /// Exceeds that of every moment which its writer has seen in the series. A follower raises it by 1 per millisecond.
+    pub sequence: u64,
+    /// The cut lacks all writes that began after this time, in milliseconds since the Unix epoch. It is only a label:
+    /// after a wrong clock, a later moment can have an earlier time.
+    pub time_ms: u64,
+    /// A random number. The data files of an increment have it in place of a group.
+    pub id: u64,
+}
+
+/// A keyspace whose data is older than the moment that lists it: a leaderless one, or an unavailable `async` one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OlderKeyspace {
+    /// Id of the keyspace in the source cluster.
+    pub id: u64,
+    /// Name of the keyspace.
+    pub name: String,
+    /// The moment of its data. `None` if the chain has none.
+    pub moment: Option<Moment>,
 }
 
 /// What a follower adds to its full backups.
@@ -124,7 +153,7 @@ impl KeyspaceEntry {
         let mode = self.settings.mode();
         let caveat = match mode.parse().ok()? {
             Mode::Async => "a moment lacks the writes that a failover has lost, and can have some that one lost later",
-            Mode::Leaderless => "only full backups have it, and they read its keys one by one after their moment",
+            Mode::Leaderless => "only its first moment and the full backups save it, key by key after their moment",
             Mode::Sync | Mode::Raft | Mode::Paxos => return None,
         };
         Some(format!("keyspace '{}' is {mode}: {caveat}", self.name))

@@ -38,39 +38,48 @@ pub enum MergeError {
     Scratch(#[from] io::Error),
 }
 
-/// Returns the state at the end of a path. Only the `wanted` keyspaces have their files in the directory.
+/// The keys that a merge keeps.
+pub struct Selection<'a> {
+    /// The ids of their keyspaces.
+    pub keyspaces: BTreeSet<u64>,
+    /// Their prefix, which can be empty.
+    pub prefix: &'a [u8],
+}
+
+/// Writes the selected keys at the end of a path to `target`. Returns the selected keyspaces with their new files.
 pub fn merge(
     chain: &Chain,
     path: &[Link],
-    wanted: &BTreeSet<u64>,
+    wanted: &Selection<'_>,
+    target: &Directory,
     sort_bytes: usize,
     mut on_records: impl FnMut(u64),
-) -> Result<(Directory, Manifest), MergeError> {
-    // Earlier changes under the id of a copied keyspace belong to another one.
-    let copies = path.iter().flat_map(|(name, increment)| increment.copied.iter().map(|id| (*id, name.moment)));
-    let copied_at = BTreeMap::from_iter(copies);
+) -> Result<Vec<KeyspaceEntry>, MergeError> {
+    let Manifest { mut keyspaces, moment_ms, .. } = chain.manifest_after(path);
+    keyspaces.retain(|keyspace| wanted.keyspaces.contains(&keyspace.id));
+    let new_writer = |keyspace: &KeyspaceEntry| (keyspace.id, GroupWriter::new(target, keyspace.id));
 
+    // The sorter would join the siblings of a leaderless keyspace. Its only changes are one copy, which is in order.
+    let mut unsorted = BTreeMap::from_iter(keyspaces.iter().filter(|found| found.is_leaderless()).map(new_writer));
     let mut sorter = Sorter::default();
-    for (moment, file) in chain.data_files(path) {
-        for block in file.map_err(MergeError::Increment)?.blocks() {
-            let mut changes = block.map_err(MergeError::Increment)?;
-            on_records(changes.len() as u64);
-            changes.retain(|change| wanted.contains(&change.keyspace));
-            changes.retain(|change| copied_at.get(&change.keyspace).is_none_or(|copy| *copy <= moment));
-
-            changes.into_iter().for_each(|change| sorter.add(change));
-            if sorter.bytes >= sort_bytes {
-                sorter.write_run()?;
+    read_changes(chain, path, wanted, &mut on_records, |changes| {
+        for stored in changes {
+            match (unsorted.get_mut(&stored.keyspace), stored.change) {
+                (Some(writer), change) => write_value(writer, stored.key, change)?,
+                (None, change) => sorter.add(StoredChange { change, ..stored }),
             }
         }
-    }
+        if sorter.bytes >= sort_bytes { sorter.write_run() } else { Ok(()) }
+    })?;
     sorter.write_run()?;
 
-    let target = scratch::create()?;
-    let mut manifest = chain.manifest_after(path);
     let highest_change = path.iter().map(|(_, increment)| increment.highest_version).max().unwrap_or(0);
-    for keyspace in manifest.keyspaces.iter_mut().filter(|keyspace| wanted.contains(&keyspace.id)) {
-        let writer = write_keyspace(&chain.backup.directory, keyspace, &sorter.runs, &target)?;
+    for keyspace in &mut keyspaces {
+        let mut writer = unsorted.remove(&keyspace.id).unwrap_or_else(|| new_writer(keyspace).1);
+        let values = GroupRecords::of_keyspace(&chain.backup.directory, keyspace);
+        combine(values, &sorter.runs, keyspace.id, |key, change| {
+            if key.starts_with(wanted.prefix) { write_value(&mut writer, key, change) } else { Ok(()) }
+        })?;
         on_records(keyspace.keys);
 
         keyspace.keys = writer.keys();
@@ -79,29 +88,50 @@ pub fn merge(
             id: keyspace.id,
             epoch: 0,
             index: 0,
-            time_ms: manifest.moment_ms,
+            time_ms: moment_ms,
             keys: keyspace.keys,
             bytes: keyspace.bytes,
             highest_version: keyspace.groups.iter().map(|group| group.highest_version).fold(highest_change, u64::max),
             files: writer.finish()?,
         }];
     }
-    Ok((target, manifest))
+    Ok(keyspaces)
 }
 
-/// Writes the values of a keyspace as one group.
-fn write_keyspace(
-    backup: &Directory,
-    keyspace: &KeyspaceEntry,
-    runs: &[Run],
-    target: &Directory,
-) -> Result<GroupWriter, MergeError> {
-    let mut writer = GroupWriter::new(target, keyspace.id);
-    combine(GroupRecords::of_keyspace(backup, keyspace), runs, keyspace.id, |key, change| match change {
+/// Passes the selected changes of a path to `visit`, block by block.
+fn read_changes(
+    chain: &Chain,
+    path: &[Link],
+    wanted: &Selection<'_>,
+    on_records: &mut impl FnMut(u64),
+    mut visit: impl FnMut(Vec<StoredChange>) -> Result<(), MergeError>,
+) -> Result<(), MergeError> {
+    // A copy replaces all earlier changes under the id of its keyspace.
+    let copies = path.iter().flat_map(|(name, increment)| increment.copied.iter().map(|id| (*id, name.moment)));
+    let copied_at = BTreeMap::from_iter(copies);
+    let older = path.iter().flat_map(|(name, increment)| increment.older.iter().map(|older| (older.id, name.moment)));
+    let incomplete = BTreeSet::from_iter(older);
+
+    for (moment, file) in chain.data_files(path) {
+        for block in file.map_err(MergeError::Increment)?.blocks() {
+            let mut changes = block.map_err(MergeError::Increment)?;
+            on_records(changes.len() as u64);
+            changes
+                .retain(|change| wanted.keyspaces.contains(&change.keyspace) && change.key.starts_with(wanted.prefix));
+            changes.retain(|change| copied_at.get(&change.keyspace).is_none_or(|copy| *copy <= moment));
+            changes.retain(|change| !incomplete.contains(&(change.keyspace, moment)));
+            visit(changes)?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the value that a key has after its changes, if any.
+fn write_value(writer: &mut GroupWriter, key: Bytes, change: KeyChange) -> io::Result<()> {
+    match change {
         KeyChange::Put(value, expires_at_ms) => writer.add(&KeyValueRecord { key, value, expires_at_ms }),
         KeyChange::Delete | KeyChange::Renew(_) => Ok(()),
-    })?;
-    Ok(writer)
+    }
 }
 
 /// Applies the runs to the `values` of a keyspace, and passes on the results in key order. Siblings stay separate.

@@ -25,7 +25,7 @@ pub(super) fn folder() -> PathBuf {
 }
 
 /// Returns a directory in which files can only be added and read.
-pub(super) fn create() -> io::Result<Directory> {
+pub fn create() -> io::Result<Directory> {
     Ok(Arc::new(Scratch { file: tempfile::tempfile_in(folder())?, index: Mutex::default() }))
 }
 

@@ -1,11 +1,18 @@
 //! A series of backups: a directory in which each backup is named after its start. This module also decides which
 //! backups of a series `--keep` removes.
+//!
+//! A name is only a label, because its clock can have been wrong. The sequence in the manifests orders the backups.
 
+use super::chain::{Chain, OpenedChain};
 use super::check::{Backup, Problem, ProblemKind};
 use super::local::PARTIAL;
 use super::manifest::{MANIFEST, MANIFEST_SUM, Manifest};
 use super::storage::{CLAIM, Directory, Entry, INCREMENTS};
 use super::{file, writer};
+use fulcrum_os::clock::{Clock, SystemClock};
+use fulcrum_types::Mono;
+use std::cell::Cell;
+use std::cmp::Reverse;
 use std::io;
 use std::time::{Duration, UNIX_EPOCH};
 use time::OffsetDateTime;
@@ -65,10 +72,56 @@ pub fn manifest_if_complete(directory: &Directory) -> Result<Manifest, Problem> 
     }
 }
 
-/// Counts the backups that reach back from `newest` over a period, including the one before it.
-pub fn count_since(series: &Directory, newest: &Manifest, period_ms: u64) -> io::Result<u64> {
-    let period = name_at(newest.begun_at_ms.saturating_sub(period_ms) + 1)..=name_at(newest.begun_at_ms);
-    Ok(names(series)?.iter().filter(|name| period.contains(*name)).count() as u64 + 1)
+/// Returns the highest sequence of these chains, which are in the order of their names.
+///
+/// # Errors
+/// The storage has failed at the last one, which probably has that sequence.
+pub fn highest_sequence(chains: &[OpenedChain]) -> Result<u64, Problem> {
+    if let Some((_, Err(problem @ Problem { kind: ProblemKind::Unreadable, .. }))) = chains.last() {
+        return Err(problem.clone());
+    }
+    let opened = chains.iter().filter_map(|(_, chain)| chain.as_ref().ok());
+    Ok(opened.map(|chain| chain.last_moment().sequence).max().unwrap_or(0))
+}
+
+/// The source of a follower's sequences: a Lamport clock that also advances with the monotonic clock. The moments of
+/// two followers are thus in order even if their intervals differ.
+pub struct SeriesClock(Cell<(u64, Mono)>);
+
+impl SeriesClock {
+    /// Starts at 1.
+    #[must_use]
+    pub fn start() -> Self {
+        Self(Cell::new((1, SystemClock.now().mono)))
+    }
+
+    /// Returns a sequence above all that it has returned or observed.
+    pub fn next(&self) -> u64 {
+        let sequence = self.peek();
+        self.observe(sequence);
+        sequence
+    }
+
+    /// Makes all later sequences exceed this one.
+    pub fn observe(&self, sequence: u64) {
+        let behind = sequence.saturating_add(1).saturating_sub(self.peek());
+        let (start, started_at) = self.0.get();
+        self.0.set((start.saturating_add(behind), started_at));
+    }
+
+    fn peek(&self) -> u64 {
+        let (start, started_at) = self.0.get();
+        start.saturating_add(SystemClock.now().mono.since(started_at).as_millis() as u64)
+    }
+}
+
+/// The backups that [`prune`] keeps.
+#[derive(Clone, Copy, Debug)]
+pub struct Retention {
+    /// Their smallest number, including the newest one.
+    pub backups: u64,
+    /// They reach back over at least this difference of sequences.
+    pub period_ms: u64,
 }
 
 /// What [`prune`] has done.
@@ -80,33 +133,61 @@ pub struct PruneReport {
     pub ignored: Vec<(String, String)>,
 }
 
-/// Keeps the backup `newest` and the `keep - 1` complete backups before it, and removes older ones. It passes
-/// all their names to `announce` first.
+/// Keeps the backup `newest` and the complete backups before it that `keep` asks for, and removes older ones. It
+/// passes all their names to `announce` first. The last backup with a keyspace that `newest` lacks stays too.
 ///
 /// Only backups of the same cluster instance and the same selection of keyspaces count, and only those are removed. A
-/// rebuilt cluster therefore cannot displace the backups of a lost one. Backups that started later are not examined,
-/// so concurrent commands cannot remove each other's backups.
+/// rebuilt cluster therefore cannot displace the backups of a lost one. Only backups with a lower sequence are
+/// removed, so concurrent commands cannot remove each other's backups.
 ///
 /// # Errors
 /// The storage fails. Some old backups may be removed.
-pub fn prune(series: &Directory, newest: &Manifest, keep: u64, announce: impl Fn(&str)) -> io::Result<PruneReport> {
-    // Names sort by time, so a comparison of names compares the starts of backups.
-    let newest_name = name_at(newest.begun_at_ms);
-    let abandoned_before = name_at(newest.begun_at_ms.saturating_sub(ABANDONED_AFTER_MS));
-    let mut older = names(series)?;
-    older.retain(|name| is_named_after_time(name) && *name < newest_name);
-
+pub fn prune(
+    series: &Directory,
+    newest: &Manifest,
+    keep: Retention,
+    announce: impl Fn(&str),
+) -> io::Result<PruneReport> {
     // Decide about every backup before removing any, from the newest to the oldest.
-    let mut kept = 1;
     let mut report = PruneReport::default();
-    for name in older.into_iter().rev() {
+    let mut older = complete_backups(series, newest, &mut report)?;
+    older.retain(|(_, manifest)| manifest.sequence < newest.sequence);
+    older.sort_by_key(|(_, manifest)| Reverse(manifest.sequence));
+
+    let mut lacking = Vec::from_iter(newest.older.iter().map(|keyspace| keyspace.id));
+    let mut reached = newest.sequence;
+    for (kept, (name, manifest)) in (1..).zip(older) {
+        let is_retained = kept < keep.backups || newest.sequence - reached < keep.period_ms;
+        let is_needed = take_saved(&series.child(&name), &mut lacking);
+        reached = manifest.sequence;
+        if !is_retained && !is_needed {
+            report.removed.push(name);
+        }
+    }
+
+    for name in &report.removed {
+        announce(name);
+    }
+    for name in &report.removed {
+        writer::remove(&series.child(name))?;
+    }
+    Ok(report)
+}
+
+/// Returns the complete backups with the source of `newest`, last name first. Adds the others to the report. Only their
+/// names tell whether they are older.
+fn complete_backups(
+    series: &Directory,
+    newest: &Manifest,
+    report: &mut PruneReport,
+) -> io::Result<Vec<(String, Manifest)>> {
+    let abandoned_before = name_at(newest.begun_at_ms.saturating_sub(ABANDONED_AFTER_MS));
+    let mut complete = Vec::new();
+    for name in names(series)?.into_iter().rev().filter(|name| is_named_after_time(name)) {
         let directory = series.child(&name);
         match manifest_if_complete(&directory) {
-            Ok(manifest) if !manifest.has_source_of(newest) => {
-                report.ignored.push((name, "it is from another cluster, or has other keyspaces".to_owned()));
-            }
-            Ok(_) if kept < keep => kept += 1,
-            Ok(_) => report.removed.push(name),
+            Ok(manifest) if manifest.has_source_of(newest) => complete.push((name, manifest)),
+            Ok(_) => report.ignored.push((name, "it is from another cluster, or has other keyspaces".to_owned())),
             Err(problem) => match problem.kind {
                 ProblemKind::Absent if directory.list().is_ok_and(|left| left.keys().eq([INCREMENTS])) => {
                     writer::remove(&directory)?
@@ -123,14 +204,18 @@ pub fn prune(series: &Directory, newest: &Manifest, keep: u64, announce: impl Fn
             },
         }
     }
+    Ok(complete)
+}
 
-    for name in &report.removed {
-        announce(name);
+/// Removes the keyspaces that a chain has saved from `lacking`. Returns whether it may have any of them.
+fn take_saved(directory: &Directory, lacking: &mut Vec<u64>) -> bool {
+    if lacking.is_empty() {
+        return false;
     }
-    for name in &report.removed {
-        writer::remove(&series.child(name))?;
-    }
-    Ok(report)
+    let Ok(older) = Chain::open(directory).and_then(|chain| chain.older_at(chain.last_moment())) else { return true };
+    let before = lacking.len();
+    lacking.retain(|id| older.iter().any(|keyspace| keyspace.id == *id && keyspace.moment.is_none()));
+    lacking.len() < before
 }
 
 /// Whether a directory contains nothing but the files that a backup writes.

@@ -7,7 +7,9 @@ mod series;
 use super::check::{Backup, Problem, ProblemKind};
 use super::increment::{Increment, IncrementName, KeyChange};
 use super::local::LocalDirectory;
-use super::manifest::{FORMAT, FileEntry, GroupEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
+use super::manifest::{
+    FORMAT, FileEntry, GroupEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, OlderKeyspace, checksum,
+};
 use super::reader::GroupRecords;
 use super::storage::Directory;
 use super::writer::{BackupWriter, GroupWriter};
@@ -76,11 +78,13 @@ fn manifest(groups: Vec<GroupEntry>) -> Manifest {
         cut: "cut-1".into(),
         begun_at_ms: 1,
         moment_ms: 1_000,
+        sequence: 1,
         follower: None,
         ended_at_ms: 2,
         all_keyspaces: true,
         metadata: Default::default(),
         keyspaces: vec![keyspace],
+        older: Vec::new(),
     }
 }
 
@@ -152,7 +156,7 @@ fn the_format_matches_the_golden_file() {
     file::put_record(&mut content, &record(3));
     let files = vec![FileEntry { name: file::name(4, 1), size: 2, keys: 1, checksum: checksum(b"content") }];
     let group = GroupEntry { id: 4, epoch: 1, index: 7, time_ms: 9, highest_version: 5, keys: 1, bytes: 6, files };
-    let name = IncrementName::parse("3-4_1-2.changes").unwrap();
+    let name = IncrementName::parse("3-6-4_1-5-2_7.changes").unwrap();
     let mut changes = bytes::BytesMut::new();
     for change in [KeyChange::Put("v".into(), 5), KeyChange::Delete, KeyChange::Renew(6)] {
         file::put_record(&mut changes, &change.in_keyspace(1, b"k"));

@@ -15,14 +15,14 @@ mod versions;
 
 use crate::args::BackupCommand;
 use crate::backup::check::ProblemKind;
-use crate::backup::increment::Moment;
-use crate::backup::manifest::KeyspaceEntry;
+use crate::backup::manifest::{KeyspaceEntry, Moment, OlderKeyspace};
 use crate::backup::series::show_time;
 use crate::backup::storage::Directory;
 use crate::backup::{Manifest, Problem};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit};
 use crate::outage::{OUTAGE, RETRY_PAUSE, RetryTimer, is_temporary};
+use crate::render::span;
 use fulcrum_api::platform::run_blocking;
 use fulcrum_client::{Error, Keyspace, Range, Row};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -61,14 +61,15 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 }
 
 /// Reads all rows of a keyspace, page by page, in the order of a backup: by key, then by value and expiry time. In a
-/// leaderless keyspace, the level must be `session`, which reads each key from the read quorum.
-fn sorted_pages(keyspace: &Keyspace) -> impl Stream<Item = Result<Vec<Row>, Error>> + use<> {
+/// leaderless keyspace, the level must be `session`, which reads each key from the read quorum. It retries a page for
+/// `retry_for`.
+fn sorted_pages(keyspace: &Keyspace, retry_for: Duration) -> impl Stream<Item = Result<Vec<Row>, Error>> + use<> {
     let scan = keyspace.scan(Range::all());
     let pages = scan.clone().pages().boxed();
 
     // `scan` always starts after the last page that was returned, so that it can replace `pages` after an error.
-    stream::try_unfold((scan, pages), |(scan, mut pages)| async move {
-        let timer = RetryTimer::start(OUTAGE);
+    stream::try_unfold((scan, pages), move |(scan, mut pages)| async move {
+        let timer = RetryTimer::start(retry_for);
         let page = loop {
             match pages.try_next().await {
                 Err(error) if is_temporary(&error) && timer.has_time_left() => {
@@ -130,6 +131,16 @@ fn warn_of_modes<'a>(keyspaces: impl IntoIterator<Item = &'a KeyspaceEntry>) {
     for caveat in BTreeSet::from_iter(keyspaces.into_iter().filter_map(KeyspaceEntry::caveat)) {
         note(format!("warning: {caveat}"));
     }
+}
+
+/// Says how much older than the moment at `moment_ms` the data of a keyspace is.
+fn describe_older(keyspace: &OlderKeyspace, moment_ms: u64) -> String {
+    let name = &keyspace.name;
+    let Some(Moment { time_ms, .. }) = keyspace.moment else {
+        return format!("keyspace '{name}' is not saved, because it was unavailable");
+    };
+    let age = span(Duration::from_millis(moment_ms.saturating_sub(time_ms)));
+    format!("keyspace '{name}' is {age} older: its data is from {}", show_time(time_ms))
 }
 
 /// Describes a backup as JSON. `took` is the duration of the command.

@@ -7,6 +7,7 @@ mod backup_trouble;
 mod encryption;
 mod end_to_end;
 #[cfg(target_os = "linux")]
+mod follower;
 mod lock;
 mod records;
 mod replay;

@@ -34,9 +34,12 @@ type BeginCutRequest struct {
 	// The groups keep their changes after the cut, for a watch.
 	KeepHistory bool `protobuf:"varint,3,opt,name=keep_history,json=keepHistory,proto3" json:"keep_history,omitempty"`
 	// The groups keep only those changes. The cut cannot be read, and does not count towards the limit of backups.
-	HistoryOnly   bool `protobuf:"varint,4,opt,name=history_only,json=historyOnly,proto3" json:"history_only,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	HistoryOnly bool `protobuf:"varint,4,opt,name=history_only,json=historyOnly,proto3" json:"history_only,omitempty"`
+	// An `async` keyspace with a group that cannot be paused does not fail the cut. The cut lists that keyspace without
+	// groups. It still fails if such a group is the home of an unresolved transaction in another keyspace.
+	OmitUnavailable bool `protobuf:"varint,5,opt,name=omit_unavailable,json=omitUnavailable,proto3" json:"omit_unavailable,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *BeginCutRequest) Reset() {
@@ -97,6 +100,13 @@ func (x *BeginCutRequest) GetHistoryOnly() bool {
 	return false
 }
 
+func (x *BeginCutRequest) GetOmitUnavailable() bool {
+	if x != nil {
+		return x.OmitUnavailable
+	}
+	return false
+}
+
 // A consistent cut. Routers do not store it, so the client sends it back unchanged with each request.
 type Cut struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -108,7 +118,9 @@ type Cut struct {
 	// Groups of the requested keyspaces.
 	Groups []*Cut_Group `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`
 	// The cut as `after_snapshot` or `until_snapshot` of a watch.
-	Snapshot      []byte `protobuf:"bytes,6,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	Snapshot []byte `protobuf:"bytes,6,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	// The router's wall clock after the cut, in milliseconds since the Unix epoch.
+	RouterTimeMs  uint64 `protobuf:"varint,7,opt,name=router_time_ms,json=routerTimeMs,proto3" json:"router_time_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -183,6 +195,13 @@ func (x *Cut) GetSnapshot() []byte {
 		return x.Snapshot
 	}
 	return nil
+}
+
+func (x *Cut) GetRouterTimeMs() uint64 {
+	if x != nil {
+		return x.RouterTimeMs
+	}
+	return 0
 }
 
 type ReadCutRequest struct {
@@ -751,8 +770,10 @@ type RecordVerifiedRequest struct {
 	AgeMs uint64 `protobuf:"varint,1,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
 	// The age is that of the newest restorable moment instead. Only this router exports it, and stores nothing.
 	IsRestorableMoment bool `protobuf:"varint,2,opt,name=is_restorable_moment,json=isRestorableMoment,proto3" json:"is_restorable_moment,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The keyspaces whose restorable data is older than that moment.
+	Older         []*RecordVerifiedRequest_OlderKeyspace `protobuf:"bytes,3,rep,name=older,proto3" json:"older,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RecordVerifiedRequest) Reset() {
@@ -797,6 +818,13 @@ func (x *RecordVerifiedRequest) GetIsRestorableMoment() bool {
 		return x.IsRestorableMoment
 	}
 	return false
+}
+
+func (x *RecordVerifiedRequest) GetOlder() []*RecordVerifiedRequest_OlderKeyspace {
+	if x != nil {
+		return x.Older
+	}
+	return nil
 }
 
 type RecordVerifiedResponse struct {
@@ -966,17 +994,71 @@ func (x *CutPage_Row) GetValue() *Value {
 	return nil
 }
 
+type RecordVerifiedRequest_OlderKeyspace struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The age of its data. Absent if the follower's chain has none.
+	AgeMs         *uint64 `protobuf:"varint,2,opt,name=age_ms,json=ageMs,proto3,oneof" json:"age_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordVerifiedRequest_OlderKeyspace) Reset() {
+	*x = RecordVerifiedRequest_OlderKeyspace{}
+	mi := &file_fulcrum_v1_backup_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordVerifiedRequest_OlderKeyspace) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordVerifiedRequest_OlderKeyspace) ProtoMessage() {}
+
+func (x *RecordVerifiedRequest_OlderKeyspace) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_backup_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordVerifiedRequest_OlderKeyspace.ProtoReflect.Descriptor instead.
+func (*RecordVerifiedRequest_OlderKeyspace) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_backup_proto_rawDescGZIP(), []int{13, 0}
+}
+
+func (x *RecordVerifiedRequest_OlderKeyspace) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *RecordVerifiedRequest_OlderKeyspace) GetAgeMs() uint64 {
+	if x != nil && x.AgeMs != nil {
+		return *x.AgeMs
+	}
+	return 0
+}
+
 var File_fulcrum_v1_backup_proto protoreflect.FileDescriptor
 
 const file_fulcrum_v1_backup_proto_rawDesc = "" +
 	"\n" +
 	"\x17fulcrum/v1/backup.proto\x12\n" +
-	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\x1a\x16fulcrum/v1/admin.proto\"\x85\x01\n" +
+	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\x1a\x16fulcrum/v1/admin.proto\"\xb0\x01\n" +
 	"\x0fBeginCutRequest\x12\x1c\n" +
 	"\tkeyspaces\x18\x01 \x03(\tR\tkeyspaces\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x06R\x02id\x12!\n" +
 	"\fkeep_history\x18\x03 \x01(\bR\vkeepHistory\x12!\n" +
-	"\fhistory_only\x18\x04 \x01(\bR\vhistoryOnly\"\xea\x02\n" +
+	"\fhistory_only\x18\x04 \x01(\bR\vhistoryOnly\x12)\n" +
+	"\x10omit_unavailable\x18\x05 \x01(\bR\x0fomitUnavailable\"\x90\x03\n" +
 	"\x03Cut\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
@@ -985,7 +1067,8 @@ const file_fulcrum_v1_backup_proto_rawDesc = "" +
 	"mapVersion\x122\n" +
 	"\tkeyspaces\x18\x04 \x03(\v2\x14.fulcrum.v1.KeyspaceR\tkeyspaces\x12-\n" +
 	"\x06groups\x18\x05 \x03(\v2\x15.fulcrum.v1.Cut.GroupR\x06groups\x12\x1a\n" +
-	"\bsnapshot\x18\x06 \x01(\fR\bsnapshot\x1a\x93\x01\n" +
+	"\bsnapshot\x18\x06 \x01(\fR\bsnapshot\x12$\n" +
+	"\x0erouter_time_ms\x18\a \x01(\x04R\frouterTimeMs\x1a\x93\x01\n" +
 	"\x05Group\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\x04R\bkeyspace\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12'\n" +
@@ -1029,10 +1112,15 @@ const file_fulcrum_v1_backup_proto_rawDesc = "" +
 	"\x06tokens\x18\x01 \x03(\v2\x16.fulcrum.v1.SavedTokenR\x06tokens\"M\n" +
 	"\x15RestoreTokensResponse\x12\x1a\n" +
 	"\brestored\x18\x01 \x03(\tR\brestored\x12\x18\n" +
-	"\askipped\x18\x02 \x03(\tR\askipped\"`\n" +
+	"\askipped\x18\x02 \x03(\tR\askipped\"\xef\x01\n" +
 	"\x15RecordVerifiedRequest\x12\x15\n" +
 	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x120\n" +
-	"\x14is_restorable_moment\x18\x02 \x01(\bR\x12isRestorableMoment\"\x18\n" +
+	"\x14is_restorable_moment\x18\x02 \x01(\bR\x12isRestorableMoment\x12E\n" +
+	"\x05older\x18\x03 \x03(\v2/.fulcrum.v1.RecordVerifiedRequest.OlderKeyspaceR\x05older\x1aF\n" +
+	"\rOlderKeyspace\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
+	"\x06age_ms\x18\x02 \x01(\x04H\x00R\x05ageMs\x88\x01\x01B\t\n" +
+	"\a_age_ms\"\x18\n" +
 	"\x16RecordVerifiedResponse2\xf9\x03\n" +
 	"\x06Backup\x125\n" +
 	"\x05Begin\x12\x1b.fulcrum.v1.BeginCutRequest\x1a\x0f.fulcrum.v1.Cut\x129\n" +
@@ -1056,61 +1144,63 @@ func file_fulcrum_v1_backup_proto_rawDescGZIP() []byte {
 	return file_fulcrum_v1_backup_proto_rawDescData
 }
 
-var file_fulcrum_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_fulcrum_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_fulcrum_v1_backup_proto_goTypes = []any{
-	(*BeginCutRequest)(nil),          // 0: fulcrum.v1.BeginCutRequest
-	(*Cut)(nil),                      // 1: fulcrum.v1.Cut
-	(*ReadCutRequest)(nil),           // 2: fulcrum.v1.ReadCutRequest
-	(*CutPage)(nil),                  // 3: fulcrum.v1.CutPage
-	(*KeepCutRequest)(nil),           // 4: fulcrum.v1.KeepCutRequest
-	(*KeepCutResponse)(nil),          // 5: fulcrum.v1.KeepCutResponse
-	(*EndCutRequest)(nil),            // 6: fulcrum.v1.EndCutRequest
-	(*EndCutResponse)(nil),           // 7: fulcrum.v1.EndCutResponse
-	(*GetBackupMetadataRequest)(nil), // 8: fulcrum.v1.GetBackupMetadataRequest
-	(*BackupMetadata)(nil),           // 9: fulcrum.v1.BackupMetadata
-	(*SavedToken)(nil),               // 10: fulcrum.v1.SavedToken
-	(*RestoreTokensRequest)(nil),     // 11: fulcrum.v1.RestoreTokensRequest
-	(*RestoreTokensResponse)(nil),    // 12: fulcrum.v1.RestoreTokensResponse
-	(*RecordVerifiedRequest)(nil),    // 13: fulcrum.v1.RecordVerifiedRequest
-	(*RecordVerifiedResponse)(nil),   // 14: fulcrum.v1.RecordVerifiedResponse
-	(*Cut_Group)(nil),                // 15: fulcrum.v1.Cut.Group
-	(*CutPage_Row)(nil),              // 16: fulcrum.v1.CutPage.Row
-	(*Keyspace)(nil),                 // 17: fulcrum.v1.Keyspace
-	(*PlacementSettings)(nil),        // 18: fulcrum.v1.PlacementSettings
-	(*LogPosition)(nil),              // 19: fulcrum.v1.LogPosition
-	(*Value)(nil),                    // 20: fulcrum.v1.Value
+	(*BeginCutRequest)(nil),                     // 0: fulcrum.v1.BeginCutRequest
+	(*Cut)(nil),                                 // 1: fulcrum.v1.Cut
+	(*ReadCutRequest)(nil),                      // 2: fulcrum.v1.ReadCutRequest
+	(*CutPage)(nil),                             // 3: fulcrum.v1.CutPage
+	(*KeepCutRequest)(nil),                      // 4: fulcrum.v1.KeepCutRequest
+	(*KeepCutResponse)(nil),                     // 5: fulcrum.v1.KeepCutResponse
+	(*EndCutRequest)(nil),                       // 6: fulcrum.v1.EndCutRequest
+	(*EndCutResponse)(nil),                      // 7: fulcrum.v1.EndCutResponse
+	(*GetBackupMetadataRequest)(nil),            // 8: fulcrum.v1.GetBackupMetadataRequest
+	(*BackupMetadata)(nil),                      // 9: fulcrum.v1.BackupMetadata
+	(*SavedToken)(nil),                          // 10: fulcrum.v1.SavedToken
+	(*RestoreTokensRequest)(nil),                // 11: fulcrum.v1.RestoreTokensRequest
+	(*RestoreTokensResponse)(nil),               // 12: fulcrum.v1.RestoreTokensResponse
+	(*RecordVerifiedRequest)(nil),               // 13: fulcrum.v1.RecordVerifiedRequest
+	(*RecordVerifiedResponse)(nil),              // 14: fulcrum.v1.RecordVerifiedResponse
+	(*Cut_Group)(nil),                           // 15: fulcrum.v1.Cut.Group
+	(*CutPage_Row)(nil),                         // 16: fulcrum.v1.CutPage.Row
+	(*RecordVerifiedRequest_OlderKeyspace)(nil), // 17: fulcrum.v1.RecordVerifiedRequest.OlderKeyspace
+	(*Keyspace)(nil),                            // 18: fulcrum.v1.Keyspace
+	(*PlacementSettings)(nil),                   // 19: fulcrum.v1.PlacementSettings
+	(*LogPosition)(nil),                         // 20: fulcrum.v1.LogPosition
+	(*Value)(nil),                               // 21: fulcrum.v1.Value
 }
 var file_fulcrum_v1_backup_proto_depIdxs = []int32{
-	17, // 0: fulcrum.v1.Cut.keyspaces:type_name -> fulcrum.v1.Keyspace
+	18, // 0: fulcrum.v1.Cut.keyspaces:type_name -> fulcrum.v1.Keyspace
 	15, // 1: fulcrum.v1.Cut.groups:type_name -> fulcrum.v1.Cut.Group
 	1,  // 2: fulcrum.v1.ReadCutRequest.cut:type_name -> fulcrum.v1.Cut
 	16, // 3: fulcrum.v1.CutPage.rows:type_name -> fulcrum.v1.CutPage.Row
 	1,  // 4: fulcrum.v1.KeepCutRequest.cut:type_name -> fulcrum.v1.Cut
 	1,  // 5: fulcrum.v1.EndCutRequest.cut:type_name -> fulcrum.v1.Cut
-	18, // 6: fulcrum.v1.BackupMetadata.placement:type_name -> fulcrum.v1.PlacementSettings
+	19, // 6: fulcrum.v1.BackupMetadata.placement:type_name -> fulcrum.v1.PlacementSettings
 	10, // 7: fulcrum.v1.BackupMetadata.tokens:type_name -> fulcrum.v1.SavedToken
 	10, // 8: fulcrum.v1.RestoreTokensRequest.tokens:type_name -> fulcrum.v1.SavedToken
-	19, // 9: fulcrum.v1.Cut.Group.at:type_name -> fulcrum.v1.LogPosition
-	20, // 10: fulcrum.v1.CutPage.Row.value:type_name -> fulcrum.v1.Value
-	0,  // 11: fulcrum.v1.Backup.Begin:input_type -> fulcrum.v1.BeginCutRequest
-	2,  // 12: fulcrum.v1.Backup.Read:input_type -> fulcrum.v1.ReadCutRequest
-	4,  // 13: fulcrum.v1.Backup.Keep:input_type -> fulcrum.v1.KeepCutRequest
-	6,  // 14: fulcrum.v1.Backup.End:input_type -> fulcrum.v1.EndCutRequest
-	8,  // 15: fulcrum.v1.Backup.GetMetadata:input_type -> fulcrum.v1.GetBackupMetadataRequest
-	11, // 16: fulcrum.v1.Backup.RestoreTokens:input_type -> fulcrum.v1.RestoreTokensRequest
-	13, // 17: fulcrum.v1.Backup.RecordVerified:input_type -> fulcrum.v1.RecordVerifiedRequest
-	1,  // 18: fulcrum.v1.Backup.Begin:output_type -> fulcrum.v1.Cut
-	3,  // 19: fulcrum.v1.Backup.Read:output_type -> fulcrum.v1.CutPage
-	5,  // 20: fulcrum.v1.Backup.Keep:output_type -> fulcrum.v1.KeepCutResponse
-	7,  // 21: fulcrum.v1.Backup.End:output_type -> fulcrum.v1.EndCutResponse
-	9,  // 22: fulcrum.v1.Backup.GetMetadata:output_type -> fulcrum.v1.BackupMetadata
-	12, // 23: fulcrum.v1.Backup.RestoreTokens:output_type -> fulcrum.v1.RestoreTokensResponse
-	14, // 24: fulcrum.v1.Backup.RecordVerified:output_type -> fulcrum.v1.RecordVerifiedResponse
-	18, // [18:25] is the sub-list for method output_type
-	11, // [11:18] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	17, // 9: fulcrum.v1.RecordVerifiedRequest.older:type_name -> fulcrum.v1.RecordVerifiedRequest.OlderKeyspace
+	20, // 10: fulcrum.v1.Cut.Group.at:type_name -> fulcrum.v1.LogPosition
+	21, // 11: fulcrum.v1.CutPage.Row.value:type_name -> fulcrum.v1.Value
+	0,  // 12: fulcrum.v1.Backup.Begin:input_type -> fulcrum.v1.BeginCutRequest
+	2,  // 13: fulcrum.v1.Backup.Read:input_type -> fulcrum.v1.ReadCutRequest
+	4,  // 14: fulcrum.v1.Backup.Keep:input_type -> fulcrum.v1.KeepCutRequest
+	6,  // 15: fulcrum.v1.Backup.End:input_type -> fulcrum.v1.EndCutRequest
+	8,  // 16: fulcrum.v1.Backup.GetMetadata:input_type -> fulcrum.v1.GetBackupMetadataRequest
+	11, // 17: fulcrum.v1.Backup.RestoreTokens:input_type -> fulcrum.v1.RestoreTokensRequest
+	13, // 18: fulcrum.v1.Backup.RecordVerified:input_type -> fulcrum.v1.RecordVerifiedRequest
+	1,  // 19: fulcrum.v1.Backup.Begin:output_type -> fulcrum.v1.Cut
+	3,  // 20: fulcrum.v1.Backup.Read:output_type -> fulcrum.v1.CutPage
+	5,  // 21: fulcrum.v1.Backup.Keep:output_type -> fulcrum.v1.KeepCutResponse
+	7,  // 22: fulcrum.v1.Backup.End:output_type -> fulcrum.v1.EndCutResponse
+	9,  // 23: fulcrum.v1.Backup.GetMetadata:output_type -> fulcrum.v1.BackupMetadata
+	12, // 24: fulcrum.v1.Backup.RestoreTokens:output_type -> fulcrum.v1.RestoreTokensResponse
+	14, // 25: fulcrum.v1.Backup.RecordVerified:output_type -> fulcrum.v1.RecordVerifiedResponse
+	19, // [19:26] is the sub-list for method output_type
+	12, // [12:19] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_backup_proto_init() }
@@ -1122,13 +1212,14 @@ func file_fulcrum_v1_backup_proto_init() {
 	file_fulcrum_v1_admin_proto_init()
 	file_fulcrum_v1_backup_proto_msgTypes[3].OneofWrappers = []any{}
 	file_fulcrum_v1_backup_proto_msgTypes[10].OneofWrappers = []any{}
+	file_fulcrum_v1_backup_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_backup_proto_rawDesc), len(file_fulcrum_v1_backup_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

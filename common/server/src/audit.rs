@@ -14,8 +14,11 @@
 //! `audit.required = false`, the action runs anyway. If only the second entry fails, the caller still gets the
 //! response, because the action has happened. The normal log still has that entry.
 //!
-//! Entries contain no values and no secrets. Calls without a valid token are not logged here, so that unauthenticated
-//! clients cannot fill the file. The authentication layer logs them.
+//! A backup follower repeats its calls every few seconds, so these have fewer entries ([`Logging`]). A range delete is
+//! no operator action, but has one entry too, because its undo needs its time ([`RangeDeleteEntry`]).
+//!
+//! Entries contain no keys, no values and no secrets. Calls without a valid token are not logged here, so that
+//! unauthenticated clients cannot fill the file. The authentication layer logs them.
 
 mod config;
 mod file;
@@ -31,13 +34,14 @@ use file::Writer;
 use fulcrum_api::task;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::status::{error_from_status, error_to_status};
+use fulcrum_api::wire::v1;
 use fulcrum_metadata::error::StartError;
 use fulcrum_os::clock::Clock;
 use fulcrum_os::entropy::random_u64;
-use fulcrum_types::{Mono, Now, RequestError};
+use fulcrum_types::{Mono, Now, RequestError, TraceContext};
 use line::{AuditPhase, Line};
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -50,6 +54,8 @@ use tonic::{Request, Status};
 /// one day's rejections take at most a few megabytes.
 const MAX_REJECTIONS: u64 = 100;
 const REJECTION_WINDOW: Duration = Duration::from_secs(10 * 60);
+/// Maximum number of range deletes in the file within `REJECTION_WINDOW`. A full disk would stop operator actions.
+const MAX_RANGE_DELETES: u64 = 1_000;
 
 /// Audit log of one service.
 #[derive(Clone)]
@@ -58,6 +64,7 @@ pub struct Audit {
     /// Whether an action is rejected if its entry cannot be written.
     required: bool,
     rejections: Arc<RejectionLimit>,
+    range_deletes: Arc<Mutex<LogRateLimiter>>,
     clock: Arc<dyn Clock>,
 }
 
@@ -68,6 +75,36 @@ struct RejectionLimit {
     left_out: AtomicU64,
 }
 
+/// The entries of a permitted action. A rejected one always has one entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Logging {
+    /// One before the action, and one with its outcome.
+    BeginAndEnd,
+    /// Only one before the action.
+    Once,
+    /// None. It suits only an action that neither returns nor changes stored data.
+    Never,
+}
+
+/// The entry of a range delete that has not begun yet.
+pub struct RangeDeleteEntry {
+    audit: Audit,
+    line: Line,
+}
+
+impl RangeDeleteEntry {
+    /// Writes the entry with the current time. It never waits or fails, because deletes must work on a full disk.
+    pub fn write(self) {
+        let now = self.audit.clock.now();
+        let line = log_line(self.line.to_json(now.wall_ms, AuditPhase::Once, None, None));
+        let Some(writer) = &self.audit.writer else { return };
+        let (is_within_limit, _) = self.audit.range_deletes.lock().one_more(now.mono);
+        if is_within_limit && let Err(reason) = writer.write_notice(line) {
+            log_failure(writer, &reason);
+        }
+    }
+}
+
 /// A requested operator action, with its caller, address, arguments and span.
 #[derive(Debug)]
 pub struct AuditedCall {
@@ -76,6 +113,7 @@ pub struct AuditedCall {
     peer: Option<SocketAddr>,
     arguments: Value,
     span: Span,
+    logging: Logging,
 }
 
 impl AuditedCall {
@@ -88,10 +126,17 @@ impl AuditedCall {
         Ok(Self {
             verb,
             caller: Caller::of(request)?,
-            peer: request.extensions().get::<ConnectionInfo>().and_then(|from| from.peer),
+            peer: peer_of(request),
             arguments,
             span: begin_for(verb.name(), request),
+            logging: Logging::BeginAndEnd,
         })
+    }
+
+    /// Sets the entries that the action gets if it is permitted.
+    #[must_use]
+    pub fn logged(self, logging: Logging) -> Self {
+        Self { logging, ..self }
     }
 
     /// Checks that the caller may perform the action on this keyspace, or on the cluster if `keyspace` is `None`.
@@ -117,8 +162,24 @@ impl Audit {
                 limiter: Mutex::new(LogRateLimiter::new(MAX_REJECTIONS, REJECTION_WINDOW)),
                 left_out: AtomicU64::new(0),
             }),
+            range_deletes: Arc::new(Mutex::new(LogRateLimiter::new(MAX_RANGE_DELETES, REJECTION_WINDOW))),
             clock,
         })
+    }
+
+    /// Prepares the entry of a range delete. It names the keyspace, but no prefix or bound, because those are keys.
+    ///
+    /// # Errors
+    /// If the service was set up without an authentication layer.
+    pub fn range_delete(
+        &self,
+        request: &Request<v1::DeleteRangeRequest>,
+        trace: Option<TraceContext>,
+    ) -> Result<RangeDeleteEntry, Status> {
+        let arguments = json!({"keyspace": request.get_ref().keyspace, "all": request.get_ref().all});
+        let caller = Caller::of(request)?;
+        let line = Line::of_action("range.delete", &caller, peer_of(request), trace, arguments, random_u64());
+        Ok(RangeDeleteEntry { audit: self.clone(), line })
     }
 
     /// Checks the caller's rights, then performs and logs the action of a request. `keyspace` is `None` for actions on
@@ -157,11 +218,16 @@ impl Audit {
             return Err(error_to_status(&error));
         }
 
-        let begin = line.to_json(started.wall_ms, AuditPhase::Begin, None, None);
         // Create the `AuditScope` guard before writing the first entry, because the client can disconnect during the
         // write.
-        let mut scope = AuditScope { audit: self, line, started: started.mono, has_ended: false };
-        let written = self.write(begin, AuditPhase::Begin).await;
+        let has_end = call.logging == Logging::BeginAndEnd;
+        let phase = if has_end { AuditPhase::Begin } else { AuditPhase::Once };
+        let first = (call.logging != Logging::Never).then(|| line.to_json(started.wall_ms, phase, None, None));
+        let mut scope = AuditScope { audit: self, line, started: started.mono, has_ended: !has_end };
+        let written = match first {
+            Some(first) => self.write(first, phase).await,
+            None => Ok(()),
+        };
         if self.required
             && let Err(reason) = written
         {
@@ -176,12 +242,12 @@ impl Audit {
 
         let result = work.await;
         let error = result.as_ref().err().map(error_from_status);
-        let outcome = error.as_ref().map_or(("done", String::new()), |error| (error.code(), error.to_string()));
-
-        let end = scope.take_end_entry(outcome);
-        // The action has happened, so the caller gets its result even if the file cannot be written. The normal log has
-        // the entry.
-        let _ = self.write(end, AuditPhase::End).await;
+        if has_end {
+            let outcome = error.as_ref().map_or(("done", String::new()), |error| (error.code(), error.to_string()));
+            // The action has happened, so the caller gets its result even if the file cannot be written. The normal log
+            // has the entry.
+            let _ = self.write(scope.take_end_entry(outcome), AuditPhase::End).await;
+        }
         call.span.end(error.as_ref());
         result
     }
@@ -215,7 +281,7 @@ impl Audit {
         let Some(writer) = &self.writer else { return Ok(()) };
         let written = match phase {
             AuditPhase::Refused => writer.write_rejection(line).await,
-            AuditPhase::Begin | AuditPhase::End => writer.write(line).await,
+            AuditPhase::Begin | AuditPhase::End | AuditPhase::Once => writer.write(line).await,
         };
         written.inspect_err(|reason| log_failure(writer, reason))
     }
@@ -227,6 +293,10 @@ impl Audit {
             writer.write_later(line);
         }
     }
+}
+
+fn peer_of<T>(request: &Request<T>) -> Option<SocketAddr> {
+    request.extensions().get::<ConnectionInfo>().and_then(|from| from.peer)
 }
 
 /// Writes the entry to the normal log and returns it as text.

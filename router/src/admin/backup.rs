@@ -1,7 +1,7 @@
 //! The `Backup` service: makes consistent cuts across all groups and reads the groups' state at the cut.
 //!
 //! A *cut* is a moment at which all groups are paused. Each replica pins its state at that moment. A
-//! client makes a backup with four calls, which need the right `read` and go to the audit log:
+//! client makes a backup with four calls, which need the right `read`:
 //!
 //! | call | effect |
 //! | --- | --- |
@@ -16,6 +16,8 @@
 //! The cut of a caller that cannot read all keyspaces is *restricted*: routers make few such cuts per second, and
 //! replicas pin few of them.
 //!
+//! The audit log records the calls that give access to data or tokens. A moment of a follower thus has one entry.
+//!
 //! Leaderless keyspaces have no log that a cut could pause. The response lists them, and the client scans them.
 
 mod begin;
@@ -27,6 +29,7 @@ pub(crate) use metadata::follow_verified;
 use crate::admin::{invalid, store_error};
 use crate::calls::{GROUP_BYTES, charge_call};
 use crate::cuts::{Cutter, groups_of, owners_at};
+use crate::metrics::Metrics;
 use crate::timers::CUT_STEP_TIMEOUT;
 use fulcrum_api::wire::backup::cut_from_wire;
 use fulcrum_api::wire::{Malformed, status, v1};
@@ -36,13 +39,12 @@ use fulcrum_cluster::rights::Scope;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_os::Clock;
 use fulcrum_routing::{GroupClient, RoutingTable};
-use fulcrum_server::audit::{Audit, AuditedCall};
+use fulcrum_server::audit::{Audit, AuditedCall, Logging};
 use fulcrum_server::auth::{Caller, Verb};
 use fulcrum_server::pools::Account;
 use fulcrum_types::{Cut, CutId, CutPoint, GroupId, KeyspaceId, MapVersion, Participant, RequestError, Right};
-use prometheus::IntGauge;
 use reader::CutReader;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +68,7 @@ pub(crate) struct BackupService {
     pub(crate) clock: Arc<dyn Clock>,
     /// When this router began its last restricted cut.
     pub(crate) last_restricted_cut: Arc<Mutex<Option<Instant>>>,
-    pub(crate) restorable_timestamp: IntGauge,
+    pub(crate) metrics: Arc<Metrics>,
 }
 
 type CutPageSender = mpsc::Sender<Result<v1::CutPage, Status>>;
@@ -131,7 +133,8 @@ fn reads_all_keyspaces<T>(request: &Request<T>) -> bool {
 impl v1::backup_server::Backup for BackupService {
     async fn begin(&self, request: Request<v1::BeginCutRequest>) -> Result<Response<v1::Cut>, Status> {
         let arguments = json!({"keyspaces": request.get_ref().keyspaces});
-        let call = AuditedCall::by(&request, Verb::BeginBackup, arguments)?;
+        let logging = if request.get_ref().history_only { Logging::Never } else { Logging::BeginAndEnd };
+        let call = AuditedCall::by(&request, Verb::BeginBackup, arguments)?.logged(logging);
         // The caller needs the right for each named keyspace, or for all if it names none.
         let permitted = match request.get_ref().keyspaces.as_slice() {
             [] => call.permitted(None),
@@ -166,7 +169,7 @@ impl v1::backup_server::Backup for BackupService {
             self.cutter().keep(cut.id, cut.points.into_keys().collect()).await.map_err(to_status)?;
             Ok(Response::new(v1::KeepCutResponse {}))
         };
-        self.audit.verb(&request, Verb::KeepBackup, json!({"cut": wire.map(|cut| cut.id)}), None, work).await
+        self.audited(&request, Verb::KeepBackup, json!({"cut": wire.map(|cut| cut.id)}), Logging::Never, work).await
     }
 
     async fn end(&self, request: Request<v1::EndCutRequest>) -> Result<Response<v1::EndCutResponse>, Status> {
@@ -184,7 +187,7 @@ impl v1::backup_server::Backup for BackupService {
             self.cutter().end(&cut);
             Ok(Response::new(v1::EndCutResponse {}))
         };
-        self.audit.verb(&request, Verb::EndBackup, json!({"cut": wire.map(|cut| cut.id)}), None, work).await
+        self.audited(&request, Verb::EndBackup, json!({"cut": wire.map(|cut| cut.id)}), Logging::Never, work).await
     }
 
     async fn get_metadata(
@@ -193,7 +196,7 @@ impl v1::backup_server::Backup for BackupService {
     ) -> Result<Response<v1::BackupMetadata>, Status> {
         let work =
             async { if reads_all_keyspaces(&request) { self.metadata().await } else { self.instance_only().await } };
-        self.audit.verb(&request, Verb::ReadBackupMetadata, json!({}), None, work).await.map(Response::new)
+        self.audited(&request, Verb::ReadBackupMetadata, json!({}), Logging::Once, work).await.map(Response::new)
     }
 
     async fn restore_tokens(
@@ -212,16 +215,31 @@ impl v1::backup_server::Backup for BackupService {
         &self,
         request: Request<v1::RecordVerifiedRequest>,
     ) -> Result<Response<v1::RecordVerifiedResponse>, Status> {
-        let v1::RecordVerifiedRequest { age_ms, is_restorable_moment } = request.get_ref();
+        let v1::RecordVerifiedRequest { age_ms, is_restorable_moment, .. } = request.get_ref();
         let arguments = json!({"age_ms": age_ms, "is_restorable_moment": is_restorable_moment});
         let work = self.record_backup(request.get_ref());
-        self.audit.verb(&request, Verb::RecordBackup, arguments, None, work).await.map(Response::new)
+        let logging = if *is_restorable_moment { Logging::Never } else { Logging::BeginAndEnd };
+        self.audited(&request, Verb::RecordBackup, arguments, logging, work).await.map(Response::new)
     }
 }
 
 impl BackupService {
     pub(crate) fn cutter(&self) -> Cutter {
         Cutter { groups: self.groups.clone(), table: self.table.clone(), store: self.store.clone() }
+    }
+
+    /// Checks the caller's rights in the cluster, and performs an action.
+    async fn audited<R: Sync, T>(
+        &self,
+        request: &Request<R>,
+        verb: Verb,
+        arguments: Value,
+        logging: Logging,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let call = AuditedCall::by(request, verb, arguments)?.logged(logging);
+        let permitted = call.permitted(None);
+        self.audit.perform(call, permitted, work).await
     }
 
     /// Checks that the caller may read a group. The keyspace comes from the map, because a client can forge its cut.

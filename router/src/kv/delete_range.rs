@@ -18,6 +18,7 @@ use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
+use fulcrum_server::audit::RangeDeleteEntry;
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{ErrorAction, Level, RequestError, TraceContext};
@@ -44,6 +45,8 @@ pub(crate) struct RangeDelete {
     page_time: Duration,
     /// Number of pages begun so far.
     pages: u64,
+    /// `None` once the audit log has it.
+    entry: Option<RangeDeleteEntry>,
 }
 
 impl RangeDelete {
@@ -53,6 +56,7 @@ impl RangeDelete {
         lifecycle: Lifecycle,
         request: v1::DeleteRangeRequest,
         page_time: Duration,
+        entry: RangeDeleteEntry,
     ) -> Result<Self, RequestError> {
         // Deleting every key needs the explicit flag, so that a forgotten range deletes nothing.
         let v1::DeleteRangeRequest { keyspace, start, end, prefix, all, resume_token, session } = request;
@@ -61,6 +65,9 @@ impl RangeDelete {
             let reason = "set either a range (`prefix`, `start`, `end`), or `all` to delete every key".into();
             return Err(RequestError::Invalid { reason });
         }
+
+        // The call that has issued a resume token has logged the delete.
+        let entry = resume_token.is_empty().then_some(entry);
 
         // The scan must see every acknowledged write. Each of its pages fits into one batch.
         dispatch.catch_up(session_map_version(session.as_ref()), Instant::now() + page_time).await?;
@@ -76,7 +83,7 @@ impl RangeDelete {
             ..v1::ScanRequest::default()
         };
         let scan = Scan::new(dispatch.clone(), keys)?.with_page_rows(MAX_BATCH_OPS);
-        Ok(Self { dispatch: dispatch.clone(), lifecycle, scan, keyspace, session, page_time, pages: 0 })
+        Ok(Self { dispatch: dispatch.clone(), lifecycle, scan, keyspace, session, page_time, pages: 0, entry })
     }
 
     /// Deletes until the range ends, an error occurs, or the client cancels the call.
@@ -113,6 +120,11 @@ impl RangeDelete {
             let trace = if self.pages < PAGES_TRACED { trace } else { None };
             self.pages += 1;
             let page = self.scan.next_page(until, trace).await?;
+
+            // The logged time precedes every delete. An attempt that cannot read its range is not logged.
+            if let Some(entry) = self.entry.take() {
+                entry.write();
+            }
 
             let mut written = v1::BatchWriteResponse::default();
             if !page.rows.is_empty() {

@@ -173,8 +173,9 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/DeleteRange", &request);
         // A range can have any size, so the time limit applies to each page.
         let page_time = self.unary_deadline(&request).saturating_duration_since(Instant::now());
+        let entry = self.audit.range_delete(&request, span.context())?;
         let (request, mut counter) = self.accept(request)?;
-        let delete = match RangeDelete::new(&self.dispatch, self.lifecycle.clone(), request, page_time).await {
+        let delete = match RangeDelete::new(&self.dispatch, self.lifecycle.clone(), request, page_time, entry).await {
             Ok(delete) => delete,
             Err(error) => {
                 counter.record(Some(&error));

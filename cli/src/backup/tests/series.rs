@@ -1,7 +1,8 @@
 //! Tests which backups of a series `--keep` removes.
 
 use super::*;
-use crate::backup::series::{check_is_no_backup, name_at, prune};
+use crate::backup::chain::open_all;
+use crate::backup::series::{Retention, SeriesClock, check_is_no_backup, highest_sequence, name_at, prune};
 
 const HOUR: u64 = 3_600_000;
 
@@ -9,10 +10,18 @@ const HOUR: u64 = 3_600_000;
 fn backup_at(series: &Path, hour: u64, change: fn(&mut Manifest)) -> (PathBuf, Manifest) {
     let folder = series.join(name_at(hour * HOUR));
     let target = create(&folder).unwrap();
-    let mut manifest = Manifest { begun_at_ms: hour * HOUR, ..manifest(vec![group(target.directory(), 4, 0..2)]) };
+    let mut manifest = Manifest {
+        begun_at_ms: hour * HOUR,
+        sequence: hour * HOUR,
+        ..manifest(vec![group(target.directory(), 4, 0..2)])
+    };
     change(&mut manifest);
     finish(&target, &manifest).unwrap();
     (folder, manifest)
+}
+
+fn keep(backups: u64) -> Retention {
+    Retention { backups, period_ms: 0 }
 }
 
 fn at(hours: &[u64]) -> Vec<String> {
@@ -41,10 +50,52 @@ fn only_complete_backups_of_the_same_source_count_and_are_removed() {
     backup_at(series, 10, |_| {});
     fs::rename(backup_at(series, 0, |_| {}).0, series.join("0-by-hand")).unwrap();
 
-    let pruned = prune(&LocalDirectory::at(series), &newest, 2, |_| {}).unwrap();
+    let pruned = prune(&LocalDirectory::at(series), &newest, keep(2), |_| {}).unwrap();
     assert_eq!(pruned.removed, at(&[3, 2]));
     assert_eq!(Vec::from_iter(pruned.ignored.into_iter().map(|(name, _)| name)), at(&[7, 6, 5, 1]));
     assert_eq!(names(series), [vec!["0-by-hand".to_owned()], at(&[1, 4, 5, 6, 7, 8, 9, 10])].concat());
+}
+
+#[test]
+fn the_sequence_orders_backups_whatever_their_names() {
+    let parent = tempfile::tempdir().unwrap();
+    let series = LocalDirectory::at(parent.path());
+    backup_at(parent.path(), 50, |manifest| manifest.sequence = 1);
+    backup_at(parent.path(), 1, |manifest| manifest.sequence = 2);
+    backup_at(parent.path(), 2, |manifest| manifest.sequence = 3);
+    let (_, newest) = backup_at(parent.path(), 3, |manifest| manifest.sequence = 3);
+    assert_eq!(highest_sequence(&open_all(&series).unwrap()), Ok(3));
+    assert_eq!(prune(&series, &newest, keep(2), |_| {}).unwrap().removed, at(&[50]));
+    assert_eq!(prune(&series, &newest, keep(1), |_| {}).unwrap().removed, at(&[1]), "a concurrent backup stays");
+}
+
+#[test]
+fn a_follower_continues_above_every_sequence_that_it_has_seen() {
+    let clock = SeriesClock::start();
+    clock.observe(HOUR);
+    clock.observe(5);
+    let sequences = [HOUR, clock.next(), clock.next()];
+    assert!(sequences.is_sorted_by(|a, b| a < b), "{sequences:?}");
+}
+
+#[test]
+fn further_backups_do_not_shorten_the_period_of_a_follower() {
+    let parent = tempfile::tempdir().unwrap();
+    let [.., (_, newest)] = [1, 2, 7, 8, 9].map(|hour| backup_at(parent.path(), hour, |_| {}));
+    let keep = Retention { backups: 2, period_ms: 5 * HOUR };
+    assert_eq!(prune(&LocalDirectory::at(parent.path()), &newest, keep, |_| {}).unwrap().removed, at(&[1]));
+}
+
+#[test]
+fn the_last_backup_of_an_unavailable_keyspace_stays() {
+    let parent = tempfile::tempdir().unwrap();
+    let lacks =
+        |manifest: &mut Manifest| manifest.older = vec![OlderKeyspace { id: 1, name: "orders".into(), moment: None }];
+    for hour in [1, 2] {
+        backup_at(parent.path(), hour, |_| {});
+    }
+    let [_, (_, newest)] = [3, 4].map(|hour| backup_at(parent.path(), hour, lacks));
+    assert_eq!(prune(&LocalDirectory::at(parent.path()), &newest, keep(1), |_| {}).unwrap().removed, at(&[3, 1]));
 }
 
 #[test]
@@ -66,7 +117,7 @@ fn foreign_files_with_similar_names_stay() {
         fs::write(path, "precious").unwrap();
     }
     let (_, newest) = backup_at(series, 99, |_| {});
-    prune(&LocalDirectory::at(series), &newest, 1, |_| {}).unwrap();
+    prune(&LocalDirectory::at(series), &newest, keep(1), |_| {}).unwrap();
     assert_eq!(names(series), at(&[1, 2, 3, 99]));
 }
 
@@ -82,6 +133,6 @@ fn an_unfinished_backup_is_removed_after_a_day() {
         group(create(&series.join(name_at(hour * HOUR))).unwrap().directory(), 4, 0..2);
     }
     let (_, newest) = backup_at(series, 28, |_| {});
-    prune(&LocalDirectory::at(series), &newest, 5, |_| {}).unwrap();
+    prune(&LocalDirectory::at(series), &newest, keep(5), |_| {}).unwrap();
     assert_eq!(names(series), [name_at(HOUR), name_at(5 * HOUR) + ".partial", name_at(28 * HOUR)]);
 }

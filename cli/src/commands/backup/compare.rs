@@ -19,7 +19,7 @@ use crate::backup::reader::{GroupRecords, MergedRecords};
 use crate::backup::storage::Directory;
 use crate::exit::CliError;
 use crate::key::show_key;
-use crate::outage::retry;
+use crate::outage::{OUTAGE, retry};
 use crate::render::{ProgressDisplay, count, number_of};
 use bytes::Bytes;
 use fulcrum_client::{Client, Keyspace, Row, VersionedValue};
@@ -133,7 +133,7 @@ pub(super) async fn compare(
     let groups = GroupRecords::of_keyspace(directory, entry);
     let merged = blocking(|| MergedRecords::open(groups)).await.map_err(damaged)?;
     let mut merged = std::pin::pin!(into_stream(merged));
-    let pages = sorted_pages(keyspace).inspect_ok(|rows| progress.add(rows.len() as u64));
+    let pages = sorted_pages(keyspace, OUTAGE).inspect_ok(|rows| progress.add(rows.len() as u64));
     let pages = pages.map_ok(|rows| stream::iter(rows.into_iter().map(Ok)));
     let mut rows = std::pin::pin!(pages.try_flatten());
 

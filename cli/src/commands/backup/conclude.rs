@@ -18,7 +18,7 @@ pub(super) async fn verify(client: &Client, directory: &Directory, began: Mono) 
         Err(failure) => return Err(CliError { what: format!("{directory} is complete, but not verified"), ..failure }),
     };
 
-    if !manifest.all_keyspaces {
+    if !manifest.all_keyspaces || !manifest.older.is_empty() {
         return Ok(());
     }
     let recorded = client.admin().record_verified_backup(SystemClock.now().mono.since(began)).await;
@@ -49,12 +49,9 @@ pub(super) async fn prune(
     let announce = |name: &str| show_plan(format!("remove the old backup {name}"));
 
     // The full backups after gaps must not shorten the time that a follower's series covers.
-    let period_ms = args.follow.then(|| (args.full_every.as_millis() as u64).saturating_mul(keep - 1));
-    let report = blocking(move || {
-        let recent = period_ms.map_or(Ok(0), |period_ms| series::count_since(&directory, &newest, period_ms))?;
-        series::prune(&directory, &newest, keep.max(recent), announce)
-    })
-    .await;
+    let period_ms = if args.follow { (args.full_every.as_millis() as u64).saturating_mul(keep - 1) } else { 0 };
+    let keep = series::Retention { backups: keep, period_ms };
+    let report = blocking(move || series::prune(&directory, &newest, keep, announce)).await;
     let report = report.map_err(|error| CliError::file(what, error))?;
 
     for (name, reason) in &report.ignored {

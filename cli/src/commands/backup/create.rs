@@ -9,14 +9,16 @@
 //!
 //! Leaderless keyspaces are not part of the cut. The command scans each of them with its read quorum.
 
+mod changes;
 mod copier;
 mod cut_guard;
 mod follower;
 mod increments;
 
-use super::{blocking, conclude, open, page_deadline, summary};
+use super::{blocking, conclude, open, page_deadline, rejection, summary};
 use crate::args::BackupCreateArgs;
-use crate::backup::manifest::{FORMAT, FollowerEntry, GroupEntry, KeyspaceEntry};
+use crate::backup::chain::open_all;
+use crate::backup::manifest::{FORMAT, FollowerEntry, GroupEntry, KeyspaceEntry, OlderKeyspace};
 use crate::backup::storage::Directory;
 use crate::backup::writer::BackupWriter;
 use crate::backup::{Manifest, series};
@@ -26,12 +28,12 @@ use crate::render::{number_of, span};
 use crate::stop_signals::StopSignals;
 use crate::timers::{ABANDON_TIMEOUT, CLEANUP_TIMEOUT};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use copier::CutCopier;
+use copier::{CutCopier, SavedKeyspace};
 use cut_guard::CutGuard;
 use fulcrum_client::{Client, Cut, Error, KeyspaceInfo, RequestError, v1};
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_os::entropy::random_u64;
-use fulcrum_types::{CutRetention, ErrorAction, Mode, Now};
+use fulcrum_types::{CutRetention, ErrorAction, Mode};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -77,9 +79,15 @@ pub(crate) async fn run(context: &Context, args: &BackupCreateArgs) -> CommandRe
 
     let mut signals = StopSignals::listen()?;
 
+    // Concurrent commands get the same sequence, so neither removes the backup of the other.
     let parent = if is_series { Some(location.clone()) } else { None };
+    let sequence = tokio::select! {
+        highest = highest_sequence(parent.clone()) => highest?.saturating_add(1),
+        () = signals.received() => return Err(CliError::interrupted("no backup was made", INTERRUPTED)),
+    };
+    let start = BackupStart { wall_ms: began.wall_ms, sequence: &|| sequence };
     let WrittenBackup { client, manifest, .. } =
-        write_backup(context, args, parent, &directory, began, &mut signals).await?;
+        write_backup(context, args, parent, &directory, start, &mut signals).await?;
     let took = SystemClock.now().mono.since(began.mono);
 
     // From here on, an interruption leaves a complete backup.
@@ -104,6 +112,19 @@ pub(crate) async fn run(context: &Context, args: &BackupCreateArgs) -> CommandRe
     context.show(result, text)
 }
 
+/// Returns the highest sequence in a series, or 0.
+async fn highest_sequence(series: Option<Directory>) -> Result<u64, CliError> {
+    let Some(series) = series else { return Ok(0) };
+    blocking(move || {
+        let highest = open_all(&series).and_then(|chains| series::highest_sequence(&chains));
+        highest.map_err(|problem| CliError {
+            what: format!("cannot create a backup in {series}"),
+            ..rejection(&series, &[problem])
+        })
+    })
+    .await
+}
+
 /// Describes a finished backup. `removed` names the old backups that `--keep` has removed.
 fn result_text(
     args: &BackupCreateArgs,
@@ -125,6 +146,14 @@ fn result_text(
     text
 }
 
+/// What places a new backup in its series.
+#[derive(Clone, Copy)]
+struct BackupStart<'a> {
+    wall_ms: u64,
+    /// Returns the sequence for a cut that has just been made.
+    sequence: &'a dyn Fn() -> u64,
+}
+
 struct WrittenBackup {
     client: Client,
     manifest: Manifest,
@@ -138,7 +167,7 @@ async fn write_backup(
     args: &BackupCreateArgs,
     parent: Option<Directory>,
     directory: &Directory,
-    began: Now,
+    start: BackupStart<'_>,
     signals: &mut StopSignals,
 ) -> Result<WrittenBackup, CliError> {
     let what = format!("cannot create the backup {directory}");
@@ -160,7 +189,7 @@ async fn write_backup(
     // Copy the data, unless a signal arrives first.
     let background = BackgroundTasks::default();
     let written = tokio::select! {
-        written = write_with_retries(context, args, &writer, began.wall_ms, &background) => written,
+        written = write_with_retries(context, args, &writer, start, &background) => written,
         () = signals.received() => Err(CliError::interrupted(&what, INTERRUPTED)),
     };
 
@@ -216,7 +245,7 @@ async fn write_with_retries(
     context: &Context,
     args: &BackupCreateArgs,
     writer: &BackupWriter,
-    begun_at_ms: u64,
+    start: BackupStart<'_>,
     background: &BackgroundTasks,
 ) -> Result<WrittenBackup, CliError> {
     let client = context.client().await?;
@@ -224,7 +253,7 @@ async fn write_with_retries(
     // Files of different cuts must not mix, so each further attempt starts with an empty directory.
     let mut attempts = 1;
     let (manifest, cut_guard) = loop {
-        match copy_new_cut(context, &client, args, writer.directory(), begun_at_ms, background).await {
+        match copy_new_cut(context, &client, args, writer.directory(), start, background).await {
             Err(BackupError::Temporary(failure)) if attempts < ATTEMPTS_MAX => {
                 note(format!("{failure}\nrestarting the backup with a new cut"));
                 attempts += 1;
@@ -319,25 +348,34 @@ async fn copy_new_cut(
     client: &Client,
     args: &BackupCreateArgs,
     directory: &Directory,
-    begun_at_ms: u64,
+    start: BackupStart<'_>,
     background: &BackgroundTasks,
 ) -> Result<(Manifest, CutGuard), BackupError> {
     let mut cut_guard = CutGuard::new(client, background);
     let retention = if args.follow { CutRetention::StateAndHistory } else { CutRetention::State };
     let cut = &cut_guard.begin(&selected_names(client, args).await?, retention).await?;
     let moment_ms = moment_of(cut);
+    let sequence = (start.sequence)();
     let all_keyspaces = args.keyspace.is_empty();
     let metadata = read_metadata(client, all_keyspaces).await?;
 
     // Copy one keyspace after another. A dropped keyspace is an error only if the command has named it.
     let mut copier = CutCopier::new(cut, directory, background, args.rate, page_deadline(context));
     let mut keyspaces = Vec::new();
+    let mut older = Vec::new();
     for keyspace in &cut.keyspaces {
         let what = format!("keyspace '{}' was dropped before it was saved", keyspace.name);
-        match copier.save_keyspace(client, keyspace).await? {
-            Some(groups) => keyspaces.push(keyspace_entry(keyspace, groups)),
-            None if all_keyspaces => note(format!("warning: {what}; the backup continues without it")),
-            None => return Err(dropped_error(&what)),
+        match copier.save_keyspace(client, keyspace, args.follow).await? {
+            SavedKeyspace::Groups(groups) => keyspaces.push(keyspace_entry(keyspace, groups)),
+            SavedKeyspace::Unavailable(why) => {
+                note(format!("warning: the backup continues without keyspace '{}': {why}", keyspace.name));
+                keyspaces.push(keyspace_entry(keyspace, Vec::new()));
+                older.push(OlderKeyspace { id: keyspace.id.0, name: keyspace.name.clone(), moment: None });
+            }
+            SavedKeyspace::Dropped if all_keyspaces => {
+                note(format!("warning: {what}; the backup continues without it"))
+            }
+            SavedKeyspace::Dropped => return Err(dropped_error(&what)),
         }
     }
     copier.finish();
@@ -356,13 +394,15 @@ async fn copy_new_cut(
         cluster_id: cut.cluster_id.clone(),
         map_version: cut.map_version.0,
         cut: cut.name(),
-        begun_at_ms,
+        begun_at_ms: start.wall_ms,
         moment_ms,
+        sequence,
         follower: args.follow.then_some(follower),
         ended_at_ms: SystemClock.now().wall_ms,
         all_keyspaces,
         metadata,
         keyspaces,
+        older,
     };
     Ok((manifest, cut_guard))
 }
@@ -387,15 +427,24 @@ async fn read_metadata(client: &Client, all_keyspaces: bool) -> Result<v1::Backu
 
 /// Returns the time of a cut that has just been made.
 fn moment_of(cut: &Cut) -> u64 {
-    moment_at(SystemClock.now().wall_ms, cut.groups.iter().map(|group| group.time_ms).max())
+    moment_at(SystemClock.now().wall_ms, cut.router_time_ms, cut.groups.iter().map(|group| group.time_ms).collect())
 }
 
-/// The groups' time can lag slightly, so only the wall clock proves that a write began after the cut. Their time never
-/// goes back, and limits the effect of a wrong clock.
-fn moment_at(wall_ms: u64, groups_ms: Option<u64>) -> u64 {
-    const LAG_MAX_MS: u64 = 10_000;
-    let groups_ms = groups_ms.unwrap_or(wall_ms);
-    (wall_ms + 1).clamp(groups_ms, groups_ms.saturating_add(LAG_MAX_MS))
+/// Only a wall clock proves that a write began after the cut. The groups' time can lag slightly, and stays ahead for
+/// weeks after a clock was ahead. It therefore only decides between two wall clocks that disagree.
+fn moment_at(own_ms: u64, router_ms: u64, mut groups_ms: Vec<u64>) -> u64 {
+    const DIFFERENCE_MAX_MS: u64 = 10_000;
+    groups_ms.sort_unstable();
+    let agrees_with_groups =
+        |ms: u64| groups_ms.get(groups_ms.len() / 2).is_some_and(|at| at.abs_diff(ms) <= DIFFERENCE_MAX_MS);
+    let is_outvoted =
+        own_ms.abs_diff(router_ms) > DIFFERENCE_MAX_MS && agrees_with_groups(router_ms) && !agrees_with_groups(own_ms);
+    if is_outvoted { router_ms + 1 } else { own_ms + 1 }
+}
+
+/// Whether a cut has omitted an ordered keyspace, because one of its groups was unavailable.
+fn is_omitted(cut: &Cut, keyspace: &KeyspaceInfo) -> bool {
+    keyspace.options.mode.is_ordered() && cut.groups.iter().all(|group| group.keyspace != keyspace.id)
 }
 
 /// Describes a saved keyspace for the manifest.
@@ -426,9 +475,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_follows_its_cut_whatever_the_clock_shows() {
-        let moments = [0, 50_400, 9_000_000].map(|wall_ms| moment_at(wall_ms, Some(50_000)));
-        assert_eq!(moments, [50_000, 50_401, 60_000]);
+    fn no_single_wrong_clock_changes_the_time_of_a_moment() {
+        for wrong_ms in [0, 9_000_000] {
+            assert_eq!(moment_at(wrong_ms, 50_300, vec![50_000, wrong_ms, 50_000]), 50_301);
+            assert_eq!(moment_at(50_400, wrong_ms, vec![50_000, wrong_ms, 50_000]), 50_401);
+            assert_eq!(moment_at(50_400, 50_300, vec![wrong_ms]), 50_401);
+            assert_eq!(moment_at(50_400, wrong_ms, Vec::new()), 50_401);
+        }
     }
 
     #[test]

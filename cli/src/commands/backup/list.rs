@@ -1,9 +1,10 @@
 //! `fulcrum backup list`: shows the backups in a directory. Needs no cluster, and reads no data files.
 
-use super::{blocking, open, warn_of_modes};
+use super::{blocking, describe_older, open, warn_of_modes};
 use crate::args::BackupListArgs;
 use crate::backup::chain::{Chain, Span};
 use crate::backup::check::ProblemKind;
+use crate::backup::manifest::{Moment, OlderKeyspace};
 use crate::backup::series;
 use crate::backup::series::show_time;
 use crate::backup::storage::{Directory, in_parallel};
@@ -26,11 +27,15 @@ struct ListedBackup {
     keys: Option<u64>,
     size: Option<u64>,
     spans: Vec<Span>,
+    /// The keyspaces whose data is older than the last moment.
+    older: Vec<OlderKeyspace>,
+    #[serde(skip)]
+    last: Option<Moment>,
     #[serde(skip)]
     is_followed: bool,
 }
 
-/// Lists the backups, ordered by name.
+/// Lists the backups, oldest first.
 pub(crate) async fn run(context: &Context, args: &BackupListArgs) -> CommandResult {
     let directory = open(&args.directory)?;
     let what = format!("cannot list the backups in {directory}");
@@ -53,9 +58,18 @@ pub(crate) async fn run(context: &Context, args: &BackupListArgs) -> CommandResu
         usable.sort_by_key(|backup| &backup.cluster);
         for of_cluster in usable.chunk_by(|a, b| a.cluster == b.cluster) {
             text += &format!("\n{}", span_table(of_cluster).render(context.paint));
+            text += &older_lines(of_cluster);
         }
     }
     context.show(backups, text)
+}
+
+/// Names the keyspaces that are older than the newest moment of these backups.
+fn older_lines(backups: &[&ListedBackup]) -> String {
+    let newest = backups.iter().filter_map(|backup| Some((backup.last?, backup))).max_by_key(|(last, _)| *last);
+    let Some((last, backup)) = newest else { return String::new() };
+    let line = |keyspace| format!("in {}, {}\n", backup.name, describe_older(keyspace, last.time_ms));
+    backup.older.iter().map(line).collect()
 }
 
 /// Lists the spans of backups in the order of time, and the gaps between them.
@@ -81,15 +95,22 @@ fn list_backups(directory: &Directory) -> io::Result<Vec<ListedBackup>> {
     let names = series::names(directory)?;
     let chains = in_parallel(&names, |name| {
         let chain = Chain::open(&directory.child(name))?;
-        chain.backup.first_problem_of_listing().map_or(Ok(chain), Err)
+        if let Some(problem) = chain.backup.first_problem_of_listing() {
+            return Err(problem);
+        }
+        let older = chain.older_at(chain.last_moment());
+        Ok((chain, older.ok()))
     });
 
     let mut backups = Vec::new();
     let mut followed = Vec::new();
+    // An unusable backup has no sequence, and follows the backup with the preceding name.
+    let mut sequence = 0;
     for (name, chain) in names.iter().cloned().zip(chains) {
         let backup = match chain {
-            Ok(chain) => {
-                let backup = ListedBackup::complete(name, &chain);
+            Ok((chain, older)) => {
+                sequence = chain.first().sequence;
+                let backup = ListedBackup::complete(name, &chain, older);
                 if backup.is_followed {
                     followed.extend(chain.backup.manifest.keyspaces);
                 }
@@ -102,29 +123,43 @@ fn list_backups(directory: &Directory) -> io::Result<Vec<ListedBackup>> {
                 ProblemKind::Unreadable => ListedBackup::unusable(name, "unreadable"),
             },
         };
-        backups.push(backup);
+        backups.push((sequence, backup));
     }
     warn_of_modes(&followed);
-    Ok(backups)
+    backups.sort_by_key(|(sequence, _)| *sequence);
+    Ok(backups.into_iter().map(|(_, backup)| backup).collect())
 }
 
 impl ListedBackup {
-    fn complete(name: String, chain: &Chain) -> Self {
+    /// `older` is `None` if the last description cannot be read.
+    fn complete(name: String, chain: &Chain, older: Option<Vec<OlderKeyspace>>) -> Self {
         let manifest = &chain.backup.manifest;
         let instance: String = manifest.metadata.instance.chars().take(INSTANCE_CHARS).collect();
         let cluster = format!("{} {instance}", manifest.cluster_id).trim_end().to_owned();
         Self {
             name,
-            state: if chain.is_broken() { "lacks increments" } else { "complete" },
+            state: if chain.is_broken() || older.is_none() { "lacks increments" } else { "complete" },
             cluster: Some(cluster),
             keys: Some(manifest.keys()),
             size: Some(manifest.size().saturating_add(chain.increment_bytes())),
             spans: chain.spans(),
+            older: older.unwrap_or_default(),
+            last: Some(chain.last_moment()),
             is_followed: manifest.follower.is_some(),
         }
     }
 
     fn unusable(name: String, state: &'static str) -> Self {
-        Self { name, state, cluster: None, keys: None, size: None, spans: Vec::new(), is_followed: false }
+        Self {
+            name,
+            state,
+            cluster: None,
+            keys: None,
+            size: None,
+            spans: Vec::new(),
+            older: Vec::new(),
+            last: None,
+            is_followed: false,
+        }
     }
 }

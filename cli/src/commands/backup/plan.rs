@@ -27,6 +27,10 @@ use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+/// The quota of a keyspace that the restore has created, until its data is complete. The saved quota could reject the
+/// data, because nodes count more than keys and values. This value also tells a continued restore to set that quota.
+const QUOTA_DURING_RESTORE: u64 = 999_000_000_000_000;
+
 /// What the restore does to a keyspace.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Action {
@@ -126,26 +130,17 @@ impl Target<'_> {
     pub(super) async fn create(&self, admin: &Admin, args: &BackupRestoreArgs) -> Result<(), CliError> {
         let Action::Create = self.action else { return Ok(()) };
         let name = self.keyspace.name();
-        let mut spec = self.entry.spec(args.groups, args.replication_factor);
-        if self.exceeded_quota().is_some() {
-            spec.max_bytes = None;
-        }
+        let mut spec = with_postponed_quota(self.entry.spec(args.groups, args.replication_factor));
         if let Some(zone) = spec.primary_zone.take() {
             spec.primary_zone = known_zone(admin, name, zone).await?;
         }
         admin.create_keyspace(name, spec).await.map(drop).or_fail(format!("cannot create keyspace '{name}'"))
     }
 
-    /// The saved quota, if it would reject the last records or the progress.
-    fn exceeded_quota(&self) -> Option<u64> {
-        const PROGRESS_BYTES: u64 = 1024;
-        self.entry.settings.max_bytes.filter(|quota| self.entry.bytes.saturating_add(PROGRESS_BYTES) > *quota)
-    }
-
-    /// Sets the quota that [`Self::create`] has omitted.
-    pub(super) async fn set_exceeded_quota(&self, admin: &Admin) -> Result<(), Error> {
-        let was_omitted = matches!(self.action, Action::Create) || self.options.quota().is_none();
-        if let (true, max_bytes @ Some(_)) = (was_omitted && !self.overwrites(), self.exceeded_quota()) {
+    /// Sets the quota that [`Self::create`] has postponed, in this command or in an interrupted one.
+    pub(super) async fn set_quota(&self, admin: &Admin) -> Result<(), Error> {
+        let was_postponed = matches!(self.action, Action::Create) || self.options.max_bytes == QUOTA_DURING_RESTORE;
+        if let (true, max_bytes @ Some(_)) = (was_postponed, self.entry.settings.max_bytes) {
             let spec = KeyspaceSpec { max_bytes, ..KeyspaceSpec::default() };
             retry(|| admin.alter_keyspace(self.keyspace.name(), spec.clone())).await?;
         }
@@ -168,9 +163,13 @@ impl Target<'_> {
             CliError::new(Exit::Failed, "NOT_EMPTY", what, "the restore would overwrite it; nothing was changed");
         Err(failure.remedy(format!(
             "restore beside it with `--as {saved}=NEW`, or overwrite its newer values with `{only} --over-existing`, \
-             which applies to every keyspace that you name"
+             which applies to every keyspace that you name; `{only} --prefix PREFIX` writes only absent keys"
         )))
     }
+}
+
+fn with_postponed_quota(saved: KeyspaceSpec) -> KeyspaceSpec {
+    KeyspaceSpec { max_bytes: saved.max_bytes.filter(|quota| *quota > 0).map(|_| QUOTA_DURING_RESTORE), ..saved }
 }
 
 /// Returns the action for a keyspace that exists.
@@ -209,7 +208,7 @@ fn action_for(progress: Option<Progress>, has_data: bool, absent_keys: Option<Ab
     }
 }
 
-fn selects_all(args: &BackupRestoreArgs) -> bool {
+pub(super) fn selects_all(args: &BackupRestoreArgs) -> bool {
     args.keyspace.is_empty() && args.renamed.is_empty()
 }
 
@@ -278,7 +277,8 @@ fn warn_of_other_options(args: &BackupRestoreArgs, entry: &KeyspaceEntry, name: 
     let Ok(saved) = entry.spec(args.groups, args.replication_factor).resolve() else { return };
     // Both have the same mode, and therefore the same list of options. The number of groups follows the data.
     for ((option, kept), (_, saved)) in options_of(found).into_iter().zip(options_of(&saved)) {
-        if kept != saved && option != "groups" {
+        let is_postponed = option == "max_bytes" && found.max_bytes == QUOTA_DURING_RESTORE;
+        if kept != saved && option != "groups" && !is_postponed {
             note(format!("warning: the existing keyspace '{name}' keeps {option} {kept}; the backup has {saved}"));
         }
     }
@@ -331,7 +331,13 @@ fn check_compatible(
 
 #[cfg(test)]
 mod tests {
-    use super::{AbsentKeys, Action, Progress, action_for};
+    use super::*;
+
+    #[test]
+    fn every_quota_is_postponed() {
+        let created = |max_bytes| with_postponed_quota(KeyspaceSpec { max_bytes, ..KeyspaceSpec::default() }).max_bytes;
+        assert_eq!([None, Some(1 << 40)].map(created), [None, Some(QUOTA_DURING_RESTORE)]);
+    }
 
     #[test]
     fn a_keyspace_that_was_emptied_starts_again_only_on_request() {

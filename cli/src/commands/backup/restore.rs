@@ -9,7 +9,9 @@
 //!
 //! Tokens come last, so that applications cannot use the cluster before its data is complete.
 
+mod input;
 mod last_batches;
+mod prefix;
 mod records;
 mod report;
 mod source;
@@ -18,10 +20,9 @@ use super::compare::compare;
 use super::plan::{self, Action, Target};
 use super::progress::Progress;
 use super::verify::check_backup;
-use super::{blocking, open, versions, warn_of_modes};
+use super::versions;
 use crate::args::BackupRestoreArgs;
 use crate::backup::Manifest;
-use crate::backup::series::show_time;
 use crate::backup::storage::Directory;
 use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
@@ -29,14 +30,14 @@ use crate::loader::LoadResult;
 use crate::outage::retry;
 use crate::render::number_of;
 use crate::stop_signals::StopSignals;
-use fulcrum_client::{Admin, Client, Error, PlacementChange, v1};
+use fulcrum_client::{Admin, Client, Error, PlacementChange, RequestError, v1};
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::Version;
+use input::{RestoreInput, open_input};
 use last_batches::LastBatches;
 use records::{Omitted, write_records};
 use report::{RestoreResult, fail_on_differences, print_result, print_summaries};
 use serde_json::{Value, json};
-use source::Source;
 use std::cell::{Cell, OnceCell};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -104,56 +105,32 @@ pub(crate) async fn run(context: &Context, args: &BackupRestoreArgs) -> CommandR
     Err(interruption.adapt(CliError::interrupted("the restore is not complete", why).remedy(CONTINUE)))
 }
 
-/// The files that a restore reads.
-struct RestoreInput {
-    directory: Directory,
-    manifest: Manifest,
-    moment: String,
-    /// Whether every byte has been checked.
-    is_checked: bool,
-    /// Whether the names and sizes of the files are right.
-    is_complete: bool,
+async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interruption: &Interruption) -> CommandResult {
+    let input = open_input(context, args).await?;
+    if let Some(time) = input.fixed_at.as_ref().filter(|_| !args.dry_run) {
+        let repeat = interruption.repeat.get_or_init(|| format!("repeat the command with --at {time}"));
+        note(format!("the same command can select a newer moment later; after an interruption, {repeat}"));
+    }
+    if args.prefix.is_some() {
+        return prefix::run(context, args, &input, &interruption.has_begun).await;
+    }
+
+    let exit = restore_keyspaces(context, args, &input, interruption).await?;
+    if input.unsaved.is_empty() {
+        return Ok(exit);
+    }
+    let why = format!("the backups have no data of these keyspaces: {}", input.unsaved.join(", "));
+    let failure = CliError::new(Exit::Failed, "NOT_SAVED", "the restore has only the other keyspaces", why);
+    Err(failure.remedy("create them, or restore them from another backup"))
 }
 
-/// Finds the moment, prints it, and merges its increments.
-async fn open_input(
+async fn restore_keyspaces(
     context: &Context,
     args: &BackupRestoreArgs,
+    input: &RestoreInput,
     interruption: &Interruption,
-) -> Result<RestoreInput, CliError> {
-    let location = open(&args.directory)?;
-    let at_ms = args.at;
-    let source = blocking(move || Source::find(&location, at_ms)).await?;
-
-    let directory = source.chain.backup.directory.clone();
-    let manifest = source.manifest();
-    let moment = show_time(source.moment.time_ms);
-    if manifest.follower.is_some() || at_ms.is_some() {
-        source.show(at_ms);
-        warn_of_modes(plan::select_keyspaces(&manifest, args)?.into_iter().map(|(entry, _)| entry));
-    }
-    if manifest.follower.is_some() && source.chain.last_moment(u64::MAX) == Some(source.moment) {
-        let repeat = interruption.repeat.get_or_init(|| format!("repeat the command with --at {moment}"));
-        note(format!("a follower can add newer moments; after an interruption, {repeat}"));
-    }
-    if !source.has_increments() {
-        let is_complete = source.chain.backup.first_problem_of_listing().is_none();
-        return Ok(RestoreInput { directory, manifest, moment, is_checked: false, is_complete });
-    }
-
-    // The merge can take minutes, so mistakes in the arguments come first.
-    let targets = plan::make(context, &context.client().await?, args, &manifest).await?;
-    let keyspaces = targets.iter().map(|target| target.entry.id).collect();
-    check_backup(&directory).await?;
-    let (directory, manifest) = blocking(move || source.merge(&keyspaces)).await?;
-    Ok(RestoreInput { directory, manifest, moment, is_checked: true, is_complete: true })
-}
-
-async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interruption: &Interruption) -> CommandResult {
-    let RestoreInput { directory, manifest, moment, is_checked, is_complete } =
-        open_input(context, args, interruption).await?;
-    let manifest = &manifest;
-
+) -> CommandResult {
+    let RestoreInput { directory, manifest, moment, is_checked, is_complete, .. } = input;
     let client = context.client().await?;
     let mut targets = plan::make(context, &client, args, manifest).await?;
     let steps: Vec<Value> = targets.iter().map(|target| target.show(args)).collect();
@@ -163,15 +140,15 @@ async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interrupt
         show_plan(format!("overwrite the placement settings, and add {tokens}, even if revoked since the backup"));
     }
     if args.dry_run {
-        let plan = json!({"plan": steps, "metadata": args.metadata, "moment": moment});
+        let plan = json!({"plan": steps, "metadata": args.metadata, "moment": moment, "older": manifest.older});
         return context.show(plan, "nothing was changed\n");
     }
     plan::confirm_overwrites(args.yes, &targets, &[]).await?;
 
     // An interrupted restore has checked the backup already, and reading a block checks it again.
-    let was_checked = is_complete && targets.iter().all(Target::is_continued);
+    let was_checked = *is_complete && targets.iter().all(Target::is_continued);
     if !is_checked && !was_checked {
-        check_backup(&directory).await?;
+        check_backup(directory).await?;
         // The check can take minutes, in which a keyspace can get data.
         let confirmed = std::mem::replace(&mut targets, plan::make(context, &client, args, manifest).await?);
         plan::confirm_overwrites(args.yes, &targets, &confirmed).await?;
@@ -181,7 +158,7 @@ async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interrupt
     for target in &targets {
         target.create(&client.admin(), args).await?;
     }
-    let restored = restore_all(context, args, &directory, &client, &targets, interruption).await?;
+    let restored = restore_all(context, args, directory, &client, &targets, interruption).await?;
 
     // The progress stays while the tokens are missing, so that a repeated command can continue.
     let mut tokens = None;
@@ -194,14 +171,14 @@ async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interrupt
         note("the tokens are not restored; to accept the differences, repeat the command with --no-verify");
     }
 
-    print_result(context, &moment, &restored, tokens.as_ref())?;
+    print_result(context, input, &restored, tokens.as_ref())?;
     fail_on_differences(&restored)
 }
 
-/// Sets the remaining quotas, and removes the progress.
+/// Sets the saved quotas, and removes the progress.
 async fn finish(admin: &Admin, targets: &[Target<'_>]) -> Result<(), CliError> {
     for target in targets {
-        target.set_exceeded_quota(admin).await.map_err(|error| incomplete_error(target, &error))?;
+        target.set_quota(admin).await.map_err(|error| incomplete_error(target, &error))?;
     }
     for target in targets {
         if let Err(error) = target.progress.remove().await {
@@ -301,7 +278,15 @@ async fn restore_metadata(admin: &Admin, saved: &v1::BackupMetadata) -> Result<v
 
 fn incomplete_error(target: &Target<'_>, error: &Error) -> CliError {
     CliError::client(format!("the restore of keyspace '{}' is not complete", target.keyspace.name()), error)
-        .remedy(CONTINUE)
+        .remedy(remedy_after(error))
+}
+
+/// Only the quota of an existing keyspace can reject a restore.
+fn remedy_after(error: &Error) -> String {
+    match error.request_error() {
+        Some(RequestError::QuotaExceeded { .. }) => format!("raise max_bytes or delete other keys, and {CONTINUE}"),
+        _ => CONTINUE.to_owned(),
+    }
 }
 
 /// Raises the versions of a keyspace, and records the start of its restore.

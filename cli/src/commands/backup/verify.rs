@@ -1,6 +1,6 @@
 //! `fulcrum backup verify`: checks that a backup is complete and unchanged. Needs no cluster.
 
-use super::{blocking, chain_rejection, open, rejection, summary, warn_of_modes};
+use super::{blocking, chain_rejection, describe_older, open, rejection, summary, warn_of_modes};
 use crate::args::BackupVerifyArgs;
 use crate::backup::chain::{Chain, open_all};
 use crate::backup::series::show_time;
@@ -46,7 +46,7 @@ async fn verify_chain(chain: Chain) -> Result<(Value, String), CliError> {
     let directory = chain.backup.directory.clone();
     let (manifest, took) = check_backup(&directory).await?;
     let size = bytes(chain.increment_bytes());
-    let (problems, moments) = blocking(move || chain.check()).await;
+    let ((problems, moments), older) = blocking(move || (chain.check(), chain.older_at(chain.last_moment()))).await;
     if !problems.is_empty() {
         return Err(chain_rejection(&directory, &problems, moments.last()));
     }
@@ -61,6 +61,9 @@ async fn verify_chain(chain: Chain) -> Result<(Value, String), CliError> {
     let mut result = summary(&directory, &manifest, took);
     if let (Some(_), Some(last)) = (&manifest.follower, moments.last()) {
         warn_of_modes(&manifest.keyspaces);
+        for keyspace in older.unwrap_or_default() {
+            note(format!("warning: {directory}: {}", describe_older(&keyspace, last.time_ms)));
+        }
         let last = show_time(last.time_ms);
         text +=
             &format!("  with {} of {size}, up to {last}\n", number_of(moments.len() as u64 - 1, "undamaged increment"));
@@ -74,12 +77,15 @@ pub(super) async fn check_backup(directory: &Directory) -> Result<(Manifest, Dur
     let directory = directory.clone();
     blocking(move || {
         let backup = Backup::open(&directory).map_err(|problem| rejection(&directory, &[problem]))?;
-
-        let progress = ProgressDisplay::start("verify", Some(backup.manifest.keys()));
-        let problems = backup.check(|keys| progress.add(keys));
-        let took = progress.finish();
-
-        if problems.is_empty() { Ok((backup.manifest, took)) } else { Err(rejection(&directory, &problems)) }
+        check_files(&backup).map(|took| (backup.manifest, took))
     })
     .await
+}
+
+/// Checks the data files of an open backup, and returns the duration of the check. It blocks.
+pub(super) fn check_files(backup: &Backup) -> Result<Duration, CliError> {
+    let progress = ProgressDisplay::start("verify", Some(backup.manifest.keys()));
+    let problems = backup.check(|keys| progress.add(keys));
+    let took = progress.finish();
+    if problems.is_empty() { Ok(took) } else { Err(rejection(&backup.directory, &problems)) }
 }

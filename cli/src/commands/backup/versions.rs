@@ -63,3 +63,40 @@ fn key_of_each_slot(partitioning: Partitioning) -> impl Iterator<Item = Bytes> {
     }
     keys.into_values()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::manifest::GroupEntry;
+
+    #[test]
+    fn the_floor_is_above_the_time_and_above_all_that_the_source_can_have_issued() {
+        let floor_at = |highest_version, now_ms| {
+            let group = GroupEntry {
+                id: 1,
+                epoch: 1,
+                index: 1,
+                time_ms: 5_000,
+                keys: 0,
+                bytes: 0,
+                highest_version,
+                files: vec![],
+            };
+            let settings = Default::default();
+            let entry = KeyspaceEntry {
+                name: "a".into(),
+                id: 1,
+                receipt: "".into(),
+                settings,
+                keys: 0,
+                bytes: 0,
+                groups: vec![group],
+            };
+            floor(&entry, now_ms).0
+        };
+        assert_eq!(
+            [floor_at(7, 6_000), floor_at(7, 1_000), floor_at(90_000_000, 6_000)],
+            [6_000_000, 5_000_000, 91_000_000]
+        );
+    }
+}

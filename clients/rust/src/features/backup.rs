@@ -13,6 +13,7 @@ use crate::requests::scan::Row;
 use crate::values::error::Error;
 use bytes::Bytes;
 use fulcrum_api::wire::types::millis;
+use fulcrum_api::wire::v1::record_verified_request::OlderKeyspace;
 use fulcrum_api::wire::{Malformed, v1};
 use fulcrum_os::entropy::random_u64;
 use fulcrum_types::{CutId, CutRetention, GroupId, KeyspaceId, LogPosition, MapVersion};
@@ -47,6 +48,8 @@ pub struct Cut {
     pub keyspaces: Vec<KeyspaceInfo>,
     /// The groups of these keyspaces that owned slots at the cut.
     pub groups: Vec<CutGroup>,
+    /// The router's wall clock after the cut, in milliseconds since the Unix epoch.
+    pub router_time_ms: u64,
 }
 
 /// The position of a cut in one group.
@@ -88,7 +91,9 @@ impl Client {
 
     /// Same as [`Client::cut`], but the caller supplies the id, which must be random. A caller that gives up or loses
     /// the response can release the cut with this id ([`Client::end_cut`]). An id can be used only once. If
-    /// a group splits during the cut, the router cuts again with another id. If that response is lost, the cut expires.
+    /// the router cuts again, it uses another id. If that response is lost, the cut expires.
+    ///
+    /// A cut that keeps the history belongs to a backup follower. It has no groups of an unavailable `async` keyspace.
     ///
     /// # Errors
     /// See [`Client::cut`].
@@ -98,6 +103,7 @@ impl Client {
             id: id.0,
             keep_history: retention != CutRetention::State,
             history_only: retention == CutRetention::History,
+            omit_unavailable: retention != CutRetention::State,
         };
         // Do not retry here: each attempt pauses all groups. The caller that makes the backup limits the number of
         // attempts.
@@ -140,15 +146,21 @@ impl Admin {
     /// # Errors
     /// The metadata store is unavailable.
     pub async fn record_verified_backup(&self, age: Duration) -> Result<(), Error> {
-        self.call(v1::RecordVerifiedRequest { age_ms: millis(age), is_restorable_moment: false }).await.map(drop)
+        self.call(v1::RecordVerifiedRequest { age_ms: millis(age), ..Default::default() }).await.map(drop)
     }
 
-    /// Tells one router the age of the newest moment at which all keyspaces can be restored.
+    /// Tells one router the age of the newest moment of a backup of all keyspaces. `older` lists the keyspaces
+    /// whose data is older, with its age if the backup has any.
     ///
     /// # Errors
     /// No router can be reached.
-    pub async fn record_restorable_moment(&self, age: Duration) -> Result<(), Error> {
-        self.call(v1::RecordVerifiedRequest { age_ms: millis(age), is_restorable_moment: true }).await.map(drop)
+    pub async fn record_restorable_moment(
+        &self,
+        age: Duration,
+        older: &[(KeyspaceId, Option<Duration>)],
+    ) -> Result<(), Error> {
+        let older = older.iter().map(|(id, age)| OlderKeyspace { id: id.0, age_ms: age.map(millis) }).collect();
+        self.call(v1::RecordVerifiedRequest { age_ms: millis(age), is_restorable_moment: true, older }).await.map(drop)
     }
 }
 
@@ -161,6 +173,7 @@ impl Cut {
             groups: wire.groups.iter().map(CutGroup::from_wire).collect::<Result<_, _>>()?,
             cluster_id: wire.cluster_id.clone(),
             map_version: MapVersion(wire.map_version),
+            router_time_ms: wire.router_time_ms,
             keyspaces,
             client,
             wire,

@@ -85,10 +85,17 @@ impl Writer {
     /// Like [`Writer::write`], but for a line about a rejected action. Fails if `MAX_REJECTIONS` such lines are already
     /// queued.
     pub(super) async fn write_rejection(&self, line: String) -> io::Result<()> {
+        self.write_and_wait(line, Some(self.client_permit()?)).await
+    }
+
+    /// Queues a line that any client can cause, without waiting. It shares the limit of the rejections.
+    pub(super) fn write_notice(&self, line: String) -> io::Result<()> {
+        self.send(Job { line, written: None, _permit: Some(self.client_permit()?) })
+    }
+
+    fn client_permit(&self) -> io::Result<OwnedSemaphorePermit> {
         let permit = self.rejections.clone().try_acquire_owned();
-        let permit = permit
-            .map_err(|_| io::Error::other("too many audit entries for rejected actions are queued for writing"))?;
-        self.write_and_wait(line, Some(permit)).await
+        permit.map_err(|_| io::Error::other("too many audit entries for rejected actions are queued for writing"))
     }
 
     async fn write_and_wait(&self, line: String, permit: Option<OwnedSemaphorePermit>) -> io::Result<()> {

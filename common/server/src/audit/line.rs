@@ -1,8 +1,10 @@
 //! Contents and format of an audit log entry.
 
 use super::AuditedCall;
+use crate::auth::Caller;
 use fulcrum_types::TraceContext;
 use serde_json::{Value, json};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Maximum number of characters of a text argument.
@@ -20,6 +22,8 @@ pub(super) enum AuditPhase {
     End,
     /// The action was rejected because a right is missing.
     Refused,
+    /// The only entry of a frequent action. Its outcome is not logged.
+    Once,
 }
 
 /// Fields that all entries of one action share.
@@ -39,15 +43,26 @@ pub(super) struct Line {
 
 impl Line {
     pub(super) fn new(call: &AuditedCall, id: u64) -> Self {
-        let (token, name) = call.caller.token();
+        Self::of_action(call.verb.name(), &call.caller, call.peer, call.span.context(), call.arguments.clone(), id)
+    }
+
+    pub(super) fn of_action(
+        verb: &'static str,
+        caller: &Caller,
+        peer: Option<SocketAddr>,
+        trace: Option<TraceContext>,
+        arguments: Value,
+        id: u64,
+    ) -> Self {
+        let (token, name) = caller.token();
         Self {
             call: format!("{id:016x}"),
-            trace_id: call.span.context().map(TraceContext::trace_id),
-            verb: call.verb.name(),
+            trace_id: trace.map(TraceContext::trace_id),
+            verb,
             token,
             name: name.to_owned(),
-            peer: call.peer.map(|peer| peer.to_string()),
-            arguments: truncate(call.arguments.clone()),
+            peer: peer.map(|peer| peer.to_string()),
+            arguments: truncate(arguments),
         }
     }
 

@@ -10,7 +10,10 @@ use fulcrum_api::wire::{map, v1};
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_os::entropy::random_u64;
 use fulcrum_server::telemetry::{current_trace, with_trace};
-use fulcrum_types::{Cut, CutId, CutPause, CutRetention};
+use fulcrum_two_phase::cut::CutError;
+use fulcrum_types::{Cut, CutId, CutPause, CutRetention, KeyspaceId, Participant};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -72,15 +75,8 @@ impl BackupService {
 
         let cutter = self.cutter();
         let keyspaces = ordered_keyspaces(&before, &wanted);
-        let probed_at = Instant::now();
-        let rest = cutter.probe(groups_of(&before, &keyspaces)).await.map_err(failure_to_status)?;
-        let pause = CutPause { retention: retention(&request), ..CutPause::of_backup(cut_id(&request), CUT_PAUSE_MAX) };
-        if pause.id.is_restricted() {
-            // The groups limit this pause, so it must begin together with those of the waiting snapshots.
-            tokio::time::sleep_until(probed_at + rest).await;
-        }
-        let (cut, at_cut) =
-            cutter.cut(before.clone(), &keyspaces, Vec::new(), pause).await.map_err(failure_to_status)?;
+        let (cut, at_cut) = self.cut_available(&request, &before, keyspaces).await.map_err(failure_to_status)?;
+        let router_time_ms = self.clock.now().wall_ms;
 
         // The groups now have pins, which must be released if the cut is useless.
         let described = async {
@@ -89,7 +85,47 @@ impl BackupService {
             describe_cut(&cut, &at_cut, named)
         };
         let wire = described.await.inspect_err(|_| cutter.end(&cut))?;
-        Ok((cut, wire))
+        Ok((cut, v1::Cut { router_time_ms, ..wire }))
+    }
+
+    /// Cuts these keyspaces, except for the unavailable ones that the request lets it omit. An omitted group is still
+    /// paused if it is the home of a prepared transaction, so the cut contains no half of one.
+    async fn cut_available(
+        &self,
+        request: &v1::BeginCutRequest,
+        map: &Arc<ClusterMap>,
+        mut keyspaces: BTreeSet<KeyspaceId>,
+    ) -> Result<(Cut, Arc<ClusterMap>), CutFailure> {
+        let may_omit = |at: Participant| {
+            request.omit_unavailable && map.keyspace(at.keyspace).is_some_and(|found| !found.options.mode.is_strict())
+        };
+
+        let cutter = self.cutter();
+        let probed_at = Instant::now();
+        let (rest, silent) = cutter.probe_each(groups_of(map, &keyspaces)).await;
+        for (at, failure) in silent {
+            if !may_omit(at) {
+                return Err(failure);
+            }
+            keyspaces.remove(&at.keyspace);
+        }
+
+        let mut id = cut_id(request);
+        if id.is_restricted() {
+            // The groups limit this pause, so it must begin together with those of the waiting snapshots.
+            tokio::time::sleep_until(probed_at + rest).await;
+        }
+
+        // Each further attempt has one keyspace less.
+        loop {
+            let pause = CutPause { retention: retention(request), ..CutPause::of_backup(id, CUT_PAUSE_MAX) };
+            match cutter.cut(map.clone(), &keyspaces, Vec::new(), pause).await {
+                Err(CutFailure::Attempt(CutError::Rejected { at, .. } | CutError::Lapsed { at }))
+                    if may_omit(at) && keyspaces.remove(&at.keyspace) => {}
+                ended => return ended,
+            }
+            id = if id.is_restricted() { CutId(random_u64()).restricted() } else { CutId(random_u64()) };
+        }
     }
 }
 
@@ -115,6 +151,7 @@ fn describe_cut(cut: &Cut, at_cut: &ClusterMap, named: &[String]) -> Result<v1::
         groups: points_to_wire(cut),
         // Clients store the token, so it must not let its readers end the cut.
         snapshot: cut.token(CutId::default(), at_cut.version()).encode(),
+        router_time_ms: 0,
     })
 }
 

@@ -11,6 +11,7 @@ use fulcrum_api::secret::{SecretHash, TokenId, id_of};
 use fulcrum_api::wire::v1;
 use fulcrum_metadata::{ClusterStore, TokenRecord};
 use fulcrum_server::metrics::gauge;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -66,13 +67,27 @@ impl BackupService {
         &self,
         request: &v1::RecordVerifiedRequest,
     ) -> Result<v1::RecordVerifiedResponse, Status> {
-        let time_ms = self.clock.now().wall_ms.saturating_sub(request.age_ms);
+        let now_ms = self.clock.now().wall_ms;
         if request.is_restorable_moment {
-            self.restorable_timestamp.set(gauge(time_ms / 1_000));
+            self.export_moment(request, now_ms);
         } else {
-            self.store.record_verified_backup(time_ms).await.map_err(store_error)?;
+            self.store.record_verified_backup(now_ms.saturating_sub(request.age_ms)).await.map_err(store_error)?;
         }
         Ok(v1::RecordVerifiedResponse {})
+    }
+
+    /// Sets the metrics of a restorable moment. The keyspaces come from the map, so a caller cannot add series.
+    fn export_moment(&self, request: &v1::RecordVerifiedRequest, now_ms: u64) {
+        let timestamp = |age_ms: u64| gauge(now_ms.saturating_sub(age_ms) / 1_000);
+        self.metrics.restorable_timestamp_seconds.set(timestamp(request.age_ms));
+
+        let older = BTreeMap::from_iter(request.older.iter().map(|keyspace| (keyspace.id, keyspace.age_ms)));
+        for keyspace in self.table.view().map.keyspaces().values().filter(|keyspace| !keyspace.dropping) {
+            let age_ms = older.get(&keyspace.id.0).copied().unwrap_or(Some(request.age_ms));
+            let labels = [keyspace.name.as_str(), keyspace.options.mode.name()];
+            let series = self.metrics.keyspace_restorable_timestamp_seconds.with_label_values(&labels);
+            series.set(age_ms.map_or(0, timestamp));
+        }
     }
 }
 

@@ -30,6 +30,8 @@ struct FakeGroupClient {
     refuses: Mutex<Option<RequestError>>,
     /// Groups that the fake treats as having no primary.
     silent: Mutex<Vec<GroupId>>,
+    /// Groups that answer only probes.
+    unpausable: Mutex<Vec<GroupId>>,
     /// The groups that split just before a pause, starting with the last one.
     splits: Mutex<Vec<GroupId>>,
     table: Arc<RoutingTable>,
@@ -59,6 +61,9 @@ impl GroupClient for FakeGroupClient {
             return Err(error);
         }
         let is_pause = matches!(cut, CutOperation::Step(CutStep::Pause { .. }));
+        if is_pause && self.unpausable.lock().unwrap().contains(&to.group) {
+            return Err(RequestError::NotReady);
+        }
         if is_pause && self.splits.lock().unwrap().pop_if(|parent| *parent == to.group).is_some() {
             self.split(to.group).await;
         }
@@ -166,6 +171,7 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
         slow: AtomicBool::new(false),
         refuses: Mutex::default(),
         silent: Mutex::default(),
+        unpausable: Mutex::default(),
         splits: Mutex::default(),
         table: table.clone(),
         has_intent: AtomicBool::new(false),
@@ -176,7 +182,7 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
         store,
         audit: Audit::open(&AuditConfig::default(), Arc::new(SystemClock)).unwrap(),
         clock: Arc::new(SystemClock),
-        restorable_timestamp: prometheus::IntGauge::new("restorable", "test").unwrap(),
+        metrics: Arc::new(Metrics::for_test(&fulcrum_server::metrics::Metrics::default())),
         last_restricted_cut: Default::default(),
     };
     (service, groups)
@@ -263,6 +269,47 @@ async fn an_unresolved_transaction_of_a_group_without_a_primary_prevents_the_bac
     groups.silent.lock().unwrap().push(GroupId(3));
     let refused = service.begin_cut(of(&["orders"])).await.unwrap_err();
     assert!(refused.message().contains("group g3 was not paused"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn an_unavailable_async_keyspace_is_omitted_on_request_unless_it_has_an_unresolved_transaction() {
+    let (service, groups) = service(None).await;
+    service.store.create_keyspace("cache", KeyspaceOptions::of(Mode::Async, 1)).await.unwrap();
+    service.table.set_map(service.store.load_map().await.unwrap());
+    let follower = || service.begin_cut(v1::BeginCutRequest { omit_unavailable: true, ..of(&[]) });
+
+    for failed in [&groups.silent, &groups.unpausable] {
+        *failed.lock().unwrap() = vec![GroupId(3)];
+        let cut = follower().await.unwrap().into_inner();
+        assert_eq!((cut.keyspaces.len(), Vec::from_iter(cut.groups.iter().map(|group| group.id))), (2, vec![1, 2]));
+        assert!(cut.router_time_ms > 0);
+        service.begin_cut(of(&[])).await.unwrap_err();
+
+        groups.has_intent.store(true, Ordering::Relaxed);
+        assert!(follower().await.unwrap_err().message().contains("group g3 was not paused"));
+        groups.has_intent.store(false, Ordering::Relaxed);
+
+        *failed.lock().unwrap() = vec![GroupId(1)];
+        assert!(follower().await.unwrap_err().message().contains("group g1"), "a sync keyspace is never omitted");
+        failed.lock().unwrap().clear();
+    }
+}
+
+#[tokio::test]
+async fn the_metric_has_the_time_of_each_keyspace() {
+    use v1::record_verified_request::OlderKeyspace;
+    let (service, _) = service(None).await;
+    for name in ["older", "absent"] {
+        create(&service.store, name).await;
+    }
+    service.table.set_map(service.store.load_map().await.unwrap());
+    let older = vec![OlderKeyspace { id: 2, age_ms: Some(61_000) }, OlderKeyspace { id: 3, age_ms: None }];
+    let request = v1::RecordVerifiedRequest { age_ms: 1_000, is_restorable_moment: true, older };
+    service.record_backup(&request).await.unwrap();
+
+    let newest = service.metrics.restorable_timestamp_seconds.get();
+    let time_of = |name| service.metrics.keyspace_restorable_timestamp_seconds.with_label_values(&[name, "sync"]).get();
+    assert_eq!(["orders", "older", "absent"].map(time_of), [newest, newest - 60, 0]);
 }
 
 /// Returns the ids of the cuts that the groups were asked to end.

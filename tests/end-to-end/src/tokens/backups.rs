@@ -6,7 +6,7 @@ use fulcrum_api::wire::status::error_from_status;
 use fulcrum_api::wire::v1;
 use fulcrum_server::auth::Verb;
 use fulcrum_test_support::eventually;
-use fulcrum_types::RequestError;
+use fulcrum_types::{Mutation, RequestError, WriteOp};
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -120,4 +120,40 @@ async fn a_snapshot_needs_read_and_its_token_gives_no_right() {
     assert!(kv.get(get("a")).await.unwrap_err().message().contains("does not contain keyspace 'a'"));
     assert!(needs(kv.keep_snapshot(v1::KeepSnapshotRequest { snapshot: snapshot.clone() }).await).is_some());
     assert!(needs(kv.end_snapshot(v1::EndSnapshotRequest { snapshot }).await).is_some());
+}
+
+#[fulcrum_simulator::test]
+async fn a_moment_and_a_range_delete_have_one_audit_entry_each() {
+    let world = World::new().await;
+    let mut calls = world.calls(world.router(), &world.token("app", &["*:read", "a:write"]).await);
+    let earlier = world.audit().lines().count();
+
+    let request = v1::BeginCutRequest { history_only: true, ..begin(&[]) };
+    let cut = Some(eventually!("the cut is made", calls.backup.clone().begin(request.clone()).await.ok()).into_inner());
+    calls.backup.get_metadata(v1::GetBackupMetadataRequest {}).await.unwrap();
+    let moment = v1::RecordVerifiedRequest { is_restorable_moment: true, ..Default::default() };
+    calls.backup.record_verified(moment).await.unwrap();
+    calls.backup.keep(v1::KeepCutRequest { cut: cut.clone() }).await.unwrap();
+    calls.backup.end(v1::EndCutRequest { cut }).await.unwrap();
+
+    // The range has two pages. The second call resumes after the first one.
+    let client = world.client(&world.root).await;
+    for keys in [0..1_000, 1_000..1_100] {
+        let put = |key| WriteOp::new(format!("secret/{key}"), Mutation::Put { value: "v".into(), ttl: None });
+        client.keyspace("a").batch_write(keys.map(put)).await.unwrap();
+    }
+    let mut delete = v1::DeleteRangeRequest { keyspace: "a".into(), prefix: "secret/".into(), ..Default::default() };
+    for is_last in [false, true] {
+        let mut pages = calls.kv.delete_range(delete.clone()).await.unwrap().into_inner();
+        delete.resume_token = pages.message().await.unwrap().unwrap().resume_token;
+        assert_eq!(delete.resume_token.is_empty(), is_last);
+    }
+
+    // This action waits for the file, which then has all earlier entries.
+    calls.backup.get_metadata(v1::GetBackupMetadataRequest {}).await.unwrap();
+    let lines: Vec<Value> = world.audit().lines().skip(earlier).flat_map(serde_json::from_str).collect();
+    let verbs = Vec::from_iter(lines.iter().map(|line| line["verb"].as_str().unwrap()));
+    assert_eq!(verbs, ["backup.metadata", "range.delete", "backup.metadata"]);
+    assert_eq!((&lines[1]["name"], &lines[1]["arguments"]["keyspace"]), (&"app".into(), &"a".into()));
+    assert!(lines[1]["time_ms"].is_u64() && !lines[1].to_string().contains("secret"), "{}", lines[1]);
 }

@@ -6,16 +6,17 @@
 //! An ordered keyspace is read from the snapshots of the cut. A leaderless keyspace has no snapshots, so it is scanned
 //! and saved like a single group.
 
-use super::{BackgroundTasks, BackupError, storage_error};
+use super::{BackgroundTasks, BackupError, is_omitted, storage_error};
 use crate::backup::KeyValueRecord;
 use crate::backup::manifest::GroupEntry;
 use crate::backup::storage::Directory;
 use crate::backup::writer::{GroupWriter, remove_groups};
 use crate::commands::backup::sorted_pages;
 use crate::exit::{CliError, Exit};
+use crate::outage::OUTAGE;
 use crate::render::ProgressDisplay;
 use fulcrum_api::task;
-use fulcrum_client::{Client, Cut, CutGroup, CutPages, Error, Keyspace, KeyspaceInfo, Level, RequestError, Row};
+use fulcrum_client::{Client, Cut, CutGroup, CutPages, Error, Keyspace, KeyspaceInfo, Level, Range, RequestError, Row};
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::LogPosition;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -30,6 +31,9 @@ const FIRST_PAGES_BYTES: u64 = 4 * 1024 * 1024;
 /// The size of a router's page, unless its only row is larger.
 const PAGE_BYTES: u64 = 256 * 1024;
 
+/// The reason why a cut has omitted a keyspace.
+pub(super) const GROUP_UNAVAILABLE: &str = "one of its groups is unavailable; see `fulcrum status`";
+
 /// Copies the data of each shard group in a consistent cut to backup files.
 pub(super) struct CutCopier<'a> {
     cut: &'a Cut,
@@ -41,6 +45,14 @@ pub(super) struct CutCopier<'a> {
     progress: ProgressDisplay,
     /// Number of groups written so far.
     saved_groups: u64,
+}
+
+/// The result of saving a keyspace. Only `Groups` leaves files.
+pub(super) enum SavedKeyspace {
+    Groups(Vec<GroupEntry>),
+    Dropped,
+    /// A group cannot be read, for this reason.
+    Unavailable(String),
 }
 
 /// A message to the file writer. If the channel closes before `EndOfGroup`, the read was aborted.
@@ -75,12 +87,18 @@ impl<'a> CutCopier<'a> {
         self.progress.finish();
     }
 
-    /// Saves a keyspace. Returns `None` and leaves no files if the keyspace is dropped meanwhile.
+    /// Saves a keyspace. For a follower, an unavailable `async` or leaderless keyspace is no error.
     pub(super) async fn save_keyspace(
         &mut self,
         client: &Client,
         keyspace: &KeyspaceInfo,
-    ) -> Result<Option<Vec<GroupEntry>>, BackupError> {
+        follows: bool,
+    ) -> Result<SavedKeyspace, BackupError> {
+        let may_omit = follows && !keyspace.options.mode.is_strict();
+        if may_omit && let Some(why) = self.why_unavailable(client, keyspace).await {
+            return Ok(SavedKeyspace::Unavailable(why));
+        }
+
         let is_ordered = keyspace.options.mode.is_ordered();
         let saved = if is_ordered {
             self.save_cut(keyspace).await
@@ -91,16 +109,28 @@ impl<'a> CutCopier<'a> {
         // A drop can explain a failure. It also matters after a successful scan, which finds its keyspace by name and
         // may therefore have read a new one.
         let is_surely_valid = is_ordered && saved.is_ok();
-        if is_surely_valid || !is_dropped(client, keyspace).await {
-            return saved.map(Some);
-        }
+        let was_dropped = !is_surely_valid && is_dropped(client, keyspace).await;
+        let unsaved = match saved {
+            _ if was_dropped => SavedKeyspace::Dropped,
+            Err(BackupError::Temporary(failure)) if may_omit => SavedKeyspace::Unavailable(failure.why),
+            saved => return saved.map(SavedKeyspace::Groups),
+        };
 
-        // The backup must not contain a part of a dropped keyspace.
+        // The backup must not contain a part of a keyspace.
         let directory = self.directory.clone();
         let groups = keyspace.groups.clone();
         let removed = self.background.write(move || remove_groups(&directory, &groups)).await;
-        removed.map_err(|error| storage_error("cannot remove the files of a dropped keyspace", &error))?;
-        Ok(None)
+        removed.map_err(|error| storage_error("cannot remove the files of an omitted keyspace", &error))?;
+        Ok(unsaved)
+    }
+
+    /// Finds an unavailable keyspace without the retries of a page, which would delay the others.
+    async fn why_unavailable(&self, client: &Client, keyspace: &KeyspaceInfo) -> Option<String> {
+        if keyspace.options.mode.is_ordered() {
+            return is_omitted(self.cut, keyspace).then(|| GROUP_UNAVAILABLE.to_owned());
+        }
+        let scan = client.keyspace(&keyspace.name).at(Level::Session).scan(Range::all()).keys_only().limit(1);
+        scan.pages().boxed().try_next().await.err().map(|error| error.to_string())
     }
 
     /// Saves each group of an ordered keyspace as of the cut.
@@ -131,7 +161,7 @@ impl<'a> CutCopier<'a> {
 
         let group =
             CutGroup { keyspace: keyspace.id, group: first_group, position: LogPosition::default(), time_ms: 0 };
-        Ok(vec![self.save_group(group, &error_prefix, sorted_pages(handle)).await?])
+        Ok(vec![self.save_group(group, &error_prefix, sorted_pages(handle, OUTAGE)).await?])
     }
 
     /// Writes `rows` to the files of a group. `error_prefix` begins the message of a failed read.

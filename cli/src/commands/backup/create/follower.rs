@@ -1,15 +1,15 @@
 //! `fulcrum backup create --follow`: keeps a series of chains current, until a signal arrives.
 //!
-//! The follower has no state outside the series. It continues the newest chain, and begins a new one when that is due
-//! or has a gap. The old chain goes on until the new one has caught up, so a full backup costs no moments.
+//! The follower has no state outside the series. It continues the newest chain, and begins a new one when that is due,
+//! damaged or has a gap. The old chain goes on until the new one has caught up, so a full backup costs no moments.
 
 use super::increments::{ChainWriter, IncrementError};
-use super::{WrittenBackup, selected_names, write_backup};
+use super::{BackupStart, WrittenBackup, selected_names, write_backup};
 use crate::args::BackupCreateArgs;
-use crate::backup::chain::open_all;
+use crate::backup::chain::{OpenedChain, open_all};
 use crate::backup::check::ProblemKind;
-use crate::backup::manifest::KeyspaceEntry;
-use crate::backup::series::{name_at, show_time};
+use crate::backup::manifest::{KeyspaceEntry, Moment, OlderKeyspace};
+use crate::backup::series::{SeriesClock, highest_sequence, name_at, show_time};
 use crate::backup::storage::Directory;
 use crate::backup::{Manifest, Problem, writer};
 use crate::commands::backup::{DAMAGED, blocking, conclude, rejection};
@@ -19,6 +19,7 @@ use crate::render::{bytes, number_of, span};
 use crate::stop_signals::StopSignals;
 use fulcrum_client::Client;
 use fulcrum_os::clock::{Clock, SystemClock};
+use fulcrum_types::KeyspaceId;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,6 +39,7 @@ pub(super) async fn run(context: &Context, args: &BackupCreateArgs, series: Dire
         context,
         args,
         series,
+        clock: SeriesClock::start(),
         full_backups: TaskTracker::new(),
         has_succeeded: Cell::new(false),
         unfollowed: Cell::default(),
@@ -60,6 +62,7 @@ struct Follower<'a> {
     context: &'a Context,
     args: &'a BackupCreateArgs,
     series: Directory,
+    clock: SeriesClock,
     full_backups: TaskTracker,
     has_succeeded: Cell<bool>,
     /// A full backup that has got no increment. The next one replaces it, so that repeated gaps fill no storage.
@@ -73,19 +76,19 @@ impl Follower<'_> {
     async fn follow_series(&self) -> CommandResult {
         let client = &self.persist(|| self.context.client()).await?;
         let mut old = None;
-        let mut newest_ms = 0;
+        let mut newest = 0;
         loop {
             let continue_old = async {
                 self.follow_until(client, old, self.args.every, Duration::MAX).await?;
                 std::future::pending().await
             };
             let new = tokio::select! {
-                new = self.persist(|| self.next_chain(client, newest_ms)) => new?,
+                new = self.persist(|| self.next_chain(client, newest)) => new?,
                 failed = continue_old => return failed,
             };
 
             let manifest = new.manifest.clone();
-            newest_ms = manifest.moment_ms;
+            newest = manifest.sequence;
             let following = self.follow_until(client, Some(new), self.args.every, self.args.full_every);
             old = tokio::join!(following, self.prune(&manifest)).0?;
         }
@@ -124,19 +127,24 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Continues a chain that began after `after_ms`, or begins one. Two followers thus share their full backups.
-    async fn next_chain(&self, client: &Client, after_ms: u64) -> Result<ChainWriter, CliError> {
-        let newest = self.open_newest(after_ms).await?;
+    /// Continues a chain that began after a sequence, or begins one. Two followers thus share their full backups.
+    async fn next_chain(&self, client: &Client, after: u64) -> Result<ChainWriter, CliError> {
+        let newest = self.open_newest(after).await?;
         match self.follow_until(client, newest, Duration::ZERO, Duration::ZERO).await? {
             Some(chain) => Ok(chain),
             None => self.begin_chain(client).await,
         }
     }
 
-    async fn open_newest(&self, after_ms: u64) -> Result<Option<ChainWriter>, CliError> {
+    async fn open_newest(&self, after: u64) -> Result<Option<ChainWriter>, CliError> {
         let series = self.series.clone();
         let names = self.args.keyspace.iter().cloned().collect();
-        match blocking(move || newest_chain(&series, &names, after_ms)).await {
+        let opened = async {
+            let chains = blocking(move || open_all(&series)).await?;
+            self.clock.observe(highest_sequence(&chains)?);
+            blocking(move || newest_chain(chains, &names, after)).await
+        };
+        match opened.await {
             Ok(chain) => Ok(chain),
             Err(problem) if problem.kind == ProblemKind::Unreadable => {
                 Err(CliError { remedy: None, ..rejection(&self.series, &[problem]) })
@@ -154,7 +162,8 @@ impl Follower<'_> {
         let began = SystemClock.now();
         let directory = self.series.child(&name_at(began.wall_ms));
         let mut signals = StopSignals::listen()?;
-        let writing = write_backup(self.context, args, Some(self.series.clone()), &directory, began, &mut signals);
+        let start = BackupStart { wall_ms: began.wall_ms, sequence: &|| self.clock.next() };
+        let writing = write_backup(self.context, args, Some(self.series.clone()), &directory, start, &mut signals);
         let WrittenBackup { manifest, cut_guard, .. } = self.full_backups.track_future(writing).await?;
         self.has_succeeded.set(true);
 
@@ -194,9 +203,7 @@ impl Follower<'_> {
             sleep_until(due).await;
             let began = Instant::now();
             match self.append(client, &mut chain, began).await {
-                Ok(()) if Duration::from_millis(chain.last_moment_ms() - chain.manifest.moment_ms) >= length => {
-                    return Ok(Some(chain));
-                }
+                Ok(()) if length_of(&chain) >= length => return Ok(Some(chain)),
                 Ok(()) => {
                     due = began + self.args.every;
                     pause = PAUSE_MIN;
@@ -206,7 +213,7 @@ impl Follower<'_> {
                     pause = self.args.every.min(2 * pause).max(PAUSE_MIN);
                 }
                 Err(IncrementError::Gap(reason)) => {
-                    let end = show_time(chain.last_moment_ms());
+                    let end = show_time(chain.last_moment().time_ms);
                     note(format!("warning: {} ends at {end}: {reason}; changing to a new chain", chain.directory));
                     return Ok(None);
                 }
@@ -216,8 +223,9 @@ impl Follower<'_> {
 
     async fn append(&self, client: &Client, chain: &mut ChainWriter, began: Instant) -> Result<(), IncrementError> {
         let names = selected_names(client, self.args).await.map_err(IncrementError::Temporary)?;
-        chain.append(client, &names, self.args.verify).await?;
+        chain.append(client, &names, self.args.verify, &self.clock).await?;
         self.has_succeeded.set(true);
+        chain.check(&self.clock).await?;
 
         let warnings = chain.keyspaces().iter().flat_map(|keyspace| [keyspace.caveat(), short_history(keyspace)]);
         warnings.flatten().for_each(|warning| self.warn_once(warning));
@@ -225,11 +233,16 @@ impl Follower<'_> {
             self.warn_once(format!("keyspace '{name}' does not exist; the backup continues without it"));
         }
         if self.context.global.verbose > 0 {
-            note(format!("stored the moment {}", show_time(chain.last_moment_ms())));
+            note(format!("stored the moment {}", show_time(chain.last_moment().time_ms)));
         }
 
+        let age = began.elapsed();
+        let age_of =
+            |data: Moment| age + Duration::from_millis(chain.last_moment().time_ms.saturating_sub(data.time_ms));
+        let with_age = |keyspace: &OlderKeyspace| (KeyspaceId(keyspace.id), keyspace.moment.map(age_of));
+        let older = Vec::from_iter(chain.older().iter().map(with_age));
         if names.is_empty()
-            && let Err(error) = client.admin().record_restorable_moment(began.elapsed()).await
+            && let Err(error) = client.admin().record_restorable_moment(age, &older).await
         {
             note(format!("warning: the newest moment is stored, but no router exports its time: {error}"));
         }
@@ -249,26 +262,36 @@ impl Follower<'_> {
     }
 }
 
-/// Opens the newest chain of these keyspaces, if all its files exist. It blocks.
-fn newest_chain(series: &Directory, names: &BTreeSet<String>, after_ms: u64) -> Result<Option<ChainWriter>, Problem> {
+/// The time that a chain covers. Its sequences omit the time without a follower, and its times can be wrong. The longer
+/// one counts, because an early full backup is harmless.
+fn length_of(chain: &ChainWriter) -> Duration {
+    let first = Moment::of(&chain.manifest);
+    let last = chain.last_moment();
+    Duration::from_millis(last.sequence.saturating_sub(first.sequence).max(last.time_ms.saturating_sub(first.time_ms)))
+}
+
+/// Opens the newest chain of these keyspaces, if it began after a sequence and all its files exist. It blocks.
+fn newest_chain(
+    opened: Vec<OpenedChain>,
+    names: &BTreeSet<String>,
+    after: u64,
+) -> Result<Option<ChainWriter>, Problem> {
     let is_usable = |manifest: &Manifest| {
-        manifest.moment_ms > after_ms && manifest.follower.as_ref().is_some_and(|follower| follower.selection == *names)
+        manifest.sequence > after && manifest.follower.as_ref().is_some_and(|follower| follower.selection == *names)
     };
-    let mut chains = Vec::new();
-    for (_, chain) in open_all(series)?.into_iter().rev() {
-        match chain {
-            Ok(chain) if is_usable(&chain.backup.manifest) => chains.push(chain),
-            Err(problem) if problem.kind == ProblemKind::Unreadable && chains.is_empty() => return Err(problem),
-            _ => {}
-        }
+    // A restore does not pass a last backup that it cannot open, so an older chain must not continue.
+    if let Some((_, Err(problem @ Problem { kind: ProblemKind::Damaged, .. }))) = opened.last() {
+        return Err(problem.clone());
     }
 
-    let Some(chain) = chains.into_iter().max_by_key(|chain| chain.backup.manifest.moment_ms) else { return Ok(None) };
-    let last = chain.last_moment(u64::MAX).expect("the full backup is a moment");
+    let usable =
+        opened.into_iter().filter_map(|(_, chain)| chain.ok()).filter(|chain| is_usable(&chain.backup.manifest));
+    let Some(chain) = usable.max_by_key(|chain| chain.first()) else { return Ok(None) };
+    let last = chain.last_moment();
 
     // Another follower may have replaced an idle increment since the listing.
     let path = chain.path(last).or_else(|_| chain.path(chain.last_change(last)))?;
-    if let Some(problem) = chain.first_problem_of_listing(&path) {
+    if let Some(problem) = chain.first_problem_of_listing(last) {
         return Err(problem);
     }
 

@@ -127,7 +127,7 @@ fn has_all_tombstones(options: &KeyspaceOptions, progress: Progress, now_ms: u64
 }
 
 /// Whether a key has exactly the values of its records.
-fn are_stored(records: &[NumberedRecord], values: &[Sibling]) -> bool {
+pub(super) fn are_stored(records: &[NumberedRecord], values: &[Sibling]) -> bool {
     let is_stored = |NumberedRecord { record, .. }: &NumberedRecord| {
         values.iter().any(|sibling| sibling.value == record.value && sibling.expires_at_ms == record.expires_at_ms)
     };

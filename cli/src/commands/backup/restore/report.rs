@@ -1,5 +1,6 @@
 //! Prints the results of a restore, and turns differences from the backup into an error.
 
+use super::input::RestoreInput;
 use crate::commands::backup::compare::Differences;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
@@ -25,7 +26,7 @@ pub(super) struct RestoreResult {
 /// Prints the results as text or JSON. `tokens` is `None` unless the command has restored the metadata.
 pub(super) fn print_result(
     context: &Context,
-    moment: &str,
+    input: &RestoreInput,
     restored: &[RestoreResult],
     tokens: Option<&v1::RestoreTokensResponse>,
 ) -> Result<(), CliError> {
@@ -38,7 +39,9 @@ pub(super) fn print_result(
         };
         let keyspaces: Vec<Value> = restored.iter().map(as_json).collect();
         let tokens = tokens.map(|tokens| json!({"restored": tokens.restored, "skipped": tokens.skipped}));
-        return context.print_json(&json!({"moment": moment, "keyspaces": keyspaces, "tokens": tokens}));
+        let older = &input.manifest.older;
+        return context
+            .print_json(&json!({"moment": input.moment, "keyspaces": keyspaces, "older": older, "tokens": tokens}));
     }
 
     print_summaries(restored)?;

@@ -1,121 +1,315 @@
 //! Finds the moment that a restore asks for, and provides it as the files of one full backup.
+//!
+//! A keyspace can be older than its moment. It then comes from the chain that has its newest data up to that moment.
 
 use crate::backup::chain::{Chain, Link, open_all};
-use crate::backup::increment::Moment;
-use crate::backup::merge::{MergeError, SORT_BYTES, merge};
+use crate::backup::manifest::{Moment, OlderKeyspace};
+use crate::backup::merge::{MergeError, SORT_BYTES, Selection, merge};
 use crate::backup::series::{name_at, show_time};
 use crate::backup::storage::Directory;
-use crate::backup::{Manifest, Problem};
-use crate::commands::backup::{chain_rejection, rejection};
+use crate::backup::timeline::{NoMoment, Point, Timeline};
+use crate::backup::{Manifest, Problem, scratch};
+use crate::commands::backup::verify::check_files;
+use crate::commands::backup::{DAMAGED, chain_rejection, describe_older, rejection};
 use crate::context::{note, show_plan};
 use crate::exit::{CliError, Exit};
 use crate::render::{ProgressDisplay, span};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// A moment of a chain. All functions block.
-pub(super) struct Source {
-    pub(super) chain: Chain,
-    pub(super) moment: Moment,
-    path: Vec<Link>,
+/// Why a moment cannot be restored.
+pub(super) struct SourceError {
+    pub(super) failure: CliError,
+    /// If its chain is damaged: another backup can replace it with a moment after this one.
+    replaced_after: Option<Box<Moment>>,
 }
 
-impl Source {
-    /// Finds the last moment up to a time, in a backup or in a series.
+impl From<CliError> for SourceError {
+    fn from(failure: CliError) -> Self {
+        Self { failure, replaced_after: None }
+    }
+}
+
+/// The chains of a backup or of a series, and the selected moment. All functions block.
+pub(super) struct Series {
+    location: Directory,
+    /// Oldest first.
+    chains: Vec<Arc<Chain>>,
+    /// The value of `--at`. `None` asks for the newest moment.
+    at_ms: Option<u64>,
+    selected: Point,
+}
+
+impl Series {
+    /// Finds the last moment up to a time, or the newest one.
     pub(super) fn find(location: &Directory, at_ms: Option<u64>) -> Result<Self, CliError> {
-        let until_ms = at_ms.unwrap_or(u64::MAX);
-        let mut candidates = candidates(location, at_ms)?;
-        // Of two chains with the same state, the later one has the newer leaderless keyspaces.
-        candidates.sort_by_cached_key(|(moment, chain)| {
-            (chain.unchanged_until_ms(*moment).min(until_ms), chain.backup.manifest.moment_ms)
-        });
+        let chains = open_chains(location, at_ms)?;
+        let timeline = Timeline::of(chains.iter().map(Arc::as_ref));
+        let selected = at_ms.map_or(timeline.newest().ok_or(NoMoment::TooEarly), |at_ms| timeline.at(at_ms));
+        let selected = selected.map_err(|why| no_moment_error(location, at_ms.unwrap_or(u64::MAX), why))?;
 
-        let Some((moment, chain)) = candidates.pop() else {
-            let what = format!("{location} has no moment up to {}", show_time(until_ms));
-            let failure = CliError::new(Exit::Failed, "NO_MOMENT", what, "its backups are later; nothing was changed");
-            return Err(failure.remedy("see `fulcrum backup list`"));
+        let series = Self { location: location.clone(), chains, at_ms, selected };
+        series.check_one_source()?;
+        Ok(series)
+    }
+
+    /// Selects a moment of another backup, if the damaged chain has no newer good one. Otherwise returns the failure.
+    pub(super) fn replace_damaged(&self, error: SourceError) -> Result<Self, CliError> {
+        let Some(last_good) = error.replaced_after else { return Err(error.failure) };
+        let mut chains = self.chains.clone();
+        let damaged = chains.remove(self.selected.chain);
+        chains.retain(|chain| chain.backup.manifest.has_source_of(&damaged.backup.manifest));
+
+        let timeline = Timeline::of(chains.iter().map(Arc::as_ref));
+        let selected = self.at_ms.map_or(timeline.newest(), |at_ms| timeline.before(at_ms));
+        let Some(selected) = selected.filter(|point| point.moment > *last_good) else { return Err(error.failure) };
+
+        let CliError { what, why, .. } = error.failure;
+        let wanted = show_time(self.selected.moment.time_ms);
+        note(format!(
+            "warning: {what}: {why}\nwarning: the moment {wanted} is lost; the restore takes the newest good one"
+        ));
+        Ok(Self { location: self.location.clone(), chains, at_ms: self.at_ms, selected })
+    }
+
+    fn chain(&self) -> &Arc<Chain> {
+        &self.chains[self.selected.chain]
+    }
+
+    /// The newest backup can be that of a rebuilt cluster, which is still empty.
+    fn check_one_source(&self) -> Result<(), CliError> {
+        let competes = |other: &Chain| {
+            self.at_ms.is_none_or(|at_ms| other.first().time_ms <= at_ms && other.last_moment() >= self.selected.moment)
         };
-
-        // The newest backup can be that of a rebuilt cluster, which is still empty.
-        let competes = |other: &Chain| at_ms.is_none() || other.last_moment(u64::MAX) >= Some(moment);
-        let mut others = candidates.iter().map(|(_, other)| other).filter(|other| competes(other));
-        if others.any(|other| !other.backup.manifest.has_source_of(&chain.backup.manifest)) {
-            let what = format!("{location} has backups of several clusters, or of different keyspaces");
+        let source = &self.chain().backup.manifest;
+        if self.chains.iter().any(|other| competes(other) && !other.backup.manifest.has_source_of(source)) {
+            let what = format!("{} has backups of several clusters, or of different keyspaces", self.location);
             let failure = CliError::usage(what, "nothing was changed");
             return Err(failure.remedy("append the name of one backup; see `fulcrum backup list`"));
         }
+        Ok(())
+    }
 
-        let path = chain.path(chain.last_change(moment)).map_err(|problem| damaged(&chain, moment, problem))?;
-        Ok(Self { chain, moment, path })
+    /// Reads the descriptions up to the selected moment.
+    pub(super) fn open(&self) -> Result<Source, SourceError> {
+        let main = Part::open(self.chain(), self.selected.moment)?;
+        Ok(Source { manifest: main.chain.manifest_after(&main.path), main, others: Vec::new() })
+    }
+
+    /// Takes each of these keyspaces from the chain with its newest data, and warns of those that are still older.
+    /// Fails if the command `names` a keyspace that has no data for its time.
+    pub(super) fn complete(&self, source: &mut Source, ids: &BTreeSet<u64>, names: bool) -> Result<(), CliError> {
+        source.manifest.older.retain(|keyspace| ids.contains(&keyspace.id));
+        for keyspace in &mut source.manifest.older {
+            if let Some((moment, part)) = self.newer_data(keyspace) {
+                keyspace.moment = Some(moment);
+                source.others.push((keyspace.id, part));
+            }
+            if names {
+                self.check_has_data(keyspace)?;
+            }
+            note(format!("warning: {}", describe_older(keyspace, self.selected.moment.time_ms)));
+        }
+        Ok(())
+    }
+
+    /// Looks for newer data of a keyspace in the other chains, up to the selected moment.
+    fn newer_data(&self, keyspace: &OlderKeyspace) -> Option<(Moment, Part)> {
+        let is_other = |chain: &&Arc<Chain>| {
+            !Arc::ptr_eq(chain, self.chain()) && chain.backup.manifest.has_source_of(&self.chain().backup.manifest)
+        };
+        let candidates = self.chains.iter().filter(is_other).filter_map(|chain| {
+            let last = *chain.moments().range(..=self.selected.moment).next_back()?;
+            let older = chain.older_at(last).ok()?;
+            let data = older.iter().find(|older| older.id == keyspace.id).map_or(Some(last), |older| older.moment)?;
+            (Some(data) > keyspace.moment).then_some((data, chain, last))
+        });
+        let mut candidates = Vec::from_iter(candidates);
+        candidates.sort_by_key(|(data, ..)| *data);
+
+        candidates.into_iter().rev().find_map(|(data, chain, last)| {
+            let is_complete = chain.first_problem_of_listing(last).is_none();
+            let part = Part::open(chain, last).ok().filter(|_| is_complete)?;
+            let manifest = chain.manifest_after(&part.path);
+            manifest.keyspaces.iter().any(|found| found.id == keyspace.id).then_some((data, part))
+        })
+    }
+
+    /// Fails if an older keyspace has no data, or if `--at` is after its own newest moment.
+    fn check_has_data(&self, keyspace: &OlderKeyspace) -> Result<(), CliError> {
+        let subject = format!("keyspace '{}'", keyspace.name);
+        let Some(data) = keyspace.moment else {
+            let why = "it was unavailable in every backup up to the moment; nothing was changed";
+            return Err(CliError::new(Exit::Failed, "NO_MOMENT", format!("{subject} is not saved"), why));
+        };
+        // The exact time of a moment asks for that moment as it is.
+        let Some(at_ms) = self.at_ms.filter(|at_ms| *at_ms != self.selected.moment.time_ms) else { return Ok(()) };
+
+        let newest = self.chains.iter().max_by_key(|chain| chain.last_moment());
+        let older = newest.and_then(|chain| chain.older_at(chain.last_moment()).ok()).unwrap_or_default();
+        if older.iter().any(|newest| newest.id == keyspace.id && newest.moment <= Some(data)) {
+            return Err(no_moment_error(subject, at_ms, NoMoment::TooLate(data)));
+        }
+        Ok(())
     }
 
     /// Prints the moment, and how far it is from the requested time.
-    pub(super) fn show(&self, at_ms: Option<u64>) {
-        let mut plan =
-            format!("restore the moment {} of {}", show_time(self.moment.time_ms), self.chain.backup.directory);
-        let known_ms = self.chain.unchanged_until_ms(self.moment);
-        if known_ms > self.moment.time_ms {
+    pub(super) fn show(&self) {
+        let chain = self.chain();
+        let moment = self.selected.moment;
+        let mut plan = format!("restore the moment {} of {}", show_time(moment.time_ms), chain.backup.directory);
+        let known_ms = chain.unchanged_until_ms(moment);
+        if known_ms > moment.time_ms {
             plan += &format!("; nothing changed until {}", show_time(known_ms));
         }
         show_plan(plan);
 
-        let gap_ms = at_ms.unwrap_or(0).saturating_sub(known_ms);
-        if gap_ms > self.chain.step_max_ms() {
+        let gap_ms = self.at_ms.unwrap_or(0).saturating_sub(known_ms);
+        if gap_ms > chain.step_max_ms() {
             note(format!("warning: no backup has the last {} before --at", span(Duration::from_millis(gap_ms))));
         }
     }
 
-    pub(super) fn has_increments(&self) -> bool {
-        !self.path.is_empty()
-    }
-
-    /// The keyspaces at the moment. Their numbers of keys are those of the full backup.
-    pub(super) fn manifest(&self) -> Manifest {
-        self.chain.manifest_after(&self.path)
-    }
-
-    /// Checks the increments, and merges them into these keyspaces.
-    pub(super) fn merge(&self, keyspaces: &BTreeSet<u64>) -> Result<(Directory, Manifest), CliError> {
-        let progress = ProgressDisplay::start("merge increments", None);
-        let merged = merge(&self.chain, &self.path, keyspaces, SORT_BYTES, |records| progress.add(records));
-        progress.finish();
-
-        merged.map_err(|error| match error {
-            MergeError::Increment(problem) => damaged(&self.chain, self.moment, problem),
-            error => CliError::file("cannot merge the increments, and nothing was written", error),
-        })
+    /// The selected moment, and the earliest one with the same state. A follower never replaces the latter.
+    pub(super) fn selected(&self) -> Point {
+        self.selected
     }
 }
 
-/// Returns the last moment of each chain. Fails if the newest backup up to that time cannot be opened.
-fn candidates(location: &Directory, at_ms: Option<u64>) -> Result<Vec<(Moment, Chain)>, CliError> {
+/// The descriptions that a restore needs.
+pub(super) struct Source {
+    /// The keyspaces at the moment. Their numbers of keys are those of the full backup.
+    pub(super) manifest: Manifest,
+    main: Part,
+    /// The ids of the keyspaces that come from other chains.
+    others: Vec<(u64, Part)>,
+}
+
+impl Source {
+    pub(super) fn chain(&self) -> &Chain {
+        &self.main.chain
+    }
+
+    /// Whether the files of the full backup are the data of the moment.
+    pub(super) fn is_full_backup(&self) -> bool {
+        self.main.path.is_empty() && self.others.is_empty()
+    }
+
+    /// Checks every byte, and merges the keys with a prefix of these keyspaces into a temporary directory.
+    pub(super) fn merge(
+        mut self,
+        mut keyspaces: BTreeSet<u64>,
+        prefix: &[u8],
+    ) -> Result<(Directory, Manifest), SourceError> {
+        let target = scratch::create().map_err(|error| merge_error(error.into()))?;
+        keyspaces.retain(|id| self.others.iter().all(|(other, _)| other != id));
+        self.main.merge(&Selection { keyspaces, prefix }, &target, &mut self.manifest)?;
+
+        for (id, part) in &self.others {
+            let merged = part.merge(&Selection { keyspaces: [*id].into(), prefix }, &target, &mut self.manifest);
+            merged.map_err(|error| error.failure)?;
+        }
+        Ok((target, self.manifest))
+    }
+}
+
+/// A moment of one chain.
+struct Part {
+    chain: Arc<Chain>,
+    moment: Moment,
+    path: Vec<Link>,
+}
+
+impl Part {
+    fn open(chain: &Arc<Chain>, moment: Moment) -> Result<Self, SourceError> {
+        let path = chain.path(chain.last_change(moment)).map_err(|problem| damaged(chain, moment, problem))?;
+        Ok(Self { chain: chain.clone(), moment, path })
+    }
+
+    /// Writes the selected keys to `target`, and enters their files in `manifest`.
+    fn merge(&self, wanted: &Selection<'_>, target: &Directory, manifest: &mut Manifest) -> Result<(), SourceError> {
+        check_files(&self.chain.backup).map_err(|failure| SourceError {
+            replaced_after: (failure.code == DAMAGED).then(|| self.chain.first().into()),
+            failure,
+        })?;
+
+        let progress = ProgressDisplay::start("merge increments", None);
+        let merged = merge(&self.chain, &self.path, wanted, target, SORT_BYTES, |records| progress.add(records));
+        progress.finish();
+        let merged = merged.map_err(|error| match error {
+            MergeError::Increment(problem) => damaged(&self.chain, self.moment, problem),
+            error => merge_error(error).into(),
+        })?;
+
+        for keyspace in &mut manifest.keyspaces {
+            if let Some(merged) = merged.iter().find(|merged| merged.id == keyspace.id) {
+                keyspace.keys = merged.keys;
+                keyspace.bytes = merged.bytes;
+                keyspace.groups.clone_from(&merged.groups);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Opens the chains. Fails if the backup with the last name up to `at_ms` cannot be opened, since it has no sequence.
+fn open_chains(location: &Directory, at_ms: Option<u64>) -> Result<Vec<Arc<Chain>>, CliError> {
     let last_name = at_ms.map(|at_ms| location.child(&name_at(at_ms)).to_string());
-    let mut candidates = Vec::new();
+    let mut chains = Vec::new();
     let mut failure = None;
+    let mut earlier = None;
 
     for (directory, chain) in open_all(location).map_err(|problem| rejection(location, &[problem]))? {
+        let is_later = last_name.as_ref().is_some_and(|last| directory.to_string() > *last);
         match chain {
+            Ok(chain) if is_later => chains.push(Arc::new(chain)),
             Ok(chain) => {
-                let Some(moment) = chain.last_moment(at_ms.unwrap_or(u64::MAX)) else { continue };
-                candidates.push((moment, chain));
+                let time = show_time(chain.last_moment().time_ms);
+                earlier = Some(format!("the backup before it is {directory}, and reaches {time}"));
                 failure = None;
+                chains.push(Arc::new(chain));
             }
-            Err(_) if last_name.as_ref().is_some_and(|last| directory.to_string() > *last) => {}
+            Err(_) if is_later => {}
             Err(problem) => failure = Some(rejection(&directory, &[problem])),
         }
     }
 
-    match (failure, candidates.last()) {
-        (None, _) => Ok(candidates),
-        (Some(failure), None) => Err(failure),
-        (Some(failure), Some((moment, chain))) => {
-            let time = show_time(moment.time_ms);
-            Err(failure.remedy(format!("the backup before it is {}, and reaches {time}", chain.backup.directory)))
-        }
+    if let Some(failure) = failure {
+        return Err(CliError { remedy: earlier.or(failure.remedy), ..failure });
     }
+    chains.sort_by_key(|chain| chain.first());
+    Ok(chains)
 }
 
-fn damaged(chain: &Chain, wanted: Moment, problem: Problem) -> CliError {
+fn no_moment_error(subject: impl std::fmt::Display, at_ms: u64, cause: NoMoment) -> CliError {
+    let time = |moment: Moment| show_time(moment.time_ms);
+    let (why, remedy) = match cause {
+        NoMoment::TooEarly => ("its backups are later".to_owned(), "see `fulcrum backup list`"),
+        NoMoment::TooLate(newest) => (
+            format!("that time is after its newest moment, {}", time(newest)),
+            "check the offset of the time, wait for the next moment, or ask for the newest one with `--at newest`",
+        ),
+        NoMoment::Ambiguous(first, second) => (
+            format!(
+                "a clock was wrong, so that time follows both {} and the later moment {}",
+                time(first),
+                time(second)
+            ),
+            "give --at the exact time of one of these moments",
+        ),
+    };
+    let what = format!("{subject} has no moment for {}", show_time(at_ms));
+    CliError::new(Exit::Failed, "NO_MOMENT", what, format!("{why}; nothing was changed")).remedy(remedy)
+}
+
+fn merge_error(error: MergeError) -> CliError {
+    CliError::file("cannot merge the increments, and nothing was written", error)
+}
+
+fn damaged(chain: &Chain, wanted: Moment, problem: Problem) -> SourceError {
     let (_, intact) = chain.check();
-    chain_rejection(&chain.backup.directory, &[problem], intact.range(..wanted).next_back())
+    let last_good = intact.range(..wanted).next_back();
+    let failure = chain_rejection(&chain.backup.directory, &[problem], last_good);
+    SourceError { replaced_after: last_good.copied().filter(|_| failure.code == DAMAGED).map(Box::new), failure }
 }

@@ -7327,6 +7327,10 @@ pub struct BeginCutRequest {
     /// The groups keep only those changes. The cut cannot be read, and does not count towards the limit of backups.
     #[prost(bool, tag = "4")]
     pub history_only: bool,
+    /// An `async` keyspace with a group that cannot be paused does not fail the cut. The cut lists that keyspace without
+    /// groups. It still fails if such a group is the home of an unresolved transaction in another keyspace.
+    #[prost(bool, tag = "5")]
+    pub omit_unavailable: bool,
 }
 /// A consistent cut. Routers do not store it, so the client sends it back unchanged with each request.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7346,6 +7350,9 @@ pub struct Cut {
     /// The cut as `after_snapshot` or `until_snapshot` of a watch.
     #[prost(bytes = "bytes", tag = "6")]
     pub snapshot: ::prost::bytes::Bytes,
+    /// The router's wall clock after the cut, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "7")]
+    pub router_time_ms: u64,
 }
 /// Nested message and enum types in `Cut`.
 pub mod cut {
@@ -7458,7 +7465,7 @@ pub struct RestoreTokensResponse {
     #[prost(string, repeated, tag = "2")]
     pub skipped: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecordVerifiedRequest {
     /// Time since the start of the backup. The router subtracts it from its own clock.
     #[prost(uint64, tag = "1")]
@@ -7466,6 +7473,20 @@ pub struct RecordVerifiedRequest {
     /// The age is that of the newest restorable moment instead. Only this router exports it, and stores nothing.
     #[prost(bool, tag = "2")]
     pub is_restorable_moment: bool,
+    /// The keyspaces whose restorable data is older than that moment.
+    #[prost(message, repeated, tag = "3")]
+    pub older: ::prost::alloc::vec::Vec<record_verified_request::OlderKeyspace>,
+}
+/// Nested message and enum types in `RecordVerifiedRequest`.
+pub mod record_verified_request {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct OlderKeyspace {
+        #[prost(uint64, tag = "1")]
+        pub id: u64,
+        /// The age of its data. Absent if the follower's chain has none.
+        #[prost(uint64, optional, tag = "2")]
+        pub age_ms: ::core::option::Option<u64>,
+    }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordVerifiedResponse {}

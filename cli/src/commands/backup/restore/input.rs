@@ -1,0 +1,98 @@
+//! Prepares the files that a restore reads. It changes nothing in the cluster.
+
+use super::prefix;
+use super::source::{Series, SourceError};
+use crate::args::{BackupRestoreArgs, RestoreTime};
+use crate::backup::Manifest;
+use crate::backup::series::show_time;
+use crate::backup::storage::Directory;
+use crate::commands::backup::{blocking, open, plan, warn_of_modes};
+use crate::context::{Context, key_from};
+use crate::exit::CliError;
+use fulcrum_os::clock::{Clock, SystemClock};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The files that a restore reads.
+pub(super) struct RestoreInput {
+    pub(super) directory: Directory,
+    pub(super) manifest: Manifest,
+    pub(super) moment: String,
+    /// The `--at` that selects the same data again, if the command's own could select other data.
+    pub(super) fixed_at: Option<String>,
+    /// The keyspaces that the moment lists, but that no backup has saved. The manifest omits them.
+    pub(super) unsaved: Vec<String>,
+    /// Whether every byte has been checked.
+    pub(super) is_checked: bool,
+    /// Whether the names and sizes of the files are right.
+    pub(super) is_complete: bool,
+}
+
+/// Finds the moment, prints it, and merges its increments.
+pub(super) async fn open_input(context: &Context, args: &BackupRestoreArgs) -> Result<RestoreInput, CliError> {
+    let location = open(&args.directory)?;
+    let at_ms = match args.at {
+        RestoreTime::Newest => None,
+        RestoreTime::At(at_ms) => Some(at_ms),
+        RestoreTime::Ago(ago) => {
+            Some(SystemClock.now().wall_ms.saturating_sub(ago.as_millis().try_into().unwrap_or(u64::MAX)))
+        }
+    };
+
+    // Each further attempt has one chain less.
+    let mut series = Arc::new(blocking(move || Series::find(&location, at_ms)).await?);
+    loop {
+        match open_moment(context, args, &series).await {
+            Ok(input) => return Ok(input),
+            Err(error) => series = Arc::new(series.replace_damaged(error)?),
+        }
+    }
+}
+
+async fn open_moment(
+    context: &Context,
+    args: &BackupRestoreArgs,
+    series: &Arc<Series>,
+) -> Result<RestoreInput, SourceError> {
+    let shared = series.clone();
+    let mut source = blocking(move || shared.open()).await?;
+    let is_followed = source.manifest.follower.is_some();
+    let selected = plan::select_keyspaces(&source.manifest, args)?;
+    let ids = BTreeSet::from_iter(selected.iter().map(|(entry, _)| entry.id));
+    if is_followed || args.at != RestoreTime::Newest {
+        series.show();
+        warn_of_modes(selected.into_iter().map(|(entry, _)| entry));
+    }
+
+    let shared = series.clone();
+    let wanted = ids.clone();
+    let names = !plan::selects_all(args) || args.prefix.is_some();
+    let mut source = blocking(move || shared.complete(&mut source, &wanted, names).map(|()| source)).await?;
+    let unsaved = Vec::from_iter(source.manifest.older.extract_if(.., |older| older.moment.is_none()));
+    source.manifest.keyspaces.retain(|entry| unsaved.iter().all(|older| older.id != entry.id));
+
+    let can_move = matches!(args.at, RestoreTime::Ago(_)) || (is_followed && args.at == RestoreTime::Newest);
+    let input = RestoreInput {
+        directory: source.chain().backup.directory.clone(),
+        manifest: source.manifest.clone(),
+        moment: show_time(series.selected().moment.time_ms),
+        fixed_at: can_move.then(|| show_time(series.selected().last_change.time_ms)),
+        unsaved: unsaved.into_iter().map(|older| older.name).collect(),
+        is_checked: false,
+        is_complete: source.chain().backup.first_problem_of_listing().is_none(),
+    };
+    if source.is_full_backup() && args.prefix.is_none() {
+        return Ok(input);
+    }
+
+    // The merge can take minutes, so mistakes in the arguments come first.
+    let client = context.client().await?;
+    let prefix = key_from(args.prefix.as_deref().unwrap_or_default(), false)?;
+    if args.prefix.is_some() {
+        prefix::find_target(context, &client, args, &input.manifest).await?;
+    } else {
+        plan::make(context, &client, args, &input.manifest).await?;
+    }
+    let (directory, manifest) = blocking(move || source.merge(ids, &prefix)).await?;
+    Ok(RestoreInput { directory, manifest, is_checked: true, is_complete: true, ..input })
+}
