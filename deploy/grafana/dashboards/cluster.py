@@ -39,8 +39,8 @@ VERDICTS = {
 #: Is 0 while nodes and routers respond. Otherwise, the absence of problems means nothing.
 OBSERVED = f"0 * {NODES} * {ROUTERS}"
 
-#: The range covers restarts of the routers, as in the alert.
-RESTORABLE = f"max by (cluster) (max_over_time({router('restorable_timestamp_seconds')}[1d]) > 0)"
+#: The range covers restarts of the routers, and the filter a clock that was ahead, as in the alert.
+RESTORABLE = f"max by (cluster) (max_over_time(({router('restorable_timestamp_seconds')} < time() + 60)[1d:1m]) > 0)"
 SLOT_LOAD = f"sum by (keyspace, slot) ({node('hot_slot_requests_per_second', KEYSPACE)})"
 SIBLINGS = rate(node("sibling_entries_count", KEYSPACE))
 #: Prometheus 3 stores the bound 8 as "8.0".

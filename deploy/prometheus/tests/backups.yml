@@ -74,6 +74,47 @@ tests:
               runbook_url: docs/runbooks/restorable-moment-too-old.md
       - { eval_time: 30m, alertname: FulcrumRestorableMomentTooOld }
 
+  - name: names a keyspace that the moments omit, but no leaderless one that is saved
+    interval: 5m
+    input_series:
+      - series: fulcrum_router_restorable_timestamp_seconds{cluster="c",instance="r1"}
+        values: 0+300x6
+      - series: fulcrum_router_keyspace_restorable_timestamp_seconds{cluster="c",keyspace="orders",mode="sync"}
+        values: 0+300x6
+      - series: fulcrum_router_keyspace_restorable_timestamp_seconds{cluster="c",keyspace="cache",mode="async"}
+        values: 0 300x4 1800
+      - series: fulcrum_router_keyspace_restorable_timestamp_seconds{cluster="c",keyspace="carts",mode="leaderless"}
+        values: 1x6
+      - series: fulcrum_router_keyspace_restorable_timestamp_seconds{cluster="c",keyspace="unsaved",mode="leaderless"}
+        values: 0x5 1800
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: FulcrumRestorableMomentTooOld
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c, keyspace: cache }
+            exp_annotations:
+              summary: the newest restorable moment of c lacks the writes to keyspace cache
+              runbook_url: docs/runbooks/restorable-moment-too-old.md
+          - exp_labels: { severity: ticket, cluster: c, keyspace: unsaved }
+            exp_annotations:
+              summary: the newest restorable moment of c lacks the writes to keyspace unsaved
+              runbook_url: docs/runbooks/restorable-moment-too-old.md
+      - { eval_time: 30m, alertname: FulcrumRestorableMomentTooOld }
+
+  - name: ignores a moment from a router whose clock was ahead
+    interval: 5m
+    input_series:
+      - series: fulcrum_router_restorable_timestamp_seconds{cluster="c",instance="r1"}
+        values: 0 173100 600x6
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: FulcrumRestorableMomentTooOld
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c }
+            exp_annotations:
+              summary: the newest restorable moment of c is 15m 0s old
+              runbook_url: docs/runbooks/restorable-moment-too-old.md
+
   - name: keeps the restorable moment for a day after a restart of the router
     interval: 5m
     input_series:

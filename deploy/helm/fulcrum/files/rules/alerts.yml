@@ -476,13 +476,25 @@ groups:
           summary: "{{ $labels.cluster }} has scheduled backups, but no verified backup"
           runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/backup-too-old.md'
 
-      # The follower reports to one router, whose gauge is 0 after a restart. The range keeps the moment for a day.
+      # The follower reports to one router, whose gauge is 0 after a restart. The range keeps the moment for a day,
+      # unless the router's clock was ahead. The second part finds a keyspace that the moments omit.
       - alert: FulcrumRestorableMomentTooOld
-        expr: time() - max by (cluster) (max_over_time(fulcrum_router_restorable_timestamp_seconds[1d]) > 0) > 300
+        expr: >-
+          time() - max by (cluster) (
+            max_over_time((fulcrum_router_restorable_timestamp_seconds < time() + 60)[1d:1m]) > 0
+          ) > 300
+          or
+          max by (cluster) (fulcrum_router_restorable_timestamp_seconds < time() + 60) - on (cluster) group_right ()
+          max by (cluster, keyspace) (
+            max_over_time(fulcrum_router_keyspace_restorable_timestamp_seconds{mode!="leaderless"}[2m]) < time() + 60
+            or max by (cluster, keyspace) (max_over_time(fulcrum_router_keyspace_restorable_timestamp_seconds[2m])) == 0
+          ) > 300
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: "the newest restorable moment of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old"
+          summary: >-
+            the newest restorable moment of {{ $labels.cluster }}
+            {{ if $labels.keyspace }}lacks the writes to keyspace {{ $labels.keyspace }}{{ else }}is {{ $value | humanizeDuration }} old{{ end }}
           runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/restorable-moment-too-old.md'
 
       - alert: FulcrumQuotaAlmostFull
