@@ -70,14 +70,25 @@ tests:
       - { series: 'cluster:metadata_members:expected{cluster="well"}', values: "3x10" }
     alert_rule_test:
       - { eval_time: 5m, alertname: FulcrumMetadataMemberMissing }
-    promql_expr_test:
       - eval_time: 7m
-        expr: group by (cluster) (ALERTS{alertname="FulcrumMetadataMemberMissing", alertstate="firing"})
-        exp_samples:
-          - { labels: '{cluster="pending"}', value: 1 }
-          - { labels: '{cluster="down"}', value: 1 }
-          - { labels: '{cluster="cut-off"}', value: 1 }
-          - { labels: '{cluster="removed"}', value: 1 }
+        alertname: FulcrumMetadataMemberMissing
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: pending }
+            exp_annotations:
+              summary: "the etcd of pending lacks a member: another failure can stop it"
+              runbook_url: docs/runbooks/metadata-unreachable.md
+          - exp_labels: { severity: ticket, cluster: down }
+            exp_annotations:
+              summary: "the etcd of down lacks a member: another failure can stop it"
+              runbook_url: docs/runbooks/metadata-unreachable.md
+          - exp_labels: { severity: ticket, cluster: cut-off }
+            exp_annotations:
+              summary: "the etcd of cut-off lacks a member: another failure can stop it"
+              runbook_url: docs/runbooks/metadata-unreachable.md
+          - exp_labels: { severity: ticket, cluster: removed }
+            exp_annotations:
+              summary: "the etcd of removed lacks a member: another failure can stop it"
+              runbook_url: docs/runbooks/metadata-unreachable.md
 
   - name: fires if etcd is more than half full
     interval: 1m
