@@ -107,6 +107,12 @@ impl Chain {
         named.chain([first]).filter(|moment| *moment >= first).collect()
     }
 
+    /// Returns the moments whose increments lack no file.
+    #[must_use]
+    pub fn complete_moments(&self) -> BTreeSet<Moment> {
+        self.connected(|name| self.has_files(name))
+    }
+
     /// The newest moment.
     #[must_use]
     pub fn last_moment(&self) -> Moment {
@@ -151,7 +157,7 @@ impl Chain {
     #[must_use]
     pub fn spans(&self) -> Vec<Span> {
         let span_of = |moment: Moment| Span { from_ms: self.last_change(moment).time_ms, to_ms: moment.time_ms };
-        let mut spans = Vec::from_iter(self.connected(|name| self.has_files(name)).into_iter().map(span_of));
+        let mut spans = Vec::from_iter(self.complete_moments().into_iter().map(span_of));
         spans.sort_unstable();
         spans.dedup_by(|later, earlier| {
             let is_joined = later.from_ms <= earlier.to_ms.saturating_add(self.step_max_ms());

@@ -212,7 +212,11 @@ fn take_saved(directory: &Directory, lacking: &mut Vec<u64>) -> bool {
     if lacking.is_empty() {
         return false;
     }
-    let Ok(older) = Chain::open(directory).and_then(|chain| chain.older_at(chain.last_moment())) else { return true };
+    // A damaged chain may have the newest data, but does not replace an intact older one.
+    let Ok(chain) = Chain::open(directory) else { return true };
+    let last = chain.last_moment();
+    let (Ok(older), None) = (chain.older_at(last), chain.first_problem_of_listing(last)) else { return true };
+
     let before = lacking.len();
     lacking.retain(|id| older.iter().any(|keyspace| keyspace.id == *id && keyspace.moment.is_none()));
     lacking.len() < before

@@ -284,6 +284,16 @@ async fn unavailable_caches_hold_back_only_themselves() {
     assert!(records == late && output.contains("older: its data is from"), "{records}{output}");
     assert_eq!(world.restored("carts", "").0, world.records("carts"));
 
+    // Without the data of its increments, the old chain still has the empty keyspace of its full backup.
+    for entry in fs::read_dir(world.chains()[0].join("increments")).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "data") {
+            fs::remove_file(path).unwrap();
+        }
+    }
+    let (records, output) = world.restored("cache", "");
+    assert!(records.is_empty() && output.contains("older: its data is from"), "{records}{output}");
+
     // Without the old chain, a restore must not succeed.
     fs::remove_dir_all(&world.chains()[0]).unwrap();
     world.run("keyspace drop orders --yes");

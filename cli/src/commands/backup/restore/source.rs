@@ -120,7 +120,7 @@ impl Series {
             !Arc::ptr_eq(chain, self.chain()) && chain.backup.manifest.has_source_of(&self.chain().backup.manifest)
         };
         let candidates = self.chains.iter().filter(is_other).filter_map(|chain| {
-            let last = *chain.moments().range(..=self.selected.moment).next_back()?;
+            let last = *chain.complete_moments().range(..=self.selected.moment).next_back()?;
             let older = chain.older_at(last).ok()?;
             let data = older.iter().find(|older| older.id == keyspace.id).map_or(Some(last), |older| older.moment)?;
             (Some(data) > keyspace.moment).then_some((data, chain, last))
@@ -130,7 +130,11 @@ impl Series {
 
         candidates.into_iter().rev().find_map(|(data, chain, last)| {
             let is_complete = chain.first_problem_of_listing(last).is_none();
-            let part = Part::open(chain, last).ok().filter(|_| is_complete)?;
+            let Some(part) = Part::open(chain, last).ok().filter(|_| is_complete) else {
+                let (directory, name) = (&chain.backup.directory, &keyspace.name);
+                note(format!("warning: {directory} is damaged, so the restore cannot take '{name}' from it"));
+                return None;
+            };
             let manifest = chain.manifest_after(&part.path);
             manifest.keyspaces.iter().any(|found| found.id == keyspace.id).then_some((data, part))
         })
