@@ -482,7 +482,7 @@ impl fmt::Display for Cause<'_> {
                 write!(f, "no reachable replica of group {group} still has the snapshot")
             }
             RequestError::QuotaExceeded { keyspace, used_bytes, max_bytes } => {
-                write!(f, "keyspace '{keyspace}' has {used_bytes} bytes, and its max_bytes is {max_bytes}")
+                write!(f, "the usage of keyspace '{keyspace}' is {used_bytes} bytes, and its max_bytes is {max_bytes}")
             }
             RequestError::DiskFull { node } => write!(f, "the disk of {node} is full, and the write needs its replica"),
             RequestError::TooManySnapshots { group, most } => {

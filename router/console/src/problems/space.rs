@@ -73,7 +73,8 @@ pub(super) fn exceeded_quotas(view: &View<'_>) -> Vec<Problem> {
     let exceeded = quotas(view).filter(|(_, quota)| quota.is_exceeded());
     let problems = exceeded.map(|(keyspace, quota)| {
         let groups: Vec<&Group> = view.groups.iter().copied().filter(|group| group.keyspace == keyspace.name).collect();
-        let effect = "Writes that add data fail with QUOTA_EXCEEDED. Delete data, write less, or raise max_bytes.";
+        let effect =
+            "Writes that add data or history fail with QUOTA_EXCEEDED. Delete data, write less, or raise max_bytes.";
         let problem = Problem::new("quota-exceeded", Critical, quota_use(keyspace, quota), effect);
         problem.runbook("quota-almost-full").about_groups(&groups).about_keyspace(&keyspace.name)
     });
