@@ -12,7 +12,7 @@ VALUES = [
 ]
 RELEASES = [("staging", "db"), ("production", "db"), ("production", "cache")]
 # Label matchers, strings, lists of labels, operators and the names of functions. Any other word of PromQL is a metric.
-SYNTAX = r'\{.*?\}|".*?"|(\w+\s+by|\w+\s+without|\bon|ignoring|group_left)\s*\(.*?\)|\b(and|or|unless|offset|group_left)\b|\w+\('
+SYNTAX = r'\{.*?\}|".*?"|(\w+\s+by|\w+\s+without|\bon|ignoring|group_left|group_right)\s*\(.*?\)|\b(and|or|unless|offset|group_left)\b|\w+\('
 
 
 def unscoped_metrics(expression, cluster):
