@@ -129,10 +129,12 @@ impl Series {
         candidates.sort_by_key(|(data, ..)| *data);
 
         candidates.into_iter().rev().find_map(|(data, chain, last)| {
-            let is_complete = chain.first_problem_of_listing(last).is_none();
-            let Some(part) = Part::open(chain, last).ok().filter(|_| is_complete) else {
-                let (directory, name) = (&chain.backup.directory, &keyspace.name);
-                note(format!("warning: {directory} is damaged, so the restore cannot take '{name}' from it"));
+            let Some(part) = Part::open_complete(chain, last) else {
+                let directory = &chain.backup.directory;
+                note(format!(
+                    "warning: {directory} is damaged, so the restore cannot take '{}' from it",
+                    keyspace.name
+                ));
                 return None;
             };
             let manifest = chain.manifest_after(&part.path);
@@ -231,6 +233,14 @@ impl Part {
         Ok(Self { chain: chain.clone(), moment, path })
     }
 
+    /// Returns `None` if a file of the moment is missing, or a description is damaged.
+    fn open_complete(chain: &Arc<Chain>, moment: Moment) -> Option<Self> {
+        if chain.first_problem_of_listing(moment).is_some() {
+            return None;
+        }
+        Self::open(chain, moment).ok()
+    }
+
     /// Writes the selected keys to `target`, and enters their files in `manifest`.
     fn merge(&self, wanted: &Selection<'_>, target: &Directory, manifest: &mut Manifest) -> Result<(), SourceError> {
         check_files(&self.chain.backup).map_err(|failure| SourceError {
@@ -315,5 +325,8 @@ fn damaged(chain: &Chain, wanted: Moment, problem: Problem) -> SourceError {
     let (_, intact) = chain.check();
     let last_good = intact.range(..wanted).next_back();
     let failure = chain_rejection(&chain.backup.directory, &[problem], last_good);
-    SourceError { replaced_after: last_good.copied().filter(|_| failure.code == DAMAGED).map(Box::new), failure }
+    if failure.code != DAMAGED {
+        return failure.into();
+    }
+    SourceError { replaced_after: last_good.copied().map(Box::new), failure }
 }
