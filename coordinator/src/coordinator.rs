@@ -24,14 +24,16 @@ use fulcrum_os::entropy::random_u64;
 use fulcrum_routing::{GroupClient, RoutingTable};
 use fulcrum_server::pools::Account;
 use fulcrum_server::threads::PerThread;
+use fulcrum_server::timers::PARALLEL_VOTES_FROM;
 use fulcrum_two_phase::{
-    HashedKey, InternalAttempts, KeyQueues, Options, Plan, PlannedRead, Reply, RequestId, Ticket, TwoPhase,
+    HashedKey, InternalAttempts, KeyQueues, Options, Plan, PlannedRead, Reply, RequestId, Schedules, Ticket, TwoPhase,
     WrittenKeys, plan,
 };
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, Committed, CommittedPart, GroupId, Locking, MapVersion, Participant,
     Priority, Receipt, RequestError, SessionToken, TraceContext, TransactionId, TransactionRead, TransactionValues,
 };
+use parking_lot::Mutex;
 use std::panic::Location;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -74,6 +76,7 @@ struct Inner {
     /// Limits the calls for read locks, which bypass the event loops.
     lock_calls: Arc<Semaphore>,
     counters: CounterQueues,
+    schedules: Mutex<Schedules>,
     key_queues: Arc<SharedKeyQueues>,
     next_request: AtomicU64,
     /// Starts the event loop of a thread, at its first request.
@@ -150,10 +153,16 @@ impl Coordinator {
             lists: Semaphore::new(CONCURRENT_LISTS),
             lock_calls: Arc::new(Semaphore::new(calls_max.clamp(MAX_PARTICIPANTS, Semaphore::MAX_PERMITS))),
             counters: CounterQueues::default(),
+            schedules: Mutex::new(Schedules::new(PARALLEL_VOTES_FROM)),
             key_queues,
             next_request: AtomicU64::new(0),
             start_loop: Box::new(start_loop),
         }))
+    }
+
+    /// Sets the duration of a round of replication from which commits ask for all votes at once.
+    pub fn set_parallel_votes_from(&self, round: Duration) {
+        *self.0.schedules.lock() = Schedules::new(round);
     }
 
     /// Reads keys and ranges, and returns their values with versions. `trace` is the parent span, if the request is
@@ -305,7 +314,7 @@ impl Coordinator {
             let reply = if InternalAttempts::are_needed(&plan) {
                 Box::pin(self.run_internal_attempts(plan, until, trace)).await
             } else {
-                self.ask(ClientOperation::Commit(plan), until, trace).await
+                self.run_commit(plan, until, trace).await
             };
             queued.end_commit(&written, &reply);
             match reply {
@@ -315,6 +324,22 @@ impl Coordinator {
         };
 
         self.commit_result(&map, &request, reply).await
+    }
+
+    /// Passes a commit to the core, with the schedule that suits its groups and keys.
+    async fn run_commit(
+        &self,
+        mut plan: Plan,
+        until: Instant,
+        trace: Option<TraceContext>,
+    ) -> Result<Reply, RequestError> {
+        let Inner { schedules, clock, .. } = &*self.0;
+        let scheduled = plan.allows_parallel().then(|| schedules.lock().begin(clock.now().mono, &mut plan));
+        let reply = self.ask(ClientOperation::Commit(plan), until, trace).await;
+        if let Some(scheduled) = scheduled {
+            schedules.lock().end(clock.now().mono, scheduled, &reply);
+        }
+        reply
     }
 
     /// Converts the core's reply, which names groups, to a result that names the keys of `request`.

@@ -84,7 +84,7 @@ impl Drop for CounterPermits<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_two_phase::PlannedPart;
+    use fulcrum_two_phase::{PlannedPart, Schedule};
     use fulcrum_types::{Fingerprint, KeyWrite, Part, Participant, Priority, TransactionId};
     use futures::FutureExt;
 
@@ -103,6 +103,7 @@ mod tests {
             home: Participant::new(1, home),
             home_slot: None,
             parts: vec![part(home), part(other)],
+            schedule: Schedule::HomeLast,
         }
     }
 

@@ -173,7 +173,7 @@ fn log(observation: &Observation) {
         Observation::TransactionAbandoned { id, unresolved } => {
             tracing::warn!(%id, unresolved, "abandoned a transaction because participants are not responding; they must resolve it themselves");
         }
-        Observation::Passed { .. } | Observation::ReadRestarted { .. } => {}
+        Observation::Passed { .. } | Observation::Committed { .. } | Observation::ReadRestarted { .. } => {}
     }
 }
 

@@ -1,8 +1,8 @@
 //! The coordinator's API for outcome lookups and for an operator's abort.
 //!
-//! Only the *home group* of a transaction, the group of its first written key, records the decision. A client can ask
+//! Only the *home group* of a transaction, the group of its first written key, keeps the outcome. A client can ask
 //! to *settle* the transaction: to abort it unless it is decided, so that the outcome is definite. An abort record in
-//! any other group would not prevent a commit, so the search depends on what the client knows:
+//! a group that is no participant would not prevent a commit, so the search depends on what the client knows:
 //!
 //! | first written key | lookup | settle |
 //! | --- | --- | --- |
@@ -49,7 +49,7 @@ impl Coordinator {
         }
 
         match self.look_up_at(id, vec![home], Some(slot), Some(AbortCause::Client), until).await {
-            // The slot's owner is only a participant of this id, so it cannot decide. Find the home group.
+            // The slot's owner has prepared this id with a home group in another keyspace.
             Err(RequestError::Invalid { .. }) => self.find_home_and_abort(id, home, until).await,
             result => result,
         }
@@ -111,7 +111,7 @@ impl Coordinator {
     }
 
     /// Aborts an undecided transaction on an operator's command.
-    /// If the home group was removed, the command can also commit the transaction.
+    /// If a participant was removed by force, the command can also commit the transaction.
     ///
     /// # Errors
     /// The command is invalid, or the outcome could not be determined.
@@ -119,12 +119,12 @@ impl Coordinator {
         let id = request.id;
         self.check_start_time(id)?;
 
-        if self.map().is_removed(request.home) {
-            return self.end_without_home(request, until).await;
+        if self.map().is_removed(request.home) || self.lacks_participant(request).await? {
+            return self.end_by_operator(request, until).await;
         }
         if request.commit {
             let reason = format!(
-                "the home group of {id} still exists, so only that group can commit the transaction; nothing was \
+                "the groups of {id} still exist, so only their votes can commit the transaction; nothing was \
                  changed; --abort aborts the transaction unless it is already committed"
             );
             return Err(RequestError::Invalid { reason });

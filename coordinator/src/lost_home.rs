@@ -1,5 +1,4 @@
-//! Lets an operator resolve transactions whose home group was removed. The recorded decisions were lost with that
-//! group.
+//! Lets an operator resolve transactions of which a participant was removed. Its vote was lost with that group.
 //!
 //! Only `fulcrum keyspace drop --force` leaves such transactions. No group can tell for certain how they ended, so the
 //! operator decides. The command is rejected if a participant knows the opposite outcome.
@@ -7,9 +6,9 @@
 use crate::coordinator::Coordinator;
 use crate::in_doubt::{CONCURRENT_GROUPS, pending_in};
 use fulcrum_types::{
-    AbortCause, Answer, Answered, Decision, Operation, OutcomeResponse, Participant, Pending, RequestError, Resolution,
+    AbortCause, Answer, Answered, Operation, OutcomeResponse, Participant, Pending, RequestError, Resolution,
     ResolveRequest, TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation, TransactionOutcome,
-    TransactionState, Verdict,
+    Verdict,
 };
 use futures::StreamExt;
 use std::time::Duration;
@@ -23,12 +22,22 @@ fn invalid(reason: String) -> RequestError {
 }
 
 impl Coordinator {
+    /// Returns whether the home group has the transaction in doubt, and needs the vote of a group that was removed by force.
+    pub(crate) async fn lacks_participant(&self, request: ResolveRequest) -> Result<bool, RequestError> {
+        let (_, pending) = pending_in(self.groups(), self.participant(request.home)?, ANSWER_TIMEOUT).await;
+        let map = self.map();
+        let in_doubt =
+            pending.iter().flatten().filter(|info| info.id == request.id && info.pending == Pending::InDoubt);
+        let mut groups = in_doubt.flat_map(|info| &info.participants).map(|participant| participant.group);
+        Ok(groups.any(|group| map.is_removed(group) && !map.is_drained(group)))
+    }
+
     /// Commits or aborts a transaction at every participant that has it in doubt.
     ///
     /// # Errors
     /// No group has the transaction in doubt, a participant knows the opposite outcome, or a group does not answer.
     /// Participants that already received the decision keep it. The operator can repeat the command.
-    pub(crate) async fn end_without_home(
+    pub(crate) async fn end_by_operator(
         &self,
         request: ResolveRequest,
         until: Instant,
@@ -54,18 +63,18 @@ impl Coordinator {
 
         // Send the operator's decision to each of them.
         let verdict = if commit {
-            Verdict::Commit(info.fingerprint)
+            Verdict::recorded_commit(info.fingerprint)
         } else {
             Verdict::Abort { of: None, cause: AbortCause::Operator }
         };
         let mut receipt = None;
         for (group, _) in &in_doubt {
-            let resolve = TransactionOperation::Resolve(vec![Resolution { id, verdict }]);
+            let resolve = TransactionOperation::Resolve(vec![Resolution { id, verdict: verdict.clone() }]);
             let answered = self.ask_group(*group, resolve).await?;
             receipt = Some(answered.receipt);
         }
 
-        // The versions of a commit were lost with the home group.
+        // The versions of a commit were lost with the removed group.
         let outcome = if commit {
             TransactionOutcome::Committed(Vec::new())
         } else {
@@ -106,6 +115,8 @@ impl Coordinator {
             let is_wanted = |info: &TransactionInfo| info.id == id && info.pending == Pending::InDoubt;
             found.extend(pending.into_iter().filter(is_wanted).map(|info| (group, info)));
         }
+        // The others follow the home group, even if the command is interrupted after it.
+        found.sort_by_key(|(group, info)| *group != info.home);
         Ok(found)
     }
 
@@ -117,28 +128,26 @@ impl Coordinator {
         participant: Participant,
         commit: bool,
     ) -> Result<(), RequestError> {
-        let has_committed = match self.ask_group(participant, TransactionOperation::LookUp(id)).await {
-            Ok(Answered {
-                answer: Answer::Transaction(TransactionAnswer::State(TransactionState::Decided(decision))),
-                ..
-            }) => Some(matches!(decision, Decision::Committed { .. })),
-            Ok(_) => None,
-            // This error means "committed": a participant other than the home group rejects the lookup as `Invalid` if
-            // it has committed the transaction.
-            Err(RequestError::Invalid { .. }) => Some(true),
-            Err(error) => return Err(error),
+        let answered = self.ask_group(participant, TransactionOperation::LookUp(id)).await?;
+        let has_committed = match answered.answer {
+            Answer::Transaction(TransactionAnswer::State(state)) => match state.into() {
+                TransactionOutcome::Committed(_) => Some(true),
+                TransactionOutcome::Aborted(_) | TransactionOutcome::NotSeen => Some(false),
+                TransactionOutcome::Undecided | TransactionOutcome::Expired => None,
+            },
+            _ => None,
         };
 
-        // A participant without a record contradicts neither decision.
+        // A participant whose record has expired contradicts neither decision.
         let outcome = match has_committed {
             Some(true) if !commit => "committed",
-            Some(false) if commit => "aborted",
+            Some(false) if commit => "aborted or never prepared",
             _ => return Ok(()),
         };
         let option = if commit { "--abort" } else { "--commit" };
         let group = participant.group;
         Err(invalid(format!(
-            "group {group} has recorded that transaction {id} was {outcome}; nothing was changed; use {option}"
+            "group {group} reports that transaction {id} was {outcome}; nothing was changed; use {option}"
         )))
     }
 }

@@ -1,7 +1,7 @@
 //! Metrics of a coordinator. Each service has its own registry, so that several can run in one process.
 
 use fulcrum_server::metrics::gauge;
-use fulcrum_two_phase::{Ending, Observation, Status};
+use fulcrum_two_phase::{Ending, Observation, Schedule, Status};
 use fulcrum_types::AbortCause;
 
 /// Histogram buckets for the replication rounds of a commit.
@@ -15,6 +15,8 @@ fulcrum_server::declare_metrics! {
     pub struct Metrics("fulcrum_coordinator_") {
         transactions_total: IntCounterVec[outcome] =
             "Completed commit requests, by outcome: committed, aborted, unknown, refused or cancelled.",
+        commits_total: IntCounterVec[schedule] =
+            "Committed transactions on several groups, by the order of their votes: parallel or home_last.",
         aborts_total: IntCounterVec[cause] = "Aborted transactions, by cause.",
         phase_seconds: HistogramVec[phase] =
             "Duration of each phase of a transaction: prepare, decide, resolve or validate.",
@@ -32,10 +34,13 @@ fulcrum_server::declare_metrics! {
 }
 
 impl Metrics {
-    /// Begins the series of aborts at 0, so that the first aborts of a cause show as an increase.
+    /// Begins the series of aborts and commits at 0, so that the first ones show as an increase.
     pub(crate) fn with_zero_counts(self) -> Self {
         for cause in AbortCause::NAMES {
             self.aborts_total.with_label_values(&[cause]);
+        }
+        for schedule in Schedule::NAMES {
+            self.commits_total.with_label_values(&[schedule]);
         }
         self
     }
@@ -55,6 +60,7 @@ impl Metrics {
                     Ending::Unknown | Ending::Refused | Ending::Cancelled => {}
                 }
             }
+            Observation::Committed { schedule } => self.commits_total.with_label_values(&[schedule.name()]).inc(),
             Observation::ReadRestarted { .. } => self.read_restarts_total.inc(),
             Observation::TransactionAbandoned { .. } => self.transactions_abandoned_total.inc(),
         }

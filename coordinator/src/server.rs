@@ -22,12 +22,7 @@ const SERVICES: &[&str] = &[TransactionsServer::<TransactionsService>::NAME];
 pub async fn start(config: ServerConfig, store: ClusterStore, clock: Arc<dyn Clock>) -> Result<Server<()>, StartError> {
     let create = move |context: ServerContext| {
         context.follow_metadata(|_| {});
-        let transactions = TransactionsService::start(
-            &context,
-            context.groups.clone(),
-            config.transactions_max,
-            config.default_deadline,
-        );
+        let transactions = TransactionsService::start(&context, context.groups.clone(), &config.server());
         (Routes::new(AuthenticationCheck::for_clients(&context.guard, transactions.into_server())), ())
     };
     Server::start(ProcessKind::Coordinator, Port::Services, SERVICES, config, store, clock, create).await

@@ -15,6 +15,7 @@ use fulcrum_server::audit::Audit;
 use fulcrum_server::auth::needs::Needs;
 use fulcrum_server::auth::{Caller, Verb};
 use fulcrum_server::call::{begin_for, end, respond};
+use fulcrum_server::config::ServerConfig;
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::metrics::{CallMetrics, RequestMetrics};
 use fulcrum_server::pools::Account;
@@ -66,26 +67,22 @@ impl TransactionsService {
     /// stops. Serve it behind an [`AuthenticationCheck`](fulcrum_server::auth::AuthenticationCheck), which
     /// authenticates the callers.
     #[must_use]
-    pub fn start(
-        context: &ServerContext,
-        groups: Arc<dyn GroupClient>,
-        transactions_max: u32,
-        default_deadline: Duration,
-    ) -> Self {
+    pub fn start(context: &ServerContext, groups: Arc<dyn GroupClient>, config: &ServerConfig) -> Self {
         let coordinator = Coordinator::start(
             groups,
             context.table.clone(),
             context.cluster_clock.clone(),
-            transactions_max as usize,
+            config.transactions_max as usize,
             Metrics::new(&context.metrics).with_zero_counts(),
         );
+        coordinator.set_parallel_votes_from(config.parallel_votes_from);
 
         Self {
             coordinator,
             calls: context.calls.clone(),
             requests: context.requests.clone(),
             audit: context.audit.clone(),
-            default_deadline,
+            default_deadline: config.default_deadline,
             contact: context.backends.contact().clone(),
             observer: None,
         }

@@ -112,7 +112,9 @@ fn answer(to: Participant, step: &TransactionOperation) -> TransactionAnswer {
                 current: Some(Version(7)),
             }))),
         },
-        TransactionOperation::Decide(decide) => TransactionAnswer::Decision(Decision::Aborted(decide.cause)),
+        TransactionOperation::Close(close) => {
+            TransactionAnswer::State(TransactionState::Decided(Decision::Aborted(close.cause)))
+        }
         TransactionOperation::Resolve(all) => TransactionAnswer::Resolved(vec![Resolved::Now; all.len()]),
         TransactionOperation::Read { keys, .. } => TransactionAnswer::Observations(Observations {
             observed: keys.iter().map(|key| Observed { version: Version(key.len() as u64), value: None }).collect(),
@@ -219,7 +221,7 @@ async fn versions_are_returned_in_the_order_of_the_writes() {
     let map = map();
     let orders = map.keyspace_by_name("orders").unwrap();
     let expected = NAMES.map(|name| version(orders.group_of(name.as_bytes())));
-    let outcome = CommitOutcome::Committed { versions: expected.to_vec(), rounds: 2 };
+    let outcome = CommitOutcome::Committed { versions: expected.to_vec(), rounds: 1 };
     assert_eq!(committed.outcome, outcome);
 }
 
@@ -298,7 +300,7 @@ async fn values_are_freed_once_no_call_needs_them() {
     request.writes[0].what.mutation = Mutation::put(value.clone());
     let soon = Instant::now() + Duration::from_millis(200);
     let refused = coordinator.commit(request, ANYONE, soon, None).await.unwrap_err();
-    let asked = ["commit", "decide"].map(|step| groups.count(step));
+    let asked = ["commit", "close"].map(|step| groups.count(step));
     assert_eq!((refused.code(), asked), ("UNKNOWN", [1, 1]));
     assert!(value.is_unique(), "the values of prepared writes are still in memory");
 }
@@ -401,7 +403,7 @@ async fn a_transaction_id_from_the_future_is_not_resolved() {
         coordinator.resolve(ResolveRequest { id, home, commit }, until())
     };
     let refused = resolve(u64::MAX).await.unwrap_err();
-    assert_eq!((refused.code(), groups.count("decide")), ("INVALID", 0));
+    assert_eq!((refused.code(), groups.count("close")), ("INVALID", 0));
     let reported = resolve(attempt(1).begun_at_ms).await.unwrap();
     assert_eq!(reported.outcome, TransactionOutcome::Aborted(AbortCause::Operator));
 }
@@ -437,10 +439,10 @@ async fn an_abort_is_recorded_only_at_a_verified_home_group() {
     // The client's `first_written` key is unverified, so the coordinator must record no abort. The key may name the
     // wrong home group, and the real one could still commit.
     assert_eq!(settle(false).await.unwrap().outcome, TransactionOutcome::NotSeen);
-    assert_eq!((groups.count("look_up"), groups.count("decide")), (4, 0));
+    assert_eq!((groups.count("look_up"), groups.count("close")), (4, 0));
     let aborted = TransactionOutcome::Aborted(AbortCause::Client);
     assert_eq!(settle(true).await.unwrap().outcome, aborted);
-    assert_eq!((groups.count("look_up"), groups.count("decide")), (4, 1));
+    assert_eq!((groups.count("look_up"), groups.count("close")), (4, 1));
 }
 
 /// List requests need their own concurrency limit. Each one queries all groups, and the limit on transactions in flight

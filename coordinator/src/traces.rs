@@ -110,7 +110,7 @@ impl Traces {
         match operation {
             Op::Transact(request) => Some(request.id),
             Op::Prepare(request) => Some(request.id),
-            Op::Decide(decide) => Some(decide.id),
+            Op::Close(close) => Some(close.id),
             Op::Resolve(resolutions) => resolutions.iter().map(|resolution| resolution.id).find(traced),
             Op::Forget(ids) => ids.iter().copied().find(traced),
             Op::Read { .. }

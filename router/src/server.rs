@@ -69,8 +69,7 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, Ro
     let dispatch = start_dispatch(config, &context);
     let groups = Arc::new(SampledGroups::new(context.groups.clone(), dispatch.sampler.clone()));
     let usage = TransactionUsage { usage: dispatch.metrics.usage().clone(), table: context.table.clone() };
-    let transactions = TransactionsService::start(&context, groups, config.transactions_max, config.default_deadline)
-        .with_observer(Arc::new(usage));
+    let transactions = TransactionsService::start(&context, groups, &config.server()).with_observer(Arc::new(usage));
     let backup = start_backup(&context, &dispatch);
     let admin = start_admin(config, &context, &dispatch, transactions.clone());
     let meter = Arc::new(ClientMeter::default());

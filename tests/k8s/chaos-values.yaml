@@ -8,7 +8,14 @@ shardNode:
   config: |
     [shard_node]
     failpoints = "/var/lib/fulcrum/failpoints"
-router: {replicas: 2, spread: hard, service: {type: NodePort}}
+router:
+  replicas: 2
+  spread: hard
+  service: {type: NodePort}
+  # First attempts on idle keys then use the parallel schedule, and all others let the home group vote last.
+  config: |
+    [router]
+    parallel_votes_from = "0ms"
 coordinator: {enabled: false}
 etcd: {replicas: 3, spread: hard}
 networkPolicy: {enabled: false}

@@ -193,7 +193,10 @@ pub(crate) fn plant() -> Result<()> {
         changed.insert(path.into(), fs::read_to_string(root().join(FOLDER).join(name))?);
     }
     let types = "common/types/src/lib.rs";
-    changed.insert(types.into(), fs::read_to_string(root().join(types))? + "pub mod planted;\n");
+    changed.insert(
+        types.into(),
+        fs::read_to_string(root().join(types))? + "pub mod planted; extern crate self as fulcrum_types;\n",
+    );
     changed.insert("common/types/src/planted_bugs.rs".into(), format!("{:#?}", mutants.bugs));
     // The copy inherits all other settings, because it lies inside the workspace.
     changed.insert(".cargo/config.toml".into(), format!("build.target-dir = {BUILD_FOLDER:?}\n"));

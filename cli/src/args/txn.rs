@@ -123,7 +123,7 @@ pub struct TxnResolveArgs {
     /// Abort the transaction, unless it is already decided
     #[arg(long, required_unless_present = "commit")]
     pub abort: bool,
-    /// Commit the transaction. Allowed only if `fulcrum keyspace drop --force` removed its home group
+    /// Commit the transaction. Allowed only if `fulcrum keyspace drop --force` removed one of its groups
     #[arg(long, conflicts_with = "abort")]
     pub commit: bool,
     /// Home group of the transaction, for example g3 [default: as shown by `fulcrum txn list`]

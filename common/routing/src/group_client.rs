@@ -24,7 +24,7 @@ pub struct GroupCall {
 
 /// A client for shard groups. It knows the cluster map and has streams to the shard-nodes.
 ///
-/// Coordinators call groups through this trait. Participants use it to ask a transaction's home group for the decision.
+/// Coordinators call groups through this trait. Participants use it to ask each other for their votes.
 #[async_trait]
 pub trait GroupClient: Send + Sync {
     /// Calls a group. Follows redirects and retries until the group answers, the error is final, or `deadline` has

@@ -169,7 +169,7 @@ impl RequestOwner for Caller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{AbortCause, Decide, Level, TransactionId, TransactionOperation};
+    use fulcrum_types::{AbortCause, Close, Level, TransactionId, TransactionOperation};
 
     #[tokio::test(start_paused = true)]
     async fn a_call_waits_for_its_keyspace_until_the_deadline() {
@@ -187,14 +187,9 @@ mod tests {
     #[test]
     fn recorded_steps_go_to_the_primary_and_can_be_repeated() {
         let id = TransactionId::default();
-        let decide = TransactionOperation::Decide(Decide {
-            id,
-            fingerprint: None,
-            cause: AbortCause::Operator,
-            home_slot: None,
-        });
+        let close = TransactionOperation::Close(Close { id, cause: AbortCause::Operator, home_slot: None });
         let of = |step| RequestKind::of(&Operation::Transaction(step));
-        assert_eq!(of(decide), RequestKind::Write { idempotent: true });
+        assert_eq!(of(close), RequestKind::Write { idempotent: true });
         let list = TransactionOperation::List { limit: 1 };
         assert_eq!(of(list), RequestKind::ReadAtPrimary(Level::Linearizable));
         assert_eq!(of(TransactionOperation::LookUp(id)), RequestKind::Read(Level::Eventual));

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 /// The default of the setting `default_deadline`.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
+/// Default of `parallel_votes_from`. Rounds within one zone are shorter.
+pub const PARALLEL_VOTES_FROM: Duration = Duration::from_millis(10);
 
 const _: () = assert!(DEFAULT_DEADLINE.as_millis() <= LONGEST_DEADLINE.as_millis());
 

@@ -6,8 +6,8 @@
 
 use crate::codec::{self, FORMAT, Malformed};
 use crate::{
-    ClusterVersion, CutStep, Decide, IdempotencyKey, KeyWrite, Part, Participant, PrepareRequest, Resolution,
-    SplitStep, Transact, TransactionId, WriteOp, WriteRequest,
+    Close, ClusterVersion, CutStep, IdempotencyKey, KeyWrite, Part, Participant, PrepareRequest, Resolution, SplitStep,
+    Transact, TransactionId, WriteOp, WriteRequest,
 };
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -44,8 +44,8 @@ pub enum Command {
         /// rejects the prepare, so that the prepare does not take the lock ahead of the older transaction.
         give_way: Option<TransactionId>,
     },
-    /// Records the decision to abort a transaction, unless the transaction is already decided.
-    Decide(Decide),
+    /// Records a no vote, unless the group has voted.
+    Close(Close),
     /// Applies decisions to prepared transactions.
     Resolve(Vec<Resolution>),
     /// Records that all participants have resolved these committed transactions.
@@ -96,8 +96,8 @@ impl Command {
         codec::sharing(bytes, codec::decode_versioned)
     }
 
-    /// Returns the writes that take effect when this command is applied. A prepare returns its writes only in the
-    /// transaction's home group, where the prepare is also the commit.
+    /// Returns the writes that take effect when this command is applied. A prepare returns its writes only if it
+    /// carries all other votes, because it is then also the commit.
     #[must_use]
     pub fn into_writes(self) -> Vec<WriteOp> {
         self.into_keyed_writes().into_iter().map(|(_, op)| op).collect()
@@ -116,7 +116,7 @@ impl Command {
                 writes_of(&request.part).into_iter().map(|op| (None, op)).collect()
             }
             Command::Prepare { .. }
-            | Command::Decide(_)
+            | Command::Close(_)
             | Command::Resolve(_)
             | Command::Forget(_)
             | Command::Cut(_)

@@ -9,8 +9,8 @@
 //! `docs/design/backups.md` gives the reasons.
 
 use crate::{
-    Fingerprint, GroupId, KeyspaceId, LogPosition, MapVersion, Participant, Query, ReplicatedTime, RequestError,
-    SlotSet, TransactionId, Version, codec,
+    Fingerprint, GroupId, KeyspaceId, LogPosition, MapVersion, Participant, PlanOutline, Query, ReplicatedTime,
+    RequestError, SlotSet, TransactionId, Version, codec,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -86,7 +86,7 @@ pub struct Cut {
     pub points: BTreeMap<Participant, CutPoint>,
     /// See [`GroupCut::committed`]. Groups without such transactions are absent.
     pub committed: BTreeMap<GroupId, Vec<Version>>,
-    /// The other keyspaces that had the home group of a prepared transaction. Clients do not learn them.
+    /// The other keyspaces whose votes the cut has counted. Clients do not learn them.
     pub home_keyspaces: BTreeSet<KeyspaceId>,
 }
 
@@ -210,7 +210,7 @@ pub enum CutStep {
     Resume {
         /// Id of the cut.
         id: CutId,
-        /// The transactions that are prepared in the cut, and whose home group this is.
+        /// The transactions that are prepared in the cut, and whose decision depends on this group.
         transactions: Vec<TransactionId>,
     },
     /// Postpones the expiry of a pin on every replica. The response is [`CutAnswer::Done`].
@@ -300,6 +300,8 @@ pub struct PausedGroup {
     pub slots: Option<u32>,
     /// The transactions that have intents in the pin.
     pub prepared: Vec<CutTransaction>,
+    /// The transactions that it has prepared as their home group. The votes of the other participants decide them.
+    pub plans: BTreeMap<TransactionId, PlanOutline>,
 }
 
 /// A transaction with intents in a pin.
@@ -309,18 +311,20 @@ pub struct CutTransaction {
     pub id: TransactionId,
     /// Fingerprint of the transaction.
     pub fingerprint: Fingerprint,
-    /// The home group, which holds the decision.
+    /// The home group.
     pub home: Participant,
     /// The version of its intents.
     pub version: Version,
 }
 
-/// State of a transaction in its paused home group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The vote of a paused group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutVerdict {
-    /// Committed before the cut.
+    /// It had voted yes before its pause, and has applied the commit.
     Committed(Fingerprint),
-    /// Not committed before the cut. If the transaction commits later, that commit is not part of the cut.
+    /// It had voted yes for this plan before its pause, and does not know the decision.
+    Prepared(PlanOutline),
+    /// It has not voted yes, or the transaction is aborted. A later commit is not part of the cut.
     NotCommitted,
     /// The transaction has no record, and is so old that its commit record may have been deleted.
     Expired,

@@ -101,10 +101,10 @@ pub use time::{Mono, Now, ReplicatedTime};
 pub use trace::TraceContext;
 pub use traffic::{Rate, Traffic};
 pub use transaction::{
-    AbortCause, CommittedPart, Decide, Decision, Fingerprint, IntentSeen, KeyCondition, KeyWrite, Observations,
-    Observed, Part, Participant, Pending, PrepareRequest, Priority, ReadCheck, Reservation, Resolution, Resolved,
-    Transact, TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation, TransactionState, Validation,
-    Verdict, Vote,
+    AbortCause, Close, CommittedPart, Decision, Fingerprint, IntentSeen, KeyCondition, KeyWrite, Observations,
+    Observed, Part, Participant, Pending, PlanOutline, PrepareRequest, Priority, ReadCheck, Reservation, Resolution,
+    Resolved, Tally, Transact, TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation,
+    TransactionState, Validation, Verdict, Vote,
 };
 pub use transaction_request::{
     CommitOutcome, CommitRequest, Committed, InDoubt, InKeyspace, KeyspaceReadCheck, ListInDoubt, Locking, NamedKey,

@@ -5,13 +5,15 @@
 //! a [`Transact`], which is one entry of that group's log.
 //!
 //! A transaction with several parts uses two-phase commit. Each group receives a [`PrepareRequest`] and returns a
-//! [`Vote`]. The **home group** prepares last, and its yes vote is the commit point. Afterwards each participant
-//! receives a [`Resolution`]. `docs/design/transactions.md` lists the preconditions and effects of each command.
+//! [`Vote`]. The last yes vote is the commit point. Afterwards each participant receives a [`Resolution`]. Without the
+//! coordinator, a [`Tally`] finds the decision. `docs/design/transactions.md` lists the effects of each command.
 
 mod internal_attempt;
 mod reservation;
+mod tally;
 
 pub use reservation::Reservation;
+pub use tally::{PlanOutline, Tally};
 
 use crate::InvalidInput;
 use crate::entry::LogPosition;
@@ -200,15 +202,14 @@ pub struct PrepareRequest {
     pub priority: Priority,
     /// Fingerprint of the whole transaction.
     pub fingerprint: Fingerprint,
-    /// The home group, which records the decision. It is the participant that owns the first written key.
+    /// The home group, which keeps the outcome. It is the participant that owns the first written key.
     pub home: Participant,
     /// All participants, including the home group and the recipient.
     pub participants: Vec<Participant>,
     /// The newest position of this group that the client has seen.
     pub seen: Option<LogPosition>,
-    /// Yes votes of all participants except the home group, in participant order. Empty unless the recipient is the
-    /// home group, which prepares last. The home group's own yes vote commits the transaction, so one log entry records
-    /// both its prepare and the commit.
+    /// Yes votes of all other participants, in participant order. Empty unless the recipient is the home group and
+    /// votes last. One log entry then records both its vote and the commit.
     pub votes: Vec<CommittedPart>,
     /// The reads, conditions and writes in this participant.
     pub part: Part,
@@ -217,7 +218,10 @@ pub struct PrepareRequest {
 }
 
 impl PrepareRequest {
-    /// Whether the recipient is the home group. Its yes vote commits the transaction.
+    /// The most participants that may prepare at once. In a recovery, each of them can ask all others.
+    pub const PARALLEL_MAX: usize = 8;
+
+    /// Whether the request carries all other votes, so that the recipient's yes commits the transaction.
     #[must_use]
     pub fn decides(&self) -> bool {
         !self.votes.is_empty()
@@ -271,8 +275,7 @@ pub enum AbortCause {
     },
     /// The deadline passed before the decision.
     OutOfTime,
-    /// Before the decision, a participant stopped receiving the coordinator's heartbeats. That participant asked the
-    /// home group to record an abort.
+    /// Before the decision, a participant stopped receiving the coordinator's heartbeats, and closed the missing votes.
     Abandoned,
     /// The client disconnected before the decision, or asked to abort the transaction if it was still undecided.
     Client,
@@ -342,13 +345,12 @@ pub enum Vote {
     },
     /// No. The participant stores a transaction marker that rejects later prepares, so this attempt can never commit.
     Refused(AbortCause),
-    /// The transaction is committed, and this participant has already applied its writes.
+    /// The transaction is committed, and this participant has already applied its writes. It is not the home group.
     Resolved {
         /// Version of the writes.
         version: Version,
     },
-    /// This group has recorded the transaction's decision. A [`Transact`] always gets this response, unless it fails
-    /// with an error.
+    /// This home group has recorded the transaction's decision. It is the usual response to a [`Transact`].
     Decided(Decision),
 }
 
@@ -369,7 +371,7 @@ impl CommittedPart {
     }
 }
 
-/// Decision that the home group recorded. A transaction has at most one, and it never changes.
+/// What the votes have decided. A transaction has at most one, and it never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
     /// Committed.
@@ -384,27 +386,22 @@ pub enum Decision {
     Aborted(AbortCause),
 }
 
-/// Asks the home group for its recorded decision. If there is none, the home group records an abort with the given
-/// cause.
+/// Asks a participant for its vote. If it has none, it records a no, so that a late prepare cannot commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decide {
+pub struct Close {
     /// Id of the attempt. The group may never have seen this attempt.
     pub id: TransactionId,
-    /// Fingerprint of the transaction, if the sender knows its contents. A sender that knows only the id sends `None`.
-    /// With `None`, the group records an abort only if it is responsible for the decision. See
-    /// `docs/design/transactions.md`.
-    pub fingerprint: Option<Fingerprint>,
     /// Reason for the abort.
     pub cause: AbortCause,
-    /// The slot of the transaction's first written key. If it is set, the group records an abort only while it serves
+    /// The slot of the transaction's first written key. If it is set, the group records a no only while it serves
     /// that slot. Otherwise, the slot's new owner could still commit the transaction.
     ///
-    /// `None` is safe only if a participant has prepared the transaction with this group as its home group.
+    /// `None` is safe only if some group has voted yes for a plan that names the recipient.
     pub home_slot: Option<Slot>,
 }
 
 /// Notifies a participant of the decision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resolution {
     /// Id of the attempt.
     pub id: TransactionId,
@@ -413,20 +410,39 @@ pub struct Resolution {
 }
 
 /// The part of a decision that a participant needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     /// Commit. Intents of the transaction with this fingerprint become values. Intents of another transaction under the
     /// same id are dropped.
-    Commit(Fingerprint),
+    Commit {
+        /// Fingerprint of the committed transaction. At most one of its plans has any chance to commit.
+        fingerprint: Fingerprint,
+        /// The yes votes of all participants, which the recipient must keep. Empty if the home group has recorded them.
+        votes: Vec<CommittedPart>,
+    },
     /// Abort. The intents are dropped, and a marker rejects a late prepare.
     Abort {
         /// Fingerprint of the transaction to abort. Another transaction with the same id is not affected. `None` aborts
-        /// any transaction with this id. A sender uses `None` only after it has found the intents and obtained the
-        /// decision from their home group.
+        /// any transaction with this id. A sender uses `None` only after it has found the intents and counted the
+        /// votes of their transaction.
         of: Option<Fingerprint>,
         /// Reason for the abort.
         cause: AbortCause,
     },
+}
+
+impl Verdict {
+    /// Returns the verdict on a commit that the home group has recorded.
+    #[must_use]
+    pub const fn recorded_commit(fingerprint: Fingerprint) -> Self {
+        Self::Commit { fingerprint, votes: Vec::new() }
+    }
+
+    /// Whether the transaction has committed.
+    #[must_use]
+    pub const fn is_commit(&self) -> bool {
+        matches!(self, Self::Commit { .. })
+    }
 }
 
 /// Result of a [`Resolution`].
@@ -445,19 +461,30 @@ pub enum Resolved {
 /// State of a transaction, as reported by the group that was asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransactionState {
-    /// Decided. Any replica may return this state.
+    /// The group has voted no, or it is the home group and has recorded the commit. Any replica may return this state.
     Decided(Decision),
-    /// This group has prepared the transaction and, at the time of the response, does not know the decision. Only the
-    /// primary returns this state, from a linearizable read.
+    /// This group has voted yes and, at the time of the response, does not know the decision. Only the primary returns
+    /// this state, from a linearizable read.
     Promised {
-        /// The home group, which knows the decision.
-        home: Participant,
+        /// The plan for which it has voted.
+        plan: Box<PlanOutline>,
+        /// Version of its writes.
+        version: Version,
     },
-    /// The home group has no record of the transaction. Only the primary returns this state, from a linearizable read.
+    /// This group has applied the commit, and is not the home group.
+    Resolved {
+        /// Fingerprint of the transaction.
+        fingerprint: Fingerprint,
+        /// The home group.
+        home: Participant,
+        /// Version of its writes.
+        version: Version,
+    },
+    /// The group has no record of the transaction. Only the primary returns this state, from a linearizable read.
     /// The transaction may still be in flight.
     NotSeen,
-    /// The group has no record of the transaction and will never create one, because the transaction is too old. A
-    /// participant in which the transaction is still prepared must abort it. A client's lookup reports that the outcome
+    /// The group has no record of the transaction and will never create one, because the transaction is too old. If it
+    /// is the home group, a participant that is still prepared must abort. A client's lookup reports that the outcome
     /// has expired.
     Expired,
 }
@@ -479,7 +506,7 @@ pub struct Observations {
 pub struct IntentSeen {
     /// The transaction that wrote the intent.
     pub id: TransactionId,
-    /// The home group, which holds the decision.
+    /// Its home group.
     pub home: Participant,
 }
 
@@ -502,7 +529,7 @@ pub enum Validation {
 pub enum Pending {
     /// The transaction is prepared in this group, and the group does not know the decision.
     InDoubt,
-    /// The transaction is committed in this home group, but some participants may not have resolved it yet.
+    /// The transaction is committed in this group, but some participants may not have resolved it yet.
     Unresolved,
 }
 
@@ -535,19 +562,18 @@ pub enum TransactionOperation {
     Transact(Box<Transact>),
     /// Prepares a part. The response is [`TransactionAnswer::Vote`].
     Prepare(Box<PrepareRequest>),
-    /// Asks the home group for its decision, and records an abort if there is none. The response is
-    /// [`TransactionAnswer::Decision`].
-    Decide(Decide),
+    /// Asks for a group's vote, and records a no if there is none. The response is [`TransactionAnswer::State`].
+    Close(Close),
     /// Tells a participant to apply these decisions. The response is [`TransactionAnswer::Resolved`], with one result
     /// per resolution.
     Resolve(Vec<Resolution>),
-    /// Tells the home group that every participant has durably resolved these transactions. The response is
+    /// Tells a group that every participant has durably resolved these transactions. The response is
     /// [`TransactionAnswer::Done`].
     Forget(Vec<TransactionId>),
     /// Tells a participant's primary that a coordinator still works on these transactions. Not replicated. The response
     /// is [`TransactionAnswer::Done`].
     Heartbeat(Vec<TransactionId>),
-    /// Asks the home group for the state of a transaction. The response is [`TransactionAnswer::State`].
+    /// Asks a group for the state of a transaction. The response is [`TransactionAnswer::State`].
     LookUp(TransactionId),
     /// Like `LookUp`, for a sender that derives the home group from a key. A group without a decision answers only
     /// while it serves the key's slot.
@@ -601,19 +627,19 @@ impl TransactionOperation {
             | TransactionOperation::List { .. } => true,
             TransactionOperation::Transact(_)
             | TransactionOperation::Prepare(_)
-            | TransactionOperation::Decide(_)
+            | TransactionOperation::Close(_)
             | TransactionOperation::Resolve(_)
             | TransactionOperation::Forget(_) => false,
         }
     }
 
-    /// Whether the operation helps to finish in-doubt transactions (`Decide`, `Resolve` or `Forget`). The group serves
+    /// Whether the operation helps to finish in-doubt transactions (`Close`, `Resolve` or `Forget`). The group serves
     /// such operations even if fewer than `min_in_sync` replicas are in sync.
     #[must_use]
     pub const fn ends_doubt(&self) -> bool {
         matches!(
             self,
-            TransactionOperation::Decide(_) | TransactionOperation::Resolve(_) | TransactionOperation::Forget(_)
+            TransactionOperation::Close(_) | TransactionOperation::Resolve(_) | TransactionOperation::Forget(_)
         )
     }
 
@@ -624,7 +650,7 @@ impl TransactionOperation {
             TransactionOperation::Transact(_) => "transact",
             TransactionOperation::Prepare(request) if request.decides() => "commit",
             TransactionOperation::Prepare(_) => "prepare",
-            TransactionOperation::Decide(_) => "decide",
+            TransactionOperation::Close(_) => "close",
             TransactionOperation::Resolve(_) => "resolve",
             TransactionOperation::Forget(_) => "forget",
             TransactionOperation::Heartbeat(_) => "heartbeat",
@@ -641,8 +667,6 @@ impl TransactionOperation {
 pub enum TransactionAnswer {
     /// For `Transact` and `Prepare`.
     Vote(Vote),
-    /// The recorded decision.
-    Decision(Decision),
     /// One result per resolution, in order.
     Resolved(Vec<Resolved>),
     /// The operation was applied.
@@ -676,13 +700,8 @@ mod tests {
     #[test]
     fn decisions_are_served_below_min_in_sync_and_commits_are_not() {
         let id = TransactionId::default();
-        let decide = TransactionOperation::Decide(Decide {
-            id,
-            fingerprint: Some(Fingerprint(1)),
-            cause: AbortCause::Abandoned,
-            home_slot: None,
-        });
-        assert!(decide.ends_doubt());
+        let close = TransactionOperation::Close(Close { id, cause: AbortCause::Abandoned, home_slot: None });
+        assert!(close.ends_doubt());
         let home = Participant::default();
         let commit = TransactionOperation::Prepare(Box::new(PrepareRequest {
             id,

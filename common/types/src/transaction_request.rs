@@ -143,11 +143,12 @@ pub struct OutcomeResponse {
 /// Outcome of a transaction, as a client sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransactionOutcome {
-    /// Committed. Contains every group, with the version of the writes there.
+    /// Committed. Contains every group, with the version of the writes there, unless only another participant than the
+    /// home group has reported the commit.
     Committed(Vec<CommittedPart>),
     /// Aborted, with the cause.
     Aborted(AbortCause),
-    /// A group has prepared the transaction, and no decision was recorded at the time of the response.
+    /// A group has prepared the transaction, and another had not voted at the time of the response.
     Undecided,
     /// No group had a record of the transaction at the time of the response. It may still be in flight.
     NotSeen,
@@ -160,6 +161,7 @@ impl From<TransactionState> for TransactionOutcome {
         match state {
             TransactionState::Decided(Decision::Committed { parts, .. }) => TransactionOutcome::Committed(parts),
             TransactionState::Decided(Decision::Aborted(cause)) => TransactionOutcome::Aborted(cause),
+            TransactionState::Resolved { .. } => TransactionOutcome::Committed(Vec::new()),
             TransactionState::Promised { .. } => TransactionOutcome::Undecided,
             TransactionState::NotSeen => TransactionOutcome::NotSeen,
             TransactionState::Expired => TransactionOutcome::Expired,
@@ -194,6 +196,6 @@ pub struct ResolveRequest {
     pub id: TransactionId,
     /// Home group of the transaction.
     pub home: GroupId,
-    /// Commits the transaction instead. Allowed only if the decision was lost because the home group was removed.
+    /// Commits the transaction instead. Allowed only if a vote was lost because its group was removed by force.
     pub commit: bool,
 }

@@ -125,15 +125,17 @@ impl TwoPhase {
                 self.on_vote_response(key, part, result);
                 invariants::enforce_for(self, key);
             }
-            PendingCall::Home(key) => {
-                self.on_home_response(key, result);
+            PendingCall::Close(key, group) => {
+                self.on_close_response(key, group, result);
                 invariants::enforce_for(self, key);
             }
             PendingCall::Resolve(to, batch) => self.on_resolve_response(to, call, &batch, result),
             PendingCall::Forget(to, batch) => self.on_forget_response(to, batch, &result),
             PendingCall::Heartbeat(_) => {}
             PendingCall::Read(request, part) => self.reader().on_read_response(request, part, result),
-            PendingCall::Intent(request, part, id) => self.reader().on_intent_state(request, part, call, id, result),
+            PendingCall::Intent(request, part, id, from) => {
+                self.reader().on_intent_state(request, part, call, (id, from), result)
+            }
             PendingCall::ResolveIntent(request, part) => self.reader().on_intent_resolved(request, part, call),
             PendingCall::LookUp(request, place) => self.outcome_finder().on_look_up_response(request, place, result),
         }
@@ -155,7 +157,7 @@ impl TwoPhase {
                 Timer::Deadline(request) => self.on_deadline(request),
                 Timer::Votes(key) => self.on_vote_timeout(key),
                 Timer::Vote(key, part) => self.request_vote(key, part),
-                Timer::Home(key) => self.call_home(key),
+                Timer::Close(key, group) => self.call_close(key, group),
                 Timer::Abandon(key) => self.abandon(key),
                 Timer::Resolve(group) => self.retry_resolve(group),
                 Timer::Read(request, part) => self.reader().call_read(request, part),
@@ -218,8 +220,8 @@ impl Coordinate for TwoPhase {
         let mut status = Status { reading: self.reads.len() + self.look_ups.len(), ..Status::default() };
         for transaction in self.transactions.values() {
             match transaction.stage {
-                Stage::Preparing | Stage::Finding(_) => status.preparing += 1,
-                Stage::Deciding | Stage::Aborting { .. } => status.deciding += 1,
+                Stage::Preparing => status.preparing += 1,
+                Stage::Deciding | Stage::Closing { .. } => status.deciding += 1,
                 Stage::Resolving => status.resolving += 1,
             }
             if transaction.is_undecided() {

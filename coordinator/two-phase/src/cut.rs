@@ -9,7 +9,8 @@
 //! pause ended too early or a group does not answer, the attempt fails. Every attempt has a new id.
 //!
 //! **Intents.** A paused group names its prepared transactions. The attempt also pauses their *home groups*, and asks
-//! for the verdicts when it resumes them. The cut lists the intents that had committed, so reads need no home group.
+//! for the verdicts when it resumes them. If a home group has prepared such a transaction too, the attempt does the
+//! same with its other participants. The cut lists the intents that had committed, so reads need no other group.
 //! A caller that expects a home group [adds](CutAttempt::add) it at the start, which saves a round.
 //!
 //! **Splits.** The cut must contain every group of its keyspaces that exists at that moment. If a group
@@ -20,7 +21,7 @@
 
 use fulcrum_types::{
     Cut, CutAnswer, CutOperation, CutPause, CutStep, CutTransaction, CutVerdict, KeyspaceId, Participant, PausedGroup,
-    RequestError, TransactionId,
+    PlanOutline, RequestError, TransactionId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,10 +51,10 @@ pub enum CutError {
         /// The group.
         at: Participant,
     },
-    /// A home group cannot tell whether an old transaction has committed.
+    /// A group cannot tell whether an old transaction has committed.
     #[error("group {} no longer has a record of the outcome of transaction {id}", at.group)]
     Undecided {
-        /// The home group.
+        /// The group.
         at: Participant,
         /// The transaction.
         id: TransactionId,
@@ -64,11 +65,11 @@ pub enum CutError {
 #[derive(Clone, Debug)]
 pub struct CutAttempt {
     pause: CutPause,
-    /// The keyspaces that the cut pins. Groups of other keyspaces take part only as home groups.
+    /// The keyspaces that the cut pins. Groups of other keyspaces only report their votes.
     keyspaces: BTreeSet<KeyspaceId>,
     /// `None` until a group has confirmed its pause.
     paused: BTreeMap<Participant, Option<PausedGroup>>,
-    /// The prepared transactions by home group. `None` until that group has resumed.
+    /// The prepared transactions by the groups whose votes count. `None` until that group has resumed.
     verdicts: BTreeMap<Participant, BTreeMap<TransactionId, Option<CutVerdict>>>,
     stage: CutStage,
 }
@@ -160,22 +161,19 @@ impl CutAttempt {
         }
     }
 
-    /// Records a group's pause, and pauses the home groups of its transactions. After the last one, resumes all groups.
+    /// Records a group's pause, and pauses the groups that decide its transactions. After the last one, resumes all groups.
     fn on_paused(&mut self, at: Participant, group: PausedGroup) -> CutStepResult {
         debug_assert!(self.paused.contains_key(&at), "only a group of the attempt can pause");
-        for transaction in &group.prepared {
-            self.verdicts.entry(transaction.home).or_default().insert(transaction.id, None);
-        }
-        let pauses = self.add(group.prepared.iter().map(|transaction| transaction.home));
+        let mut pauses = self.add(group.prepared.iter().map(|transaction| transaction.home));
         self.paused.insert(at, Some(group));
+        if self.paused.values().all(Option::is_some) {
+            self.verdicts = self.needed_verdicts();
+            pauses.extend(self.add(Vec::from_iter(self.verdicts.keys().copied())));
+        }
         if self.paused.values().any(Option::is_none) {
             return CutStepResult { requests: pauses, ended: None };
         }
 
-        debug_assert!(
-            self.verdicts.keys().all(|home| self.paused.contains_key(home)),
-            "all home groups must be paused"
-        );
         self.stage = CutStage::Resuming(self.paused.keys().copied().collect());
         let resume = |at: &Participant| {
             let transactions = self.verdicts.get(at).into_iter().flat_map(BTreeMap::keys).copied().collect();
@@ -184,7 +182,25 @@ impl CutAttempt {
         CutStepResult { requests: self.paused.keys().map(resume).collect(), ended: None }
     }
 
-    /// Stores the verdicts of a home group.
+    /// Lists the transactions with pinned intents under each group whose vote counts.
+    fn needed_verdicts(&self) -> BTreeMap<Participant, BTreeMap<TransactionId, Option<CutVerdict>>> {
+        let mut needed: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+        for transaction in self.pinned().flat_map(|(_, group)| &group.prepared) {
+            let others = self.plan_at_home(transaction).into_iter().flat_map(|plan| &plan.participants);
+            for voter in others.chain([&transaction.home]) {
+                needed.entry(*voter).or_default().insert(transaction.id, None);
+            }
+        }
+        needed
+    }
+
+    /// Returns the plan of a transaction that its home group had prepared at its pause.
+    fn plan_at_home(&self, transaction: &CutTransaction) -> Option<&PlanOutline> {
+        let plan = self.paused.get(&transaction.home)?.as_ref()?.plans.get(&transaction.id)?;
+        (plan.fingerprint == transaction.fingerprint).then_some(plan)
+    }
+
+    /// Stores the verdicts of a group.
     fn learn(&mut self, at: Participant, verdicts: Vec<CutVerdict>) -> Result<(), CutError> {
         let mut verdicts = verdicts.into_iter();
         for (id, known) in self.verdicts.get_mut(&at).into_iter().flatten() {
@@ -225,9 +241,18 @@ impl CutAttempt {
         CutStepResult { requests: CutRequests::new(), ended: Some(Ok(cut)) }
     }
 
-    /// The fingerprint tells whether the intents belong to the request that committed.
+    /// Whether a transaction had all its votes while all groups were paused. The fingerprint tells whether the intents
+    /// belong to the request that committed.
     fn has_committed(&self, transaction: &CutTransaction) -> bool {
-        self.verdicts[&transaction.home][&transaction.id] == Some(CutVerdict::Committed(transaction.fingerprint))
+        let verdict_of = |voter: &Participant| self.verdicts[voter][&transaction.id].as_ref();
+        let commit = CutVerdict::Committed(transaction.fingerprint);
+        let Some(plan) = self.plan_at_home(transaction) else { return verdict_of(&transaction.home) == Some(&commit) };
+
+        // One commit proves nothing here. Another group may have resumed earlier, and given the last vote then.
+        plan.participants.iter().all(|voter| match verdict_of(voter) {
+            Some(CutVerdict::Prepared(prepared)) => prepared == plan,
+            verdict => verdict == Some(&commit),
+        })
     }
 
     /// The groups that have paused and pinned their state.
@@ -263,7 +288,8 @@ mod tests {
     }
 
     fn paused(index: u64, prepared: &[CutTransaction]) -> Result<CutAnswer, RequestError> {
-        let group = PausedGroup { point: point(index), slots: Some(256), prepared: prepared.to_vec() };
+        let group =
+            PausedGroup { point: point(index), slots: Some(256), prepared: prepared.to_vec(), plans: BTreeMap::new() };
         Ok(CutAnswer::Paused(Box::new(group)))
     }
 
@@ -330,7 +356,7 @@ mod tests {
         assert_eq!(cutting.answered(home, paused(9, &[])).requests[1], (home, CutOperation::Step(resume)));
         cutting.answered(at(1), resumed(5, &[]));
 
-        for useless in [&[CutVerdict::Expired; 4][..], &[]] {
+        for useless in [&[const { CutVerdict::Expired }; 4][..], &[]] {
             let undecided = CutError::Undecided { at: home, id: prepared[0].id };
             assert_eq!(cutting.clone().answered(home, resumed(9, useless)).ended, Some(Err(undecided)));
         }

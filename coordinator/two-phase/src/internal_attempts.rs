@@ -12,7 +12,7 @@
 
 use crate::contract::{Plan, Reply, Shape};
 use crate::responses::is_final;
-use fulcrum_types::{AbortCause, Decision, GroupId, Mutation, Priority, RequestError, TransactionState};
+use fulcrum_types::{AbortCause, Decision, GroupId, Priority, RequestError, TransactionState};
 use std::time::Duration;
 
 /// The limit of the random pause between two internal attempts doubles from the first value to the second.
@@ -50,10 +50,9 @@ impl InternalAttempts {
     #[must_use]
     pub fn are_needed(plan: &Plan) -> bool {
         let parts = || plan.parts.iter().map(|planned| &planned.part);
-        let mut writes = parts().flat_map(|part| &part.writes);
         plan.shape() == Shape::Spanning
             && parts().all(|part| part.reads.is_empty() && part.ranges.is_empty())
-            && writes.any(|write| matches!(write.mutation, Mutation::Increment { .. }))
+            && plan.has_increments()
     }
 
     /// Begins the attempts for a client that waits for `time_left`.

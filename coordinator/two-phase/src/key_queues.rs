@@ -17,6 +17,7 @@ mod queue;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use key::KEYS_MAX;
 pub use key::{HashedKey, WrittenKeys};
 
 use crate::contract::{BrokenInvariant, PlannedRead, Reply, RequestId, ensure};
@@ -404,7 +405,7 @@ impl KeyQueues {
     }
 }
 
-fn is_lost_conflict(result: &Result<Reply, RequestError>) -> bool {
+pub(crate) fn is_lost_conflict(result: &Result<Reply, RequestError>) -> bool {
     let Err(RequestError::Aborted { cause, .. }) = result else { return false };
     matches!(cause, AbortCause::Conflict { .. } | AbortCause::ReadInvalidated { .. })
 }

@@ -1,32 +1,32 @@
 //! The coordinator's core: two-phase commit as a pure state machine, without clock or I/O.
 //!
-//! **Guarantees.** A client receives "committed" only after the home group has recorded the commit. It receives
-//! "aborted" only if this attempt can never commit: the home group recorded the abort, or a participant durably refused
-//! the attempt. In all other cases the client receives `UNKNOWN`. If the coordinator crashes, the groups finish its
-//! transactions.
+//! **Guarantees.** A client receives "committed" only after every participant has durably voted yes. It receives
+//! "aborted" only if this attempt can never commit, because a participant has durably voted no. In all other cases the
+//! client receives `UNKNOWN`. If the coordinator crashes, the groups finish its transactions.
 //!
 //! **Protocol.** [`Coordinate::step`]`(now, input) -> effects` is the core's only entry point. For a [`Plan`] with
-//! several parts, the core first asks all participants except the home group to prepare. When all have voted yes, it
-//! sends their votes to the home group. The transaction commits when the home group votes yes. The core then answers
-//! the client and notifies the other participants. A plan with one part takes a single call. A plan without writes and
-//! conditions is only validated. Every call can be repeated, because groups recognise the transaction's id.
+//! several parts, the core asks all participants to prepare, in the order of its [`Schedule`]. The transaction commits
+//! with the last yes. The core then answers the client and notifies the participants. A plan with one part takes a
+//! single call. A plan without writes and conditions is only validated. Every call can be repeated, because groups
+//! recognise the transaction's id.
 //!
 //! The core does not check whether a vote is durable. A group responds only after it has committed and applied the log
 //! entry.
 //!
-//! **Splits.** A decision belongs to the slot of the first written key. Until a participant has prepared, the core
-//! therefore asks that slot's current owner for the decision. If a group no longer owns a key, the core aborts the
+//! **Splits.** Every plan needs the vote for the slot of the first written key. Until a participant has prepared, the
+//! core therefore closes that slot's current owner. If a group no longer owns a key, the core aborts the
 //! attempt. If nothing can have been applied, it returns `WrongGroup` instead, and the caller plans again.
 //!
-//! **Files.** `core` dispatches the inputs. `core::votes` is the first phase, `core::home` the second, and
+//! **Files.** `core` dispatches the inputs. `core::votes` collects the votes, `core::home` decides, and
 //! `core::resolve` notifies the participants. `transaction` is the state of one transaction. `reads` handles read-only
 //! transactions, and `look_up` finds the outcome of earlier ones. All share the `context`, with its `timers` and its
 //! `outbox`. `cut` makes the consistent cuts. `internal_attempts` repeats commits of increments. `planning` has
 //! [`plan()`], which splits a client's request by group.
-//! `key_queues` orders the transactions on contended keys before their reads reach the core.
+//! `key_queues` orders the transactions on contended keys before their reads reach the core. `schedules` selects the
+//! schedule of each commit.
 //!
 //! **Out of scope.** The plan names the group of each key, and the caller's routing finds the group's primary. The core
-//! has no durable state. It does not commit across groups in one round.
+//! has no durable state.
 
 mod context;
 pub mod contract;
@@ -39,6 +39,7 @@ mod outbox;
 mod planning;
 mod reads;
 mod responses;
+mod schedules;
 mod timers;
 mod transaction;
 
@@ -48,3 +49,4 @@ pub use internal_attempts::{AfterAttempt, InternalAttempts, unknown_outcome};
 pub use key_queues::{HashedKey, KeyQueues, Ticket, WrittenKeys};
 pub use planning::{plan, session_position};
 pub use responses::is_final;
+pub use schedules::{ScheduledCommit, Schedules};

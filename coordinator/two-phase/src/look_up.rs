@@ -1,8 +1,8 @@
 //! Looks up the outcome of a transaction at the groups that may be its home group.
-//! If the client wants a definite outcome, the home group is asked to abort the transaction unless it is decided.
+//! If the client wants a definite outcome, the lookup closes the missing votes, which aborts an undecided transaction.
 //!
 //! The lookup asks all *candidates* at once. A commit ends it immediately. A participant that has prepared the
-//! transaction answers `Promised` and names the home group, which becomes a candidate too and whose answer decides.
+//! transaction answers `Promised`, which begins a [`Tally`]. The groups that the tally needs become candidates too.
 //! Otherwise the answer with the highest [`Weight`] is the result.
 
 use crate::context::Context;
@@ -11,7 +11,7 @@ use crate::outbox::PendingCall;
 use crate::responses::{GroupResponse, is_final, record_retry_reason, unexpected_response};
 use crate::timers::{Timer, Wait};
 use fulcrum_types::{
-    AbortCause, Decide, Decision, Participant, Receipt, RequestError, Slot, TransactionAnswer, TransactionId,
+    AbortCause, Close, Decision, Participant, Receipt, RequestError, Slot, Tally, TransactionAnswer, TransactionId,
     TransactionOperation, TransactionState,
 };
 use std::collections::BTreeMap;
@@ -25,11 +25,15 @@ pub(crate) struct PendingLookUp {
     home_slot: Option<Slot>,
     /// Aborts the transaction with this cause unless it is decided.
     settle: Option<AbortCause>,
+    /// The number of candidates that the caller has named. The others answer for `tally`.
+    named: usize,
+    /// The votes, once a group has reported a yes.
+    tally: Option<Tally>,
     /// The latest reason for a retry.
     last_error: Option<RequestError>,
 }
 
-/// A group that may be the home group.
+/// A group that may be the home group, or whose vote is needed.
 #[derive(Clone, Debug)]
 pub(crate) struct Candidate {
     participant: Participant,
@@ -43,8 +47,6 @@ type StateResponse = Result<(TransactionState, Receipt), RequestError>;
 /// How much an answer proves, in ascending order. The answer with the highest weight is the result of the lookup.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Weight {
-    /// The group is a participant but not the home group, which is queried too.
-    NotHome,
     /// The transaction is so old that the group may have deleted its record.
     Expired,
     /// The group has no record of the transaction.
@@ -59,7 +61,9 @@ enum Weight {
     Error,
     /// A participant has prepared the transaction, and knows the home group.
     Promised,
-    /// Only the home group records a commit, so it is definitive.
+    /// Another participant than the home group has applied the commit. It does not know the versions.
+    Resolved,
+    /// The commit with all its versions.
     Committed,
 }
 
@@ -72,9 +76,9 @@ impl Weight {
             }
             Ok((TransactionState::Decided(Decision::Aborted(_)), _)) => Self::FinalAbort,
             Ok((TransactionState::Promised { .. }, _)) => Self::Promised,
+            Ok((TransactionState::Resolved { .. }, _)) => Self::Resolved,
             Ok((TransactionState::NotSeen, _)) => Self::NotSeen,
             Ok((TransactionState::Expired, _)) => Self::Expired,
-            Err(RequestError::Invalid { .. }) => Self::NotHome,
             Err(_) => Self::Error,
         }
     }
@@ -95,6 +99,8 @@ impl PendingLookUp {
     ) -> Self {
         Self {
             id,
+            named: candidates.len(),
+            tally: None,
             candidates: candidates.into_iter().map(Candidate::new).collect(),
             home_slot,
             settle,
@@ -102,8 +108,8 @@ impl PendingLookUp {
         }
     }
 
-    /// Returns the slot to send to a candidate. Later candidates are home groups that a prepared participant has named,
-    /// and they keep the decision even after a split.
+    /// Returns the slot to send to a candidate. Later candidates are groups that a prepared participant has named,
+    /// and they keep their votes even after a split.
     fn slot_at(&self, index: usize) -> Option<Slot> {
         if index == 0 { self.home_slot } else { None }
     }
@@ -113,48 +119,70 @@ impl PendingLookUp {
         match (self.settle, self.slot_at(index)) {
             (None, None) => TransactionOperation::LookUp(id),
             (None, Some(home_slot)) => TransactionOperation::LookUpBySlot { id, home_slot },
-            (Some(cause), home_slot) => {
-                TransactionOperation::Decide(Decide { id, fingerprint: None, cause, home_slot })
-            }
+            (Some(cause), home_slot) => TransactionOperation::Close(Close { id, cause, home_slot }),
         }
     }
 
     /// Combines the answers of all queried groups. Returns `None` while an answer is missing.
     fn conclusion(&self) -> Option<StateResponse> {
-        let responses: Vec<&StateResponse> =
-            self.candidates.iter().map(|candidate| candidate.response.as_ref()).collect::<Option<_>>()?;
+        let counted = self.counted();
+        if let Some(Ok((TransactionState::Decided(Decision::Committed { .. }), _))) = counted {
+            return counted;
+        }
+        let named = self.candidates[..self.named].iter().map(|candidate| candidate.response.as_ref());
+        let responses: Vec<&StateResponse> = named.collect::<Option<_>>()?;
 
         // Among equal answers, the newest map tells the caller of children that it has not asked.
         let map_version = |response: &StateResponse| response.as_ref().ok().map(|(_, receipt)| receipt.map_version);
         let strongest = responses.into_iter().max_by_key(|response| (Weight::of(response), map_version(response)))?;
-
-        // A prepared participant names the home group, whose answer then takes precedence.
-        if let Ok((promised @ TransactionState::Promised { home }, _)) = strongest
-            && let Some(at_home) = self.response_of(*home)
-        {
-            return match at_home {
-                Ok((TransactionState::NotSeen, receipt)) => Some(Ok((promised.clone(), receipt.clone()))),
-                _ => Some(at_home.clone()),
-            };
+        let Ok((promised @ TransactionState::Promised { .. }, _)) = strongest else { return Some(strongest.clone()) };
+        match counted? {
+            Ok((TransactionState::NotSeen, receipt)) => Some(Ok((promised.clone(), receipt))),
+            counted => Some(counted),
         }
-        Some(strongest.clone())
     }
 
-    fn response_of(&self, participant: Participant) -> Option<&StateResponse> {
-        self.candidates.iter().find(|candidate| candidate.participant == participant)?.response.as_ref()
-    }
-
-    /// If `response` is `Promised`, adds the reported home group to `candidates` and returns its index.
-    /// Returns `None` for other answers, or if that group is already in `candidates`.
-    fn add_reported_home(&mut self, response: &StateResponse) -> Option<usize> {
-        let Ok((TransactionState::Promised { home }, _)) = response else {
-            return None;
+    /// Returns the result of the tally with the receipt of the home group, or the error that prevents it.
+    fn counted(&self) -> Option<StateResponse> {
+        let tally = self.tally.as_ref()?;
+        let Some(state) = tally.state() else {
+            let responses = self.candidates[self.named..].iter().map(|voter| voter.response.as_ref());
+            return responses.collect::<Option<Vec<_>>>()?.into_iter().find(|response| response.is_err()).cloned();
         };
-        if self.candidates.iter().any(|candidate| candidate.participant == *home) {
-            return None;
+        let at_home = self.candidates.iter().rev().filter(|candidate| candidate.participant == tally.home());
+        let (_, receipt) = at_home.filter_map(|home| home.response.as_ref()?.as_ref().ok()).next()?;
+        Some(Ok((state, receipt.clone())))
+    }
+
+    /// Passes a candidate's state to the tally, and adds the groups that it needs next.
+    fn count(&mut self, index: usize, state: &TransactionState) {
+        let from = self.candidates[index].participant;
+        match (&mut self.tally, state) {
+            (None, TransactionState::Promised { .. }) => {
+                self.tally = Some(Tally::beginning_with(from, state.clone(), None));
+            }
+            (Some(tally), _) if index >= self.named => tally.count(from, state.clone()),
+            _ => return,
         }
-        self.candidates.push(Candidate::new(*home));
-        Some(self.candidates.len() - 1)
+        self.candidates.extend(self.tally.iter_mut().flat_map(Tally::take_unasked).map(Candidate::new));
+    }
+
+    /// Rejects the answer of a candidate that would lead an abort to another keyspace. The caller's rights may not cover it.
+    fn check_keyspace(&self, state: TransactionState) -> Result<TransactionState, RequestError> {
+        match state {
+            TransactionState::Promised { plan, .. }
+                if self.settle.is_some()
+                    && self.tally.is_none()
+                    && plan.home.keyspace != self.candidates[0].participant.keyspace =>
+            {
+                let reason = format!(
+                    "the home group of transaction {} is {}; nothing was changed; ask that group",
+                    self.id, plan.home.group
+                );
+                Err(RequestError::Invalid { reason })
+            }
+            state => Ok(state),
+        }
     }
 }
 
@@ -196,17 +224,16 @@ impl OutcomeFinder<'_> {
         let Some(look_up) = self.look_ups.get_mut(&request) else { return };
         look_up.candidates[index].wait = Wait::Nothing;
 
-        // A lookup is answered with a state, and an abort with a decision.
         let response = match result {
-            Ok((TransactionAnswer::State(state), receipt)) => Ok((state, receipt)),
-            Ok((TransactionAnswer::Decision(decision), receipt)) => Ok((state_of(decision), receipt)),
+            Ok((TransactionAnswer::State(state), receipt)) => {
+                look_up.check_keyspace(state).map(|state| (state, receipt))
+            }
             Ok(_) => Err(unexpected_response()),
             Err(error) => Err(error),
         };
 
         match response {
-            // A commit is definitive, because only the home group records one. End the lookup without waiting for other
-            // groups.
+            // A commit is definitive. End the lookup without waiting for other groups.
             Ok((state @ TransactionState::Decided(Decision::Committed { .. }), receipt)) => {
                 self.end_look_up(request, Ok(Reply::State { state, receipt }));
             }
@@ -228,15 +255,15 @@ impl OutcomeFinder<'_> {
         {
             look_up.candidates[index].participant.group = receipt.group;
         }
-        let home = look_up.add_reported_home(&response);
+        let asked = look_up.candidates.len();
+        if let Ok((state, _)) = &response {
+            look_up.count(index, state);
+        }
         look_up.candidates[index].response = Some(response);
 
-        // A newly named home group must answer before the lookup can end.
-        if let Some(home) = home {
-            self.call_candidate(request, home);
-        } else if let Some(conclusion) = look_up.conclusion() {
-            let result = conclusion.map(|(state, receipt)| Reply::State { state, receipt });
-            self.end_look_up(request, result);
+        match look_up.conclusion() {
+            Some(conclusion) => self.end_look_up(request, conclusion.map(reply_of)),
+            None => (asked..look_up.candidates.len()).for_each(|voter| self.call_candidate(request, voter)),
         }
     }
 
@@ -245,7 +272,7 @@ impl OutcomeFinder<'_> {
         let Some(look_up) = self.look_ups.get(&request) else { return };
         let error = match (look_up.settle, look_up.last_error.clone()) {
             (Some(_), _) => {
-                RequestError::Unknown { reason: "the deadline passed before the home group confirmed the abort".into() }
+                RequestError::Unknown { reason: "the deadline passed before the groups confirmed the abort".into() }
             }
             (None, None | Some(RequestError::Unknown { .. })) => RequestError::DeadlineExceeded,
             (None, Some(last)) => last,
@@ -266,11 +293,12 @@ impl OutcomeFinder<'_> {
     }
 }
 
-/// Converts a decision to a state. `Aborted(Expired)` is not a recorded abort. It only means that the transaction is
-/// too old for the home group to record a decision.
-fn state_of(decision: Decision) -> TransactionState {
-    match decision {
-        Decision::Aborted(AbortCause::Expired) => TransactionState::Expired,
-        decision => TransactionState::Decided(decision),
+/// `Aborted(Expired)` is not a recorded no. It only means that the home group had no record of an old transaction.
+fn reply_of((state, receipt): (TransactionState, Receipt)) -> Reply {
+    match state {
+        TransactionState::Decided(Decision::Aborted(AbortCause::Expired)) => {
+            Reply::State { state: TransactionState::Expired, receipt }
+        }
+        state => Reply::State { state, receipt },
     }
 }

@@ -59,18 +59,18 @@ impl Outbox {
 pub(crate) enum PendingCall {
     /// Collects a participant's vote, or the decision of a one-group transaction.
     Vote(TransactionKey, usize),
-    /// Asks the home group to look up its decision or to record an abort.
-    Home(TransactionKey),
+    /// Closes a participant's vote.
+    Close(TransactionKey, Participant),
     /// Resolves transactions at a participant.
     Resolve(Participant, Vec<(TransactionKey, Verdict)>),
-    /// Lets a home group forget transactions. Each entry has its retry deadline.
+    /// Lets a group forget transactions. Each entry has its retry deadline.
     Forget(Participant, Vec<(TransactionId, Mono)>),
     /// Tells a participant that the coordinator still works on its transactions.
     Heartbeat(Participant),
     /// Reads or validates keys.
     Read(RequestId, usize),
-    /// Looks up an intent's transaction at its home group, for one part of a read.
-    Intent(RequestId, usize, TransactionId),
+    /// Looks up an intent's transaction at a participant, for one part of a read.
+    Intent(RequestId, usize, TransactionId, Participant),
     /// Resolves an intent that blocked one part of a read. The call goes to that part's group.
     ResolveIntent(RequestId, usize),
     /// Looks up a transaction at one group.
@@ -86,7 +86,7 @@ impl PendingCall {
             | PendingCall::ResolveIntent(request, _)
             | PendingCall::LookUp(request, _) => Some(*request),
             PendingCall::Vote(..)
-            | PendingCall::Home(_)
+            | PendingCall::Close(..)
             | PendingCall::Resolve(..)
             | PendingCall::Forget(..)
             | PendingCall::Heartbeat(_) => None,

@@ -1,10 +1,10 @@
 //! Splits a client's request by group into a plan. No other module of this crate knows the cluster map.
 //!
-//! The plan also names the *home group*, which records the decision, and has a *fingerprint*: a hash of all reads,
+//! The plan also names the *home group*, which keeps the outcome, and has a *fingerprint*: a hash of all reads,
 //! conditions and writes. Groups use it to tell a retry from another transaction with the same id. Every coordinator
 //! must therefore compute the same hash, whichever groups own the keys.
 
-use crate::{Plan, PlannedPart};
+use crate::{Plan, PlannedPart, Schedule};
 use bytes::Bytes;
 use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_value};
 use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
@@ -68,6 +68,7 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
         home,
         home_slot,
         parts,
+        schedule: Schedule::default(),
     })
 }
 

@@ -20,7 +20,7 @@ use crate::timers::{Timer, Wait};
 use bytes::Bytes;
 use fulcrum_types::{
     AbortCause, GroupId, LogPosition, Mono, Observations, Participant, RangeCheck, RangeQuery, ReadCheck, Receipt,
-    RequestError, Reservation, TransactionAnswer, TransactionId, TransactionOperation, Validation,
+    RequestError, Reservation, Tally, TransactionAnswer, TransactionId, TransactionOperation, Validation,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -97,6 +97,8 @@ pub(crate) struct ReadPart {
     // The intents that block the validation.
     /// Calls in flight to look up and resolve intents on these keys.
     pub(crate) intent_calls: BTreeSet<CallId>,
+    /// The votes that those calls have found.
+    tallies: BTreeMap<TransactionId, Tally>,
     /// Whether an intent on these keys belongs to a transaction whose decision is not known yet.
     has_undecided_intent: bool,
     /// The oldest transaction whose intent the last validation found.

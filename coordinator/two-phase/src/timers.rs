@@ -15,8 +15,8 @@ pub(crate) enum Timer {
     Votes(TransactionKey),
     /// Repeats the call for a vote.
     Vote(TransactionKey, usize),
-    /// Repeats the call to the home group.
-    Home(TransactionKey),
+    /// Repeats the call that closes a participant.
+    Close(TransactionKey, Participant),
     /// Stops tracking a transaction. The groups finish the transaction themselves.
     Abandon(TransactionKey),
     /// Sends decisions to a group again.

@@ -1,23 +1,21 @@
 //! The state of a transaction that is being committed.
 //!
-//! A transaction has one *part* for each participating group. The *home group* votes last, and its vote is the
-//! decision. The usual changes of the [`Stage`] are:
+//! A transaction has one *part* for each participating group. The last yes vote commits it. The usual changes of the
+//! [`Stage`] are:
 //!
 //! | from | event | to |
 //! | --- | --- | --- |
-//! | `Preparing` | all other participants have voted yes | `Deciding` |
-//! | `Preparing` | another participant has voted no | `Aborting` |
-//! | `Preparing`, `Deciding` | a vote has timed out, or has failed with a final error | `Aborting` |
-//! | `Preparing`, `Deciding` | a response suggests that a decision already exists | `Finding` |
-//! | any | the home group has reported the decision | `Resolving` |
+//! | `Preparing` | the home group votes last, and all other participants have voted yes | `Deciding` |
+//! | `Preparing`, `Deciding` | a vote has timed out, or shows that a decision may already exist | `Closing` |
+//! | any | all participants have voted yes, one has voted no, or the home group has reported the decision | `Resolving` |
 //!
 //! This file derives calls and responses from the state. `votes`, `home` and `resolve` change it.
 
-use crate::contract::{Plan, PlannedPart, Reply, RequestId, Shape};
+use crate::contract::{Plan, PlannedPart, Reply, RequestId, Schedule, Shape};
 use crate::timers::Wait;
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decide, Fingerprint, GroupId, Mono, Part, Participant, PrepareRequest, Receipt,
-    RequestError, Slot, Transact, TransactionId, TransactionOperation, Verdict, Version,
+    AbortCause, CommittedPart, Fingerprint, GroupId, Mono, Part, Participant, PlanOutline, PrepareRequest, Receipt,
+    RequestError, Slot, Tally, Transact, TransactionId, TransactionOperation, TransactionState, Verdict, Version,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,10 +45,12 @@ pub(crate) struct Transaction {
     pub(crate) votes: Vec<VoteState>,
 
     // The decision.
-    /// The call in flight to the home group, or the time of its next retry.
-    pub(crate) home_wait: Wait,
-    /// The last error of the home group that a retry will not end soon. It explains an unknown outcome.
-    pub(crate) home_error: Option<RequestError>,
+    /// The votes that `Closing` has found.
+    pub(crate) tally: Option<Box<Tally>>,
+    /// The `Close` calls in flight, or the times of their next retries.
+    pub(crate) closes: BTreeMap<Participant, Wait>,
+    /// The last error of a `Close` that a retry will not end soon. It explains an unknown outcome.
+    pub(crate) close_error: Option<RequestError>,
     /// Proof that this attempt can no longer commit, if there is any.
     pub(crate) evidence: Option<Evidence>,
     /// The response to the clients, once it is known.
@@ -64,8 +64,8 @@ pub(crate) struct Transaction {
     /// The decision to send to the participants. `unresolved` lists the participants that have not confirmed it.
     pub(crate) verdict: Option<Verdict>,
     pub(crate) unresolved: BTreeSet<Participant>,
-    /// Whether to send `Forget` to the home group once all other participants have applied the decision.
-    pub(crate) may_forget: bool,
+    /// The groups that get a `Forget` once all participants have applied the commit.
+    pub(crate) keepers: Vec<Participant>,
     /// When the coordinator abandons the transaction and lets its groups finish it.
     pub(crate) abandon_at: Option<Mono>,
 }
@@ -87,12 +87,10 @@ pub(crate) struct VoteState {
 pub(crate) enum Stage {
     /// Collects votes, or waits for the decision of a one-group transaction.
     Preparing,
-    /// Looks up the home group's record, because a participant's vote suggests that a decision may already exist.
-    Finding(LookUpCause),
     /// Waits for the home group's vote, which is the decision. All other participants have voted yes.
     Deciding,
-    /// Asks the home group to record an abort.
-    Aborting {
+    /// Closes the missing votes, which aborts the transaction unless it has committed.
+    Closing {
         cause: AbortCause,
         /// The error to return to the client after the abort is recorded. If `None`, the client receives the recorded
         /// abort cause.
@@ -102,22 +100,11 @@ pub(crate) enum Stage {
     Resolving,
 }
 
-/// The vote that made the coordinator look up the home group's record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LookUpCause {
-    /// A participant reported that the transaction is committed and that it has already applied the writes.
-    Resolved,
-    /// A participant considers the transaction too old (30 s). The value is the index of that participant's part.
-    Expired(usize),
-}
-
 /// Proof that an attempt cannot commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Evidence {
     /// A participant durably refused the attempt, so no coordinator can collect all votes.
     NoVote,
-    /// The home group has recorded an abort.
-    Recorded,
     /// The home group has no record and will never create one, because the transaction is too old (30 s). Participants
     /// can release their locks. The client is not told "aborted", because an earlier request may have committed the
     /// attempt and the home group may since have deleted that record.
@@ -138,7 +125,10 @@ pub(crate) enum Outcome {
 }
 
 impl Transaction {
-    pub(crate) fn new(plan: Plan, now: Mono, votes_until: Mono) -> Self {
+    pub(crate) fn new(mut plan: Plan, now: Mono, votes_until: Mono) -> Self {
+        if plan.schedule == Schedule::Parallel && !plan.allows_parallel() {
+            plan.schedule = Schedule::HomeLast;
+        }
         let votes = plan.parts.iter().map(|_| VoteState::default()).collect();
         Self {
             one_group: plan.shape() == Shape::OneGroup,
@@ -149,15 +139,16 @@ impl Transaction {
             votes,
             stage: Stage::Preparing,
             stage_began: now,
-            home_wait: Wait::Nothing,
-            home_error: None,
+            tally: None,
+            closes: BTreeMap::new(),
+            close_error: None,
             evidence: None,
             outcome: None,
             receipts: BTreeMap::new(),
             rounds: 1,
             verdict: None,
             unresolved: BTreeSet::new(),
-            may_forget: false,
+            keepers: Vec::new(),
             abandon_at: None,
             is_end_reported: false,
         }
@@ -183,13 +174,9 @@ impl Transaction {
         self.plan.parts.iter().map(|planned| planned.participant)
     }
 
-    pub(crate) fn participants_except_home(&self) -> BTreeSet<Participant> {
-        self.participants().filter(|participant| *participant != self.plan.home).collect()
-    }
-
     /// Returns whether a participant must still confirm this verdict.
-    pub(crate) fn awaits_resolve(&self, participant: Participant, verdict: Verdict) -> bool {
-        self.verdict == Some(verdict) && self.unresolved.contains(&participant)
+    pub(crate) fn awaits_resolve(&self, participant: Participant, verdict: &Verdict) -> bool {
+        self.verdict.as_ref() == Some(verdict) && self.unresolved.contains(&participant)
     }
 
     /// Returns whether the coordinator still waits for votes.
@@ -201,9 +188,10 @@ impl Transaction {
         self.outcome.is_none()
     }
 
-    /// Returns the call that requests a participant's vote. Returns `None` for the home group while another vote is
+    /// Returns the call that requests a participant's vote. Returns `None` if it votes last, and another vote is
     /// missing.
     pub(crate) fn vote_operation(&self, part: usize) -> Option<(Participant, TransactionOperation)> {
+        let votes_last = self.last_part() == Some(part);
         let Plan { id, priority, fingerprint, home, .. } = self.plan;
         let PlannedPart { participant, seen, part, is_limited } = self.plan.parts.get(part)?.clone();
         if self.is_of_one_group() {
@@ -211,33 +199,31 @@ impl Transaction {
             return Some((participant, TransactionOperation::Transact(Box::new(request))));
         }
 
-        // The home group's request carries the other votes, because its own vote is the decision.
-        let votes = if participant == home { self.votes_of_others()? } else { Vec::new() };
+        // The last request carries the other votes, so that its own vote is the decision.
+        let votes = if votes_last { self.yes_votes_except(Some(home))? } else { Vec::new() };
         let participants = self.participants().collect();
         let request = PrepareRequest { id, priority, fingerprint, home, participants, seen, votes, part, is_limited };
         Some((participant, TransactionOperation::Prepare(Box::new(request))))
     }
 
-    /// Returns the call to the home group in the current stage, if there is one.
-    pub(crate) fn home_operation(&self) -> Option<TransactionOperation> {
-        let id = self.plan.id;
-        match &self.stage {
-            Stage::Preparing | Stage::Deciding | Stage::Resolving => None,
-            Stage::Finding(_) => Some(match self.home_slot() {
-                Some(home_slot) => TransactionOperation::LookUpBySlot { id, home_slot },
-                None => TransactionOperation::LookUp(id),
-            }),
-            Stage::Aborting { cause, .. } => Some(TransactionOperation::Decide(Decide {
-                id,
-                fingerprint: Some(self.fingerprint()),
-                cause: *cause,
-                home_slot: self.home_slot(),
-            })),
+    /// Begins a tally with the yes votes that have arrived.
+    pub(crate) fn tally_of_votes(&self) -> Tally {
+        let Plan { fingerprint, home, .. } = self.plan;
+        let plan = Box::new(PlanOutline { fingerprint, home, participants: self.participants().collect() });
+        let mut tally = None;
+        let votes =
+            self.participants().zip(&self.votes).filter_map(|(group, vote_state)| Some((group, vote_state.yes?)));
+
+        // With more participants, the home group is never prepared, so its answer is enough.
+        for (group, version) in votes.take(PrepareRequest::PARALLEL_MAX) {
+            let state = TransactionState::Promised { plan: plan.clone(), version };
+            tally.get_or_insert_with(|| Tally::new(group, Some(fingerprint))).count(group, state);
         }
+        tally.unwrap_or_else(|| Tally::new(home, Some(fingerprint)))
     }
 
-    /// Returns the slot whose owner must be asked for the decision. Returns `None` once a participant has prepared this
-    /// plan. That participant rejects every other plan, so only this plan's home group can decide, even after a split.
+    /// Returns the slot whose owner must be closed first. Returns `None` once a participant has prepared this plan. That
+    /// participant rejects every other plan, so only this plan's groups can decide, even after a split.
     pub(crate) fn home_slot(&self) -> Option<Slot> {
         if self.holds_locks() { None } else { self.plan.home_slot }
     }
@@ -263,29 +249,24 @@ impl Transaction {
         self.plan.home_slot.is_none() || self.participants().any(|planned| planned == participant)
     }
 
-    /// Returns the index of the home group's part, which votes last. Returns `None` for a one-group transaction.
-    pub(crate) fn home_part(&self) -> Option<usize> {
-        if self.is_of_one_group() {
+    /// Returns the index of the home group's part, if it votes after the others.
+    pub(crate) fn last_part(&self) -> Option<usize> {
+        if self.is_of_one_group() || self.plan.schedule == Schedule::Parallel {
             return None;
         }
         self.participants().position(|participant| participant == self.plan.home)
     }
 
-    /// Returns the votes of all participants except the home group, or `None` if one is missing.
-    pub(crate) fn votes_of_others(&self) -> Option<Vec<CommittedPart>> {
-        let mut votes = Vec::new();
-        for (participant, vote_state) in self.participants().zip(&self.votes) {
-            if participant != self.plan.home {
-                votes.push(CommittedPart { participant, version: vote_state.yes? });
-            }
-        }
-        Some(votes)
+    /// Returns the yes votes of all participants except `omitted`, or `None` if one is missing.
+    pub(crate) fn yes_votes_except(&self, omitted: Option<Participant>) -> Option<Vec<CommittedPart>> {
+        let votes = self.participants().zip(&self.votes).filter(|(participant, _)| Some(*participant) != omitted);
+        votes.map(|(participant, vote_state)| Some(CommittedPart::new(participant, vote_state.yes?))).collect()
     }
 
-    /// Returns whether all participants except the home group have voted yes.
-    pub(crate) fn has_all_votes(&self) -> bool {
-        let mut votes = self.participants().zip(&self.votes);
-        votes.all(|(participant, vote_state)| participant == self.plan.home || vote_state.yes.is_some())
+    /// Returns whether all participants have voted yes, except one that votes last.
+    pub(crate) fn has_first_votes(&self) -> bool {
+        let last = self.last_part();
+        self.votes.iter().enumerate().all(|(part, vote_state)| last == Some(part) || vote_state.yes.is_some())
     }
 
     /// Returns the transaction's reads outside `group`. If that group has found a failed condition or an impossible
@@ -306,7 +287,7 @@ impl Transaction {
     }
 
     /// Returns the abort cause when the time for votes runs out. The cause names the first participant without a yes
-    /// vote. It names the home group only if all other participants voted yes, because the home group votes last.
+    /// vote. It names the home group only if all other participants voted yes, because it may vote last.
     pub(crate) fn vote_timeout_cause(&self) -> AbortCause {
         let is_home = |planned: &PlannedPart| planned.participant == self.plan.home;
         let missing = self.plan.parts.iter().zip(&self.votes).filter(|(_, vote_state)| vote_state.yes.is_none());

@@ -39,7 +39,7 @@ FIRST_SCREEN = [
     ).axis_soft_max(1),
     graph(
         "Phases and lock waits, p99",
-        "prepare: all groups except the home group. decide: the home group. resolve: after the response to the client. "
+        "prepare: the first votes. decide: a home group that votes last. resolve: after the response to the client. "
         "The phases cover all keyspaces. The lock wait is 0 if no request waited.",
         {
             "{{phase}}": quantile(0.99, rate(coordinator("phase_seconds_bucket"), "phase, le")),

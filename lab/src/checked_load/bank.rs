@@ -67,12 +67,23 @@ pub struct TransactionLimits {
 pub struct BankRecords {
     /// Duration of each transfer that moved money.
     pub transfers: Vec<Duration>,
+    /// The transfers across groups, by the order of their votes.
+    pub schedules: ScheduleCounts,
     /// The failed transactions.
     pub failures: Failures,
     /// Number of statements whose balances do not add up to the total.
     wrong_totals: usize,
     /// Number of attempts of the finished transactions.
     pub(crate) attempts: usize,
+}
+
+/// Numbers of commits on several groups, by their schedule.
+#[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub struct ScheduleCounts {
+    /// All groups have voted at once, in one round.
+    pub parallel: usize,
+    /// The commit has taken further rounds, usually because the home group has voted last.
+    pub home_last: usize,
 }
 
 impl BankRecords {
@@ -82,6 +93,10 @@ impl BankRecords {
             return Outcome::Failed;
         }
         self.transfers.push(took);
+        if done.receipts.len() > 1 {
+            self.schedules.parallel += usize::from(done.rounds == 1);
+            self.schedules.home_last += usize::from(done.rounds > 1);
+        }
         Outcome::Committed
     }
 

@@ -24,7 +24,7 @@ const TRANSFER_CLIENTS: u64 = 3;
 const TRANSFER_EVERY: Duration = Duration::from_millis(300);
 const STATEMENT_EVERY: Duration = Duration::from_millis(300);
 /// Maximum wait after the last transfer for all pending transactions to finish. A participant with a transaction in
-/// doubt asks the home group for the decision within 4 s.
+/// doubt closes the other votes within 4 s.
 const DECIDED_WITHIN: Duration = Duration::from_secs(15);
 
 impl Demo<'_> {

@@ -174,7 +174,7 @@ fn command(command: Command) -> Content {
         Command::Cut(_) => return content(Kind::Other, "backup cut"),
         Command::Transact { request, .. } => TransactionOperation::Transact(request),
         Command::Prepare { request, .. } => TransactionOperation::Prepare(request),
-        Command::Decide(decide) => TransactionOperation::Decide(decide),
+        Command::Close(close) => TransactionOperation::Close(close),
         Command::Resolve(resolutions) => TransactionOperation::Resolve(resolutions),
         Command::Forget(ids) => TransactionOperation::Forget(ids),
     };
@@ -252,10 +252,10 @@ fn transaction(step: &TransactionOperation) -> Content {
         Step::Transact(request) => transaction_writes(Kind::Transact, &request.part.writes),
         Step::Prepare(request) if request.decides() => transaction_writes(Kind::Commit, &request.part.writes),
         Step::Prepare(request) => transaction_writes(Kind::Prepare, &request.part.writes),
-        Step::Decide(decide) => content(Kind::Decide, decide.cause.name()),
+        Step::Close(close) => content(Kind::Close, close.cause.name()),
         Step::Resolve(resolutions) => {
-            let word = |verdict: Verdict| if matches!(verdict, Verdict::Commit(_)) { "commit" } else { "abort" };
-            content(Kind::Resolve, list(resolutions.iter().map(|resolution| word(resolution.verdict).to_owned())))
+            let word = |verdict: &Verdict| if verdict.is_commit() { "commit" } else { "abort" };
+            content(Kind::Resolve, list(resolutions.iter().map(|resolution| word(&resolution.verdict).to_owned())))
         }
         Step::Forget(_) => content(Kind::Forget, ""),
         Step::LookUp(_) | Step::LookUpBySlot { .. } => content(Kind::LookUp, ""),
@@ -292,10 +292,12 @@ pub(super) fn response(result: &Result<Answered, RequestError>) -> Content {
 
 fn transaction_answer(answer: &TransactionAnswer) -> String {
     match answer {
-        TransactionAnswer::Vote(Vote::Prepared { .. }) => "yes".to_owned(),
+        TransactionAnswer::Vote(Vote::Prepared { .. } | Vote::Resolved { .. })
+        | TransactionAnswer::State(TransactionState::Promised { .. } | TransactionState::Resolved { .. }) => {
+            "yes".to_owned()
+        }
         TransactionAnswer::Vote(Vote::Refused(cause)) => format!("no: {}", cause.name()),
         TransactionAnswer::Vote(Vote::Decided(decision))
-        | TransactionAnswer::Decision(decision)
         | TransactionAnswer::State(TransactionState::Decided(decision)) => match decision {
             Decision::Committed { .. } => "committed".to_owned(),
             Decision::Aborted(cause) => format!("aborted: {}", cause.name()),

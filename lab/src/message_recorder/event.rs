@@ -87,15 +87,15 @@ pub enum Kind {
     Transact,
     /// Asks a participant to prepare a transaction.
     Prepare,
-    /// Asks the home group to prepare, which commits the transaction.
+    /// Asks the home group for the last vote, which commits the transaction.
     Commit,
-    /// Asks the home group to abort a transaction unless it is decided.
-    Decide,
-    /// Asks the home group for its decision.
+    /// Asks a participant for its vote, which is no if it has not voted.
+    Close,
+    /// Asks a participant for its vote or the decision.
     LookUp,
     /// Tells a participant the decision.
     Resolve,
-    /// Tells the home group that all participants know the decision.
+    /// Tells a group that all participants know the decision.
     Forget,
     /// A step of a split, or a replica's report on it.
     Split,

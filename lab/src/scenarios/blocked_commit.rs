@@ -15,9 +15,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "Two-phase commit blocks",
     chapter: Chapter::Transactions,
     concept: "Blocking",
-    text: "A participant that has voted yes may neither commit nor abort by itself. Classic 2PC keeps the decision on \
-           one machine, as this keyspace with 1 replica does. While that machine is down, the participant blocks, \
-           although its own node is healthy. Replicating the home group makes this rare.",
+    text: "A participant that has voted yes may neither commit nor abort by itself. It needs the other votes, and this \
+           keyspace keeps each of them on one machine. While that machine is down, the participant blocks, although \
+           its own node is healthy. Replicating each group makes this rare.",
     steps: &[
         "Open the accounts A and B in two groups with 1 replica each",
         "Kill the node of A, begin a transfer, and kill its coordinator",

@@ -1,7 +1,7 @@
 //! `coordinator-dies`: the groups finish the transaction of a coordinator that was killed.
 
-use super::bank::{Accounts, B};
-use super::stage::{Failure, Stage};
+use super::bank::{A, Accounts, B};
+use super::stage::{Failure, Stage, Wait};
 use super::words::span;
 use super::{Chapter, Scenario};
 use crate::fault::{Direction, Fault, Peers};
@@ -16,12 +16,12 @@ pub(super) const SCENARIO: Scenario = Scenario {
     chapter: Chapter::Transactions,
     concept: "2PC",
     text: "In two-phase commit (2PC), a participant first prepares: it locks its keys and promises to follow the \
-           decision. Until it learns the decision, it is in doubt. Fulcrum stores the decision in one of the groups, \
-           the home group. The groups can therefore finish without the coordinator.",
+           decision. Until it learns the decision, it is in doubt. In Fulcrum, the votes are the \
+           decision, and each group replicates its own. The groups can therefore finish without the coordinator.",
     steps: &[
         "Open the accounts A and B in different groups, and start a coordinator",
-        "Move 10 from A to B, without a fault",
-        "Move 10 more over slow links, and kill the coordinator during the commit",
+        "Move 10 from A to B over slow links",
+        "Move 10 more, and kill the coordinator during the commit",
         "Wait until the group of B has the decision, and read the balances",
     ],
     expected: "The second transfer is in doubt for less than 5 s. It then takes effect in both accounts.",
@@ -29,7 +29,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     script: |stage| Box::pin(script(stage)),
 };
 
-/// The delay of every link. The coordinator dies while the home group replicates the commit, which takes twice as long.
+/// The delay of every link. The coordinator dies while the groups replicate their votes, which takes twice as long.
 const DELAY: Duration = Duration::from_millis(200);
 const SLOW_LINKS: Fault = Fault::Delay(Peers::Nodes, Direction::Both, DELAY);
 /// The limit that `docs/design/transactions.md` states for a transaction in doubt.
@@ -46,18 +46,23 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     lab.recorder().hide_replication();
 
     stage.next_step();
+    lab.begin(SLOW_LINKS, Part::Nodes).await;
     let first = accounts.commit(&coordinator, AFTER_FIRST).await?;
-    stage.note(format!("the transfer commits in {} rounds, after {}", first.rounds, span(first.took.committing)));
+    stage.note(format!("the transfer commits after {}, in one round of replication", span(first.took.committing)));
     stage.arrival("the end of the first transfer", |message| message.kind == Kind::Forget).await?;
 
     stage.next_step();
-    lab.begin(SLOW_LINKS, Part::Nodes).await;
-
-    // Run the transfer until its commit has reached the home group. B has prepared by then.
-    let second_write = format!(" = {}", AFTER_SECOND[0]);
-    let is_commit = |message: &Message| message.kind == Kind::Commit && message.text.ends_with(&second_write);
+    // Run the transfer until its prepares have reached both groups.
+    let is_prepare_of = |account: usize| {
+        let write = format!(" = {}", AFTER_SECOND[account]);
+        move |message: &Message| message.kind == Kind::Prepare && message.text.ends_with(&write)
+    };
+    let prepares = async {
+        stage.open_diagram_at("the prepare of A", is_prepare_of(A)).await?;
+        stage.arrival("the prepare of B", is_prepare_of(B)).await
+    };
     tokio::select! {
-        arrived = stage.open_diagram_at("a commit at the home group", is_commit) => arrived?,
+        arrived = prepares => drop(arrived?),
         ended = accounts.commit(&coordinator, AFTER_SECOND) => {
             ended?;
             return Err(Failure::not_shown("the second transfer ended before the coordinator died"));
@@ -67,8 +72,9 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     lab.kill_coordinator().await;
     let killed = Instant::now();
     lab.end(SLOW_LINKS, Part::Nodes);
-    if !accounts.is_in_doubt(B).await? {
-        return Err(Failure::not_shown("the transfer was not in doubt after the coordinator died"));
+    let wait = Wait::new("the vote of B");
+    while !accounts.is_in_doubt(B).await? {
+        wait.pause().await?;
     }
     stage.mark(accounts.primaries[B], "in doubt: B stays locked");
 
@@ -80,16 +86,16 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     }
     stage.conclude(accounts.primaries[B], "finished without the coordinator");
 
-    // The home group has committed the second transfer, so both accounts must show it.
+    // Both groups have voted yes for the second transfer, so both accounts must show it.
     let balances = accounts.balances().await?;
     let found = format!("A and B have {} and {}", balances[0], balances[1]);
     match balances {
         AFTER_SECOND => Ok(format!(
-            "B was in doubt for {} after the coordinator died. Its group then learned from the home group that the \
+            "B was in doubt for {} after the coordinator died. Its group then found that all votes were yes, so the \
              transfer had committed. {found}.",
             span(took)
         )),
-        AFTER_FIRST => Err(Failure::not_shown("the home group aborted the second transfer")),
+        AFTER_FIRST => Err(Failure::not_shown("a group voted against the second transfer")),
         _ => Err(Failure::broken(format!("after two transfers of 10, {found}"))),
     }
 }

@@ -181,12 +181,12 @@ async fn run_younger(
     run.await
 }
 
-/// Moves `amount` within a transaction. The group of `from` becomes the home group, so the commit locks `to` first.
+/// Moves `amount` within a transaction. The group of `from` becomes the home group. With an increment, that group votes
+/// last at any distance, so the commit locks `to` first.
 async fn transfer(transaction: &Transaction, from: &str, to: &str, amount: i64) -> Result<(), Error> {
-    for (account, change) in [(from, -amount), (to, amount)] {
-        let old = balance(transaction.get(KEYSPACE, account).await?.as_deref());
-        transaction.put(KEYSPACE, account, (old + change).to_string());
-    }
+    let old = balance(transaction.get(KEYSPACE, to).await?.as_deref());
+    transaction.increment(KEYSPACE, from, -amount);
+    transaction.put(KEYSPACE, to, (old + amount).to_string());
     Ok(())
 }
 

@@ -1,15 +1,14 @@
 //! Drops keyspaces without leaving locks in other keyspaces.
 //!
-//! The home group of a transaction holds the only record of its commit. A group may therefore be removed only after
-//! every participant has resolved the transactions that the group committed. [`KeyspaceDrops::finish`] takes three
-//! steps:
+//! Other groups can need a group's vote or its record of a commit. A group may therefore be removed only after all its
+//! transactions have ended, and no other group needs their records. [`KeyspaceDrops::finish`] takes three steps:
 //!
 //! 1. The cluster map hides the keyspace from clients. From then on the drop survives a crash of this router: every
 //!    router runs [`KeyspaceDrops::follow`], which finishes such drops.
 //! 2. An entry in each group's log closes the group. The group then prepares and commits no more transactions.
-//! 3. When no group has unresolved commits, the router removes the keyspace's groups from the cluster map and adds
-//!    their ids to the map's `drained` list. A participant that is still in doubt and finds its home group in that list
-//!    knows that the transaction was not committed, and aborts it.
+//! 3. When no group has open transactions, the router removes the keyspace's groups from the cluster map and adds
+//!    their ids to the map's `drained` list. A participant that is still in doubt treats a group in that list as one
+//!    whose record has expired.
 
 use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;
@@ -17,8 +16,8 @@ use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_os::entropy::random_u64;
 use fulcrum_routing::{GroupClient, RoutingTable};
 use fulcrum_types::{
-    Answer, CutAnswer, CutId, CutOperation, CutPause, CutStep, GroupId, KeyspaceId, Operation, PAUSE_FOREVER,
-    Participant, Pending, RequestError, TransactionAnswer, TransactionOperation,
+    Answer, CutAnswer, CutId, CutOperation, CutPause, CutStep, Fingerprint, GroupId, KeyspaceId, Operation,
+    PAUSE_FOREVER, Participant, RequestError, TransactionAnswer, TransactionOperation,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +42,7 @@ pub(crate) enum DropError {
     Late,
     #[error("group {} cannot be closed yet ({})", .0, .1.why())]
     Silent(GroupId, RequestError),
-    #[error("other groups have not yet resolved transactions that group {0} committed")]
+    #[error("transactions of group {0} are not yet resolved in all their groups")]
     Unresolved(GroupId),
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -107,8 +106,7 @@ impl KeyspaceDrops {
         }
     }
 
-    /// Closes the keyspace's groups to new commits. Succeeds once all participants have resolved every transaction that
-    /// these groups committed.
+    /// Closes the keyspace's groups to new commits. Succeeds once none of them has an open transaction.
     async fn drain(&self, map: &ClusterMap, keyspace: KeyspaceId) -> Result<(), DropError> {
         let groups = map.transactional_groups().filter(|group| group.keyspace == keyspace);
         let groups: Vec<Participant> = groups.collect();
@@ -133,7 +131,7 @@ impl KeyspaceDrops {
         }
     }
 
-    /// Succeeds if all participants have resolved every transaction that the group committed.
+    /// Succeeds if the group has no transaction in doubt, and no unresolved commit. Read locks do not count.
     async fn check_resolved(&self, group: Participant) -> Result<(), DropError> {
         let list = TransactionOperation::List { limit: LISTED_MAX };
         let Answer::Transaction(TransactionAnswer::List(pending)) =
@@ -145,7 +143,7 @@ impl KeyspaceDrops {
         // Treat a full list as unresolved. The group lists in-doubt transactions first, so a list cut off at
         // `LISTED_MAX` may omit unresolved commits.
         let is_full = pending.len() >= LISTED_MAX as usize;
-        if is_full || pending.iter().any(|info| info.pending == Pending::Unresolved) {
+        if is_full || pending.iter().any(|info| info.fingerprint != Fingerprint::READ_LOCKS) {
             Err(DropError::Unresolved(group.group))
         } else {
             Ok(())

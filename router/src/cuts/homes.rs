@@ -1,4 +1,4 @@
-//! Remembers in which other keyspaces slow cuts have found home groups.
+//! Remembers in which other keyspaces slow cuts have found home groups, or other groups whose votes they need.
 //!
 //! A cut that learns of a home group needs a second round to pause it. That doubles the pause, and thus the wait for
 //! the next snapshot. Later cuts therefore pause the whole keyspace of that group in their first round.

@@ -1,14 +1,13 @@
 //! Samples the writes of transactions, between the router's coordinator and the groups.
 //!
-//! The home group applies its writes with the commit. The other participants apply theirs with the resolution, which
+//! A home group that votes last applies its writes at once. All other participants apply theirs with the resolution, which
 //! the coordinator sends when it answers its client.
 
 use super::Sampler;
 use async_trait::async_trait;
 use fulcrum_routing::{GroupCall, GroupClient, ResponseCallback, StreamedGroupClient};
 use fulcrum_types::{
-    Answer, Answered, Decision, Operation, Participant, RequestError, TransactionAnswer, TransactionOperation, Verdict,
-    Vote,
+    Answer, Answered, Decision, Operation, Participant, RequestError, TransactionAnswer, TransactionOperation, Vote,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +61,7 @@ fn commits_in(operation: &Operation) -> usize {
         Operation::Transaction(TransactionOperation::Transact(request)) => usize::from(!request.part.writes.is_empty()),
         Operation::Transaction(TransactionOperation::Prepare(request)) => usize::from(request.decides()),
         Operation::Transaction(TransactionOperation::Resolve(resolutions)) => {
-            resolutions.iter().filter(|resolution| matches!(resolution.verdict, Verdict::Commit(_))).count()
+            resolutions.iter().filter(|resolution| resolution.verdict.is_commit()).count()
         }
         _ => 0,
     }

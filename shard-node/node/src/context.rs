@@ -156,10 +156,9 @@ impl NodeContext {
         self.map.as_ref().is_some_and(|map| map.is_removed(group))
     }
 
-    /// Whether the group `home` was removed after all its commits had been resolved. If so, any in-doubt transaction
-    /// with this home group did not commit.
-    pub(crate) fn is_drained(&self, home: GroupId) -> bool {
-        self.map.as_ref().is_some_and(|map| map.is_drained(home))
+    /// Whether a group was removed after all its transactions had ended, and no other group needed their records.
+    pub(crate) fn is_drained(&self, group: GroupId) -> bool {
+        self.map.as_ref().is_some_and(|map| map.is_drained(group))
     }
 
     /// Reserves memory for the result of a large read, until the returned share is dropped. A small result needs no

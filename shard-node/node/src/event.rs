@@ -430,7 +430,7 @@ pub enum Observation {
         /// The group.
         group: GroupId,
     },
-    /// This participant rejected a transaction, or this home group aborted it. Only the group's primary reports this
+    /// This group voted against a transaction. Only the group's primary reports this
     /// event.
     TransactionAborted {
         /// The group.
@@ -446,7 +446,7 @@ pub enum Observation {
         took: Duration,
         /// Whether its writes took effect.
         committed: bool,
-        /// Whether this primary asked the home group for the decision, instead of waiting for the coordinator.
+        /// Whether this primary closed the other votes, instead of waiting for the coordinator.
         on_its_own: bool,
     },
     /// A participant received an abort for a committed transaction. This is always a bug.

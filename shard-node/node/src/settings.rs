@@ -37,9 +37,9 @@ pub struct NodeSettings {
     pub lock_wait: Duration,
     /// Maximum number of requests per group that wait for locks. The group rejects further requests with `Overloaded`.
     pub lock_waiters_max: usize,
-    /// How long a participant waits for a heartbeat of the coordinator before it asks the home group for the decision.
+    /// How long a participant waits for a heartbeat of the coordinator before it closes the other votes.
     pub in_doubt_timeout: Duration,
-    /// Maximum time before a participant asks the home group for the decision, even if coordinator heartbeats arrive.
+    /// Maximum time before a participant closes the other votes, even if coordinator heartbeats arrive.
     pub in_doubt_max: Duration,
     /// Minimum pause between two failovers of a group. The pause doubles while failovers occur in quick succession. It
     /// does not apply if the primary's node has lost its node lease.

@@ -26,7 +26,7 @@ pub(crate) const PRECEDENCE_AFTER: Duration = Duration::from_millis(20);
 pub(crate) const PREPARE_PRECEDENCE_AFTER: Duration = Duration::from_millis(50);
 /// Timeout of a call to another group.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay before the primary asks the home group for the decision again after a failed call.
+/// Delay before the primary closes the votes of a transaction again after a failed call.
 pub(crate) const DECIDE_RETRY_AFTER: Duration = Duration::from_millis(200);
 
 const _: () = assert!(

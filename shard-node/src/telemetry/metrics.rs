@@ -62,7 +62,7 @@ fulcrum_server::declare_metrics! {
         transactions_committed_total: IntCounterVec[keyspace] =
             "Transactions committed in home groups led by this node.",
         transactions_aborted_total: IntCounterVec[keyspace, cause] =
-            "Transactions rejected by a participant or aborted by a home group, by cause. Covers groups led by this \
+            "Transactions against which a group has voted, by cause. Covers groups led by this \
              node.",
         transaction_in_doubt_seconds: HistogramVec[keyspace, by](PHASE_BUCKETS) =
             "Time from prepare to resolve. The label `by` is `participant` if the group had to look up the outcome, \

@@ -34,12 +34,7 @@ const FINGERPRINT: Fingerprint = Fingerprint(7);
 impl GroupClient for Committed {
     async fn ask(&self, to: Participant, operation: Operation, _deadline: Duration) -> Result<Answered, RequestError> {
         let decision = Decision::Committed { fingerprint: FINGERPRINT, parts: vec![] };
-        let answer = match &operation {
-            Operation::Transaction(TransactionOperation::LookUp(_)) => {
-                TransactionAnswer::State(TransactionState::Decided(decision))
-            }
-            _ => TransactionAnswer::Decision(decision),
-        };
+        let answer = TransactionAnswer::State(TransactionState::Decided(decision));
         self.asked.lock().unwrap().push((to, operation));
         let receipt = Receipt {
             mode: Mode::Sync,
@@ -149,9 +144,8 @@ async fn a_participant_asks_the_home_group_after_a_coordinator_failure() {
     });
     let (_, found) = cluster.read("accounts", "order").await;
     assert_eq!(found.value.unwrap().value, "paid");
-    let asked = Operation::Transaction(TransactionOperation::Decide(Decide {
+    let asked = Operation::Transaction(TransactionOperation::Close(Close {
         id,
-        fingerprint: Some(FINGERPRINT),
         cause: AbortCause::Abandoned,
         home_slot: None,
     }));
@@ -179,7 +173,7 @@ async fn a_node_that_cannot_reach_the_home_group_keeps_transactions_prepared() {
         panic!()
     };
     assert_eq!((list[0].id, list[0].pending), (id, Pending::InDoubt));
-    let verdict = Verdict::Commit(FINGERPRINT);
+    let verdict = Verdict::recorded_commit(FINGERPRINT);
     let resolve = TransactionOperation::Resolve(vec![Resolution { id, verdict }]);
     let resolved = ask(&cluster, resolve).await.unwrap();
     assert_eq!(resolved, TransactionAnswer::Resolved(vec![Resolved::Now]));

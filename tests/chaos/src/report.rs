@@ -296,11 +296,13 @@ pub fn line(number: u64, runs: u64, outcome: &RunResult, paint: Paint) -> String
     };
     let measured = &outcome.measured;
     format!(
-        "  {number}/{runs}  seed {}  {} operations, {} local reads, {} transfers, availability {}, failovers {}, slowest failover {}, longest pause {}, lost writes: {} sync, {} async, {} in certificates  {verdict}",
+        "  {number}/{runs}  seed {}  {} operations, {} local reads, {} transfers ({} in parallel, {} with the home group last), availability {}, failovers {}, slowest failover {}, longest pause {}, lost writes: {} sync, {} async, {} in certificates  {verdict}",
         outcome.seed,
         measured.operations,
         outcome.local_reads,
         outcome.transfers,
+        outcome.schedules.parallel,
+        outcome.schedules.home_last,
         share(measured.availability.all()),
         outcome.failovers,
         of(measured.first_acks_ms.last().copied()),

@@ -12,7 +12,7 @@ use crate::scenario::{PARTIAL_LINKS_LAST, Plan, PlanParameters, Requirements, Sc
 use anyhow::{Context, Result};
 use fulcrum_checker::History;
 use fulcrum_client::Client;
-use fulcrum_lab::checked_load::bank::{BankRecords, Statement};
+use fulcrum_lab::checked_load::bank::{BankRecords, ScheduleCounts, Statement};
 use fulcrum_lab::checked_load::health::{
     ClusterHealth, LossCertificates, TransactionStage, until_decided, until_healthy,
 };
@@ -85,6 +85,9 @@ pub struct RunResult {
     pub local_reads: usize,
     /// Number of committed transfers.
     pub transfers: u64,
+    /// Those of them that span groups, by their schedule.
+    #[serde(default)]
+    pub schedules: ScheduleCounts,
     /// The first error message of each error code.
     #[serde(default)]
     pub failed_like: Vec<String>,
@@ -178,7 +181,7 @@ pub async fn run(
     let last = lists::read_all(&cluster.client, &grounds.shelves, &lists, LAST_READER).await;
     lists.logs.push(last.context("cannot read all lists at the end").context(Stall)?);
 
-    let BankRecords { transfers, mut failures, .. } = std::mem::take(&mut *grounds.bank.records());
+    let BankRecords { transfers, schedules, mut failures, .. } = std::mem::take(&mut *grounds.bank.records());
     failures.join(lists.failures.clone());
     for mut client in load.leaderless.join_all().await {
         client.read_all().await;
@@ -202,6 +205,7 @@ pub async fn run(
             ..measure(&records.samples, &injected, began, ended)
         },
         transfers: transfers.len() as u64,
+        schedules,
         failed_like: records.failures.examples.values().chain(failures.examples.values()).cloned().collect(),
         certain_after_ms: if in_doubt.count == 0 { millis(in_doubt.took) } else { 0 },
         ..RunResult::default()

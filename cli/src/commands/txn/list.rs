@@ -1,7 +1,7 @@
 //! `fulcrum txn list`: lists unfinished transactions as each group reports them.
 //!
 //! A transaction is **in doubt** in a group that has prepared it and does not know the decision. It is **unresolved**
-//! in its home group, which stores the decision, until all participants have applied the commit.
+//! in a group that keeps its commit, until the other participants no longer need that record.
 
 use crate::args::{TxnListArgs, TxnState};
 use crate::context::{CommandResult, Context, note};

@@ -1,8 +1,8 @@
 //! `fulcrum txn resolve`: ends a transaction that stays in doubt. Asks for confirmation first.
 //!
 //! A transaction is **in doubt** in a group that has prepared it and does not know the decision. Its keys stay locked
-//! meanwhile. One participant, the **home group**, stores the decision. The command finds that group and asks it to
-//! decide. A decision that exists already stays.
+//! meanwhile. One participant, the **home group**, keeps the outcome. The command finds that group, and closes the
+//! missing votes from there. A transaction with all its votes is committed, and stays so.
 
 use super::{outcome_in_words, outcome_json};
 use crate::args::TxnResolveArgs;
@@ -20,7 +20,7 @@ const LOOK_UP_WITHIN: Duration = Duration::from_secs(2);
 pub(super) async fn run(context: &Context, args: &TxnResolveArgs) -> CommandResult {
     let named_home = args.home.as_deref().map(group_id).transpose()?;
 
-    // Only the home group can decide. `--home` counts only if no group reports the transaction.
+    // The count of the votes begins at the home group. `--home` counts only if no group reports the transaction.
     let client = context.client().await?;
     let home = match (find_home(&client, args.id).await?, named_home) {
         (HomeGroup::Known(home), Some(named_home)) if !home.is_named_by(named_home) => {

@@ -363,7 +363,7 @@ impl Admin {
         self.resolve(ResolveRequest { id, home, commit: false }).await
     }
 
-    /// Ends a transaction whose decision was lost when [`Self::force_drop_keyspace`] removed its home group. `commit`
+    /// Ends a transaction whose decision was lost when [`Self::force_drop_keyspace`] removed one of its groups. `commit`
     /// selects the outcome. For any other transaction, this method acts like [`Self::abort_transaction`] if `commit` is
     /// false, and fails if `commit` is true.
     ///

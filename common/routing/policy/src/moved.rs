@@ -33,7 +33,7 @@ pub fn has_moved(map: &ClusterMap, to: Participant, operation: &Operation) -> bo
 #[must_use]
 pub fn home_slot(operation: &Operation) -> Option<Slot> {
     match operation {
-        Operation::Transaction(TransactionOperation::Decide(decide)) => decide.home_slot,
+        Operation::Transaction(TransactionOperation::Close(close)) => close.home_slot,
         Operation::Transaction(TransactionOperation::LookUpBySlot { home_slot, .. }) => Some(*home_slot),
         _ => None,
     }
@@ -99,7 +99,7 @@ mod tests {
     use fulcrum_cluster::keyspace::KeyspaceOptions;
     use fulcrum_cluster::map::{ClusterId, NodeInfo};
     use fulcrum_types::{
-        AbortCause, Decide, KeyRange, Level, Mode, Mutation, NodeId, ScanQuery, TransactionId, WriteOp, WriteRequest,
+        AbortCause, Close, KeyRange, Level, Mode, Mutation, NodeId, ScanQuery, TransactionId, WriteOp, WriteRequest,
     };
 
     #[test]
@@ -110,10 +110,9 @@ mod tests {
         let keyspace = map.keyspace(id).unwrap();
         let owner = Participant::new(id, keyspace.group_of(b"a"));
         let other = map.participants_of(id).find(|at| *at != owner).unwrap();
-        let decide = |home_slot| {
-            Operation::Transaction(TransactionOperation::Decide(Decide {
+        let close = |home_slot| {
+            Operation::Transaction(TransactionOperation::Close(Close {
                 id: TransactionId::default(),
-                fingerprint: None,
                 cause: AbortCause::Client,
                 home_slot,
             }))
@@ -126,11 +125,11 @@ mod tests {
                 ..ReadRequest::new(Level::Eventual, scan)
             }),
             Operation::Write(vec![WriteRequest::new(None, vec![WriteOp::new("a", Mutation::Delete)])]),
-            decide(Some(keyspace.slot_of(b"a"))),
+            close(Some(keyspace.slot_of(b"a"))),
         ] {
             assert!(!has_moved(&map, owner, &operation), "{operation:?}");
             assert!(has_moved(&map, other, &operation), "{operation:?}");
         }
-        assert!(!has_moved(&map, other, &decide(None)), "the old home group must answer");
+        assert!(!has_moved(&map, other, &close(None)), "the old home group must answer");
     }
 }

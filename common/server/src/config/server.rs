@@ -38,6 +38,10 @@ macro_rules! declare_server_config {
                 pub latency_goal: std::time::Duration,
                 /// Maximum number of transactions in flight. Further transactions are rejected as overload.
                 pub transactions_max: u32,
+                /// Duration of a round of replication from which a transaction prepares all its groups at once. Below it,
+                /// the home group votes last, which saves a log entry.
+                #[serde(with = "fulcrum_api::config::duration")]
+                pub parallel_votes_from: std::time::Duration,
                 /// Memory for the calls, requests and responses of all clients, at least 64 MiB. Default: half of the
                 /// memory of the machine or container, from 64 MiB to 256 MiB.
                 pub memory: Option<$crate::memory::ByteSize>,
@@ -75,6 +79,7 @@ macro_rules! declare_server_config {
                     default_deadline: $crate::timers::DEFAULT_DEADLINE,
                     latency_goal: $crate::metrics::DEFAULT_LATENCY_GOAL,
                     transactions_max: 4_000,
+                    parallel_votes_from: $crate::timers::PARALLEL_VOTES_FROM,
                     memory: None,
                     threads: None,
                     max_connection_age: std::time::Duration::from_secs(300),
@@ -99,6 +104,7 @@ macro_rules! declare_server_config {
                     default_deadline: self.default_deadline,
                     latency_goal: self.latency_goal,
                     transactions_max: self.transactions_max,
+                    parallel_votes_from: self.parallel_votes_from,
                     memory: self.memory,
                     threads: self.threads,
                     max_connection_age: self.max_connection_age,

@@ -1,6 +1,7 @@
 //! The effects of a coordinator's core.
 
 use super::input::{CallId, RequestId};
+use super::plan::Schedule;
 use fulcrum_types::{
     AbortCause, CommittedPart, GroupId, Mono, Observations, Participant, Receipt, RequestError, TransactionId,
     TransactionOperation, TransactionState, Version,
@@ -85,9 +86,9 @@ pub enum Reply {
 #[derive(strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Phase {
-    /// From the client's request to the last vote.
+    /// From the client's request to the last of the votes that it has requested at once.
     Prepare,
-    /// From the last vote to the recorded decision.
+    /// From the other votes to that of a home group that votes last, or the time to close the missing votes.
     Decide,
     /// From the decision until every participant has resolved.
     Resolve,
@@ -140,6 +141,11 @@ pub enum Observation {
         rounds: u32,
         /// Time since the client's request.
         took: Duration,
+    },
+    /// A transaction on several groups has committed.
+    Committed {
+        /// The order in which this coordinator has requested the votes.
+        schedule: Schedule,
     },
     /// A consistent read started over.
     ReadRestarted {

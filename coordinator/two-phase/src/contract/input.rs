@@ -67,8 +67,8 @@ pub enum Input {
         /// followed.
         result: Result<Answered, RequestError>,
     },
-    /// The client stopped waiting, so no reply is needed. The core aborts the transaction unless it has already asked
-    /// the home group to commit.
+    /// The client stopped waiting, so no reply is needed. The core aborts the transaction unless all participants have
+    /// voted yes, or the home group has been asked for the last vote.
     Cancelled {
         /// The request.
         request: RequestId,

@@ -16,13 +16,13 @@ pub struct Options {
     /// Pause before a failed call is repeated.
     pub pause: Duration,
     /// How long the coordinator keeps working on a transaction after it has responded to the client. After that time,
-    /// the home group finishes the transaction.
+    /// the groups finish the transaction.
     pub linger: Duration,
-    /// Batch size for `Forget`. The coordinator sends `Forget` to a home group immediately once this many resolved
+    /// Batch size for `Forget`. The coordinator sends `Forget` to a group immediately once this many resolved
     /// transactions are queued for it. A smaller batch waits for `forget_every`.
     pub forget_batch: usize,
     /// Interval at which the coordinator sends smaller batches of `Forget`, and repeats failed ones. Each batch costs
-    /// the home group an fsync.
+    /// the group an fsync.
     pub forget_every: Duration,
     /// Limit on requests in flight, and separately on transactions in flight. Further requests fail as overloaded.
     pub open_max: usize,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Fingerprint, LogPosition, Observed, Part, Participant, PrepareRequest, Priority, RangeCheck,
+    AbortCause, Fingerprint, LogPosition, Mutation, Observed, Part, Participant, PrepareRequest, Priority, RangeCheck,
     RangeQuery, Reservation, Resolution, Slot, TransactionId, TransactionOperation, Verdict,
 };
 
@@ -18,11 +18,35 @@ pub struct Plan {
     /// The home group: the group of the first written key, or of the first condition if nothing is written. It has no
     /// meaning in a read-only plan.
     pub home: Participant,
-    /// The slot of the key that determines the home group. The decision belongs to this slot, so another coordinator
-    /// may plan the same attempt with other groups. `None` is safe only if groups never split.
+    /// The slot of the key that determines the home group. Another coordinator may plan the same attempt with other
+    /// groups, but it also needs the owner of this slot. `None` is safe only if groups never split.
     pub home_slot: Option<Slot>,
     /// One part for each group, ordered by group. Not empty. The home group has a part, too.
     pub parts: Vec<PlannedPart>,
+    /// The schedule that the caller prefers. The core uses `Parallel` only if the plan [allows](Self::allows_parallel) it.
+    pub schedule: Schedule,
+}
+
+/// The order in which the participants vote. Coordinators can run the same commit with different schedules.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
+pub enum Schedule {
+    /// All participants prepare at once. It takes one round of replication.
+    Parallel,
+    /// The home group gets the other votes, and commits without locks. It takes two rounds, and one log entry less.
+    #[default]
+    HomeLast,
+}
+
+impl Schedule {
+    /// The labels of all schedules.
+    pub const NAMES: &[&str] = <Self as strum::VariantNames>::VARIANTS;
+
+    /// The label in metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
 }
 
 /// The part of one group in a commit.
@@ -105,6 +129,19 @@ impl Plan {
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.shape() == Shape::ReadOnly
+    }
+
+    /// Returns whether the plan increments a counter.
+    pub(crate) fn has_increments(&self) -> bool {
+        let mut writes = self.parts.iter().flat_map(|planned| &planned.part.writes);
+        writes.any(|write| matches!(write.mutation, Mutation::Increment { .. }))
+    }
+
+    /// Returns whether all participants may prepare at once. An increment can wait for older transactions, which would
+    /// deadlock if the home group held locks meanwhile. An internal attempt also needs the home group's last vote.
+    #[must_use]
+    pub fn allows_parallel(&self) -> bool {
+        self.shape() == Shape::Spanning && self.parts.len() <= PrepareRequest::PARALLEL_MAX && !self.has_increments()
     }
 
     pub(crate) fn key(&self) -> TransactionKey {

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub struct Status {
     /// Transactions that collect votes.
     pub preparing: usize,
-    /// Transactions that wait for the home group to confirm the decision.
+    /// Transactions that wait for the home group's last vote, or close their missing votes.
     pub deciding: usize,
     /// Decided transactions that participants are still resolving.
     pub resolving: usize,

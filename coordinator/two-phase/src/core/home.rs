@@ -1,9 +1,9 @@
-//! The second phase: calls to the home group.
+//! Reaches the decision: by the last vote, or by closing the missing votes.
 //!
-//! The coordinator asks the home group to commit, to record an abort, or to look up the decision. The first outcome
-//! that the home group records is the decision, even if another coordinator or a participant requested it.
+//! The coordinator never aborts by itself, because another coordinator may run the same commit. It *closes* the
+//! participants, beginning with the home group. Each returns its vote, or records a no.
 //!
-//! The coordinator then *announces* the decision: it answers the waiting clients, and sends `Resolve` to the other
+//! The coordinator then *announces* the decision: it answers the waiting clients, and sends `Resolve` to the
 //! participants, which apply or discard their prepared writes. Every abort that it announces needs [`Evidence`] that
 //! the attempt can no longer commit.
 
@@ -12,34 +12,34 @@ use crate::contract::{Observation, Phase, TransactionKey};
 use crate::outbox::PendingCall;
 use crate::responses::{GroupResponse, is_final};
 use crate::timers::{Timer, Wait};
-use crate::transaction::{Evidence, LookUpCause, Outcome, Stage, Transaction};
+use crate::transaction::{Evidence, Outcome, Stage, Transaction};
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decision, Receipt, RequestError, TransactionAnswer, TransactionState, Verdict,
+    AbortCause, Close, CommittedPart, Decision, Participant, Receipt, RequestError, Tally, TransactionAnswer,
+    TransactionOperation, TransactionState, Verdict,
 };
 use std::collections::BTreeSet;
 
 impl TwoPhase {
-    /// Asks the home group to commit. All other participants have voted yes.
+    /// Asks the home group for the last vote. All other participants have voted yes.
     pub(super) fn request_commit(&mut self, key: TransactionKey) {
-        let Some(home) = self.transactions.get(&key).and_then(Transaction::home_part) else { return };
+        let Some(home) = self.transactions.get(&key).and_then(Transaction::last_part) else { return };
         self.enter_stage(key, Stage::Deciding);
         self.request_vote(key, home);
     }
 
-    /// Stops the attempt to commit, and asks the home group to record an abort.
-    /// Clients and participants are notified only after the abort is recorded.
-    pub(super) fn request_abort(&mut self, key: TransactionKey, cause: AbortCause, error: Option<RequestError>) {
+    /// Stops the attempt to commit, and closes the missing votes. If they abort it, the client receives `error`.
+    pub(super) fn close_votes(&mut self, key: TransactionKey, cause: AbortCause, error: Option<RequestError>) {
         self.stop_voting(key);
-        self.enter_stage(key, Stage::Aborting { cause, error });
-        self.call_home(key);
-    }
+        self.enter_stage(key, Stage::Closing { cause, error });
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
+        let mut tally = transaction.tally_of_votes();
+        let unasked = tally.take_unasked();
 
-    /// Looks up the decision in the home group instead of requesting an abort right away. The coordinator calls this
-    /// when a participant's vote suggests that a decision may already exist.
-    pub(super) fn look_up_decision(&mut self, key: TransactionKey, cause: LookUpCause) {
-        self.stop_voting(key);
-        self.enter_stage(key, Stage::Finding(cause));
-        self.call_home(key);
+        // The owner of the home slot begins a tally of its own.
+        transaction.tally = transaction.home_slot().is_none().then(|| Box::new(tally));
+        for group in unasked {
+            self.call_close(key, group);
+        }
     }
 
     pub(super) fn enter_stage(&mut self, key: TransactionKey, stage: Stage) {
@@ -50,132 +50,127 @@ impl TwoPhase {
         }
     }
 
-    /// Sends the home group the call of the current stage.
-    pub(super) fn call_home(&mut self, key: TransactionKey) {
+    pub(super) fn call_close(&mut self, key: TransactionKey, group: Participant) {
         let deadline = self.context.call_deadline();
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
-        let Some(operation) = transaction.home_operation() else { return };
-        let call = self.context.outbox.call(transaction.plan.home, operation, deadline, PendingCall::Home(key));
-        transaction.home_wait = Wait::Answer(call);
+        let Stage::Closing { cause, .. } = transaction.stage else { return };
+        let home_slot = if transaction.tally.is_none() { transaction.home_slot() } else { None };
+        let operation = TransactionOperation::Close(Close { id: key.id, cause, home_slot });
+        let call = self.context.outbox.call(group, operation, deadline, PendingCall::Close(key, group));
+        transaction.closes.insert(group, Wait::Answer(call));
     }
 
-    pub(super) fn on_home_response(&mut self, key: TransactionKey, result: GroupResponse) {
+    /// Cancels the calls and timers that close votes.
+    pub(super) fn stop_closing(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
-        transaction.home_wait = Wait::Nothing;
-        match result {
-            Ok((TransactionAnswer::Decision(decision), receipt)) => self.on_decision(key, decision, receipt),
-            Ok((TransactionAnswer::State(state), receipt)) => self.on_home_state(key, state, receipt),
-            Err(error) if is_final(&error) => {
-                transaction.home_error = Some(error);
-                self.call_home_again(key);
-            }
-            Ok(_) | Err(_) => self.call_home_again(key),
+        for (group, mut wait) in std::mem::take(&mut transaction.closes) {
+            self.context.cancel(&mut wait, Timer::Close(key, group));
         }
     }
 
-    /// Repeats the call after a pause, until the home group answers or the coordinator abandons the transaction.
-    fn call_home_again(&mut self, key: TransactionKey) {
-        if let Some(transaction) = self.transactions.get_mut(&key) {
-            transaction.home_wait = self.context.retry_later(Timer::Home(key));
-        }
-    }
-
-    /// Handles the home group's response to a lookup.
-    fn on_home_state(&mut self, key: TransactionKey, state: TransactionState, receipt: Receipt) {
-        let Some(transaction) = self.transactions.get(&key) else { return };
-        let Stage::Finding(cause) = transaction.stage else {
-            return self.call_home_again(key);
-        };
-
-        match (state, cause) {
-            (TransactionState::Decided(decision), _) => self.on_decision(key, decision, receipt),
-            (TransactionState::Expired, LookUpCause::Expired(_)) => {
-                self.on_decision(key, Decision::Aborted(AbortCause::Expired), receipt);
-            }
-            // All participants resolved the commit, and the home group then deleted its record. The versions of the
-            // writes are no longer known.
-            (TransactionState::Expired, LookUpCause::Resolved) => {
-                self.end_with_error(key, RequestError::OutcomeExpired)
-            }
-            (TransactionState::NotSeen, LookUpCause::Expired(part)) => {
-                let cause = transaction.not_prepared(part);
-                self.request_abort(key, cause, None);
-            }
-            // The home group reports `Promised` only for a different transaction that has the same id but another home
-            // group. Retry the lookup.
-            (TransactionState::Promised { .. }, _) | (TransactionState::NotSeen, LookUpCause::Resolved) => {
-                self.call_home_again(key);
-            }
-        }
-    }
-
-    /// Handles the home group's decision, or its answer that the transaction is too old to be decided.
-    pub(super) fn on_decision(&mut self, key: TransactionKey, decision: Decision, receipt: Receipt) {
-        self.stop_voting(key);
+    /// Counts a group's answer. A failed call is repeated until the coordinator abandons the transaction.
+    pub(super) fn on_close_response(&mut self, key: TransactionKey, group: Participant, result: GroupResponse) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
-        if transaction.evidence == Some(Evidence::NoVote) {
-            // A participant voted no, and the abort was already sent to the other participants. The coordinator was
-            // only waiting for this answer from the home group.
-            self.enter_stage(key, Stage::Resolving);
-            self.remove_if_resolved(key);
+        let Ok((TransactionAnswer::State(state), receipt)) = result else {
+            transaction.close_error = result.err().filter(is_final).or(transaction.close_error.take());
+            transaction.closes.insert(group, self.context.retry_later(Timer::Close(key, group)));
             return;
-        }
+        };
+        transaction.closes.remove(&group);
 
-        // A decision that a lookup or an early vote has revealed took no round of its own.
-        let took = self.context.now.since(transaction.stage_began);
-        let was_requested = matches!(transaction.stage, Stage::Deciding | Stage::Aborting { .. });
-        if was_requested {
+        // After a split, another group can answer for the home slot.
+        let from = if transaction.tally.is_none() { transaction.decided_by(&receipt) } else { group };
+        transaction.receipts.insert(from, receipt.clone());
+        let tally = transaction.tally.get_or_insert_with(|| Box::new(Tally::new(from, Some(key.fingerprint))));
+        tally.count(from, state);
+
+        match (tally.verdict(), tally.state()) {
+            (Some(Verdict::Commit { votes, .. }), _) if !votes.is_empty() => self.on_all_votes(key, votes),
+            (_, Some(state)) => self.on_decision(key, state, receipt),
+            (_, None) => tally.take_unasked().into_iter().for_each(|group| self.call_close(key, group)),
+        }
+    }
+
+    /// Handles the last yes vote. No group has recorded the commit yet, so all of them must keep it.
+    pub(super) fn on_all_votes(&mut self, key: TransactionKey, votes: Vec<CommittedPart>) {
+        self.decide(key, |core| core.announce_commit(key, votes, None));
+    }
+
+    /// Handles a decision that a group has recorded, or the home group's answer that the transaction is too old.
+    pub(super) fn on_decision(&mut self, key: TransactionKey, state: TransactionState, receipt: Receipt) {
+        self.decide(key, |core| {
+            let Some(transaction) = core.transactions.get_mut(&key) else { return };
+
+            // A commit counts only if it is of this very request. Every other decision ends this attempt without a commit.
+            match state {
+                TransactionState::Decided(Decision::Committed { fingerprint, parts })
+                    if fingerprint == transaction.fingerprint() =>
+                {
+                    // The receipt also covers the home group's own writes, which take effect with its record.
+                    let home = transaction.decided_by(&receipt);
+                    transaction.receipts.insert(home, receipt);
+                    core.announce_commit(key, parts, Some(home));
+                }
+                TransactionState::Decided(Decision::Committed { .. }) => {
+                    let cause = transaction.id_conflict_cause();
+                    let error = RequestError::TransactionIdReused { id: key.id };
+                    core.announce_abort(key, Evidence::OtherCommitted, cause, Outcome::Rejected(error));
+                }
+                TransactionState::Decided(Decision::Aborted(cause)) if cause != AbortCause::Expired => {
+                    let outcome = outcome_of_abort(transaction, cause, receipt);
+                    core.announce_abort(key, Evidence::NoVote, cause, outcome);
+                }
+                // A closed group has voted or has expired the transaction.
+                _ => {
+                    let outcome = Outcome::Rejected(RequestError::OutcomeExpired);
+                    core.announce_abort(key, Evidence::PastMaxAge, AbortCause::Expired, outcome);
+                }
+            }
+        });
+    }
+
+    /// Ends the calls for votes, and enters `Resolving` after `announce`.
+    fn decide(&mut self, key: TransactionKey, announce: impl FnOnce(&mut Self)) {
+        self.stop_voting(key);
+        self.stop_closing(key);
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
+
+        // A decision that the first votes have made or revealed took no round of its own.
+        if transaction.stage != Stage::Preparing {
             transaction.rounds += 1;
-        }
-
-        // A commit counts only if it is of this very request. Every other decision ends this attempt without a commit.
-        match decision {
-            Decision::Committed { fingerprint, parts } if fingerprint == transaction.fingerprint() => {
-                self.announce_commit(key, parts, receipt);
-            }
-            Decision::Committed { .. } => {
-                let cause = transaction.id_conflict_cause();
-                let error = RequestError::TransactionIdReused { id: key.id };
-                self.announce_abort(key, Evidence::OtherCommitted, cause, Outcome::Rejected(error));
-            }
-            Decision::Aborted(AbortCause::Expired) => {
-                let outcome = Outcome::Rejected(RequestError::OutcomeExpired);
-                self.announce_abort(key, Evidence::PastMaxAge, AbortCause::Expired, outcome);
-            }
-            Decision::Aborted(cause) => {
-                let outcome = outcome_of_abort(transaction, cause, receipt);
-                self.announce_abort(key, Evidence::Recorded, cause, outcome);
-            }
-        }
-
-        if was_requested {
+            let took = self.context.now.since(transaction.stage_began);
             self.context.outbox.observe(Observation::Passed { phase: Phase::Decide, took });
         }
+        announce(self);
         self.enter_stage(key, Stage::Resolving);
         self.remove_if_resolved(key);
     }
 
-    /// Passes a recorded commit to the clients and the participants.
-    fn announce_commit(&mut self, key: TransactionKey, parts: Vec<CommittedPart>, receipt: Receipt) {
+    /// Passes a commit to the clients and the participants. `recorded_by` is the home group, if it has recorded it.
+    fn announce_commit(&mut self, key: TransactionKey, parts: Vec<CommittedPart>, recorded_by: Option<Participant>) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
-        let home = transaction.decided_by(&receipt);
-        // The decision's receipt also covers the home group's own writes, because those writes take effect with the
-        // decision.
-        transaction.receipts.insert(home, receipt);
-
-        // The home group may forget the commit only if this coordinator sees all participants resolve it.
         let others = parts.iter().map(|part| part.participant);
-        let mut others: BTreeSet<_> = others.filter(|participant| *participant != home).collect();
+        let mut others: BTreeSet<_> = others.filter(|participant| Some(*participant) != recorded_by).collect();
         let notifies_all = others.iter().all(|other| transaction.notifies(*other));
         others.retain(|other| transaction.notifies(*other));
-        transaction.may_forget = !others.is_empty() && notifies_all && home == transaction.plan.home;
 
-        let verdict = Verdict::Commit(transaction.fingerprint());
+        // A group may forget the commit only if this coordinator sees all participants resolve it.
+        transaction.keepers = match recorded_by {
+            _ if others.is_empty() || !notifies_all => Vec::new(),
+            Some(home) => Vec::from_iter((home == transaction.plan.home).then_some(home)),
+            None => Vec::from_iter(others.iter().copied()),
+        };
+        let votes = if recorded_by.is_some() { Vec::new() } else { parts.clone() };
+        let verdict = Verdict::Commit { fingerprint: transaction.fingerprint(), votes };
+
         transaction.outcome = Some(Outcome::Committed(parts));
         if transaction.response().is_none() {
             // Some participants' receipts are missing, because another coordinator collected their votes. The client's
             // response waits for their `Resolve` receipts, which takes one more round.
             transaction.rounds += 1;
+        }
+        if !transaction.is_of_one_group() {
+            self.context.outbox.observe(Observation::Committed { schedule: transaction.plan.schedule });
         }
 
         self.answer_callers(key);
@@ -191,7 +186,13 @@ impl TwoPhase {
         // After a split, a missing record at the slot's new owner proves no abort: the earlier home group may hold
         // an unresolved commit. The coordinator then notifies no participant, and each asks its own home group.
         let is_proved = evidence != Evidence::PastMaxAge || transaction.home_slot().is_none();
-        let others = if is_proved { transaction.participants_except_home() } else { BTreeSet::new() };
+        let has_ended =
+            |group: &Participant| transaction.tally.as_ref().is_some_and(|tally| tally.has_ended_at(*group));
+        let others = if is_proved && !transaction.is_of_one_group() {
+            transaction.participants().filter(|group| !has_ended(group)).collect()
+        } else {
+            BTreeSet::new()
+        };
 
         let abort = Verdict::Abort { of: Some(transaction.fingerprint()), cause };
         self.answer_callers(key);
@@ -199,11 +200,11 @@ impl TwoPhase {
     }
 }
 
-/// Returns the client's outcome once the home group has recorded an abort. If an error made this coordinator request
-/// the abort, the outcome is that error. Otherwise it is the recorded abort cause.
+/// Returns the client's outcome once a group has recorded a no. If an error made this coordinator close
+/// the votes, the outcome is that error. Otherwise it is the recorded abort cause.
 fn outcome_of_abort(transaction: &Transaction, cause: AbortCause, receipt: Receipt) -> Outcome {
     match &transaction.stage {
-        Stage::Aborting { error: Some(error), .. } => Outcome::Rejected(error.clone()),
+        Stage::Closing { error: Some(error), .. } => Outcome::Rejected(error.clone()),
         _ => Outcome::Aborted { cause, receipt },
     }
 }

@@ -91,13 +91,13 @@ fn is_waited_for(core: &TwoPhase, call: CallId, pending: &PendingCall) -> bool {
     let wait = Some(Wait::Answer(call));
     match *pending {
         PendingCall::Vote(key, part) => wait_of(core, Timer::Vote(key, part)) == wait,
-        PendingCall::Home(key) => wait_of(core, Timer::Home(key)) == wait,
+        PendingCall::Close(key, group) => wait_of(core, Timer::Close(key, group)) == wait,
         PendingCall::Read(request, part) => wait_of(core, Timer::Read(request, part)) == wait,
         PendingCall::LookUp(request, candidate) => wait_of(core, Timer::LookUp(request, candidate)) == wait,
         PendingCall::Resolve(group, _) | PendingCall::Forget(group, _) => {
             core.resolve_queues.get(&group).is_some_and(|queue| queue.awaits(call))
         }
-        PendingCall::Intent(request, part, _) | PendingCall::ResolveIntent(request, part) => {
+        PendingCall::Intent(request, part, ..) | PendingCall::ResolveIntent(request, part) => {
             read_part(core, request, part).is_some_and(|part| part.intent_calls.contains(&call))
         }
         PendingCall::Heartbeat(_) => true,
@@ -110,7 +110,7 @@ fn wait_of(core: &TwoPhase, timer: Timer) -> Option<Wait> {
         Timer::Deadline(request) => Wait::Until(core.context.deadline_of(request)?),
         Timer::Votes(key) => Wait::Until(core.transactions.get(&key)?.votes_until),
         Timer::Vote(key, part) => core.transactions.get(&key)?.votes.get(part)?.wait,
-        Timer::Home(key) => core.transactions.get(&key)?.home_wait,
+        Timer::Close(key, group) => *core.transactions.get(&key)?.closes.get(&group)?,
         Timer::Abandon(key) => Wait::Until(core.transactions.get(&key)?.abandon_at?),
         Timer::Resolve(group) => Wait::Until(core.resolve_queues.get(&group)?.paused_until()?),
         Timer::Read(request, part) => read_part(core, request, part)?.wait,
@@ -165,17 +165,17 @@ fn can_advance(core: &TwoPhase, key: TransactionKey, transaction: &Transaction) 
         Stage::Preparing | Stage::Deciding => {
             core.context.timers.has(transaction.votes_until, Timer::Votes(key)) && awaits_missing_votes(transaction)
         }
-        Stage::Finding(_) | Stage::Aborting { .. } => transaction.home_wait != Wait::Nothing,
+        Stage::Closing { .. } => !transaction.closes.is_empty(),
         Stage::Resolving => !transaction.unresolved.is_empty(),
     };
     let is_being_notified = |group| core.resolve_queues.get(group).is_some_and(ResolveQueue::is_resolving);
     stage_advances && transaction.unresolved.iter().all(is_being_notified)
 }
 
-/// Whether each missing vote has a call or a timer. The home group is not asked before the others have voted.
+/// Whether each missing vote has a call or a timer. A home group that votes last is not asked before.
 fn awaits_missing_votes(transaction: &Transaction) -> bool {
     transaction.votes.iter().enumerate().all(|(part, vote)| {
-        let votes_later = transaction.stage == Stage::Preparing && transaction.home_part() == Some(part);
+        let votes_later = transaction.stage == Stage::Preparing && transaction.last_part() == Some(part);
         vote.yes.is_some() || vote.wait != Wait::Nothing || votes_later
     })
 }
@@ -185,7 +185,7 @@ fn decisions_are_proved(transaction: &Transaction) -> Result<(), BrokenInvariant
     let id = transaction.plan.id;
 
     // What the coordinator has sent must be justified.
-    let has_votes = transaction.stage != Stage::Deciding || transaction.has_all_votes();
+    let has_votes = transaction.stage != Stage::Deciding || transaction.has_first_votes();
     ensure!(has_votes, "{id} requests the commit without the votes of all other participants");
     let abort_is_sent = matches!(transaction.verdict, Some(Verdict::Abort { .. }));
     ensure!(
@@ -193,14 +193,14 @@ fn decisions_are_proved(transaction: &Transaction) -> Result<(), BrokenInvariant
         "{id}: participants received an abort without evidence for it"
     );
 
-    // So must the outcome that it reports. An abort needs a no vote, or the record of the home group.
+    // So must the outcome that it reports. An abort needs a no vote.
     let matches_evidence = match &transaction.outcome {
         None => {
             transaction.verdict.is_none() && transaction.evidence.is_none() && transaction.stage != Stage::Resolving
         }
         Some(Outcome::Committed(_)) => transaction.evidence.is_none() && transaction.stage == Stage::Resolving,
         Some(Outcome::Aborted { .. } | Outcome::Rejected(RequestError::Aborted { .. })) => {
-            matches!(transaction.evidence, Some(Evidence::NoVote | Evidence::Recorded))
+            transaction.evidence == Some(Evidence::NoVote)
         }
         Some(Outcome::Rejected(_)) => transaction.evidence.is_some(),
     };

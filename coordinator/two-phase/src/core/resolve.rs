@@ -1,11 +1,11 @@
-//! Notifies the participants of a decision, then lets the home group forget the transaction.
+//! Notifies the participants of a decision, then lets them forget the transaction.
 //!
 //! Each `Resolve` call carries many decisions for one group. Several calls per group can be in flight, because waiting
 //! for an earlier call would make the participant hold its locks longer. At the limit of concurrent calls, decisions
 //! are queued for the next call.
 //!
-//! `Resolve` makes a participant apply or discard its prepared writes, and release its locks. The home group keeps a
-//! commit record as long as a participant may still ask for it. `Forget` tells it that all have confirmed. Both calls
+//! `Resolve` makes a participant apply or discard its prepared writes, and release its locks. A group keeps a
+//! commit record as long as another one may still ask for it. `Forget` tells it that all have confirmed. Both calls
 //! only speed this up: without a coordinator, the groups finish a transaction themselves.
 
 use super::TwoPhase;
@@ -34,7 +34,7 @@ pub(super) struct ResolveQueue {
     resolving: BTreeSet<CallId>,
     /// Set after a failed call: no decision is sent before this time.
     resolve_after: Option<Mono>,
-    /// Transactions queued for a `Forget` call to this home group. Each maps to the time after which the coordinator
+    /// Transactions queued for a `Forget` call to this group. Each maps to the time after which the coordinator
     /// stops retrying its `Forget`.
     forgets: BTreeMap<TransactionId, Mono>,
     /// The `Forget` call in flight.
@@ -83,10 +83,10 @@ impl TwoPhase {
     /// Sends a decision to participants.
     pub(super) fn send_resolve(&mut self, key: TransactionKey, verdict: Verdict, others: BTreeSet<Participant>) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
-        transaction.verdict = Some(verdict);
+        transaction.verdict = Some(verdict.clone());
         transaction.unresolved.clone_from(&others);
         for other in others {
-            self.resolve_queues.entry(other).or_default().decisions.insert(key, verdict);
+            self.resolve_queues.entry(other).or_default().decisions.insert(key, verdict.clone());
             self.flush_decisions(other);
         }
     }
@@ -96,7 +96,8 @@ impl TwoPhase {
         let deadline = self.context.call_deadline();
         let Some(queue) = self.resolve_queues.get_mut(&to) else { return };
         while let Some(batch) = queue.next_batch() {
-            let resolutions = batch.iter().map(|&(key, verdict)| Resolution { id: key.id, verdict }).collect();
+            let resolutions =
+                batch.iter().map(|(key, verdict)| Resolution { id: key.id, verdict: verdict.clone() }).collect();
             let operation = TransactionOperation::Resolve(resolutions);
             let call = self.context.outbox.call(to, operation, deadline, PendingCall::Resolve(to, batch));
             queue.resolving.insert(call);
@@ -128,7 +129,7 @@ impl TwoPhase {
         match result {
             Ok((TransactionAnswer::Resolved(found), receipt)) if found.len() == batch.len() => {
                 for (key, verdict) in batch {
-                    self.on_resolve_confirmed(to, *key, *verdict, &receipt);
+                    self.on_resolve_confirmed(to, *key, verdict, &receipt);
                 }
                 self.flush_decisions(to);
             }
@@ -142,9 +143,9 @@ impl TwoPhase {
         let Some(queue) = self.resolve_queues.get_mut(&to) else { return };
 
         // The coordinator may have abandoned some of the transactions meanwhile.
-        for &(key, verdict) in batch {
-            if self.transactions.get(&key).is_some_and(|transaction| transaction.awaits_resolve(to, verdict)) {
-                queue.decisions.insert(key, verdict);
+        for (key, verdict) in batch {
+            if self.transactions.get(key).is_some_and(|transaction| transaction.awaits_resolve(to, verdict)) {
+                queue.decisions.insert(*key, verdict.clone());
             }
         }
 
@@ -156,7 +157,7 @@ impl TwoPhase {
     }
 
     /// Records that a participant has applied a decision.
-    fn on_resolve_confirmed(&mut self, by: Participant, key: TransactionKey, verdict: Verdict, receipt: &Receipt) {
+    fn on_resolve_confirmed(&mut self, by: Participant, key: TransactionKey, verdict: &Verdict, receipt: &Receipt) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         if !transaction.awaits_resolve(by, verdict) {
             return;
@@ -170,10 +171,9 @@ impl TwoPhase {
         self.remove_if_resolved(key);
     }
 
-    /// Ends a transaction once the home group has decided and all other participants have confirmed that they applied
-    /// the decision.
+    /// Ends a transaction once it is decided, and all participants have confirmed that they applied the decision.
     pub(super) fn remove_if_resolved(&mut self, key: TransactionKey) {
-        let Some(transaction) = self.transactions.get(&key) else { return };
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
         if transaction.stage != Stage::Resolving || !transaction.unresolved.is_empty() {
             return;
         }
@@ -184,25 +184,23 @@ impl TwoPhase {
             self.context.outbox.observe(Observation::Passed { phase: Phase::Resolve, took });
         }
 
-        let home = transaction.plan.home;
-        let may_forget = transaction.may_forget;
+        let keepers = std::mem::take(&mut transaction.keepers);
         self.remove_transaction(key);
-        if may_forget {
-            self.queue_forget(home, key.id);
+        for keeper in keepers {
+            self.queue_forget(keeper, key.id);
         }
     }
 
     /// Removes a transaction with its calls and timers. Its remaining callers receive `Unknown`.
     pub(super) fn remove_transaction(&mut self, key: TransactionKey) {
         self.stop_voting(key);
-        let Some(mut transaction) = self.transactions.remove(&key) else { return };
-
-        self.context.cancel(&mut transaction.home_wait, Timer::Home(key));
+        self.stop_closing(key);
+        let Some(transaction) = self.transactions.remove(&key) else { return };
         if let Some(at) = transaction.abandon_at {
             self.context.timers.clear(at, Timer::Abandon(key));
         }
 
-        // Its queued decisions are no longer sent. The participants ask the home group instead.
+        // Its queued decisions are no longer sent. The participants count the votes instead.
         for other in &transaction.unresolved {
             if let Some(queue) = self.resolve_queues.get_mut(other) {
                 queue.decisions.remove(&key);
@@ -227,32 +225,32 @@ impl TwoPhase {
         self.remove_transaction(key);
     }
 
-    /// Queues a commit that all participants have resolved, so that the home group can forget it.
-    pub(super) fn queue_forget(&mut self, home: Participant, id: TransactionId) {
+    /// Queues a commit that all participants have resolved, so that the group can forget it.
+    pub(super) fn queue_forget(&mut self, keeper: Participant, id: TransactionId) {
         let until = self.context.now + self.context.options.linger;
-        let queue = self.resolve_queues.entry(home).or_default();
+        let queue = self.resolve_queues.entry(keeper).or_default();
 
-        // If the queue is full, the home group finds out by asking the participants.
+        // If the queue is full, the group finds out by asking the participants.
         if queue.forgets.len() < self.context.options.open_max {
             queue.forgets.insert(id, until);
         }
         if queue.forgets.len() >= self.context.options.forget_batch {
-            self.send_forget(home);
+            self.send_forget(keeper);
         }
     }
 
     pub(super) fn send_all_forgets(&mut self) {
         let waiting = self.resolve_queues.iter().filter(|(_, queue)| !queue.forgets.is_empty());
-        let homes: Vec<_> = waiting.map(|(home, _)| *home).collect();
-        for home in homes {
-            self.send_forget(home);
+        let keepers: Vec<_> = waiting.map(|(keeper, _)| *keeper).collect();
+        for keeper in keepers {
+            self.send_forget(keeper);
         }
     }
 
-    /// Sends the next batch of `Forget` to a home group, unless one is in flight.
-    fn send_forget(&mut self, home: Participant) {
+    /// Sends the next batch of `Forget` to a group, unless one is in flight.
+    fn send_forget(&mut self, keeper: Participant) {
         let deadline = self.context.call_deadline();
-        let Some(queue) = self.resolve_queues.get_mut(&home) else { return };
+        let Some(queue) = self.resolve_queues.get_mut(&keeper) else { return };
         if queue.forgetting.is_some() {
             return;
         }
@@ -264,24 +262,25 @@ impl TwoPhase {
             batch.push(entry);
         }
         let operation = TransactionOperation::Forget(batch.iter().map(|(id, _)| *id).collect());
-        queue.forgetting = Some(self.context.outbox.call(home, operation, deadline, PendingCall::Forget(home, batch)));
+        queue.forgetting =
+            Some(self.context.outbox.call(keeper, operation, deadline, PendingCall::Forget(keeper, batch)));
     }
 
     /// Handles the answer to a `Forget`. The coordinator adds the transactions of a failed call to the next batch,
-    /// until the retry deadline. After that, the home group contacts the participants itself.
+    /// until the retry deadline. After that, the group contacts the participants itself.
     pub(super) fn on_forget_response(
         &mut self,
-        home: Participant,
+        keeper: Participant,
         batch: Vec<(TransactionId, Mono)>,
         result: &GroupResponse,
     ) {
         let now = self.context.now;
-        let Some(queue) = self.resolve_queues.get_mut(&home) else { return };
+        let Some(queue) = self.resolve_queues.get_mut(&keeper) else { return };
         queue.forgetting = None;
         if !matches!(result, Ok((TransactionAnswer::Done, _))) {
             queue.forgets.extend(batch.into_iter().filter(|(_, until)| *until > now));
         }
-        self.remove_queue_if_idle(home);
+        self.remove_queue_if_idle(keeper);
     }
 
     fn remove_queue_if_idle(&mut self, group: Participant) {

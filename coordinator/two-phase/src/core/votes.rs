@@ -1,15 +1,14 @@
-//! The first phase: collects the votes of all participants. The home group votes last.
+//! Collects the votes of all participants, in the order of the plan's schedule.
 //!
-//! The home group is the participant that records the decision. A `part` is the index of a participant in the plan.
+//! A `part` is the index of a participant in the plan.
 //!
 //! | response to a prepare | reaction |
 //! | --- | --- |
-//! | `Prepared` (yes) | once all others have voted yes, ask the home group to commit |
+//! | `Prepared` (yes) | after the last one, announce the commit. Before, ask a home group that votes last |
 //! | `Refused` (no) | announce the abort at once |
 //! | `Decided` | announce that decision |
-//! | `Resolved`, or the transaction is too old | look up the decision in the home group |
 //! | a transient error | repeat the prepare |
-//! | a final error, or no vote in time | ask the home group to record an abort |
+//! | `Resolved`, a final error, or no vote in time | close the missing votes |
 //!
 //! A one-group transaction has no second phase: the group's vote is the decision. The *callers* of a transaction are
 //! the client requests that wait for it. There can be several, because clients retry.
@@ -21,8 +20,10 @@ use crate::outbox::PendingCall;
 use crate::reads::{FailedCondition, MultiGroupRead};
 use crate::responses::{GroupResponse, is_final, record_retry_reason, unexpected_response};
 use crate::timers::{Timer, Wait};
-use crate::transaction::{Evidence, LookUpCause, Outcome, Stage, Transaction, abort_response};
-use fulcrum_types::{AbortCause, Mono, Receipt, RequestError, TransactionAnswer, Verdict, Version, Vote};
+use crate::transaction::{Evidence, Outcome, Stage, Transaction, abort_response};
+use fulcrum_types::{
+    AbortCause, Mono, Receipt, RequestError, TransactionAnswer, TransactionState, Verdict, Version, Vote,
+};
 
 impl TwoPhase {
     /// Starts a transaction. If the same attempt is already in flight, the request joins it.
@@ -37,12 +38,11 @@ impl TwoPhase {
         let parts = plan.parts.len();
         let mut transaction = Transaction::new(plan, self.context.now, votes_until);
         transaction.callers.insert(request);
-        let home = transaction.home_part();
+        let last = transaction.last_part();
         self.transactions.insert(key, transaction);
         self.context.timers.set(votes_until, Timer::Votes(key));
 
-        // The home group is asked only after all others have voted yes.
-        for part in (0..parts).filter(|part| home != Some(*part)) {
+        for part in (0..parts).filter(|part| last != Some(*part)) {
             self.request_vote(key, part);
         }
     }
@@ -118,35 +118,40 @@ impl TwoPhase {
     fn count_vote(&mut self, key: TransactionKey, part: usize, vote: Vote, receipt: Receipt) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let participant = transaction.plan.parts[part].participant;
-
-        // The home group and the only group of a transaction must answer with a decision or a refusal.
-        let must_decide = transaction.is_of_one_group() || participant == transaction.plan.home;
-
         match vote {
             Vote::Refused(cause) => self.on_no_vote(key, part, cause, receipt),
-            Vote::Decided(decision) => self.on_decision(key, decision, receipt),
-            Vote::Prepared { .. } | Vote::Resolved { .. } if must_decide => {
-                self.on_vote_error(key, part, unexpected_response())
+            Vote::Decided(decision) => self.on_decision(key, TransactionState::Decided(decision), receipt),
+            Vote::Prepared { .. } if transaction.is_of_one_group() => {
+                self.on_vote_error(key, part, unexpected_response());
             }
             Vote::Prepared { version } => {
                 transaction.receipts.insert(participant, receipt);
                 self.on_yes_vote(key, part, version);
             }
+            // The transaction has committed, perhaps with another plan. The home group knows the versions.
             Vote::Resolved { .. } => {
                 transaction.receipts.insert(participant, receipt);
-                self.look_up_decision(key, LookUpCause::Resolved);
+                let cause = transaction.not_prepared(part);
+                self.close_votes(key, cause, None);
             }
         }
     }
 
-    /// Records a yes vote. After the last one, asks the home group to commit.
+    /// Records a yes vote. The last one commits the transaction.
     fn on_yes_vote(&mut self, key: TransactionKey, part: usize, version: Version) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.votes[part].yes = Some(version);
-        if transaction.has_all_votes() {
+        if !transaction.has_first_votes() {
+            return;
+        }
+
+        if transaction.stage == Stage::Preparing {
             let took = self.context.now.since(transaction.began);
             self.context.outbox.observe(Observation::Passed { phase: Phase::Prepare, took });
-            self.request_commit(key);
+        }
+        match transaction.yes_votes_except(None) {
+            Some(votes) => self.on_all_votes(key, votes),
+            None => self.request_commit(key),
         }
     }
 
@@ -157,7 +162,6 @@ impl TwoPhase {
 
         // A cause that depends on values counts only if the reads in the other groups are valid.
         let voter = transaction.plan.parts[part].participant;
-        let is_home = voter == transaction.plan.home;
         let group = voter.group;
         let unchecked_reads = if cause.is_caused_by_values() { transaction.reads_outside(group) } else { Vec::new() };
         self.stop_voting(key);
@@ -169,23 +173,15 @@ impl TwoPhase {
             cause = AbortCause::NotPrepared { group };
         }
 
-        // The vote proves the abort, so clients and participants need not wait for the home group.
+        // The vote proves the abort. The home group also gets it if it has not voted, for lookups.
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.evidence = Some(Evidence::NoVote);
         transaction.outcome = Some(Outcome::Aborted { cause, receipt });
-        let mut others = transaction.participants_except_home();
-        others.remove(&voter);
+        let others = transaction.participants().filter(|participant| *participant != voter).collect();
         let verdict = Verdict::Abort { of: Some(transaction.fingerprint()), cause };
         self.answer_callers(key);
         self.send_resolve(key, verdict, others);
-
-        // The home group still needs a record, for lookups.
-        if is_home {
-            self.enter_stage(key, Stage::Resolving);
-        } else {
-            self.enter_stage(key, Stage::Aborting { cause, error: None });
-            self.call_home(key);
-        }
+        self.enter_stage(key, Stage::Resolving);
         self.remove_if_resolved(key);
     }
 
@@ -224,18 +220,18 @@ impl TwoPhase {
         }
         // Do not wait for a sealed slot while holding locks. The seal may wait for a transaction that needs them.
         if has_moved || (error == RequestError::SlotMoving && transaction.holds_locks()) {
-            return self.request_abort(key, cause, None);
+            return self.close_votes(key, cause, None);
         }
 
         // A retry cannot help with these errors.
         if error == RequestError::OutcomeExpired && !transaction.is_of_one_group() {
-            return self.look_up_decision(key, LookUpCause::Expired(part));
+            return self.close_votes(key, cause, None);
         }
         if is_final(&error) {
             return if is_certainly_unapplied {
                 self.end_with_error(key, error)
             } else {
-                self.request_abort(key, cause, Some(error))
+                self.close_votes(key, cause, Some(error))
             };
         }
 
@@ -258,14 +254,14 @@ impl TwoPhase {
         }
     }
 
-    /// Asks the home group for an abort, because the time for the votes is over.
+    /// Closes the missing votes, because their time is over.
     pub(super) fn on_vote_timeout(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get(&key) else { return };
         if !transaction.collects_votes() {
             return;
         }
         let cause = transaction.vote_timeout_cause();
-        self.request_abort(key, cause, None);
+        self.close_votes(key, cause, None);
     }
 
     /// Ends a transaction with an error. No participant needs to be notified.
@@ -300,16 +296,16 @@ impl TwoPhase {
 
     /// Answers a caller after its deadline passed without a known outcome.
     pub(super) fn on_caller_deadline(&mut self, key: TransactionKey, request: RequestId) {
-        let mut reason = "the deadline passed before the home group confirmed the outcome".to_owned();
-        if let Some(error) = self.transactions.get(&key).and_then(|transaction| transaction.home_error.as_ref()) {
+        let mut reason = "the deadline passed before all groups confirmed the outcome".to_owned();
+        if let Some(error) = self.transactions.get(&key).and_then(|transaction| transaction.close_error.as_ref()) {
             reason = format!("{reason}; last error: {}", error.why());
         }
         self.context.reply(request, Err(RequestError::Unknown { reason }));
         self.remove_caller(key, request, Ending::Unknown);
     }
 
-    /// Handles a caller that stopped waiting. When no caller is left, the coordinator aborts the transaction, unless it
-    /// already asked the home group to commit. In both cases, it keeps tracking the transaction for at most
+    /// Handles a caller that stopped waiting. When no caller is left, the coordinator closes the missing votes, unless it
+    /// already asked the home group for the last one. In both cases, it keeps tracking the transaction for at most
     /// [`Options::linger`](crate::Options::linger).
     pub(super) fn remove_caller(&mut self, key: TransactionKey, request: RequestId, how: Ending) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
@@ -326,7 +322,7 @@ impl TwoPhase {
             Stage::Preparing if transaction.is_of_one_group() => {
                 self.remove_transaction(key);
             }
-            Stage::Preparing => self.request_abort(key, AbortCause::Client, None),
+            Stage::Preparing => self.close_votes(key, AbortCause::Client, None),
             _ => {}
         }
     }

@@ -6,14 +6,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// A read with more keys reserves none, because it would stop too many transactions. A commit makes at most this many
 /// keys contended.
-const KEYS_MAX: usize = 16;
+pub(crate) const KEYS_MAX: usize = 16;
 
 /// A keyspace and the hash of a key. Two keys with one hash share a queue. A split changes neither part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HashedKey(KeyspaceId, u64);
 
 impl HashedKey {
-    pub(super) fn new(group: Participant, key: &[u8]) -> Self {
+    pub(crate) fn new(group: Participant, key: &[u8]) -> Self {
         Self(group.keyspace, xxh3_64(key))
     }
 

@@ -3,7 +3,7 @@
 //! An *intent* is a prepared write. Its transaction may already have committed, so a group cannot confirm that the key
 //! is unchanged. The coordinator then takes three steps for that group, which is the part `index` of the read:
 //!
-//! 1. Look up the transaction of each intent at its home group, which records the decision.
+//! 1. Look up the transaction of each intent at its home group. If that is prepared, ask the other participants too.
 //! 2. Send each decision to the blocked group, which applies or discards the intent.
 //! 3. Repeat the validation when all these calls have ended. Pause first if a decision is still unknown.
 
@@ -13,14 +13,13 @@ use crate::outbox::PendingCall;
 use crate::responses::GroupResponse;
 use crate::timers::Timer;
 use fulcrum_types::{
-    AbortCause, Decision, IntentSeen, RequestError, Resolution, TransactionAnswer, TransactionId, TransactionOperation,
-    TransactionState, Verdict,
+    AbortCause, IntentSeen, Participant, RequestError, Resolution, Tally, TransactionAnswer, TransactionId,
+    TransactionOperation,
 };
 
 impl Reader<'_> {
     /// Looks up each intent at its home group.
     pub(super) fn on_intents(&mut self, request: RequestId, index: usize, intents: Vec<IntentSeen>) {
-        let Some(deadline) = self.context.deadline_of(request) else { return };
         let Some(read) = self.reads.get_mut(&request) else { return };
         let is_starving = read.is_starving(index);
         let part = &mut read.parts[index];
@@ -47,33 +46,49 @@ impl Reader<'_> {
         }
 
         // `validate_again` waits for these calls.
-        for IntentSeen { id, home } in intents {
-            let operation = TransactionOperation::LookUp(id);
-            let call = self.context.outbox.call(home, operation, deadline, PendingCall::Intent(request, index, id));
-            part.intent_calls.insert(call);
+        part.tallies = intents.iter().map(|intent| (intent.id, Tally::new(intent.home, None))).collect();
+        for intent in intents {
+            self.look_up_votes(request, index, intent.id);
         }
         self.validate_again(request, index);
     }
 
-    /// Resolves the intent of the transaction `id`, if its home group has returned a decision.
+    /// Asks the groups whose votes on the transaction `id` are needed next.
+    fn look_up_votes(&mut self, request: RequestId, index: usize, id: TransactionId) {
+        let Some(deadline) = self.context.deadline_of(request) else { return };
+        let Some(read) = self.reads.get_mut(&request) else { return };
+        let part = &mut read.parts[index];
+        for to in part.tallies.get_mut(&id).map(Tally::take_unasked).unwrap_or_default() {
+            let pending = PendingCall::Intent(request, index, id, to);
+            part.intent_calls.insert(self.context.outbox.call(to, TransactionOperation::LookUp(id), deadline, pending));
+        }
+    }
+
+    /// Counts the vote of the group `from`, and resolves the intent of the transaction `id` if that decides it.
     pub(crate) fn on_intent_state(
         &mut self,
         request: RequestId,
         index: usize,
         call: CallId,
-        id: TransactionId,
+        (id, from): (TransactionId, Participant),
         result: GroupResponse,
     ) {
         let deadline = self.context.call_deadline();
         let Some(read) = self.reads.get_mut(&request) else { return };
         let part = &mut read.parts[index];
         part.intent_calls.remove(&call);
+        let Some(tally) = part.tallies.get_mut(&id) else { return self.validate_again(request, index) };
+
+        if let Ok((TransactionAnswer::State(state), _)) = result {
+            tally.count(from, state);
+            if tally.state().is_none() {
+                self.look_up_votes(request, index, id);
+                return self.validate_again(request, index);
+            }
+        }
 
         // A decision goes to the blocked group. Without one, the read waits, and fails as `Locked` at its deadline.
-        let verdict = match result {
-            Ok((TransactionAnswer::State(state), _)) => verdict_of(state),
-            _ => None,
-        };
+        let verdict = part.tallies.remove(&id).and_then(|tally| tally.verdict());
         if let Some(verdict) = verdict {
             part.obstacle.take_if(|error| *error == RequestError::Locked { by: id });
             let operation = TransactionOperation::Resolve(vec![Resolution { id, verdict }]);
@@ -112,17 +127,5 @@ impl Reader<'_> {
         } else {
             self.call_read(request, index);
         }
-    }
-}
-
-/// Converts the home group's answer to the verdict that resolves an intent. Returns `None` if the transaction is
-/// undecided.
-fn verdict_of(state: TransactionState) -> Option<Verdict> {
-    let abort = |cause| Verdict::Abort { of: None, cause };
-    match state {
-        TransactionState::Decided(Decision::Committed { fingerprint, .. }) => Some(Verdict::Commit(fingerprint)),
-        TransactionState::Decided(Decision::Aborted(cause)) => Some(abort(cause)),
-        TransactionState::Expired => Some(abort(AbortCause::Expired)),
-        TransactionState::Promised { .. } | TransactionState::NotSeen => None,
     }
 }

@@ -36,7 +36,9 @@ fn long_search_every_planted_bug_changes_the_output_of_a_script() {
     use fulcrum_types::planted;
     let mut survivors = Vec::new();
     // Skip `TrustLapsedPauses`, because the scripts make no backup cuts. The next test covers that bug.
-    for bug in planted::ALL.iter().filter(|bug| bug.part == "coordinator" && bug.name != "TrustLapsedPauses") {
+    let has_script =
+        |bug: &planted::Bug| bug.part == "coordinator" || (bug.part == "participant" && bug.script.is_some());
+    for bug in planted::ALL.iter().filter(|bug| has_script(bug) && bug.name != "TrustLapsedPauses") {
         let _active = planted::activate(bug.name);
         match scripts().only(bug.script).first_changed(Script::default) {
             Some(script) => println!("{}: {script}", bug.name),

@@ -5,7 +5,7 @@
 //! transactions, true responses, a serial order that includes reads and cuts, and that no lock remains. The cores also
 //! check their invariants in every step. A failure prints a shortest run as a golden script.
 //!
-//! **Out of scope.** Replication within a group, splits, ranges, lookups by clients, heartbeats, and the primary's
+//! **Out of scope.** Replication within a group, ranges, lookups by clients, heartbeats, and the primary's
 //! tasks, such as its queue of lock waits. The simulation of whole nodes covers them.
 
 mod scopes;
@@ -97,14 +97,20 @@ fn each_action_has_the_effect_of_its_command() {
         }
         assert_eq!(script.world().unwrap().key(), state.world.key(), "{commands:#?}");
     }
-    for verb in ["deliver", "apply", "pass", "lose", "loseanswer", "repeat", "crash", "jump", "failover", "recover"] {
+    for verb in
+        ["deliver", "apply", "pass", "lose", "loseanswer", "repeat", "crash", "jump", "failover", "recover", "split"]
+    {
         assert!(verbs.contains(verb), "no run has used `{verb}`");
     }
 }
 
 /// The planted bugs that the search cannot find, with the reasons.
 #[cfg(planted)]
-const OUTSIDE_THE_SCOPE: [(&str, &str); 5] = [
+const OUTSIDE_THE_SCOPE: [(&str, &str); 9] = [
+    ("IncrementsInParallel", "it causes a deadlock, and the search has no queue of lock waits"),
+    ("TimeoutAbortsHome", "it is in the primary's tasks, not in the state machine"),
+    ("PreparedHomeIsUndecided", "it is in the primary's tasks, not in the state machine"),
+    ("PreparedHomeIsCommitted", "it is in the primary's tasks, not in the state machine"),
     ("NoHeartbeats", "it only causes aborts, and the search lets a group doubt at any time"),
     ("ForgetLocksOnFailover", "it is in the primary's tasks, not in the state machine"),
     ("AnswerBeforeDecided", "it needs a log that loses uncommitted entries"),
@@ -123,7 +129,10 @@ fn long_search_finds_the_planted_bugs_within_its_scope() {
             continue;
         }
         let _active = planted::activate(bug);
-        let found = scopes::SMALL.iter().find_map(|scope| Some((scope, explore(State::first(scope)).err()?)));
+        let found = scopes::SMALL
+            .iter()
+            .chain(scopes::FULL)
+            .find_map(|scope| Some((scope, explore(State::first(scope)).err()?)));
         let Some((scope, violation)) = found else {
             survivors.push(bug);
             continue;

@@ -21,6 +21,7 @@
 //! | `crash A after N` | a coordinator crashes after N more effects |
 //! | `down g1`, `up g1` | a group loses its primary; it has a primary again |
 //! | `failover g1` | a new primary opens the state machine from the store |
+//! | `split g1.x` | g1 gives the slot of x to a new group with the next number |
 //! | `recover g1 T` | a group finishes T without waiting for its timeout |
 //! | `ahead g1 MS` | a group's replicated time runs ahead |
 //! | `jump A MS`, `jump g1 MS` | time passes for one coordinator; for one group, which appends an entry |
@@ -33,6 +34,7 @@
 //! With `skip=N`, a command that names a call passes over the N oldest ones.
 //!
 //! With the word `by_slot`, a commit or lookup names its home slot, as it must wherever groups can split.
+//! With the word `parallel`, a commit asks for all votes at once.
 //!
 //! An `ITEM` of a commit is one of these:
 //! - a write: `g1.x=v`, or `g1.x+1` for an increment of a value that is not a counter
@@ -40,13 +42,13 @@
 //! - an earlier read: `g1.x@3` (version 3) or `g1.x@0` (the key was absent)
 //! - an earlier range read: `g1.p*@3` (the keys with prefix `p`, as of the log index 3)
 
-use crate::world::replica::{Response, place};
+use crate::world::replica::{Response, place, slot};
 use crate::world::shared::Shared;
 use crate::world::{Flight, Request, Source, World, show};
 use bytes::Bytes;
 use fulcrum_node::state_machine::TransactionRecord;
 use fulcrum_test_support::golden;
-use fulcrum_two_phase::{Coordinate, Input, Plan, PlannedPart, PlannedRead, RequestId};
+use fulcrum_two_phase::{Coordinate, Input, Plan, PlannedPart, PlannedRead, RequestId, Schedule};
 use fulcrum_types::{
     AbortCause, Condition, Fingerprint, KeyCondition, KeyRange, KeyWrite, MapVersion, Mutation, Part, Priority,
     RangeQuery, ReadCheck, RequestError, Slot, TransactionId, Version,
@@ -81,6 +83,11 @@ fn name(word: Option<&&str>) -> Result<char, String> {
 
 fn option<'a>(words: &[&'a str], key: &str) -> Option<&'a str> {
     words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
+}
+
+pub fn group_and_key(word: Option<&&str>) -> Result<(u64, Bytes), String> {
+    let (group, key) = word.and_then(|word| word.split_once('.')).ok_or("missing argument: a key such as g1.x")?;
+    Ok((number('g', Some(&group))?, Bytes::copy_from_slice(key.as_bytes())))
 }
 
 fn home_slot(words: &[&str]) -> Option<Slot> {
@@ -196,15 +203,21 @@ impl Script {
         let priority = option(words, "as").map_or(Ok(id), |first| self.id(Some(&first)))?;
         let mut parts: BTreeMap<u64, Part> = BTreeMap::new();
         let (mut written, mut first) = (None, None);
+        // The fingerprint must not depend on the groups.
+        let mut contents = BTreeSet::new();
         for word in words.iter().skip(3).filter(|word| word.starts_with('g')) {
             let group = item(self.world()?, word, &mut parts)?;
-            first.get_or_insert(group);
+            let what = word.split_once('.').map_or(*word, |(_, what)| what);
+            let key_slot = slot(what.split(['=', '?', '@', '+']).next().unwrap_or_default().as_bytes());
+            contents.insert(what);
+            first.get_or_insert((group, key_slot));
             if word.contains('=') && !word.contains('?') {
-                written.get_or_insert(group);
+                written.get_or_insert((group, key_slot));
             }
         }
         let mut hash = DefaultHasher::new();
-        format!("{parts:?}").hash(&mut hash);
+        contents.hash(&mut hash);
+        let (home, key_slot) = written.or(first).ok_or("the transaction is empty")?;
         let planned = parts.into_iter().map(|(group, part)| PlannedPart {
             participant: place(group),
             seen: None,
@@ -215,9 +228,10 @@ impl Script {
             id,
             priority: Priority(priority),
             fingerprint: Fingerprint(hash.finish().into()),
-            home: place(written.or(first).ok_or("the transaction is empty")?),
-            home_slot: home_slot(words),
+            home: place(home),
+            home_slot: home_slot(words).and(Some(key_slot)),
             parts: planned.collect(),
+            schedule: if words.contains(&"parallel") { Schedule::Parallel } else { Schedule::HomeLast },
         })
     }
 
@@ -301,6 +315,10 @@ impl Script {
             "crash" => self.world()?.crash(name(rest.first())?),
             "start" | "coordinator" => self.world()?.start(name(rest.first())?),
             "failover" => self.world()?.fail_over(number('g', rest.first())?),
+            "split" => {
+                let (group, key) = group_and_key(rest.first())?;
+                self.world()?.split(group, &key);
+            }
             "recover" => {
                 let id = self.id(rest.get(1))?;
                 self.world()?.recover(number('g', rest.first())?, id);
@@ -345,10 +363,8 @@ impl Script {
                 vec![format!("{:?}", status.ok_or("the coordinator is not running")?)]
             }
             "value" => {
-                let (group, key) =
-                    rest.first().and_then(|word| word.split_once('.')).ok_or("missing argument: a key such as g1.x")?;
-                let group = world.groups.get(&number('g', Some(&group))?).ok_or("unknown group")?;
-                let seen = group.replica.value(&Bytes::copy_from_slice(key.as_bytes()));
+                let (group, key) = group_and_key(rest.first())?;
+                let seen = world.groups.get(&group).ok_or("unknown group")?.replica.value(&key);
                 let value = seen.value.map_or("none".to_owned(), |found| found.value.escape_ascii().to_string());
                 vec![format!("{value}@{}", seen.version.0)]
             }
@@ -383,10 +399,11 @@ fn records(world: &World, ids: &BTreeSet<TransactionId>) -> Vec<String> {
             let what = match record {
                 TransactionRecord::Prepared(held) => format!("prepared@{}", held.version.0),
                 TransactionRecord::Refused(cause) => format!("refused ({})", cause.name()),
-                TransactionRecord::Resolved { version, .. } => format!("resolved@{}", version.0),
                 TransactionRecord::Committed(commit) if commit.unresolved => "committed, unresolved".into(),
+                TransactionRecord::Committed(commit) if commit.other_home.is_some() => {
+                    format!("resolved@{}", commit.version.0)
+                }
                 TransactionRecord::Committed(_) => "committed".into(),
-                TransactionRecord::Aborted(cause) => format!("aborted ({})", cause.name()),
             };
             lines.push(format!("{} has {} {what}", show::group(*number), show::id(*id)));
         }

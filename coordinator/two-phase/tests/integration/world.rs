@@ -13,10 +13,10 @@ use fulcrum_two_phase::cut::CutAttempt;
 use fulcrum_two_phase::{CallId, Coordinate, Effect, Input, Observation, Options, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
     Answered, Epoch, Index, Level, MapVersion, Mode, Mono, NodeId, Receipt, RequestError, Role, StalenessBasis,
-    TransactionId,
+    TransactionId, TransactionOperation,
 };
 use primary::Group;
-use replica::{Operation, Replica, Response, place};
+use replica::{Operation, Replica, Response, place, slot};
 use shared::{Shared, Transitions, hash};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -263,7 +263,13 @@ impl World {
             }
             match output.clone() {
                 Output::Call { call, to, operation, deadline_ms } => {
-                    self.flights.push(Flight::new(from, call, to, operation, deadline_ms));
+                    self.flights.push(Flight::new(
+                        from,
+                        call,
+                        self.owner_of_home_slot(to, &operation),
+                        operation,
+                        deadline_ms,
+                    ));
                 }
                 Output::Reply(request, result) => self.reported.push((request, result)),
                 Output::Observed(_) => {}
@@ -271,10 +277,25 @@ impl World {
         }
     }
 
+    /// Returns the group to which a router would send a call for the group `to` now.
+    fn owner_of_home_slot(&self, to: u64, operation: &Operation) -> u64 {
+        let Operation::Transaction(TransactionOperation::Close(close)) = operation else { return to };
+        let owns_slot = |replica: &Replica| {
+            replica.fork.is_some_and(|(parent, _)| parent.0 == to)
+                && replica.moved.as_deref().map(slot) == close.home_slot
+        };
+        self.groups.iter().find(|(_, group)| owns_slot(&group.replica)).map_or(to, |(child, _)| *child)
+    }
+
     /// Executes a call at its group. The call stays in flight until [`Self::pass`] delivers the response.
     pub fn apply(&mut self, at: usize) {
         let Flight { from, to, operation, .. } = self.flights[at].clone();
         let response = self.execute(to, &operation);
+        let owner = self.owner_of_home_slot(to, &operation);
+        if owner != to && response.result.is_err() {
+            self.flights[at].to = owner;
+            return self.apply(at);
+        }
         self.note(|| format!("g{to} answers {} with {}", show::source(from), show::answer(&response.result)));
         self.flights[at].response = Some(response);
     }

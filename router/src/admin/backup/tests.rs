@@ -87,7 +87,7 @@ impl FakeGroupClient {
                 let has_intent = to.group == GroupId(1) && self.has_intent.load(Ordering::Relaxed);
                 let slots = keyspace.map(|keyspace| keyspace.slots.set_of(to.group).len() as u32);
                 let prepared = Vec::from_iter(has_intent.then(|| intent_of(GroupId(3))));
-                CutAnswer::Paused(Box::new(PausedGroup { point: CutPoint::default(), slots, prepared }))
+                CutAnswer::Paused(Box::new(PausedGroup { slots, prepared, ..PausedGroup::default() }))
             }
             CutOperation::Step(CutStep::Resume { transactions, .. }) => {
                 let verdicts = vec![CutVerdict::Committed(Fingerprint(1)); transactions.len()];

@@ -29,7 +29,7 @@ use super::replica::LocalReplica;
 use super::requests::{Acknowledgement, Reads, Writes};
 use super::splits::{SplitTimers, detect_late_fork};
 use super::state_machine::StateMachine;
-use super::transactions::{CallPurpose, TransactionTasks};
+use super::transactions::{EndedCall, Inquiry, TransactionTasks};
 use super::watches::{Backfill, WatchDemand, Watches};
 use crate::context::{NodeContext, RequestProgress, Tick};
 use crate::event::{CallId, RequestId};
@@ -265,13 +265,15 @@ impl KeyValueService {
         call: CallId,
         result: Result<Answered, RequestError>,
     ) -> Result<(), ReplicaFault> {
-        match self.transactions.calls.finish(call) {
-            Some(CallPurpose::Decide(id)) => {
-                self.transactions.in_doubt.on_decision(&self.replica, now.mono, id, result)
+        match self.transactions.calls.finish(node, call, result) {
+            Some(EndedCall::Inquiry { inquiry: Inquiry::Close(id), tally, .. }) => {
+                self.transactions.in_doubt.on_tally(&self.replica, now.mono, id, &tally);
             }
-            Some(CallPurpose::Resolve { to, ids }) => self.transactions.unresolved.on_resolved(node, to, &ids, &result),
-            Some(CallPurpose::LookUp(id)) => {
-                self.intent_reads().on_lookup(node, call, id, result);
+            Some(EndedCall::Resolve { to, ids, result }) => {
+                self.transactions.unresolved.on_resolved(node, to, &ids, &result);
+            }
+            Some(EndedCall::Inquiry { inquiry: Inquiry::LookUp(id), number, tally }) => {
+                self.intent_reads().on_lookup(node, number, id, &tally);
                 self.run_core(node, now)?;
             }
             None => {}

@@ -353,7 +353,7 @@ impl StateMachine {
             Some(Command::Prepare { at, request, give_way }) => {
                 transactions.prepare(writer, pauses.is_paused(entry.time), *at, request, *give_way)?
             }
-            Some(Command::Decide(decide)) => transactions.decide(writer, decide)?,
+            Some(Command::Close(close)) => transactions.close(writer, close)?,
             Some(Command::Resolve(resolutions)) => transactions.resolve(writer, resolutions)?,
             Some(Command::Forget(ids)) => transactions.mark_resolved(writer, ids),
             Some(Command::Cut(step)) => pauses.apply(writer, self.place, transactions, step)?,

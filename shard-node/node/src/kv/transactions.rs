@@ -26,7 +26,7 @@ mod reservations;
 mod unresolved;
 
 pub(super) use admission::{TransactionAdmission, knows_decision};
-pub(super) use calls::CallPurpose;
+pub(super) use calls::{EndedCall, Inquiry};
 pub(super) use intent_reads::IntentReads;
 pub(super) use lock_waits::LockWaits;
 
@@ -144,7 +144,7 @@ impl TransactionDriver<'_> {
         self.lock_waits().end_overdue(node, now);
 
         let TransactionTasks { pending_reads, in_doubt, unresolved, calls, .. } = &mut self.transactions;
-        pending_reads.retry_lookups(calls, node);
+        pending_reads.retry_lookups(self.replica, calls, node);
         if self.replica.log.is_primary() {
             in_doubt.tick(self.replica, calls, node, now.mono);
             unresolved.tick(self.replica, calls, node, now.mono);
@@ -160,8 +160,7 @@ impl TransactionDriver<'_> {
         let TransactionTasks { in_doubt, unresolved, reservations, .. } = &mut self.transactions;
         if let TransactionEvent::Committed(id)
         | TransactionEvent::Released { id, .. }
-        | TransactionEvent::Refused(id, _)
-        | TransactionEvent::Aborted(id, _) = event
+        | TransactionEvent::Refused(id, _) = event
         {
             reservations.end_commit(id);
         }
@@ -181,9 +180,7 @@ impl TransactionDriver<'_> {
                 Observation::TransactionResolved { group, took, committed, on_its_own }
             }
             TransactionEvent::Committed(_) => Observation::TransactionCommitted { group },
-            TransactionEvent::Refused(_, cause) | TransactionEvent::Aborted(_, cause) => {
-                Observation::TransactionAborted { group, cause }
-            }
+            TransactionEvent::Refused(_, cause) => Observation::TransactionAborted { group, cause },
             TransactionEvent::InvalidAbort(id) => Observation::InvalidAbort { group, id },
         };
 

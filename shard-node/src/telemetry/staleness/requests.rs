@@ -4,7 +4,7 @@ use super::acknowledged::{AcknowledgedWrite, AcknowledgedWrites};
 use fulcrum_api::wire::staleness::{key_hash, written_dot};
 use fulcrum_types::{
     Answer, Answered, Decision, GroupId, Mono, Operation, Part, RequestError, Resolution, Resolved, TransactionAnswer,
-    TransactionId, TransactionOperation, Verdict, Vote, WriteOutcome,
+    TransactionId, TransactionOperation, Vote, WriteOutcome,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -100,15 +100,15 @@ impl UnansweredWrite {
             },
             (Changes::Resolutions(resolutions, at), Answer::Transaction(TransactionAnswer::Resolved(results))) => {
                 for (resolution, result) in resolutions.iter().zip(results) {
-                    match (prepared.remove(resolution.id, receipt.group), resolution.verdict, result) {
-                        (Some(part), Verdict::Commit(_), Resolved::Now) => {
+                    match (prepared.remove(resolution.id, receipt.group), resolution.verdict.is_commit(), result) {
+                        (Some(part), true, Resolved::Now) => {
                             let intent_entries = dot.counter.saturating_sub(part.index).try_into().unwrap_or(u32::MAX);
                             for key in part.keys {
                                 history.push(dot.actor, AcknowledgedWrite { intent_entries, at, ..write(key) });
                             }
                         }
                         // The keys are unknown, or the entry at which they changed.
-                        (None, Verdict::Commit(_), Resolved::Now) | (Some(_), Verdict::Commit(_), _) => {
+                        (None, true, Resolved::Now) | (Some(_), true, _) => {
                             history.mark_unknown(dot);
                         }
                         _ => {}

@@ -132,6 +132,10 @@ impl Processes {
         if let Member::Node(node) = member {
             config.environment.push(("FULCRUM__SHARD_NODE__FAILPOINTS", self.folder.failpoints(node).into()));
         }
+        // Without distances, the routers would otherwise hardly use the parallel schedule.
+        if member == Member::Router(1) {
+            config.environment.push(("FULCRUM__ROUTER__PARALLEL_VOTES_FROM", "0ms".into()));
+        }
         Ok(())
     }
 

@@ -71,6 +71,12 @@ pub fn writes(writes: Vec<InKeyspace<KeyWrite>>) -> CommitRequest {
     CommitRequest { id, priority: Priority(id), writes, ..CommitRequest::default() }
 }
 
+/// Gives a commit the priority of an earlier attempt, so that its home group votes last.
+pub fn as_retry(request: CommitRequest) -> CommitRequest {
+    let first_attempt = TransactionId { begun_at_ms: request.id.begun_at_ms - 1, ..request.id };
+    CommitRequest { priority: Priority(first_attempt), ..request }
+}
+
 pub fn text(seen: &Observed) -> Option<String> {
     let value = seen.value.as_ref()?;
     Some(String::from_utf8(value.value.to_vec()).unwrap())

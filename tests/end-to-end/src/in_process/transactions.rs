@@ -32,7 +32,7 @@ async fn a_committed_transaction_is_visible_in_all_groups_and_keyspaces() {
     let request = writes(named.map(|(keyspace, name)| put(keyspace, name, "1")).to_vec());
     let id = request.id;
     let first = world.transactions.commit(request.clone()).await.unwrap();
-    assert_eq!(rounds(&first), 2);
+    assert_eq!(rounds(&first), 1, "the first commit of a router asks for all votes at once");
     assert_eq!(first.receipts.len(), groups.len());
     let CommitOutcome::Committed { versions, .. } = first.outcome.clone() else { panic!("{first:?}") };
     let seen = world.transactions.consistent(&all).await;
@@ -340,7 +340,7 @@ async fn metrics_count_transactions() {
     let world = World::new().await;
     let pair = || vec![put("accounts", "a", "1"), put("stock", "x", "1")];
     assert!(committed(&world.transactions.commit(writes(pair())).await));
-    let mut stale = writes(pair());
+    let mut stale = as_retry(writes(pair()));
     stale.reads = vec![check(&key("accounts", "a"), &Observed::default())];
     aborted(world.transactions.commit(stale).await);
     world.settled().await;
@@ -349,11 +349,11 @@ async fn metrics_count_transactions() {
         "fulcrum_coordinator_transactions_total{outcome=\"committed\"} 1",
         "fulcrum_coordinator_transactions_total{outcome=\"aborted\"} 1",
         "fulcrum_coordinator_aborts_total{cause=\"read_invalidated\"} 1",
-        // The count includes the aborted transaction, because its home group detected the stale read only after the
-        // prepare phase.
+        "fulcrum_coordinator_commits_total{schedule=\"parallel\"} 1",
+        "fulcrum_coordinator_commits_total{schedule=\"home_last\"} 0",
+        // The count includes the aborted transaction. It is a retry, so its home group has voted last.
         "fulcrum_coordinator_phase_seconds_count{phase=\"prepare\"} 2",
-        "fulcrum_coordinator_phase_seconds_count{phase=\"decide\"} 1",
-        "fulcrum_coordinator_commit_rounds_sum 2",
+        "fulcrum_coordinator_commit_rounds_sum 1",
         "fulcrum_coordinator_open_transactions{stage=\"preparing\"} 0",
         "fulcrum_coordinator_undecided_oldest_seconds 0",
         "fulcrum_coordinator_read_restarts_total 0",

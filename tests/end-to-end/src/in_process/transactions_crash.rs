@@ -147,7 +147,13 @@ fn of_three_groups(world: &World, map: &fulcrum_cluster::ClusterMap, name: &str)
     keys
 }
 
+/// Returns a commit whose home group votes last.
 fn write_all(keys: &[NamedKey]) -> CommitRequest {
+    as_retry(write_all_at_once(keys))
+}
+
+/// Returns a commit for which a new coordinator asks all groups at once.
+fn write_all_at_once(keys: &[NamedKey]) -> CommitRequest {
     let write = |key: &NamedKey| put(&key.keyspace, std::str::from_utf8(&key.what).unwrap(), "1");
     writes(keys.iter().map(write).collect())
 }
@@ -201,6 +207,16 @@ async fn die(cluster_view: &ClusterView, request: &CommitRequest, after: usize, 
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn transactions_stay_atomic_if_a_coordinator_crashes_at_any_step() {
+    crash_at_each_step(write_all).await;
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn parallel_commits_stay_atomic_if_a_coordinator_crashes_at_any_step() {
+    crash_at_each_step(write_all_at_once).await;
+}
+
+async fn crash_at_each_step(write_all: fn(&[NamedKey]) -> CommitRequest) {
     let world = World::new().await;
     let map = world.map().await;
     let cluster_view = ClusterView::of(&world).await;
@@ -233,7 +249,7 @@ async fn transactions_stay_atomic_if_a_coordinator_crashes_at_any_step() {
         committed += usize::from(*died && there);
         aborted += usize::from(!there);
     }
-    // A commit takes two prepares, the commit at the home group, two resolves and a forget. The crash points must cover
+    // A commit takes three prepares, two or three resolves, and their forgets. The crash points must cover
     // steps both before and after the decision.
     assert!(committed >= 5 && aborted >= 5, "committed {committed}, aborted {aborted}");
     assert!(deaths.iter().any(|(_, _, _, died)| !died), "some coordinators must finish their commit");

@@ -167,7 +167,7 @@ async fn survives_the_loss_of_a_coordinator(world: &World) {
     let request = transaction(1);
     let answer = alone.commit(v1::CommitRequest::from(request.clone())).await.unwrap();
     let committed = Committed::try_from(answer.into_inner()).unwrap();
-    assert!(matches!(committed.outcome, CommitOutcome::Committed { rounds: 2, .. }), "{committed:?}");
+    assert!(matches!(committed.outcome, CommitOutcome::Committed { rounds: 1 | 2, .. }), "{committed:?}");
     assert_eq!(world.ok(&["get", "later", "t1"])["value"], "1");
 
     // Some of these commits are in flight when the coordinator is killed.

@@ -192,6 +192,10 @@ pub enum Situation {
     DisconnectDuringCommit,
     /// A coordinator answered a commit that its client already knew as committed.
     CommitRepeatedAfterResponse,
+    /// A transaction committed after its coordinator had asked for all votes at once.
+    CommitInParallel,
+    /// A transaction on several groups committed after its coordinator had asked the home group last.
+    CommitWithHomeLast,
     /// A read waited at a coordinator until its contended keys were free.
     QueuedReadAdmitted,
     /// A coordinator repeated increments after a lock conflict.

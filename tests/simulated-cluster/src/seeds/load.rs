@@ -189,6 +189,9 @@ impl Load {
             let pending = health::until_decided(&observer, TransactionStage::Decided, RECOVERY).await.unwrap();
             assert_eq!(pending.count, 0, "transactions stay in doubt");
             checks.push(bank.judge(&observer).await.unwrap());
+            let schedules = bank.records().schedules;
+            checks.push(Check::new("transfers have voted in parallel", schedules.parallel, "commits"));
+            checks.push(Check::new("transfers have voted with the home group last", schedules.home_last, "commits"));
             self.shared.record(format_args!("transfers took {:?}", bank.records().transfers));
             self.shared.record(format_args!("{:?}", bank.records().failures));
         }

@@ -15,8 +15,8 @@ pub struct TransactionResult<T> {
     /// if the client learned of a commit on several groups only from an outcome lookup. Also empty if the client had
     /// to repeat the commit and a group has split meanwhile.
     pub versions: Vec<Version>,
-    /// Number of replication rounds that the commit took: 0 without writes, 1 in one group, 2 in several groups. Also 0
-    /// after an outcome lookup.
+    /// Number of replication rounds that the commit took: 0 without writes, 1 in one group, 1 or 2 in several groups.
+    /// Also 0 after an outcome lookup.
     pub rounds: u32,
     /// The id of the last attempt.
     pub id: TransactionId,

@@ -32,8 +32,39 @@ const OVERWRITE_AND_CUT: &[&str] = &[OVERWRITE[0], OVERWRITE[1], CUT];
 const LOST_UPDATE_AND_CUT: &[&str] = &[LOST_UPDATE[0], LOST_UPDATE[1], CUT];
 const WRITE_SKEW_AND_CUT: &[&str] = &[WRITE_SKEW[0], WRITE_SKEW[1], CUT];
 
+// The same with all votes at once.
+const PARALLEL: &str = "commit a r1 t1 g1.x=1 g2.y=1 parallel";
+const THREE_PARALLEL: &str = "commit a r1 t1 g1.x=1 g2.y=1 g3.z=1 parallel";
+const PARALLEL_LOST_UPDATE: &[&str] =
+    &["commit a r1 t1 g1.x@0 g2.y@0 g1.x=1 g2.y=1 parallel", "commit b r2 t2 g1.x@0 g2.y@0 g2.y=2 g1.x=2 parallel"];
+const PARALLEL_WRITE_SKEW: &[&str] =
+    &["commit a r1 t1 g2.y@0 g1.x=1 parallel", "commit b r2 t2 g1.x@0 g2.y=2 parallel"];
+/// The condition is in the home group, and fails only if the read in the other group is stale.
+const STALE_AT_HOME: &[&str] = &[WRITE, "commit b r2 t2 g2.y@0 g1.x?absent g1.z=2 parallel"];
+const PARALLEL_READ: &[&str] = &[PARALLEL, READ[1]];
+const THREE_AND_READ: &[&str] = &[THREE_PARALLEL, "read b r2 t2 g1.x g3.z consistent"];
+const THREE_AND_CUT: &[&str] = &[THREE_PARALLEL, CUT];
+
+// Two coordinators use different schedules.
+const MIXED_OVERWRITE: &[&str] = &[PARALLEL, OVERWRITE[1]];
+const MIXED_AND_CUT: &[&str] = &[PARALLEL, OVERWRITE[1], CUT];
+const MIXED_RETRY: &[&str] = &[PARALLEL, RETRY[1]];
+const THREE_MIXED: &[&str] = &[THREE_PARALLEL, "commit b r2 t1 g1.x=1 g2.y=1 g3.z=1"];
+const MIXED_REUSED_ID: &[&str] = &[PARALLEL, "commit b r2 t1 g2.y=2 g1.x=2"];
+
+// The key y moves from g2 to g3, and the client repeats its commit with the new map.
+const SPLIT_PARTICIPANT: &[&str] =
+    &["commit a r1 t1 g1.x=1 g2.w=1 g2.y=1 by_slot parallel", "commit b r2 t1 g1.x=1 g2.w=1 g3.y=1 by_slot parallel"];
+const SPLIT_HOME: &[&str] = &["commit a r1 t1 g2.y=1 g1.x=1 by_slot parallel", "commit b r2 t1 g3.y=1 g1.x=1 by_slot"];
+/// The parent stays a participant, and is the home group only in the old plan.
+const SPLIT_HOME_IN_TWO: &[&str] =
+    &["commit a r1 t1 g2.y=1 g2.w=1 g1.x=1 by_slot", "commit b r2 t1 g3.y=1 g2.w=1 g1.x=1 by_slot parallel"];
+const SPLIT_ONE_GROUP: &[&str] =
+    &["commit a r1 t1 g2.y=1 g2.w=1 by_slot", "commit b r2 t1 g3.y=1 g2.w=1 by_slot parallel"];
+
 // The situations that a scope must reach. The world names them, and most others are causes of aborts or error codes.
 const RECOVERY: &[&str] = &["commit after doubt", "abort after doubt", "commit resent", "UNKNOWN", "OUTCOME_EXPIRED"];
+const VOTES: &[&str] = &["commit by closed votes", "abort after doubt", "commit resent"];
 const ONE_WINS: &[&str] = &["one commit", "conflict", "read_invalidated", "commit after doubt", "abort after doubt"];
 const BOTH_WIN: &[&str] = &["two commits", "conflict"];
 const CUTS: &[&str] = &["cut", "cut with a committed intent", "lapsed cut", "failed cut", "commit after doubt"];
@@ -44,7 +75,15 @@ const fn scope(
     budget: u8,
     reaches: &'static [&'static str],
 ) -> Scope {
-    Scope { name, groups: 2, requests, budget, faults: ALL_FAULTS, reaches }
+    Scope { name, groups: 2, requests, split: None, budget, faults: ALL_FAULTS, reaches }
+}
+
+const fn three(scope: Scope) -> Scope {
+    Scope { groups: 3, ..scope }
+}
+
+const fn split(scope: Scope) -> Scope {
+    Scope { split: Some("g2.y"), ..scope }
 }
 
 /// A read without its second round, which promises no consistent snapshot.
@@ -52,7 +91,7 @@ pub const PLAIN_READ: Scope = scope("plain read", &[WRITE, "read b r2 t2 g1.x g2
 
 pub const SMALL: &[Scope] = &[
     scope("one transaction", &[WRITE], 2, RECOVERY),
-    Scope { groups: 3, ..scope("three groups", THREE_GROUPS, 1, RECOVERY) },
+    three(scope("three groups", THREE_GROUPS, 1, RECOVERY)),
     scope("lost update", LOST_UPDATE, 1, ONE_WINS),
     scope("write skew", WRITE_SKEW, 1, ONE_WINS),
     scope("overwrite", OVERWRITE, 1, BOTH_WIN),
@@ -66,11 +105,19 @@ pub const SMALL: &[Scope] = &[
     scope("overwrite and a cut", OVERWRITE_AND_CUT, 0, &["two commits", "cut with a committed intent"]),
     scope("lost update and a cut", LOST_UPDATE_AND_CUT, 0, &["read_invalidated", "cut with a committed intent"]),
     scope("write skew and a cut", WRITE_SKEW_AND_CUT, 0, &["read_invalidated", "cut"]),
+    scope("parallel", &[PARALLEL], 1, VOTES),
+    Scope { faults: &[Doubt, Expiry], ..scope("parallel with an expiry", &[PARALLEL], 2, VOTES) },
+    scope("parallel lost update", PARALLEL_LOST_UPDATE, 0, &["one commit", "conflict", "read_invalidated"]),
+    scope("mixed retry", MIXED_RETRY, 0, &["one commit"]),
+    three(scope("three in parallel and a read", THREE_AND_READ, 0, &["read of an intent"])),
+    three(scope("three in parallel and a cut", THREE_AND_CUT, 0, &["cut with a committed intent"])),
+    split(scope("split participant", SPLIT_PARTICIPANT, 0, &["one commit", "not_prepared"])),
+    split(scope("split home", SPLIT_HOME, 0, &["one commit", "not_prepared"])),
 ];
 
 pub const FULL: &[Scope] = &[
     scope("one transaction", &[WRITE], 3, RECOVERY),
-    Scope { groups: 3, ..scope("three groups", THREE_GROUPS, 2, RECOVERY) },
+    three(scope("three groups", THREE_GROUPS, 2, RECOVERY)),
     scope("lost update", LOST_UPDATE, 3, ONE_WINS),
     scope("write skew", WRITE_SKEW, 2, ONE_WINS),
     scope("overwrite", OVERWRITE, 2, BOTH_WIN),
@@ -93,4 +140,24 @@ pub const FULL: &[Scope] = &[
             &["commit after doubt", "cut with a committed intent"],
         )
     },
+    scope("parallel", &[PARALLEL], 3, VOTES),
+    three(scope("three in parallel", &[THREE_PARALLEL], 2, VOTES)),
+    scope("parallel lost update", PARALLEL_LOST_UPDATE, 2, ONE_WINS),
+    scope("parallel write skew", PARALLEL_WRITE_SKEW, 1, ONE_WINS),
+    scope("stale condition at home", STALE_AT_HOME, 1, &["read_invalidated"]),
+    scope("parallel read", PARALLEL_READ, 1, &["read of an intent", "commit by closed votes"]),
+    three(Scope {
+        faults: &[Rejection],
+        ..scope("three in parallel and a read", THREE_AND_READ, 1, &["read of an intent"])
+    }),
+    three(scope("three in parallel and a cut", THREE_AND_CUT, 1, CUTS)),
+    scope("mixed overwrite", MIXED_OVERWRITE, 2, BOTH_WIN),
+    scope("mixed overwrite and a cut", MIXED_AND_CUT, 0, &["two commits", "cut with a committed intent"]),
+    scope("mixed retry", MIXED_RETRY, 2, VOTES),
+    three(scope("three in a mixed retry", THREE_MIXED, 1, VOTES)),
+    scope("mixed reused id", MIXED_REUSED_ID, 1, &["TRANSACTION_ID_REUSED"]),
+    split(scope("split participant", SPLIT_PARTICIPANT, 1, VOTES)),
+    split(scope("split home", SPLIT_HOME, 2, VOTES)),
+    split(scope("split home in two", SPLIT_HOME_IN_TWO, 1, VOTES)),
+    split(scope("split of one group", SPLIT_ONE_GROUP, 2, VOTES)),
 ];

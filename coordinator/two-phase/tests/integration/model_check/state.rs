@@ -3,10 +3,10 @@
 //! The clock stands still, and coordinators are *eager*: they retry and forget without a pause. A delay of the call has
 //! the same effect as that pause. Timeouts are faults that can occur at any time.
 //!
-//! A call that would be rejected for a lock, a pause or a missing decision *waits* instead, unless the rejection counts
+//! A call that would be rejected for a lock, a pause, another plan or a missing vote *waits* instead, unless the rejection counts
 //! as a fault. Otherwise its retries would never end.
 
-use crate::script::{Script, flight_name};
+use crate::script::{Script, flight_name, group_and_key};
 use crate::world::cut::PAUSE_MS;
 use crate::world::replica::{Operation, Response};
 use crate::world::shared::hash;
@@ -53,6 +53,8 @@ pub struct Scope {
     pub groups: u64,
     /// Commands of scripts. Each request begins at any time.
     pub requests: &'static [&'static str],
+    /// A key whose slot moves to a new group at any time. Requests that name that group begin afterwards.
+    pub split: Option<&'static str>,
     /// The highest number of faults in a run.
     pub budget: u8,
     pub faults: &'static [Fault],
@@ -84,6 +86,7 @@ pub struct Action {
 enum Step {
     /// Sends the request with this index in the scope.
     Begin(u8),
+    Split,
     // These five steps have the index of a call in flight.
     Deliver(u8),
     Apply(u8),
@@ -124,6 +127,7 @@ impl State {
         let flight = |at: u8| flight_name(&self.world, at.into());
         match action.step {
             Step::Begin(request) => self.scope.requests[usize::from(request)].into(),
+            Step::Split => format!("split {}", self.scope.split.unwrap_or_default()),
             Step::Deliver(at) => format!("deliver {}", flight(at)),
             Step::Apply(at) => format!("apply {}", flight(at)),
             Step::Pass(at) => format!("pass {}", flight(at)),
@@ -147,9 +151,18 @@ impl State {
     fn offer_requests(&self, offers: &mut Offers) {
         for (index, request) in (0..).zip(self.requests.iter()) {
             let has_begun = self.world.requests.iter().any(|begun| begun.id == request.id);
-            if !has_begun && self.world.is_running(request.at) {
+            let child = format!(" g{}.", self.world.groups.len() + 1);
+            let awaits_split = self.scope.requests[usize::from(index)].contains(&child);
+            if !has_begun && !awaits_split && self.world.is_running(request.at) {
                 offers.free(Step::Begin(index));
             }
+        }
+
+        if let Ok((parent, key)) = group_and_key(self.scope.split.as_ref())
+            && self.world.groups.len() as u64 == self.scope.groups
+            && self.world.can_split(parent, &key)
+        {
+            offers.free(Step::Split);
         }
     }
 
@@ -182,25 +195,13 @@ impl State {
             if matches!(response.result, Err(RequestError::TransactionsPaused)) {
                 offers.when_idle.push(Step::JumpGroup(flight.to as u8, PAST_THE_PAUSE_MS));
             }
-            if self.would_wait(flight, &response) {
+            if would_wait(flight, &response) {
                 offers.fault(Fault::Rejection, Step::Deliver(at));
             } else {
                 offers.free(Step::Deliver(at));
                 offers.fault(Fault::Loss, Step::Apply(at));
                 offers.fault(Fault::Duplicate, Step::Repeat(at));
             }
-        }
-    }
-
-    fn would_wait(&self, flight: &Flight, response: &Response) -> bool {
-        match (&*flight.operation, &response.result) {
-            (_, Err(RequestError::Locked { .. } | RequestError::TransactionsPaused)) => true,
-            // A reader repeats the lookup of an intent. The transaction's own coordinator asks for an abort instead.
-            (
-                Operation::Transaction(TransactionOperation::LookUp(id)),
-                Ok(Answer::Transaction(TransactionAnswer::State(TransactionState::NotSeen))),
-            ) => self.coordinators_of(*id).all(|coordinator| coordinator != flight.from),
-            _ => false,
         }
     }
 
@@ -265,6 +266,18 @@ impl State {
     }
 }
 
+fn would_wait(flight: &Flight, response: &Response) -> bool {
+    match (&*flight.operation, &response.result) {
+        (_, Err(RequestError::Locked { .. } | RequestError::TransactionsPaused | RequestError::SlotMoving)) => true,
+        // A reader repeats the lookup of an intent.
+        (
+            Operation::Transaction(TransactionOperation::LookUp(_)),
+            Ok(Answer::Transaction(TransactionAnswer::State(TransactionState::NotSeen))),
+        ) => true,
+        _ => false,
+    }
+}
+
 /// Collects the actions of a state.
 struct Offers {
     faults: &'static [Fault],
@@ -315,6 +328,10 @@ impl Model for State {
         world.situations.clear();
         match action.step {
             Step::Begin(request) => world.request(self.requests[usize::from(request)].clone()),
+            Step::Split => {
+                let (parent, key) = group_and_key(self.scope.split.as_ref())?;
+                world.split(parent, &key);
+            }
             Step::Deliver(at) => world.deliver(at.into()),
             Step::Apply(at) => world.apply(at.into()),
             Step::Pass(at) => world.pass(at.into()),

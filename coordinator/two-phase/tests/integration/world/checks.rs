@@ -81,13 +81,28 @@ impl World {
         self.groups[&at.group.0].replica.history.applied.get(&(plan.id, plan.fingerprint)).copied()
     }
 
+    /// Returns the plan of a transaction whose groups have applied it. After a split, a transaction has several plans.
+    fn applied_plan(&self, plan: &Plan) -> Option<&Plan> {
+        let applied = self.applied(plan.id, plan.fingerprint);
+        self.requests.iter().find_map(|request| {
+            let Input::Commit { plan: other, .. } = &*request.input else { return None };
+            let groups = other.parts.iter().map(|planned| planned.participant.group.0);
+            let is_same = (other.id, other.fingerprint) == (plan.id, plan.fingerprint);
+            (is_same && groups.eq(applied.iter().copied())).then_some(other)
+        })
+    }
+
+    /// Returns the group that had the keys of `group` before any split.
+    fn root_of(&self, group: u64) -> u64 {
+        self.groups[&group].replica.fork.map_or(group, |(parent, _)| parent.0)
+    }
+
     fn check_atomic(&self, plan: &Plan) -> Result<(), String> {
         let applied = self.applied(plan.id, plan.fingerprint);
-        let all: BTreeSet<_> = plan.parts.iter().map(|planned| planned.participant.group.0).collect();
-        if applied.is_empty() || applied == all {
+        if applied.is_empty() || self.applied_plan(plan).is_some() {
             return Ok(());
         }
-        Err(format!("{} was applied only in groups {applied:?} of {all:?}", plan.id))
+        Err(format!("{} was applied in the groups {applied:?}, which are not those of a plan", plan.id))
     }
 
     /// Checks that the groups agree with the response to a commit.
@@ -107,7 +122,7 @@ impl World {
 
     fn check_parts(&self, plan: &Plan, parts: &[CommittedPart], receipts: &[Receipt]) -> Result<(), String> {
         let id = plan.id;
-        for planned in &plan.parts {
+        for planned in &self.applied_plan(plan).unwrap_or(plan).parts {
             let group = planned.participant.group;
             let version = self.version_of(plan, planned.participant);
             let reported = parts.iter().find(|part| part.participant == planned.participant);
@@ -115,7 +130,8 @@ impl World {
                 return Err(format!("{id} received {parts:?}, but {group} applied {version:?}"));
             }
             let proof = receipts.iter().find(|receipt| receipt.group == group);
-            if proof.map(|receipt| receipt.index.0) < version.map(|version| version.0) {
+            let is_planned = plan.parts.iter().any(|own| own.participant == planned.participant);
+            if is_planned && proof.map(|receipt| receipt.index.0) < version.map(|version| version.0) {
                 return Err(format!("{id} has no receipt from {group} that covers {version:?}"));
             }
         }
@@ -129,8 +145,8 @@ impl World {
             let reply = self.result_of(request).and_then(|result| result.as_ref().ok());
             let step = SerialStep { input, reply, requests: 1 << request.id.0, predecessors: request.predecessors };
             match input {
-                Input::Commit { plan, .. } if self.version_of(plan, plan.home).is_some() => {
-                    let is_same = |input: &Input| matches!(input, Input::Commit { plan: first, .. } if first == plan);
+                Input::Commit { plan, .. } if self.applied_plan(plan).is_some() => {
+                    let is_same = |input: &Input| matches!(input, Input::Commit { plan: first, .. } if self.applied_plan(first) == self.applied_plan(plan));
                     match steps.iter_mut().find(|first| is_same(first.input)) {
                         Some(first) => first.requests |= step.requests,
                         None => steps.push(SerialStep { reply: None, ..step }),
@@ -147,7 +163,12 @@ impl World {
     fn has_serial_order(&self, steps: &[&SerialStep<'_>], values: &Values) -> bool {
         if steps.is_empty() {
             let stored = self.groups.iter().flat_map(|(number, group)| {
-                group.replica.history.values.iter().map(|(key, values)| ((*number, key.clone()), values.clone()))
+                group
+                    .replica
+                    .history
+                    .values
+                    .iter()
+                    .map(|(key, values)| ((self.root_of(*number), key.clone()), values.clone()))
             });
             return *values == stored.collect();
         }
@@ -162,9 +183,11 @@ impl World {
 
     /// Runs a step alone. Returns `None` if it would have had another result.
     fn after_step(&self, step: &SerialStep<'_>, values: &Values) -> Option<Values> {
-        let current = |at: Participant, key: &Bytes| values.get(&(at.group.0, key.clone())).and_then(|all| all.last());
+        let current = |at: Participant, key: &Bytes| {
+            values.get(&(self.root_of(at.group.0), key.clone())).and_then(|all| all.last())
+        };
         let plan = match (step.input, step.reply) {
-            (Input::Commit { plan, .. }, _) => plan,
+            (Input::Commit { plan, .. }, _) => self.applied_plan(plan).unwrap_or(plan),
             (Input::Read { parts: reads, .. }, Some(Reply::Values { parts, .. })) => {
                 let expected = reads.iter().flat_map(|read| read.keys.iter().map(|key| current(read.participant, key)));
                 let seen = parts.iter().flat_map(|part| &part.observed).map(|seen| seen.value.as_ref());
@@ -187,7 +210,7 @@ impl World {
             for write in planned.part.writes.iter().filter(|_| step.reply.is_none()) {
                 let value = write.mutation.value().expect("the check supports only puts").clone();
                 let value = VersionedValue { value, version: self.version_of(plan, at)?, expires_at_ms: 0 };
-                after.entry((at.group.0, write.key.clone())).or_default().push(value);
+                after.entry((self.root_of(at.group.0), write.key.clone())).or_default().push(value);
             }
         }
         let has_failed = matches!(step.reply, Some(Reply::ConditionFailed { .. }));

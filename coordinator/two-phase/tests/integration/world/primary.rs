@@ -1,13 +1,13 @@
 //! What the primary of a group does besides applying commands: it finishes transactions without their coordinator, and
 //! looks up the intents that a read has found. The simulation of whole nodes runs the production code for these tasks.
 
-use super::replica::{Operation, Replica, Response, resolve};
+use super::replica::{Operation, Replica, Response, place, resolve};
 use super::shared::{Shared, hash};
 use super::{Flight, Source, World, show};
+use bytes::Bytes;
 use fulcrum_two_phase::CallId;
 use fulcrum_types::{
-    Answer, CutAnswer, Decision, RequestError, TransactionAnswer, TransactionId, TransactionOperation,
-    TransactionState, Verdict, in_doubt,
+    Answer, CutAnswer, RequestError, Tally, TransactionAnswer, TransactionId, TransactionOperation, Verdict, in_doubt,
 };
 
 /// The timeouts of a primary, in milliseconds.
@@ -35,6 +35,16 @@ struct TrackedTransaction {
     heartbeat_ms: u64,
     /// A bit for each group that has confirmed the commit.
     confirmed: u64,
+    is_in_doubt: bool,
+    /// The votes that the calls in flight have found.
+    tally: Option<Shared<Tally>>,
+}
+
+impl TrackedTransaction {
+    fn take_unasked(&mut self) -> Vec<u64> {
+        let groups = self.tally.as_mut().map(|tally| tally.change(None, || 0, Tally::take_unasked));
+        groups.into_iter().flatten().map(|participant| participant.group.0).collect()
+    }
 }
 
 impl Group {
@@ -47,7 +57,8 @@ impl Group {
     pub fn key(&self) -> u64 {
         let mut confirmed = 0;
         for tracked in &self.tracked {
-            confirmed ^= hash(&[tracked.id.sequence.0, tracked.confirmed]);
+            confirmed ^=
+                hash(&[tracked.id.sequence.0, tracked.confirmed, tracked.tally.as_ref().map_or(0, Shared::key)]);
         }
         hash(&[self.replica.key(), self.pin.as_ref().map_or(0, Shared::key), self.ahead_ms, confirmed])
     }
@@ -59,7 +70,9 @@ impl Group {
     /// Tracks exactly the open transactions.
     fn track(&mut self, now_ms: u64) {
         let open = &self.replica.open;
-        self.tracked.retain(|tracked| open.iter().any(|open| open.id == tracked.id));
+        self.tracked.retain(|tracked| {
+            open.iter().any(|open| (open.id, open.tally.is_some()) == (tracked.id, tracked.is_in_doubt))
+        });
         for open in open {
             if self.tracked.iter().all(|tracked| tracked.id != open.id) {
                 self.tracked.push(TrackedTransaction {
@@ -67,6 +80,8 @@ impl Group {
                     since_ms: now_ms,
                     heartbeat_ms: now_ms,
                     confirmed: 0,
+                    is_in_doubt: open.tally.is_some(),
+                    tally: None,
                 });
             }
         }
@@ -106,23 +121,49 @@ impl World {
         response
     }
 
-    /// Looks up the intents of a read at their home groups. Committed ones replace the old values.
+    /// Looks up the intents of a read at their participants. Committed ones replace the old values.
     fn with_committed_intents(&mut self, response: &Response) -> Shared<Response> {
         let mut response = response.clone();
         for (position, intent) in std::mem::take(&mut response.intents) {
             let look_up = Shared::new(Operation::Transaction(TransactionOperation::LookUp(intent.id)));
-            let answer = self.execute(intent.home.group.0, &look_up);
-            let Ok(Answer::Transaction(TransactionAnswer::State(state))) = &answer.result else {
-                return Response::failed(RequestError::Locked { by: intent.id });
-            };
-            if let TransactionState::Decided(Decision::Committed { fingerprint, .. }) = state
-                && *fingerprint == intent.fingerprint
+            let mut tally = Tally::new(intent.home, None);
+            while tally.state().is_none() {
+                for group in tally.take_unasked() {
+                    let answer = self.execute(group.group.0, &look_up);
+                    let Ok(Answer::Transaction(TransactionAnswer::State(state))) = &answer.result else {
+                        return Response::failed(RequestError::Locked { by: intent.id });
+                    };
+                    tally.count(group, state.clone());
+                }
+            }
+            if matches!(tally.verdict(), Some(Verdict::Commit { fingerprint, .. }) if fingerprint == intent.fingerprint)
                 && let Ok(Answer::Transaction(TransactionAnswer::Observations(values))) = &mut response.result
             {
                 values.observed[position] = intent.becomes;
             }
         }
         Shared::new(response)
+    }
+
+    /// Whether a group can seal the slot of `key` now.
+    pub fn can_split(&self, number: u64, key: &Bytes) -> bool {
+        let group = &self.groups[&number];
+        let seal = Shared::new(Operation::Seal(key.clone(), self.groups.len() as u64 + 1));
+        super::execute(&self.cache, &mut group.replica.clone(), &seal, self.now_ms + group.ahead_ms).result.is_ok()
+    }
+
+    /// Gives the slot of `key` to a new group, with the next number. Locks in that slot prevent it.
+    pub fn split(&mut self, parent: u64, key: &Bytes) {
+        let child = self.groups.len() as u64 + 1;
+        if !self.can_split(parent, key) {
+            return self.note(|| format!("g{parent} cannot seal a slot with locks"));
+        }
+        self.note(|| format!("g{parent} gives {} to g{child}", key.escape_ascii()));
+        self.execute(parent, &Shared::new(Operation::Seal(key.clone(), child)));
+        self.groups.insert(child, Group { tracked: Vec::new(), ..self.groups[&parent].clone() });
+        for number in [child, parent] {
+            self.execute(number, &Shared::new(Operation::Settle(key.clone(), number)));
+        }
     }
 
     /// Replaces the primary of a group. The new one knows only the store, and receives no responses to earlier calls.
@@ -147,7 +188,7 @@ impl World {
     pub(super) fn check_timeouts(&mut self, number: u64) {
         for open in self.groups[&number].replica.open.clone() {
             let Some(tracked) = self.group(number).tracked(open.id) else { continue };
-            let due_ms = if open.is_in_doubt {
+            let due_ms = if open.tally.is_some() {
                 (tracked.heartbeat_ms + IN_DOUBT_TIMEOUT).min(tracked.since_ms + IN_DOUBT_MAX)
             } else {
                 tracked.since_ms + RESEND_COMMIT_AFTER
@@ -164,15 +205,22 @@ impl World {
         self.groups[&number].up && !is_asking
     }
 
-    /// Lets a group ask for the decision of a transaction in doubt, or send an unresolved commit to the participants.
+    /// Lets a group close the votes of a transaction in doubt, or send an unresolved commit to the groups that need it.
     pub fn recover(&mut self, number: u64, id: TransactionId) {
         let group = self.group(number);
-        let confirmed = group.tracked(id).map_or(0, |tracked| tracked.confirmed);
         let Some(open) = group.replica.open.iter().find(|open| open.id == id).cloned() else { return };
-        for to in open.to.into_iter().filter(|to| confirmed & (1 << to) == 0) {
-            self.note(|| format!("g{number} asks g{to} to {}", show::operation(&open.call)));
+        let Some(tracked) = group.tracked(id) else { return };
+        tracked.tally = open.tally;
+        let mut groups = tracked.take_unasked();
+        groups.extend(open.to.into_iter().filter(|to| tracked.confirmed & (1 << to) == 0));
+        self.call_groups(number, id, groups, &open.call);
+    }
+
+    fn call_groups(&mut self, number: u64, id: TransactionId, groups: Vec<u64>, call: &Shared<Operation>) {
+        for to in groups {
+            self.note(|| format!("g{number} asks g{to} to {}", show::operation(call)));
             let deadline_ms = self.now_ms + CALL_TIMEOUT;
-            self.flights.push(Flight::new(Source::Group(number, id), CallId(0), to, open.call.clone(), deadline_ms));
+            self.flights.push(Flight::new(Source::Group(number, id), CallId(0), to, call.clone(), deadline_ms));
         }
     }
 
@@ -181,12 +229,19 @@ impl World {
         let group = self.group(number);
         let Some(open) = group.replica.open.iter().find(|open| open.id == id && group.up).cloned() else { return };
         match &response.result {
-            Ok(Answer::Transaction(TransactionAnswer::Decision(decision))) => {
-                let (verdict, situation) = match *decision {
-                    Decision::Committed { fingerprint, .. } => (Verdict::Commit(fingerprint), "commit after doubt"),
-                    Decision::Aborted(cause) => (Verdict::Abort { of: None, cause }, "abort after doubt"),
+            Ok(Answer::Transaction(TransactionAnswer::State(state))) => {
+                let Some(tracked) = group.tracked(id) else { return };
+                let Some(tally) = &mut tracked.tally else { return };
+                tally.change(None, || 0, |tally| tally.count(place(from), state.clone()));
+                let Some(verdict) = tally.verdict() else {
+                    let groups = tracked.take_unasked();
+                    return self.call_groups(number, id, groups, &open.call);
                 };
-                self.situations.push(situation);
+                self.situations.push(match &verdict {
+                    Verdict::Commit { votes, .. } if votes.is_empty() => "commit after doubt",
+                    Verdict::Commit { .. } => "commit by closed votes",
+                    Verdict::Abort { .. } => "abort after doubt",
+                });
                 self.execute(number, &resolve(id, verdict));
             }
             Ok(Answer::Transaction(TransactionAnswer::Resolved(_))) => {

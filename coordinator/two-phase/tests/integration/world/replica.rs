@@ -5,15 +5,17 @@
 
 use super::shared::Shared;
 use bytes::Bytes;
+use fulcrum_cluster::slot_of;
 use fulcrum_node::state_machine::{
-    ApplyOutcome, Command, Intent, Limits, PinnedState, StateMachine, TransactionEvent, TransactionReadError,
-    TransactionRecord, queries,
+    ApplyOutcome, ApplyRejection, Command, Intent, Limits, PinnedState, StateMachine, TransactionEvent,
+    TransactionReadError, TransactionRecord, queries,
 };
-use fulcrum_storage::{Generation, MemoryDisk, Store};
+use fulcrum_storage::{Generation, MemoryDisk, Reader, Space, Store, group_range};
 use fulcrum_types::{
-    AbortCause, Answer, CutStep, Decide, Entry, Fingerprint, KeyRange, LogPosition, Observed, Participant, Payload,
-    RangeCheck, RangeQuery, ReplicatedTime, RequestError, Resolution, ScanQuery, TransactionAnswer, TransactionId,
-    TransactionOperation, Verdict, Version, VersionedValue,
+    AbortCause, Answer, Close, CutStep, Entry, Fingerprint, GroupId, KeyRange, LogPosition, MapVersion, Observed,
+    Participant, Payload, RangeCheck, RangeQuery, ReplicatedTime, RequestError, Resolution, ScanQuery, Slot, SlotSet,
+    SplitPlan, SplitStep, Tally, TransactionAnswer, TransactionId, TransactionOperation, Verdict, Version,
+    VersionedValue,
 };
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -28,6 +30,10 @@ pub fn place(group: u64) -> Participant {
     Participant::new(1, group)
 }
 
+pub fn slot(key: &[u8]) -> Slot {
+    slot_of(key, Limits::default().partitioning)
+}
+
 /// An input of a replica.
 #[derive(Clone, Debug)]
 pub enum Operation {
@@ -35,6 +41,10 @@ pub enum Operation {
     Cut(CutStep),
     /// Reads keys as a cut does, with the versions of the intents that had committed.
     ReadPin(Vec<Bytes>, Vec<Version>),
+    /// Seals the slot of a key for a child. The result is an error if the slot has locks.
+    Seal(Bytes, u64),
+    /// Turns the sealed state into that of the parent or of the child.
+    Settle(Bytes, u64),
     /// Removes expired records.
     Sweep,
     /// Begins an epoch with a state machine that knows only the store.
@@ -60,8 +70,10 @@ impl Response {
 #[derive(Clone)]
 pub struct OpenTransaction {
     pub id: TransactionId,
-    pub is_in_doubt: bool,
+    /// The group's own vote, if the transaction is in doubt.
+    pub tally: Option<Shared<Tally>>,
     pub call: Shared<Operation>,
+    /// The groups that need an unresolved commit.
     pub to: Vec<u64>,
 }
 
@@ -77,6 +89,7 @@ pub struct History {
 }
 
 struct Machine {
+    group: GroupId,
     store: Store,
     state: StateMachine,
 }
@@ -96,6 +109,10 @@ pub struct Replica {
     me: Participant,
     max_age: Duration,
     log: Vec<Entry>,
+    /// The parent of a child, and the length of its log at the seal.
+    pub fork: Option<(GroupId, usize)>,
+    /// The key that a split has given to the child.
+    pub moved: Option<Bytes>,
     machine: LazyMachine,
     pub history: History,
 
@@ -121,6 +138,8 @@ impl Replica {
             me: place(group),
             max_age: Duration::from_millis(max_age_ms),
             log: Vec::new(),
+            fork: None,
+            moved: None,
             machine: LazyMachine::default(),
             history: History::default(),
             open: Vec::new(),
@@ -130,24 +149,56 @@ impl Replica {
     }
 
     /// Opens a state machine that keeps a commit no longer than it must, so that tests reach the end of that time.
-    fn open_state(&self, store: &Store) -> StateMachine {
+    fn open_state(&self, store: &Store, group: GroupId) -> StateMachine {
         let limits = Limits { max_transaction_age: self.max_age, retention: Duration::ZERO, ..Limits::default() };
-        StateMachine::open(store, self.me.group, GENERATION, limits, CACHE_BYTES).unwrap()
+        StateMachine::open(store, group, GENERATION, limits, CACHE_BYTES).unwrap()
+    }
+
+    /// Opens a state machine on a copy of another group's state, or on an empty store.
+    fn new_machine(&self, group: GroupId, parent: Option<&Machine>) -> Machine {
+        let (backend, _) = MemoryDisk::new().open(Arc::new(|_| {}));
+        let mut store = Store::new(Box::new(backend));
+        if let Some(parent) = parent {
+            let range = group_range(parent.group);
+            for (key, value) in parent.store.range(Space::State, &range.start, &range.end).map(Result::unwrap) {
+                store.put(Space::State, [&group.0.to_be_bytes(), &key[8..]].concat().into(), value);
+            }
+        }
+        Machine { group, state: self.open_state(&store, group), store }
     }
 
     fn replay(&self, entries: &[Entry]) -> Machine {
-        let (backend, _) = MemoryDisk::new().open(Arc::new(|_| {}));
-        let store = Store::new(Box::new(backend));
-        let mut machine = Machine { state: self.open_state(&store), store };
-        for entry in entries {
+        let mut machine = self.new_machine(self.fork.map_or(self.me.group, |(parent, _)| parent), None);
+        for (done, entry) in (1..).zip(entries) {
             self.apply(&mut machine, entry);
+            if self.fork.is_some_and(|(_, sealed_at)| sealed_at == done) {
+                machine = self.new_machine(self.me.group, Some(&machine));
+            }
         }
         machine
     }
 
+    /// Ends a split in a sealed replica, which becomes the group `number`.
+    fn settle(&mut self, key: &Bytes, number: u64, now_ms: u64) -> Result<Answer, RequestError> {
+        let is_child = place(number) != self.me;
+        self.moved = Some(key.clone());
+        self.history.values.retain(|stored, _| (stored == key) == is_child);
+        if !is_child {
+            let owned = SlotSet::ALL - SlotSet::from_iter([slot(key)]);
+            let step = SplitStep { owned, map_version: MapVersion(3), plan: None, seals: false };
+            return self.propose(Some(Command::Split(Box::new(step))), now_ms);
+        }
+
+        self.fork = Some((self.me.group, self.log.len()));
+        self.me = place(number);
+        self.machine = LazyMachine::default();
+        self.history.applied.clear();
+        self.propose(None, now_ms)
+    }
+
     fn apply(&self, machine: &mut Machine, entry: &Entry) -> (ApplyOutcome, Vec<TransactionEvent>) {
         if entry.payload == Payload::Noop {
-            machine.state = self.open_state(&machine.store);
+            machine.state = self.open_state(&machine.store, machine.group);
         }
         let outcome = machine.state.apply(&mut machine.store, entry).unwrap();
         (outcome, machine.state.take_events())
@@ -158,18 +209,18 @@ impl Replica {
     }
 
     pub fn value(&self, key: &Bytes) -> Observed {
-        let Machine { store, state } = &mut *self.machine();
+        let Machine { store, state, .. } = &mut *self.machine();
         state.observe(store, key).unwrap()
     }
 
     pub fn record(&self, id: TransactionId) -> Option<TransactionRecord> {
-        let Machine { store, state } = &*self.machine();
+        let Machine { store, state, .. } = &*self.machine();
         state.transactions().record(store, id).unwrap()
     }
 
     /// Returns the check of a range that was read after the entry `index`.
     pub fn range_at(&self, index: usize, range: KeyRange) -> Option<RangeCheck> {
-        let Machine { store, state } = self.replay(self.log.get(..index)?);
+        let Machine { store, state, .. } = self.replay(self.log.get(..index)?);
         Some(state.observe_range(&store, &RangeQuery { range, ..RangeQuery::default() }, &mut 0).unwrap().check)
     }
 
@@ -180,10 +231,16 @@ impl Replica {
             Operation::Transaction(read) if read.is_read() => self.read(read, &mut intents).map(Answer::Transaction),
             Operation::Transaction(write) => self.propose(Some(self.command_of(write.clone())), now_ms),
             Operation::Cut(step) => self.propose(Some(Command::Cut(step.clone())), now_ms),
+            Operation::Seal(key, child) => {
+                let plan = Some(SplitPlan { child: GroupId(*child), slots: SlotSet::from_iter([slot(key)]) });
+                let step = SplitStep { owned: SlotSet::ALL, map_version: MapVersion(2), plan, seals: true };
+                self.propose(Some(Command::Split(Box::new(step))), now_ms)
+            }
+            Operation::Settle(key, number) => self.settle(key, *number, now_ms),
             Operation::Sweep => self.propose(Some(Command::Sweep { retry_clock_ms: 0 }), now_ms),
             Operation::Restart => self.propose(None, now_ms),
             Operation::ReadPin(keys, committed) => {
-                let Machine { store, state } = &*self.machine();
+                let Machine { store, state, .. } = &*self.machine();
                 let pin = PinnedState::open(store, self.me.group, GENERATION, state.time(), committed).unwrap();
                 Ok(Answer::Values(pin.get(keys).unwrap()))
             }
@@ -195,10 +252,10 @@ impl Replica {
         match operation {
             TransactionOperation::Transact(request) => Command::Transact { at: self.me, request },
             TransactionOperation::Prepare(request) => {
-                assert_eq!(request.home == self.me, request.decides(), "only the home group must receive votes");
+                assert!(request.home == self.me || !request.decides(), "only the home group must receive votes");
                 Command::Prepare { at: self.me, request, give_way: None }
             }
-            TransactionOperation::Decide(decide) => Command::Decide(decide),
+            TransactionOperation::Close(close) => Command::Close(close),
             TransactionOperation::Resolve(resolutions) => Command::Resolve(resolutions),
             TransactionOperation::Forget(ids) => Command::Forget(ids),
             read => unreachable!("{} is a read", read.name()),
@@ -210,11 +267,10 @@ impl Replica {
         operation: &TransactionOperation,
         intents: &mut Vec<(usize, Intent)>,
     ) -> Result<TransactionAnswer, RequestError> {
-        let Machine { store, state } = &mut *self.machine();
+        let Machine { store, state, .. } = &mut *self.machine();
         let answer = match operation {
-            TransactionOperation::LookUp(id) => queries::look_up(state, store, *id, None),
-            TransactionOperation::LookUpBySlot { id, home_slot } => {
-                queries::look_up(state, store, *id, Some(*home_slot))
+            TransactionOperation::LookUp(id) | TransactionOperation::LookUpBySlot { id, .. } => {
+                Ok(TransactionAnswer::State(state.state_of(store, *id).unwrap()))
             }
             TransactionOperation::Read { keys, ranges, .. } => {
                 for (position, key) in keys.iter().enumerate() {
@@ -256,6 +312,15 @@ impl Replica {
         match outcome {
             ApplyOutcome::Transaction(answer) => Ok(Answer::Transaction(answer)),
             ApplyOutcome::Cut(answer) => Ok(Answer::Cut(answer)),
+            ApplyOutcome::Noop if matches!(&command, Some(Command::Split(step)) if step.seals) => {
+                Err(RequestError::SlotMoving)
+            }
+            // Without a record of another plan, the slot has moved. The map of a real node shows that.
+            ApplyOutcome::Rejected(ApplyRejection::SlotMoving)
+                if !command.as_ref().and_then(id_of).is_some_and(|id| prepared.contains_key(&id)) =>
+            {
+                Err(RequestError::WrongGroup { map_version: MapVersion(3) })
+            }
             ApplyOutcome::Rejected(rejection) => Err(rejection.into()),
             ApplyOutcome::Blocked { by } => Err(RequestError::Locked { by }),
             _ => Ok(Answer::Transaction(TransactionAnswer::Done)),
@@ -270,32 +335,42 @@ impl Replica {
 
     /// Updates the fields that describe the state, and adds new values to the history.
     fn describe_state(&mut self) {
-        let Some(Machine { store, state }) = self.machine.0.get_mut() else { return };
+        let Some(Machine { store, state, .. }) = self.machine.0.get_mut() else { return };
         let transactions = state.transactions();
         self.locked_keys = transactions.locked_keys();
         self.next_expiry_ms = transactions.next_expiry_ms();
 
         self.open.clear();
         for (id, prepared) in transactions.prepared() {
-            let fingerprint = Some(prepared.fingerprint);
-            let decide = Decide { id, fingerprint, cause: AbortCause::Abandoned, home_slot: None };
-            let call = Shared::new(Operation::Transaction(TransactionOperation::Decide(decide)));
-            self.open.push(OpenTransaction { id, is_in_doubt: true, call, to: vec![prepared.home.group.0] });
+            let close = Close { id, cause: AbortCause::Abandoned, home_slot: None };
+            let call = Shared::new(Operation::Transaction(TransactionOperation::Close(close)));
+            let tally = Some(Shared::new(Tally::beginning_with(self.me, prepared.state(), None)));
+            self.open.push(OpenTransaction { id, tally, call, to: Vec::new() });
         }
         for (id, commit) in transactions.unresolved() {
-            let others = commit.parts.iter().filter(|part| part.participant != self.me);
-            let to = others.map(|part| part.participant.group.0).collect();
-            let call = resolve(id, Verdict::Commit(commit.fingerprint));
-            self.open.push(OpenTransaction { id, is_in_doubt: false, call, to });
+            let (groups, verdict) = commit.announcement();
+            let to = groups.iter().filter(|group| **group != self.me).map(|other| other.group.0).collect();
+            self.open.push(OpenTransaction { id, tally: None, call: resolve(id, verdict), to });
         }
 
         let all = ScanQuery::new(KeyRange::default(), u32::MAX, u32::MAX);
         for (key, value) in state.scan(store, &all, None).unwrap().rows {
+            if self.moved.as_ref().is_some_and(|moved| (*moved == key) != self.fork.is_some()) {
+                continue;
+            }
             let values = self.history.values.entry(key).or_default();
             if values.last() != Some(&value) {
                 values.push(value);
             }
         }
+    }
+}
+
+fn id_of(command: &Command) -> Option<TransactionId> {
+    match command {
+        Command::Transact { request, .. } => Some(request.id),
+        Command::Prepare { request, .. } => Some(request.id),
+        _ => None,
     }
 }
 
@@ -317,14 +392,16 @@ impl History {
                 let fingerprint = match command {
                     Some(Command::Transact { request, .. }) => request.fingerprint,
                     Some(Command::Prepare { request, .. }) => request.fingerprint,
-                    _ => unreachable!("{command:?} cannot commit"),
+                    // The home group was prepared, and has reported `Released` too.
+                    _ => return,
                 };
-                self.note_decision(id, true);
                 self.note_applied(id, (fingerprint, version));
             }
             TransactionEvent::Released { id, committed: true } => self.note_applied(id, prepared[&id]),
-            // `Expired` is no decision. The group may have deleted the record of a commit.
-            TransactionEvent::Aborted(id, cause) if cause != AbortCause::Expired => self.note_decision(id, false),
+            TransactionEvent::Refused(id, _) => self.note_decision(id, false),
+            TransactionEvent::InvalidAbort(id) => {
+                self.broken.push(format!("a group has received an abort of the committed {id}"))
+            }
             _ => {}
         }
     }
@@ -336,6 +413,7 @@ impl History {
     }
 
     fn note_applied(&mut self, id: TransactionId, (fingerprint, version): (Fingerprint, Version)) {
+        self.note_decision(id, true);
         if self.applied.insert((id, fingerprint), version).is_some() {
             self.broken.push(format!("a group has applied {id} twice"));
         }

@@ -58,7 +58,8 @@ fn decision(decision: &Decision) -> String {
 fn resolution(resolution: &Resolution) -> String {
     let name = id(resolution.id);
     match resolution.verdict {
-        Verdict::Commit(_) => format!("{name} committed"),
+        Verdict::Commit { ref votes, .. } if votes.is_empty() => format!("{name} committed"),
+        Verdict::Commit { ref votes, .. } => format!("{name} committed by {}", parts(votes)),
         Verdict::Abort { cause: why, .. } => format!("{name} aborted: {}", cause(why)),
     }
 }
@@ -80,11 +81,11 @@ fn transaction_operation(operation: &TransactionOperation) -> String {
             format!("commit {} with {}", id(prepare.id), parts(&prepare.votes))
         }
         TransactionOperation::Prepare(prepare) => format!("prepare {}", id(prepare.id)),
-        TransactionOperation::Decide(decide) if decide.home_slot.is_some() => {
-            format!("decide {} as the slot's owner: abort: {}", id(decide.id), cause(decide.cause))
+        TransactionOperation::Close(close) if close.home_slot.is_some() => {
+            format!("close {} as the slot's owner: {}", id(close.id), cause(close.cause))
         }
         TransactionOperation::LookUpBySlot { id: one, .. } => format!("look up {} as the slot's owner", id(*one)),
-        TransactionOperation::Decide(decide) => format!("decide {}: abort: {}", id(decide.id), cause(decide.cause)),
+        TransactionOperation::Close(close) => format!("close {}: {}", id(close.id), cause(close.cause)),
         TransactionOperation::Resolve(all) => {
             format!("resolve {}", all.iter().map(resolution).collect::<Vec<_>>().join(", "))
         }
@@ -108,7 +109,10 @@ fn and_ranges(count: usize) -> String {
 fn state(state: &TransactionState) -> String {
     match state {
         TransactionState::Decided(known) => decision(known),
-        TransactionState::Promised { home } => format!("undecided, home {}", group(home.group.0)),
+        TransactionState::Promised { plan, version } => {
+            format!("prepared@{}, home {}", version.0, group(plan.home.group.0))
+        }
+        TransactionState::Resolved { version, .. } => format!("resolved@{}", version.0),
         TransactionState::NotSeen => "not seen".into(),
         TransactionState::Expired => "expired".into(),
     }
@@ -132,7 +136,8 @@ pub fn answer(result: &Result<Answer, RequestError>) -> String {
         }
         Ok(Answer::Cut(CutAnswer::Resumed { verdicts, .. })) => {
             let committed = verdicts.iter().filter(|verdict| matches!(verdict, CutVerdict::Committed(_)));
-            format!("resumed with {} committed", committed.count())
+            let prepared = verdicts.iter().filter(|verdict| matches!(verdict, CutVerdict::Prepared(_)));
+            format!("resumed with {} committed and {} prepared", committed.count(), prepared.count())
         }
         Ok(Answer::Cut(CutAnswer::Lapsed)) => "lapsed".into(),
         Ok(_) => "done".into(),
@@ -145,7 +150,7 @@ fn transaction_answer(answer: &TransactionAnswer) -> String {
         TransactionAnswer::Vote(Vote::Prepared { version }) => format!("prepared@{}", version.0),
         TransactionAnswer::Vote(Vote::Refused(why)) => format!("refused: {}", cause(*why)),
         TransactionAnswer::Vote(Vote::Resolved { version }) => format!("resolved@{}", version.0),
-        TransactionAnswer::Vote(Vote::Decided(known)) | TransactionAnswer::Decision(known) => decision(known),
+        TransactionAnswer::Vote(Vote::Decided(known)) => decision(known),
         TransactionAnswer::Resolved(found) => {
             let word = |found: &Resolved| match found {
                 Resolved::Now => "now",

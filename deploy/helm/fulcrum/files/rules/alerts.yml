@@ -130,7 +130,7 @@ groups:
           or group by (cluster) (kind:fulcrum_problem{kind="failed_calls"})
           and on (cluster) keyspace:fulcrum_failed_calls:ratio_rate2m > 0.01
 
-      # A transaction waits for its home group, which can belong to any keyspace.
+      # A transaction waits for its other groups, which can belong to any keyspace.
       - record: kind:fulcrum_problem
         labels: { kind: in_doubt }
         expr: >-

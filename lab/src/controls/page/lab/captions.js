@@ -196,11 +196,11 @@ const SENT = {
   commit: ({ text, group }, { who }) =>
     major(
       withText("commit", text),
-      `All votes are yes. ${sentence(who)} asks the home group g${group} to record the commit.`,
+      `All other votes are yes. ${sentence(who)} asks the home group g${group} to record the commit.`,
     ),
-  decide: ({ group }, { who }) =>
-    major("abort unless decided", `${who} asks the home group g${group} to abort, unless it has decided already.`),
-  look_up: ({ group }, { who }) => major("decision?", `${who} asks the home group g${group} for the decision.`),
+  close: ({ group }, { who }) =>
+    major("close", `${who} asks g${group} for its vote. If the group has not voted yet, it must vote no.`),
+  look_up: ({ group }, { who }) => major("vote?", `${who} asks g${group} for its vote, or for the decision.`),
   resolve: ({ text, group }, { who }) => major("resolve", `Phase 2: ${who} tells g${group} the decision: ${text}.`),
   forget: ({ group }, { who }) => minor("forget", `${who} tells g${group} that every group knows the decision.`),
 
@@ -223,7 +223,10 @@ function answer({ kind, text, cause, group }, { who, to }) {
   if (asked === "commit" && text === "committed") {
     return major(label, "The decision is in the home group's replicated log, so the transaction is committed.");
   }
-  if (["commit", "decide", "look_up", "transact"].includes(asked)) {
+  if (text === "yes" && ["commit", "close", "look_up"].includes(asked)) {
+    return major(label, `Group g${group} answers that it has voted yes.`);
+  }
+  if (["commit", "close", "look_up", "transact"].includes(asked)) {
     const outcome = inWords(text.replace(/^no:/, "aborted:"));
     return major(label, `Group g${group} answers that the transaction is ${outcome}.`);
   }

@@ -78,10 +78,10 @@ impl DirtyKeys {
                 }
             }
             Ok(Command::Transact { request, .. }) => self.mark_writes(&request.part),
-            // The home group can commit before this replica has applied the prepare.
+            // The transaction can commit before this replica has applied the prepare.
             Ok(Command::Prepare { request, .. }) => self.mark_writes(&request.part),
             // A resolution changes only the keys of an earlier prepare, which have marks or intents.
-            Ok(Command::Resolve(_) | Command::Decide(_)) => {}
+            Ok(Command::Resolve(_) | Command::Close(_)) => {}
             Ok(Command::Forget(_) | Command::Cut(_) | Command::Sweep { .. }) => {}
             Ok(Command::Split(_) | Command::Upgrade(_)) | Err(_) => self.all_dirty_through = entry.position.index,
         }

@@ -106,7 +106,7 @@ impl LocalReplica {
         part: &'a Part,
     ) -> Result<RequestEffect<'a>, StorageError> {
         let mut effect = RequestEffect::default();
-        let is_new = self.machine.state_of(store, id)? == Some(TransactionState::NotSeen);
+        let is_new = self.machine.state_of(store, id)? == TransactionState::NotSeen;
         for write in &part.writes {
             let sent_bytes = write.key.len() + write.mutation.value().map_or(0, Bytes::len);
             if is_new {

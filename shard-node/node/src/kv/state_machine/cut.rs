@@ -230,5 +230,6 @@ fn describe(writer: &EntryWriter<'_>, transactions: &Transactions, request: &Cut
         point: CutPoint { position: writer.moment.position(), time: writer.moment.time },
         slots: writer.ownership.served_slots().map(|slots| slots.len() as u32),
         prepared: prepared.collect(),
+        plans: transactions.home_plans(),
     })
 }

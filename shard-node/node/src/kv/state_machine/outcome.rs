@@ -2,9 +2,7 @@
 
 use fulcrum_storage::StorageError;
 use fulcrum_types::codec::Malformed;
-use fulcrum_types::{
-    CutAnswer, GroupId, Index, Participant, RequestError, TransactionAnswer, TransactionId, WriteOutcome,
-};
+use fulcrum_types::{CutAnswer, GroupId, Index, RequestError, TransactionAnswer, TransactionId, WriteOutcome};
 
 /// Result of applying an entry. It is the same on every replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,17 +74,6 @@ pub enum ApplyRejection {
     /// The group does not serve a slot of the request, or a split has changed the participants of the transaction.
     #[error("a slot of the request is moving to another group")]
     SlotMoving,
-    /// Another group is the home group of the transaction.
-    #[error(
-        "this group cannot decide transaction {id}; nothing was changed; ask its home group, {} of keyspace {}",
-        home.group, home.keyspace
-    )]
-    NotTheHome {
-        /// The transaction.
-        id: TransactionId,
-        /// The home group.
-        home: Participant,
-    },
 }
 
 impl From<ApplyRejection> for RequestError {

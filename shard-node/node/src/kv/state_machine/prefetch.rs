@@ -26,7 +26,7 @@ impl StateMachine {
                     self.prefetch_transaction(store, id, now);
                 }
             }
-            Some(Command::Decide(decide)) => self.prefetch_transaction(store, decide.id, now),
+            Some(Command::Close(close)) => self.prefetch_transaction(store, close.id, now),
             Some(Command::Resolve(resolutions)) => {
                 for resolution in resolutions {
                     self.prefetch_transaction(store, resolution.id, now);

@@ -1,32 +1,12 @@
-//! Answers the reads of the transaction protocol from the applied state: lookups, versioned values and validations.
+//! Answers the reads of the transaction protocol from the applied state: versioned values and validations.
 
 use super::{StateMachine, TransactionReadError};
 use bytes::Bytes;
 use fulcrum_cluster::key::LimitError;
 use fulcrum_cluster::limits::MAX_TRANSACTION_BYTES;
 use fulcrum_storage::{StorageError, Store};
-use fulcrum_types::{
-    IntentSeen, Observations, RangeCheck, RangeQuery, ReadCheck, RequestError, Slot, TransactionAnswer, TransactionId,
-    TransactionState, Validation,
-};
+use fulcrum_types::{IntentSeen, Observations, RangeCheck, RangeQuery, ReadCheck, TransactionAnswer, Validation};
 use std::collections::BTreeSet;
-
-/// Reads the state of a transaction. The sender has found this group by `home_slot`, if that is given.
-pub fn look_up(
-    machine: &StateMachine,
-    store: &Store,
-    id: TransactionId,
-    home_slot: Option<Slot>,
-) -> Result<TransactionAnswer, TransactionReadError> {
-    match machine.state_of(store, id)? {
-        // A coordinator with another cluster map may have chosen another home group. It will end the transaction.
-        Some(TransactionState::Promised { .. }) if home_slot.is_some() && machine.ownership().has_split() => {
-            Err(TransactionReadError::Rejected(RequestError::SlotMoving))
-        }
-        Some(state) => Ok(TransactionAnswer::State(state)),
-        None => Err(TransactionReadError::Rejected(not_its_home(id))),
-    }
-}
 
 /// Reads keys and ranges, with the versions that the commit will check.
 pub fn observe(
@@ -106,11 +86,4 @@ fn intents_seen(
         }
     }
     Ok(intents)
-}
-
-fn not_its_home(id: TransactionId) -> RequestError {
-    let reason = format!(
-        "this group is not the home group of transaction {id}; look up the transaction by its first written key"
-    );
-    RequestError::Invalid { reason }
 }

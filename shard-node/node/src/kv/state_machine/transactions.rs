@@ -18,7 +18,7 @@
 //! that every command needs is in memory ([`table`]): prepared transactions, locks, and commits that are not resolved
 //! everywhere.
 //!
-//! **Out of scope.** The primary handles lock waits, timeouts and requests to the home group (`kv`). The state of these
+//! **Out of scope.** The primary handles lock waits, timeouts and requests to other groups (`kv`). The state of these
 //! tasks is not replicated.
 
 mod conflicts;
@@ -50,9 +50,10 @@ use super::place::Place;
 use super::writer::EntryWriter;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
 use fulcrum_types::{
-    AbortCause, CutVerdict, Decision, ReplicatedTime, TransactionAnswer, TransactionId, Verdict, Vote,
+    AbortCause, CutVerdict, Decision, PlanOutline, ReplicatedTime, TransactionAnswer, TransactionId, Verdict, Vote,
 };
 use ranges::EntryRanges;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use table::OpenTransactions;
 
@@ -61,7 +62,7 @@ use table::OpenTransactions;
 pub enum TransactionEvent {
     /// The transaction was prepared and holds locks.
     Prepared(TransactionId),
-    /// The prepare was rejected, and a marker was stored.
+    /// The group voted no, and stored a marker.
     Refused(TransactionId, AbortCause),
     /// The locks were released.
     Released {
@@ -70,13 +71,11 @@ pub enum TransactionEvent {
         /// Whether its writes took effect.
         committed: bool,
     },
-    /// This home group recorded a commit that other participants must still resolve.
+    /// This group recorded a commit that another participant must still resolve.
     Unresolved(TransactionId),
     /// This home group recorded a commit.
     Committed(TransactionId),
-    /// This home group recorded an abort.
-    Aborted(TransactionId, AbortCause),
-    /// Every participant has resolved the transaction.
+    /// No other participant needs the record of the commit any more.
     Forgotten(TransactionId),
     /// An abort arrived for a transaction that is committed here. This is always a bug.
     InvalidAbort(TransactionId),
@@ -128,7 +127,7 @@ impl Transactions {
         self.open.prepared().get(&id)
     }
 
-    /// Commits recorded in this home group that some participant may not have resolved yet, oldest first.
+    /// Commits recorded in this group that some participant may not have resolved yet, oldest first.
     pub fn unresolved(&self) -> impl Iterator<Item = (TransactionId, &CommitRecord)> {
         self.open.unresolved().iter().map(|(id, committed)| (*id, committed))
     }
@@ -151,18 +150,13 @@ impl Transactions {
     /// Returns how a transaction ended in this group, as home group or as participant.
     pub(crate) fn verdict_on(&self, store: &Store, id: TransactionId) -> Result<Option<Verdict>, StorageError> {
         Ok(match self.record(store, id)? {
-            Some(
-                TransactionRecord::Committed(CommitRecord { fingerprint, .. })
-                | TransactionRecord::Resolved { fingerprint, .. },
-            ) => Some(Verdict::Commit(fingerprint)),
-            Some(TransactionRecord::Aborted(cause) | TransactionRecord::Refused(cause)) => {
-                Some(Verdict::Abort { of: None, cause })
-            }
+            Some(TransactionRecord::Committed(commit)) => Some(Verdict::recorded_commit(commit.fingerprint)),
+            Some(TransactionRecord::Refused(cause)) => Some(Verdict::Abort { of: None, cause }),
             Some(TransactionRecord::Prepared(_)) | None => None,
         })
     }
 
-    /// Returns whether this home group has committed a transaction. A participant may have resolved it since its own
+    /// Returns the vote of this paused group on a transaction. Another participant may have resolved it since its own
     /// pause, so a missing record means "not committed" only up to the maximum transaction age.
     pub(super) fn cut_verdict(
         &self,
@@ -172,9 +166,16 @@ impl Transactions {
     ) -> Result<CutVerdict, StorageError> {
         Ok(match self.record(store, id)? {
             Some(TransactionRecord::Committed(commit)) => CutVerdict::Committed(commit.fingerprint),
+            Some(TransactionRecord::Prepared(prepared)) => CutVerdict::Prepared(prepared.plan()),
             None if self.is_too_old(id, now) => CutVerdict::Expired,
-            Some(_) | None => CutVerdict::NotCommitted,
+            Some(TransactionRecord::Refused(_)) | None => CutVerdict::NotCommitted,
         })
+    }
+
+    /// Returns the plans of the transactions that this group has prepared as their home group.
+    pub(super) fn home_plans(&self) -> BTreeMap<TransactionId, PlanOutline> {
+        let own = self.prepared().filter(|(_, prepared)| prepared.home.group == self.place.group);
+        own.filter(|(_, prepared)| !prepared.only_locks()).map(|(id, prepared)| (id, prepared.plan())).collect()
     }
 
     /// Returns and clears the transaction events of the entries applied since the last call, in order.

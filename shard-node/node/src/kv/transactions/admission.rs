@@ -58,7 +58,7 @@ impl TransactionAdmission<'_> {
                 let give_way = self.lock_waits().gives_way_to(now, &request);
                 Command::Prepare { at: self.replica.as_participant(), request, give_way }
             }
-            TransactionOperation::Decide(decide) => Command::Decide(decide),
+            TransactionOperation::Close(close) => Command::Close(close),
             TransactionOperation::Resolve(resolutions) => self.admit_resolve(node, resolutions)?,
             TransactionOperation::Forget(ids) => Command::Forget(ids),
 
@@ -128,7 +128,7 @@ impl TransactionAdmission<'_> {
         }
 
         for resolution in &resolutions {
-            self.transactions.in_doubt.remember_verdict(self.replica, resolution.id, resolution.verdict);
+            self.transactions.in_doubt.remember_verdict(self.replica, resolution.id, &resolution.verdict);
             self.transactions.reservations.end_commit(resolution.id);
         }
         Ok(Command::Resolve(resolutions))
@@ -174,5 +174,8 @@ fn read_of(arrival: &Arrival, operation: TransactionOperation) -> Result<Read, R
 /// Whether a read looks up a transaction whose decision this replica has applied.
 pub(crate) fn knows_decision(replica: &LocalReplica, node: &NodeContext, read: &Read) -> Result<bool, ReplicaFault> {
     let ReadKind::Transactional(TransactionRead::LookUp(id, _)) = read.kind else { return Ok(false) };
-    Ok(matches!(replica.machine.state_of(&node.io.store, id)?, Some(TransactionState::Decided(_))))
+    Ok(matches!(
+        replica.machine.state_of(&node.io.store, id)?,
+        TransactionState::Decided(_) | TransactionState::Resolved { .. }
+    ))
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fulcrum_cluster::key::{validate_key, validate_range, validate_range_count, validate_range_limit, validate_value};
 use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
 use fulcrum_types::{
-    Condition, Decide, KeyRange, Mutation, Now, Part, PrepareRequest, ReplicatedTime, RequestError, TransactionId,
+    Close, Condition, KeyRange, Mutation, Now, Part, PrepareRequest, ReplicatedTime, RequestError, TransactionId,
     TransactionOperation,
 };
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ impl LocalReplica {
                 self.check_seen(node, request.seen)
             }
             TransactionOperation::Prepare(request) => self.check_prepare(node, request),
-            TransactionOperation::Decide(Decide { home_slot: Some(slot), .. }) => self.check_slot(node, *slot),
+            TransactionOperation::Close(Close { home_slot: Some(slot), .. }) => self.check_slot(node, *slot),
             TransactionOperation::Resolve(resolutions) => {
                 check_ids(resolutions.iter().map(|resolution| &resolution.id))
             }
@@ -50,7 +50,7 @@ impl LocalReplica {
             TransactionOperation::LookUpBySlot { home_slot, .. } => self.check_slot(node, *home_slot),
 
             // These requests name no keys.
-            TransactionOperation::Decide(_)
+            TransactionOperation::Close(_)
             | TransactionOperation::Heartbeat(_)
             | TransactionOperation::LookUp(_)
             | TransactionOperation::List { .. } => Ok(()),
@@ -172,14 +172,15 @@ impl LocalReplica {
         self.check_seen(node, request.seen)
     }
 
-    /// Checks that the home group's prepare carries the votes of all other participants, and that any other prepare
-    /// carries no votes.
+    /// Checks that a prepare carries no votes, or that it is the home group's and carries all other votes.
     fn check_votes(&self, request: &PrepareRequest) -> Result<(), RequestError> {
         let here = self.as_participant();
         let voters = request.votes.iter().map(|vote| vote.participant);
         let others = request.participants.iter().copied().filter(|other| *other != here);
         let has_expected_votes = if request.home == here {
-            request.only_locks() || (request.decides() && voters.eq(others))
+            let is_parallel =
+                !request.decides() && (2..=PrepareRequest::PARALLEL_MAX).contains(&request.participants.len());
+            request.only_locks() || is_parallel || (request.decides() && voters.eq(others))
         } else {
             request.votes.is_empty()
         };
@@ -188,9 +189,10 @@ impl LocalReplica {
         }
 
         Err(invalid(format!(
-            "a prepare at the home group ({}) must contain the votes of all other participants; any other prepare must \
-             contain none",
-            request.home.group
+            "a prepare at the home group ({}) must contain the votes of all other participants, or none if there are 2 \
+             to {} participants; any other prepare must contain none",
+            request.home.group,
+            PrepareRequest::PARALLEL_MAX
         )))
     }
 }

@@ -1,10 +1,10 @@
 //! In-doubt transactions: this replica has prepared them and does not know the decision. If the coordinator does not
-//! report the decision, the primary gets it from the home group.
+//! report the decision, the primary finds it from the votes.
 //!
 //! **Guarantees.** No transaction stays in doubt because its coordinator has died. The primary acts after
-//! `in_doubt_timeout` without a coordinator heartbeat, or after `in_doubt_max` despite heartbeats. It asks the home
-//! group to record an abort, and retries until the home group answers. The primary then applies the decision that the
-//! home group has recorded: this abort, or an earlier decision. A new primary restarts both timeouts.
+//! `in_doubt_timeout` without a coordinator heartbeat, or after `in_doubt_max` despite heartbeats. It closes the
+//! other participants, and retries until their votes show the decision. It never aborts for a timeout alone, because the
+//! last yes vote may have arrived. A new primary restarts both timeouts.
 //!
 //! **Protocol.** Each transaction has one scheduled timeout check. A coordinator heartbeat is cheap, because the
 //! primary only records its arrival time. If the check finds a new heartbeat, it schedules the next check.
@@ -18,24 +18,21 @@
 //! prepared transaction that never commits. They time out here too, and the primary releases them without a call.
 //! Limited read locks expire with their turn (`lock_turns`).
 
-use super::calls::{CallPurpose, GroupCalls};
+use super::calls::{GroupCalls, Inquiry};
 use super::lock_turns::LockTurns;
 use crate::context::NodeContext;
 use crate::kv::replica::LocalReplica;
 use crate::settings::NodeSettings;
 use crate::timers::DECIDE_RETRY_AFTER;
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
-use fulcrum_types::{
-    AbortCause, Answer, Answered, Decide, Decision, GroupId, Mono, PrepareRequest, Priority, RequestError, Resolution,
-    TransactionAnswer, TransactionId, TransactionOperation, Verdict,
-};
+use fulcrum_types::{AbortCause, GroupId, Mono, PrepareRequest, Priority, Resolution, Tally, TransactionId, Verdict};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Maximum number of calls in flight to one home group. The limit is per group, so an unresponsive home group does not
-/// delay transactions with other home groups.
-const CALLS_PER_HOME: usize = 256;
+/// Maximum number of inquiries in flight that begin at one group. The limit is per group, so an unresponsive group does
+/// not delay transactions with other groups.
+const CALLS_PER_GROUP: usize = 256;
 
 /// A transaction in doubt.
 struct Doubt {
@@ -44,7 +41,7 @@ struct Doubt {
     /// When the last heartbeat of the coordinator arrived.
     heartbeat: Option<Mono>,
     next_step: NextStep,
-    /// Whether this primary has asked the home group for the decision.
+    /// Whether this primary has asked other groups for the decision.
     was_asked: bool,
     /// Whether the transaction holds only read locks, and so waits for no decision.
     only_locks: bool,
@@ -67,9 +64,9 @@ impl Doubt {
 enum NextStep {
     /// The primary checks the transaction at this time.
     Check(Mono),
-    /// A call to its home group is in flight.
+    /// An inquiry that began at this group is in flight.
     Asked(GroupId),
-    /// The transaction is queued, because its home group is at the limit of calls in flight.
+    /// The transaction is queued, because this group is at the limit of calls in flight.
     Queued(GroupId),
 }
 
@@ -77,7 +74,7 @@ enum NextStep {
 #[derive(Default)]
 struct Schedule {
     checks: BTreeSet<(Mono, TransactionId)>,
-    /// Number of calls in flight to each home group.
+    /// Number of calls in flight to each group.
     calls: BTreeMap<GroupId, usize>,
     queued: BTreeMap<GroupId, BTreeSet<TransactionId>>,
 }
@@ -88,9 +85,9 @@ impl Schedule {
             NextStep::Check(due) => {
                 self.checks.insert((due, id));
             }
-            NextStep::Asked(home) => *self.calls.entry(home).or_default() += 1,
-            NextStep::Queued(home) => {
-                self.queued.entry(home).or_default().insert(id);
+            NextStep::Asked(group) => *self.calls.entry(group).or_default() += 1,
+            NextStep::Queued(group) => {
+                self.queued.entry(group).or_default().insert(id);
             }
         }
     }
@@ -100,16 +97,16 @@ impl Schedule {
             NextStep::Check(due) => {
                 self.checks.remove(&(due, id));
             }
-            NextStep::Asked(home) => {
-                if let Entry::Occupied(mut calls) = self.calls.entry(home) {
+            NextStep::Asked(group) => {
+                if let Entry::Occupied(mut calls) = self.calls.entry(group) {
                     *calls.get_mut() -= 1;
                     if *calls.get() == 0 {
                         calls.remove();
                     }
                 }
             }
-            NextStep::Queued(home) => {
-                if let Entry::Occupied(mut queued) = self.queued.entry(home) {
+            NextStep::Queued(group) => {
+                if let Entry::Occupied(mut queued) = self.queued.entry(group) {
                     queued.get_mut().remove(&id);
                     if queued.get().is_empty() {
                         queued.remove();
@@ -119,14 +116,14 @@ impl Schedule {
         }
     }
 
-    /// How many more calls may go to a home group.
-    fn room_at(&self, home: GroupId) -> usize {
-        CALLS_PER_HOME.saturating_sub(self.calls.get(&home).copied().unwrap_or(0))
+    /// How many more calls may go to a group.
+    fn room_at(&self, group: GroupId) -> usize {
+        CALLS_PER_GROUP.saturating_sub(self.calls.get(&group).copied().unwrap_or(0))
     }
 
-    /// The queued transactions for which their home groups have room, oldest first.
+    /// The queued transactions for which their groups have room, oldest first.
     fn queued_with_room(&self) -> Vec<TransactionId> {
-        self.queued.iter().flat_map(|(home, queued)| queued.iter().take(self.room_at(*home))).copied().collect()
+        self.queued.iter().flat_map(|(group, queued)| queued.iter().take(self.room_at(*group))).copied().collect()
     }
 
     fn next_due(&self, now: Mono) -> Option<TransactionId> {
@@ -234,7 +231,7 @@ impl InDoubt {
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
-    /// Asks the home groups for the decisions of transactions that have timed out.
+    /// Closes the votes of transactions that have timed out.
     pub(super) fn tick(&mut self, replica: &LocalReplica, calls: &mut GroupCalls, node: &mut NodeContext, now: Mono) {
         // A time in the past makes the loop below check these transactions, oldest first.
         for id in self.schedule.queued_with_room() {
@@ -247,13 +244,13 @@ impl InDoubt {
         while let Some(id) = self.schedule.next_due(now) {
             match self.doubts.get(&id).map(|doubt| doubt.deadline(&node.settings)) {
                 Some(deadline) if deadline > now => self.reschedule(id, NextStep::Check(deadline)),
-                _ => self.ask_home(replica, calls, node, now, id),
+                _ => self.close_votes(replica, calls, node, now, id),
             }
         }
     }
 
-    /// Asks the home group for the decision, or queues the call. Aborts the transaction if no group can be asked.
-    fn ask_home(
+    /// Closes the other participants, or queues that inquiry. Aborts the transaction if no group can be asked.
+    fn close_votes(
         &mut self,
         replica: &LocalReplica,
         calls: &mut GroupCalls,
@@ -267,23 +264,24 @@ impl InDoubt {
             return;
         };
 
-        // Read locks name this group as their home, and a drained home group no longer exists.
+        // Read locks have no other participant, and a drained home group no longer exists.
         let home = prepared.home;
-        if home.group == replica.id || node.is_drained(home.group) {
+        if prepared.only_locks() || node.is_drained(home.group) {
             self.reschedule(id, NextStep::Check(now + DECIDE_RETRY_AFTER));
-            self.abort_without_home(replica, id);
-        } else if self.schedule.room_at(home.group) == 0 {
-            self.reschedule(id, NextStep::Queued(home.group));
-        } else {
-            let fingerprint = Some(prepared.fingerprint);
-            let decide = Decide { id, home_slot: None, fingerprint, cause: AbortCause::Abandoned };
-            calls.start(node, home, TransactionOperation::Decide(decide), CallPurpose::Decide(id));
-            self.reschedule(id, NextStep::Asked(home.group));
+            return self.abort_without_home(replica, id);
         }
+
+        let mut others = std::iter::once(&home).chain(&prepared.participants).map(|participant| participant.group);
+        let first = others.find(|group| *group != replica.id).unwrap_or(home.group);
+        if self.schedule.room_at(first) == 0 {
+            return self.reschedule(id, NextStep::Queued(first));
+        }
+        calls.inquire(replica, node, Inquiry::Close(id), home);
+        self.reschedule(id, NextStep::Asked(first));
     }
 
     /// Aborts an in-doubt transaction whose home group was drained and removed. The transaction cannot have committed,
-    /// because a drained group has no unresolved commits. A new primary first applies the entries of earlier epochs,
+    /// because a drained group has no open transactions. A new primary first applies the entries of earlier epochs,
     /// because one of them may commit the transaction.
     ///
     /// Also releases read locks, which name this group as their home and never commit.
@@ -295,49 +293,42 @@ impl InDoubt {
         }
     }
 
-    /// Handles the home group's answer to [`CallPurpose::Decide`], or the failure of that call.
-    pub(crate) fn on_decision(
-        &mut self,
-        replica: &LocalReplica,
-        now: Mono,
-        id: TransactionId,
-        result: Result<Answered, RequestError>,
-    ) {
-        // The check repeats the call, unless the decision is applied before then.
+    /// Handles the end of an [`Inquiry::Close`].
+    pub(crate) fn on_tally(&mut self, replica: &LocalReplica, now: Mono, id: TransactionId, tally: &Tally) {
+        // The check repeats the inquiry, unless the decision is applied before then.
         self.reschedule(id, NextStep::Check(now + DECIDE_RETRY_AFTER));
-        let Ok(Answered { answer: Answer::Transaction(TransactionAnswer::Decision(decision)), .. }) = result else {
-            return;
-        };
-        self.queue_verdict(replica, id, verdict_of(&decision));
+        if let Some(verdict) = tally.verdict() {
+            self.queue_verdict(replica, id, verdict);
+        }
     }
 
     /// Queues a decision to be proposed at the end of this iteration, if the transaction is still prepared here.
     pub(super) fn queue_verdict(&mut self, replica: &LocalReplica, id: TransactionId, verdict: Verdict) {
         if replica.log.is_primary() && replica.transactions().find_prepared(id).is_some() {
-            self.remember_verdict(replica, id, verdict);
+            self.remember_verdict(replica, id, &verdict);
             self.to_propose.insert(id, verdict);
         }
     }
 
     /// Caches a transaction's decision until this replica applies it. Reads that find the transaction's intents use the
-    /// cached decision. This is safe because the home group has recorded the decision, so it cannot change.
-    pub(super) fn remember_verdict(&mut self, replica: &LocalReplica, id: TransactionId, verdict: Verdict) {
+    /// cached decision. This is safe because the votes that make the decision cannot change.
+    pub(super) fn remember_verdict(&mut self, replica: &LocalReplica, id: TransactionId, verdict: &Verdict) {
         let Some(prepared) = replica.transactions().find_prepared(id) else {
             return;
         };
 
-        let is_same_transaction = match verdict {
-            Verdict::Commit(fingerprint) => fingerprint == prepared.fingerprint,
+        let is_same_transaction = match *verdict {
+            Verdict::Commit { fingerprint, .. } => fingerprint == prepared.fingerprint,
             Verdict::Abort { of, .. } => of.is_none_or(|of| of == prepared.fingerprint),
         };
         if is_same_transaction && replica.log.is_primary() {
-            self.verdicts.insert(id, verdict);
+            self.verdicts.insert(id, verdict.clone());
         }
     }
 
     /// The decision of a transaction, if it is known here and not applied yet.
     pub(super) fn verdict(&self, id: TransactionId) -> Option<Verdict> {
-        self.verdicts.get(&id).copied()
+        self.verdicts.get(&id).cloned()
     }
 
     /// Removes and returns the decisions that were learned in this iteration.
@@ -356,13 +347,4 @@ fn read_lock_duration(settings: &NodeSettings, id: TransactionId, priority: Prio
     let Priority(first_attempt) = priority;
     let attempts_took = Duration::from_millis(id.begun_at_ms.saturating_sub(first_attempt.begun_at_ms));
     attempts_took.min(MAX_TRANSACTION_AGE).max(settings.in_doubt_timeout)
-}
-
-/// Converts the home group's decision into the verdict for a participant. The decision must come from the home group
-/// named in that participant's prepare.
-pub(super) fn verdict_of(decision: &Decision) -> Verdict {
-    match decision {
-        Decision::Committed { fingerprint, .. } => Verdict::Commit(*fingerprint),
-        Decision::Aborted(cause) => Verdict::Abort { of: None, cause: *cause },
-    }
 }

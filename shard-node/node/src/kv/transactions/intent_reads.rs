@@ -1,16 +1,16 @@
 //! Reads that encounter intents (rule "intent reads").
 //!
-//! An intent is a write of a prepared transaction. Only the transaction's home group knows whether the write takes
-//! effect.
+//! An intent is a write of a prepared transaction. Only the votes of its participants show whether the
+//! write takes effect.
 //!
 //! **Guarantees.** If a read's level requires it to see acknowledged writes, the read sees every acknowledged commit,
-//! even one that this group has not resolved yet. A read does not wait for undecided transactions. If the home group
-//! answers "undecided" after the read began, a later commit is ordered after the read. If the home group does not
+//! even one that this group has not resolved yet. A read does not wait for undecided transactions. If a participant
+//! has not voted after the read began, a later commit is ordered after the read. If a group that is needed does not
 //! answer, the read fails with `Locked` at its deadline.
 //!
 //! **Protocol.** The replica evaluates the read on the current values, notes the intents on its keys, and checks that
 //! the lease was valid during the evaluation. If an intent can affect the result at the read's level, the read waits
-//! while the replica asks the home group. One call serves all reads that began to wait before the call was sent. An
+//! while the replica counts the votes. One call serves all reads that began to wait before the call was sent. An
 //! older call cannot serve a later read, because the commit may have happened in between. After the last answer,
 //! committed intents replace the old values. No call is needed if this primary already knows the decision.
 //!
@@ -25,17 +25,16 @@
 //! The router retries each get separately.
 
 use super::TransactionTasks;
-use super::in_doubt::verdict_of;
+use super::calls::InquiryNumber;
 use super::intents::INTENTS_PER_SCAN;
 use super::pending_reads::PendingRead;
 use crate::context::NodeContext;
-use crate::event::{CallId, RequestId};
+use crate::event::RequestId;
 use crate::kv::replica::LocalReplica;
 use crate::kv::requests::{EvaluatedRead, FoundIntent, IntentTarget, Read, ReadKind, Reads, TransactionRead};
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Answer, Answered, Query, RequestError, ScanQuery, TransactionAnswer, TransactionId, TransactionState,
-    Verdict, VersionedValue,
+    AbortCause, Answer, Query, ScanQuery, Tally, TransactionAnswer, TransactionId, Verdict, VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,7 +47,7 @@ pub(crate) struct IntentReads<'a> {
 
 impl IntentReads<'_> {
     /// Returns the read if this replica knows the decisions for all intents that the read found. Otherwise parks the
-    /// read until the home groups answer, and returns `None`.
+    /// read until its lookups have ended, and returns `None`.
     pub(crate) fn await_decisions(
         &mut self,
         node: &mut NodeContext,
@@ -60,47 +59,38 @@ impl IntentReads<'_> {
         if pending.has_all_answers() {
             return self.apply_decisions(pending);
         }
-        self.transactions.pending_reads.await_decisions(&mut self.transactions.calls, node, pending);
+        self.transactions.pending_reads.await_decisions(self.replica, &mut self.transactions.calls, node, pending);
         None
     }
 
-    /// Handles the home group's answer to a lookup, or the failure of that call. The caller must then run the core.
+    /// Handles the end of a lookup. The caller must then run the core.
     pub(crate) fn on_lookup(
         &mut self,
         node: &mut NodeContext,
-        call: CallId,
+        lookup: InquiryNumber,
         transaction: TransactionId,
-        result: Result<Answered, RequestError>,
+        tally: &Tally,
     ) {
-        // The answer serves all reads that have waited for this call. Without a verdict, the transaction is undecided.
-        let reads = self.transactions.pending_reads.finish_lookup(call);
-        let state = match result {
-            Ok(Answered { answer: Answer::Transaction(TransactionAnswer::State(state)), .. }) => Some(state),
-            _ => None,
-        };
-
-        let verdict = match state {
-            Some(TransactionState::Decided(decision)) => Some(verdict_of(&decision)),
-            Some(TransactionState::Expired) => Some(Verdict::Abort { of: None, cause: AbortCause::Expired }),
-            Some(TransactionState::NotSeen) => None,
-            // The lookup has failed. A group that answers `Promised` has only prepared the transaction, so it is not
-            // the home group and does not know the decision.
-            Some(TransactionState::Promised { .. }) | None => {
-                for id in reads {
-                    if let Some(read) = self.transactions.pending_reads.on_failure(node, id, transaction) {
-                        self.reads.ask_permit(&mut self.replica.log, id, read);
-                    }
+        // The result serves all reads that have waited for this lookup. Without a state, the lookup has failed.
+        let reads = self.transactions.pending_reads.finish_lookup(lookup);
+        if tally.state().is_none() {
+            for id in reads {
+                if let Some(read) = self.transactions.pending_reads.on_failure(self.replica, node, id, transaction) {
+                    self.reads.ask_permit(&mut self.replica.log, id, read);
                 }
-                return;
             }
-        };
+            return;
+        }
 
-        // A primary also resolves the transaction, so that later reads need no lookup.
-        if let Some(verdict) = verdict {
-            self.transactions.in_doubt.queue_verdict(self.replica, transaction, verdict);
+        // Without a verdict, the transaction is undecided. A primary also resolves it, so that later reads need no lookup.
+        let verdict = tally.verdict();
+        if let Some(verdict) = &verdict {
+            self.transactions.in_doubt.queue_verdict(self.replica, transaction, verdict.clone());
         }
         for id in reads {
-            let Some(pending) = self.transactions.pending_reads.on_answer(id, transaction, verdict) else { continue };
+            let Some(pending) = self.transactions.pending_reads.on_answer(id, transaction, verdict.clone()) else {
+                continue;
+            };
             if let Some(complete) = self.apply_decisions(pending) {
                 self.reads.push_evaluated(complete);
             }
@@ -122,7 +112,9 @@ impl IntentReads<'_> {
 
         let saw_all_intents = evaluated.intents.len() < INTENTS_PER_SCAN;
         let mut committed = std::mem::take(&mut evaluated.intents);
-        committed.retain(|found| verdicts.get(&found.intent.id) == Some(&Verdict::Commit(found.intent.fingerprint)));
+        committed.retain(|FoundIntent { intent, .. }| {
+            matches!(verdicts.get(&intent.id), Some(Verdict::Commit { fingerprint, .. }) if *fingerprint == intent.fingerprint)
+        });
 
         if needs_one_index(&evaluated.read.kind) && !committed.is_empty() {
             // If the read has seen all intents, the second evaluation may ignore those that remain or are new. Their

@@ -1,6 +1,6 @@
 //! Finds the intents that can change the answer of a read. `intent_reads` then learns their decisions.
 //!
-//! An intent is a write of a prepared transaction. The transaction may already have committed in its home group, so a
+//! An intent is a write of a prepared transaction. The transaction may already have committed, so a
 //! read that ignored the intent could miss an acknowledged write. Eventual reads accept that.
 
 use crate::kv::replica::LocalReplica;

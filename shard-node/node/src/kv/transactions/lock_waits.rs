@@ -52,7 +52,7 @@ pub(crate) struct LockWaits<'a> {
 impl LockWaits<'_> {
     /// Returns the transaction to which a new prepare must yield, if any.
     pub(super) fn gives_way_to(&self, now: Mono, request: &PrepareRequest) -> Option<TransactionId> {
-        // The home group's prepare decides immediately and keeps no locks, so it cannot delay waiting requests.
+        // A prepare with all other votes decides immediately and keeps no locks, so it cannot delay waiting requests.
         if request.decides() || waits_for_any_holder(request) {
             return None;
         }

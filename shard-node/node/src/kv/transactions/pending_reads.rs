@@ -1,21 +1,22 @@
 //! The reads of a replica that wait for transactions.
 //!
-//! A read can find an *intent*: a write of a prepared transaction. Only the transaction's home group knows whether it
-//! has committed. The read then waits in up to two stages:
+//! A read can find an *intent*: a write of a prepared transaction. Only the votes of its participants show whether
+//! it has committed. The read then waits in up to two stages:
 //!
-//! 1. As a [`PendingRead`], until a *lookup* at the home group has answered for each transaction.
+//! 1. As a [`PendingRead`], until a *lookup* of the votes has answered for each transaction.
 //! 2. As a [`BlockedRead`], if it must show the state at one log index, or if a transaction has expired. It waits
 //!    until this group has *resolved* the transactions, which turns committed intents into values.
 //!
 //! Reads share a lookup only until it is sent. An earlier lookup could miss a commit that precedes the read.
 //! `intent_reads` drives these stages.
 
-use super::calls::{CallPurpose, GroupCalls};
+use super::calls::{GroupCalls, Inquiry, InquiryNumber};
 use super::in_doubt::InDoubt;
 use crate::context::NodeContext;
-use crate::event::{CallId, RequestId};
+use crate::event::RequestId;
+use crate::kv::replica::LocalReplica;
 use crate::kv::requests::{EvaluatedRead, FoundIntent, Read};
-use fulcrum_types::{Participant, TransactionId, TransactionOperation, Verdict};
+use fulcrum_types::{Participant, TransactionId, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A read that has found intents.
@@ -23,7 +24,7 @@ pub(super) struct PendingRead {
     pub(super) evaluated: EvaluatedRead,
     /// The decisions that are known so far.
     pub(super) verdicts: BTreeMap<TransactionId, Verdict>,
-    /// The transactions whose home groups must still answer.
+    /// The transactions whose lookups have not ended.
     awaited: BTreeSet<TransactionId>,
 }
 
@@ -63,10 +64,10 @@ struct BlockedRead {
 pub(crate) struct PendingReads {
     reads: BTreeMap<RequestId, PendingRead>,
     /// Decision lookups in flight, each with the reads that wait for its response.
-    lookups: BTreeMap<CallId, BTreeSet<RequestId>>,
+    lookups: BTreeMap<InquiryNumber, BTreeSet<RequestId>>,
     /// Decision lookups that were not sent yet, by transaction. Further reads that need the same decision can share
     /// them.
-    unsent: BTreeMap<TransactionId, CallId>,
+    unsent: BTreeMap<TransactionId, InquiryNumber>,
     /// Decision lookups that got no answer. The next tick retries them.
     retries: BTreeSet<(RequestId, TransactionId)>,
     blocked_reads: BTreeMap<RequestId, BlockedRead>,
@@ -78,56 +79,75 @@ impl PendingReads {
     }
 
     /// Parks a read, and asks for the decisions that it lacks.
-    pub(super) fn await_decisions(&mut self, calls: &mut GroupCalls, node: &mut NodeContext, read: PendingRead) {
+    pub(super) fn await_decisions(
+        &mut self,
+        replica: &LocalReplica,
+        calls: &mut GroupCalls,
+        node: &mut NodeContext,
+        read: PendingRead,
+    ) {
         let id = read.evaluated.id;
         let awaited = read.awaited.clone();
         self.reads.insert(id, read);
         for transaction in awaited {
-            self.look_up(calls, node, id, transaction);
+            self.look_up(replica, calls, node, id, transaction);
         }
     }
 
-    /// Asks the home group for the decision on a transaction whose intent a read has found. If a call for this
+    /// Counts the votes of a transaction whose intent a read has found. If a call for this
     /// transaction is queued but not sent yet, the read shares that call.
-    fn look_up(&mut self, calls: &mut GroupCalls, node: &mut NodeContext, id: RequestId, transaction: TransactionId) {
+    fn look_up(
+        &mut self,
+        replica: &LocalReplica,
+        calls: &mut GroupCalls,
+        node: &mut NodeContext,
+        id: RequestId,
+        transaction: TransactionId,
+    ) {
         let Some(read) = self.reads.get(&id) else { return };
         let Some(home) = read.home_of(transaction) else { return };
 
         let call = match self.unsent.get(&transaction) {
             Some(call) => *call,
-            None => {
-                calls.start(node, home, TransactionOperation::LookUp(transaction), CallPurpose::LookUp(transaction))
-            }
+            None => calls.inquire(replica, node, Inquiry::LookUp(transaction), home),
         };
         self.unsent.insert(transaction, call);
         self.lookups.entry(call).or_default().insert(id);
     }
 
-    /// Retries the decision lookups that the home group did not answer.
-    pub(super) fn retry_lookups(&mut self, calls: &mut GroupCalls, node: &mut NodeContext) {
+    /// Retries the decision lookups that a group did not answer.
+    pub(super) fn retry_lookups(&mut self, replica: &LocalReplica, calls: &mut GroupCalls, node: &mut NodeContext) {
         for (id, transaction) in std::mem::take(&mut self.retries) {
-            self.look_up(calls, node, id, transaction);
+            self.look_up(replica, calls, node, id, transaction);
         }
     }
 
     /// Removes a lookup that has ended. Returns the reads that waited for it.
-    pub(super) fn finish_lookup(&mut self, call: CallId) -> BTreeSet<RequestId> {
+    pub(super) fn finish_lookup(&mut self, call: InquiryNumber) -> BTreeSet<RequestId> {
         self.lookups.remove(&call).unwrap_or_default()
     }
 
     /// Schedules the retry of a lookup. If the home group was removed, no lookup can succeed, so this returns the read
     /// for a restart. This group's primary then aborts the transaction, or an operator resolves it after a forced drop.
     /// This replica must not assume an abort: it can lag behind the primary, which may have applied a commit.
-    pub(super) fn on_failure(&mut self, node: &NodeContext, id: RequestId, transaction: TransactionId) -> Option<Read> {
+    pub(super) fn on_failure(
+        &mut self,
+        replica: &LocalReplica,
+        node: &NodeContext,
+        id: RequestId,
+        transaction: TransactionId,
+    ) -> Option<Read> {
         let home = self.reads.get(&id)?.home_of(transaction);
-        if home.is_some_and(|home| node.is_removed(home.group)) {
+        // A read whose intent is resolved by now needs no other group either.
+        let is_resolved = replica.transactions().find_prepared(transaction).is_none();
+        if is_resolved || home.is_some_and(|home| node.is_removed(home.group)) {
             return self.reads.remove(&id).map(|pending| pending.evaluated.read);
         }
         self.retries.insert((id, transaction));
         None
     }
 
-    /// Passes the answer of a home group to a read. `verdict` is `None` if the transaction was still undecided. Returns
+    /// Passes the result of a lookup to a read. `verdict` is `None` if the transaction was still undecided. Returns
     /// the read if that was its last answer.
     pub(super) fn on_answer(
         &mut self,

@@ -2,13 +2,12 @@
 //! transactions.
 //!
 //! A transaction usually reads without locks. It *observes* values with their versions, and these are checked later. A
-//! *validation* makes that check without a log entry. A lookup asks the home group, which stores the decision, how a
-//! transaction has ended.
+//! *validation* makes that check without a log entry. A lookup returns the group's vote, or the decision.
 
 use super::TransactionTasks;
 use crate::kv::replica::LocalReplica;
 use crate::kv::requests::TransactionRead;
-use crate::kv::state_machine::queries::{look_up, observe, validate};
+use crate::kv::state_machine::queries::{observe, validate};
 use crate::kv::state_machine::{ApplyRejection, StateMachine, TransactionReadError};
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_storage::Store;
@@ -26,7 +25,7 @@ impl TransactionRead {
     ) -> Result<TransactionAnswer, TransactionReadError> {
         let machine = &mut replica.machine;
         match self {
-            Self::LookUp(id, slot) => look_up(machine, store, *id, *slot),
+            Self::LookUp(id, _) => Ok(TransactionAnswer::State(machine.state_of(store, *id)?)),
             Self::Observe { begun_at_ms, .. } | Self::Validate { begun_at_ms, .. }
                 if is_too_old(machine, *begun_at_ms) =>
             {
@@ -63,12 +62,12 @@ fn list(replica: &LocalReplica, tasks: &TransactionTasks, now: Mono, limit: u32)
         keys: u32::try_from(prepared.keys()).unwrap_or(u32::MAX),
     });
 
-    // The commits that this group has recorded as the home group, and that a participant has not resolved.
+    // The commits that this group keeps, because another participant may not have resolved them.
     let unresolved = machine.transactions().unresolved().take(limit).map(|(id, committed)| TransactionInfo {
         id,
         pending: Pending::Unresolved,
         fingerprint: committed.fingerprint,
-        home: replica.as_participant(),
+        home: committed.other_home.unwrap_or(replica.as_participant()),
         participants: committed.parts.iter().map(|part| part.participant).collect(),
         age: age(machine, committed.at_ms, tasks.unresolved.age(id, now)),
         silent: None,

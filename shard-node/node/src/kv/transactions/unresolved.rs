@@ -1,18 +1,18 @@
 //! Commits that some participants may not have resolved. If the coordinator does not deliver a commit decision, the
-//! primary of the home group sends it to the participants.
+//! primary of the home group sends it to the participants. Any other participant sends it to the home group, unless it
+//! knows that the home group has recorded it.
 //!
-//! A live coordinator reports a commit to all participants within milliseconds. The home group then marks the commit as
+//! A live coordinator reports a commit to all participants within milliseconds. The groups then mark the commit as
 //! resolved. If that has not happened after [`RESEND_COMMIT_AFTER`], the primary sends the commit itself, and retries
 //! until every participant has answered. A new primary takes over all unresolved commits in the replicated state.
 
-use super::calls::{CallPurpose, GroupCalls};
+use super::calls::GroupCalls;
 use crate::context::NodeContext;
 use crate::kv::replica::LocalReplica;
 use crate::timers::CALL_TIMEOUT;
 use fulcrum_types::in_doubt::RESEND_COMMIT_AFTER;
 use fulcrum_types::{
-    Answer, Answered, CommittedPart, Mono, Participant, RequestError, Resolution, TransactionAnswer, TransactionId,
-    TransactionOperation, Verdict,
+    Answer, Answered, Mono, Participant, RequestError, Resolution, TransactionAnswer, TransactionId, Version,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,16 +39,15 @@ fn children_of(node: &NodeContext, parent: Participant) -> impl Iterator<Item = 
     splits.filter(move |(_, group)| **group == parent.group).map(move |(&group, _)| Participant { group, ..parent })
 }
 
-/// Whether the group has recorded a commit before its last forced start. It also returns true if it cannot tell.
-fn precedes_forced_start(replica: &LocalReplica, parts: &[CommittedPart]) -> bool {
+/// Whether the group has voted for the writes with `version` before its last forced start. It also returns true if it cannot tell.
+fn precedes_forced_start(replica: &LocalReplica, version: Version) -> bool {
     let Some(forced) = replica.log.forced_epoch() else { return false };
     let forced_start = replica.log.history().starts().iter().find(|(epoch, _)| *epoch >= forced);
     let Some((_, first_index)) = forced_start else { return true };
-    let Some(own_part) = parts.iter().find(|part| part.participant.group == replica.id) else { return true };
-    own_part.version < replica.machine.version_bases().version_at(*first_index)
+    version < replica.machine.version_bases().version_at(*first_index)
 }
 
-/// The unresolved commits of a home group, at its primary.
+/// The unresolved commits of a group, at its primary.
 #[derive(Default)]
 pub(crate) struct UnresolvedCommits {
     commits: BTreeMap<TransactionId, UnresolvedCommit>,
@@ -92,11 +91,11 @@ impl UnresolvedCommits {
         }
         let Some(record) = replica.transactions().find_unresolved(id) else { return };
 
-        let participants = record.parts.iter().map(|part| part.participant);
-        let remaining = participants.filter(|participant| participant.group != replica.id).collect();
+        let (participants, _) = record.announcement();
+        let remaining = participants.into_iter().filter(|participant| participant.group != replica.id).collect();
         let resend_at = now + RESEND_COMMIT_AFTER;
         self.due.insert((resend_at, id));
-        let precedes_forced_start = precedes_forced_start(replica, &record.parts);
+        let precedes_forced_start = precedes_forced_start(replica, record.version);
         self.commits.insert(id, UnresolvedCommit { since: now, resend_at, remaining, precedes_forced_start });
     }
 
@@ -115,7 +114,7 @@ impl UnresolvedCommits {
                 self.remove(id);
                 continue;
             };
-            let verdict = Verdict::Commit(record.fingerprint);
+            let (_, verdict) = record.announcement();
             let Some(commit) = self.commits.get_mut(&id) else {
                 continue;
             };
@@ -123,7 +122,7 @@ impl UnresolvedCommits {
             // A removed group has nothing left to resolve.
             commit.remaining.retain(|other| !node.is_removed(other.group));
             for participant in &commit.remaining {
-                let resolution = Resolution { id, verdict };
+                let resolution = Resolution { id, verdict: verdict.clone() };
                 resolves.entry(*participant).or_default().push(resolution);
             }
             if commit.remaining.is_empty() {
@@ -133,9 +132,7 @@ impl UnresolvedCommits {
 
         // One call carries all commits for a participant.
         for (to, resolutions) in resolves {
-            let ids = resolutions.iter().map(|resolution| resolution.id).collect();
-            let operation = TransactionOperation::Resolve(resolutions);
-            calls.start(node, to, operation, CallPurpose::Resolve { to, ids });
+            calls.resolve(node, to, resolutions);
         }
     }
 

@@ -93,6 +93,51 @@ async fn an_operator_can_end_transactions_after_a_forced_drop_of_their_home_grou
     }
 }
 
+/// The home group is in `stock`, and needs the vote of a group in `accounts`.
+fn with_home_in_stock(world: &World, map: &fulcrum_cluster::ClusterMap, name: &str) -> (CommitRequest, [NamedKey; 2]) {
+    let (mut keys, others) = across(world, map, name);
+    keys.reverse();
+    (write_all_at_once(&keys), others)
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn a_drop_waits_until_the_votes_of_its_groups_are_counted() {
+    let world = World::new().await;
+    let map = world.map().await;
+    let mut cluster_view = ClusterView::of(&world).await;
+    cluster_view.stop_following();
+    let (unanimous, unanimous_others) = with_home_in_stock(&world, &map, "unanimous");
+    assert!(die(&cluster_view, &unanimous, 3, LastCall::Unsent).await);
+    world.client.admin().drop_keyspace("accounts").await.unwrap();
+    assert_eq!(present(&world, &unanimous_others).await, 2);
+
+    let (late, late_others) = with_home_in_stock(&world, &map, "late");
+    die(&cluster_view, &late, 3, LastCall::Unsent).await;
+    assert_eq!(present(&world, &late_others).await, 0, "a drained group counts as a no");
+    world.settled().await;
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn an_operator_can_end_a_transaction_whose_vote_a_forced_drop_has_removed() {
+    let world = World::new().await;
+    let map = world.map().await;
+    let mut cluster_view = ClusterView::of(&world).await;
+    cluster_view.stop_following();
+    world.client.admin().force_drop_keyspace("accounts").await.unwrap();
+    for (name, commit, expected) in [("aborted", false, 0), ("committed", true, 2)] {
+        let (request, others) = with_home_in_stock(&world, &map, name);
+        die(&cluster_view, &request, 3, LastCall::Unsent).await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let list = world.transactions.list(ListInDoubt::default()).await.unwrap();
+        assert_eq!(list.transactions.len(), 2, "no group knows the outcome: {list:?}");
+        world.transactions.end(request.id, world.group_of(&map, &others[1]), commit).await.unwrap();
+        assert_eq!(present(&world, &others).await, expected, "{name}");
+        world.settled().await;
+    }
+}
+
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn another_router_finishes_a_drop() {

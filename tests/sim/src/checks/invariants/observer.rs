@@ -66,7 +66,7 @@ impl World {
 
         for id in records.transactions_to_check(group, node, self.now) {
             let Some(verdict) = running.verdict_on(group, id).map_err(|error| error.to_string())? else { continue };
-            records.check_verdict(group, id, verdict)?;
+            records.check_verdict(group, id, &verdict)?;
             if !unfinished.unresolved.contains(&id) {
                 records.check_resolved(group, id)?;
                 records.note_finished(group, node, id);

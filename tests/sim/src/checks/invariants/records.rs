@@ -50,10 +50,6 @@ struct FinishedRecords {
     reread_at: Time,
 }
 
-fn is_commit(verdict: &Verdict) -> bool {
-    matches!(verdict, Verdict::Commit(_))
-}
-
 impl Records {
     /// Registers a transaction that a client has sent.
     pub fn begin(
@@ -102,7 +98,7 @@ impl Records {
         let Some(observed) = self.transactions.get(&id).filter(|observed| observed.home == group) else {
             return Ok(());
         };
-        if observed.has_several_plans || !observed.verdicts.get(&group).is_some_and(is_commit) {
+        if observed.has_several_plans || !observed.verdicts.get(&group).is_some_and(Verdict::is_commit) {
             return Ok(());
         }
 
@@ -146,7 +142,7 @@ impl Records {
     /// Returns the verdict that any replica of the group has recorded.
     #[must_use]
     pub fn verdict(&self, group: GroupId, id: TransactionId) -> Option<Verdict> {
-        self.transactions.get(&id)?.verdicts.get(&group).copied()
+        self.transactions.get(&id)?.verdicts.get(&group).cloned()
     }
 
     /// Returns whether any replica of the group had the transaction prepared.
@@ -174,25 +170,25 @@ impl Records {
     ///
     /// # Errors
     /// The verdict contradicts an earlier one, another group, or the response to the client.
-    pub fn check_verdict(&mut self, group: GroupId, id: TransactionId, verdict: Verdict) -> Result<(), String> {
+    pub fn check_verdict(&mut self, group: GroupId, id: TransactionId, verdict: &Verdict) -> Result<(), String> {
         let Some(observed) = self.transactions.get_mut(&id) else {
             return Ok(());
         };
-        if let Verdict::Commit(fingerprint) = verdict
+        if let Verdict::Commit { fingerprint, .. } = *verdict
             && fingerprint != observed.fingerprint
         {
             return Err(format!("{group} has committed another transaction with the id {id}"));
         }
 
-        let first = observed.verdicts.entry(group).or_insert(verdict);
-        if is_commit(first) != is_commit(&verdict) {
+        let first = observed.verdicts.entry(group).or_insert_with(|| verdict.clone());
+        if first.is_commit() != verdict.is_commit() {
             return Err(format!("{group} has changed its record of {id} from {first:?} to {verdict:?}"));
         }
-        let other = observed.verdicts.iter().find(|(_, other)| is_commit(other) != is_commit(&verdict));
+        let other = observed.verdicts.iter().find(|(_, other)| other.is_commit() != verdict.is_commit());
         if let Some((other, instead)) = other {
             return Err(format!("{id}: {group} has recorded {verdict:?}, but {other} has recorded {instead:?}"));
         }
-        if observed.reported.is_some_and(|committed| committed != is_commit(&verdict)) {
+        if observed.reported.is_some_and(|committed| committed != verdict.is_commit()) {
             return Err(format!("{id}: {group} has recorded {verdict:?}, but a client received the opposite outcome"));
         }
         Ok(())
@@ -211,7 +207,7 @@ impl Records {
         }
         observed.reported = Some(committed);
 
-        if let Some((group, verdict)) = observed.verdicts.iter().find(|(_, verdict)| is_commit(verdict) != committed) {
+        if let Some((group, verdict)) = observed.verdicts.iter().find(|(_, verdict)| verdict.is_commit() != committed) {
             let outcome = if committed { "committed" } else { "aborted" };
             return Err(format!("{id}: a client received '{outcome}', but {group} has recorded {verdict:?}"));
         }
@@ -226,7 +222,7 @@ mod tests {
 
     const ID: TransactionId =
         TransactionId { begun_at_ms: 1, client: fulcrum_types::ClientId(1), sequence: fulcrum_types::Sequence(1) };
-    const COMMIT: Verdict = Verdict::Commit(Fingerprint(7));
+    const COMMIT: Verdict = Verdict::recorded_commit(Fingerprint(7));
     const ABORT: Verdict = Verdict::Abort { of: None, cause: AbortCause::Client };
 
     fn records() -> Records {
@@ -238,21 +234,21 @@ mod tests {
     #[test]
     fn groups_must_agree_on_a_verdict_and_keep_it() {
         let mut invariant = records();
-        assert!(invariant.check_verdict(GroupId(1), ID, COMMIT).is_ok());
-        assert!(invariant.check_verdict(GroupId(2), ID, COMMIT).is_ok());
-        assert!(invariant.check_verdict(GroupId(1), ID, ABORT).is_err(), "a group changed its verdict");
+        assert!(invariant.check_verdict(GroupId(1), ID, &COMMIT).is_ok());
+        assert!(invariant.check_verdict(GroupId(2), ID, &COMMIT).is_ok());
+        assert!(invariant.check_verdict(GroupId(1), ID, &ABORT).is_err(), "a group changed its verdict");
         let mut invariant = records();
-        assert!(invariant.check_verdict(GroupId(1), ID, COMMIT).is_ok());
-        assert!(invariant.check_verdict(GroupId(2), ID, ABORT).is_err(), "two groups have different verdicts");
+        assert!(invariant.check_verdict(GroupId(1), ID, &COMMIT).is_ok());
+        assert!(invariant.check_verdict(GroupId(2), ID, &ABORT).is_err(), "two groups have different verdicts");
         let mut invariant = records();
-        let other = Verdict::Commit(Fingerprint(8));
-        assert!(invariant.check_verdict(GroupId(1), ID, other).is_err(), "the commit is that of another transaction");
+        let other = Verdict::recorded_commit(Fingerprint(8));
+        assert!(invariant.check_verdict(GroupId(1), ID, &other).is_err(), "the commit is that of another transaction");
     }
 
     #[test]
     fn the_home_group_forgets_only_fully_resolved_transactions() {
         let mut invariant = records();
-        assert!(invariant.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        assert!(invariant.check_verdict(GroupId(1), ID, &COMMIT).is_ok());
         invariant.note_prepared(GroupId(2), Index(7), &BTreeSet::from([ID]));
         assert!(invariant.check_resolved(GroupId(1), ID).is_err(), "the other group is still prepared");
         invariant.note_prepared(GroupId(2), Index(6), &BTreeSet::new());
@@ -264,10 +260,10 @@ mod tests {
     #[test]
     fn clients_must_receive_the_recorded_outcome() {
         let mut invariant = records();
-        assert!(invariant.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        assert!(invariant.check_verdict(GroupId(1), ID, &COMMIT).is_ok());
         assert!(invariant.check_reported(ID, false).is_err());
         let mut invariant = records();
         assert!(invariant.check_reported(ID, true).is_ok());
-        assert!(invariant.check_verdict(GroupId(2), ID, ABORT).is_err());
+        assert!(invariant.check_verdict(GroupId(2), ID, &ABORT).is_err());
     }
 }

@@ -40,7 +40,11 @@ impl Transactions {
 
     /// Returns whether an attempt is a background call for which no script waits.
     pub(super) fn is_background_commit(&self, attempt: u64) -> bool {
-        attempt > BACKGROUND_ATTEMPTS && !matches!(self.background.get(&attempt), Some(BackgroundCall::Script))
+        attempt > BACKGROUND_ATTEMPTS && !self.is_script(attempt)
+    }
+
+    pub(super) fn is_script(&self, attempt: u64) -> bool {
+        matches!(self.background.get(&attempt), Some(BackgroundCall::Script))
     }
 
     fn draw_coordinator(&mut self) -> usize {

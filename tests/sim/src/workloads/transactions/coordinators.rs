@@ -15,8 +15,8 @@ use crate::world::group_calls::Owner;
 use crate::world::{SimulationEvent, World};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_two_phase::{
-    Coordinate, Effect, HashedKey, Input, InternalAttempts, KeyQueues, Observation, Options, Reply, RequestId, Status,
-    Ticket, TwoPhase, plan,
+    Coordinate, Effect, HashedKey, Input, InternalAttempts, KeyQueues, Observation, Options, Reply, RequestId,
+    Schedule, Status, Ticket, TwoPhase, plan,
 };
 use fulcrum_types::{CommitRequest, Mono, Operation, RequestError, TransactionId};
 use std::collections::BTreeMap;
@@ -197,6 +197,7 @@ impl World {
             Err(error) => return self.answer_client(number, request, Err(error)),
         };
         self.limit_some_commits(&mut plan);
+        plan.schedule = self.draw_schedule(number, request);
         self.begin_queued_commit(number, request, &plan);
 
         if self.plan.splits.is_some() {
@@ -212,6 +213,14 @@ impl World {
         }
         self.track_commit(number, request, &plan);
         self.step_coordinator(number, Input::Commit { request, plan, deadline });
+    }
+
+    /// Draws the schedule of a request, so that two requests for one commit often differ. Scripts keep `HomeLast`.
+    fn draw_schedule(&self, number: usize, request: RequestId) -> Schedule {
+        let attempt = self.transactions.coordinators[number].requests.get(&request).map(|open| open.call.attempt);
+        let is_scripted = attempt.is_some_and(|attempt| self.transactions.is_script(attempt));
+        let mut rng = Rng::new(self.plan.seed ^ (request.0 << 32) ^ ((number as u64) << 24));
+        if !is_scripted && rng.percent(50) { Schedule::Parallel } else { Schedule::HomeLast }
     }
 
     /// Passes an input to the coordinator's core and executes the resulting effects, until the coordinator crashes.
@@ -252,6 +261,10 @@ impl World {
             Effect::Observed(Observation::ReadRestarted { .. }) => {
                 self.record.count(Situation::ConsistentReadRestarted)
             }
+            Effect::Observed(Observation::Committed { schedule }) => self.record.count(match schedule {
+                Schedule::Parallel => Situation::CommitInParallel,
+                Schedule::HomeLast => Situation::CommitWithHomeLast,
+            }),
             Effect::Observed(_) => {}
         }
     }

@@ -4,11 +4,11 @@
 use super::coordinators::Coordinator;
 use crate::world::World;
 use fulcrum_node::Node;
-use fulcrum_two_phase::{Effect, Plan, RequestId, Shape};
+use fulcrum_two_phase::{Effect, Plan, RequestId, Schedule, Shape};
 use fulcrum_types::{GroupId, NodeId, Operation, TransactionId, TransactionOperation, Verdict};
 
 /// A row of the table of crash points in `docs/design/transactions.md`. The letter names the process that crashes: the
-/// coordinator, a participant's primary, or the home group's primary.
+/// coordinator, a participant's primary, or the home group's primary. V is the coordinator of a parallel commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[derive(strum::Display, strum::VariantArray)]
 pub enum CrashPoint {
@@ -30,6 +30,12 @@ pub enum CrashPoint {
     C8,
     /// An abort is requested, but not recorded.
     C9,
+    /// In parallel: some participants have voted yes.
+    V1,
+    /// In parallel: all have voted yes, but none has resolved.
+    V2,
+    /// In parallel: another participant has resolved, but the home group has not.
+    V3,
     /// The prepare is not in the log.
     P1,
     /// The prepare is not committed.
@@ -67,6 +73,7 @@ pub(super) struct CommitProgress {
     home: GroupId,
     others: Vec<GroupId>,
     has_sent_prepare: bool,
+    is_parallel: bool,
     requested: Requested,
     is_answered: bool,
     is_forgotten: bool,
@@ -95,7 +102,7 @@ impl Coordinator {
                 update(prepare.id, |progress| progress.requested = Requested::Commit);
             }
             TransactionOperation::Prepare(prepare) => update(prepare.id, |progress| progress.has_sent_prepare = true),
-            TransactionOperation::Decide(decide) => update(decide.id, |progress| progress.requested = Requested::Abort),
+            TransactionOperation::Close(close) => update(close.id, |progress| progress.requested = Requested::Abort),
             TransactionOperation::Forget(ids) => {
                 for id in ids {
                     update(*id, |progress| progress.is_forgotten = true);
@@ -129,6 +136,7 @@ impl World {
             home,
             others: groups().filter(|group| *group != home).collect(),
             has_sent_prepare: false,
+            is_parallel: plan.schedule == Schedule::Parallel && plan.allows_parallel(),
             requested: Requested::Nothing,
             is_answered: false,
             is_forgotten: false,
@@ -158,6 +166,14 @@ impl World {
             (None, Requested::Abort) => Some(CrashPoint::C9),
             (None, Requested::Commit) => Some(CrashPoint::C4),
             (None, Requested::Nothing) if !progress.has_sent_prepare => Some(CrashPoint::C1),
+            (None, Requested::Nothing) if progress.is_parallel => {
+                let has_all_votes = are_prepared && records.is_prepared(progress.home, id);
+                Some(match (has_all_votes, resolved) {
+                    (false, _) => CrashPoint::V1,
+                    (true, 0) => CrashPoint::V2,
+                    (true, _) => CrashPoint::V3,
+                })
+            }
             (None, Requested::Nothing) if are_prepared => Some(CrashPoint::C3),
             (None, Requested::Nothing) => Some(CrashPoint::C2),
         }
@@ -208,7 +224,7 @@ impl World {
             TransactionOperation::Prepare(prepare) if prepare.decides() => {
                 vec![select(prepare.id, has_ended(prepare.id), [H1, H2, H3])]
             }
-            TransactionOperation::Decide(decide) => vec![select(decide.id, has_ended(decide.id), [H1, H2, H3])],
+            TransactionOperation::Close(close) => vec![select(close.id, has_ended(close.id), [H1, H2, H3])],
             TransactionOperation::Prepare(prepare) => {
                 vec![select(prepare.id, is_prepared(prepare.id) || has_ended(prepare.id), [P1, P2, P3])]
             }

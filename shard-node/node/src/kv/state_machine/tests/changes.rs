@@ -262,7 +262,7 @@ fn the_writes_of_a_transaction_are_reported_when_they_take_effect() {
     command(T, write(put_for("x", "old", 50)));
     let wanted = part().put("a", "1").delete("b").delete("none").put("x", "new");
     assert!(command(T, prepare(id(1), elsewhere(), wanted)).is_empty());
-    let commit = resolve(id(1), Verdict::Commit(fingerprint(id(1))));
+    let commit = resolve(id(1), Verdict::recorded_commit(fingerprint(id(1))));
     assert_eq!(command(T + 100, commit.clone()), ["a=1@3", "b deleted@3", "x expired@2", "x=new@3"]);
     assert!(command(T + 100, commit).is_empty(), "a repeated commit must report no change");
 
@@ -306,7 +306,8 @@ fn the_expiry_under_an_intent_belongs_to_its_transaction() {
     logged.command(T, Command::Prepare { at: here(), request, give_way: None }.encode());
     assert!(logged.pass(T + 100).is_empty());
 
-    let resolve = Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::Commit(fingerprint(id(1))) }]);
+    let resolve =
+        Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::recorded_commit(fingerprint(id(1))) }]);
     assert_eq!(logged.command(T + 200, resolve.encode()), ["x expired@1", "x=new@2", "other expired@1"]);
     let transactions: Vec<_> = logged.changes(Index(4)).iter().map(|change| change.transaction).collect();
     assert_eq!(transactions, [Some(id(1)), Some(id(1)), None]);

@@ -6,7 +6,7 @@ use super::transactions::{T, committed, fingerprint, here, id, part, prepare_at}
 use super::*;
 use fulcrum_storage::group_range;
 use fulcrum_types::{
-    AbortCause, CutId, CutPause, CutStep, Decide, Decision, MapVersion, Resolution, SlotSet, SplitPlan, SplitStep,
+    AbortCause, Close, CutId, CutPause, CutStep, Decision, MapVersion, Resolution, SlotSet, SplitPlan, SplitStep,
     TransactionState, Verdict,
 };
 
@@ -127,7 +127,10 @@ fn a_seal_waits_for_locks_and_prevents_new_ones() {
     let mut parent = Bench::new(Limits::default());
     parent.prepare(id(1), part().put("given", "1"));
     assert_eq!(parent.step(seal()), ApplyOutcome::Noop);
-    parent.command(T, Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::Commit(fingerprint(id(1))) }]));
+    parent.command(
+        T,
+        Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::recorded_commit(fingerprint(id(1))) }]),
+    );
     assert_eq!(parent.prepare(id(2), part().put("given", "2")), MOVING);
     assert_eq!(parent.fork().get("given"), Some(("1".into(), 1)));
 }
@@ -137,7 +140,10 @@ fn a_commit_skips_the_keys_that_a_group_has_lost_without_a_seal() {
     let mut parent = Bench::new(Limits::default());
     parent.prepare(id(1), part().put("given", "1").put("kept", "1"));
     parent.step(decided());
-    parent.command(T, Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::Commit(fingerprint(id(1))) }]));
+    parent.command(
+        T,
+        Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::recorded_commit(fingerprint(id(1))) }]),
+    );
     assert_eq!((parent.machine.applied().size.keys, parent.count(StateKind::Intent)), (1, 0));
 }
 
@@ -165,7 +171,7 @@ fn a_child_inherits_decisions_but_no_open_transaction() {
     let mut child = parent.fork();
 
     let state = child.machine.state_of(&child.store, id(1)).unwrap();
-    assert_eq!(state, Some(TransactionState::Decided(committed(id(1), 1))));
+    assert_eq!(state, TransactionState::Decided(committed(id(1), 1)));
     assert_eq!((child.count(StateKind::Intent), child.count(StateKind::OpenTransaction)), (0, 0));
     assert_eq!(parent.count(StateKind::OpenTransaction), 2);
     child.apply(100 * T, Payload::Noop).unwrap();
@@ -228,24 +234,11 @@ fn only_the_owner_of_the_home_slot_records_an_abort() {
     let mut parent = Bench::new(Limits::default());
     let mut child = parent.fork();
     let cause = AbortCause::Abandoned;
-    let decide = Decide { id: id(1), fingerprint: None, cause, home_slot: given().iter().next() };
-    assert_eq!(parent.command(T, Command::Decide(decide)), MOVING, "the child can still commit");
+    let close = Command::Close(Close { id: id(1), cause, home_slot: given().iter().next() });
+    assert_eq!(parent.command(T, close.clone()), MOVING, "the child can still commit");
 
-    let aborted = TransactionAnswer::Decision(Decision::Aborted(cause));
-    assert_eq!(child.command(T, Command::Decide(decide)), ApplyOutcome::Transaction(aborted));
-}
-
-#[test]
-fn two_groups_that_name_each_other_as_the_home_do_not_wait_forever() {
-    let mut child = Bench::new(Limits::default()).fork();
-    child.prepare(id(1), part().put("given", "1"));
-    let asked =
-        Decide { id: id(1), fingerprint: Some(fingerprint(id(1))), cause: AbortCause::Abandoned, home_slot: None };
-    let aborted = TransactionAnswer::Decision(Decision::Aborted(AbortCause::NotPrepared { group: CHILD }));
-    assert_eq!(child.command(T, Command::Decide(asked)), ApplyOutcome::Transaction(aborted));
-
-    let of_client = Decide { home_slot: given().iter().next(), ..asked };
-    assert_eq!(child.command(T, Command::Decide(of_client)), MOVING, "a client's request proves no second prepare");
+    let aborted = TransactionAnswer::State(TransactionState::Decided(Decision::Aborted(cause)));
+    assert_eq!(child.command(T, close), ApplyOutcome::Transaction(aborted));
 }
 
 #[test]

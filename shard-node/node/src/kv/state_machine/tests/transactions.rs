@@ -12,9 +12,9 @@ mod records;
 use super::*;
 use crate::kv::state_machine::{Command, TransactionEvent};
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decide, Decision, Fingerprint, KeyCondition, KeyWrite, Part, Participant,
-    PrepareRequest, Priority, ReadCheck, Resolution, Resolved, Transact, TransactionAnswer, TransactionId, Verdict,
-    Vote,
+    AbortCause, Close, CommittedPart, Decision, Fingerprint, KeyCondition, KeyWrite, Part, Participant, PlanOutline,
+    PrepareRequest, Priority, ReadCheck, Resolution, Resolved, Transact, TransactionAnswer, TransactionId,
+    TransactionState, Verdict, Vote,
 };
 
 /// The replicated time at which the tests apply most commands.
@@ -134,22 +134,14 @@ impl Bench {
         self.command(time, Command::Transact { at: here(), request })
     }
 
-    /// Applies a `Decide` command, which aborts the transaction with `cause` unless it is already decided.
-    fn decide(&mut self, time: u64, id: TransactionId, cause: AbortCause) -> ApplyOutcome {
-        self.decide_of(time, id, Some(fingerprint(id)), cause)
+    /// Applies a prepare of the home group that carries no votes.
+    fn prepare_in_parallel(&mut self, id: TransactionId, wanted: Wanted) -> ApplyOutcome {
+        self.prepare_with(T, PrepareRequest { votes: Vec::new(), ..prepare_at(id, here(), wanted) }, None)
     }
 
-    /// Applies a `Decide` command for this id and fingerprint. A fingerprint of `None` means that the caller knows only
-    /// the id.
-    fn decide_of(
-        &mut self,
-        time: u64,
-        id: TransactionId,
-        fingerprint: Option<Fingerprint>,
-        cause: AbortCause,
-    ) -> ApplyOutcome {
-        let decide = Decide { id, fingerprint, cause, home_slot: None };
-        self.command(time, Command::Decide(decide))
+    /// Applies a `Close` command, which records a no with `cause` unless the group has voted.
+    fn close(&mut self, time: u64, id: TransactionId, cause: AbortCause) -> ApplyOutcome {
+        self.command(time, Command::Close(Close { id, cause, home_slot: None }))
     }
 
     fn resolve(&mut self, time: u64, id: TransactionId, verdict: Verdict) -> Resolved {
@@ -160,7 +152,7 @@ impl Bench {
     }
 
     fn commit(&mut self, id: TransactionId) -> Resolved {
-        self.resolve(T, id, Verdict::Commit(fingerprint(id)))
+        self.resolve(T, id, Verdict::recorded_commit(fingerprint(id)))
     }
 
     fn abort(&mut self, id: TransactionId) -> Resolved {
@@ -206,7 +198,29 @@ fn refused(cause: AbortCause) -> ApplyOutcome {
 }
 
 fn reported(decision: Decision) -> ApplyOutcome {
-    ApplyOutcome::Transaction(TransactionAnswer::Decision(decision))
+    reported_state(TransactionState::Decided(decision))
+}
+
+fn reported_state(state: TransactionState) -> ApplyOutcome {
+    ApplyOutcome::Transaction(TransactionAnswer::State(state))
+}
+
+fn outline(id: TransactionId, home: Participant) -> PlanOutline {
+    PlanOutline { fingerprint: fingerprint(id), home, participants: vec![here(), elsewhere()] }
+}
+
+fn promised(id: TransactionId, home: Participant, version: u64) -> TransactionState {
+    TransactionState::Promised { plan: Box::new(outline(id, home)), version: Version(version) }
+}
+
+/// The state of a participant that has applied the commit of another home group.
+fn resolved(id: TransactionId, version: u64) -> TransactionState {
+    TransactionState::Resolved { fingerprint: fingerprint(id), home: elsewhere(), version: Version(version) }
+}
+
+/// The verdict on a commit that the home group may not have recorded.
+fn unanimous(id: TransactionId, version: u64) -> Verdict {
+    Verdict::Commit { fingerprint: fingerprint(id), votes: vec![yes(here(), version), yes(elsewhere(), 5)] }
 }
 
 fn reported_aborted(cause: AbortCause) -> ApplyOutcome {

@@ -70,8 +70,8 @@ impl LockKeys {
 /// without a deadlock:
 ///
 /// - A request for read locks. A transaction that holds locks never waits for read locks: it breaks them or is aborted.
-/// - The first prepare of a transaction in two groups, which holds no locks yet. It waits only if it increments a
-///   counter and has read nothing here. The holder's commit would invalidate a read, so that wait would be in vain.
+/// - The first prepare of a transaction in two groups that increments a counter. Its home group votes last, so it holds
+///   no locks yet. It must have read nothing here, because the holder's commit would invalidate a read.
 #[must_use]
 pub fn waits_for_any_holder(request: &PrepareRequest) -> bool {
     let Part { reads, ranges, writes, .. } = &request.part;

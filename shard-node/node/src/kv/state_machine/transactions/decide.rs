@@ -1,101 +1,43 @@
-//! Transaction decisions at the home group. The first recorded decision is final.
+//! Closes votes, and keeps the records of commits.
 //!
-//! The home group's own prepare comes last and records the commit. A coordinator or participant that gives up before
-//! this prepare asks the home group to record an abort. Other groups record no decision, because only the home group
-//! decides their prepared transactions.
-//!
-//! A request has two optional fields. `home_slot` finds the home group by the slot of the first written key, which may
-//! have moved since. It is absent if a participant asks the group that its own prepare names. The *fingerprint* tells
-//! apart different transactions that use the same id. It is absent if the sender knows only the id.
-//!
-//! | this group's record | answer |
-//! | --- | --- |
-//! | a commit | committed |
-//! | an abort, or a rejected prepare (`Refused`) | aborted |
-//! | a prepare whose home is another group | usually that group's name |
-//! | none | aborted, and the group records that |
+//! A process that gives up on a transaction *closes* its participants. Each returns its vote, or records a no if it
+//! has none. A [`Tally`](fulcrum_types::Tally) then finds the decision.
 //!
 //! A coordinator can run several *internal attempts* for one attempt of a client. Their commit also needs the first
-//! decision of the client's attempt, so at most one of them commits.
+//! record of the client's attempt, so at most one of them commits.
 
-use super::record::{CommitRecord, PreparedTransaction, TransactionRecord};
+use super::record::{CommitRecord, TransactionRecord};
 use super::{TransactionEvent, Transactions};
-use crate::kv::state_machine::ownership::Ownership;
 use crate::kv::state_machine::writer::EntryWriter;
 use crate::kv::state_machine::{ApplyOutcome, ApplyRejection};
 use fulcrum_storage::StorageError;
-use fulcrum_types::{
-    AbortCause, Decide, Decision, Fingerprint, Participant, PrepareRequest, TransactionAnswer, TransactionId,
-};
+use fulcrum_types::{AbortCause, Close, Decision, PrepareRequest, TransactionAnswer, TransactionId, TransactionState};
 
 impl Transactions {
-    /// Returns the recorded decision of a transaction. If there is none, records an abort.
-    pub(crate) fn decide(
+    /// Returns the state of a transaction. If the group has not voted, it records a no.
+    pub(crate) fn close(
         &mut self,
         writer: &mut EntryWriter<'_>,
-        request: &Decide,
+        request: &Close,
     ) -> Result<ApplyOutcome, StorageError> {
-        let id = request.id;
-
-        // The first record is final.
-        if let Some(record) = self.record(writer.store, id)? {
-            return Ok(match record {
-                TransactionRecord::Committed(commit) => decision_outcome(commit.decision()),
-                TransactionRecord::Aborted(cause) | TransactionRecord::Refused(cause) => {
-                    decision_outcome(Decision::Aborted(cause))
-                }
-                TransactionRecord::Prepared(PreparedTransaction { home, fingerprint, .. })
-                | TransactionRecord::Resolved { home, fingerprint, .. } => {
-                    self.answer_as_participant(writer.ownership, request, home, fingerprint)
-                }
-            });
-        }
-
-        // The new owner of the home slot could still commit the transaction.
-        if request.home_slot.is_some_and(|slot| !writer.ownership.serves(slot)) {
-            return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
-        }
-
-        // An old transaction may have committed, and its record may have been removed since. `Expired` is therefore
-        // the only correct cause.
-        let is_too_old = self.is_too_old(id, writer.moment.time);
-        let cause = if is_too_old { AbortCause::Expired } else { request.cause };
-        self.record_abort(writer, id, cause);
-        Ok(decision_outcome(Decision::Aborted(cause)))
+        let Close { id, cause, home_slot } = *request;
+        let state = match self.record(writer.store, id)? {
+            Some(record) => record.state(),
+            // The new owner of the home slot could still commit the transaction.
+            None if home_slot.is_some_and(|slot| !writer.ownership.serves(slot)) => {
+                return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
+            }
+            // An old transaction may have committed, and its record may have been removed since.
+            None if self.is_too_old(id, writer.moment.time) => TransactionState::Expired,
+            None => {
+                self.vote_no(writer, id, cause);
+                TransactionState::Decided(Decision::Aborted(cause))
+            }
+        };
+        Ok(ApplyOutcome::Transaction(TransactionAnswer::State(state)))
     }
 
-    /// Answers a request for a decision if this group's record names another group as `home`.
-    fn answer_as_participant(
-        &self,
-        ownership: &Ownership,
-        request: &Decide,
-        home: Participant,
-        fingerprint: Fingerprint,
-    ) -> ApplyOutcome {
-        let not_prepared = decision_outcome(Decision::Aborted(AbortCause::NotPrepared { group: self.place.group }));
-
-        // In this group, the id belongs to another transaction. The requested one can never be prepared here.
-        if request.fingerprint.is_some_and(|requested| requested != fingerprint) {
-            return not_prepared;
-        }
-
-        // Only a split can give one transaction two home groups.
-        if ownership.has_split() && self.find_prepared(request.id).is_some() {
-            // The sender's map is older than the split that gave the home slot to `home`.
-            if request.home_slot.is_some() {
-                return ApplyOutcome::Rejected(ApplyRejection::SlotMoving);
-            }
-            // A participant has prepared the transaction with this group as its home, and this group has prepared it
-            // with another home. Each prepare prevents the other commit. Without this answer, both groups would ask
-            // each other forever.
-            if request.fingerprint.is_some() {
-                return not_prepared;
-            }
-        }
-        ApplyOutcome::Rejected(ApplyRejection::NotTheHome { id: request.id, home })
-    }
-
-    /// Marks commits as resolved by all participants, so that their records can expire.
+    /// Marks commits as needed by no other participant, so that their records can expire.
     pub(crate) fn mark_resolved(&mut self, writer: &mut EntryWriter<'_>, ids: &[TransactionId]) -> ApplyOutcome {
         for &id in ids {
             let Some(commit) = self.open.remove_unresolved(writer.store, id) else { continue };
@@ -107,10 +49,12 @@ impl Transactions {
         ApplyOutcome::Transaction(TransactionAnswer::Done)
     }
 
-    /// Records a commit. The record cannot expire until all participants have resolved it.
+    /// Records a commit. An unresolved one cannot expire before its `Forget`.
     pub(super) fn record_commit(&mut self, writer: &mut EntryWriter<'_>, id: TransactionId, commit: CommitRecord) {
         self.put_record(writer, id, &TransactionRecord::Committed(commit.clone()));
-        self.events.push(TransactionEvent::Committed(id));
+        if commit.other_home.is_none() {
+            self.events.push(TransactionEvent::Committed(id));
+        }
 
         if commit.unresolved {
             self.open.add_unresolved(writer.store, id, commit);
@@ -144,18 +88,9 @@ impl Transactions {
         self.schedule_record(writer.store, self.commit_expiry(id, commit), id);
     }
 
-    /// Records an abort, even for an unknown transaction id. Past the maximum transaction age no record is needed,
-    /// because no commit can follow.
-    pub(super) fn record_abort(&mut self, writer: &mut EntryWriter<'_>, id: TransactionId, cause: AbortCause) {
-        self.events.push(TransactionEvent::Aborted(id, cause));
-        if self.is_too_old(id, writer.moment.time) {
-            self.delete_record(writer.store, id);
-        } else {
-            self.put_until_too_old(writer, id, &TransactionRecord::Aborted(cause));
-        }
+    /// Records a no vote.
+    pub(super) fn vote_no(&mut self, writer: &mut EntryWriter<'_>, id: TransactionId, cause: AbortCause) {
+        self.record_refusal(writer, id, cause);
+        self.events.push(TransactionEvent::Refused(id, cause));
     }
-}
-
-fn decision_outcome(decision: Decision) -> ApplyOutcome {
-    ApplyOutcome::Transaction(TransactionAnswer::Decision(decision))
 }

@@ -1,6 +1,6 @@
 //! Applies prepares and one-group transactions. A one-group transaction takes effect immediately. In a cross-group
-//! transaction, each participant except the home group takes its locks and keeps them until the decision. The home
-//! group prepares last and commits immediately, so it takes no locks.
+//! transaction, each participant takes its locks and keeps them until the decision. A prepare that carries all other
+//! votes commits immediately, so it takes no locks.
 //!
 //! The checks run in the order of the table in `docs/design/transactions.md`. The first one that fails determines
 //! the answer.
@@ -58,12 +58,14 @@ impl Transactions {
 
         // From here on, the decision is final.
         if let Some(cause) = self.validate(writer, here.group, &request.part)? {
-            self.record_abort(writer, id, cause);
+            self.vote_no(writer, id, cause);
             return Ok(decided(Decision::Aborted(cause)));
         }
         self.break_read_locks(writer, &keys, id)?;
         let commit = CommitRecord {
             fingerprint: request.fingerprint,
+            version: writer.moment.version,
+            other_home: None,
             parts: vec![CommittedPart::new(here, writer.moment.version)],
             at_ms: writer.moment.time.0,
             unresolved: false,
@@ -87,7 +89,7 @@ impl Transactions {
             writer.annotation.has_no_effect = true;
         }
         if let Some(record) = self.record(writer.store, id)? {
-            return Ok(repeated_prepare(record, request, writer.ownership));
+            return Ok(repeated_prepare(record, request));
         }
 
         // These checks leave no record, so a later attempt can pass them.
@@ -107,12 +109,13 @@ impl Transactions {
             (None, None) => self.validate(writer, here.group, &request.part)?,
         };
         if let Some(cause) = abort_cause {
-            self.record_refusal(writer, id, cause);
-            self.events.push(TransactionEvent::Refused(id, cause));
+            // Lookups trust the cause in the home group, but a failed condition counts only if all reads are valid.
+            let is_unproved = cause.is_caused_by_values() && request.home == here && !request.decides();
+            self.vote_no(writer, id, if is_unproved { AbortCause::NotPrepared { group: here.group } } else { cause });
             return Ok(vote(Vote::Refused(cause)));
         }
 
-        // Vote yes. The home group votes last, so its vote is the commit.
+        // Vote yes. With all other votes, that is the commit.
         self.break_read_locks(writer, &keys, id)?;
         if request.decides() {
             let commit = commit_record(request, writer.moment);
@@ -233,7 +236,7 @@ impl Transactions {
         request: &PrepareRequest,
         keys: LockKeys,
     ) -> Result<(), StorageError> {
-        debug_assert!(!request.decides(), "a home group must take no locks");
+        debug_assert!(!request.decides(), "the last vote must take no locks");
 
         // The intents stay invisible until the decision.
         for write in &request.part.writes {
@@ -267,7 +270,14 @@ fn commit_record(request: &PrepareRequest, moment: Moment) -> CommitRecord {
         let vote = request.votes.iter().find(|vote| vote.participant == *participant);
         vote.copied().unwrap_or(CommittedPart::new(*participant, moment.version))
     });
-    CommitRecord { fingerprint: request.fingerprint, parts: parts.collect(), at_ms: moment.time.0, unresolved: true }
+    CommitRecord {
+        fingerprint: request.fingerprint,
+        version: moment.version,
+        other_home: None,
+        parts: parts.collect(),
+        at_ms: moment.time.0,
+        unresolved: true,
+    }
 }
 
 /// Answers a one-group transaction that already has a record in this group.
@@ -279,46 +289,40 @@ fn repeated_transact(record: TransactionRecord, request: &Transact, ownership: &
         {
             ApplyOutcome::Rejected(ApplyRejection::SlotMoving)
         }
-        TransactionRecord::Committed(commit) if commit.fingerprint == request.fingerprint => decided(commit.decision()),
-        TransactionRecord::Refused(cause) | TransactionRecord::Aborted(cause) => decided(Decision::Aborted(cause)),
+        TransactionRecord::Committed(commit) if commit.fingerprint == request.fingerprint => repeated_commit(&commit),
+        TransactionRecord::Refused(cause) => decided(Decision::Aborted(cause)),
         _ => ApplyOutcome::Rejected(ApplyRejection::TransactionIdReused(request.id)),
     }
 }
 
 /// Answers a prepare whose transaction already has a record in this group. The record determines the answer.
-fn repeated_prepare(record: TransactionRecord, request: &PrepareRequest, ownership: &Ownership) -> ApplyOutcome {
-    let id = request.id;
-
-    // Another fingerprint means that another transaction uses the same id.
-    let fingerprint = match &record {
-        TransactionRecord::Prepared(prepared) => Some(prepared.fingerprint),
-        TransactionRecord::Resolved { fingerprint, .. } => Some(*fingerprint),
-        TransactionRecord::Committed(committed) => Some(committed.fingerprint),
-        TransactionRecord::Refused(_) | TransactionRecord::Aborted(_) => None,
-    };
-    if fingerprint.is_some_and(|known| known != request.fingerprint) {
-        return ApplyOutcome::Rejected(ApplyRejection::TransactionIdReused(id));
-    }
-
+fn repeated_prepare(record: TransactionRecord, request: &PrepareRequest) -> ApplyOutcome {
     match record {
+        TransactionRecord::Refused(cause) => vote(Vote::Refused(cause)),
+        // Another transaction uses the same id.
+        TransactionRecord::Prepared(PreparedTransaction { fingerprint, .. })
+        | TransactionRecord::Committed(CommitRecord { fingerprint, .. })
+            if fingerprint != request.fingerprint =>
+        {
+            ApplyOutcome::Rejected(ApplyRejection::TransactionIdReused(request.id))
+        }
         // Coordinators with different cluster maps have split the transaction differently. A yes vote would not cover
         // this part. The sender retries until the prepared attempt is resolved.
-        TransactionRecord::Prepared(prepared)
-            if (ownership.has_split() || !request.decides()) && !is_same_part(&prepared, request) =>
-        {
+        TransactionRecord::Prepared(prepared) if !is_same_part(&prepared, request) => {
             ApplyOutcome::Rejected(ApplyRejection::SlotMoving)
         }
-        // The request names this group as the home group, but the record names another. This can happen when
-        // coordinators with different cluster maps split the transaction differently.
-        TransactionRecord::Prepared(PreparedTransaction { home, .. }) | TransactionRecord::Resolved { home, .. }
-            if request.decides() =>
-        {
-            ApplyOutcome::Rejected(ApplyRejection::NotTheHome { id, home })
-        }
+        // The request can carry the other votes, if an earlier coordinator had the other schedule. Its sender then has
+        // all votes, and resolves the commit.
         TransactionRecord::Prepared(prepared) => vote(Vote::Prepared { version: prepared.version }),
-        TransactionRecord::Refused(cause) | TransactionRecord::Aborted(cause) => vote(Vote::Refused(cause)),
-        TransactionRecord::Resolved { version, .. } => vote(Vote::Resolved { version }),
-        TransactionRecord::Committed(committed) => decided(committed.decision()),
+        TransactionRecord::Committed(commit) => repeated_commit(&commit),
+    }
+}
+
+/// Answers a request whose transaction has committed. Only the home group reports the versions of all groups.
+fn repeated_commit(commit: &CommitRecord) -> ApplyOutcome {
+    match commit.other_home {
+        Some(_) => vote(Vote::Resolved { version: commit.version }),
+        None => decided(commit.decision()),
     }
 }
 

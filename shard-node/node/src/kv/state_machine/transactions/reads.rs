@@ -1,15 +1,13 @@
 //! Reads of transactions and their intents at the applied position. The module `ranges` reads ranges.
 
 use super::intents::decode_intent;
-use super::record::TransactionRecord;
 use crate::kv::state_machine::outcome::ApplyRejection;
 use crate::kv::state_machine::value::ValueRecord;
 use crate::kv::state_machine::{StateMachine, damaged};
 use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StorageError, Store};
 use fulcrum_types::{
-    Decision, Direction, Fingerprint, KeyRange, Observed, Participant, ReadCheck, ReplicatedTime, TransactionId,
-    TransactionState,
+    Direction, Fingerprint, KeyRange, Observed, Participant, ReadCheck, ReplicatedTime, TransactionId, TransactionState,
 };
 
 /// An intent that a read has found.
@@ -19,7 +17,7 @@ pub struct Intent {
     pub id: TransactionId,
     /// Fingerprint of the transaction.
     pub fingerprint: Fingerprint,
-    /// The group that records the decision.
+    /// Its home group.
     pub home: Participant,
     /// The state that the key will have if the transaction commits, evaluated at the replicated time of the last
     /// applied entry.
@@ -27,19 +25,13 @@ pub struct Intent {
 }
 
 impl StateMachine {
-    /// Returns what this group knows about a transaction, as of the applied position. Returns `None` if this group
-    /// resolved the transaction as a participant, because only the home group reports the decision.
-    pub fn state_of(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionState>, StorageError> {
-        Ok(Some(match self.transactions.record(store, id)? {
-            Some(TransactionRecord::Committed(committed)) => TransactionState::Decided(committed.decision()),
-            Some(TransactionRecord::Aborted(cause) | TransactionRecord::Refused(cause)) => {
-                TransactionState::Decided(Decision::Aborted(cause))
-            }
-            Some(TransactionRecord::Prepared(prepared)) => TransactionState::Promised { home: prepared.home },
-            Some(TransactionRecord::Resolved { .. }) => return Ok(None),
+    /// Returns what this group knows about a transaction, as of the applied position.
+    pub fn state_of(&self, store: &Store, id: TransactionId) -> Result<TransactionState, StorageError> {
+        Ok(match self.transactions.record(store, id)? {
+            Some(record) => record.state(),
             None if self.transactions.is_too_old(id, self.time) => TransactionState::Expired,
             None => TransactionState::NotSeen,
-        }))
+        })
     }
 
     /// Returns an error if a transaction that began at `begun_at_ms` is too old or too far in the future at `now`.

@@ -6,7 +6,8 @@ use crate::kv::state_machine::read_decoded;
 use bytes::Bytes;
 use fulcrum_storage::{Reader, StateKind, StorageError};
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decision, Fingerprint, KeyRange, Participant, Priority, TransactionId, Version, codec,
+    AbortCause, CommittedPart, Decision, Fingerprint, KeyRange, Participant, PlanOutline, Priority, TransactionId,
+    TransactionState, Verdict, Version, codec,
 };
 use serde::{Deserialize, Serialize};
 
@@ -15,26 +16,15 @@ const RECORD_BYTES: u64 = 96;
 /// Approximate size of one participant in the record of a commit.
 const PART_BYTES: u64 = 16;
 
-/// State of a transaction in this group. `Committed` and `Aborted` occur only in the home group.
+/// State of a transaction in this group. Its first record is its vote.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransactionRecord {
-    /// Prepared. Its locks and intents stay until the decision is known.
+    /// A yes vote. Its locks and intents stay until the decision is known.
     Prepared(PreparedTransaction),
-    /// Marker of an attempt that can never commit: this group rejected the attempt's prepare, or learned of its abort.
+    /// Marker of an attempt that can never commit: this group voted no, or learned of its abort.
     Refused(AbortCause),
-    /// Marker of a committed transaction. Its writes have become values.
-    Resolved {
-        /// Version of its writes.
-        version: Version,
-        /// Fingerprint of the whole transaction.
-        fingerprint: Fingerprint,
-        /// The group that has recorded the commit.
-        home: Participant,
-    },
-    /// The transaction was committed.
+    /// The transaction is committed, and its writes have become values.
     Committed(CommitRecord),
-    /// The transaction was aborted.
-    Aborted(AbortCause),
 }
 
 /// A prepared transaction.
@@ -46,7 +36,7 @@ pub struct PreparedTransaction {
     pub priority: Priority,
     /// Fingerprint of the whole transaction.
     pub fingerprint: Fingerprint,
-    /// The group that records the decision.
+    /// The home group.
     pub home: Participant,
     /// All participants.
     pub participants: Vec<Participant>,
@@ -71,6 +61,18 @@ impl PreparedTransaction {
         self.participants == [self.home] && self.exclusive.is_empty()
     }
 
+    /// The plan for which the group has voted.
+    #[must_use]
+    pub fn plan(&self) -> PlanOutline {
+        PlanOutline { fingerprint: self.fingerprint, home: self.home, participants: self.participants.clone() }
+    }
+
+    /// The vote, as the group reports it.
+    #[must_use]
+    pub fn state(&self) -> TransactionState {
+        TransactionState::Promised { plan: Box::new(self.plan()), version: self.version }
+    }
+
     /// Number of locked keys and ranges.
     #[must_use]
     pub fn keys(&self) -> usize {
@@ -88,11 +90,15 @@ impl PreparedTransaction {
 pub struct CommitRecord {
     /// Fingerprint of the whole transaction.
     pub fingerprint: Fingerprint,
-    /// All participants, with the versions of their writes.
+    /// Version of the writes in this group.
+    pub version: Version,
+    /// The home group, unless it has written this record. Only its record keeps the outcome for clients.
+    pub other_home: Option<Participant>,
+    /// All participants, with the versions of their writes. Empty if the home group had recorded them before.
     pub parts: Vec<CommittedPart>,
     /// Replicated time of the decision, in milliseconds.
     pub at_ms: u64,
-    /// Some participant may not have resolved the transaction yet.
+    /// Whether the record must stay, because another participant may still need it for its decision.
     pub unresolved: bool,
 }
 
@@ -102,9 +108,32 @@ impl CommitRecord {
     pub fn decision(&self) -> Decision {
         Decision::Committed { fingerprint: self.fingerprint, parts: self.parts.clone() }
     }
+
+    /// Returns the groups for which the record stays, and the verdict that they need. The home group waits for all
+    /// participants, and any other one for the home group.
+    #[must_use]
+    pub fn announcement(&self) -> (Vec<Participant>, Verdict) {
+        let fingerprint = self.fingerprint;
+        match self.other_home {
+            Some(home) => (vec![home], Verdict::Commit { fingerprint, votes: self.parts.clone() }),
+            None => (self.parts.iter().map(|part| part.participant).collect(), Verdict::recorded_commit(fingerprint)),
+        }
+    }
 }
 
 impl TransactionRecord {
+    /// Returns the state that the group reports.
+    pub(super) fn state(&self) -> TransactionState {
+        match *self {
+            Self::Prepared(ref prepared) => prepared.state(),
+            Self::Refused(cause) => TransactionState::Decided(Decision::Aborted(cause)),
+            Self::Committed(CommitRecord { other_home: Some(home), fingerprint, version, .. }) => {
+                TransactionState::Resolved { fingerprint, home, version }
+            }
+            Self::Committed(ref commit) => TransactionState::Decided(commit.decision()),
+        }
+    }
+
     pub(super) fn key(place: Place, id: TransactionId) -> Bytes {
         place.key(StateKind::Transaction, &id_key(id))
     }
@@ -119,7 +148,7 @@ impl TransactionRecord {
         match self {
             Self::Prepared(_) | Self::Committed(CommitRecord { unresolved: true, .. }) => 0,
             Self::Committed(commit) => RECORD_BYTES + PART_BYTES * commit.parts.len() as u64,
-            Self::Refused(_) | Self::Resolved { .. } | Self::Aborted(_) => RECORD_BYTES,
+            Self::Refused(_) => RECORD_BYTES,
         }
     }
 

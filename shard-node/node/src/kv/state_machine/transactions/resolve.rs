@@ -14,7 +14,9 @@ use super::{TransactionEvent, Transactions};
 use crate::kv::state_machine::ApplyOutcome;
 use crate::kv::state_machine::writer::EntryWriter;
 use fulcrum_storage::StorageError;
-use fulcrum_types::{AbortCause, Fingerprint, Resolution, Resolved, TransactionAnswer, TransactionId, Verdict};
+use fulcrum_types::{
+    AbortCause, CommittedPart, Fingerprint, Resolution, Resolved, TransactionAnswer, TransactionId, Verdict,
+};
 
 /// How a prepared transaction ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -31,21 +33,23 @@ impl Transactions {
         resolutions: &[Resolution],
     ) -> Result<ApplyOutcome, StorageError> {
         let mut results = Vec::with_capacity(resolutions.len());
-        for &Resolution { id, verdict } in resolutions {
-            results.push(match verdict {
-                Verdict::Commit(fingerprint) => self.resolve_commit(writer, id, fingerprint)?,
+        for &Resolution { id, ref verdict } in resolutions {
+            results.push(match *verdict {
+                Verdict::Commit { fingerprint, ref votes } => self.resolve_commit(writer, id, fingerprint, votes)?,
                 Verdict::Abort { of, cause } => self.resolve_abort(writer, id, of, cause)?,
             });
         }
         Ok(ApplyOutcome::Transaction(TransactionAnswer::Resolved(results)))
     }
 
-    /// Applies a commit. The intents become values, and a marker replaces the prepared transaction.
+    /// Applies a commit. The intents become values, and a record of the commit replaces the vote. With
+    /// `votes`, the home group may still be in doubt, so that record stays until `Forget`.
     fn resolve_commit(
         &mut self,
         writer: &mut EntryWriter<'_>,
         id: TransactionId,
         fingerprint: Fingerprint,
+        votes: &[CommittedPart],
     ) -> Result<Resolved, StorageError> {
         let prepared = match self.record(writer.store, id)? {
             Some(TransactionRecord::Prepared(prepared)) => prepared,
@@ -55,8 +59,15 @@ impl Transactions {
 
         if prepared.fingerprint == fingerprint {
             self.release(writer, id, Ending::Commit)?;
-            let marker = TransactionRecord::Resolved { version: prepared.version, fingerprint, home: prepared.home };
-            self.put_until_too_old(writer, id, &marker);
+            let commit = CommitRecord {
+                fingerprint,
+                version: prepared.version,
+                other_home: Some(prepared.home).filter(|home| home.group != self.place.group),
+                parts: votes.to_vec(),
+                at_ms: writer.moment.time.0,
+                unresolved: !votes.is_empty(),
+            };
+            self.record_commit(writer, id, commit);
         } else {
             // The home group has committed another transaction with the same id, so it never prepares this one.
             self.abort_prepared(writer, id, AbortCause::NotPrepared { group: prepared.home.group })?;
@@ -78,7 +89,7 @@ impl Transactions {
             return Ok(Resolved::Nothing);
         };
 
-        // An abort of a committed transaction has no effect, but is reported as a bug.
+        // An abort of a committed transaction has no effect, but is reported as a bug. An expiry can follow a commit.
         let is_target = |fingerprint| target.is_none_or(|target| target == fingerprint);
         match record {
             TransactionRecord::Prepared(prepared) if is_target(prepared.fingerprint) => {
@@ -87,14 +98,13 @@ impl Transactions {
             }
             // The abort is for another transaction with the same id. The one that is prepared here may have committed.
             TransactionRecord::Prepared(_) => Ok(Resolved::Nothing),
-            TransactionRecord::Resolved { fingerprint, .. }
-            | TransactionRecord::Committed(CommitRecord { fingerprint, .. }) => {
-                if is_target(fingerprint) {
+            TransactionRecord::Committed(commit) => {
+                if is_target(commit.fingerprint) && cause != AbortCause::Expired {
                     self.events.push(TransactionEvent::InvalidAbort(id));
                 }
                 Ok(Resolved::Before)
             }
-            TransactionRecord::Refused(_) | TransactionRecord::Aborted(_) => Ok(Resolved::Before),
+            TransactionRecord::Refused(_) => Ok(Resolved::Before),
         }
     }
 

@@ -2,7 +2,7 @@
 //! bounded number of records.
 //!
 //! A record must stay while a late command for its transaction could still be accepted: until the maximum transaction
-//! age. A commit also stays for the retention of outcomes.
+//! age. In the home group, a commit also stays for the retention of outcomes.
 
 use super::Transactions;
 use super::keys::{id_from_key, id_key};
@@ -30,8 +30,11 @@ impl Transactions {
         self.schedule_record(writer.store, self.too_old_at(id), id);
     }
 
-    /// Returns when the record of a resolved commit expires. Until then, it answers clients that ask for the outcome.
+    /// Returns when the record of a resolved commit expires. Until then, the home group tells clients the outcome.
     pub(super) fn commit_expiry(&self, id: TransactionId, commit: &CommitRecord) -> u64 {
+        if commit.other_home.is_some() {
+            return self.too_old_at(id);
+        }
         let retained_until = commit.at_ms.saturating_add(self.limits.retention_ms()).saturating_add(1);
         self.too_old_at(id).max(retained_until)
     }
@@ -58,7 +61,7 @@ impl Transactions {
         let is_open = match &record {
             TransactionRecord::Prepared(_) => true,
             TransactionRecord::Committed(commit) => commit.unresolved,
-            TransactionRecord::Refused(_) | TransactionRecord::Resolved { .. } | TransactionRecord::Aborted(_) => false,
+            TransactionRecord::Refused(_) => false,
         };
         if !is_open {
             self.finished_bytes = self.finished_bytes.saturating_sub(record.finished_bytes());

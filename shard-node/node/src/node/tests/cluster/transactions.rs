@@ -9,6 +9,7 @@ mod pauses;
 mod quota;
 mod ranges;
 mod sweeps;
+mod votes;
 
 use super::*;
 use bytes::Bytes;
@@ -108,7 +109,7 @@ fn resolve(id: TransactionId, verdict: Verdict) -> Operation {
 }
 
 fn commit(id: TransactionId) -> Operation {
-    resolve(id, Verdict::Commit(fingerprint(id)))
+    resolve(id, Verdict::recorded_commit(fingerprint(id)))
 }
 
 fn abort(id: TransactionId) -> Operation {
@@ -116,13 +117,18 @@ fn abort(id: TransactionId) -> Operation {
     resolve(id, verdict)
 }
 
-fn decide(id: TransactionId, cause: AbortCause) -> Operation {
-    Operation::Transaction(TransactionOperation::Decide(Decide {
-        id,
-        fingerprint: Some(fingerprint(id)),
-        cause,
-        home_slot: None,
-    }))
+fn close(id: TransactionId, cause: AbortCause) -> Operation {
+    Operation::Transaction(TransactionOperation::Close(Close { id, cause, home_slot: None }))
+}
+
+fn decided(decision: Decision) -> TransactionAnswer {
+    TransactionAnswer::State(TransactionState::Decided(decision))
+}
+
+/// The yes vote of a group for the plan with these participants.
+fn promised(id: TransactionId, home: Participant, participants: &[Participant], version: u64) -> TransactionAnswer {
+    let plan = Box::new(PlanOutline { fingerprint: fingerprint(id), home, participants: participants.to_vec() });
+    TransactionAnswer::State(TransactionState::Promised { plan, version: Version(version) })
 }
 
 fn committed(id: TransactionId) -> Decision {
@@ -305,7 +311,7 @@ fn a_resolve_larger_than_one_entry_is_split() {
         let writes = keys.map(|key| (key, value));
         assert!(is_prepared(world.ask(primary, prepare(*id, part(&[], &writes)))));
     }
-    let both = ids.map(|id| Resolution { id, verdict: Verdict::Commit(fingerprint(id)) });
+    let both = ids.map(|id| Resolution { id, verdict: Verdict::recorded_commit(fingerprint(id)) });
     let both = Operation::Transaction(TransactionOperation::Resolve(both.to_vec()));
     assert_eq!(world.ask(primary, both.clone()).unwrap_err(), RequestError::Overloaded);
     let again = answer_of(world.ask(primary, both));

@@ -27,7 +27,10 @@ fn waiting_parent() -> Bench {
     let mut parent = Bench::new(Limits::default());
     parent.prepare(id(1), part().put("given", "1"));
     assert_eq!(parent.step(seal()), ApplyOutcome::Noop);
-    parent.command(T, Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::Commit(fingerprint(id(1))) }]));
+    parent.command(
+        T,
+        Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::recorded_commit(fingerprint(id(1))) }]),
+    );
     parent
 }
 
@@ -182,7 +185,7 @@ fn a_late_fork_records_a_superseded_attempt_like_its_parent() {
 fn a_late_fork_records_a_reused_id_like_its_parent() {
     assert_forks_agree(|bench| {
         bench.prepare(id(1), part().put("given", "2"));
-        let verdict = Verdict::Commit(fingerprint(id(2)));
+        let verdict = Verdict::recorded_commit(fingerprint(id(2)));
         bench.command(T, Command::Resolve(vec![Resolution { id: id(1), verdict }]))
     });
 }

@@ -108,14 +108,14 @@ fn a_rejected_prepare_stays_rejected() {
 }
 
 #[test]
-fn the_first_decision_of_the_home_group_wins() {
+fn the_first_record_of_a_group_is_its_vote() {
     let mut bench = Bench::new(Limits::default());
     let wanted = part().put("a", "1");
     assert_eq!(bench.prepare_home(id(1), wanted.clone()), commits(id(1), 1));
     assert_eq!(bench.get("a"), Some(("1".into(), 1)), "the commit applies the writes at once");
     assert!(!bench.machine.transactions.holds_locks());
     assert_eq!(
-        bench.decide(T, id(1), AbortCause::Operator),
+        bench.close(T, id(1), AbortCause::Operator),
         reported(committed(id(1), 1)),
         "a later abort request must return the commit"
     );
@@ -124,9 +124,9 @@ fn the_first_decision_of_the_home_group_wins() {
     assert_eq!(bench.get("a"), Some(("2".into(), 3)), "a repeated prepare must not write the key again");
 
     let aborted = reported_aborted(AbortCause::Operator);
-    assert_eq!(bench.decide(T, id(2), AbortCause::Operator), aborted, "the transaction is unknown");
+    assert_eq!(bench.close(T, id(2), AbortCause::Operator), aborted, "the transaction is unknown");
     assert_eq!(bench.prepare_home(id(2), part().put("b", "1")), refused(AbortCause::Operator));
-    assert_eq!(bench.decide(T, id(2), AbortCause::Client), aborted);
+    assert_eq!(bench.close(T, id(2), AbortCause::Client), aborted);
     assert_eq!(bench.get("b"), None);
 }
 
@@ -138,7 +138,7 @@ fn the_home_group_checks_reads_and_locks_before_it_commits() {
     let stale = part().read("a", 0).put("b", "1");
     assert_eq!(bench.prepare_home(id(1), stale), refused(invalidated));
     assert_eq!(
-        bench.decide(T, id(1), AbortCause::Client),
+        bench.close(T, id(1), AbortCause::Client),
         reported_aborted(invalidated),
         "the rejected prepare must have recorded the abort"
     );
@@ -156,49 +156,38 @@ fn the_home_group_checks_reads_and_locks_before_it_commits() {
 }
 
 #[test]
-fn only_the_home_group_decides() {
-    let mut bench = Bench::new(Limits::default());
-    let home = elsewhere();
-    let not_here = ApplyOutcome::Rejected(ApplyRejection::NotTheHome { id: id(1), home });
-    bench.prepare(id(1), part().put("a", "1"));
-    assert_eq!(bench.decide(T, id(1), AbortCause::Client), not_here);
-    assert_eq!(bench.prepare_home(id(1), part().put("a", "1")), not_here);
-    assert!(bench.machine.transactions.find_prepared(id(1)).is_some(), "the transaction must stay prepared");
-    bench.commit(id(1));
-    assert_eq!(bench.decide(T, id(1), AbortCause::Client), not_here, "only the home group knows the decision");
-    assert_eq!(bench.prepare_home(id(1), part().put("a", "1")), not_here);
-}
-
-#[test]
-fn a_participant_rejects_a_decide_request_without_a_fingerprint() {
+fn closing_a_yes_vote_returns_it_and_changes_nothing() {
     let mut bench = Bench::new(Limits::default());
     bench.prepare(id(1), part().put("a", "1"));
-    let (home, abort) = (elsewhere(), AbortCause::Operator);
-    let not_here = ApplyOutcome::Rejected(ApplyRejection::NotTheHome { id: id(1), home });
-    assert_eq!(bench.decide_of(T, id(1), None, abort), not_here);
-    assert_eq!(bench.commit(id(1)), Resolved::Now, "the transaction must still be prepared");
-    assert_eq!(bench.decide_of(T, id(1), None, abort), not_here);
-    assert_eq!(bench.get("a"), Some(("1".into(), 1)));
-}
-
-#[test]
-fn a_participant_reports_another_transaction_with_the_same_id_as_not_prepared() {
-    let mut bench = Bench::new(Limits::default());
-    bench.prepare(id(1), part().put("a", "1"));
-    let other = Fingerprint(7);
-    let not_prepared = reported_aborted(AbortCause::NotPrepared { group: GROUP });
+    bench.prepare_in_parallel(id(2), part().put("b", "1"));
     bench.events();
-    let kept = |bench: &Bench| StateKind::ALL.map(|kind| bench.count(kind));
-    for _ in ["prepared", "resolved"] {
-        let before = kept(&bench);
-        let abort = AbortCause::Client;
-        assert_eq!(bench.decide_of(T, id(1), Some(other), abort), not_prepared);
-        assert_eq!(kept(&bench), before, "the request must leave no record");
-        assert_eq!(bench.events(), []);
-        bench.commit(id(1));
-        bench.events();
-    }
+    assert_eq!(bench.close(T, id(1), AbortCause::Client), reported_state(promised(id(1), elsewhere(), 1)));
+    assert_eq!(bench.close(T + 2 * MAX_AGE, id(2), AbortCause::Client), reported_state(promised(id(2), here(), 2)));
+    assert_eq!((bench.events(), bench.machine.transactions.prepared().count()), (vec![], 2));
+}
+
+#[test]
+fn a_prepare_with_votes_returns_the_yes_of_the_other_schedule() {
+    let mut bench = Bench::new(Limits::default());
+    assert_eq!(bench.prepare_in_parallel(id(1), part().put("a", "1")), prepared(1));
+    assert_eq!(bench.prepare_home(id(1), part().put("a", "1")), prepared(1));
+    assert_eq!(bench.resolve(T, id(1), unanimous(id(1), 1)), Resolved::Now);
+    assert_eq!(bench.prepare_home(id(1), part().put("a", "1")), commits(id(1), 1));
     assert_eq!(bench.get("a"), Some(("1".into(), 1)));
+
+    let other_plan = ApplyOutcome::Rejected(ApplyRejection::SlotMoving);
+    bench.prepare(id(2), part().put("b", "1"));
+    assert_eq!(bench.prepare_home(id(2), part().put("b", "1")), other_plan);
+}
+
+#[test]
+fn a_home_group_without_the_other_votes_does_not_record_a_failed_condition() {
+    let mut bench = Bench::new(Limits::default());
+    let failing = part().only_if("a", Condition::Exists).put("b", "1");
+    let failed = AbortCause::ConditionFailed { group: GROUP, condition: 0, current: None };
+    assert_eq!(bench.prepare_in_parallel(id(1), failing), refused(failed));
+    let unproved = reported_aborted(AbortCause::NotPrepared { group: GROUP });
+    assert_eq!(bench.close(T, id(1), AbortCause::Client), unproved, "a read in another group may be stale");
 }
 
 #[test]
@@ -224,7 +213,7 @@ fn an_abort_of_another_transaction_with_the_same_id_changes_nothing() {
 fn a_commit_of_another_transaction_with_the_same_id_drops_the_prepared_one() {
     let mut bench = Bench::new(Limits::default());
     bench.prepare(id(1), part().put("a", "1"));
-    assert_eq!(bench.resolve(T, id(1), Verdict::Commit(Fingerprint(7))), Resolved::Now);
+    assert_eq!(bench.resolve(T, id(1), Verdict::recorded_commit(Fingerprint(7))), Resolved::Now);
     assert_eq!(bench.get("a"), None);
     assert_eq!(bench.commit(id(1)), Resolved::Before, "the marker must remain");
     assert_eq!(bench.get("a"), None);
@@ -272,8 +261,8 @@ fn a_transaction_past_the_maximum_age_cannot_commit() {
     let old = ApplyOutcome::Rejected(ApplyRejection::OutcomeExpired);
     assert_eq!(bench.prepare_with(past, request, None), old);
     assert_eq!(bench.get("a"), None);
-    let expired = reported_aborted(AbortCause::Expired);
-    assert_eq!(bench.decide(past, id(1), AbortCause::Client), expired, "no other cause would be certain");
+    let expired = reported_state(TransactionState::Expired);
+    assert_eq!(bench.close(past, id(1), AbortCause::Client), expired, "no other cause would be certain");
     assert_eq!(bench.count(StateKind::Transaction), 0, "an expired transaction needs no record");
 }
 

@@ -22,7 +22,12 @@ fn paused_with(index: u64, time: u64, prepared: &[u64]) -> ApplyOutcome {
         version: Version(n),
     };
     let prepared = prepared.iter().map(describe).collect();
-    ApplyOutcome::Cut(CutAnswer::Paused(Box::new(PausedGroup { point, slots: None, prepared })))
+    ApplyOutcome::Cut(CutAnswer::Paused(Box::new(PausedGroup {
+        point,
+        slots: None,
+        prepared,
+        ..PausedGroup::default()
+    })))
 }
 
 fn resumed(index: u64, verdicts: &[CutVerdict]) -> ApplyOutcome {
@@ -76,7 +81,7 @@ fn a_paused_group_rejects_only_prepares_and_commits() {
     assert_eq!(bench.prepare(id(1), part().put("a", "1")), prepared(1));
     assert_eq!(bench.commit(id(1)), Resolved::Now);
     assert_eq!(bench.abort(id(2)), Resolved::Now);
-    assert_eq!(bench.decide(T, id(6), AbortCause::Abandoned), reported_aborted(AbortCause::Abandoned));
+    assert_eq!(bench.close(T, id(6), AbortCause::Abandoned), reported_aborted(AbortCause::Abandoned));
     assert_eq!(bench.write(T, None, put("c", "2")), applied(11, false));
     assert_eq!(bench.resume(T, CUT), resumed(3, &[]));
     assert_eq!(bench.prepare(id(3), part().put("d", "1")), prepared(13));
@@ -230,13 +235,16 @@ fn reads_of_a_pin_apply_exactly_the_committed_intents() {
 fn a_home_group_reports_its_commits_once_when_it_resumes() {
     let mut bench = bench();
     bench.prepare_home(id(1), part().put("a", "1"));
-    bench.decide(T, id(2), AbortCause::Client);
+    bench.close(T, id(2), AbortCause::Client);
     bench.prepare(id(3), part().put("b", "1"));
     let resume = |id, ids: &[TransactionId]| Command::Cut(CutStep::Resume { id, transactions: ids.to_vec() });
     let committed = CutVerdict::Committed(fingerprint(id(1)));
     let not = CutVerdict::NotCommitted;
     bench.pause(T, CUT);
-    assert_eq!(bench.command(T, resume(CUT, &[1, 2, 3, 4].map(id))), resumed(4, &[committed, not, not, not]));
+    assert_eq!(
+        bench.command(T, resume(CUT, &[1, 2, 3, 4].map(id))),
+        resumed(4, &[committed.clone(), not.clone(), CutVerdict::Prepared(outline(id(3), elsewhere())), not])
+    );
     assert_eq!(bench.command(T, resume(CUT, &[id(4)])), LAPSED, "the transaction could have committed since");
 
     // After the maximum transaction age, transaction 1 still has its commit record, because some participants have not

@@ -57,7 +57,7 @@ fn an_increment_that_cannot_take_effect_aborts_the_whole_part() {
 
 #[test]
 fn watches_see_a_prepared_increment_before_the_expiry_that_it_found() {
-    let commit = Verdict::Commit(fingerprint(id(1)));
+    let commit = Verdict::recorded_commit(fingerprint(id(1)));
     let abort = Verdict::Abort { of: None, cause: AbortCause::Client };
     let cases: [(Verdict, &[&str], &[&str]); 2] = [
         (commit, &["ended expired@1", "ended=1@2", "old=6@2", "old expired@2"], &["ended expired@2"]),

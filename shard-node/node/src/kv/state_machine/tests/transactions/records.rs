@@ -2,7 +2,6 @@
 
 use super::*;
 use fulcrum_storage::Reader;
-use fulcrum_types::TransactionState;
 
 /// A sweep must not rescan the index entries that earlier sweeps deleted, because the store can keep many of them for a
 /// while. The test inserts an index entry with time 0 to represent the deleted entries, and checks that the sweep does
@@ -52,12 +51,30 @@ fn a_commit_record_is_kept_until_all_participants_have_resolved_it() {
     bench.apply(T + 60_001, Payload::Noop).unwrap();
     assert_eq!(bench.count(StateKind::Transaction), 1, "an unresolved commit must stay");
     let state = |bench: &Bench, id| bench.machine.state_of(&bench.store, id).unwrap();
-    assert_eq!(state(&bench, id(1)), Some(TransactionState::Decided(committed(id(1), 1))));
-    assert_eq!(state(&bench, id(2)), Some(TransactionState::Expired));
+    assert_eq!(state(&bench, id(1)), TransactionState::Decided(committed(id(1), 1)));
+    assert_eq!(state(&bench, id(2)), TransactionState::Expired);
     bench.command(T + 60_001, Command::Forget(vec![id(1)]));
     bench.apply(T + 60_001, Payload::Noop).unwrap();
     assert_eq!(bench.count(StateKind::Transaction), 0);
     assert_eq!(bench.count(StateKind::TransactionDue), 0);
+}
+
+#[test]
+fn a_participant_keeps_a_commit_only_while_the_home_group_may_lack_it() {
+    let mut bench = Bench::new(Limits::default());
+    bench.prepare(id(1), part().put("a", "1"));
+    bench.prepare(id(2), part().put("b", "1"));
+    bench.resolve(T, id(1), unanimous(id(1), 1));
+    bench.commit(id(2));
+    let later = T + MAX_AGE + 9;
+    bench.apply(later, Payload::Noop).unwrap();
+    bench.restart();
+    assert_eq!(bench.close(later, id(1), AbortCause::Client), reported_state(resolved(id(1), 1)));
+    assert_eq!(bench.close(later, id(2), AbortCause::Client), reported_state(TransactionState::Expired));
+
+    bench.command(later, Command::Forget(vec![id(1)]));
+    bench.apply(later, Payload::Noop).unwrap();
+    assert_eq!(bench.count(StateKind::Transaction), 0, "only the home group keeps the outcome for clients");
 }
 
 #[test]
@@ -81,20 +98,20 @@ fn a_group_reports_the_state_of_each_transaction() {
     let mut bench = Bench::new(Limits::default());
     let state = |bench: &Bench, id| bench.machine.state_of(&bench.store, id).unwrap();
     bench.apply(T, Payload::Noop).unwrap();
-    assert_eq!(state(&bench, id(1)), Some(TransactionState::NotSeen));
+    assert_eq!(state(&bench, id(1)), TransactionState::NotSeen);
     bench.prepare_home(id(1), part().put("a", "1"));
     let decided = TransactionState::Decided(committed(id(1), 2));
-    assert_eq!(state(&bench, id(1)), Some(decided.clone()));
+    assert_eq!(state(&bench, id(1)), decided.clone());
     bench.prepare(id(2), part().put("b", "1"));
     bench.prepare(id(4), part().put("c", "1"));
     bench.commit(id(4));
-    let promised = TransactionState::Promised { home: elsewhere() };
-    assert_eq!(state(&bench, id(2)), Some(promised.clone()));
-    assert_eq!(state(&bench, id(4)), None, "only the home group knows the decision");
+    let promised = promised(id(2), elsewhere(), 3);
+    assert_eq!(state(&bench, id(2)), promised.clone());
+    assert_eq!(state(&bench, id(4)), resolved(id(4), 4));
     bench.apply(T + MAX_AGE + 9, Payload::Noop).unwrap();
-    assert_eq!(state(&bench, id(1)), Some(decided), "an unresolved commit must stay");
-    assert_eq!(state(&bench, id(2)), Some(promised));
-    assert_eq!(state(&bench, id(3)), Some(TransactionState::Expired));
+    assert_eq!(state(&bench, id(1)), decided, "an unresolved commit must stay");
+    assert_eq!(state(&bench, id(2)), promised);
+    assert_eq!(state(&bench, id(3)), TransactionState::Expired);
 }
 
 #[test]
@@ -210,17 +227,13 @@ fn any_command(random: &mut Rng, time: u64) -> Command {
             }),
         },
         1 | 2 => Command::Prepare { at: here(), request: Box::new(prepare_at(id, home, wanted)), give_way: None },
-        3 => Command::Decide(Decide {
-            id,
-            fingerprint: any_fingerprint(random, id),
-            cause: AbortCause::Client,
-            home_slot: None,
-        }),
+        3 => Command::Close(Close { id, cause: AbortCause::Client, home_slot: None }),
         4 => Command::Resolve(vec![Resolution {
             id,
-            verdict: match random.u64(..2) {
-                0 => abort_of(any_fingerprint(random, id)),
-                _ => Verdict::Commit(fingerprint(id)),
+            verdict: match random.u64(..4) {
+                0 | 1 => abort_of(any_fingerprint(random, id)),
+                2 => unanimous(id, 1),
+                _ => Verdict::recorded_commit(fingerprint(id)),
             },
         }]),
         _ => Command::Forget(vec![id]),
@@ -248,7 +261,10 @@ fn is_the_same_answer(first: &ApplyOutcome, again: &ApplyOutcome) -> bool {
         (O::Transaction(A::Vote(Vote::Refused(_) | Vote::Decided(Decision::Aborted(_)))), O::Rejected(error)) => {
             *error == ApplyRejection::OutcomeExpired
         }
-        (O::Transaction(A::Decision(Decision::Aborted(_))), O::Transaction(A::Decision(Decision::Aborted(_)))) => true,
+        (
+            O::Transaction(A::State(TransactionState::Decided(Decision::Aborted(_)))),
+            O::Transaction(A::State(TransactionState::Expired)),
+        ) => true,
         (O::Blocked { .. }, O::Blocked { .. }) => true,
         (first, again) => first == again,
     }

@@ -3,16 +3,14 @@
 use super::*;
 
 fn abort_request(id: TransactionId) -> TransactionOperation {
-    TransactionOperation::Decide(Decide {
-        id,
-        fingerprint: Some(fingerprint(id)),
-        cause: AbortCause::Abandoned,
-        home_slot: None,
-    })
+    TransactionOperation::Close(Close { id, cause: AbortCause::Abandoned, home_slot: None })
 }
 
 /// Lets time pass until a call to another group is in flight.
-fn until_called(world: &mut World, at_most_ms: u64) -> Vec<(NodeId, CallId, Participant, TransactionOperation)> {
+pub(super) fn until_called(
+    world: &mut World,
+    at_most_ms: u64,
+) -> Vec<(NodeId, CallId, Participant, TransactionOperation)> {
     for _ in 0..at_most_ms / 20 {
         let calls = world.calls();
         if !calls.is_empty() {
@@ -36,7 +34,7 @@ fn a_participant_asks_the_home_when_its_in_doubt_timeout_ends() {
     world.other_is_silent(*node, *call);
     let again = until_called(&mut world, 400);
     assert_eq!(again[0].3, abort_request(id), "the participant must repeat an unanswered call");
-    world.other_answers(primary, again[0].1, TransactionAnswer::Decision(committed(id)));
+    world.other_answers(primary, again[0].1, decided(committed(id)));
     world.pass(20);
     assert_eq!(world.value(primary, "a").as_deref(), Some("1"), "the recorded commit must win over the abort request");
     assert!(world.has_no_locks(primary));
@@ -81,7 +79,7 @@ fn a_new_primary_restarts_the_in_doubt_timeout() {
     let calls = until_called(&mut world, 1500);
     assert_eq!((calls[0].0, &calls[0].3), (new, &abort_request(id)));
     let aborted = Decision::Aborted(AbortCause::Abandoned);
-    world.other_answers(new, calls[0].1, TransactionAnswer::Decision(aborted));
+    world.other_answers(new, calls[0].1, decided(aborted));
     world.pass(20);
     assert_eq!(world.value(new, "a"), None);
     assert!(world.has_no_locks(new));
@@ -93,8 +91,8 @@ fn a_commit_after_a_recorded_abort_fails() {
     let id = world.id(1);
     let aborted = Decision::Aborted(AbortCause::Abandoned);
     assert_eq!(
-        answer_of(world.ask(primary, decide(id, AbortCause::Abandoned))),
-        TransactionAnswer::Decision(aborted),
+        answer_of(world.ask(primary, close(id, AbortCause::Abandoned))),
+        decided(aborted),
         "an abort of an unknown transaction must be recorded"
     );
     let late = world.ask(primary, commit_here(id, part(&[], &[("a", "1")])));
@@ -112,7 +110,7 @@ fn an_abort_overtakes_a_commit_that_waits_for_a_lock() {
     assert!(is_prepared(world.ask(primary, prepare(young, part(&[], &[("a", "1")])))));
     let waiting = world.begin(primary, commit_here(old, part(&[], &[("a", "2")])));
     assert!(world.is_waiting(waiting), "the older transaction must wait for the lock");
-    world.ask(primary, decide(old, AbortCause::Abandoned)).unwrap();
+    world.ask(primary, close(old, AbortCause::Abandoned)).unwrap();
     world.ask(primary, commit(young)).unwrap();
     let reply = world.reply(waiting).expect("the released lock must wake the request");
     let refused = TransactionAnswer::Vote(Vote::Refused(AbortCause::Abandoned));
@@ -129,7 +127,7 @@ fn the_home_group_resolves_participants_after_a_coordinator_failure() {
     world.pass(1800);
     assert!(world.calls().is_empty(), "the home group must first wait for the coordinator");
     let reported = until_called(&mut world, 400);
-    let verdict = Verdict::Commit(fingerprint(id));
+    let verdict = Verdict::recorded_commit(fingerprint(id));
     let expected = TransactionOperation::Resolve(vec![Resolution { id, verdict }]);
     assert_eq!((reported[0].2, &reported[0].3), (elsewhere(), &expected));
     world.other_is_silent(old, reported[0].1);
@@ -161,7 +159,7 @@ fn many_transactions_in_doubt_are_resolved() {
     assert_eq!(calls.len(), 5);
     for (node, call, _, _) in calls {
         let aborted = Decision::Aborted(AbortCause::Abandoned);
-        let answer = TransactionAnswer::Decision(aborted);
+        let answer = decided(aborted);
         world.other_answers(node, call, answer);
     }
     world.pass(20);
@@ -214,7 +212,7 @@ fn a_silent_home_group_does_not_delay_calls_to_other_home_groups() {
 
     // The limit of 256 calls per home group has held back the calls for the remaining transactions. The primary sends
     // them once the home group answers the first calls.
-    let aborted = || TransactionAnswer::Decision(Decision::Aborted(AbortCause::Abandoned));
+    let aborted = || decided(Decision::Aborted(AbortCause::Abandoned));
     for (node, call, _, _) in calls {
         world.other_answers(node, call, aborted());
     }
@@ -229,15 +227,14 @@ fn a_silent_home_group_does_not_delay_calls_to_other_home_groups() {
 }
 
 #[test]
-fn a_participant_answers_a_lookup_with_the_home_group() {
+fn a_participant_answers_a_lookup_with_its_vote() {
     let (mut world, primary) = World::settled();
     let id = world.id(1);
-    assert!(is_prepared(world.ask(primary, prepare(id, part(&[], &[("a", "1")])))));
+    let version = world.ask(primary, prepare(id, part(&[], &[("a", "1")]))).unwrap().receipt.index.0;
     let look_up = Operation::Transaction(TransactionOperation::LookUp(id));
     let home = elsewhere();
-    let promised = TransactionAnswer::State(TransactionState::Promised { home });
-    assert_eq!(answer_of(world.ask(primary, look_up.clone())), promised);
+    assert_eq!(answer_of(world.ask(primary, look_up.clone())), promised(id, home, &[here(), home], version));
     world.ask(primary, commit(id)).unwrap();
-    let refused = world.ask(primary, look_up).unwrap_err();
-    assert_eq!(refused.code(), "INVALID", "only the home group may report the outcome");
+    let resolved = TransactionState::Resolved { fingerprint: fingerprint(id), home, version: Version(version) };
+    assert_eq!(answer_of(world.ask(primary, look_up)), TransactionAnswer::State(resolved));
 }

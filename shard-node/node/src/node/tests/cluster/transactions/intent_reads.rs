@@ -91,7 +91,7 @@ fn a_read_uses_an_ordered_decision_without_a_call() {
 fn a_read_ignores_a_decision_with_another_fingerprint() {
     let other = Fingerprint(5);
     let cause = AbortCause::Client;
-    for verdict in [Verdict::Commit(other), Verdict::Abort { of: Some(other), cause }] {
+    for verdict in [Verdict::recorded_commit(other), Verdict::Abort { of: Some(other), cause }] {
         let (mut world, primary, id) = decided_and_not_resolved(|id| resolve(id, verdict));
         let read = world.begin(primary, linearizable("a"));
         let (node, call) = looked_up(&mut world, id);
@@ -166,10 +166,10 @@ fn a_read_without_a_known_decision_fails_as_locked() {
     let read = world.begin(primary, linearizable("a"));
     for _ in 0..60 {
         for (node, call, _, operation) in world.calls() {
-            // Besides the read's lookups, expect `Decide` calls: the primary also asks the home group to decide the
+            // Besides the read's lookups, expect `Close` calls: the primary also asks the home group to decide the
             // in-doubt transaction.
             let is_look_up = matches!(operation, TransactionOperation::LookUp(_));
-            assert!(is_look_up || matches!(operation, TransactionOperation::Decide(_)));
+            assert!(is_look_up || matches!(operation, TransactionOperation::Close(_)));
             world.other_is_silent(node, call);
         }
         world.pass(100);
@@ -244,18 +244,14 @@ fn a_backup_looks_up_intents_for_bounded_reads() {
 }
 
 #[test]
-fn a_read_keeps_waiting_if_the_other_group_has_only_prepared() {
-    let (mut world, primary, id, _) = key_with_intent();
-    let read = world.begin(primary, linearizable("a"));
-    let (node, call) = looked_up(&mut world, id);
-    let home = here();
-    world.other_answers(node, call, TransactionAnswer::State(TransactionState::Promised { home }));
-    assert!(world.is_waiting(read), "the transaction may still commit");
-    world.pass(20);
-    let (node, call) = looked_up(&mut world, id);
-    let state = TransactionState::Decided(committed(id));
-    world.other_answers(node, call, TransactionAnswer::State(state));
-    assert_eq!(values(world.reply(read).unwrap()), one("new"));
+fn a_read_counts_the_yes_of_the_home_group_only_for_its_own_plan() {
+    for (home, expected) in [(elsewhere(), "new"), (here(), "old")] {
+        let (mut world, primary, id, _) = key_with_intent();
+        let read = world.begin(primary, linearizable("a"));
+        let (node, call) = looked_up(&mut world, id);
+        world.other_answers(node, call, promised(id, home, &[here(), elsewhere()], 9));
+        assert_eq!(values(world.reply(read).unwrap()), one(expected));
+    }
 }
 
 #[test]

@@ -1,0 +1,169 @@
+//! Finds the decision of a transaction from the states of its participants.
+//!
+//! Coordinators, participants in doubt, reads and lookups all count votes in this way. They ask the home group first.
+//! Its state is the result, unless it is prepared. The votes of the other participants then decide.
+
+use super::{AbortCause, CommittedPart, Decision, Fingerprint, Participant, TransactionState, Verdict};
+use crate::Version;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Identifies one plan of a transaction. After a split, the same contents can have another plan.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanOutline {
+    /// Fingerprint of the whole transaction.
+    pub fingerprint: Fingerprint,
+    /// The home group.
+    pub home: Participant,
+    /// All participants. Together with the contents, they determine the keys of each one.
+    pub participants: Vec<Participant>,
+}
+
+impl TransactionState {
+    /// Returns the version of the group's writes, if it has voted yes for `plan`.
+    fn yes_for(&self, plan: &PlanOutline) -> Option<Version> {
+        match self {
+            Self::Promised { plan: promised, version } if **promised == *plan => Some(*version),
+            Self::Resolved { fingerprint, version, .. } if *fingerprint == plan.fingerprint => Some(*version),
+            _ => None,
+        }
+    }
+}
+
+/// The states that the participants of one transaction have reported. The caller gets them by `Close` or by `LookUp`.
+#[derive(Clone, Debug)]
+pub struct Tally {
+    home: Participant,
+    /// `None` until a group reports it, if the caller knows only the id.
+    fingerprint: Option<Fingerprint>,
+    /// The plan of the first yes vote. That vote prevents the commit of any other plan.
+    plan: Option<PlanOutline>,
+    /// The groups that have answered, or have a call in flight.
+    asked: BTreeSet<Participant>,
+    states: BTreeMap<Participant, TransactionState>,
+}
+
+impl Tally {
+    /// Begins at the group that the caller takes for the home group. A group that has voted can name another one.
+    #[must_use]
+    pub fn new(home: Participant, fingerprint: Option<Fingerprint>) -> Self {
+        Self { home, fingerprint, plan: None, asked: BTreeSet::new(), states: BTreeMap::new() }
+    }
+
+    /// Begins with the state of one group.
+    #[must_use]
+    pub fn beginning_with(group: Participant, state: TransactionState, fingerprint: Option<Fingerprint>) -> Self {
+        let mut tally = Self::new(group, fingerprint);
+        tally.count(group, state);
+        tally
+    }
+
+    /// The home group, as far as it is known.
+    #[must_use]
+    pub fn home(&self) -> Participant {
+        self.home
+    }
+
+    /// Returns the groups that the caller must ask now. It must repeat a failed call itself.
+    pub fn take_unasked(&mut self) -> Vec<Participant> {
+        let mut groups = match &self.plan {
+            _ if self.state().is_some() => Vec::new(),
+            Some(plan) if self.states.contains_key(&self.home) => plan.participants.clone(),
+            _ => vec![self.home],
+        };
+        groups.retain(|group| self.asked.insert(*group));
+        groups
+    }
+
+    /// Records the state of a group. A drained group other than the home group counts as `Expired`.
+    pub fn count(&mut self, group: Participant, state: TransactionState) {
+        if group == self.home && self.plan.is_none() {
+            self.follow(&state);
+        }
+
+        // The group may have removed a commit. It does so only after the home group has recorded that commit, so a
+        // later answer of the home group tells this from a missing vote.
+        let is_expired = |state: &TransactionState| *state == TransactionState::Expired;
+        if group != self.home && is_expired(&state) && !self.states.values().any(is_expired) {
+            self.states.remove(&self.home);
+            self.asked.remove(&self.home);
+        }
+        self.asked.insert(group);
+        self.states.insert(group, state);
+    }
+
+    /// Takes the home group and the plan from a yes vote, unless it belongs to another transaction with the same id.
+    fn follow(&mut self, state: &TransactionState) {
+        let (fingerprint, home, plan) = match state {
+            TransactionState::Promised { plan, .. } => (plan.fingerprint, plan.home, Some(&**plan)),
+            TransactionState::Resolved { fingerprint, home, .. } => (*fingerprint, *home, None),
+            _ => return,
+        };
+        if *self.fingerprint.get_or_insert(fingerprint) == fingerprint {
+            self.home = home;
+            self.plan = plan.cloned();
+        }
+    }
+
+    /// Returns the state of the whole transaction, or `None` while an answer is missing. It is `Decided`, `Expired`,
+    /// or `NotSeen` if a participant can still vote.
+    #[must_use]
+    pub fn state(&self) -> Option<TransactionState> {
+        let at_home = self.states.get(&self.home)?;
+        if !matches!(at_home, TransactionState::Promised { .. } | TransactionState::Resolved { .. }) {
+            return Some(at_home.clone());
+        }
+        let Some(plan) = &self.plan else { return Some(abort_by(self.home, at_home)) };
+
+        // Read locks have a single participant, and never commit.
+        let mut is_undecided = plan.participants.len() == 1;
+        let mut parts = Vec::new();
+        for &group in &plan.participants {
+            let Some(state) = self.states.get(&group) else { continue };
+            match state.yes_for(plan) {
+                Some(version) => parts.push(CommittedPart::new(group, version)),
+                None if *state == TransactionState::NotSeen => is_undecided = true,
+                None => return Some(abort_by(group, state)),
+            }
+        }
+
+        if is_undecided {
+            return Some(TransactionState::NotSeen);
+        }
+        let has_all_votes = parts.len() == plan.participants.len();
+        has_all_votes.then_some(TransactionState::Decided(Decision::Committed { fingerprint: plan.fingerprint, parts }))
+    }
+
+    /// Whether a group has reported that it holds no locks for the transaction, and will take none.
+    #[must_use]
+    pub fn has_ended_at(&self, group: Participant) -> bool {
+        matches!(self.states.get(&group), Some(TransactionState::Decided(_) | TransactionState::Expired))
+    }
+
+    /// Returns the verdict for a prepared participant, if there is one yet.
+    #[must_use]
+    pub fn verdict(&self) -> Option<Verdict> {
+        Some(match self.state()? {
+            TransactionState::Decided(Decision::Committed { fingerprint, parts }) => {
+                Verdict::Commit { fingerprint, votes: if self.has_ended_at(self.home) { Vec::new() } else { parts } }
+            }
+            TransactionState::Decided(Decision::Aborted(cause)) => Verdict::Abort { of: None, cause },
+            TransactionState::Expired => Verdict::Abort { of: None, cause: AbortCause::Expired },
+            _ => return None,
+        })
+    }
+}
+
+/// Returns the abort that follows from the state of a group that will never vote yes.
+fn abort_by(group: Participant, state: &TransactionState) -> TransactionState {
+    let cause = match *state {
+        // A failed condition counts only if the reads in all other groups are valid.
+        TransactionState::Decided(Decision::Aborted(cause))
+            if !cause.is_caused_by_values() && cause != AbortCause::Expired =>
+        {
+            cause
+        }
+        _ => AbortCause::NotPrepared { group: group.group },
+    };
+    TransactionState::Decided(Decision::Aborted(cause))
+}
