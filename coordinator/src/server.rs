@@ -20,9 +20,10 @@ const SERVICES: &[&str] = &[TransactionsServer::<TransactionsService>::NAME];
 /// # Errors
 /// The configuration is invalid, the port is in use, or the metadata store cannot be read.
 pub async fn start(config: ServerConfig, store: ClusterStore, clock: Arc<dyn Clock>) -> Result<Server<()>, StartError> {
+    let settings = config.clone();
     let create = move |context: ServerContext| {
         context.follow_metadata(|_| {});
-        let transactions = TransactionsService::start(&context, context.groups.clone(), &config.server());
+        let transactions = TransactionsService::start(&context, context.groups.clone(), &settings);
         (Routes::new(AuthenticationCheck::for_clients(&context.guard, transactions.into_server())), ())
     };
     Server::start(ProcessKind::Coordinator, Port::Services, SERVICES, config, store, clock, create).await

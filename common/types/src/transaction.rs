@@ -475,8 +475,6 @@ pub enum TransactionState {
     Resolved {
         /// Fingerprint of the transaction.
         fingerprint: Fingerprint,
-        /// The home group.
-        home: Participant,
         /// Version of its writes.
         version: Version,
     },

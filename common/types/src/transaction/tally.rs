@@ -34,7 +34,7 @@ impl TransactionState {
 #[derive(Clone, Debug)]
 pub struct Tally {
     home: Participant,
-    /// `None` until a group reports it, if the caller knows only the id.
+    /// `None` if the caller knows only the id.
     fingerprint: Option<Fingerprint>,
     /// The plan of the first yes vote. That vote prevents the commit of any other plan.
     plan: Option<PlanOutline>,
@@ -94,14 +94,11 @@ impl Tally {
 
     /// Takes the home group and the plan from a yes vote, unless it belongs to another transaction with the same id.
     fn follow(&mut self, state: &TransactionState) {
-        let (fingerprint, home, plan) = match state {
-            TransactionState::Promised { plan, .. } => (plan.fingerprint, plan.home, Some(&**plan)),
-            TransactionState::Resolved { fingerprint, home, .. } => (*fingerprint, *home, None),
-            _ => return,
-        };
-        if *self.fingerprint.get_or_insert(fingerprint) == fingerprint {
-            self.home = home;
-            self.plan = plan.cloned();
+        if let TransactionState::Promised { plan, .. } = state
+            && self.fingerprint.is_none_or(|fingerprint| fingerprint == plan.fingerprint)
+        {
+            self.home = plan.home;
+            self.plan = Some(PlanOutline::clone(plan));
         }
     }
 

@@ -36,6 +36,7 @@ fn written(letters: &str) -> WrittenKeys {
         ..Part::default()
     };
     WrittenKeys::of(&Plan {
+        schedule: crate::Schedule::HomeLast,
         id: TransactionId::default(),
         priority: Priority::default(),
         fingerprint: Fingerprint::default(),

@@ -400,7 +400,9 @@ impl Client {
                 self.end(now, TransactionOutcome::Failed)
             }
             Ok(Reply::State { state, .. }) => match state {
-                TransactionState::Decided(Decision::Committed { .. }) => self.end(now, TransactionOutcome::Committed),
+                TransactionState::Decided(Decision::Committed { .. }) | TransactionState::Resolved { .. } => {
+                    self.end(now, TransactionOutcome::Committed)
+                }
                 TransactionState::Decided(Decision::Aborted(_)) => self.end(now, TransactionOutcome::Failed),
                 TransactionState::Expired => self.end(now, TransactionOutcome::Unknown),
                 TransactionState::Promised { .. } | TransactionState::NotSeen => self.on_unknown_outcome(now),

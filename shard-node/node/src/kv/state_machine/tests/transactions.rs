@@ -215,7 +215,7 @@ fn promised(id: TransactionId, home: Participant, version: u64) -> TransactionSt
 
 /// The state of a participant that has applied the commit of another home group.
 fn resolved(id: TransactionId, version: u64) -> TransactionState {
-    TransactionState::Resolved { fingerprint: fingerprint(id), home: elsewhere(), version: Version(version) }
+    TransactionState::Resolved { fingerprint: fingerprint(id), version: Version(version) }
 }
 
 /// The verdict on a commit that the home group may not have recorded.

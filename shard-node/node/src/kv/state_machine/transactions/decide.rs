@@ -21,12 +21,13 @@ impl Transactions {
         request: &Close,
     ) -> Result<ApplyOutcome, StorageError> {
         let Close { id, cause, home_slot } = *request;
-        let state = match self.record(writer.store, id)? {
-            Some(record) => record.state(),
+        let state = match self.record(writer.store, id)?.as_ref().map(TransactionRecord::state) {
+            Some(decided @ TransactionState::Decided(_)) => decided,
             // The new owner of the home slot could still commit the transaction.
-            None if home_slot.is_some_and(|slot| !writer.ownership.serves(slot)) => {
+            _ if home_slot.is_some_and(|slot| !writer.ownership.serves(slot)) => {
                 return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
             }
+            Some(yes) => yes,
             // An old transaction may have committed, and its record may have been removed since.
             None if self.is_too_old(id, writer.moment.time) => TransactionState::Expired,
             None => {

@@ -127,8 +127,8 @@ impl TransactionRecord {
         match *self {
             Self::Prepared(ref prepared) => prepared.state(),
             Self::Refused(cause) => TransactionState::Decided(Decision::Aborted(cause)),
-            Self::Committed(CommitRecord { other_home: Some(home), fingerprint, version, .. }) => {
-                TransactionState::Resolved { fingerprint, home, version }
+            Self::Committed(CommitRecord { other_home: Some(_), fingerprint, version, .. }) => {
+                TransactionState::Resolved { fingerprint, version }
             }
             Self::Committed(ref commit) => TransactionState::Decided(commit.decision()),
         }

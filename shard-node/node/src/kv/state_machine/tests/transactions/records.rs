@@ -9,7 +9,7 @@ use fulcrum_storage::Reader;
 #[test]
 fn a_sweep_does_not_scan_before_the_next_due_record() {
     let mut bench = Bench::new(Limits::default());
-    bench.decide(T, id(1), AbortCause::Client);
+    bench.close(T, id(1), AbortCause::Client);
     let behind = fulcrum_storage::state_key(GROUP, bench.machine.place.generation, StateKind::TransactionDue, &[0; 32]);
     bench.store.put(Space::State, behind.clone(), Bytes::new());
     assert_eq!(bench.count(StateKind::TransactionDue), 2);
@@ -25,7 +25,7 @@ fn transaction_markers_are_removed_after_the_maximum_age() {
     bench.prepare(id(1), part().put("a", "1"));
     bench.commit(id(1));
     bench.abort(id(2));
-    bench.decide(T, id(3), AbortCause::Client);
+    bench.close(T, id(3), AbortCause::Client);
     bench.prepare(id(4), part().read("none", 9));
     bench.prepare(id(5), part().put("b", "1"));
     assert_eq!((bench.count(StateKind::Transaction), bench.count(StateKind::TransactionDue)), (5, 4));

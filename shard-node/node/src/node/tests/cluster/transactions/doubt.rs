@@ -235,6 +235,6 @@ fn a_participant_answers_a_lookup_with_its_vote() {
     let home = elsewhere();
     assert_eq!(answer_of(world.ask(primary, look_up.clone())), promised(id, home, &[here(), home], version));
     world.ask(primary, commit(id)).unwrap();
-    let resolved = TransactionState::Resolved { fingerprint: fingerprint(id), home, version: Version(version) };
+    let resolved = TransactionState::Resolved { fingerprint: fingerprint(id), version: Version(version) };
     assert_eq!(answer_of(world.ask(primary, look_up)), TransactionAnswer::State(resolved));
 }

@@ -43,10 +43,7 @@ fn a_lone_primary_resolves_after_a_forced_start_but_does_not_prepare() {
     let refused = world.ask(primary, commit_here(other, part(&[], &[("b", "1")])));
     assert_eq!(refused.unwrap_err().code(), "NOT_ENOUGH_REPLICAS", "a primary below min_in_sync must not commit");
     let aborted = Decision::Aborted(AbortCause::Operator);
-    assert_eq!(
-        answer_of(world.ask(primary, decide(other, AbortCause::Operator))),
-        TransactionAnswer::Decision(aborted)
-    );
+    assert_eq!(answer_of(world.ask(primary, close(other, AbortCause::Operator))), decided(aborted));
     assert_eq!(answer_of(world.ask(primary, commit(id))), TransactionAnswer::Resolved(vec![Resolved::Now]));
     assert_eq!(world.value(primary, "a").as_deref(), Some("1"));
 }

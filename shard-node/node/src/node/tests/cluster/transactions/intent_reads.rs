@@ -92,7 +92,7 @@ fn a_read_ignores_a_decision_with_another_fingerprint() {
     let other = Fingerprint(5);
     let cause = AbortCause::Client;
     for verdict in [Verdict::recorded_commit(other), Verdict::Abort { of: Some(other), cause }] {
-        let (mut world, primary, id) = decided_and_not_resolved(|id| resolve(id, verdict));
+        let (mut world, primary, id) = decided_and_not_resolved(|id| resolve(id, verdict.clone()));
         let read = world.begin(primary, linearizable("a"));
         let (node, call) = looked_up(&mut world, id);
         let state = TransactionState::Decided(committed(id));

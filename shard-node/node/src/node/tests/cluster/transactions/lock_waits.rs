@@ -417,10 +417,13 @@ fn only_one_internal_attempt_commits_and_none_after_an_abort_of_its_client() {
     };
     assert!(is_committed(world.ask(primary, attempt(committed, 1, "first"))));
     assert!(!is_committed(world.ask(primary, attempt(committed, 2, "second"))));
-    let decision = answer_of(world.ask(primary, decide(committed, AbortCause::Client)));
-    assert!(matches!(decision, TransactionAnswer::Decision(Decision::Committed { .. })), "{decision:?}");
+    let decision = answer_of(world.ask(primary, close(committed, AbortCause::Client)));
+    assert!(
+        matches!(decision, TransactionAnswer::State(TransactionState::Decided(Decision::Committed { .. }))),
+        "{decision:?}"
+    );
 
-    world.ask(primary, decide(aborted, AbortCause::Client)).unwrap();
+    world.ask(primary, close(aborted, AbortCause::Client)).unwrap();
     assert!(!is_committed(world.ask(primary, attempt(aborted, 3, "late"))));
     assert_eq!(world.value(primary, "a").as_deref(), Some("first"));
 }
