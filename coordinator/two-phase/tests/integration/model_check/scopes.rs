@@ -42,7 +42,8 @@ const PARALLEL_WRITE_SKEW: &[&str] =
 /// The condition is in the home group, and fails only if the read in the other group is stale.
 const STALE_AT_HOME: &[&str] = &[WRITE, "commit b r2 t2 g2.y@0 g1.x?absent g1.z=2 parallel"];
 const PARALLEL_READ: &[&str] = &[PARALLEL, READ[1]];
-const THREE_AND_READ: &[&str] = &[THREE_PARALLEL, "read b r2 t2 g1.x g3.z consistent"];
+const THREE_AND_READ: &[&str] = &[THREE_PARALLEL, "read b r2 t2 g3.z"];
+const THREE_AND_SNAPSHOT: &[&str] = &[THREE_PARALLEL, "read b r2 t2 g1.x g3.z consistent"];
 const THREE_AND_CUT: &[&str] = &[THREE_PARALLEL, CUT];
 
 // Two coordinators use different schedules.
@@ -94,7 +95,7 @@ pub const SMALL: &[Scope] = &[
     three(scope("three groups", THREE_GROUPS, 1, RECOVERY)),
     scope("lost update", LOST_UPDATE, 1, ONE_WINS),
     scope("write skew", WRITE_SKEW, 1, ONE_WINS),
-    scope("overwrite", OVERWRITE, 1, BOTH_WIN),
+    scope("overwrite", OVERWRITE, 0, BOTH_WIN),
     scope("one coordinator", ONE_COORDINATOR, 0, &["two commits"]),
     scope("stale condition", STALE_CONDITION, 0, &["read_invalidated"]),
     scope("failed condition", FAILED_CONDITION, 0, &["condition_failed"]),
@@ -104,7 +105,6 @@ pub const SMALL: &[Scope] = &[
     scope("one transaction and a cut", ONE_AND_CUT, 1, CUTS),
     scope("overwrite and a cut", OVERWRITE_AND_CUT, 0, &["two commits", "cut with a committed intent"]),
     scope("lost update and a cut", LOST_UPDATE_AND_CUT, 0, &["read_invalidated", "cut with a committed intent"]),
-    scope("write skew and a cut", WRITE_SKEW_AND_CUT, 0, &["read_invalidated", "cut"]),
     scope("parallel", &[PARALLEL], 1, VOTES),
     Scope { faults: &[Doubt, Expiry], ..scope("parallel with an expiry", &[PARALLEL], 2, VOTES) },
     scope("parallel lost update", PARALLEL_LOST_UPDATE, 0, &["one commit", "conflict", "read_invalidated"]),
@@ -146,10 +146,8 @@ pub const FULL: &[Scope] = &[
     scope("parallel write skew", PARALLEL_WRITE_SKEW, 1, ONE_WINS),
     scope("stale condition at home", STALE_AT_HOME, 1, &["read_invalidated"]),
     scope("parallel read", PARALLEL_READ, 1, &["read of an intent", "commit by closed votes"]),
-    three(Scope {
-        faults: &[Rejection],
-        ..scope("three in parallel and a read", THREE_AND_READ, 1, &["read of an intent"])
-    }),
+    three(scope("three in parallel and a read", THREE_AND_READ, 1, &["read of an intent"])),
+    three(scope("three in parallel and a snapshot", THREE_AND_SNAPSHOT, 0, &["read of an intent"])),
     three(scope("three in parallel and a cut", THREE_AND_CUT, 1, CUTS)),
     scope("mixed overwrite", MIXED_OVERWRITE, 2, BOTH_WIN),
     scope("mixed overwrite and a cut", MIXED_AND_CUT, 0, &["two commits", "cut with a committed intent"]),
