@@ -12,7 +12,7 @@ pub(super) const KEYSPACE: &str = "bank";
 pub(super) const OPENING_BALANCE: i64 = 100;
 
 /// The index of account A in the arrays of [`Accounts`].
-const A: usize = 0;
+pub(super) const A: usize = 0;
 /// The index of account B.
 pub(super) const B: usize = 1;
 
