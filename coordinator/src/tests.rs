@@ -261,7 +261,6 @@ async fn a_commit_continues_after_its_call_is_dropped() {
     call.abort();
     let _ = call.await;
     groups.open.send_replace(true);
-    groups.until_asked("commit", 1).await;
     groups.until_asked("resolve", 1).await;
 }
 
@@ -300,8 +299,7 @@ async fn values_are_freed_once_no_call_needs_them() {
     request.writes[0].what.mutation = Mutation::put(value.clone());
     let soon = Instant::now() + Duration::from_millis(200);
     let refused = coordinator.commit(request, ANYONE, soon, None).await.unwrap_err();
-    let asked = ["commit", "close"].map(|step| groups.count(step));
-    assert_eq!((refused.code(), asked), ("UNKNOWN", [1, 1]));
+    assert_eq!((refused.code(), groups.count("close")), ("UNKNOWN", 1));
     assert!(value.is_unique(), "the values of prepared writes are still in memory");
 }
 

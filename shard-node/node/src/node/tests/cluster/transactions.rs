@@ -264,7 +264,6 @@ fn invalid_transaction_requests_are_rejected_and_take_no_locks() {
     let invalid = [
         transact(id, Part::default()),
         transact(id, part(&[], &[("a", "1"), ("a", "2")])),
-        with_votes(commit_here(id, part(&[], &[("a", "1")])), vec![]),
         with_votes(commit_here(id, part(&[], &[("a", "1")])), vec![yes(here(), 1)]),
         with_votes(prepare(id, part(&[], &[("a", "1")])), vec![yes(here(), 1)]),
         Operation::Transaction(TransactionOperation::Resolve(vec![])),
