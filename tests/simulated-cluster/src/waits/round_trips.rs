@@ -85,7 +85,7 @@ async fn assert_round_trips(groups: u32) {
     misses.count("batch of 500 puts", 2, far.batch_write(puts(0..500, 200))).await;
     misses.count("lock", 4, client.keyspace("other").lock("lock")).await.release().await.unwrap();
     misses.count("commit in one group", 2, client.commit().put("k", key(0), "v")).await;
-    misses.count("commit in two groups", 4, client.commit().put("k", key(0), "v").put("other", "k", "v")).await;
+    misses.count("commit in two groups", 2, client.commit().put("k", key(0), "v").put("other", "k", "v")).await;
     misses.count("consistent read", 2, client.transactions().snapshot((0..100).map(|row| ("k", key(row))))).await;
     misses.count("snapshot", 6, client.snapshot(["k"])).await.end().await;
 
