@@ -308,9 +308,10 @@ pub enum Command {
     /// Look up a write whose response was lost
     #[command(after_help = "Example:\n  fulcrum outcome users alice --client 7 --sequence 1 --issued-at 1764073860123")]
     Outcome(OutcomeArgs),
-    /// Import records from a CSV, TSV or JSON Lines file
+    /// Import records from CSV, TSV, JSON or a dump of PostgreSQL
     #[command(after_help = "Examples:\n  fulcrum import users users.tsv.gz\n  \
-                            fulcrum import users users.csv --key-column id")]
+                            fulcrum import users users.csv --key 'user/<id>'\n  \
+                            fulcrum import shop dump.sql --table items --key '(\"item\", <order_id>, \"<sku>\")'")]
     Import(ImportArgs),
     /// Export all records to a file that `import` can read
     #[command(after_help = "Example:\n  fulcrum export users users.tsv.gz")]

@@ -1,40 +1,50 @@
 //! Files of records for `fulcrum import` and `fulcrum export`.
 //!
-//! There are three formats:
+//! An export has one of three formats:
 //!
 //! - Tab-separated: `key<TAB>value`. Backslashes and control characters are escaped, so any bytes are allowed.
 //! - JSON Lines: `{"key":"k","value":"v"}`, with `key_base64` and `value_base64` for bytes that are not text.
 //! - CSV with a header.
 //!
-//! A [`Layout`] names the column or field of the key in a file that is not an export.
+//! An import also reads one JSON array, tables without a header, and the text format of PostgreSQL's `COPY`. A
+//! [`Layout`] names the columns or fields of the key in a file that is not an export.
 //!
 //! In all formats, `expires_at_ms` marks values that expire. Input can be compressed with gzip, which the reader
 //! detects from the first bytes. The reader reports a malformed line with its number and the reason, and continues with
 //! the next line. Written files read back byte for byte.
 
 mod binary;
+mod copy_rows;
 mod csv_file;
 mod csv_rows;
+mod json_array;
 mod json_lines;
+mod key_template;
 mod reader;
+mod table;
 mod tsv;
 mod writer;
 
-pub use reader::{ReadError, RecordReader};
+pub use key_template::KeyTemplate;
+pub use reader::{ReadError, RecordReader, Unit};
 pub use writer::RecordWriter;
 
 use anyhow::bail;
 use bytes::Bytes;
+use clap::builder::{StringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES, MIN_EXPIRES_AT_MS};
 use fulcrum_keys::text::unescape;
 use serde::Serialize;
+use std::io::BufRead;
 use std::path::Path;
-use thiserror::Error;
 
 /// Maximum length of a record in a file, in bytes. It allows six characters for each byte of the key and value, because
 /// a JSON escape sequence can be that long.
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + 1024;
+
+/// The uncompressed text of a file.
+type Input = Box<dyn BufRead + Send>;
 
 /// A record, or the reason why it is malformed.
 type ParsedRecord = anyhow::Result<KeyValueRecord>;
@@ -81,17 +91,16 @@ impl KeyValueRecord {
     }
 }
 
-/// A malformed line.
-#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize)]
-#[error("line {line}: {reason}")]
+/// A malformed line, or a malformed element of an array.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LineError {
-    /// Line number, starting at 1.
+    /// Number of the line or element, starting at 1.
     pub line: u64,
     /// What is wrong with the line.
     pub reason: String,
 }
 
-/// Format of a file of records.
+/// Format of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     /// Tab-separated: `key<TAB>value`.
@@ -118,21 +127,66 @@ impl Format {
     }
 }
 
+/// Format of a file to import.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum InputFormat {
+    /// Tab-separated: `key<TAB>value`, or a table.
+    Tsv,
+    /// One JSON object per line, or one array of objects.
+    #[value(alias = "jsonl")]
+    Json,
+    /// Comma-separated values.
+    Csv,
+    /// The text format of PostgreSQL's `COPY`, or a dump that contains it.
+    Copy,
+}
+
+impl From<Format> for InputFormat {
+    fn from(format: Format) -> Self {
+        match format {
+            Format::Tsv => InputFormat::Tsv,
+            Format::JsonLines => InputFormat::Json,
+            Format::Csv => InputFormat::Csv,
+        }
+    }
+}
+
 /// Where a file has its keys and values. The default describes an export.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Layout {
-    /// Take the keys from this column of CSV or TSV with a header, or from this field of JSON Lines
-    #[arg(long, value_name = "NAME")]
-    pub key_column: Option<String>,
+    /// Build the keys from columns or fields: text such as `user/<_id.$oid>`, or a tuple such as
+    /// `("order", <id>, "<name>")`, in which a field without quotes is an integer
+    #[arg(long, value_name = "TEMPLATE", group = "keys", value_parser = KeyTemplate::parse)]
+    pub key: Option<KeyTemplate>,
+    /// Short for `--key '<NAME>'`
+    #[arg(long, value_name = "NAME", group = "keys")]
+    #[arg(value_parser = StringValueParser::new().map(|name| KeyTemplate::of_field(&name)))]
+    pub key_column: Option<KeyTemplate>,
     /// Take the values from this column or field [default: the whole row, as a JSON object]
-    #[arg(long, value_name = "NAME", requires = "key_column")]
+    #[arg(long, value_name = "NAME", requires = "keys")]
     pub value_column: Option<String>,
-    /// The character between columns, such as `;` or `\t` [default: a comma, or a tab in TSV]
-    #[arg(long, value_name = "CHARACTER", requires = "key_column", value_parser = parse_delimiter)]
+    /// The first row is data. The columns have numbers from 1, and the whole row is a JSON array
+    #[arg(long, requires = "keys")]
+    pub no_header: bool,
+    /// The first row is data, and the columns have these names, such as `id,name`
+    #[arg(long, value_name = "NAMES", requires = "keys", value_delimiter = ',')]
+    pub columns: Vec<String>,
+    /// Import this table from a dump of pg_dump
+    #[arg(long, value_name = "NAME", conflicts_with = "columns")]
+    pub table: Option<String>,
+    /// The character between columns, such as `;` or `\t` [default: a comma in CSV, else a tab]
+    #[arg(long, value_name = "CHARACTER", requires = "keys", value_parser = parse_delimiter)]
     pub delimiter: Option<u8>,
     /// Accept quotes in columns that are otherwise an error
-    #[arg(long, requires = "key_column")]
+    #[arg(long, requires = "keys")]
     pub quoting: Option<Quoting>,
+}
+
+impl Layout {
+    /// Returns the template of the keys. An export needs none.
+    fn key(&self) -> Option<&KeyTemplate> {
+        self.key.as_ref().or(self.key_column.as_ref())
+    }
 }
 
 /// An exception to the checks of quotes.
@@ -154,14 +208,35 @@ fn parse_delimiter(text: &str) -> anyhow::Result<u8> {
 }
 
 /// Lists the names of columns or fields. Quotes and escapes reveal spaces and invisible characters in them.
-fn quoted_names<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
-    Vec::from_iter(names.into_iter().map(|name| format!("{name:?}"))).join(", ")
+fn quoted_names(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    Vec::from_iter(names.into_iter().map(|name| format!("{:?}", name.as_ref()))).join(", ")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::key::show_key;
     use fastrand::Rng;
+
+    pub(super) fn keyed(template: &str) -> Layout {
+        Layout { key: Some(KeyTemplate::parse(template).unwrap()), ..Layout::default() }
+    }
+
+    /// Describes each record and each error, and then each warning.
+    pub(super) fn describe(text: &'static str, format: Option<InputFormat>, layout: Layout) -> Vec<String> {
+        let mut reader = match RecordReader::open(text.as_bytes(), format, layout) {
+            Ok(reader) => reader,
+            Err(error) => return vec![error.to_string()],
+        };
+        let unit = reader.unit();
+        let mut rows = Vec::from_iter(reader.by_ref().map(|row| match row {
+            Ok(Ok(record)) => format!("{} = {}", show_key(&record.key), String::from_utf8_lossy(&record.value)),
+            Ok(Err(LineError { line, reason })) => format!("{unit} {line}: {reason}"),
+            Err(error) => error.to_string(),
+        }));
+        rows.extend(reader.warnings());
+        rows
+    }
 
     #[test]
     fn the_file_name_determines_the_format() {

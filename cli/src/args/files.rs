@@ -1,7 +1,7 @@
 //! Arguments of `fulcrum import` and `fulcrum export`.
 
 use super::ReadArgs;
-use crate::records::{Format, Layout};
+use crate::records::{Format, InputFormat, Layout};
 use clap::{Args, value_parser};
 use std::path::PathBuf;
 
@@ -12,9 +12,10 @@ pub struct ImportArgs {
     pub keyspace: String,
     /// File to import. `-` reads standard input
     pub file: PathBuf,
-    /// File format: tsv, jsonl or csv [default: detected from the file name, else from the first bytes]
+    /// File format: tsv, csv, json (lines or one array) or copy (of PostgreSQL) [default: detected from the file name,
+    /// else from the first bytes]
     #[arg(long, hide_possible_values = true)]
-    pub format: Option<Format>,
+    pub format: Option<InputFormat>,
     /// Where the file has its keys and values
     #[command(flatten)]
     pub layout: Layout,

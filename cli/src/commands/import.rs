@@ -14,7 +14,7 @@ use crate::exit::{CliError, Exit, OrFail};
 use crate::key::{key_fields, show_key};
 use crate::loader::{BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, load};
 use crate::outage::OUTAGE;
-use crate::records::{Format, LineError, ReadError, RecordReader};
+use crate::records::{Format, InputFormat, LineError, ReadError, RecordReader, Unit};
 use crate::render::{ProgressDisplay, Table, count, number_of, rate, shorten, span, visible};
 use fulcrum_client::{Client, Error, KeyspaceInfo};
 use fulcrum_os::{Clock, SystemClock};
@@ -37,9 +37,29 @@ const FALLBACK_BATCH: usize = 256;
 /// Batches queue behind each other, so their deadline grows with `--parallel`: one `--deadline` per this many batches.
 const BATCHES_PER_DEADLINE: u64 = 8;
 
+/// What happens to records with the same key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RepeatRule {
+    LastWins,
+    FirstWins,
+    /// Consecutive records become siblings, and do not count as repeated.
+    Siblings,
+}
+
+impl RepeatRule {
+    fn of(args: &ImportArgs) -> Self {
+        match (args.if_absent, args.siblings) {
+            (true, _) => RepeatRule::FirstWins,
+            (false, true) => RepeatRule::Siblings,
+            (false, false) => RepeatRule::LastWins,
+        }
+    }
+}
+
 /// What the input contained.
 #[derive(Default)]
 struct InputReport {
+    unit: Unit,
     /// The first malformed or rejected lines, at most `LISTED_MAX`.
     bad: Vec<LineError>,
     /// Number of all malformed lines.
@@ -81,9 +101,10 @@ pub(crate) async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
 
     // Another thread parses the input, while this task writes its batches.
     let (mut sender, source) = BatchSender::new(records_per_batch(args, &target), values);
-    let ImportArgs { keep_going, siblings, .. } = *args;
+    let keep_going = args.keep_going;
+    let rule = RepeatRule::of(args);
     let reading = tokio::task::spawn_blocking(move || {
-        read_records(reader, keep_going, siblings, now_ms, move |record| sender.send(record))
+        read_records(reader, keep_going, rule, now_ms, move |record| sender.send(record))
     });
     let options = LoadOptions {
         parallel: usize::try_from(args.parallel).unwrap_or(1),
@@ -109,7 +130,7 @@ pub(crate) async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
 /// Checks the whole input, and shows its first records.
 fn dry_run(context: &Context, args: &ImportArgs, input: ImportInput) -> CommandResult {
     let ImportInput { reader, name, progress } = input;
-    let mut table = Table::new(&["line"]).whole("key").left(&["value"]);
+    let mut table = Table::new(&[&reader.unit().to_string()]).whole("key").left(&["value"]);
     let mut first = Vec::new();
     let mut valid = 0_u64;
     let now_ms = SystemClock.now().wall_ms;
@@ -124,7 +145,7 @@ fn dry_run(context: &Context, args: &ImportArgs, input: ImportInput) -> CommandR
         }
         true
     };
-    let report = read_records(reader, true, args.siblings, || now_ms, inspect);
+    let report = read_records(reader, true, RepeatRule::of(args), || now_ms, inspect);
     progress.display.finish();
 
     if !context.json() && !table.is_empty() {
@@ -172,7 +193,9 @@ impl InputReport {
     }
 
     /// Adds the warnings about expired records and repeated keys.
-    fn add_warnings(&mut self, keys: io::Result<KeyCounts>) {
+    fn add_warnings(&mut self, keys: io::Result<KeyCounts>, rule: RepeatRule, remedy: Option<&str>) {
+        let winner = if rule == RepeatRule::FirstWins { "first" } else { "last" };
+        let unit = self.unit;
         if self.expired > 0 {
             let expired = number_of(self.expired, "expired record");
             self.warnings.push(format!("omitted {expired}, and left these keys unchanged"));
@@ -180,10 +203,11 @@ impl InputReport {
         match &keys {
             Ok(KeyCounts { first_repeat: None, .. }) => {}
             Ok(KeyCounts { distinct, repeated, first_repeat: Some((line, earlier)) }) => self.warnings.push(format!(
-                "{} with a repeated key, leaving {}; line {line} repeats the key of line {earlier}; the last record \
-                 of a key wins",
+                "{} with a repeated key, leaving {}; {unit} {line} repeats the key of {unit} {earlier}; the \
+                 {winner} record of a key wins{}",
                 number_of(*repeated, "record"),
-                number_of(*distinct, "distinct key")
+                number_of(*distinct, "distinct key"),
+                remedy.map(|remedy| format!("; {remedy}")).unwrap_or_default()
             )),
             Err(error) => self
                 .warnings
@@ -198,6 +222,7 @@ impl InputReport {
             totals["malformed"] = json!(self.malformed);
             totals["expired"] = json!(self.expired);
             totals["refused"] = json!(self.refused);
+            totals["unit"] = json!(self.unit.to_string());
             totals["bad"] = json!(self.bad);
             totals["keys"] = json!(self.keys);
             totals["warnings"] = json!(self.warnings);
@@ -206,12 +231,12 @@ impl InputReport {
         }
 
         for LineError { line, reason } in &self.bad {
-            note(format!("{name}: line {line}: {}", visible(reason.as_bytes())));
+            note(format!("{name}: {} {line}: {}", self.unit, visible(reason.as_bytes())));
         }
         let bad_total = self.malformed + self.refused;
         let unlisted = bad_total - self.bad.len() as u64;
         if unlisted > 0 {
-            note(format!("{name}: {} more lines were malformed or rejected", count(unlisted)));
+            note(format!("{name}: {} more records were malformed or rejected", count(unlisted)));
         }
         for warning in &self.warnings {
             note(format!("warning: {name}: {warning}"));
@@ -266,8 +291,8 @@ fn exit_of_import(
     }
     match bad {
         0 => Ok(Exit::Ok),
-        _ => Err(CliError::new(Exit::Failed, "MALFORMED", what, "a line is malformed")
-            .remedy("correct the line, or add --keep-going; a repeated import overwrites the earlier keys again")),
+        _ => Err(CliError::new(Exit::Failed, "MALFORMED", what, "a record is malformed")
+            .remedy("correct the record, or add --keep-going; a repeated import overwrites the earlier keys again")),
     }
 }
 
@@ -306,7 +331,7 @@ impl ImportInput {
             (Box::new(file), name, second)
         };
 
-        let format = args.format.or_else(|| Format::of_name(&args.file));
+        let format = args.format.or_else(|| Format::of_name(&args.file).map(InputFormat::from));
         let reader = RecordReader::open(bytes, format, args.layout.clone())
             .map_err(|error| CliError::file(format!("nothing was imported from {name}"), error.source))?;
         let metadata = file.as_ref().and_then(|file| file.metadata().ok()).filter(std::fs::Metadata::is_file);
@@ -317,22 +342,23 @@ impl ImportInput {
 }
 
 /// Passes the valid records to `send`, until it returns false or the input ends. Without `keep_going`, also stops at
-/// the first malformed line. With `siblings`, consecutive records of one key do not count as repeated.
+/// the first malformed line.
 fn read_records(
     mut reader: RecordReader,
     keep_going: bool,
-    siblings: bool,
+    rule: RepeatRule,
     now_ms: impl Fn() -> u64,
     mut send: impl FnMut(NumberedRecord) -> bool,
 ) -> InputReport {
-    let mut report = InputReport::default();
+    let mut report = InputReport { unit: reader.unit(), ..InputReport::default() };
     let mut keys = KeyCounter::default();
     let mut previous_key = None;
     while let Some(item) = reader.next() {
         match item {
             Ok(Ok(record)) if record.has_expired(now_ms()) => report.expired += 1,
             Ok(Ok(record)) => {
-                let is_sibling = siblings && previous_key.replace(record.key.clone()).as_ref() == Some(&record.key);
+                let is_sibling = rule == RepeatRule::Siblings
+                    && previous_key.replace(record.key.clone()).as_ref() == Some(&record.key);
                 if !is_sibling {
                     keys.add(&record.key, reader.line());
                 }
@@ -355,8 +381,8 @@ fn read_records(
 
     // This sends the last batch, which need not wait for the count.
     drop(send);
-    report.warnings.extend(reader.warning());
-    report.add_warnings(keys.finish());
+    report.warnings.extend(reader.warnings());
+    report.add_warnings(keys.finish(), rule, reader.remedy_for_repeats());
     report
 }
 
@@ -372,14 +398,18 @@ mod tests {
     fn read_all(text: &'static str, keep_going: bool) -> (Vec<u64>, InputReport) {
         let (mut sender, mut source) = BatchSender::new(100, LoadedValues::Single);
         let send = move |record| sender.send(record);
-        let report = read_records(reader(text), keep_going, false, || 1_766_000_000_000, send);
+        let report = read_records(reader(text), keep_going, RepeatRule::LastWins, || 1_766_000_000_000, send);
         (source.blocking_recv().unwrap().iter().map(|numbered| numbered.line).collect(), report)
     }
 
     #[test]
-    fn consecutive_siblings_are_not_repeated_keys() {
-        for (siblings, warning) in [(false, "line 2 repeats the key of line 1"), (true, "line 4 repeats")] {
-            let report = read_records(reader("a\t1\na\t2\nb\t3\na\t4\n"), false, siblings, || 0, |_| true);
+    fn the_warning_names_the_first_repeat_and_the_record_that_wins() {
+        for (rule, warning) in [
+            (RepeatRule::LastWins, "line 2 repeats the key of line 1; the last record"),
+            (RepeatRule::FirstWins, "line 2 repeats the key of line 1; the first record"),
+            (RepeatRule::Siblings, "line 4 repeats"),
+        ] {
+            let report = read_records(reader("a\t1\na\t2\nb\t3\na\t4\n"), false, rule, || 0, |_| true);
             assert!(report.warnings[0].contains(warning), "{:?}", report.warnings);
         }
     }

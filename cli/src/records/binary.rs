@@ -10,7 +10,7 @@ const UNPACK: &str = "unpack it first";
 const COPY: &str = "copy from a running server, as docs/guides/move-data.md describes";
 
 /// The offset and the bytes of a signature, the name of its format, and the remedy.
-const SIGNATURES: [(usize, &[u8], &str, &str); 15] = [
+const SIGNATURES: [(usize, &[u8], &str, &str); 17] = [
     (0, b"PK\x03\x04", "a spreadsheet (.xlsx, .ods) or another ZIP archive", "save the sheet as CSV, or unpack it"),
     (0, b"\xd0\xcf\x11\xe0", "an Excel spreadsheet (.xls) or another Office file", CONVERT),
     (0, b"PAR1", "a Parquet file", CONVERT),
@@ -24,6 +24,8 @@ const SIGNATURES: [(usize, &[u8], &str, &str); 15] = [
     (0, b"\x04\x22\x4d\x18", "compressed with lz4", UNPACK),
     (0, b"7z\xbc\xaf", "a 7-Zip archive", UNPACK),
     (257, b"ustar", "a tar archive", UNPACK),
+    (0, b"PGDMP", "an archive of pg_dump", "convert it to text with `pg_restore --file dump.sql`"),
+    (0, b"PGCOPY\n", "in the binary format of PostgreSQL's COPY", "repeat the COPY in the text format"),
     (0, b"REDIS0", "a Redis dump", COPY),
     (16, b"\xed\xda\x0c\xed", "an etcd snapshot or another bbolt database", COPY),
 ];

@@ -1,126 +1,21 @@
-//! CSV format (RFC 4180) with a header.
-//!
-//! An export has the columns of [`HEADER`]. For any other file, a [`Layout`] names the column of the key. Keys have
-//! the same forms as in arguments.
+//! An export in CSV (RFC 4180). It has the columns of [`HEADER`], and its keys have the same forms as in arguments.
 
-use super::csv_rows::{Row, RowReader};
-use super::{KeyValueRecord, Layout, ParsedRecord, Quoting, quoted_names};
-use crate::key::{is_literal, parse_key, show_key};
+use super::{KeyValueRecord, ParsedRecord};
+use crate::key::{is_literal, show_key};
 use crate::value::Encoding;
 use anyhow::{anyhow, bail};
-use serde::Serializer;
-use std::collections::BTreeSet;
-use std::io::{self, BufRead};
 
 /// The first line of an export.
 pub(super) const HEADER: &str = "key,value,value_base64,expires_at_ms";
 
-/// Where a row has its value.
-enum ValueSource {
-    Export,
-    Column(usize),
-    WholeRow,
-}
-
-/// Reads the rows of a file as records.
-pub(super) struct CsvReader {
-    pub(super) rows: RowReader,
-    header: Vec<String>,
-    key_column: usize,
-    value: ValueSource,
-}
-
-impl CsvReader {
-    /// Reads the header, and finds the columns of the layout in it.
-    pub(super) fn open(input: Box<dyn BufRead + Send>, layout: &Layout, default_delimiter: u8) -> io::Result<Self> {
-        // The values of an export can contain any text.
-        let quoting = if layout.key_column.is_some() { layout.quoting } else { Some(Quoting::Multiline) };
-        let rows = RowReader::new(input, layout.delimiter.unwrap_or(default_delimiter), quoting);
-        let mut reader = CsvReader { rows, header: Vec::new(), key_column: 0, value: ValueSource::Export };
-
-        if let Some(header) = reader.rows.next_row()? {
-            reader.header = text_of(header).map_err(io::Error::other)?;
-            reader.select_columns(layout).map_err(io::Error::other)?;
-        }
-        Ok(reader)
-    }
-
-    fn select_columns(&mut self, layout: &Layout) -> anyhow::Result<()> {
-        let selected = [layout.key_column.as_deref(), layout.value_column.as_deref()];
-        let mut used =
-            self.header.iter().filter(|name| layout.value_column.is_none() || selected.contains(&Some(name.as_str())));
-        let mut seen = BTreeSet::new();
-        if let Some(name) = used.find(|name| !seen.insert(*name)) {
-            bail!("the header has two columns with the name {name:?}; rename one");
-        }
-
-        let names = quoted_names(&self.header);
-        let find = |wanted: &str| {
-            let index = self.header.iter().position(|name| *name == wanted);
-            index.ok_or_else(|| anyhow!("no column {wanted:?} among {names}; check the name and --delimiter"))
-        };
-        self.key_column = match &layout.key_column {
-            Some(name) => find(name)?,
-            None if self.header.iter().eq(HEADER.split(',')) => return Ok(()),
-            None => bail!("the key column is unknown; add --key-column with one of {names}"),
-        };
-        self.value = match &layout.value_column {
-            Some(name) => ValueSource::Column(find(name)?),
-            None => ValueSource::WholeRow,
-        };
-        Ok(())
-    }
-
-    /// Returns the next record and the number of its first line.
-    pub(super) fn next_record(&mut self) -> io::Result<Option<(u64, ParsedRecord)>> {
-        Ok(self.rows.next_row()?.map(|row| (row.first_line, self.parse(row))))
-    }
-
-    fn parse(&self, row: Row) -> ParsedRecord {
-        let Row { first_line, last_line, .. } = row;
-        let record = text_of(row).and_then(|fields| self.record_of(&fields));
-        if first_line == last_line {
-            return record;
-        }
-        record.map_err(|why| anyhow!("{why} (quotes extend this row to line {last_line})"))
-    }
-
-    fn record_of(&self, row: &[String]) -> ParsedRecord {
-        if row.len() != self.header.len() {
-            bail!("the header has {} fields, but this row has {}", self.header.len(), row.len());
-        }
-
-        let key = parse_key(&row[self.key_column], Encoding::Text).map_err(|why| anyhow!("the key is {why}"))?;
-        let value = match self.value {
-            ValueSource::Export => return parse_exported(key.into(), row),
-            ValueSource::Column(index) => row[index].as_str().into(),
-            ValueSource::WholeRow => {
-                let mut json = serde_json::Serializer::new(Vec::new());
-                json.collect_map(self.header.iter().zip(row))?;
-                json.into_inner()
-            }
-        };
-        KeyValueRecord::checked(key.into(), value, 0)
-    }
-}
-
-fn text_of(row: Row) -> anyhow::Result<Vec<String>> {
-    if let Some(fault) = row.fault {
-        bail!(fault);
-    }
-    let remedy = "convert the file, for example with `iconv -f WINDOWS-1252 -t UTF-8`";
-    let texts = row.fields.into_iter().map(String::from_utf8).enumerate();
-    texts.map(|(index, text)| text.map_err(|_| anyhow!("field {} is not UTF-8; {remedy}", index + 1))).collect()
-}
-
 /// Parses a row with the columns of [`HEADER`].
-fn parse_exported(key: Vec<u8>, row: &[String]) -> ParsedRecord {
-    let value = match (row[1].as_str(), row[2].as_str()) {
+pub(super) fn parse_exported(key: Vec<u8>, value: &str, base64: &str, expiry: &str) -> ParsedRecord {
+    let value = match (value, base64) {
         (text, "") => text.into(),
         ("", base64) => Encoding::Base64.decode(base64).map_err(|why| anyhow!("value_base64: {why}"))?,
         _ => bail!("both value and value_base64 are set; use only one of them"),
     };
-    let expires_at_ms = match row[3].as_str() {
+    let expires_at_ms = match expiry {
         "" => 0,
         number => number.parse().map_err(|error| anyhow!("expires_at_ms: {error}"))?,
     };
@@ -158,18 +53,19 @@ fn as_text(bytes: &[u8]) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::records::{Format, ReadError, RecordReader};
-    use std::io::Read;
+    use crate::records::tests::keyed;
+    use crate::records::{InputFormat, Layout, Quoting, ReadError, RecordReader};
+    use std::io::{self, Read};
 
     fn by_id() -> Layout {
-        Layout { key_column: Some("id".into()), ..Layout::default() }
+        keyed("<id>")
     }
 
     /// Describes each record and each malformed row.
     fn read(input: impl Read + Send + 'static, layout: Layout) -> Result<Vec<String>, ReadError> {
-        let rows = RecordReader::open(input, Some(Format::Csv), layout)?.map(|row| match row? {
+        let rows = RecordReader::open(input, Some(InputFormat::Csv), layout)?.map(|row| match row? {
             Ok(record) => Ok(format!("{} = {}", show_key(&record.key), String::from_utf8_lossy(&record.value))),
-            Err(error) => Ok(error.to_string()),
+            Err(error) => Ok(format!("line {}: {}", error.line, error.reason)),
         });
         rows.collect()
     }
@@ -199,7 +95,7 @@ mod tests {
     #[test]
     fn a_wrong_header_or_an_open_quote_ends_the_input() {
         for (text, layout, why) in [
-            ("id,v\n1,a\n", Layout::default(), r#"--key-column with one of "id", "v""#),
+            ("id,v\n1,a\n", Layout::default(), r#"the columns are "id", "v""#),
             ("id;v\n1;a\n", by_id(), "--delimiter"),
             ("id,v,v\n1,a,b\n", by_id(), "two columns"),
             ("id,v\n1,a\n2,\"b\n3,c\n", by_id(), "the quote on line 3 lacks its closing quote"),
@@ -247,7 +143,7 @@ mod tests {
         for (inner, is_suspect) in [("", true), ("2,Item,5\n", true), ("ordinary text\n", false)] {
             let mut reader = RecordReader::open(file(inner), None, by_id()).unwrap();
             assert!(reader.next().unwrap().unwrap().is_ok());
-            assert_eq!(reader.warning().is_some(), is_suspect, "{inner}");
+            assert_eq!(!reader.warnings().is_empty(), is_suspect, "{inner}");
         }
     }
 }

@@ -4,9 +4,9 @@
 //! A fault in a row of one line concerns only that row. A fault in a longer row ends the input, because the start of
 //! the next row is then unknown.
 
-use super::{MAX_LINE_BYTES, Quoting};
+use super::{Input, MAX_LINE_BYTES, Quoting};
 use anyhow::bail;
-use std::io::{self, BufRead};
+use std::io;
 
 /// So many whole rows in one field are an error. Fewer are only suspect, because an address can resemble rows.
 const ENCLOSED_ROWS_LIMIT: usize = 8;
@@ -19,7 +19,9 @@ pub(super) struct Row {
     pub(super) first_line: u64,
     pub(super) last_line: u64,
     pub(super) fields: Vec<Vec<u8>>,
-    /// The first fault of its quoting.
+    /// The indexes of the fields that are NULL, in ascending order. CSV has none.
+    pub(super) nulls: Vec<usize>,
+    /// The first fault of its quoting or escapes.
     pub(super) fault: Option<String>,
 }
 
@@ -36,7 +38,7 @@ enum State {
 
 /// Reads rows, and skips empty lines. A line ends with LF, CRLF or CR.
 pub(super) struct RowReader {
-    input: io::Bytes<io::BufReader<Box<dyn BufRead + Send>>>,
+    input: io::Bytes<io::BufReader<Input>>,
     delimiter: u8,
     quoting: Option<Quoting>,
     /// Number of the line that has the next byte.
@@ -47,7 +49,7 @@ pub(super) struct RowReader {
 }
 
 impl RowReader {
-    pub(super) fn new(input: Box<dyn BufRead + Send>, delimiter: u8, quoting: Option<Quoting>) -> Self {
+    pub(super) fn new(input: Input, delimiter: u8, quoting: Option<Quoting>) -> Self {
         // This buffer saves a dynamic call for each byte.
         let input = io::Read::bytes(io::BufReader::new(input));
         RowReader { input, delimiter, quoting, line: 1, previous: 0, suspects: None }

@@ -4,9 +4,9 @@
 //! expires has `expires_at_ms`. If `value` is a number, an object or `null`, its JSON text is stored verbatim.
 //! A tuple key has its readable form in `key_tuple`.
 //!
-//! In any other file, the user names the field of the key. No number is parsed, so none is rounded.
+//! In any other file, the user names the fields of the key. No number is parsed, so none is rounded.
 
-use super::{KeyValueRecord, ParsedRecord, quoted_names};
+use super::{KeyTemplate, KeyValueRecord, ParsedRecord, quoted_names};
 use crate::key::parse_tuple;
 use crate::render::bytes_field;
 use crate::value::Encoding;
@@ -17,6 +17,9 @@ use serde::{Deserialize, Deserializer};
 use serde_json::json;
 use serde_json::value::RawValue;
 use std::fmt;
+
+/// An error names at most so many fields.
+const LISTED_FIELDS: usize = 100;
 
 /// The fields of a line. Duplicate and unknown fields are errors.
 #[derive(Deserialize)]
@@ -61,14 +64,43 @@ impl<'a> Deserialize<'a> for Fields<'a> {
     }
 }
 
-impl Fields<'_> {
-    fn get(&self, wanted: &str) -> anyhow::Result<&RawValue> {
-        let mut found = self.0.iter().filter(|(name, _)| name == wanted);
-        match (found.next(), found.next()) {
-            (Some((_, value)), None) => Ok(value),
-            (Some(_), Some(_)) => bail!("duplicate field {wanted:?}"),
-            (None, _) => bail!("no field {wanted:?} among {}", quoted_names(self.0.iter().map(|(name, _)| name))),
+impl<'a> Fields<'a> {
+    /// Returns the fields of an object. The elements of an array have their indexes as names.
+    fn of(value: &'a RawValue) -> Option<Self> {
+        let Ok(elements) = serde_json::from_str::<Vec<&RawValue>>(value.get()) else {
+            return serde_json::from_str(value.get()).ok();
+        };
+        Some(Fields((0_u64..).map(|index| index.to_string()).zip(elements).collect()))
+    }
+
+    /// Returns the field with this name. If there is none, dots separate the names of nested fields.
+    fn get(&self, wanted: &str) -> anyhow::Result<&'a RawValue> {
+        let ends = wanted.rmatch_indices('.').map(|(dot, _)| dot);
+        for end in [wanted.len()].into_iter().chain(ends) {
+            let (outer, rest) = wanted.split_at(end);
+            let mut found = self.0.iter().filter(|(name, _)| name == outer);
+            let Some((_, value)) = found.next() else { continue };
+            if found.next().is_some() {
+                bail!("duplicate field {outer:?}");
+            }
+            let Some(inner) = rest.strip_prefix('.') else { return Ok(value) };
+            let Some(fields) = Fields::of(value) else {
+                bail!("{outer:?} is {:.40}, which has no fields", value.get())
+            };
+            return fields.get(inner).map_err(|why| anyhow!("in {outer:?}: {why}"));
         }
+        bail!("no field {wanted:?} among {}", quoted_names(self.0.iter().take(LISTED_FIELDS).map(|(name, _)| name)))
+    }
+
+    /// Returns the text of a field for a key.
+    fn key_text(&self, name: &str) -> anyhow::Result<String> {
+        let value = self.get(name)?;
+        if value.get().starts_with(|first: char| matches!(first, '"' | '-' | '0'..='9')) {
+            return value_text(value);
+        }
+        let inner = Fields::of(value).and_then(|fields| fields.0.into_iter().next());
+        let remedy = inner.map(|(inner, _)| format!("; name a nested field, such as <{name}.{inner}>"));
+        bail!("the key in {name:?} is {:.40}, neither a string nor a number{}", value.get(), remedy.unwrap_or_default())
     }
 }
 
@@ -76,29 +108,29 @@ fn parse_object<'a, T: Deserialize<'a>>(line: &'a [u8]) -> anyhow::Result<T> {
     let text = std::str::from_utf8(line).map_err(|error| anyhow!("not UTF-8 at byte {}", error.valid_up_to()))?;
     // Reject anything but a JSON object here, because serde would also accept an array of the field values.
     if !text.trim_start().starts_with('{') {
-        bail!("not a JSON object; convert an array of objects to lines, for example with `jq -c '.[]'`");
+        bail!("not a JSON object; the file must have one object per line, or be one array of objects");
     }
 
     serde_json::from_str(text).map_err(|error| {
-        let why = error.to_string().replace(" at line 1 column ", " at column ");
-        let remedy =
-            if error.is_data() { "name the key's field with --key-column" } else { "write one object per line" };
+        let why = error.to_string().replace(" at line 1 column ", " at byte ");
+        let remedy = if error.is_data() {
+            "name the key's fields with --key"
+        } else {
+            "write one object per line, or one array of objects"
+        };
         anyhow!("invalid JSON record: {why}; {remedy}")
     })
 }
 
 /// Parses any object. Without `value_field`, the value is the line itself.
-pub(super) fn parse_by_name(line: &[u8], key_field: &str, value_field: Option<&str>) -> ParsedRecord {
+pub(super) fn parse_by_name(line: &[u8], key: &KeyTemplate, value_field: Option<&str>) -> ParsedRecord {
     let fields: Fields = parse_object(line)?;
-    let key = fields.get(key_field)?;
-    if !key.get().starts_with(|first: char| matches!(first, '"' | '-' | '0'..='9')) {
-        bail!("the key in {key_field:?} is neither a string nor a number");
-    }
+    let key = key.fill(|name| fields.key_text(name))?;
     let value = match value_field {
         Some(name) => value_text(fields.get(name)?)?.into_bytes(),
         None => line.trim_ascii().to_vec(),
     };
-    KeyValueRecord::checked(value_text(key)?.into_bytes(), value, 0)
+    KeyValueRecord::checked(key, value, 0)
 }
 
 /// Parses a line of an export.
@@ -163,15 +195,38 @@ mod tests {
     #[test]
     fn named_fields_keep_their_text() {
         let line = r#"{"z": 1.10, "id": 123456789012345678901, "name": "\u00e9", "none": null, "two": 1, "two": 2}"#;
-        let read = |key, value| parse_by_name(line.as_bytes(), key, value).map(|record| [record.key, record.value]);
+        let read = |key, value| {
+            parse_by_name(line.as_bytes(), &KeyTemplate::of_field(key), value).map(|record| [record.key, record.value])
+        };
         assert_eq!(read("id", None).unwrap(), ["123456789012345678901", line]);
         assert_eq!(read("name", Some("z")).unwrap(), ["é", "1.10"]);
         for (key, value, why) in [("none", None, "neither"), ("two", None, "duplicate"), ("id", Some("x"), "no field")]
         {
             assert!(read(key, value).unwrap_err().to_string().contains(why), "{why}");
         }
-        assert!(parse_by_name(br#"{"id":1}{"id":2}"#, "id", None).unwrap_err().to_string().contains("trailing"));
-        assert!(parse(line.as_bytes()).unwrap_err().to_string().contains("--key-column"));
+        assert!(
+            parse_by_name(br#"{"id":1}{"id":2}"#, &KeyTemplate::of_field("id"), None)
+                .unwrap_err()
+                .to_string()
+                .contains("trailing")
+        );
+        assert!(parse(line.as_bytes()).unwrap_err().to_string().contains("--key"));
+    }
+
+    #[test]
+    fn dots_select_nested_fields() {
+        let line = br#"{"_id":{"$oid":"5f"},"a":{"b":0},"a.b":1,"c.d":{"e":[2,{"f":"3"}]},"n":null}"#;
+        let read = |key| parse_by_name(line, &KeyTemplate::parse(key).unwrap(), Some("c.d.e.0"));
+        let record = read("u/<_id.$oid>/<a.b>/<c.d.e.1.f>").unwrap();
+        assert_eq!([record.key, record.value], ["u/5f/1/3", "2"]);
+        for (key, why) in [
+            ("<_id>", "such as <_id.$oid>"),
+            ("<_id.oid>", r#"in "_id": no field "oid" among "$oid""#),
+            ("<n.x>", r#""n" is null"#),
+            ("<a.b>/<n>", r#"the key in "n" is null"#),
+        ] {
+            assert!(read(key).unwrap_err().to_string().contains(why), "{key}");
+        }
     }
 
     #[test]

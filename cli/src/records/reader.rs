@@ -1,15 +1,17 @@
 //! Reads records from a file or from standard input with limited memory. Decompresses gzip.
 //!
-//! The input passes through these layers: a buffer, gzip if the first bytes show it, the split into lines, and the
-//! parser of the format. A malformed line is reported, and reading continues with the next one.
+//! The input passes through these layers: a buffer, gzip if the first bytes show it, the split into lines, rows or
+//! elements, and the parser of the format. A malformed line is reported, and reading continues with the next one.
 
 use super::binary::{NOT_UTF_8, check_text, has_wide_separator};
-use super::csv_file::{self, CsvReader};
-use super::{Format, KeyValueRecord, Layout, LineError, MAX_LINE_BYTES, ParsedRecord, json_lines, tsv};
-use crate::render::number_of;
+use super::json_array::ArrayReader;
+use super::table::TableReader;
+use super::{Input, InputFormat, KeyTemplate, KeyValueRecord, Layout, LineError, MAX_LINE_BYTES, ParsedRecord};
+use super::{copy_rows, csv_file, json_lines, tsv};
 use anyhow::anyhow;
 use flate2::read::MultiGzDecoder;
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
+use std::fmt;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use thiserror::Error;
 
@@ -21,43 +23,67 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// byte of a tab or a line break.
 const START_BYTES: usize = 2 * MAX_KEY_BYTES + 2;
 
+/// What the numbers of the records count. All elements of an array can be on one line.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Unit {
+    /// Lines of the file.
+    #[default]
+    Line,
+    /// Elements of a JSON array.
+    Element,
+}
+
+impl fmt::Display for Unit {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(if *self == Unit::Line { "line" } else { "element" })
+    }
+}
+
 /// An error after which the input cannot be read any further.
 #[derive(Debug, Error)]
-#[error("cannot read {}: {source}", unread_part(*line))]
+#[error("cannot read {}: {source}", unread_part(*unit, *line))]
 pub struct ReadError {
-    /// Number of the last line that was read.
+    /// What `line` counts.
+    pub unit: Unit,
+    /// Number of the last line or element that was read.
     pub line: u64,
     /// The I/O error.
     pub source: io::Error,
 }
 
-fn unread_part(line: u64) -> String {
-    if line == 0 { "the input".to_owned() } else { format!("the input after line {line}") }
+fn unread_part(unit: Unit, line: u64) -> String {
+    if line == 0 { "the input".to_owned() } else { format!("the input after {unit} {line}") }
 }
 
 /// Iterator over the lines of the input. It returns records and malformed lines, and ends after a [`ReadError`].
 pub struct RecordReader {
     parser: Parser,
-    /// Number of the line on which the last record began.
+    layout: Layout,
+    /// Number of the line on which the last record began, or of its element.
     line: u64,
     /// Whether a read has failed. The iterator then ends.
     failed: bool,
 }
 
 enum Parser {
-    Tsv(Box<dyn BufRead + Send>),
-    JsonLines(Box<dyn BufRead + Send>, Layout),
-    Csv(Box<CsvReader>),
+    Tsv(Input),
+    JsonLines(Input),
+    JsonArray(ArrayReader),
+    Table(Box<TableReader>),
 }
 
 impl RecordReader {
     /// Opens the input. Detects gzip compression from the first bytes. If `format` is `None`, detects the format from
     /// the first bytes too.
-    pub fn open(input: impl Read + Send + 'static, format: Option<Format>, layout: Layout) -> Result<Self, ReadError> {
-        let read_error = |source| ReadError { line: 0, source };
+    pub fn open(
+        input: impl Read + Send + 'static,
+        format: Option<InputFormat>,
+        layout: Layout,
+    ) -> Result<Self, ReadError> {
+        let read_error = |source| ReadError { unit: Unit::Line, line: 0, source };
         let raw = BufReader::with_capacity(BUFFER_BYTES, input);
         let (magic, raw) = peek(raw, GZIP_MAGIC.len()).map_err(read_error)?;
-        let text: Box<dyn BufRead + Send> = if magic == GZIP_MAGIC {
+        let text: Input = if magic == GZIP_MAGIC {
             Box::new(BufReader::with_capacity(BUFFER_BYTES, MultiGzDecoder::new(raw)))
         } else {
             raw
@@ -69,59 +95,79 @@ impl RecordReader {
         let unmarked = start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&start);
         input.read_exact(&mut vec![0; start.len() - unmarked.len()]).map_err(read_error)?;
 
-        let has_names = layout.key_column.is_some();
-        let parser = match format.unwrap_or_else(|| detect_format(unmarked, has_names)) {
-            Format::JsonLines => Parser::JsonLines(input, layout),
-            Format::Tsv if !has_names => Parser::Tsv(input),
-            Format::Tsv => Parser::Csv(Box::new(CsvReader::open(input, &layout, b'\t').map_err(read_error)?)),
-            Format::Csv => Parser::Csv(Box::new(CsvReader::open(input, &layout, b',').map_err(read_error)?)),
+        let format = format.unwrap_or_else(|| detect_format(unmarked, &layout));
+        let is_tabular = matches!(format, InputFormat::Tsv | InputFormat::Copy);
+        let is_dump = layout.table.is_some() || (is_tabular && copy_rows::is_dump(unmarked));
+        let parser = match if is_dump { InputFormat::Copy } else { format } {
+            InputFormat::Json if unmarked.trim_ascii_start().starts_with(b"[") => {
+                Parser::JsonArray(ArrayReader::new(input))
+            }
+            InputFormat::Json => Parser::JsonLines(input),
+            InputFormat::Tsv if layout.key().is_none() => Parser::Tsv(input),
+            format => {
+                Parser::Table(Box::new(TableReader::open(input, format, is_dump, layout.clone()).map_err(read_error)?))
+            }
         };
-        Ok(RecordReader { parser, line: 0, failed: false })
+        Ok(RecordReader { parser, layout, line: 0, failed: false })
     }
 
-    /// Returns the number of the line on which the last record began.
+    /// Returns the number of the line on which the last record began, or of its element.
     #[must_use]
     pub fn line(&self) -> u64 {
         self.line
     }
 
-    /// Returns a warning if well-formed rows so far may have hidden other rows.
+    /// Returns what [`Self::line`] counts.
     #[must_use]
-    pub fn warning(&self) -> Option<String> {
-        let Parser::Csv(reader) = &self.parser else { return None };
-        let (line, rows) = reader.rows.suspects?;
-        Some(format!(
-            "in {}, first on line {line}, quotes enclose lines that resemble rows; these lines count as one field, so \
-             check for stray quotes",
-            number_of(rows, "record")
-        ))
+    pub fn unit(&self) -> Unit {
+        if matches!(self.parser, Parser::JsonArray(_)) { Unit::Element } else { Unit::Line }
     }
 
-    /// Returns the next record and the number of its first line.
+    /// Returns the warnings about well-formed rows so far that may have been misread.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        if let Parser::Table(reader) = &self.parser { reader.warnings() } else { Vec::new() }
+    }
+
+    /// Returns what to do if records have the same key, unless the input is an export.
+    #[must_use]
+    pub fn remedy_for_repeats(&self) -> Option<&'static str> {
+        self.layout.key().map(KeyTemplate::remedy_for_repeats)
+    }
+
+    /// Returns the next record and its number.
     fn next_record(&mut self) -> io::Result<Option<(u64, ParsedRecord)>> {
         loop {
-            let line = match &mut self.parser {
-                Parser::Csv(reader) => return reader.next_record(),
-                Parser::Tsv(input) | Parser::JsonLines(input, _) => next_line(input)?,
+            let text = match &mut self.parser {
+                Parser::Table(reader) => return reader.next_record(),
+                Parser::JsonArray(reader) => reader.next_element()?,
+                Parser::Tsv(input) | Parser::JsonLines(input) => next_line(input)?,
             };
-            let Some(line) = line else { return Ok(None) };
+            let Some(text) = text else { return Ok(None) };
             self.line += 1;
-            let parsed = match (line, &self.parser) {
+            let parsed = match (text, &self.parser) {
+                (text, Parser::JsonArray(reader)) => text
+                    .and_then(|text| self.parse_json(&text))
+                    .map_err(|why| anyhow!("{why} (the element begins on line {})", reader.first_line)),
                 (Err(reason), _) => Err(reason),
-                (Ok(line), Parser::JsonLines(..)) if line.trim_ascii().is_empty() => continue,
-                (Ok(line), Parser::JsonLines(_, layout)) => match &layout.key_column {
-                    Some(name) => json_lines::parse_by_name(&line, name, layout.value_column.as_deref()),
-                    None => json_lines::parse(&line),
-                },
+                (Ok(line), Parser::JsonLines(_)) if line.trim_ascii().is_empty() => continue,
+                (Ok(line), Parser::JsonLines(_)) => self.parse_json(&line),
                 (Ok(line), _) => tsv::parse(&line),
             };
             return Ok(Some((self.line, parsed)));
         }
     }
+
+    fn parse_json(&self, text: &[u8]) -> ParsedRecord {
+        match self.layout.key() {
+            Some(key) => json_lines::parse_by_name(text, key, self.layout.value_column.as_deref()),
+            None => json_lines::parse(text),
+        }
+    }
 }
 
 /// Returns a line without its line break, or the reason why it is malformed.
-fn next_line(input: &mut impl BufRead) -> io::Result<Option<anyhow::Result<Vec<u8>>>> {
+pub(super) fn next_line(input: &mut impl BufRead) -> io::Result<Option<anyhow::Result<Vec<u8>>>> {
     // Read one byte more than the maximum, to detect a longer line without holding all of it.
     let mut line = Vec::new();
     input.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
@@ -145,14 +191,13 @@ fn next_line(input: &mut impl BufRead) -> io::Result<Option<anyhow::Result<Vec<u
 }
 
 /// Returns the first `count` bytes of the input, or all if it is shorter, and a reader of the whole input.
-fn peek(mut input: impl BufRead + Send + 'static, count: usize) -> io::Result<(Vec<u8>, Box<dyn BufRead + Send>)> {
+fn peek(mut input: impl BufRead + Send + 'static, count: usize) -> io::Result<(Vec<u8>, Input)> {
     let mut start = Vec::new();
     input.by_ref().take(count as u64).read_to_end(&mut start)?;
 
     // A terminal reports the end of its input only once, so it must not be read again.
     let replay = Cursor::new(start.clone());
-    let whole: Box<dyn BufRead + Send> =
-        if start.len() < count { Box::new(replay) } else { Box::new(replay.chain(input)) };
+    let whole: Input = if start.len() < count { Box::new(replay) } else { Box::new(replay.chain(input)) };
     Ok((start, whole))
 }
 
@@ -160,18 +205,23 @@ fn peek(mut input: impl BufRead + Send + 'static, count: usize) -> io::Result<(V
 /// records.
 pub(super) fn is_plain_tsv(start: &[u8]) -> bool {
     let is_marked = start.starts_with(&GZIP_MAGIC) || start.starts_with(BYTE_ORDER_MARK);
-    !is_marked && check_text(start).is_ok() && detect_format(start, false) == Format::Tsv
+    !is_marked && check_text(start).is_ok() && detect_format(start, &Layout::default()) == InputFormat::Tsv
 }
 
-/// Detects the format from the first two characters that are not white space. JSON Lines start with `{"` or `{}`, which
-/// is unlikely at the start of a tab-separated key. An export in CSV starts with its header. An array of objects
-/// counts as JSON Lines, whose parser names the remedy.
-fn detect_format(start: &[u8], has_names: bool) -> Format {
+/// Detects the format from the first characters that are not white space. JSON starts with `{"`, `{}` or `[{`, which is
+/// unlikely at the start of a tab-separated key. An export in CSV starts with its header. Any other table is
+/// tab-separated if its first line has a tab.
+fn detect_format(start: &[u8], layout: &Layout) -> InputFormat {
     let mut visible = start.iter().filter(|byte| !byte.is_ascii_whitespace());
-    match (visible.next(), visible.next()) {
-        (Some(b'{'), Some(b'"' | b'}')) | (Some(b'['), Some(b'{')) => Format::JsonLines,
-        _ if has_names || start.starts_with(csv_file::HEADER.as_bytes()) => Format::Csv,
-        _ => Format::Tsv,
+    let mut first_line = start.trim_ascii_start().iter().take_while(|byte| !b"\r\n".contains(byte));
+    let has_tabs = layout.delimiter.map_or_else(|| first_line.any(|byte| *byte == b'\t'), |byte| byte == b'\t');
+    match (visible.next(), visible.next(), visible.next()) {
+        (Some(b'{'), Some(b'"' | b'}'), _) | (Some(b'['), Some(b'{'), _) => InputFormat::Json,
+        (Some(b'['), Some(b']'), None) => InputFormat::Json,
+        _ if copy_rows::is_dump(start) => InputFormat::Copy,
+        _ if start.starts_with(csv_file::HEADER.as_bytes()) => InputFormat::Csv,
+        _ if layout.key().is_some() && !has_tabs => InputFormat::Csv,
+        _ => InputFormat::Tsv,
     }
 }
 
@@ -191,7 +241,7 @@ impl Iterator for RecordReader {
             }
             Err(source) => {
                 self.failed = true;
-                Some(Err(ReadError { line: self.line, source }))
+                Some(Err(ReadError { unit: self.unit(), line: self.line, source }))
             }
         }
     }
@@ -205,7 +255,7 @@ mod tests {
     use flate2::{Compression, write::GzEncoder};
     use std::io::Write;
 
-    fn read(bytes: Vec<u8>, format: Option<Format>) -> Vec<Result<KeyValueRecord, LineError>> {
+    fn read(bytes: Vec<u8>, format: Option<InputFormat>) -> Vec<Result<KeyValueRecord, LineError>> {
         let reader = RecordReader::open(Cursor::new(bytes), format, Layout::default()).unwrap();
         reader.map(|line| line.unwrap()).collect()
     }
@@ -228,7 +278,7 @@ mod tests {
     #[test]
     fn the_first_bytes_determine_compression_and_format() {
         let json = b"{\"key\":\"k\",\"value\":\"v\"}\n";
-        assert_eq!(read(gzip(json), None), read(json.to_vec(), Some(Format::JsonLines)));
+        assert_eq!(read(gzip(json), None), read(json.to_vec(), Some(InputFormat::Json)));
         assert_eq!(read(b"{tag}\tv\n".to_vec(), None)[0].as_ref().unwrap().key, "{tag}");
         assert!(read(Vec::new(), None).is_empty());
         assert!(read(gzip(b""), None).is_empty());
@@ -282,7 +332,8 @@ mod tests {
     fn an_endless_line_uses_no_more_memory_than_the_longest_record() {
         let long = io::repeat(b'x').take(3 * MAX_LINE_BYTES as u64);
         let reader =
-            RecordReader::open(long.chain(Cursor::new(b"\na\t1\n")), Some(Format::Tsv), Layout::default()).unwrap();
+            RecordReader::open(long.chain(Cursor::new(b"\na\t1\n")), Some(InputFormat::Tsv), Layout::default())
+                .unwrap();
         let lines: Vec<_> = reader.map(|line| line.unwrap()).collect();
         assert!(lines[0].as_ref().unwrap_err().reason.contains("longer than"));
         assert_eq!(lines[1].as_ref().unwrap().key, "a");

@@ -6,8 +6,9 @@
 //! A tuple key has its readable form, without further escapes. A plain key that resembles one begins with `\x28`.
 
 use super::KeyValueRecord;
+use super::copy_rows::{USE_COPY, is_marker};
 use crate::key::{parse_tuple, resembles_tuple};
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, bail};
 use fulcrum_client::TupleKey;
 use fulcrum_keys::text::unescape;
 use memchr::memchr_iter;
@@ -17,9 +18,18 @@ const EXPIRY: &str = "expires_at_ms=";
 
 /// Parses a line without its line break.
 pub(super) fn parse(line: &[u8]) -> anyhow::Result<KeyValueRecord> {
+    split(line).or_else(|error| {
+        if fields(line).any(is_marker) {
+            bail!(r"a field is \N or \.; {USE_COPY} and --key");
+        }
+        Err(error)
+    })
+}
+
+fn split(line: &[u8]) -> anyhow::Result<KeyValueRecord> {
     let mut fields = fields(line);
     let key = fields.next().unwrap_or_default();
-    let value = fields.next().context("no tab: expected key<TAB>value; for a file with a header, add --key-column")?;
+    let value = fields.next().context("no tab: expected key<TAB>value; for a table, add --key")?;
 
     let expires_at_ms = match fields.next() {
         Some(field) => parse_expiry(field).ok_or_else(too_many_tabs)?,
@@ -53,7 +63,7 @@ fn fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 fn too_many_tabs() -> anyhow::Error {
-    anyhow!("more than one tab: a third field must be {EXPIRY}N; write a tab as \\t, or add --key-column for a header")
+    anyhow!("more than one tab: a third field must be {EXPIRY}N; write a tab as \\t, or add --key for a table")
 }
 
 fn parse_expiry(field: &[u8]) -> Option<u64> {

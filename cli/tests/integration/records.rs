@@ -33,6 +33,19 @@ fn a_dry_run_checks_the_whole_input_without_a_cluster() {
     assert!(fulcrum("127.0.0.1:1", &arguments, b"id,name\n7,Ada\n").status.success());
 }
 
+#[test]
+fn a_dry_run_reports_elements_whose_fields_join_to_the_same_key() {
+    let array = br#"[{"a":"x/y","b":{"c":"z"}}, {"a":"x","b":{"c":"y/z"}}]"#;
+    let check = |key| fulcrum("127.0.0.1:1", &["import", "users", "-", "--key", key, "--dry-run"], array);
+    let joined = text(&check("<a>/<b.c>").stderr);
+    assert!(joined.contains("element 2 repeats the key of element 1") && joined.contains("use a tuple"), "{joined}");
+    let tuples = check(r#"("<a>", "<b.c>")"#);
+    assert!(
+        text(&tuples.stdout).contains(r#"("x", "y/z")"#) && !text(&tuples.stderr).contains("warning"),
+        "{tuples:?}"
+    );
+}
+
 fn a_read_without_a_session_finds_the_last_write(dev: &DevProcess) {
     for number in 0..20 {
         let key = format!("k{number}");

@@ -22,6 +22,7 @@ from test_documents import ROOT, TIMEOUT, blocks, run, start  # noqa: F401 (`sta
 import fulcrum
 
 BLOCKS = blocks("docs/guides/move-data.md")
+FILES = {"csv": "users.csv", "json": "orders.json", "sql": "dump.sql"}
 HOUR = 3600
 # The scripts need several pages for these keys. Each page ends with a binary key.
 DATA = {b"\0\xff%d" % number: b"%100d" % number for number in range(int(os.environ.get("KEYS", 2500)))} | {
@@ -39,7 +40,7 @@ def cluster(start):
     start("fulcrum", "dev")
     for language, text in BLOCKS:
         if language != "sh":
-            Path(text.split()[1] if language == "python" else "users.csv").write_text(text)
+            Path(FILES[language]).write_text(text)
 
 
 def follow(file):
@@ -104,6 +105,16 @@ def start_redis(start, is_cluster=False):
 
 def test_from_csv(cluster):
     follow("users.csv")
+
+
+def test_from_json(cluster):
+    follow("orders.json")
+    with fulcrum.connect() as db:
+        assert db.keyspace("orders").get(("total", "ada", 10)) == b"9.50"
+
+
+def test_from_postgresql(cluster):
+    follow("dump.sql")
 
 
 def test_from_etcd(cluster, start, monkeypatch):

@@ -1,0 +1,278 @@
+//! Splits the text format of PostgreSQL's `COPY` into rows and fields.
+//!
+//! Each line is a row. `\N` is NULL, a backslash begins an escape sequence, and the line `\.` ends the rows. In a
+//! dump of `pg_dump`, the rows of each table follow a statement `COPY table (columns) FROM stdin;`.
+
+use super::csv_rows::Row;
+use super::reader::next_line;
+use super::{Input, quoted_names};
+use std::io;
+
+/// The remedy for such rows in another format.
+pub(super) const USE_COPY: &str = "if the file is from PostgreSQL's COPY, add `--format copy`";
+const NULL: &[u8] = br"\N";
+const END: &[u8] = br"\.";
+/// An error names at most so many tables.
+const LISTED_TABLES: usize = 100;
+
+/// A statement `COPY table (columns) FROM stdin;`.
+#[derive(PartialEq)]
+struct Statement {
+    table: String,
+    columns: Vec<String>,
+}
+
+/// Reads all rows of the input, or those of one table in a dump.
+pub(super) struct CopyReader {
+    input: Input,
+    delimiter: u8,
+    /// Number of the last line that was read.
+    line: u64,
+    /// The statement of the selected table. `None` if the input has only rows.
+    statement: Option<Statement>,
+}
+
+impl CopyReader {
+    pub(super) fn new(input: Input, delimiter: u8) -> Self {
+        CopyReader { input, delimiter, line: 0, statement: None }
+    }
+
+    /// Skips to the rows of a table in a dump, and returns the names of its columns.
+    ///
+    /// Even a dump of one table needs the name. A second table would appear only after the first was imported.
+    pub(super) fn select_table(&mut self, wanted: Option<&str>) -> io::Result<Vec<String>> {
+        let mut others = Vec::new();
+        while let Some(statement) = self.next_statement()? {
+            if wanted.is_some_and(|name| statement.table == name || statement.table == format!("public.{name}")) {
+                return Ok(self.statement.insert(statement).columns.clone());
+            }
+            if others.len() < LISTED_TABLES {
+                others.push(statement.table);
+            }
+            self.skip_rows()?;
+        }
+        Err(io::Error::other(if others.is_empty() {
+            "the input has no statement `COPY ... FROM stdin;`; dump the data with pg_dump, without --inserts".into()
+        } else {
+            format!("it is a dump of PostgreSQL; set --table to one of {}", quoted_names(&others))
+        }))
+    }
+
+    pub(super) fn next_row(&mut self) -> io::Result<Option<Row>> {
+        let mut line = self.next_line()?;
+        while matches!(&line, Some(Ok(text)) if text == END) {
+            if !self.continues_after_end()? {
+                return Ok(None);
+            }
+            line = self.next_line()?;
+        }
+        // The last line of a truncated dump can be part of a row.
+        if self.statement.is_some() && (line.is_none() || self.input.fill_buf()?.is_empty()) {
+            return Err(io::Error::other(r"the dump is truncated: the rows of the table lack their last line, \."));
+        }
+
+        let Some(line) = line else { return Ok(None) };
+        let mut row = Row { first_line: self.line, last_line: self.line, ..Row::default() };
+        row.fault = line.and_then(|line| split(&line, self.delimiter, &mut row)).err().map(|why| why.to_string());
+        Ok(Some(row))
+    }
+
+    /// Skips to further rows of the table. A dump has one statement for each partition that it loads through the table.
+    fn continues_after_end(&mut self) -> io::Result<bool> {
+        let Some(selected) = self.statement.take() else {
+            while let Some(line) = self.next_line()? {
+                if !line.is_ok_and(|line| line.is_empty()) {
+                    return Err(io::Error::other(format!(r"line {} follows the end marker \.", self.line)));
+                }
+            }
+            return Ok(false);
+        };
+        while let Some(statement) = self.next_statement()? {
+            if statement == selected {
+                self.statement = Some(selected);
+                return Ok(true);
+            }
+            if statement.table == selected.table {
+                return Err(io::Error::other(format!("on line {}, the table continues with other columns", self.line)));
+            }
+            self.skip_rows()?;
+        }
+        Ok(false)
+    }
+
+    fn next_statement(&mut self) -> io::Result<Option<Statement>> {
+        while let Some(line) = self.next_line()? {
+            if let Some(statement) = line.ok().and_then(|line| parse_statement(&line)) {
+                return Ok(Some(statement));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Skips the rows of another table, because one of them could resemble a statement.
+    fn skip_rows(&mut self) -> io::Result<()> {
+        while self.next_line()?.is_some_and(|line| !line.is_ok_and(|line| line == END)) {}
+        Ok(())
+    }
+
+    fn next_line(&mut self) -> io::Result<Option<anyhow::Result<Vec<u8>>>> {
+        self.line += 1;
+        next_line(&mut self.input)
+    }
+}
+
+/// Returns whether the first bytes of the input show a dump. Its comment or statement precedes every tab.
+pub(super) fn is_dump(start: &[u8]) -> bool {
+    let mut lines = start.split(|byte| *byte == b'\n').take_while(|line| !line.contains(&b'\t'));
+    lines.any(|line| line.starts_with(b"-- PostgreSQL database") || parse_statement(line.trim_ascii()).is_some())
+}
+
+/// Returns whether a field is NULL or the end marker in the format of `COPY`.
+pub(super) fn is_marker(field: &[u8]) -> bool {
+    field == NULL || field == END
+}
+
+/// Returns whether a field has backslashes, and `COPY` could have written all of them.
+pub(super) fn has_escapes(field: &[u8]) -> bool {
+    let mut bytes = field.iter();
+    while bytes.any(|byte| *byte == b'\\') {
+        if !bytes.next().is_some_and(|letter| br"\bfnrtv".contains(letter)) {
+            return false;
+        }
+    }
+    field.contains(&b'\\')
+}
+
+/// Parses a statement, and removes the quotes from its names.
+fn parse_statement(line: &[u8]) -> Option<Statement> {
+    let text = String::from_utf8_lossy(line.strip_prefix(b"COPY ")?);
+    let text = text.strip_suffix(" FROM stdin;").or(text.strip_suffix(" FROM STDIN;"))?;
+    let mut names = vec![String::new()];
+    let mut is_quoted = false;
+    let mut letters = text.chars().peekable();
+    while let Some(letter) = letters.next() {
+        match letter {
+            '"' if !is_quoted || letters.next_if_eq(&'"').is_none() => is_quoted = !is_quoted,
+            '(' | ',' if !is_quoted => names.push(String::new()),
+            ')' | ' ' if !is_quoted => {}
+            _ => names.last_mut()?.push(letter),
+        }
+    }
+    Some(Statement { table: names.remove(0), columns: names })
+}
+
+/// Adds the fields of a line to `row`.
+fn split(mut line: &[u8], delimiter: u8, row: &mut Row) -> anyhow::Result<()> {
+    loop {
+        if line.strip_prefix(NULL).is_some_and(|rest| rest.first().is_none_or(|next| *next == delimiter)) {
+            row.nulls.push(row.fields.len());
+        }
+        let field = row.fields.push_mut(Vec::new());
+        loop {
+            match line.split_off_first() {
+                None => return Ok(()),
+                Some(byte) if *byte == delimiter => break,
+                Some(b'\\') => field.push(take_escape(&mut line)?),
+                Some(byte) => field.push(*byte),
+            }
+        }
+    }
+}
+
+/// Removes the sequence after a backslash from `rest`, and returns its byte.
+fn take_escape(rest: &mut &[u8]) -> anyhow::Result<u8> {
+    if let Some(byte) = take_number(rest, 8, 3) {
+        return Ok(byte);
+    }
+    Ok(match rest.split_off_first() {
+        Some(b'b') => 0x08,
+        Some(b'f') => 0x0c,
+        Some(b'n') => b'\n',
+        Some(b'r') => b'\r',
+        Some(b't') => b'\t',
+        Some(b'v') => 0x0b,
+        Some(b'x') => take_number(rest, 16, 2).unwrap_or(b'x'),
+        Some(other) => *other,
+        None => anyhow::bail!(r"a backslash ends the line; write a line break as \n, and a backslash as \\"),
+    })
+}
+
+/// Removes up to `max_digits` digits from `rest`. Like PostgreSQL, keeps the low byte of their number.
+fn take_number(rest: &mut &[u8], radix: u32, max_digits: usize) -> Option<u8> {
+    let digits = rest.iter().take(max_digits).map_while(|byte| char::from(*byte).to_digit(radix));
+    let number = digits.clone().reduce(|number, digit| number * radix + digit)?;
+    *rest = &rest[digits.count()..];
+    Some(number as u8)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::records::tests::{describe, keyed};
+    use crate::records::{InputFormat, Layout};
+
+    const COPY: Option<InputFormat> = Some(InputFormat::Copy);
+    const DUMP: &str = "--\n-- PostgreSQL database dump\n--\nSET x = 0;\n\
+                        COPY public.notes (text) FROM stdin;\nCOPY public.users (id) FROM stdin;\n\\.\n\n\
+                        COPY public.users (id, \"a \"\"b\"\", (c)\") FROM stdin;\n1\t\\N\n\\.\n\
+                        COPY old.users (id) FROM stdin;\n7\n\\.\n\
+                        COPY public.users (id, \"a \"\"b\"\", (c)\") FROM stdin;\n2\tx\n\\.\n";
+
+    fn table(name: &str) -> Layout {
+        Layout { table: Some(name.into()), ..keyed("<id>") }
+    }
+
+    #[test]
+    fn nulls_and_escapes_are_decoded() {
+        let text = "1\t\\N\t\\\\N\t\n(2)\t\\b\\f\\n\\r\\t\\v\t\\303\\xa9\\618\\xg\\\t\t\"q\"\\Nx\r\n\\.\n\n";
+        let second = r#"b"(2)" = ["(2)","\b\f\n\r\t\u000b","é18xg\t","\"q\"Nx"]"#;
+        assert_eq!(describe(text, COPY, keyed("<1>")), [r#"1 = ["1",null,"\\N",""]"#, second]);
+        assert_eq!(describe("id\tv\n1\t\\N", COPY, keyed("<id>")), [r#"1 = {"id":"1","v":null}"#]);
+    }
+
+    #[test]
+    fn null_is_neither_a_key_nor_a_whole_value() {
+        let layout = Layout { value_column: Some("2".into()), ..keyed("k/<1>") };
+        let rows = describe("\\N\ta\n2\t\\N\n3\tb\\\n4\t\n\\.\n5\tc\n", COPY, layout);
+        let starts = ["line 1: \"1\" is NULL", "line 2: \"2\" is NULL", "line 3: a backslash", "k/4 = ", "cannot read"];
+        assert!(rows.len() == 5 && rows.iter().zip(starts).all(|(row, start)| row.starts_with(start)), "{rows:?}");
+        assert!(rows[4].ends_with(r"line 6 follows the end marker \."));
+    }
+
+    #[test]
+    fn a_dump_yields_all_rows_of_one_table() {
+        let users = [r#"1 = {"id":"1","a \"b\", (c)":null}"#, r#"2 = {"id":"2","a \"b\", (c)":"x"}"#];
+        assert_eq!(describe(DUMP, None, table("users")), users);
+        assert_eq!(describe(DUMP, Some(InputFormat::Tsv), table("old.users")), [r#"7 = {"id":"7"}"#]);
+        let unnamed = Layout { table: Some("t".into()), ..keyed("<1>") };
+        assert_eq!(describe("COPY t FROM STDIN;\n1\ta\n\\.", None, unnamed), [r#"1 = ["1","a"]"#]);
+    }
+
+    #[test]
+    fn a_dump_needs_a_table_that_is_whole() {
+        for (text, layout, why) in [
+            (DUMP, Layout::default(), r#"set --table to one of "public.notes", "public.users", "old.users""#),
+            (DUMP, table("user"), "set --table"),
+            (DUMP, Layout { key: None, ..table("notes") }, r#"the columns are "text""#),
+            ("-- PostgreSQL database dump\nINSERT INTO t VALUES (1);\n", table("t"), "without --inserts"),
+            ("COPY t (id, v) FROM stdin;\n1\tpart of a val", table("t"), "truncated"),
+            ("COPY t (id) FROM stdin;\n\\.\nCOPY t (v) FROM stdin;\n1\n\\.\n", table("t"), "other columns"),
+        ] {
+            let rows = describe(text, None, layout);
+            assert!(rows.len() == 1 && rows[0].contains(why), "{rows:?}");
+        }
+    }
+
+    #[test]
+    fn other_formats_do_not_store_these_rows_in_silence() {
+        let numbered = || Layout { no_header: true, ..keyed("<1>") };
+        for layout in [Layout::default(), numbered()] {
+            let rows = describe("1\t\\N\n\\.\n", None, layout);
+            assert!(rows.iter().all(|row| row.starts_with("line ") && row.contains("--format copy")), "{rows:?}");
+        }
+        for (text, warns) in [("1\ta\\nb", true), ("1,\\N", true), ("1\tC:\\new\\docs", false), ("1,a\\nb", false)] {
+            let rows = describe(text, None, numbered());
+            assert!(rows[0].starts_with("1 = "), "{rows:?}");
+            assert_eq!(rows.get(1).is_some_and(|warning| warning.contains("--format copy")), warns, "{text}");
+        }
+    }
+}

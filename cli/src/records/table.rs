@@ -1,0 +1,300 @@
+//! Turns the rows of a table into records. A table is CSV, TSV with a [`Layout`], or the output of `COPY`.
+//!
+//! The names of its columns come from `--columns`, from the statement in a dump, or from the first row. Without a
+//! header, columns also have numbers, from 1.
+
+use super::copy_rows::{self, CopyReader, USE_COPY};
+use super::csv_file::{HEADER, parse_exported};
+use super::csv_rows::{Row, RowReader};
+use super::{Input, InputFormat, KeyTemplate, KeyValueRecord, Layout, ParsedRecord, Quoting, quoted_names};
+use crate::key::parse_key;
+use crate::render::number_of;
+use crate::value::Encoding;
+use anyhow::{Context, anyhow, bail};
+use serde::Serializer;
+use std::collections::BTreeSet;
+use std::io;
+
+const NO_HEADER: &str = "if the first row is data, add --no-header, and number the columns from 1";
+
+enum Rows {
+    Csv(RowReader),
+    Copy(CopyReader),
+}
+
+/// Reads the rows of a table as records.
+pub(super) struct TableReader {
+    rows: Rows,
+    layout: Layout,
+    format: InputFormat,
+    delimiter: u8,
+    /// The names of the columns, or else their numbers.
+    names: Vec<String>,
+    has_names: bool,
+    has_header: bool,
+    /// The first row, if it is data and was not yet returned.
+    first_row: Option<Row>,
+    /// The first line of CSV or TSV whose backslashes resemble those of `COPY`.
+    first_escape: Option<u64>,
+}
+
+impl TableReader {
+    /// Reads the first row, and finds the columns of the layout.
+    pub(super) fn open(input: Input, format: InputFormat, is_dump: bool, layout: Layout) -> io::Result<Self> {
+        let delimiter = layout.delimiter.unwrap_or(if format == InputFormat::Csv { b',' } else { b'\t' });
+        let mut names = layout.columns.clone();
+        let mut has_header = names.is_empty() && !layout.no_header && !is_dump;
+        let rows = if format == InputFormat::Copy {
+            let mut rows = CopyReader::new(input, delimiter);
+            if is_dump {
+                names = rows.select_table(layout.table.as_deref())?;
+            }
+            // `COPY` writes a header only on request.
+            has_header &= layout.key().is_none_or(|key| key.position().is_none());
+            Rows::Copy(rows)
+        } else {
+            // The values of an export can contain any text.
+            let quoting = if layout.key().is_some() { layout.quoting } else { Some(Quoting::Multiline) };
+            Rows::Csv(RowReader::new(input, delimiter, quoting))
+        };
+
+        let has_names = has_header || !names.is_empty();
+        let mut reader = TableReader {
+            rows,
+            layout,
+            format,
+            delimiter,
+            names,
+            has_names,
+            has_header,
+            first_row: None,
+            first_escape: None,
+        };
+        if let Some(row) = reader.next_row()? {
+            reader.name_columns(row).and_then(|()| reader.check_columns()).map_err(io::Error::other)?;
+        }
+        Ok(reader)
+    }
+
+    fn name_columns(&mut self, first: Row) -> anyhow::Result<()> {
+        if self.has_header {
+            self.names = text_of(first)?.into_iter().map(Option::unwrap_or_default).collect();
+            return Ok(());
+        }
+        if !self.layout.columns.is_empty() && self.names.iter().map(String::as_bytes).eq(&first.fields) {
+            bail!("the first row is a header; omit --columns");
+        }
+        // With a wrong delimiter, the whole row would become the key.
+        let has_delimiters = |field: &[u8]| field.iter().any(|byte| b",;|\t".contains(byte));
+        if self.layout.delimiter.is_none() && matches!(&first.fields[..], [field] if has_delimiters(field)) {
+            bail!("the first row has only one column; set --delimiter to the character between the columns");
+        }
+        if !self.has_names {
+            self.names = (1..=first.fields.len()).map(|number| number.to_string()).collect();
+        }
+        self.first_row = Some(first);
+        Ok(())
+    }
+
+    fn check_columns(&self) -> anyhow::Result<()> {
+        let names = quoted_names(&self.names);
+        let if_data = if self.has_header { format!("; {NO_HEADER}") } else { String::new() };
+        let Some(key) = self.layout.key() else {
+            if self.format == InputFormat::Csv && self.names.iter().eq(HEADER.split(',')) {
+                return Ok(());
+            }
+            bail!("the key is unknown; add --key, as in --key 'user/<id>'; the columns are {names}{if_data}");
+        };
+
+        // A row of data can contain that number. It would then be lost as the header.
+        if let Some(number) = key.position().filter(|number| self.has_header && self.column(number).is_some()) {
+            bail!("{number} can be a name or a position; {NO_HEADER}; if it is a header, write --key '<\"{number}\">'");
+        }
+        let selected = Vec::from_iter(key.names().chain(self.layout.value_column.as_deref()));
+        if let Some(name) = selected.iter().find(|name| self.column(name).is_none()) {
+            bail!("no column {name:?} among {names}; check the name and --delimiter{if_data}");
+        }
+        let mut used =
+            self.names.iter().filter(|name| self.layout.value_column.is_none() || selected.contains(&name.as_str()));
+        let mut seen = BTreeSet::new();
+        if let Some(name) = used.find(|name| !seen.insert(*name)) {
+            bail!("two columns have the name {name:?}; rename one{if_data}");
+        }
+        Ok(())
+    }
+
+    /// Returns the index of the column with this name or number.
+    fn column(&self, wanted: &str) -> Option<usize> {
+        let index = self.names.iter().position(|name| name == wanted);
+        if index.is_some() || self.has_header {
+            return index;
+        }
+        wanted.parse::<usize>().ok()?.checked_sub(1).filter(|index| *index < self.names.len())
+    }
+
+    fn next_row(&mut self) -> io::Result<Option<Row>> {
+        match (self.first_row.take(), &mut self.rows) {
+            (Some(row), _) => Ok(Some(row)),
+            (None, Rows::Csv(rows)) => rows.next_row(),
+            (None, Rows::Copy(rows)) => rows.next_row(),
+        }
+    }
+
+    /// Returns the next record and the number of its first line.
+    pub(super) fn next_record(&mut self) -> io::Result<Option<(u64, ParsedRecord)>> {
+        let Some(row) = self.next_row()? else { return Ok(None) };
+        let Row { first_line, last_line, .. } = row;
+        let mut record = self.check_backslashes(&row).and_then(|()| self.record_of(&text_of(row)?));
+        if first_line != last_line {
+            record = record.map_err(|why| anyhow!("{why} (quotes extend this row to line {last_line})"));
+        }
+        Ok(Some((first_line, record)))
+    }
+
+    /// Detects rows of `COPY` in another format. Escape sequences only cause a warning, because text such as `C:\temp`
+    /// resembles them.
+    fn check_backslashes(&mut self, row: &Row) -> anyhow::Result<()> {
+        if self.format == InputFormat::Copy || self.layout.key().is_none() {
+            return Ok(());
+        }
+        let has_marker = row.fields.iter().any(|field| copy_rows::is_marker(field));
+        if has_marker && self.format == InputFormat::Tsv {
+            bail!(r"a field is \N or \.; {USE_COPY}; to keep it as text, add `--format csv --delimiter '\t'`");
+        }
+        if has_marker || (self.delimiter != b',' && row.fields.iter().any(|field| copy_rows::has_escapes(field))) {
+            self.first_escape.get_or_insert(row.first_line);
+        }
+        Ok(())
+    }
+
+    fn record_of(&self, row: &[Option<String>]) -> ParsedRecord {
+        if row.len() != self.names.len() {
+            let source = if self.has_header { "the header" } else { "the table" };
+            bail!("{source} has {} fields, but this row has {}", self.names.len(), row.len());
+        }
+        let field = |name: &str| {
+            let text = self.column(name).and_then(|index| row[index].as_deref());
+            text.with_context(|| format!("{name:?} is NULL, which is neither a key nor a value"))
+        };
+        let Some(template) = self.layout.key() else {
+            let key = readable_key(field("key")?)?;
+            return parse_exported(key, field("value")?, field("value_base64")?, field("expires_at_ms")?);
+        };
+
+        let key = self.key_of(template, field)?;
+        let value = match &self.layout.value_column {
+            Some(name) => field(name)?.into(),
+            None if self.has_names => {
+                let mut json = serde_json::Serializer::new(Vec::new());
+                json.collect_map(self.names.iter().zip(row))?;
+                json.into_inner()
+            }
+            None => serde_json::to_vec(row)?,
+        };
+        KeyValueRecord::checked(key, value, 0)
+    }
+
+    /// A key that is one field of CSV or TSV has the same forms as in arguments.
+    fn key_of<'a>(
+        &self,
+        template: &KeyTemplate,
+        field: impl Fn(&str) -> anyhow::Result<&'a str>,
+    ) -> anyhow::Result<Vec<u8>> {
+        let key = template.fill(field)?;
+        if template.is_one_field() && self.format != InputFormat::Copy {
+            return readable_key(str::from_utf8(&key)?);
+        }
+        Ok(key)
+    }
+
+    /// Returns the warnings about well-formed rows that may have been misread.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let Rows::Csv(RowReader { suspects: Some((line, rows)), .. }) = self.rows {
+            warnings.push(format!(
+                "in {}, first on line {line}, quotes enclose lines that resemble rows; these lines count as one field, \
+                 so check for stray quotes",
+                number_of(rows, "record")
+            ));
+        }
+        if let Some(line) = self.first_escape {
+            warnings.push(format!(r"sequences such as \N or \t count as text, first on line {line}; {USE_COPY}"));
+        }
+        warnings
+    }
+}
+
+fn readable_key(text: &str) -> anyhow::Result<Vec<u8>> {
+    parse_key(text, Encoding::Text).map(Vec::from).map_err(|why| anyhow!("the key is {why}"))
+}
+
+/// Returns the fields of a row. `None` is NULL.
+fn text_of(row: Row) -> anyhow::Result<Vec<Option<String>>> {
+    if let Some(fault) = row.fault {
+        bail!(fault);
+    }
+    let remedy = "convert the file, for example with `iconv -f WINDOWS-1252 -t UTF-8`";
+    let texts = row.fields.into_iter().map(String::from_utf8).enumerate().map(|(index, text)| match text {
+        _ if row.nulls.binary_search(&index).is_ok() => Ok(None),
+        Ok(text) => Ok(Some(text)),
+        Err(_) => bail!("field {} is not UTF-8; {remedy}", index + 1),
+    });
+    texts.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::records::tests::{describe, keyed};
+
+    fn numbered(template: &str) -> Layout {
+        Layout { no_header: true, ..keyed(template) }
+    }
+
+    fn named(template: &str) -> Layout {
+        Layout { columns: vec!["id".into(), "name".into()], ..keyed(template) }
+    }
+
+    #[test]
+    fn a_key_combines_columns() {
+        let values = |template| Layout { value_column: Some("v".into()), ..keyed(template) };
+        let text = "order.id,item {no},v\n10,(7),a\n";
+        assert_eq!(describe(text, None, values("<item {no}>/<order.id>")), ["(7)/10 = a"]);
+        assert_eq!(describe(text, None, values(r#"(<order.id>, "<item {no}>")"#)), [r#"(10, "(7)") = a"#]);
+    }
+
+    #[test]
+    fn a_table_without_a_header_keeps_its_first_row() {
+        for text in ["1,Ada\n2,Bob\n", "1\tAda\n2\tBob\n"] {
+            assert_eq!(describe(text, None, numbered("<1>")), [r#"1 = ["1","Ada"]"#, r#"2 = ["2","Bob"]"#]);
+            assert_eq!(describe(text, None, named("<name>/<1>"))[0], r#"Ada/1 = {"id":"1","name":"Ada"}"#);
+        }
+        assert!(describe("1,Ada\n2\n", None, numbered("<1>"))[1].starts_with("line 2: the table has 2 fields"));
+    }
+
+    #[test]
+    fn a_number_selects_a_column_of_the_header_only_in_quotes() {
+        let column = |name| Layout { key_column: Some(KeyTemplate::of_field(name)), ..Layout::default() };
+        for text in ["1,Ada\n2,Bob\n", "0,1\n1,2\n", "1,1\n", "7,Ada\n"] {
+            for layout in [column("1"), column("0"), keyed("user/<1>"), Layout { delimiter: Some(b','), ..column("7") }]
+            {
+                let rows = describe(text, None, layout);
+                assert!(rows.len() == 1 && rows[0].contains("--no-header"), "{rows:?}");
+            }
+        }
+        assert_eq!(describe("1,2\na,b\n", None, keyed(r#"<"2">"#)), [r#"b = {"1":"a","2":"b"}"#]);
+    }
+
+    #[test]
+    fn options_that_do_not_fit_the_first_row_end_the_input() {
+        for (text, layout, why) in [
+            ("1;Ada\n", numbered("<1>"), "set --delimiter"),
+            ("1,Ada\n", numbered("<0>"), r#"no column "0" among "1", "2""#),
+            ("1,Ada\n", named("<3>"), r#"no column "3" among "id", "name""#),
+            ("id,name\n1,Ada\n", named("<id>"), "omit --columns"),
+        ] {
+            let rows = describe(text, None, layout);
+            assert!(rows.len() == 1 && rows[0].contains(why), "{rows:?}");
+        }
+    }
+}
