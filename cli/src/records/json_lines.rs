@@ -75,6 +75,9 @@ impl<'a> Fields<'a> {
 
     /// Returns the field with this name. If there is none, dots separate the names of nested fields.
     fn get(&self, wanted: &str) -> anyhow::Result<&'a RawValue> {
+        if self.0.is_empty() {
+            bail!("no field {wanted:?}, nor any other");
+        }
         let ends = wanted.rmatch_indices('.').map(|(dot, _)| dot);
         for end in [wanted.len()].into_iter().chain(ends) {
             let (outer, rest) = wanted.split_at(end);

@@ -84,12 +84,12 @@ impl TableReader {
         if !self.layout.columns.is_empty() && self.names.iter().map(String::as_bytes).eq(&first.fields) {
             bail!("the first row is a header; omit --columns");
         }
-        // With a wrong delimiter, the whole row would become the key.
-        let has_delimiters = |field: &[u8]| field.iter().any(|byte| b",;|\t".contains(byte));
-        if self.layout.delimiter.is_none() && matches!(&first.fields[..], [field] if has_delimiters(field)) {
-            bail!("the first row has only one column; set --delimiter to the character between the columns");
-        }
         if !self.has_names {
+            // With a wrong delimiter, the whole row would become the key.
+            let has_delimiters = |field: &[u8]| field.iter().any(|byte| b",;|\t".contains(byte));
+            if self.layout.delimiter.is_none() && matches!(&first.fields[..], [field] if has_delimiters(field)) {
+                bail!("the first row has only one column; set --delimiter to the character between the columns");
+            }
             self.names = (1..=first.fields.len()).map(|number| number.to_string()).collect();
         }
         self.first_row = Some(first);

@@ -110,7 +110,7 @@ def test_from_csv(cluster):
 def test_from_json(cluster):
     follow("orders.json")
     with fulcrum.connect() as db:
-        assert db.keyspace("orders").get(("total", "ada", 10)) == b"9.50"
+        assert db.keyspace("orders").get(("total", "ada", 10)).value == b"9.50"
 
 
 def test_from_postgresql(cluster):
