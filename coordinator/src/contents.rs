@@ -8,6 +8,7 @@
 use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_range_limit};
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_keys::validate_bounds;
 use fulcrum_two_phase::{PlannedRead, session_position};
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyWrite, NamedKey, Observations,
@@ -42,6 +43,7 @@ fn place_range(map: &ClusterMap, read: &InKeyspace<RangeRead>) -> Result<(Partic
     let partitioning = keyspace.options.partitioning();
     partitioning.partition_prefix(&read.what.prefix).ok_or(LimitError::RangeWithoutPartitionKey)?;
     validate_key(&read.what.prefix)?;
+    validate_bounds(&read.what.prefix, &read.what.within.start, &read.what.within.end)?;
     let query = read.what.query();
     validate_range_limit(&query)?;
     let slot = validate_range(&query.range, partitioning)?;

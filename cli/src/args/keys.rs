@@ -146,10 +146,10 @@ pub struct RangeArgs {
     /// Only keys with this prefix. With a whole partition key in it, as in `order/{7}/`, one group is enough
     #[arg(long, allow_negative_numbers = true)]
     pub prefix: Option<String>,
-    /// First key of the range
+    /// First key of the range, as a whole key with its prefix
     #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
     pub start: Option<String>,
-    /// End of the range (exclusive)
+    /// End of the range (exclusive), as a whole key with its prefix
     #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
     pub end: Option<String>,
 }

@@ -305,6 +305,7 @@ fn files(dev: &DevProcess, folder: &Path) -> Vec<u8> {
     let last = dev.json(&["scan", "copy", "--prefix", "key/", "--end", "key/0100", "--reverse", "--keys-only"]);
     assert!(last["rows"][0]["key"] == "key/0099" && last["rows"][0]["value"].is_null(), "{last}");
     assert_eq!(dev.exit(&["delete-range", "copy"]), Some(2));
+    assert_eq!(dev.exit(&["delete-range", "copy", "--prefix", "key/", "--start", "0100"]), Some(1));
     assert_eq!(dev.exit(&["delete-range", "copy", "--start", "key/", "--end", ""]), Some(2));
     assert_eq!(dev.ok(&["delete-range", "copy", "--prefix", "key/", "--dry-run"]), "would delete 500 keys\n");
     let of_users = scanned["resume"].as_str().unwrap();

@@ -26,6 +26,7 @@ use fulcrum_advice::Request;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
+use fulcrum_keys::validate_bounds;
 use fulcrum_routing::{FailedAttempt, ReadConsistency, RoutingView, ends_scan, other_history};
 use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{
@@ -108,9 +109,7 @@ impl Scan {
         let keyspace = dispatch.keyspace(&request.keyspace)?;
         let snapshot = snapshot_of(&mut request.options)?;
         let consistency = ReadConsistency::decode(&keyspace, request.options)?;
-        if !request.end.is_empty() && request.start > request.end {
-            return Err(RequestError::Invalid { reason: "start is greater than end".into() });
-        }
+        validate_bounds(&request.prefix, &request.start, &request.end)?;
 
         // Narrow the range to the keys that earlier calls have not returned.
         let direction = Direction::reverse_if(request.reverse);

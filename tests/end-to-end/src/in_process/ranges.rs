@@ -96,7 +96,7 @@ async fn scans_show_the_writes_of_their_transaction(client: &Client) {
         assert_eq!(shown(&t.scan(NAME, all()).limit(1).await?), "d=6");
         assert_eq!(shown(&t.scan(NAME, all()).limit(3).reverse().await?), "z=new h=1 g=7");
         assert_eq!(shown(&t.scan(NAME, all().starting_at("{a}e").ending_before("{a}h")).await?), "e=new f=1 g=7");
-        assert_eq!(shown(&t.scan(NAME, all().starting_at("{b}")).await?), "");
+        assert_eq!(shown(&t.scan(NAME, all().starting_at("{a}zz")).await?), "");
         Ok(())
     });
     assert!(done.await.unwrap().committed());

@@ -85,7 +85,7 @@ async fn scan_and_delete(client: &Client, mode: Mode) {
     let resume = pages.last().unwrap().resume.clone().unwrap();
     assert_eq!(keys(scan.clone().reverse().after(resume).limit(2)).await, all[3..5]);
     assert_eq!(keys(keyspace.scan(Range::all()).reverse().limit(2)).await, ["k0", "k/01299"]);
-    let narrow = Range::prefix("k/").starting_at("a").ending_before("k/00002");
+    let narrow = Range::prefix("k/").starting_at("k/").ending_before("k/00002");
     assert_eq!(keys(keyspace.scan(narrow).reverse()).await, ["k/00001", "k/00000"]);
     assert_eq!(scan.clone().count().await.unwrap(), 1_300);
 
