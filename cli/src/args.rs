@@ -79,8 +79,7 @@ First steps, after `fulcrum dev` in another terminal:
     name = "fulcrum",
     version,
     after_help = FIRST_STEPS,
-    after_long_help = [FIRST_STEPS, EXIT_CODES].join("\n\n"),
-    propagate_version = true
+    after_long_help = [FIRST_STEPS, EXIT_CODES].join("\n\n")
 )]
 pub struct Cli {
     /// Options common to all commands.
@@ -447,6 +446,7 @@ mod tests {
             "fulcrum get k x --level strong",
             "fulcrum cas k x new",
             "fulcrum cas k x new --expect a --expect-absent",
+            "fulcrum cas k x new --expect-exists --version 3",
             "fulcrum watch k key --prefix a",
             "fulcrum watch k --from EgoIARIGCgQIARAF --include-current",
             "fulcrum watch k --from nonsense",

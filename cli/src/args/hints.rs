@@ -80,6 +80,7 @@ const MISTAKES: &[Mistake] = &[
         "--prefix --start --end --all --limit --keys-only",
         "`fulcrum scan KEYSPACE --prefix TEXT` reads a range",
     ),
+    mistake("cas", "--version --if-version", "`--expect-version N` writes only if the key has that version"),
     mistake("get scan", "--watch --follow -f", "`fulcrum watch KEYSPACE` prints changes"),
     mistake("get scan export", "--consistency --stale", "`--level eventual` selects a consistency level"),
     mistake("scan delete-range", "--from --to --from-key", "`--start KEY` and `--end KEY` select a range"),

@@ -14,13 +14,18 @@ use crate::args::LockArgs;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::stop_signals::StopSignals;
+use crate::value::Encoding;
 use child::Child;
 use fulcrum_client::{Keyspace, Lock};
+use std::env;
+use std::future::pending;
 use std::time::Duration;
 use tokio::time::sleep;
 
 /// The environment variable with the fencing token.
 const TOKEN_VARIABLE: &str = "FULCRUM_LOCK_TOKEN";
+/// The environment variable with the locks that enclosing commands hold, separated by spaces.
+const ENCLOSING_VARIABLE: &str = "FULCRUM_ENCLOSING_LOCKS";
 /// How long the command has to end after this process was signalled. The lock is renewed meanwhile.
 const GRACE: Duration = Duration::from_secs(10);
 
@@ -34,6 +39,7 @@ pub(crate) async fn run(context: &Context, args: &LockArgs) -> CommandResult {
     let mut signals = StopSignals::listen()?;
     let lock = tokio::select! {
         lock = acquire(&keyspace, args) => lock?,
+        error = nested_wait_error(context, args) => return Err(error),
         () = signals.received() => return Err(CliError::interrupted("stopped waiting", "the command was not run")),
     };
 
@@ -66,11 +72,30 @@ async fn acquire(keyspace: &Keyspace, args: &LockArgs) -> Result<Lock, CliError>
     })
 }
 
+/// The name of the lock in [`ENCLOSING_VARIABLE`].
+fn entry_of(args: &LockArgs) -> String {
+    format!("{}:{}", args.key.keyspace, Encoding::Hex.encode(&args.key.bytes().unwrap_or_default()))
+}
+
+/// Ends an unlimited wait after the deadline if an enclosing command holds the lock, and so waits for this process.
+async fn nested_wait_error(context: &Context, args: &LockArgs) -> CliError {
+    let enclosing = env::var(ENCLOSING_VARIABLE).unwrap_or_default();
+    if args.wait.is_some() || !enclosing.split(' ').any(|entry| entry == entry_of(args)) {
+        return pending().await;
+    }
+
+    sleep(context.global.deadline).await;
+    let why = "an enclosing `fulcrum lock` has taken it, and locks are not reentrant; the command was not run";
+    CliError::new(Exit::LockBusy, "LOCK_BUSY", format!("cannot lock {}", args.key.describe()), why)
+        .remedy("take the lock only once, or set --wait if the enclosing command ends first")
+}
+
 /// Runs the command until it ends, the lock is lost or a signal arrives.
 async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut StopSignals) -> CommandResult {
     let mut hangup = child::hangups()?;
     let token = (TOKEN_VARIABLE, lock.token().0.to_string());
-    let mut child = Child::start(&guard::guarded(&args.command), Some(token))?;
+    let enclosing = format!("{} {}", entry_of(args), env::var(ENCLOSING_VARIABLE).unwrap_or_default());
+    let mut child = Child::start(&guard::guarded(&args.command), vec![token, (ENCLOSING_VARIABLE, enclosing)])?;
 
     // The key expires a tenth of its time to live after the lock counts as lost. The command gets half of that.
     let about_to_expire = async {

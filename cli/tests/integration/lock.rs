@@ -28,6 +28,8 @@ fn a_command_runs_only_while_its_lock_is_held() {
     assert!(fenced.status.success(), "{fenced:?}");
     assert_eq!(locked("exit 42").status.code(), Some(42));
     assert_eq!(locked("kill -9 $$").status.code(), Some(137));
+    let nested = locked(&format!("{FULCRUM} lock k other -- {FULCRUM} --deadline 500ms lock k job -- true"));
+    assert!(text(&nested.stderr).contains("not reentrant"), "{nested:?}");
     assert_eq!(dev.exit(&["lock", "k", "job", "--", "/no/such/program"]), Some(127));
     assert_eq!(dev.exit(&["get", "k", "job"]), Some(3), "each run has released the lock");
     let short = dev.run(&["lock", "k", "job", "--ttl", "1s", "--", "true"]);

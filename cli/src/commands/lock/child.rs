@@ -41,15 +41,15 @@ pub(super) struct Child {
 }
 
 impl Child {
-    /// Starts a program with its arguments, and with one more environment variable if there is any.
-    pub(super) fn start(words: &[OsString], variable: Option<(&str, String)>) -> Result<Self, CliError> {
+    /// Starts a program with its arguments, and with further environment variables.
+    pub(super) fn start(words: &[OsString], variables: Vec<(&str, String)>) -> Result<Self, CliError> {
         let (program, arguments) = words.split_first().ok_or_else(|| CliError::usage("cannot run", "no command"))?;
         let child_signals = unix::signal(SignalKind::child()).or_fail("cannot handle signals")?;
         // Orphans then become children of this process, and remain its descendants. The command can run without that.
         #[cfg(target_os = "linux")]
         let _ = rustix::process::set_child_subreaper(Some(getpid()));
 
-        let started = Command::new(program).args(arguments).envs(variable).spawn().map_err(|error| {
+        let started = Command::new(program).args(arguments).envs(variables).spawn().map_err(|error| {
             let exit = Exit::Command(if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE });
             CliError::new(exit, "COMMAND", format!("cannot run {}", program.display()), error)
         })?;

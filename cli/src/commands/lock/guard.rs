@@ -42,7 +42,7 @@ pub(super) async fn run(parent: i32, command: &[OsString]) -> CommandResult {
         return Err(killed("the command was not run"));
     }
 
-    let mut child = Child::start(command, None)?;
+    let mut child = Child::start(command, Vec::new())?;
     while !is_orphan() {
         tokio::select! {
             code = child.exit_code() => return Ok(Exit::Command(code)),
