@@ -78,6 +78,9 @@ func (q requests) getBatch(ctx context.Context, keys []string, options *pb.ReadO
 
 // writeMany applies unconditional puts or deletes of different keys, in as many requests as they need.
 func (q requests) writeMany(ctx context.Context, writes []*pb.Write) error {
+	if err := q.checkNotLocked(ctx, writes...); err != nil {
+		return err
+	}
 	q.batchHistory = newHistory()
 	var failures []error
 	for batch := range batches(writes, func(write *pb.Write) int { return proto.Size(write) }) {

@@ -2,6 +2,7 @@ package fulcrum
 
 import (
 	"errors"
+	"slices"
 	"time"
 	"unicode/utf8"
 
@@ -56,12 +57,13 @@ type Entry[V any] struct {
 // Parts decodes the key. See [Parts].
 func (e Entry[V]) Parts() ([]any, error) { return Parts(e.Key) }
 
+// encode returns bytes of their own, because the caller or the codec can reuse its buffer before they are sent.
 func (c Codec[V]) encode(key string, value V) ([]byte, error) {
 	bytes, err := c.Encode(value)
 	if err != nil {
 		return nil, codecError(key, err, "cannot encode the value for %q (%v); nothing was written")
 	}
-	return bytes, nil
+	return slices.Clone(bytes), nil
 }
 
 // decode also returns the key and the version if the codec fails.

@@ -79,8 +79,8 @@ func (c Config) withDefaults() Config {
 
 func (c Config) check() error {
 	switch {
-	case c.Timeout < 0:
-		return invalid("Config.Timeout is %v; use a positive duration", c.Timeout)
+	case c.Timeout < time.Millisecond:
+		return invalid("Config.Timeout is %v; use a duration such as 10*time.Second", c.Timeout)
 	case c.Token != "" && c.TokenFile != "":
 		return invalid("set either Config.Token or Config.TokenFile")
 	case (c.CertFile == "") != (c.KeyFile == ""):

@@ -44,6 +44,30 @@ func Example() {
 	// Output: 7 tea
 }
 
+func ExampleKeyspace_Scan() {
+	posts := fulcrum.Typed(db.Keyspace("shop"), fulcrum.Text)
+	for number, text := range []string{"a", "b", "c"} {
+		if _, err := posts.Put(ctx, fulcrum.Key("post", number), text); err != nil {
+			log.Fatal(err)
+		}
+	}
+
+	var last string // in a web application, a parameter of the link to the next page
+	for range 2 {
+		for entry, err := range posts.Scan(ctx, fulcrum.Range{Prefix: fulcrum.Key("post"), After: last, Limit: 2}) {
+			if err != nil {
+				log.Fatal(err)
+			}
+			fmt.Print(entry.Value)
+			last = entry.Key
+		}
+		fmt.Println()
+	}
+	// Output:
+	// ab
+	// c
+}
+
 func ExampleClient_Transact() {
 	orders := fulcrum.Typed(db.Keyspace("shop"), fulcrum.JSON[Order]())
 	stock := fulcrum.Typed(db.Keyspace("shop"), fulcrum.JSON[int64]())

@@ -1,6 +1,7 @@
 package fulcrum
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -18,6 +19,22 @@ type Lock struct {
 	*lease
 	key   string
 	token uint64
+}
+
+// heldKey marks the context of a lock, and those that derive from it.
+type heldKey struct {
+	keyspace *keyspace
+	key      string
+}
+
+// checkNotNested rejects a wait that only the end of the same lock can end. That end would also cancel it.
+func (q requests) checkNotNested(ctx context.Context, key string) error {
+	held, _ := ctx.Value(heldKey{q.keyspace, key}).(*Lock)
+	_, hasDeadline := ctx.Deadline()
+	if held == nil || held.Context().Err() != nil || hasDeadline || ctx.Done() == nil {
+		return nil
+	}
+	return invalid("the context belongs to the lock %q, and locks are not reentrant; pass the held lock on", key)
 }
 
 // Key returns the key of the lock.
@@ -68,7 +85,8 @@ func (q requests) tryAcquire(ctx context.Context, key string, value []byte, ttl 
 	}
 
 	// The put outlives ctx, because the release needs its outcome.
-	lock := &Lock{lease: q.newLease(ctx, ttl), key: key}
+	lock := &Lock{key: key}
+	lock.lease = q.newLease(context.WithValue(ctx, heldKey{q.keyspace, key}, lock), ttl)
 	result := make(chan error, 1)
 	go func() {
 		written, err := lock.put(context.WithoutCancel(ctx), key, value, isAbsent)
@@ -101,7 +119,7 @@ func (q requests) tryAcquire(ctx context.Context, key string, value []byte, ttl 
 // acquire queues again after each failed attempt.
 func (q requests) acquire(ctx context.Context, key string, value []byte, options []WriteOption) (*Lock, error) {
 	ttl, err := leaseTTL(options)
-	if err != nil {
+	if err := cmp.Or(err, q.checkNotNested(ctx, key)); err != nil {
 		return nil, err
 	}
 

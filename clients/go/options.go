@@ -146,8 +146,9 @@ func AtLeast(bound int64) WriteOption {
 // Replacing makes a leaderless write replace only the values of this [Siblings.Context]. By default, a write replaces
 // the values that the client has read, and reads first if it has read nothing.
 func Replacing(context []byte) WriteOption {
+	context = append([]byte{}, context...)
 	return WriteOption{contextOption, func(options *writeOptions) error {
-		options.context = append([]byte{}, context...)
+		options.context = context
 		return nil
 	}}
 }

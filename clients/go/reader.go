@@ -122,6 +122,40 @@ func (r *reader) call(
 	return answer.GetRead(), err
 }
 
+// checkNotLocked rejects a plain write of a transaction's function that would wait for the function's own read locks.
+func (q requests) checkNotLocked(ctx context.Context, writes ...*pb.Write) error {
+	running, _ := ctx.Value(scopeKey{q.client}).(*scope)
+	if running == nil {
+		return nil
+	}
+	tx := running.tx
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if tx.hasEnded {
+		return nil
+	}
+
+	for _, write := range writes {
+		if tx.reader.hasLocked(q.name, string(write.Key)) {
+			const format = "the function of a transaction writes %q outside it, and so invalidates its own read; " +
+				"this write was not applied, but those of earlier attempts were; write through In(tx)"
+			return newError(ErrInvalid, "INVALID", format, write.Key)
+		}
+	}
+	return nil
+}
+
+func (r *reader) hasLocked(keyspace, key string) bool {
+	isKey := func(read *pb.KeyRef) bool { return read.Keyspace == keyspace && string(read.Key) == key }
+	covers := func(read *pb.RangeRead) bool {
+		keys := Range{Prefix: string(read.Prefix), Start: string(read.Start), End: string(read.End)}
+		return read.Keyspace == keyspace && keys.contains(key)
+	}
+	return slices.ContainsFunc(r.releases, func(locked *pb.TransactionReadRequest) bool {
+		return slices.ContainsFunc(locked.Keys, isKey) || slices.ContainsFunc(locked.Ranges, covers)
+	})
+}
+
 // releaseLocks releases the read locks in the background.
 func (r *reader) releaseLocks() {
 	for _, request := range r.releases {

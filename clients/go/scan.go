@@ -16,8 +16,11 @@ import (
 type Range struct {
 	// Prefix needs only one shard group if it contains a whole partition key.
 	Prefix string
-	// Start is the first key, and End is the first key after the range.
+	// Start is the first key, and End is the first key after the range. Both are whole keys, and a call rejects one
+	// outside the prefix.
 	Start, End string
+	// After continues a scan or count after this key, in the direction of the scan. It never widens the range.
+	After string
 
 	// Limit is the maximum number of keys of a scan or count. 0 means no limit.
 	Limit int
@@ -27,10 +30,26 @@ type Range struct {
 	KeysOnly bool
 }
 
-func (r Range) check() error {
+// resolve checks the range, and replaces After with a bound.
+func (r *Range) resolve() error {
 	if r.Limit < 0 {
 		return invalid("Range.Limit is %d; use a positive number, or 0 for no limit", r.Limit)
 	}
+	if r.After == "" {
+		return nil
+	}
+	if !strings.HasPrefix(r.After, r.Prefix) {
+		return invalid("Range.After is %q, which lies outside the prefix %q; pass the Key of an entry", r.After, r.Prefix)
+	}
+
+	// A key beyond the range leaves it empty.
+	upToEnd := func(bound string) string { return min(bound, cmp.Or(r.End, bound)) }
+	if r.Reverse {
+		r.End = upToEnd(max(r.After, r.Start))
+	} else {
+		r.Start = max(upToEnd(r.After+"\x00"), r.Start)
+	}
+	r.After = ""
 	return nil
 }
 
@@ -82,7 +101,7 @@ func (q requests) scan(
 	ctx context.Context, keys Range, given []ReadOption, countOnly bool, consume func(*pb.ScanPage) bool,
 ) error {
 	options, err := q.readOptions(given)
-	if err := cmp.Or(err, keys.check()); err != nil {
+	if err := cmp.Or(err, keys.resolve()); err != nil {
 		return err
 	}
 	request := &pb.ScanRequest{
@@ -150,7 +169,8 @@ func (k *Keyspace[V]) DeleteRange(ctx context.Context, keys Range) (Deleted, err
 		return Deleted{}, invalid("DeleteRange takes only Prefix, Start and End")
 	}
 	if keys == (Range{}) || (keys.Start == "") != (keys.End == "") {
-		const advice = "set Prefix, or both Start and End; for an open range, call DeleteFrom, DeleteBefore or DeleteAll"
+		const advice = "set Prefix, or both Start and End, where Start can be the prefix itself; " +
+			"for an open range, call DeleteFrom, DeleteBefore or DeleteAll"
 		return Deleted{}, invalid("the range has an empty prefix or bound; nothing was deleted; " + advice)
 	}
 	request := &pb.DeleteRangeRequest{Prefix: []byte(keys.Prefix), Start: []byte(keys.Start), End: []byte(keys.End)}

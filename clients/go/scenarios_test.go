@@ -24,7 +24,7 @@ type object = map[string]any
 // step has the fields of a step, after the references in them were resolved.
 type step struct {
 	Do, In, Name, Save, Key, Value, Add string
-	Prefix, Start, End, Snapshot        string
+	Prefix, Start, End, After, Snapshot string
 	Client, Limit, Count                int
 	Reverse, Blind, Eventually          bool
 	KeysOnly                            bool   `json:"keys_only"`
@@ -213,6 +213,7 @@ func (s step) writeOptions() (options []fulcrum.WriteOption) {
 func (s step) keys() fulcrum.Range {
 	return fulcrum.Range{
 		Prefix: s.Prefix, Start: s.Start, End: s.End, Limit: s.Limit, Reverse: s.Reverse, KeysOnly: s.KeysOnly,
+		After: s.After,
 	}
 }
 

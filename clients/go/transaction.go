@@ -102,7 +102,7 @@ func (k TxKeyspace[V]) Scan(ctx context.Context, keys Range) ([]Entry[V], error)
 func (k TxKeyspace[V]) Put(key string, value V, options ...WriteOption) error {
 	parsed, optionErr := parseOptions("Put in a transaction", options, ttlOption)
 	encoded, codecErr := k.keyspace.codec.encode(key, value)
-	return k.tx.write(k.keyspace.requests, parsed.put(key, slices.Clone(encoded)), cmp.Or(optionErr, codecErr))
+	return k.tx.write(k.keyspace.requests, parsed.put(key, encoded), cmp.Or(optionErr, codecErr))
 }
 
 // Delete deletes a key at the commit.
@@ -125,6 +125,9 @@ func (k TxKeyspace[V]) Require(key string, condition WriteOption) error {
 // Fence makes the transaction commit only while the lock is held. The commit then precedes every action of the next
 // holder. It fails with [ErrInvalid] if the lock belongs to another client.
 func (tx *Tx) Fence(lock *Lock) error {
+	if lock == nil {
+		panic("fulcrum: the lock of Fence is nil; check the error of Lock or TryLock")
+	}
 	return tx.require(lock.requests, lock.key, IfVersion(lock.token))
 }
 
@@ -232,7 +235,7 @@ func (tx *Tx) observe(ctx context.Context, states []*keyState) error {
 
 // scan returns the stored rows of a range with the buffered writes applied.
 func (tx *Tx) scan(ctx context.Context, keyspace string, keys Range) (map[string]*pb.Value, error) {
-	if err := keys.check(); err != nil {
+	if err := keys.resolve(); err != nil {
 		return nil, err
 	}
 

@@ -38,7 +38,7 @@ def event_text(change: Any) -> str:
 
 
 def options_of(step: Step) -> dict[str, Any]:
-    names = ("prefix", "start", "end", "limit", "reverse", "keys_only", "blind", "at_least", "by", "accept")
+    names = ("prefix", "start", "end", "after", "limit", "reverse", "keys_only", "blind", "at_least", "by", "accept")
     options = {name: step[name] for name in names if name in step}
     if "ttl_ms" in step:
         options["ttl"] = step["ttl_ms"] / 1000

@@ -61,6 +61,7 @@ export const converted: Check = () => {};
 
 export const CALL = { timeoutMs: timeout, signal, onReceipt: callback };
 export const RANGE = { prefix: converted, start: converted, end: converted };
+export const READ_RANGE = { ...RANGE, after: converted };
 
 /** The forms of options that other packages and stores name differently. */
 const SUGGESTIONS = new Map([
@@ -85,19 +86,28 @@ function unknownOption(call: string, name: string, checks: object): TypeError {
 /** The default of every argument `options`. It needs no check. */
 export const NO_OPTIONS = Object.freeze({});
 
-/** Without these options, a call selects all keys. A missing variable must not have that effect. */
-const SELECTORS = ['key', 'prefix'];
+/** Without these options, a call selects all keys or has no condition. A missing variable must not have that effect. */
+const RESTRICTIONS = ['key', 'prefix', 'if'];
 
-/** An option that is undefined counts as absent, unless it selects keys. */
-export function checkOptions<Options>(call: string, options: Options, checks: NoInfer<Checks<Options>>): void {
-  if (options === NO_OPTIONS) return;
+/**
+ * An option that is undefined counts as absent, unless it restricts the call. Returns a copy, which a call must use
+ * after its first `await`, because the caller can change the object for its next call.
+ */
+export function checkOptions<Options>(call: string, options: Options, checks: NoInfer<Checks<Options>>): Options {
+  if (options === NO_OPTIONS) return options;
   if (!isObject(options)) {
     throw wrongType(`the options of ${call}`, `an object such as { ${Object.keys(checks)[0]} }`, options);
   }
 
+  const copy: Record<string, unknown> = {};
   for (const name in options) {
+    const value = options[name];
     if (!Object.hasOwn(checks, name)) throw unknownOption(call, name, checks);
-    if (options[name] !== undefined) checks[name as keyof Options](options[name], name);
-    else if (SELECTORS.includes(name)) throw new TypeError(`the ${name} of ${call} is undefined; pass one, or omit it`);
+    if (value !== undefined) checks[name as keyof Options](value, name);
+    else if (RESTRICTIONS.includes(name)) {
+      throw new TypeError(`the ${name === 'if' ? 'condition' : name} of ${call} is undefined; pass one, or omit it`);
+    }
+    copy[name] = name === 'level' || name === 'accept' ? structuredClone(value) : value;
   }
+  return copy as Options;
 }

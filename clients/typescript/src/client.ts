@@ -134,7 +134,7 @@ export class Client implements AsyncDisposable {
    * @example const shop = await db.createKeyspace('shop', { mode: 'raft', existOk: true });
    */
   async createKeyspace<V = Buffer>(name: string, options: CreateKeyspaceOptions<V> = NO_OPTIONS): Promise<Keyspace<V>> {
-    checkOptions<Omit<typeof options, '$unknowns'>>('createKeyspace', options, CREATE);
+    options = checkOptions<Omit<typeof options, '$unknowns'>>('createKeyspace', options, CREATE);
     const keyspace = this.keyspace(name, { codec: options.codec });
     const mayRepeat = () => Boolean(options.existOk);
     const retries = new Retries(this.core.deadline(options), { mayRepeat });
@@ -178,8 +178,7 @@ export class Client implements AsyncDisposable {
    */
   async transact<T>(work: (t: Transaction) => T | Promise<T>, options: CallOptions = NO_OPTIONS): Promise<T> {
     check.callback(work, 'the first argument of transact');
-    checkOptions('transact', options, check.CALL);
-    return transact(this.core, work, options);
+    return transact(this.core, work, checkOptions('transact', options, check.CALL));
   }
 
   /**

@@ -46,6 +46,7 @@ export type {
   KeyRange,
   PutOptions,
   ReadOptions,
+  ReadRange,
   ScanOptions,
   WriteOptions,
 } from './options.js';

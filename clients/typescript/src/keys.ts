@@ -120,8 +120,8 @@ export function showKey(key: Buffer): string {
   return parts ? `(${parts.map(showPart).join(', ')})` : `'${key}'`;
 }
 
-/** Returns a copy of the bytes of a key, for calls that keep it. */
-export const copyKey = (key: Key): Buffer => Buffer.from(encodeKey(key));
+/** Returns a copy of the bytes of a key, because the caller can reuse its buffer while a call waits. */
+export const copyKey = (key: Key): Buffer => (isUint8Array(key) ? Buffer.from(key) : encodeKey(key));
 
 /** Returns a string with one character per byte. Such strings are keys of maps, and sort like their bytes. */
 export const toBinary = (key: Uint8Array): string => asBuffer(key).toString('latin1');

@@ -5,8 +5,9 @@ import { checkOptions, NO_OPTIONS } from './arguments.js';
 import type { CallOptions } from './core.js';
 import { backoffMs, type Deadline, now } from './deadline.js';
 import * as errors from './errors.js';
-import { copyKey, encodeKey, type Key, showKey } from './keys.js';
-import { acquire, LEASE, Lease, type LeaseOptions, LOCK, type Lock, type LockOptions, tryOnce } from './lease.js';
+import { copyKey, type Key, showKey } from './keys.js';
+import { LEASE, Lease, type LeaseOptions, LOCK, type Lock, type LockOptions, tryOnce } from './lease.js';
+import { acquireUnlessNested, runUnder } from './nested-locks.js';
 import * as option from './options.js';
 import type { Deleted, DeleteOptions, DeleteRangeOptions, IncrementOptions, KeyRange } from './options.js';
 import type { PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
@@ -58,8 +59,8 @@ function lastExpiry(values: v1.Value[]): number {
 }
 
 /**
- * A handle of a keyspace, whose values have the type `V`. Its methods can run concurrently. Do not modify the bytes of
- * a key or value that a call uses or has returned.
+ * A handle of a keyspace, whose values have the type `V`. Its methods can run concurrently. A call copies its keys,
+ * values and options, so the caller can reuse them at once.
  *
  * Beside the errors that its own description names, each call can throw these:
  * - `TypeError` or `RangeError` for a wrong argument, and the error of the codec's `encode`. Nothing was sent.
@@ -110,8 +111,8 @@ export class Keyspace<V = Buffer> {
    * @example const entry = await shop.get(['order', 1], { level: { boundedMs: 500 } });
    */
   async get(key: Key, options: ReadOptions = NO_OPTIONS): Promise<Entry<V> | undefined> {
-    checkOptions('get', options, option.READ);
-    const encoded = encodeKey(key);
+    options = checkOptions('get', options, option.READ);
+    const encoded = copyKey(key);
     const { values, receipt } = await this.requests.get(encoded, this.deadline(options), options);
     const found = onlyValue(encoded, values);
     return found && new Entry(this.codec, encoded, found, receipt);
@@ -122,8 +123,8 @@ export class Keyspace<V = Buffer> {
    * @throws {@link DecodeError} if the codec rejects one.
    */
   async siblings(key: Key, options: ReadOptions = NO_OPTIONS): Promise<Siblings<V>> {
-    checkOptions('siblings', options, option.READ);
-    const encoded = encodeKey(key);
+    options = checkOptions('siblings', options, option.READ);
+    const encoded = copyKey(key);
     const { values, context, receipt } = await this.requests.get(encoded, this.deadline(options), options);
     return { values: values.map((value) => new Row(this.codec, encoded, value)), context: bufferOf(context), receipt };
   }
@@ -134,7 +135,7 @@ export class Keyspace<V = Buffer> {
    * @example await shop.put(['order', 1], order, { if: 'absent', ttlMs: 60_000 });
    */
   async put(key: Key, value: Input<V>, options: PutOptions<V> = NO_OPTIONS): Promise<Written> {
-    checkOptions('put', options, option.PUT);
+    options = checkOptions('put', options, option.PUT);
     const write = Object.assign(this.writeFields(key, options), { put: this.putToWire(value, options) });
     return (await this.requests.write(write, this.deadline(options), options)).written;
   }
@@ -144,7 +145,7 @@ export class Keyspace<V = Buffer> {
    * @throws {@link ConditionFailedError} if `if` does not hold, and {@link UnknownOutcomeError} without a response.
    */
   async delete(key: Key, options: DeleteOptions<V> = NO_OPTIONS): Promise<Written> {
-    checkOptions('delete', options, option.DELETE);
+    options = checkOptions('delete', options, option.DELETE);
     const write = Object.assign(this.writeFields(key, options), { delete: {} });
     return (await this.requests.write(write, this.deadline(options), options)).written;
   }
@@ -161,8 +162,8 @@ export class Keyspace<V = Buffer> {
     options: IncrementOptions & CallOptions = NO_OPTIONS,
   ): Promise<bigint> {
     check.integer(by, 'the amount in increment(key, by, options)');
-    checkOptions('increment', options, option.INCREMENT);
-    const write = { key: encodeKey(key), increment: option.incrementToWire(by, options.ttlMs, options.atLeast) };
+    options = checkOptions('increment', options, option.INCREMENT);
+    const write = { key: copyKey(key), increment: option.incrementToWire(by, options.ttlMs, options.atLeast) };
     const { outcome } = await this.requests.write(write, this.deadline(options), options);
     return wire.bigintOf(outcome.incremented!.value);
   }
@@ -178,7 +179,7 @@ export class Keyspace<V = Buffer> {
    */
   async update(key: Key, merge: Merge<V>, options: WriteOptions = NO_OPTIONS): Promise<Written> {
     check.callback(merge, 'the second argument of update');
-    checkOptions('update', options, option.WRITE);
+    options = checkOptions('update', options, option.WRITE);
     const encoded = copyKey(key);
     const deadline = this.deadline(options);
     const begunAt = now();
@@ -215,7 +216,7 @@ export class Keyspace<V = Buffer> {
    */
   async touch(key: Key, ttlMs: number, options: CallOptions = NO_OPTIONS): Promise<boolean> {
     check.duration(ttlMs, 'the time to live in touch(key, ttlMs)');
-    checkOptions('touch', options, check.CALL);
+    options = checkOptions('touch', options, check.CALL);
     const encoded = copyKey(key);
     const deadline = this.deadline(options);
 
@@ -241,8 +242,8 @@ export class Keyspace<V = Buffer> {
    */
   async getMany(keys: readonly Key[], options: ReadOptions = NO_OPTIONS): Promise<(Row<V> | undefined)[]> {
     check.list(keys, 'the keys of getMany');
-    checkOptions('getMany', options, option.READ);
-    const encoded = [...keys].map(encodeKey);
+    options = checkOptions('getMany', options, option.READ);
+    const encoded = [...keys].map(copyKey);
 
     const items = await this.requests.getMany(encoded, this.deadline(options), options);
     return encoded.map((key, index) => {
@@ -258,10 +259,10 @@ export class Keyspace<V = Buffer> {
    */
   async putMany(pairs: Iterable<readonly [Key, Input<V>]>, options: WriteOptions = NO_OPTIONS): Promise<void> {
     entries(pairs, 'the first argument of putMany');
-    checkOptions('putMany', options, option.WRITE);
+    options = checkOptions('putMany', options, option.WRITE);
     const writes = [...pairs].map((each) => {
       pair(each, 'each item of putMany');
-      return { key: encodeKey(each[0]), put: this.putToWire(each[1], options) };
+      return { key: copyKey(each[0]), put: this.putToWire(each[1], options) };
     });
     await this.requests.writeMany(writes, this.deadline(options), options);
   }
@@ -272,8 +273,8 @@ export class Keyspace<V = Buffer> {
    */
   async deleteMany(keys: readonly Key[], options: CallOptions = NO_OPTIONS): Promise<void> {
     check.list(keys, 'the keys of deleteMany');
-    checkOptions('deleteMany', options, check.CALL);
-    const writes = [...keys].map((key) => ({ key: encodeKey(key), delete: {} }));
+    options = checkOptions('deleteMany', options, check.CALL);
+    const writes = [...keys].map((key) => ({ key: copyKey(key), delete: {} }));
     await this.requests.writeMany(writes, this.deadline(options), options);
   }
 
@@ -290,16 +291,18 @@ export class Keyspace<V = Buffer> {
    */
   scan(options?: ScanOptions): AsyncGenerator<Row<V>, void>;
   scan(options: ScanOptions = NO_OPTIONS): AsyncGenerator<Row<V | undefined>, void> {
-    checkOptions('scan', options, option.SCAN);
-    return this.rows<V | undefined>(options.keysOnly ? NO_VALUES : this.codec, options);
+    options = checkOptions('scan', options, option.SCAN);
+    // The generator reads its arguments only in the loop.
+    const copy = { ...options, ...option.rangeToWire(options), after: null };
+    return this.rows<V | undefined>(options.keysOnly ? NO_VALUES : this.codec, copy);
   }
 
   /**
    * Counts the keys of a range. Like a scan, it is not a snapshot.
    * @throws Only the errors of every call.
    */
-  async count(options: KeyRange & ReadOptions = NO_OPTIONS): Promise<number> {
-    checkOptions('count', options, option.COUNT);
+  async count(options: option.ReadRange & ReadOptions = NO_OPTIONS): Promise<number> {
+    options = checkOptions('count', options, option.COUNT);
     let count = 0;
     for await (const page of this.pages(options, { countOnly: true })) count += numberOf(page.count);
     return count;
@@ -308,12 +311,12 @@ export class Keyspace<V = Buffer> {
   /**
    * Deletes the keys of a range page by page, not atomically. `timeoutMs` applies to each page. The counts lack a page
    * whose response was lost.
-   * @throws {@link InvalidError} if a bound is empty or undefined, or there is neither a bound nor `all`.
+   * @throws {@link InvalidError} if a bound is empty, undefined or outside the prefix, or without a bound or `all`.
    * @throws {@link UnknownOutcomeError} if some keys may remain. Repeat the call then.
    */
   async deleteRange(options: DeleteRangeOptions): Promise<Deleted> {
     if (check.isObject(options)) option.checkBounds(options);
-    checkOptions('deleteRange', options, option.DELETE_RANGE);
+    options = checkOptions('deleteRange', options, option.DELETE_RANGE);
     const session = this.requests.session.token();
     const request = { keyspace: this.name, ...option.rangeToWire(options), all: options.all, session };
     const total = { deleted: 0, skipped: 0 };
@@ -372,8 +375,8 @@ export class Keyspace<V = Buffer> {
    * @throws {@link InvalidError} with the code `NOT_IN_MODE` in `async` and leaderless keyspaces.
    */
   async lock(key: Key, options: LockOptions<V> = NO_OPTIONS): Promise<Lock<V>> {
-    checkOptions('lock', options, LOCK);
-    return acquire(this, copyKey(key), options);
+    options = checkOptions('lock', options, LOCK);
+    return acquireUnlessNested(this, copyKey(key), options);
   }
 
   /**
@@ -382,7 +385,7 @@ export class Keyspace<V = Buffer> {
    * @throws {@link UnknownOutcomeError} without a response. The lock then expires by itself.
    */
   async tryLock(key: Key, options: LockOptions<V> = NO_OPTIONS): Promise<Lock<V> | undefined> {
-    checkOptions('tryLock', options, LOCK);
+    options = checkOptions('tryLock', options, LOCK);
     return tryOnce(this, copyKey(key), options);
   }
 
@@ -401,7 +404,7 @@ export class Keyspace<V = Buffer> {
 
     let result: T;
     try {
-      result = await work(lock);
+      result = await runUnder(lock, work);
     } finally {
       await lock.release();
     }
@@ -414,9 +417,9 @@ export class Keyspace<V = Buffer> {
   private writeFields(key: Key, options: DeleteOptions<V>) {
     if (options.blind && options.context) throw new TypeError('set either blind or context');
     return {
-      key: encodeKey(key),
+      key: copyKey(key),
       condition: options.if === undefined ? undefined : option.conditionToWire(this.codec, options.if),
-      context: options.context ?? (options.blind ? Buffer.alloc(0) : undefined),
+      context: options.context || options.blind ? Buffer.from(options.context ?? []) : undefined,
     };
   }
 

@@ -101,7 +101,7 @@ export class Lease<V = Buffer> implements AsyncDisposable {
     value: Input<V>,
     options: CallOptions & { if?: Condition<V> } = check.NO_OPTIONS,
   ): Promise<Written> {
-    check.checkOptions('put of a lease', options, { if: check.converted, ...check.CALL });
+    options = check.checkOptions('put of a lease', options, { if: check.converted, ...check.CALL });
     const condition = options.if === undefined ? ALWAYS : conditionToWire(this.codec, options.if);
     return this.add({ key: copyKey(key), condition }, encodeValue(this.codec, value), options);
   }
@@ -254,6 +254,11 @@ export class Lock<V = Buffer> extends Lease<V> {
   token!: bigint;
   /** The number of attempts that failed before this client got the lock. */
   failedAttempts = 0;
+
+  /** @deprecated A lock has no keys. Use {@link Keyspace.put}, or a lease. */
+  override put(): never {
+    throw new TypeError('a lock has no keys, because its release would delete them; call put of the keyspace');
+  }
 
   /** Returns the fields for `JSON.stringify`. The token is a decimal string. */
   toJSON(): object {

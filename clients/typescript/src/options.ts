@@ -2,7 +2,7 @@
 
 import * as check from './arguments.js';
 import type { CallOptions } from './core.js';
-import { copyKey, type Key } from './keys.js';
+import { copyKey, type Key, showKey } from './keys.js';
 import { type Codec, encodeValue, type Input, KeyVersion } from './values.js';
 import { invalid, type Level, toLong, type v1 } from './wire.js';
 
@@ -45,14 +45,23 @@ export interface IncrementOptions {
   atLeast?: number | bigint;
 }
 
-/** The keys that have the prefix, from `start` up to but not including `end`. Each field narrows the range. */
+/**
+ * The keys that have the prefix, from `start` up to but not including `end`. Each field narrows the range. The bounds
+ * are whole keys, and a call rejects one outside the prefix.
+ */
 export interface KeyRange {
   prefix?: Key;
   start?: Key;
   end?: Key;
 }
 
-export interface ScanOptions extends KeyRange, ReadOptions {
+/** A range that a read can continue. */
+export interface ReadRange extends KeyRange {
+  /** Continues after this key, in the direction of the scan. It never widens the range. Null is the first page. */
+  after?: Key | null;
+}
+
+export interface ScanOptions extends ReadRange, ReadOptions {
   /** Maximum number of keys. */
   limit?: number;
   reverse?: boolean;
@@ -73,7 +82,7 @@ export interface DeleteRangeOptions extends KeyRange, CallOptions {
   onProgress?: (progress: Deleted) => void;
 }
 
-const { CALL, converted, duration, flag, RANGE } = check;
+const { CALL, converted, duration, flag, RANGE, READ_RANGE } = check;
 const context = check.is('the context that `siblings` returned', ArrayBuffer.isView);
 const accept = check.is("an array of levels, such as ['eventual']", Array.isArray);
 
@@ -83,8 +92,8 @@ export const DELETE = { if: converted, context, blind: flag, ...CALL };
 export const PUT = { ...WRITE, ...DELETE };
 export const BUFFERED_INCREMENT = { ttlMs: duration, atLeast: check.integer };
 export const INCREMENT = { ...BUFFERED_INCREMENT, ...CALL };
-export const COUNT = { ...RANGE, ...READ };
-export const SCAN = { ...RANGE, limit: check.count, reverse: flag, keysOnly: flag, ...READ };
+export const COUNT = { ...READ_RANGE, ...READ };
+export const SCAN = { ...READ_RANGE, limit: check.count, reverse: flag, keysOnly: flag, ...READ };
 export const DELETE_PREFIX = { onProgress: check.callback, ...CALL };
 export const DELETE_RANGE = { ...RANGE, all: flag, ...DELETE_PREFIX };
 
@@ -107,7 +116,7 @@ export function conditionToWire<V>(codec: Codec<V>, condition: Condition<V>): v1
   if (!check.isObject(condition) || !['version', 'value'].includes(`${Object.keys(condition)}`)) {
     throw new TypeError("a condition must be 'absent', 'exists', { version } or { value }");
   }
-  if ('value' in condition) return { value: Buffer.from(encodeValue(codec, condition.value)) };
+  if ('value' in condition) return { value: encodeValue(codec, condition.value) };
 
   const isDecimal = typeof condition.version === 'string' && /^\d+$/.test(condition.version);
   const version = isDecimal ? BigInt(condition.version) : condition.version;
@@ -123,8 +132,23 @@ export function incrementToWire(
   return { by: toLong(by), ttlMs: ttlToWire(ttlMs), atLeast: atLeast === undefined ? null : toLong(atLeast) };
 }
 
-export function rangeToWire({ prefix = '', start = '', end = '' }: KeyRange) {
-  return { prefix: copyKey(prefix), start: copyKey(start), end: copyKey(end) };
+const lower = (a: Buffer, b: Buffer) => (a.compare(b) < 0 ? a : b);
+const higher = (a: Buffer, b: Buffer) => (a.compare(b) > 0 ? a : b);
+
+/** The bounds of the result leave out the keys up to `after`. */
+export function rangeToWire({ prefix = '', start = '', end = '', after, reverse }: ReadRange & { reverse?: boolean }) {
+  const range = { prefix: copyKey(prefix), start: copyKey(start), end: copyKey(end) };
+  const last = copyKey(after ?? '');
+  if (last.length === 0) return range;
+  if (last.indexOf(range.prefix) !== 0) {
+    const outside = `after is ${showKey(last)}, which lies outside the prefix ${showKey(range.prefix)}`;
+    throw invalid(`${outside}; nothing was read; pass the whole key of the last row`);
+  }
+
+  // A key beyond the range leaves it empty.
+  const upToEnd = (bound: Buffer) => (range.end.length === 0 ? bound : lower(bound, range.end));
+  if (reverse) return { ...range, end: upToEnd(higher(last, range.start)) };
+  return { ...range, start: higher(upToEnd(Buffer.concat([last, Buffer.of(0)])), range.start) };
 }
 
 /** An empty or undefined bound limits nothing. A missing variable would thus widen a range delete. */

@@ -1,10 +1,11 @@
 // The reads of one attempt. After an abort, they use a snapshot or read locks, so the transaction cannot starve.
 
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { type Core, Retries } from './core.js';
 import { Deadline } from './deadline.js';
 import type { History } from './history.js';
-import { toBinary } from './keys.js';
-import { v1 } from './wire.js';
+import { showKey, toBinary } from './keys.js';
+import { invalid, v1 } from './wire.js';
 
 /** Time limit for releasing read locks. They also expire. */
 const RELEASE_MS = 1000;
@@ -24,6 +25,13 @@ interface PrefetchedReads {
 const nameOfKey = ({ keyspace, key }: Key) => `${keyspace}\0${toBinary(key)}`;
 const nameOfRange = (range: v1.IRangeRead) => JSON.stringify(range);
 
+/** The reader of the innermost running function of a transaction that takes read locks. */
+export const lockingReader = new AsyncLocalStorage<Reader>();
+
+function covers({ prefix, start, end }: v1.IRangeRead, key: Buffer): boolean {
+  return key.indexOf(prefix!) === 0 && key.compare(start!) >= 0 && (!end?.length || key.compare(end) < 0);
+}
+
 export class Reader {
   /** Whether all results came from one consistent read. */
   isSnapshot = false;
@@ -37,7 +45,7 @@ export class Reader {
     private readonly core: Core,
     readonly ids: AttemptIds,
     private readonly deadline: Deadline,
-    private readonly takesLocks: boolean,
+    readonly takesLocks: boolean,
     readonly history: History,
   ) {}
 
@@ -72,9 +80,23 @@ export class Reader {
     return this.send(keys, ranges);
   }
 
+  /** Rejects a plain write of the function that would wait for the function's own read locks. */
+  checkNotLocked(core: Core, keyspace: string, key: Buffer): void {
+    const isLocked = this.releases.some(
+      ({ keys, ranges }) =>
+        keys!.some((read) => read.keyspace === keyspace && key.equals(read.key!)) ||
+        ranges!.some((read) => read.keyspace === keyspace && covers(read, key)),
+    );
+    if (!isLocked || core !== this.core) return;
+
+    const reason = `the function of a transaction writes ${showKey(key)} outside it, and so invalidates its own read`;
+    const effect = 'this write was not applied, but those of earlier attempts were';
+    throw invalid(`${reason}; ${effect}; write through the transaction, as in t.put(keyspace, ...)`);
+  }
+
   /** Releases the read locks in the background. */
   release(): void {
-    for (const read of this.releases) this.call(read, new Deadline(RELEASE_MS)).catch(() => {});
+    for (const read of this.releases.splice(0)) this.call(read, new Deadline(RELEASE_MS)).catch(() => {});
   }
 
   private async send(keys: Key[], ranges: v1.IRangeRead[], consistent?: boolean): Promise<Results> {

@@ -7,6 +7,7 @@ import { BatchError, type FulcrumError, UnavailableError, UnknownOutcomeError } 
 import { History } from './history.js';
 import { toBinary } from './keys.js';
 import { levelToWire, type ReadOptions } from './options.js';
+import { lockingReader } from './reader.js';
 import { Session } from './session.js';
 import { Written } from './values.js';
 import * as wire from './wire.js';
@@ -119,6 +120,7 @@ export class Requests {
     options: CallOptions,
     history = new History(),
   ): ReturnType<Requests['writeOne']> {
+    lockingReader.getStore()?.checkNotLocked(this.core, this.keyspace, write.key);
     // The write makes the known context obsolete, even if its response is lost.
     const known = this.session.takeContext(write.key);
     if (write.condition || write.context || write.increment) return this.writeOne(write, deadline, options, history);
@@ -142,6 +144,8 @@ export class Requests {
   /** Applies unconditional puts or deletes. Throws a `BatchError` if some of them fail. */
   async writeMany(writes: Write[], deadline: Deadline, options: CallOptions, history = new History()): Promise<void> {
     if (writes.length === 0) return;
+    const reader = lockingReader.getStore();
+    if (reader) for (const { key } of writes) reader.checkNotLocked(this.core, this.keyspace, key);
     if (writes.length > 1 && exceedsRequest(writes)) return this.writeInHalves(writes, deadline, options, history);
     const writeSingly = this.singleWriter(writes, deadline, options, history);
 

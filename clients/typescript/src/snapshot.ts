@@ -6,9 +6,9 @@ import { checkOptions, NO_OPTIONS } from './arguments.js';
 import { type CallOptions, type Core, Retries } from './core.js';
 import { Deadline } from './deadline.js';
 import { InvalidError } from './errors.js';
-import type { Key } from './keys.js';
+import { copyKey, type Key } from './keys.js';
 import { Keyspace } from './keyspace.js';
-import type { KeyRange, ScanOptions } from './options.js';
+import type { ReadRange, ScanOptions } from './options.js';
 import { BATCH_MAX_KEYS, Requests } from './requests.js';
 import { outsideTrace } from './trace.js';
 import type { Entry, Row } from './values.js';
@@ -28,7 +28,7 @@ export interface SnapshotOptions extends CallOptions {
 /** A snapshot has no consistency levels. */
 export type SnapshotScanOptions = Omit<ScanOptions, 'level' | 'accept' | 'withinMs'>;
 
-const COUNT = { ...check.RANGE, ...check.CALL };
+const COUNT = { ...check.READ_RANGE, ...check.CALL };
 const SCAN = { ...COUNT, limit: check.count, reverse: check.flag, keysOnly: check.flag };
 
 /**
@@ -70,7 +70,8 @@ export class Snapshot implements AsyncDisposable {
   ): Promise<(Row<V> | undefined)[]> {
     const view = this.view(keyspace);
     check.list(keys, 'the keys of getMany');
-    checkOptions('getMany of a snapshot', options, check.CALL);
+    options = checkOptions('getMany of a snapshot', options, check.CALL);
+    keys = [...keys].map(copyKey);
 
     const rows = [];
     for (let first = 0; first < keys.length; first += BATCH_MAX_KEYS) {
@@ -101,7 +102,7 @@ export class Snapshot implements AsyncDisposable {
    * Counts the keys of a range.
    * @throws Only the errors of every read.
    */
-  async count<V>(keyspace: Keyspace<V>, options: KeyRange & CallOptions = NO_OPTIONS): Promise<number> {
+  async count<V>(keyspace: Keyspace<V>, options: ReadRange & CallOptions = NO_OPTIONS): Promise<number> {
     checkOptions('count of a snapshot', options, COUNT);
     return this.view(keyspace).count(options);
   }

@@ -3,6 +3,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import * as check from './arguments.js';
 import { checkOptions, NO_OPTIONS } from './arguments.js';
+import { AwaitedReads } from './awaited-reads.js';
 import { type CallOptions, type Core, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
 import {
@@ -17,7 +18,7 @@ import { copyKey, type Key, showKey, toBinary } from './keys.js';
 import type { Keyspace } from './keyspace.js';
 import { Lock } from './lease.js';
 import * as option from './options.js';
-import { Reader } from './reader.js';
+import { lockingReader, Reader } from './reader.js';
 import type { Requests } from './requests.js';
 import { encodeValue, type Input, Row, Written } from './values.js';
 import * as wire from './wire.js';
@@ -43,7 +44,7 @@ const scopes = new AsyncLocalStorage<Scope[]>();
 /** Innermost first. A timer inherits the scopes of its creator. After a failed attempt, it must not commit alone. */
 const uncommittedScopes = () => scopes.getStore()?.filter(({ transaction }) => !transaction.hasCommitted) ?? [];
 
-export interface RangeOptions extends option.KeyRange {
+export interface RangeOptions extends option.ReadRange {
   /** It must contain a whole partition key, such as `['order', partition(1001)]`. */
   prefix: Key;
   /** Maximum number of rows, at most 1,024. Without it, a range with more rows is an error. */
@@ -51,7 +52,7 @@ export interface RangeOptions extends option.KeyRange {
   reverse?: boolean;
 }
 
-const RANGE = { ...check.RANGE, limit: check.count, reverse: check.flag };
+const RANGE = { ...check.READ_RANGE, limit: check.count, reverse: check.flag };
 
 /** A buffered write. An increment has `by`, a put has `value`, and a delete has neither. */
 type Step = { by?: bigint; atLeast?: bigint; value?: Buffer; ttlMs?: number };
@@ -91,6 +92,11 @@ function overlay(state: KeyState, stored: v1.Value | undefined): v1.Value | unde
   if (state.steps.length === 0) return stored ?? undefined;
   const { value } = applySteps(state, stored);
   return value && new v1.Value({ value });
+}
+
+/** The function can change the bytes of a row. That must affect neither its later reads nor the commit. */
+function copiedRow<V>({ codec }: Keyspace<V>, key: Buffer, stored: v1.Value): Row<V> {
+  return new Row(codec, Buffer.from(key), new v1.Value({ ...stored, value: Buffer.from(stored.value) }));
 }
 
 /** Applies the buffered writes of a range to its stored rows. The result is not sorted. */
@@ -167,6 +173,7 @@ export class Transaction {
   private writeCount = 0;
   /** Inner calls that are running, or have failed after a write. A commit would apply a part of them. */
   private incompleteCalls = 0;
+  private readonly reads = new AwaitedReads();
   private hasEnded = false;
   /** The result of a commit on one group. */
   private result?: { version?: v1.Value['version']; receipt?: v1.Receipt };
@@ -184,15 +191,19 @@ export class Transaction {
    * Returns the row of a key, or undefined if it has no value. The commit checks that the key is unchanged.
    * @throws {@link DecodeError} if the codec rejects the value, and the errors of {@link Client.transact}.
    */
-  async get<V>(keyspace: Keyspace<V>, key: Key): Promise<Row<V> | undefined> {
-    return (await this.getMany(keyspace, [key]))[0];
+  get<V>(keyspace: Keyspace<V>, key: Key): Promise<Row<V> | undefined> {
+    return this.reads.track(this.readKeys(keyspace, [key]).then(([row]) => row));
   }
 
   /**
    * Reads several keys in one request.
    * @throws The errors of {@link get}.
    */
-  async getMany<V>(keyspace: Keyspace<V>, keys: readonly Key[]): Promise<(Row<V> | undefined)[]> {
+  getMany<V>(keyspace: Keyspace<V>, keys: readonly Key[]): Promise<(Row<V> | undefined)[]> {
+    return this.reads.track(this.readKeys(keyspace, keys));
+  }
+
+  private async readKeys<V>(keyspace: Keyspace<V>, keys: readonly Key[]): Promise<(Row<V> | undefined)[]> {
     this.use(keyspace);
     check.list(keys, 'the keys of getMany');
     const states = [...keys].map((key) => this.state(keyspace, key));
@@ -200,7 +211,7 @@ export class Transaction {
     await this.observe(states.filter(dependsOnStored));
     return states.map((state) => {
       const value = overlay(state, state.observed?.value);
-      return value && new Row(keyspace.codec, state.key, value);
+      return value && copiedRow(keyspace, state.key, value);
     });
   }
 
@@ -210,7 +221,11 @@ export class Transaction {
    * @throws The errors of {@link get}, and an {@link InvalidError} if the range is too large or lacks a partition key.
    * @example const open = await t.scan(shop, { prefix: ['open', partition(customer)], limit: 3 });
    */
-  async scan<V>(keyspace: Keyspace<V>, options: RangeOptions): Promise<Row<V>[]> {
+  scan<V>(keyspace: Keyspace<V>, options: RangeOptions): Promise<Row<V>[]> {
+    return this.reads.track(this.readRange(keyspace, options));
+  }
+
+  private async readRange<V>(keyspace: Keyspace<V>, options: RangeOptions): Promise<Row<V>[]> {
     const name = this.use(keyspace);
     checkOptions('scan of a transaction', options, RANGE);
     const { limit = Infinity, reverse } = options;
@@ -233,7 +248,7 @@ export class Transaction {
     const visible = overlayRows(name, found.rows, buffered);
     const direction = reverse ? -1 : 1;
     visible.sort((a, b) => direction * a.key.compare(b.key));
-    return visible.slice(0, limit).map(({ key, value }) => new Row(keyspace.codec, key, value));
+    return visible.slice(0, limit).map(({ key, value }) => copiedRow(keyspace, key, value));
   }
 
   /**
@@ -325,6 +340,7 @@ export class Transaction {
       if (this.incompleteCalls > 0) {
         throw wire.invalid('an inner transaction is still running, or failed after a write; await it without a catch');
       }
+      if (this.written.size > 0) this.reads.checkAwaited();
 
       // The client checks the bounds of increments that a put or delete has replaced.
       await this.observe(
@@ -368,7 +384,8 @@ export class Transaction {
   }
 
   private async enter<T>(work: Work<T>): Promise<T> {
-    return scopes.run([{ transaction: this, core: this.core }, ...uncommittedScopes()], work, this);
+    const run = () => scopes.run([{ transaction: this, core: this.core }, ...uncommittedScopes()], work, this);
+    return this.reader.takesLocks ? lockingReader.run(this.reader, run) : run();
   }
 
   /** Adds a keyspace to those whose sessions receive the receipts, and returns its name. */

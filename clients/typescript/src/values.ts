@@ -51,9 +51,11 @@ export const checkCodec = is(
   (codec) => typeof codec?.encode === 'function' && typeof codec.decode === 'function',
 );
 
+/** Returns bytes of their own, because the caller or the codec can reuse its buffer while a call waits. */
 export function encodeValue<V>(codec: Codec<V>, value: Input<V>): Uint8Array {
   const encoded = codec.encode(value as V);
-  if (typeof encoded === 'string' || isUint8Array(encoded)) return toBytes(encoded);
+  if (typeof encoded === 'string') return toBytes(encoded);
+  if (isUint8Array(encoded)) return Buffer.from(encoded);
   throw wrongType("the result of the codec's encode", 'a string or bytes', encoded);
 }
 

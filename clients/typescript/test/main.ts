@@ -7,6 +7,7 @@ import './history.test.js';
 import './scenarios.test.js';
 import './calls.test.js';
 import './values.test.js';
+import './slips.test.js';
 import './session.test.js';
 import './faults.test.js';
 import './routers.test.js';

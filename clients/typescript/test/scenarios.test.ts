@@ -46,6 +46,7 @@ function optionsOf({ prefix, start, end, limit, reverse, blind, level, ...step }
     ...{ prefix, start, end, limit, reverse, blind, keysOnly: step.keys_only },
     ...{ ttlMs: step.ttl_ms, atLeast: step.at_least, accept: step.accept, withinMs: step.within_ms },
     level: typeof level === 'number' ? { boundedMs: level } : level,
+    after: step.after,
     if: typeof step.if === 'bigint' ? { version: step.if } : step.if,
   };
   return Object.fromEntries(Object.entries(options).filter(([, value]) => value !== undefined));

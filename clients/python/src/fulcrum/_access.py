@@ -10,6 +10,7 @@ from fulcrum._codecs import BYTES, Codec
 from fulcrum._core import NEW_ID_CODES, Core, Retries, backoff
 from fulcrum._history import History
 from fulcrum._keys import shown
+from fulcrum._reader import running_reader
 from fulcrum._results import Batch, Entry, Row, Written, values_of
 from fulcrum._runtime import Closing, now
 from fulcrum._session import Session
@@ -325,6 +326,9 @@ class Access:
         is_new_id: bool = False,
     ) -> tuple[R, Retries]:
         """Sends all attempts of a write under one idempotency key."""
+        if reader := running_reader.get():
+            for write in request.writes if isinstance(request, kv.BatchWriteRequest) else [request]:
+                reader.check_not_locked(self.core, self.name, write.key)
 
         async def may_repeat() -> bool:
             # The response is not cached, because a keyspace can be dropped and created again with other options.
@@ -358,7 +362,7 @@ class Access:
     def scan_request(self, prefix: bytes, options: ScanOptions) -> kv.ScanRequest:
         """Checks the options of a scan."""
         read = self.read_options(options, ScanOptions.__optional_keys__)
-        start, end, reverse, limit = wire.bounds(options)
+        start, end, reverse, limit = wire.bounds(prefix, options)
         request = kv.ScanRequest(keyspace=self.name, prefix=prefix, start=start, end=end, limit=limit, options=read)
         request.reverse = reverse
         request.keys_only = wire.flag("keys_only", options.get("keys_only", False))

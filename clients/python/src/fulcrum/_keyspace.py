@@ -10,9 +10,9 @@ from fulcrum import _wire as wire, errors
 from fulcrum._access import Access, until_unchanged
 from fulcrum._codecs import Codec, M, V, codec_of
 from fulcrum._keys import Key, encode_key, encode_keys
-from fulcrum._lease import DEFAULT_TTL, Lease, Lock, acquire, try_acquire
+from fulcrum._lease import DEFAULT_TTL, Lease, Lock, acquire, check_not_nested, try_acquire
 from fulcrum._results import Batch, Counter, Deleted, Entry, Row, Written, receipt_of, values_of
-from fulcrum._runtime import Opening, now
+from fulcrum._runtime import Opening, Pending, deferred, now
 from fulcrum._session import Session
 from fulcrum._transaction import rewrite_in_transaction
 from fulcrum._watch import Watch
@@ -96,12 +96,12 @@ class Keyspace(Generic[V]):
         return await self._access.get(encode_key(key), options, self._core.deadline(options.get("timeout")))
 
     @overload
-    async def put(
+    def put(
         self: "Keyspace[bytes]", key: Key, value: Data, *, ttl: Seconds = None, **options: Unpack[WriteOptions]
-    ) -> Written: ...
+    ) -> Pending[Written]: ...
     @overload
-    async def put(self, key: Key, value: V, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written: ...
-    async def put(self, key: Key, value: Any, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written:
+    def put(self, key: Key, value: V, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Pending[Written]: ...
+    def put(self, key: Key, value: Any, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Pending[Written]:
         """Sets the value of a key. With `ttl`, the value expires.
 
         In a `leaderless` keyspace, the put replaces what this client has read. It reads first if it has read nothing.
@@ -110,19 +110,24 @@ class Keyspace(Generic[V]):
         `UnknownOutcomeError` if the write may have been applied.
         """
         request = self._put_request(key, value, ttl)
-        return await self._access.replace(request, options, self._core.deadline(options.get("timeout")))
+        return self._replace("Keyspace.put", request, options)
 
     def _put_request(self, key: Key, value: V, ttl: Seconds) -> kv.PutRequest:
         data = self.codec.encode(value)
         return kv.PutRequest(keyspace=self.name, key=encode_key(key), value=data, ttl_ms=ttl_ms(ttl))
 
-    async def delete(self, key: Key, **options: Unpack[WriteOptions]) -> Written:
+    def delete(self, key: Key, **options: Unpack[WriteOptions]) -> Pending[Written]:
         """Deletes a key. In a `leaderless` keyspace, it removes the values that `put` would replace.
 
         Raises the errors of `put`.
         """
         request = kv.DeleteRequest(keyspace=self.name, key=encode_key(key))
-        return await self._access.replace(request, options, self._core.deadline(options.get("timeout")))
+        return self._replace("Keyspace.delete", request, options)
+
+    def _replace(self, name: str, request: kv.PutRequest | kv.DeleteRequest, options: WriteOptions) -> Pending[Written]:
+        wire.encode_expected(options, self.codec.encode)
+        timeout = options.get("timeout")
+        return deferred(name, lambda: self._access.replace(request, options, self._core.deadline(timeout)))
 
     async def increment(
         self, key: Key, by: int = 1, *, ttl: Seconds = None, at_least: int | None = None, timeout: Seconds = None
@@ -216,29 +221,33 @@ class Keyspace(Generic[V]):
 
         return await until_unchanged(encoded, attempt, deadline)
 
-    async def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> Batch[Row[V] | None]:
+    def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> Pending[Batch[Row[V] | None]]:
         """Reads a list of keys, and returns a row or `None` for each. The rows are not from one moment.
 
         Raises `TypeError` for a string or tuple, which is one key. Raises `UnavailableError` after the timeout.
         """
-        return await self._get_many(encode_keys(keys), options)
+        encoded = encode_keys(keys)
+        return deferred("Keyspace.get_many", lambda: self._get_many(encoded, options))
 
     async def _get_many(self, keys: list[bytes], options: ReadOptions) -> Batch[Row[V] | None]:
         rows = await self._access.get_many(keys, options, self._core.deadline(options.get("timeout")))
         return Batch([row if row._values else None for row in rows], rows._receipts)
 
     @overload
-    async def put_many(
+    def put_many(
         self: "Keyspace[bytes]", values: Mapping[K, Data], *, ttl: Seconds = None, timeout: Seconds = None
-    ) -> Batch[int]: ...
+    ) -> Pending[Batch[int]]: ...
     @overload
-    async def put_many(self, values: Mapping[K, V], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]: ...
-    async def put_many(self, values: Mapping[K, Any], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]:
+    def put_many(
+        self, values: Mapping[K, V], *, ttl: Seconds = None, timeout: Seconds = None
+    ) -> Pending[Batch[int]]: ...
+    def put_many(self, values: Mapping[K, Any], *, ttl: Seconds = None, timeout: Seconds = None) -> Pending[Batch[int]]:
         """Puts any number of keys, and returns their versions. It is not atomic.
 
         Raises `BatchError` if some writes fail, and the errors of `put`.
         """
-        return await self._access.write_many(self._puts_request(values, ttl), self._core.deadline(timeout))
+        request = self._puts_request(values, ttl)
+        return deferred("Keyspace.put_many", lambda: self._access.write_many(request, self._core.deadline(timeout)))
 
     def _puts_request(self, values: Mapping[K, V], ttl: Seconds) -> kv.BatchWriteRequest:
         if not isinstance(values, Mapping):
@@ -256,17 +265,17 @@ class Keyspace(Generic[V]):
                 write.put.ttl_ms = expiry
         return request
 
-    async def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Batch[int]:
+    def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Pending[Batch[int]]:
         """Deletes a list of keys. Raises `TypeError` for a string or tuple, and the errors of `put_many`."""
         writes = [pb.Write(key=key, delete={}) for key in encode_keys(keys)]
         request = kv.BatchWriteRequest(keyspace=self.name, writes=writes)
-        return await self._access.write_many(request, self._core.deadline(timeout))
+        return deferred("Keyspace.delete_many", lambda: self._access.write_many(request, self._core.deadline(timeout)))
 
     def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> "Scan[V]":
         """Yields the keys with a prefix, in order. A scan is not a snapshot. `start` and `end` are whole keys.
 
         A prefix with a partition key, such as `("order", partition(7))`, needs only one group. The iteration raises
-        `UnavailableError` if a page does not arrive in time.
+        `UnavailableError` if a page does not arrive in time, and `InvalidError` for a bound outside the prefix.
         """
         encoded = encode_key(prefix)
         self._access.scan_request(encoded, options)
@@ -293,8 +302,8 @@ class Keyspace(Generic[V]):
 
         The call is not atomic, and is safe to repeat. The whole keyspace needs `all`. `timeout` applies to each page.
 
-        Raises `InvalidError` for an empty prefix or bound. After the timeout, raises `UnavailableError`, or
-        `UnknownOutcomeError` if some keys may have been deleted.
+        Raises `InvalidError` for an empty prefix or bound, and for a bound outside the prefix. After the timeout,
+        raises `UnavailableError`, or `UnknownOutcomeError` if some keys may have been deleted.
         """
         request = kv.DeleteRangeRequest(keyspace=self.name, session=self._access.session.token())
         request.all = wire.flag("all", all)
@@ -377,15 +386,22 @@ class Keyspace(Generic[V]):
         limit = math.inf if timeout is None else wire.seconds("timeout", timeout, may_be_zero=True)
         encoded = encode_key(key)
         data = self._lock_value(value)
-        return Opening(lambda: acquire(self._access, encoded, data, ttl, limit))
 
-    async def try_lock(self, key: Key, *, value: Any = OMITTED, ttl: float = DEFAULT_TTL) -> Lock | None:
+        def start() -> Pending[Lock]:
+            if timeout is None:
+                check_not_nested(self._access, encoded)
+            return acquire(self._access, encoded, data, ttl, limit)
+
+        return Opening(start)
+
+    def try_lock(self, key: Key, *, value: Any = OMITTED, ttl: float = DEFAULT_TTL) -> Pending[Lock | None]:
         """Takes a lock if it is free, ahead of any waiting clients. Otherwise returns `None`.
 
         Raises `InvalidError` in the modes `async` and `leaderless`, and the errors of `lease` and `put`. After
         `UnknownOutcomeError`, the lock may be taken until `ttl` has passed.
         """
-        return await try_acquire(Lock(self._access, ttl), encode_key(key), self._lock_value(value))
+        data = self._lock_value(value)
+        return deferred("Keyspace.try_lock", lambda: try_acquire(Lock(self._access, ttl), encode_key(key), data))
 
     def _lock_value(self, value: Any) -> bytes:
         return b"" if value is OMITTED else self.codec.encode(value)

@@ -5,6 +5,8 @@ import contextlib
 import logging
 import math
 import os
+import threading
+import weakref
 from typing import Any, Self, Unpack, cast
 
 from fulcrum import _wire as wire
@@ -12,7 +14,7 @@ from fulcrum._access import Access
 from fulcrum._core import Retries, backoff
 from fulcrum._keys import Key, encode_key, shown
 from fulcrum._results import Written
-from fulcrum._runtime import cancel, detach, now, spawn
+from fulcrum._runtime import Pending, cancel, deferred, detach, now, spawn
 from fulcrum._wire import AWAIT_LOCK, BATCH_MAX, BATCH_WRITE, Condition, Seconds, WriteOptions, ttl_ms
 from fulcrum.errors import ConditionFailedError, FulcrumError, InvalidError, LeaseLostError, UnavailableError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
@@ -78,13 +80,17 @@ class Lease:
                 return self.lost
             await asyncio.sleep(min(LOSS_CHECK_EVERY, deadline - now()))
 
-    async def put(self, key: Key, value: Any, **condition: Unpack[Condition]) -> Written:
+    def put(self, key: Key, value: Any, **condition: Unpack[Condition]) -> Pending[Written]:
         """Puts a key that lives as long as the lease, with the codec of the handle. A lease has at most 1,024 keys.
 
         Raises `LeaseLostError` if the lease has ended, and the errors of `Keyspace.put`.
         """
+        if isinstance(self, Lock):
+            raise TypeError("a lock has no keys, because its release would delete them; call `put` of the keyspace")
         wire.check_names(condition, Condition.__optional_keys__)
-        return await self._put(encode_key(key), self._access.codec.encode(value), condition)
+        wire.encode_expected(condition, self._access.codec.encode)
+        data = self._access.codec.encode(value)
+        return deferred("Lease.put", lambda: self._put(encode_key(key), data, condition))
 
     async def _put(self, key: bytes, value: bytes, condition: Condition) -> Written:
         request = kv.PutRequest(keyspace=self.keyspace, key=key, value=value, ttl_ms=ttl_ms(self._ttl))
@@ -219,6 +225,30 @@ class Lock(Lease):
     key: bytes
     token: int
     """The fencing token. Each holder of the key has a higher one than the holder before."""
+
+    def _enter_block(self) -> None:
+        _blocks[_block_of(self._access, self.key)] = self
+
+    async def __aenter__(self) -> Self:
+        self._enter_block()
+        return self
+
+
+# The locks of `with` blocks. The end of a block releases its lock.
+_blocks: weakref.WeakValueDictionary[tuple[object, ...], Lock] = weakref.WeakValueDictionary()
+
+
+def _block_of(access: Access, key: bytes) -> tuple[object, ...]:
+    loop = asyncio._get_running_loop()
+    return access.core, access.name, key, threading.get_ident(), loop and asyncio.current_task(loop)
+
+
+def check_not_nested(access: Access, key: bytes) -> None:
+    """A thread or task that waits for the lock of its own `with` block would wait for ever."""
+    held = _blocks.get(_block_of(access, key))
+    if held and not (held.lost or held._is_released):
+        reason = f"an enclosing `with` block holds the lock {shown(key)}, and locks are not reentrant"
+        raise InvalidError(f"{reason}; it was not taken again; pass the held lock to the inner code")
 
 
 async def try_acquire(lock: Lock, key: bytes, value: bytes) -> Lock | None:

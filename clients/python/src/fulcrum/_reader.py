@@ -1,20 +1,24 @@
 """The reads of one attempt. After an abort, they use a snapshot or read locks, so the transaction cannot starve."""
 
 import contextlib
+import contextvars
 from collections import defaultdict
 
 from fulcrum import _wire as wire
 from fulcrum._core import Core, Retries
 from fulcrum._history import History
+from fulcrum._keys import shown
 from fulcrum._runtime import spawn
 from fulcrum._session import Session
-from fulcrum.errors import FulcrumError
+from fulcrum.errors import FulcrumError, InvalidError
 from fulcrum.v1 import transactions_pb2 as txn
 
 Place = tuple[str, bytes]
 """The name of a keyspace, and a key in it."""
 # Seconds for releasing read locks. They also expire.
 RELEASE_TIMEOUT = 1.0
+# The reader of the innermost running function of a transaction.
+running_reader: contextvars.ContextVar["Reader | None"] = contextvars.ContextVar("running_reader", default=None)
 
 
 class Reader:
@@ -63,10 +67,23 @@ class Reader:
                 return rows
         return (await self._send([], [read])).ranges[0]
 
+    def check_not_locked(self, core: Core, name: str, key: bytes) -> None:
+        """Rejects a plain write of the function that would wait for the function's own read locks."""
+        for locked in self._releases if core is self._core else ():
+            ranges = (read for read in locked.ranges if read.keyspace == name and key.startswith(read.prefix))
+            is_in_range = any(key >= read.start and (not read.end or key < read.end) for read in ranges)
+            if is_in_range or txn.KeyRef(keyspace=name, key=key) in locked.keys:
+                reason = (
+                    f"the function of a transaction writes {shown(key)} outside it, and so invalidates its own read"
+                )
+                effect = "this write was not applied, but those of earlier attempts were"
+                raise InvalidError(f"{reason}; {effect}; write through the transaction, as in `t.put(keyspace, ...)`")
+
     def release(self) -> None:
         """Releases the read locks in the background."""
         for request in self._releases:
             spawn(self._core.call(wire.READ, request, Retries(self._core.deadline(RELEASE_TIMEOUT))))
+        self._releases = []
 
     async def _send(
         self, keys: list[Place], ranges: list[txn.RangeRead], consistent: bool = False

@@ -6,8 +6,9 @@ import contextvars
 import functools
 import sys
 import time
+import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 from fulcrum.errors import FulcrumError
 
@@ -39,6 +40,21 @@ def spawn(work: Awaitable[T]) -> asyncio.Future[T]:
 def detach(work: Awaitable[T]) -> asyncio.Future[T]:
     """Like `spawn`, for a task that outlives the call. It joins neither the trace nor the transaction of the caller."""
     return contextvars.Context().run(spawn, work)
+
+
+def deferred(name: str, start: Callable[[], Awaitable[T]]) -> Pending[T]:
+    """Returns the coroutine of a call that has already encoded its arguments. Its timeout begins when it is awaited.
+
+    An `async def` would read the arguments only then, when the caller may have changed them for the next call.
+    """
+
+    async def call() -> T:
+        return await start()
+
+    pending: Any = call()
+    # The warning about a forgotten `await` shows this name.
+    pending.__qualname__ = name
+    return cast("Pending[T]", pending)
 
 
 def _forget(task: asyncio.Future[Any]) -> None:
@@ -103,13 +119,23 @@ class Opening(Generic[Resource]):
     """A resource that is being opened. Use it with `await` or with `async with`."""
 
     def __init__(self, start: Callable[[], Pending[Resource]]) -> None:
-        self.start = start
+        self._start = start
+        self._was_started = False
+
+    def start(self) -> Pending[Resource]:
+        self._was_started = True
+        return self._start()
+
+    def __del__(self) -> None:
+        if not self._was_started:
+            warnings.warn("a lock or snapshot was never taken; use `await` or `async with`", RuntimeWarning, 2)
 
     def __await__(self) -> Generator[Any, None, Resource]:
         return self.start().__await__()
 
     async def __aenter__(self) -> Resource:
         self._opened = await self.start()
+        await self._opened.__aenter__()
         return self._opened
 
     async def __aexit__(self, *error: Any) -> None:

@@ -14,7 +14,7 @@ from fulcrum._core import Core, Retries
 from fulcrum._keys import Key
 from fulcrum._keyspace import Keyspace, Scan
 from fulcrum._results import Batch, Entry, Row
-from fulcrum._runtime import cancel, detach, spawn
+from fulcrum._runtime import Pending, cancel, detach, spawn
 from fulcrum._session import Session
 from fulcrum._transaction import Handle
 from fulcrum._wire import ReadOptions, ScanOptions, Seconds, SnapshotScanOptions
@@ -48,12 +48,12 @@ class Snapshot:
         options: ReadOptions = {} if timeout is None else {"timeout": timeout}
         return await self._view(keyspace).get(key, **options)
 
-    async def get_many(
+    def get_many(
         self, keyspace: Handle[V] | str, keys: Iterable[Key], *, timeout: Seconds = None
-    ) -> Batch[Row[V] | None]:
+    ) -> Pending[Batch[Row[V] | None]]:
         """Reads any number of keys, and returns a row or `None` for each. Raises the errors of `get`."""
         options: ReadOptions = {} if timeout is None else {"timeout": timeout}
-        return await self._view(keyspace).get_many(keys, **options)
+        return self._view(keyspace).get_many(keys, **options)
 
     def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]) -> Scan[V]:
         """Yields the keys with a prefix, in order. The iteration raises the errors of `get`."""

@@ -12,7 +12,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, 
 from fulcrum import aio
 from fulcrum._client import wrap_transactional
 from fulcrum._codecs import BYTES, Codec, M, V
-from fulcrum._keys import Key, encode_keys
+from fulcrum._keys import Key
 from fulcrum._keyspace import OMITTED, DeleteKey, K
 from fulcrum._results import Batch, Change, Entry, Row, Written
 from fulcrum._runtime import Pending
@@ -125,11 +125,15 @@ class Lease(_Wrapper):
 
 class Lock(Lease):
     def __init__(self, inner: aio.Lock) -> None:
-        self._inner = inner
+        self._inner: aio.Lock = inner
         self.keyspace = inner.keyspace
         self.key = inner.key
         self.token = inner.token
         """The fencing token. Each holder of the key has a higher one than the holder before."""
+
+    def __enter__(self) -> Self:
+        self._inner._enter_block()
+        return self
 
 
 async def _release(lock: aio.Lock | None) -> None:
@@ -179,7 +183,7 @@ class Keyspace(_Wrapper, Generic[V]):
         return run(self._inner._update(key, lambda entry: in_caller(change, entry), ttl, timeout))
 
     def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> Batch[Row[V] | None]:
-        return run(self._inner._get_many(encode_keys(keys), options))
+        return run(self._inner.get_many(keys, **options))
 
     @overload
     def put_many(
@@ -191,7 +195,7 @@ class Keyspace(_Wrapper, Generic[V]):
         return run(self._access.write_many(self._inner._puts_request(values, ttl), self._access.core.deadline(timeout)))
 
     def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Batch[int]:
-        return run(self._inner.delete_many(encode_keys(keys), timeout=timeout))
+        return run(self._inner.delete_many(keys, timeout=timeout))
 
     def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> Scan[V]:
         return Scan(self._inner.scan(prefix, **options))
@@ -242,7 +246,7 @@ class Transaction(_Wrapper):
         return run(self._inner.get(keyspace, key))
 
     def get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> list[Row[V] | None]:
-        return run(self._inner.get_many(keyspace, encode_keys(keys)))
+        return run(self._inner.get_many(keyspace, keys))
 
     def scan(self, keyspace: Handle[V] | str, prefix: Key, **options: Unpack[Range]) -> list[Row[V]]:
         return run(self._inner.scan(keyspace, prefix, **options))
@@ -271,7 +275,7 @@ class Snapshot(_Wrapper):
     def get_many(
         self, keyspace: Handle[V] | str, keys: Iterable[Key], *, timeout: Seconds = None
     ) -> Batch[Row[V] | None]:
-        return run(self._inner.get_many(keyspace, encode_keys(keys), timeout=timeout))
+        return run(self._inner.get_many(keyspace, keys, timeout=timeout))
 
     def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]) -> Scan[V]:
         return Scan(self._inner.scan(keyspace, prefix, **options))

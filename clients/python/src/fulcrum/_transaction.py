@@ -3,10 +3,12 @@
 import asyncio
 import contextlib
 import contextvars
+import functools
+import inspect
 import itertools
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Any, Protocol, TypeVar, Unpack, overload
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire
 from fulcrum._access import Access
@@ -14,14 +16,15 @@ from fulcrum._codecs import BYTES, Codec, V
 from fulcrum._core import Core, Retries, backoff
 from fulcrum._history import History
 from fulcrum._keys import Key, encode_key, encode_keys, shown
-from fulcrum._reader import Place, Reader
+from fulcrum._reader import Place, Reader, running_reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
-from fulcrum._runtime import now
+from fulcrum._runtime import Pending, now
 from fulcrum._session import Session
 from fulcrum._wire import BATCH_MAX, Condition, Data, Seconds, ttl_ms
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, TransactionAbortedError, UnknownOutcomeError
 from fulcrum.v1 import transactions_pb2 as txn, types_pb2 as pb
 
+P = ParamSpec("P")
 T = TypeVar("T")
 # Groups reject attempts that are older than this many seconds.
 AGE_MAX = 30.0
@@ -48,6 +51,18 @@ class Fence(Protocol):
     keyspace: str
     key: bytes
     token: int
+
+
+def _tracked(read: Callable[Concatenate[Any, P], Pending[T]]) -> Callable[Concatenate[Any, P], Pending[T]]:
+    """Records the coroutine of a read, so that the commit notices a forgotten `await`."""
+
+    @functools.wraps(read)
+    def call(transaction: "Transaction", /, *args: P.args, **kwargs: P.kwargs) -> Pending[T]:
+        pending = read(transaction, *args, **kwargs)
+        transaction._begun_reads.append(pending)
+        return pending
+
+    return call
 
 
 class Transaction:
@@ -79,17 +94,23 @@ class Transaction:
         self._write_count = 0
         # Inner calls that are running, or have failed after a write. A commit would apply a part of them.
         self._incomplete_calls = 0
+        self._begun_reads: list[Pending[Any]] = []
 
+    @_tracked
     async def get(self, keyspace: Handle[V] | str, key: Key) -> Row[V] | None:
         """Reads a key. The commit checks that it has not changed.
 
         Raises `TransactionAbortedError`, or `UnavailableError` after the timeout. The attempt cannot commit then.
         """
-        return (await self.get_many(keyspace, [key]))[0]
+        return (await self._get_many(keyspace, [key]))[0]
 
-    async def get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> list[Row[V] | None]:
+    @_tracked
+    def get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> Pending[list[Row[V] | None]]:
         """Reads a list of keys in one round. Raises the errors of `get`."""
-        places = [self._place(keyspace, key) for key in encode_keys(keys)]
+        return self._get_many(keyspace, encode_keys(keys))
+
+    async def _get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> list[Row[V] | None]:
+        places = [self._place(keyspace, key) for key in keys]
         missing = [place for place in dict.fromkeys(places) if self._needs_read(place)]
         if missing:
             observed = await self._read(self._reader.get(missing))
@@ -97,6 +118,7 @@ class Transaction:
             self._reads = dict(zip(missing, observed, strict=True)) | self._reads
         return [self._overlay(place, self._reads.get(place), _codec_of(keyspace)) for place in places]
 
+    @_tracked
     async def scan(self, keyspace: Handle[V] | str, prefix: Key, **options: Unpack[wire.Range]) -> list[Row[V]]:
         """Reads up to 1,024 rows. The prefix must contain a partition key, such as `("order", partition(7))`.
 
@@ -105,7 +127,7 @@ class Transaction:
         """
         wire.check_names(options, wire.Range.__optional_keys__)
         name, prefix = self._place(keyspace, prefix)
-        start, end, reverse, limit = wire.bounds(options)
+        start, end, reverse, limit = wire.bounds(prefix, options)
         if limit == 0:
             return []
 
@@ -255,6 +277,8 @@ class Transaction:
             if self._incomplete_calls:
                 reason = "an inner transaction is still running, or failed after a write; nothing was applied"
                 raise InvalidError(f"{reason}; wait for it, and do not catch its exception")
+            if self._writes and any(inspect.getcoroutinestate(read) != "CORO_CLOSED" for read in self._begun_reads):
+                raise InvalidError("a read of the transaction was not awaited; nothing was applied; await every read")
         except Exception:
             # Reads from different moments may have caused the exception. The function then runs again.
             self._writes.clear()
@@ -347,12 +371,14 @@ class Scope:
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
         token = _scopes.set((self, *(scope for scope in _scopes.get() if not scope.transaction._has_committed)))
+        reader_token = running_reader.set(self.transaction._reader)
         try:
             yield
         finally:
             # The garbage collector closes an abandoned coroutine in another context.
             with contextlib.suppress(ValueError):
                 _scopes.reset(token)
+                running_reader.reset(reader_token)
 
     @contextlib.contextmanager
     def joined(self) -> Iterator[Transaction]:

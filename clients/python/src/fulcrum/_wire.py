@@ -75,9 +75,11 @@ class ReadOptions(TypedDict, total=False):
 
 class Range(TypedDict, total=False):
     start: Key
-    """The first key."""
+    """The first key. Like `end`, it is a whole key that begins with the prefix."""
     end: Key
     """The end of the range, which is excluded."""
+    after: Key | None
+    """Continues after this key, in the direction of the scan. It never widens the range. `None` is the first page."""
     reverse: bool
     limit: int | None
     """Maximum number of keys."""
@@ -164,21 +166,40 @@ def check_names(options: Mapping[str, object], allowed: frozenset[str]) -> None:
         raise TypeError(f"unknown options: {', '.join(sorted(unknown))}; expected {', '.join(sorted(allowed))}")
 
 
-def bounds(options: Range) -> tuple[bytes, bytes, bool, int | None]:
-    """Returns `start`, `end`, `reverse` and `limit`."""
+def bounds(prefix: bytes, options: Range) -> tuple[bytes, bytes, bool, int | None]:
+    """Returns `start`, `end`, `reverse` and `limit`. The bounds leave out the keys up to `after`."""
+    start = encode_key(options.get("start", b""))
+    end = encode_key(options.get("end", b""))
+    reverse = flag("reverse", options.get("reverse", False))
     limit = options.get("limit")
-    return (
-        encode_key(options.get("start", b"")),
-        encode_key(options.get("end", b"")),
-        flag("reverse", options.get("reverse", False)),
-        None if limit is None else integer("limit", limit),
-    )
+
+    last = options.get("after")
+    if after := b"" if last is None else encode_key(last):
+        if not after.startswith(prefix):
+            outside = f"`after` is {shown(after)}, which lies outside the prefix {shown(prefix)}"
+            raise InvalidError(f"{outside}; nothing was read; pass the whole `key` of the last row")
+        # A key beyond the range leaves it empty.
+        if reverse:
+            end = min(max(after, start), end) if end else max(after, start)
+        else:
+            start = max(min(after + b"\0", end) if end else after + b"\0", start)
+    return start, end, reverse, None if limit is None else integer("limit", limit)
 
 
 def increment(by: int, ttl: Seconds, at_least: int | None) -> dict[str, Any]:
     """Returns the fields of an increment."""
     bound = None if at_least is None else integer("at_least", at_least, -(2**63))
     return {"by": integer("by", by, -(2**63)), "ttl_ms": ttl_ms(ttl), "at_least": bound}
+
+
+class Encoded(bytes):
+    """A value that has passed its codec."""
+
+
+def encode_expected(options: Condition, encode: Callable[[Any], bytes]) -> None:
+    """Replaces `if_value` with its bytes, because the caller can change the value before the write is sent."""
+    if "if_value" in options and not isinstance(options["if_value"], Encoded):
+        options["if_value"] = Encoded(encode(options["if_value"]))
 
 
 def condition(options: Condition, encode: Callable[[Any], bytes]) -> pb.Condition | None:
@@ -190,7 +211,8 @@ def condition(options: Condition, encode: Callable[[Any], bytes]) -> pb.Conditio
     if "if_version" in options:
         conditions.append(pb.Condition(version=integer("if_version", options["if_version"])))
     if "if_value" in options:
-        conditions.append(pb.Condition(value=encode(options["if_value"])))
+        encode_expected(options, encode)
+        conditions.append(pb.Condition(value=bytes(options["if_value"])))
 
     if len(conditions) > 1:
         raise InvalidError("a write has at most one condition; it was not sent; use a transaction")

@@ -14,8 +14,8 @@ use crate::values::error::Error;
 use bytes::Bytes;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{Malformed, v1};
-use fulcrum_keys::{IntoBytes, TupleKey};
-use fulcrum_types::{Level, Receipt, VersionedValue};
+use fulcrum_keys::{IntoBytes, TupleKey, validate_bounds, validate_within_prefix};
+use fulcrum_types::{Direction, KeyRange, Level, Receipt, VersionedValue};
 use futures::stream::{self, Stream, TryStreamExt};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -24,6 +24,8 @@ use tokio::time::Instant;
 const SHORT_ROWS: u64 = 256;
 
 /// A range of keys. A prefix with a whole partition key, such as `order/{1001}/`, needs only one group.
+///
+/// The bounds are whole keys. A request with a bound outside its prefix is `INVALID`.
 ///
 /// ```
 /// use fulcrum_client::{Partition, Range};
@@ -175,6 +177,8 @@ pub struct Scan {
     limit: Option<u64>,
     /// The token of the last page. Empty at the start of the range.
     resume: Bytes,
+    /// The key after which the scan begins, or empty.
+    after_key: Bytes,
     reverse: bool,
     keys_only: bool,
     count_only: bool,
@@ -191,6 +195,7 @@ impl Scan {
             range,
             limit: None,
             resume: Bytes::new(),
+            after_key: Bytes::new(),
             reverse: false,
             keys_only: false,
             count_only: false,
@@ -219,6 +224,27 @@ impl Scan {
     pub fn after(mut self, resume: Bytes) -> Self {
         self.resume = resume;
         self
+    }
+
+    /// Continues after the last key of an earlier page, in the direction of the scan. An empty key is the first page.
+    ///
+    /// The key only narrows the range, so it can come from a browser. One outside the prefix is `INVALID`.
+    pub fn after_key(mut self, key: impl IntoBytes) -> Self {
+        self.after_key = key.into_bytes();
+        self
+    }
+
+    /// Returns the bounds of the range, without the keys up to `after_key`.
+    fn bounds(&self) -> Result<KeyRange, Error> {
+        let bounds = KeyRange::new(self.range.start.clone(), self.range.end.clone());
+        if self.after_key.is_empty() {
+            return Ok(bounds);
+        }
+
+        validate_bounds(&self.range.prefix, &bounds.start, &bounds.end).map_err(Error::Request)?;
+        validate_within_prefix("last key", &self.after_key, &self.range.prefix).map_err(Error::Request)?;
+        let direction = Direction::reverse_if(self.reverse);
+        Ok(bounds.rest(direction, direction.after(&self.after_key)))
     }
 
     /// Counts the keys, up to the [`limit`](Scan::limit). The count is not a snapshot. The deadline applies to each
@@ -284,7 +310,7 @@ impl ScanCursor {
             return Ok(None);
         }
         let scan = &self.scan;
-        let request = self.request();
+        let request = self.request()?;
         // Each page gets the whole deadline. The time that the caller has spent on the previous one does not count.
         self.pages.begin_page(scan.keyspace.client.inner.until(scan.options.deadline));
 
@@ -306,12 +332,13 @@ impl ScanCursor {
     }
 
     /// The request for all remaining rows.
-    fn request(&self) -> v1::ScanRequest {
+    fn request(&self) -> Result<v1::ScanRequest, Error> {
         let scan = &self.scan;
-        v1::ScanRequest {
+        let KeyRange { start, end } = scan.bounds()?;
+        Ok(v1::ScanRequest {
             keyspace: scan.keyspace.name.clone(),
-            start: scan.range.start.clone(),
-            end: scan.range.end.clone(),
+            start,
+            end,
             prefix: scan.range.prefix.clone(),
             limit: self.keys_left.unwrap_or(0),
             resume_token: scan.resume.clone(),
@@ -319,7 +346,7 @@ impl ScanCursor {
             reverse: scan.reverse,
             keys_only: scan.keys_only,
             count_only: scan.count_only,
-        }
+        })
     }
 
     /// Moves the cursor behind a page that has arrived.

@@ -299,6 +299,9 @@ async fn scan(mut scan: Scan, step: &Value) -> Result<Value, Error> {
     if step["reverse"] == true {
         scan = scan.reverse();
     }
+    if let Some(key) = step["after"].as_str() {
+        scan = scan.after_key(key);
+    }
     if step["keys_only"] == true {
         scan = scan.keys_only();
     }

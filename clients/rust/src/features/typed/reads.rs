@@ -97,7 +97,7 @@ impl<'a, C: Codec> IntoFuture for Typed<BatchGet<'a>, C> {
 
 impl<C: Codec> Typed<Scan, C> {
     forward_read_options!(Scan);
-    forward!(request: Scan, reverse(), limit(rows: u64), after(resume: Bytes));
+    forward!(request: Scan, reverse(), limit(rows: u64), after(resume: Bytes), after_key(key: impl IntoBytes));
 
     /// See [`Scan::count`].
     ///
