@@ -78,9 +78,6 @@ func (q requests) getBatch(ctx context.Context, keys []string, options *pb.ReadO
 
 // writeMany applies unconditional puts or deletes of different keys, in as many requests as they need.
 func (q requests) writeMany(ctx context.Context, writes []*pb.Write) error {
-	if err := q.checkNotLocked(ctx, writes...); err != nil {
-		return err
-	}
 	q.batchHistory = newHistory()
 	var failures []error
 	for batch := range batches(writes, func(write *pb.Write) int { return proto.Size(write) }) {
@@ -188,5 +185,6 @@ func (q requests) batch(ctx context.Context, writes []*pb.Write) ([]*pb.BatchWri
 		return nil, nil, malformedResponse()
 	}
 	q.observe(ctx, answer.GetBatchWrite().Receipts...)
+	q.observePlainWrites(ctx, writes...)
 	return answer.GetBatchWrite().Items, r, nil
 }

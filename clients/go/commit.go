@@ -58,6 +58,9 @@ func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx
 		if err = tx.run(ctx, lookUpCtx, work); !canRestart(err) {
 			return err
 		}
+		if err := tx.reader.checkMayRetry(); err != nil {
+			return err
+		}
 
 		aborted = tx
 		if backOff(ctx, count) {

@@ -37,6 +37,8 @@ type reader struct {
 	prefetchedReceipts []*Receipt
 	// releases has the requests that release the read locks.
 	releases []*pb.TransactionReadRequest
+	// selfWritten is a locked key that the function has written outside the transaction.
+	selfWritten string
 }
 
 // prefetch repeats the reads of an aborted attempt in one request. After a failure, the function sends its own.
@@ -122,27 +124,30 @@ func (r *reader) call(
 	return answer.GetRead(), err
 }
 
-// checkNotLocked rejects a plain write of a transaction's function that would wait for the function's own read locks.
-func (q requests) checkNotLocked(ctx context.Context, writes ...*pb.Write) error {
+// observePlainWrites notes if a transaction's function has waited for a plain write until its own read lock expired.
+func (q requests) observePlainWrites(ctx context.Context, writes ...*pb.Write) {
 	running, _ := ctx.Value(scopeKey{q.client}).(*scope)
 	if running == nil {
-		return nil
+		return
 	}
 	tx := running.tx
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	if tx.hasEnded {
-		return nil
-	}
-
 	for _, write := range writes {
-		if tx.reader.hasLocked(q.name, string(write.Key)) {
-			const format = "the function of a transaction writes %q outside it, and so invalidates its own read; " +
-				"this write was not applied, but those of earlier attempts were; write through In(tx)"
-			return newError(ErrInvalid, "INVALID", format, write.Key)
+		if !tx.hasEnded && tx.reader.hasLocked(q.name, string(write.Key)) {
+			tx.reader.selfWritten = string(write.Key)
 		}
 	}
-	return nil
+}
+
+// checkMayRetry fails after an abort that the function has caused itself, because each further attempt would too.
+func (r *reader) checkMayRetry() error {
+	if r.selfWritten == "" {
+		return nil
+	}
+	const format = "the function writes %q outside its transaction, which has read that key; " +
+		"the transaction was not applied, but the plain write of each attempt was; write through In(tx)"
+	return newError(ErrInvalid, "INVALID", format, r.selfWritten)
 }
 
 func (r *reader) hasLocked(keyspace, key string) bool {

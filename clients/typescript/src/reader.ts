@@ -40,6 +40,7 @@ export class Reader {
   private prefetched?: PrefetchedReads;
   /** The requests that release the read locks of this attempt. */
   private readonly releases: v1.ITransactionReadRequest[] = [];
+  private selfWritten?: Buffer;
 
   constructor(
     private readonly core: Core,
@@ -80,23 +81,27 @@ export class Reader {
     return this.send(keys, ranges);
   }
 
-  /** Rejects a plain write of the function that would wait for the function's own read locks. */
-  checkNotLocked(core: Core, keyspace: string, key: Buffer): void {
-    const isLocked = this.releases.some(
-      ({ keys, ranges }) =>
-        keys!.some((read) => read.keyspace === keyspace && key.equals(read.key!)) ||
-        ranges!.some((read) => read.keyspace === keyspace && covers(read, key)),
-    );
-    if (!isLocked || core !== this.core) return;
+  /** Notes if the function has waited for a plain write until its own read lock expired. */
+  observePlainWrites({ core, keyspace }: { core: Core; keyspace: string }, writes: { key: Buffer }[]): void {
+    if (core !== this.core) return;
+    const keys = this.releases.flatMap(({ keys }) => keys!).filter((read) => read.keyspace === keyspace);
+    const ranges = this.releases.flatMap(({ ranges }) => ranges!).filter((read) => read.keyspace === keyspace);
+    const isLocked = (key: Buffer) =>
+      keys.some((read) => key.equals(read.key!)) || ranges.some((read) => covers(read, key));
+    this.selfWritten ??= writes.find(({ key }) => isLocked(key))?.key;
+  }
 
-    const reason = `the function of a transaction writes ${showKey(key)} outside it, and so invalidates its own read`;
-    const effect = 'this write was not applied, but those of earlier attempts were';
-    throw invalid(`${reason}; ${effect}; write through the transaction, as in t.put(keyspace, ...)`);
+  /** Throws after an abort that the function has caused itself, because each further attempt would too. */
+  checkMayRetry(): void {
+    if (!this.selfWritten) return;
+    const reason = `the function writes ${showKey(this.selfWritten)} outside its transaction, which has read that key`;
+    const effect = 'the transaction was not applied, but the plain write of each attempt was';
+    throw invalid(`${reason}; ${effect}; write through the transaction, as in t.put(keyspace, key, value)`);
   }
 
   /** Releases the read locks in the background. */
   release(): void {
-    for (const read of this.releases.splice(0)) this.call(read, new Deadline(RELEASE_MS)).catch(() => {});
+    for (const read of this.releases) this.call(read, new Deadline(RELEASE_MS)).catch(() => {});
   }
 
   private async send(keys: Key[], ranges: v1.IRangeRead[], consistent?: boolean): Promise<Results> {

@@ -120,7 +120,6 @@ export class Requests {
     options: CallOptions,
     history = new History(),
   ): ReturnType<Requests['writeOne']> {
-    lockingReader.getStore()?.checkNotLocked(this.core, this.keyspace, write.key);
     // The write makes the known context obsolete, even if its response is lost.
     const known = this.session.takeContext(write.key);
     if (write.condition || write.context || write.increment) return this.writeOne(write, deadline, options, history);
@@ -144,8 +143,6 @@ export class Requests {
   /** Applies unconditional puts or deletes. Throws a `BatchError` if some of them fail. */
   async writeMany(writes: Write[], deadline: Deadline, options: CallOptions, history = new History()): Promise<void> {
     if (writes.length === 0) return;
-    const reader = lockingReader.getStore();
-    if (reader) for (const { key } of writes) reader.checkNotLocked(this.core, this.keyspace, key);
     if (writes.length > 1 && exceedsRequest(writes)) return this.writeInHalves(writes, deadline, options, history);
     const writeSingly = this.singleWriter(writes, deadline, options, history);
 
@@ -219,6 +216,7 @@ export class Requests {
   /** Sends writes in one request. Each item of the result has an outcome or an error. */
   async batch(writes: Write[], deadline: Deadline, options?: CallOptions, history = new History()) {
     const { answer, retries } = await this.send((fields) => ({ batchWrite: { writes, ...fields } }), deadline, history);
+    lockingReader.getStore()?.observePlainWrites(this, writes);
     for (const receipt of answer.batchWrite!.receipts) this.session.observe(receipt, options);
     return { items: answer.batchWrite!.items, retries };
   }
@@ -263,6 +261,7 @@ export class Requests {
       return { put: { keyspace, key, value, ttlMs, expiresAtMs, condition, context, idempotency, session } };
     };
     const { answer } = await this.send(operation, deadline, history);
+    lockingReader.getStore()?.observePlainWrites(this, [{ key }]);
 
     const { outcome, receipt: message } = answer.write!;
     const receipt = this.session.observe(message, options);

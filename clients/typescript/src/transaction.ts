@@ -529,6 +529,7 @@ export async function transact<T>(core: Core, work: Work<T>, options: CallOption
       return await transaction.run(work).finally(() => reader.release());
     } catch (cause) {
       if (!canRestart(cause)) throw cause;
+      reader.checkMayRetry();
 
       // Older transactions win conflicts, so every attempt keeps the age of the first one.
       firstAttempt ??= id;

@@ -326,9 +326,6 @@ class Access:
         is_new_id: bool = False,
     ) -> tuple[R, Retries]:
         """Sends all attempts of a write under one idempotency key."""
-        if reader := running_reader.get():
-            for write in request.writes if isinstance(request, kv.BatchWriteRequest) else [request]:
-                reader.check_not_locked(self.core, self.name, write.key)
 
         async def may_repeat() -> bool:
             # The response is not cached, because a keyspace can be dropped and created again with other options.
@@ -345,7 +342,11 @@ class Access:
         client_id = await self.core.client_id(deadline)
         sequence = client_id.begin_write(request.idempotency)
         try:
-            return await self.core.call(method, request, retries), retries
+            response = await self.core.call(method, request, retries)
+            if reader := running_reader.get():
+                for write in request.writes if isinstance(request, kv.BatchWriteRequest) else [request]:
+                    reader.observe_plain_write(self.core, self.name, write.key)
+            return response, retries
         except InvalidError as error:
             # No attempt was in doubt, so the write can take a new id.
             if error.code not in NEW_ID_CODES or is_new_id:

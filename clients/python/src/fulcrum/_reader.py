@@ -40,6 +40,7 @@ class Reader:
         self._prefetched_keys: dict[Place, txn.Observed] = {}
         self._prefetched_ranges: list[tuple[txn.RangeRead, txn.RangeRows]] = []
         self._releases: list[txn.TransactionReadRequest] = []
+        self._self_written = b""
 
     async def prefetch(self, aborted: "Reader", consistent: bool) -> None:
         """Repeats the reads of an aborted attempt in one request. After a failure, the function sends its own."""
@@ -67,23 +68,26 @@ class Reader:
                 return rows
         return (await self._send([], [read])).ranges[0]
 
-    def check_not_locked(self, core: Core, name: str, key: bytes) -> None:
-        """Rejects a plain write of the function that would wait for the function's own read locks."""
+    def observe_plain_write(self, core: Core, name: str, key: bytes) -> None:
+        """Notes if the function has waited for a plain write until its own read lock expired."""
         for locked in self._releases if core is self._core else ():
             ranges = (read for read in locked.ranges if read.keyspace == name and key.startswith(read.prefix))
             is_in_range = any(key >= read.start and (not read.end or key < read.end) for read in ranges)
             if is_in_range or txn.KeyRef(keyspace=name, key=key) in locked.keys:
-                reason = (
-                    f"the function of a transaction writes {shown(key)} outside it, and so invalidates its own read"
-                )
-                effect = "this write was not applied, but those of earlier attempts were"
-                raise InvalidError(f"{reason}; {effect}; write through the transaction, as in `t.put(keyspace, ...)`")
+                self._self_written = key
+
+    def check_may_retry(self) -> None:
+        """Raises after an abort that the function has caused itself, because each further attempt would too."""
+        if self._self_written:
+            reason = f"the function writes {shown(self._self_written)} outside its transaction, which has read that key"
+            effect = "the transaction was not applied, but the plain write of each attempt was"
+            advice = "write through the transaction, as in `t.put(keyspace, key, value)`"
+            raise InvalidError(f"{reason}; {effect}; {advice}")
 
     def release(self) -> None:
         """Releases the read locks in the background."""
         for request in self._releases:
             spawn(self._core.call(wire.READ, request, Retries(self._core.deadline(RELEASE_TIMEOUT))))
-        self._releases = []
 
     async def _send(
         self, keys: list[Place], ranges: list[txn.RangeRead], consistent: bool = False

@@ -484,6 +484,7 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
         except FulcrumError as error:
             if not _may_run_again(error):
                 raise
+            reader.check_may_retry()
             pause = backoff(attempt)
             if now() + 2 * pause >= deadline:
                 reason = f"gave up at attempt {attempt} ({error}); nothing was applied; retry with a longer timeout"
