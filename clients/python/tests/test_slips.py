@@ -93,21 +93,20 @@ def test_a_lock_has_no_keys_that_its_release_would_delete(fulcrum_keyspace: Any)
         lock.put("report", "")
 
 
-def test_a_thread_cannot_wait_for_the_lock_of_its_block(fulcrum_keyspace: Any) -> None:
-    with fulcrum_keyspace.lock("job") as lock, pytest.raises(InvalidError, match="not reentrant"):
-        fulcrum_keyspace.lock("job")
-    with fulcrum_keyspace.lock("job") as again:
-        assert again.token > lock.token
+def test_a_thread_stops_waiting_for_the_lock_of_its_block(fulcrum_router: str, fulcrum_keyspace: Any) -> None:
+    with fulcrum.connect(fulcrum_router, timeout=1) as db:
+        keys = db.keyspace(fulcrum_keyspace.name)
+        with keys.lock("job"), pytest.raises(InvalidError, match="not reentrant"):
+            keys.lock("job")
 
 
 async def test_only_another_task_can_wait_for_the_lock_of_a_block(
     runner: Any, fulcrum_router: str, fulcrum_keyspace: Any
 ) -> None:
-    async with fulcrum.aio.connect(fulcrum_router) as db:
+    async with fulcrum.aio.connect(fulcrum_router, timeout=1) as db:
         keys = db.keyspace(fulcrum_keyspace.name)
         async with keys.lock("job"):
             successor = asyncio.ensure_future(keys.lock("job"))
-            await keys.get("other")
             with pytest.raises(InvalidError, match="not reentrant"):
                 await keys.lock("job")
         await (await successor).release()

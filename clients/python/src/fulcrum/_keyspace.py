@@ -10,7 +10,7 @@ from fulcrum import _wire as wire, errors
 from fulcrum._access import Access, until_unchanged
 from fulcrum._codecs import Codec, M, V, codec_of
 from fulcrum._keys import Key, encode_key, encode_keys
-from fulcrum._lease import DEFAULT_TTL, Lease, Lock, acquire, check_not_nested, try_acquire
+from fulcrum._lease import DEFAULT_TTL, Lease, Lock, acquire, limit_if_nested, try_acquire
 from fulcrum._results import Batch, Counter, Deleted, Entry, Row, Written, receipt_of, values_of
 from fulcrum._runtime import Opening, Pending, deferred, now
 from fulcrum._session import Session
@@ -387,12 +387,10 @@ class Keyspace(Generic[V]):
         encoded = encode_key(key)
         data = self._lock_value(value)
 
-        def start() -> Pending[Lock]:
-            if timeout is None:
-                check_not_nested(self._access, encoded)
+        def wait(limit: float) -> Pending[Lock]:
             return acquire(self._access, encoded, data, ttl, limit)
 
-        return Opening(start)
+        return Opening(lambda: limit_if_nested(self._access, encoded, wait) if timeout is None else wait(limit))
 
     def try_lock(self, key: Key, *, value: Any = OMITTED, ttl: float = DEFAULT_TTL) -> Pending[Lock | None]:
         """Takes a lock if it is free, ahead of any waiting clients. Otherwise returns `None`.

@@ -7,6 +7,7 @@ import math
 import os
 import threading
 import weakref
+from collections.abc import Callable
 from typing import Any, Self, Unpack, cast
 
 from fulcrum import _wire as wire
@@ -243,12 +244,21 @@ def _block_of(access: Access, key: bytes) -> tuple[object, ...]:
     return access.core, access.name, key, threading.get_ident(), loop and asyncio.current_task(loop)
 
 
-def check_not_nested(access: Access, key: bytes) -> None:
-    """A thread or task that waits for the lock of its own `with` block would wait for ever."""
+def limit_if_nested(access: Access, key: bytes, wait: Callable[[float], Pending[Lock]]) -> Pending[Lock]:
+    """Waits without a limit, unless a `with` block of this thread or task holds the lock and so waits for this call.
+
+    That wait ends after the client's timeout. It cannot fail at once, because the block may have lost its lock.
+    """
+
+    async def nested() -> Lock:
+        try:
+            return await wait(access.core.deadline() - now())
+        except UnavailableError as error:
+            reason = f"an enclosing `with` block holds the lock {shown(key)}, and locks are not reentrant"
+            raise InvalidError(f"{reason}; it was not taken again; pass the held lock to the inner code") from error
+
     held = _blocks.get(_block_of(access, key))
-    if held and not (held.lost or held._is_released):
-        reason = f"an enclosing `with` block holds the lock {shown(key)}, and locks are not reentrant"
-        raise InvalidError(f"{reason}; it was not taken again; pass the held lock to the inner code")
+    return nested() if held and not (held.lost or held._is_released) else wait(math.inf)
 
 
 async def try_acquire(lock: Lock, key: bytes, value: bytes) -> Lock | None:
