@@ -185,5 +185,6 @@ func (q requests) batch(ctx context.Context, writes []*pb.Write) ([]*pb.BatchWri
 		return nil, nil, malformedResponse()
 	}
 	q.observe(ctx, answer.GetBatchWrite().Receipts...)
+	q.observePlainWrites(ctx, writes...)
 	return answer.GetBatchWrite().Items, r, nil
 }

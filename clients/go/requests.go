@@ -288,6 +288,7 @@ func (q requests) writeOne(ctx context.Context, write *pb.Write, causal []byte) 
 		return nil, malformedResponse()
 	}
 	q.observe(ctx, written.Receipt)
+	q.observePlainWrites(ctx, write)
 	if failed := written.Outcome.GetConditionFailed(); failed != nil {
 		return nil, conditionFailed(q.name, string(write.Key), failed.GetCurrentVersion())
 	}

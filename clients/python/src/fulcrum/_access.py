@@ -10,6 +10,7 @@ from fulcrum._codecs import BYTES, Codec
 from fulcrum._core import NEW_ID_CODES, Core, Retries, backoff
 from fulcrum._history import History
 from fulcrum._keys import shown
+from fulcrum._reader import running_reader
 from fulcrum._results import Batch, Entry, Row, Written, values_of
 from fulcrum._runtime import Closing, now
 from fulcrum._session import Session
@@ -341,7 +342,11 @@ class Access:
         client_id = await self.core.client_id(deadline)
         sequence = client_id.begin_write(request.idempotency)
         try:
-            return await self.core.call(method, request, retries), retries
+            response = await self.core.call(method, request, retries)
+            if reader := running_reader.get():
+                for write in request.writes if isinstance(request, kv.BatchWriteRequest) else [request]:
+                    reader.observe_plain_write(self.core, self.name, write.key)
+            return response, retries
         except InvalidError as error:
             # No attempt was in doubt, so the write can take a new id.
             if error.code not in NEW_ID_CODES or is_new_id:
@@ -358,7 +363,7 @@ class Access:
     def scan_request(self, prefix: bytes, options: ScanOptions) -> kv.ScanRequest:
         """Checks the options of a scan."""
         read = self.read_options(options, ScanOptions.__optional_keys__)
-        start, end, reverse, limit = wire.bounds(options)
+        start, end, reverse, limit = wire.bounds(prefix, options)
         request = kv.ScanRequest(keyspace=self.name, prefix=prefix, start=start, end=end, limit=limit, options=read)
         request.reverse = reverse
         request.keys_only = wire.flag("keys_only", options.get("keys_only", False))
