@@ -254,10 +254,15 @@ pub enum Command {
     ///
     /// A key of a leaderless keyspace can have siblings: several values that were written concurrently. The command
     /// then prints all of them, shows how to replace them, and exits with code 10.
-    #[command(after_help = "Example:\n  fulcrum get users alice --level bounded:500ms")]
+    #[command(
+        after_help = "Examples:\n  fulcrum get users alice --level bounded:500ms\n  fulcrum get files logo --raw"
+    )]
     Get(GetArgs),
     /// Write a key
-    #[command(after_help = "Examples:\n  fulcrum put users alice 1 --ttl 30m\n  fulcrum put carts alice pears --blind")]
+    #[command(
+        after_help = "Examples:\n  fulcrum put users alice 1 --ttl 30m\n  fulcrum put users alice 2 --keep-expiry\n  \
+                      fulcrum put carts alice pears --blind"
+    )]
     Put(PutArgs),
     /// Delete a key
     #[command(after_help = "Example:\n  fulcrum delete users alice")]
@@ -401,7 +406,7 @@ mod tests {
         assert!(place("Global options:") < place("--router"), "{help}");
         assert!(place("--router") < place("Global options for security:"), "{help}");
         assert!(place("Global options for security:") < place("--tls-ca"), "{help}");
-        assert!(place("--tls-ca") < place("Example:"), "{help}");
+        assert!(place("--tls-ca") < place("Examples:"), "{help}");
     }
 
     #[test]
@@ -451,6 +456,9 @@ mod tests {
             "fulcrum watch k --from EgoIARIGCgQIARAF --include-current",
             "fulcrum watch k --from nonsense",
             "fulcrum put k x v --ttl 0s",
+            "fulcrum put k x v --ttl 1s --keep-expiry",
+            "fulcrum cas k x v --expect-exists --ttl 1s --keep-expiry",
+            "fulcrum get k x --raw --hex",
             "fulcrum touch k x --ttl 0s",
             "fulcrum touch k x",
             "fulcrum put k x v --context 0a --blind",

@@ -118,8 +118,8 @@ pub enum ReplayAction {
     Same,
     /// Do nothing. The key was written after the lost and the surviving history diverged.
     WrittenSince,
-    /// The key has no value, and tombstones may have expired. The replay therefore cannot tell whether a client deleted
-    /// the key after the lost and the surviving history diverged. Contains the action to take if no client did.
+    /// The key has no value, and the replay cannot tell whether it had one when the histories diverged. Its tombstone
+    /// may have expired, or a lost put keeps an expiry that may have passed. Contains the action to take if it had none.
     Absent(Box<ReplayAction>),
 }
 
@@ -146,8 +146,12 @@ impl LostKey {
 
         let tombstones_gone =
             now_ms.saturating_sub(self.since_ms) > tombstone_retention.as_millis().try_into().unwrap_or(u64::MAX);
+
+        // A lost put may have kept the expiry of a value that has expired since. Its replay would never expire.
+        let may_have_expired = matches!(action, ReplayAction::Put { expires_at_ms: 0, .. })
+            && self.writes.iter().any(|write| write.op.mutation.is_put_keeping_expiry());
         match before {
-            None if tombstones_gone => ReplayAction::Absent(Box::new(action)),
+            None if tombstones_gone || may_have_expired => ReplayAction::Absent(Box::new(action)),
             _ => action,
         }
     }
@@ -343,6 +347,14 @@ mod tests {
         let left = ReplayAction::Put { value: "x".into(), expires_at_ms: 11_000 };
         assert_eq!(action(vec![(None, short())], Some(&old), 5000), left);
         assert_eq!(action(vec![(None, short())], None, 12_000), left, "the group judges expiry");
+    }
+
+    #[test]
+    fn a_lost_put_keeps_the_expiry_and_does_not_revive_an_expired_key() {
+        let lost = || vec![(None, op(Condition::None, Mutation::PutKeepingExpiry { value: "x".into() }))];
+        let old = VersionedValue { expires_at_ms: 9_000, ..value("old", 7) };
+        assert_eq!(action(lost(), Some(&old), 5000), ReplayAction::Put { value: "x".into(), expires_at_ms: 9_000 });
+        assert_eq!(action(lost(), None, 9_000), ReplayAction::Absent(Box::new(becomes("x"))));
     }
 
     #[test]

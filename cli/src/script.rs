@@ -41,8 +41,10 @@ pub enum Verb {
     Get,
     /// Read and print the keys with the prefix, and their values.
     Scan(ScanOptions),
-    /// Write this value.
+    /// Write this value, which never expires.
     Put(Bytes),
+    /// Write this value, and keep the expiry of the key.
+    PutKeepingExpiry(Bytes),
     /// Delete the key.
     Delete,
     /// Add to the counter.
@@ -160,7 +162,7 @@ fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCo
     let verb = match verb.text.as_str() {
         "get" => Verb::Get,
         "scan" => Verb::Scan(parse_scan_options(&mut words, encodings)?),
-        "put" => Verb::Put(parse_value(&words.require("the value")?, encodings)?),
+        "put" => parse_put(&mut words, encodings)?,
         "delete" => Verb::Delete,
         "increment" => parse_increment(&mut words)?,
         _ => Verb::If(parse_condition(&mut words, encodings)?),
@@ -168,6 +170,19 @@ fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCo
 
     words.require_end()?;
     Ok(Some(ScriptCommand { keyspace, key, verb }))
+}
+
+/// Parses `VALUE [keep-expiry]`.
+fn parse_put(words: &mut LineWords, encodings: ScriptEncodings) -> Result<Verb, SyntaxError> {
+    let value = parse_value(&words.require("the value")?, encodings)?;
+    match words.next() {
+        None => Ok(Verb::Put(value)),
+        Some(option) if option.text == "keep-expiry" => Ok(Verb::PutKeepingExpiry(value)),
+        Some(other) => {
+            let advice = "only `keep-expiry` may follow; quote a value that contains spaces";
+            Err(SyntaxError::at(other.column, format!("unexpected '{}': {advice}", excerpt(&other.text))))
+        }
+    }
 }
 
 /// Parses `[start KEY] [end KEY] [limit N] [reverse]`.
@@ -358,6 +373,7 @@ mod tests {
             put orders 'order 7' \"2\\tapples \\\"red\\\"\\\\\"\n\
             increment stock pears -2 ttl 1s at-least -5\n\
             scan orders {a}/ reverse limit 2 end {a}/9 start {a}/1\n\
+            put carts 7 keep-expiry keep-expiry\n\
             put orders a#1 ''";
         let scan = ScanOptions { start: "{a}/1".into(), end: "{a}/9".into(), limit: Some(2), reverse: true };
         assert_eq!(
@@ -376,6 +392,7 @@ mod tests {
                     Verb::Increment { by: -2, ttl: Some(Duration::from_secs(1)), at_least: Some(-5) }
                 ),
                 one("orders", "{a}/", Verb::Scan(scan)),
+                one("carts", "7", Verb::PutKeepingExpiry("keep-expiry".into())),
                 one("orders", "a#1", Verb::Put("".into())),
             ]
         );

@@ -223,7 +223,7 @@ pub struct ReplayArgs {
     /// Also replay writes that were never acknowledged
     #[arg(long)]
     pub never_acknowledged: bool,
-    /// Also restore keys that have no value now. They may have been deleted after the failover
+    /// Also restore keys that have no value now. They may have been deleted or have expired after the failover
     #[arg(long)]
     pub absent: bool,
     /// Write the changes instead of only showing them

@@ -85,6 +85,7 @@ const MISTAKES: &[Mistake] = &[
     mistake("scan delete-range", "--from --to --from-key", "`--start KEY` and `--end KEY` select a range"),
     mistake("put", "--if-version --if-absent --if-not-exists --nx --expect --expect-version --expect-absent", CAS),
     mistake("put cas increment touch", "--expire --expires --ex --lease", "`--ttl 30s` lets the value expire"),
+    mistake("put cas", "--keepttl --keep-ttl --ignore-lease", "`--keep-expiry` keeps the expiry of the key"),
     mistake("create scale", "--shards --partitions", "`--groups N` sets the number of shard groups"),
     mistake("alter", "--groups --shards", "`fulcrum keyspace scale KEYSPACE --groups 16` adds groups"),
     mistake("dev lab", "--port -p --host --address", "`--listen HOST:PORT` sets the address of the router"),

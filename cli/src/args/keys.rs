@@ -22,6 +22,9 @@ pub struct GetArgs {
     /// Encoding of the printed value
     #[command(flatten)]
     pub encoding: EncodingArgs,
+    /// Print exactly the bytes of the value, without a line break, also on a terminal. Siblings print nothing
+    #[arg(long, conflicts_with_all = ["hex", "base64"])]
+    pub raw: bool,
 }
 
 /// Arguments of `fulcrum put`.
@@ -36,9 +39,13 @@ pub struct PutArgs {
     /// Encoding of the given value
     #[command(flatten)]
     pub encoding: EncodingArgs,
-    /// Time to live: the value expires after this time
+    /// Time to live: the value expires after this time [default: it never expires, even if the key had an expiry]
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub ttl: Option<Duration>,
+    /// Keep the expiry of the value that this one replaces. If the key has no value, the new one never expires. Not in
+    /// leaderless keyspaces
+    #[arg(long, conflicts_with = "ttl")]
+    pub keep_expiry: bool,
     /// Which values the write replaces
     #[command(flatten)]
     pub causal: CausalArgs,
@@ -135,9 +142,12 @@ pub struct CasArgs {
     /// Write only if the key has a value
     #[arg(long, group = "expected")]
     pub expect_exists: bool,
-    /// Time to live: the value expires after this time
+    /// Time to live: the value expires after this time [default: it never expires, even if the key had an expiry]
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub ttl: Option<Duration>,
+    /// Keep the expiry of the value that this one replaces. If the key has no value, the new one never expires
+    #[arg(long, conflicts_with = "ttl")]
+    pub keep_expiry: bool,
 }
 
 /// Options that select a range of keys.

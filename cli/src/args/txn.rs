@@ -27,7 +27,8 @@ Script commands, one per line:
   get KEYSPACE KEY                  print the value
   scan KEYSPACE PREFIX              print the keys with a prefix that contains a whole partition key;
                                     `start KEY`, `end KEY`, `limit N` and `reverse` may follow
-  put KEYSPACE KEY VALUE            write the value
+  put KEYSPACE KEY VALUE            write the value, which never expires; if `keep-expiry` follows, the key
+                                    keeps its expiry
   delete KEYSPACE KEY               delete the key
   increment KEYSPACE KEY N          add to a counter; `at-least N` and `ttl TIME` may follow
   if KEYSPACE KEY exists            require that the key has a value

@@ -107,7 +107,7 @@ fn entry_lines(certificate: &Certificate, entry: &LostEntry) -> String {
     for write in &entry.writes {
         let key = show_key(&write.key);
         let line = match &write.mutation {
-            Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => {
+            Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } | Mutation::PutKeepingExpiry { value } => {
                 format!("  put {key} = {}\n", value.escape_ascii())
             }
             Mutation::Delete => format!("  delete {key}\n"),
@@ -146,7 +146,7 @@ fn write_json(write: &WriteOp) -> Value {
     key_fields(&mut object, &write.key);
 
     match &write.mutation {
-        Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => {
+        Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } | Mutation::PutKeepingExpiry { value } => {
             bytes_field(&mut object, "put", value, Encoding::Text);
         }
         Mutation::Delete => object["delete"] = true.into(),

@@ -1,6 +1,7 @@
 //! `fulcrum get`: prints only the value to standard output. `-v` adds the version, expiry and receipt.
 //!
-//! On a terminal, control characters are shown as escape sequences. A pipe or file receives the exact bytes.
+//! On a terminal, control characters are shown as escape sequences. A pipe or file receives the exact bytes, and a
+//! line break. `--raw` prints only the exact bytes.
 //!
 //! If a key of a leaderless keyspace has siblings, the command prints each value and exits with code 10. Standard error
 //! then shows the command that replaces the siblings.
@@ -18,6 +19,10 @@ use std::time::Duration;
 
 /// Reads a key.
 pub(crate) async fn run(context: &Context, args: &GetArgs) -> CommandResult {
+    if args.raw && context.json() {
+        return Err(CliError::usage("--raw contradicts -o json", "omit one of them"));
+    }
+
     // A read of the siblings works in every mode. An ordered keyspace returns at most one value.
     let key = args.key.bytes()?;
     let (client, session) = context.client_in_session().await?;
@@ -43,6 +48,9 @@ pub(crate) async fn run(context: &Context, args: &GetArgs) -> CommandResult {
     // Standard output gets only the values, one per line.
     for found in &result.values {
         match encoding {
+            // Siblings without separators would look like one value.
+            _ if args.raw && exit == Exit::Conflict => {}
+            _ if args.raw => print_raw(&found.value)?,
             Encoding::Text if std::io::stdout().is_terminal() => print(format!("{}\n", visible_lines(&found.value)))?,
             Encoding::Text => print_raw(&[&found.value[..], b"\n"].concat())?,
             _ => print(format!("{}\n", encoding.encode(&found.value)))?,

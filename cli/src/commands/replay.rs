@@ -57,7 +57,7 @@ enum KeyOutcome {
     Same,
     /// A client has changed the key since the failover.
     WrittenSince,
-    /// The key has no value, and a client may have deleted it. Only `--absent` restores it.
+    /// The key has no value, and may have been deleted or have expired. Only `--absent` restores it.
     Absent,
 }
 
@@ -367,8 +367,10 @@ fn show(context: &Context, args: &ReplayArgs, counts: &ReplayCounts) -> Result<(
     };
     text.push_str(&format!("no change needed: {}\n", number_of(counts.same, "key")));
     text += &unchanged_line(&counts.written_since, "written or deleted since the failover");
-    text +=
-        &unchanged_line(&counts.absent, "absent and possibly deleted since the failover (restore them with --absent)");
+    text += &unchanged_line(
+        &counts.absent,
+        "absent and possibly deleted or expired since the failover (restore them with --absent)",
+    );
     print(text)?;
 
     // Warn of writes that the replay may apply a second time.

@@ -41,6 +41,9 @@ pub(crate) async fn put(context: &Context, args: &PutArgs) -> CommandResult {
     if let Some(ttl) = args.ttl {
         put = put.expires_in(ttl);
     }
+    if args.keep_expiry {
+        put = put.keep_expiry();
+    }
     show(context, &session, Verb::Put, &args.key.describe(), put.await)
 }
 
@@ -54,6 +57,9 @@ pub(crate) async fn cas(context: &Context, args: &CasArgs) -> CommandResult {
     let mut put = keyspace.put(&key, value).only_if(condition);
     if let Some(ttl) = args.ttl {
         put = put.expires_in(ttl);
+    }
+    if args.keep_expiry {
+        put = put.keep_expiry();
     }
     show(context, &session, Verb::Cas, &args.key.describe(), put.await)
 }

@@ -354,6 +354,17 @@ fn tuple_keys_and_touch(dev: &DevProcess) {
 
     let before = dev.json(&["get", "copy", key]);
     assert_eq!(before["key_tuple"], key);
+    let script = format!("put copy '{key}' jam keep-expiry");
+    for command in [
+        &["put", "copy", key, "rice", "--keep-expiry"][..],
+        &["cas", "copy", key, "milk", "--expect", "rice", "--keep-expiry"],
+        &["txn", "run", "-e", &script],
+    ] {
+        dev.ok(command);
+        assert_eq!(dev.json(&["get", "copy", key])["expires_at_ms"], before["expires_at_ms"], "{command:?}");
+    }
+    assert_eq!(dev.ok(&["get", "copy", key, "--raw"]), "jam");
+    assert_eq!(dev.exit(&["get", "copy", key, "--raw", "-o", "json"]), Some(2));
     assert!(dev.ok(&["touch", "copy", key, "--ttl", "90m"]).starts_with("ok, kept for at least 1 h 30 min;"));
     assert!(text(&dev.run(&["get", "copy", key, "-v"]).stderr).contains(", expires in 1 h "));
     assert!(dev.json(&["get", "copy", key])["expires_at_ms"].as_u64() > before["expires_at_ms"].as_u64());

@@ -159,6 +159,7 @@ async fn a_moment_has_the_keyspaces_options_tokens_and_versions_of_its_time() {
     world.create("dropped");
     let leased = world.json("put orders leased 1 --ttl 1h")["version"].as_u64().unwrap();
     world.run("put orders deleted 1");
+    world.run("put orders edited 1 --ttl 1h");
     world.follow(&[]);
     world.run("token create shop --right orders:read");
     let with_token = world.await_moment();
@@ -168,6 +169,7 @@ async fn a_moment_has_the_keyspaces_options_tokens_and_versions_of_its_time() {
     world.await_moment();
     assert!(world.ends(2, "backup restore SERIES --keyspace dropped").contains("is not in the backup"));
     world.run("delete orders deleted");
+    world.run("put orders edited 2 --keep-expiry");
     let client = Client::connect(Config::new(world.cluster.router_address().to_string())).await.unwrap();
     let renewal = WriteOp::new("leased", Mutation::Renew { ttl: Duration::from_secs(7_200) });
     let renewal = WriteOp { condition: Condition::VersionIs(Version(leased)), ..renewal };
@@ -198,6 +200,8 @@ async fn a_moment_has_the_keyspaces_options_tokens_and_versions_of_its_time() {
     assert!(world.run("backup restore SERIES --as orders=newest --metadata").contains("these tokens: none"));
     assert_eq!(world.json("keyspace show newest")["options"]["max_bytes"], 1_000_000);
     assert_eq!(world.json("get newest leased")["expires_at_ms"], world.json("get orders leased")["expires_at_ms"]);
+    let kept_ms = world.json("get orders edited")["expires_at_ms"].as_u64().unwrap();
+    assert_eq!(world.json("get newest edited")["expires_at_ms"], kept_ms);
 
     // An interrupted restore has created this keyspace.
     world.create("continued --max-bytes 999TB");

@@ -50,6 +50,8 @@ fn siblings_are_shown_and_merged(dev: &DevProcess) {
     let mut values: Vec<&str> = values.lines().collect();
     values.sort_unstable();
     assert_eq!((got.status.code(), values), (Some(10), vec!["apples", "pears"]));
+    let raw = dev.run(&words("get carts alice --raw"));
+    assert_eq!((raw.status.code(), text(&raw.stdout).as_str()), (Some(10), ""));
     assert_eq!(dev.ok(&words("scan carts")).matches("2 siblings").count(), 2);
 
     // The suggested command replaces the two siblings, but not a later one.

@@ -26,7 +26,8 @@ impl Keyspace {
         Get::new(self, key.into_bytes())
     }
 
-    /// Sets the value of a key.
+    /// Sets the value of a key. By default, the value never expires, even if the key had an expiry. See
+    /// [`Write::expires_in`] and [`Write::keep_expiry`].
     ///
     /// # Errors
     /// See [`Write::send`].

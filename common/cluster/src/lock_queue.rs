@@ -40,7 +40,7 @@ pub(crate) fn is_entry_mutation(mutation: &Mutation) -> bool {
         Mutation::Put { value, ttl } => value.is_empty() && *ttl == Some(ENTRY_TTL),
         Mutation::Renew { ttl } => *ttl == ENTRY_TTL,
         Mutation::Delete => true,
-        Mutation::PutUntil { .. } | Mutation::Increment { .. } => false,
+        Mutation::PutUntil { .. } | Mutation::PutKeepingExpiry { .. } | Mutation::Increment { .. } => false,
     }
 }
 

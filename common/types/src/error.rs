@@ -558,6 +558,10 @@ impl fmt::Display for RequestError {
             RequestError::NotInMode { feature: Feature::Renewals, .. } => {
                 "the request was not applied; use a sync, raft or paxos keyspace"
             }
+            RequestError::NotInMode { feature: Feature::KeptExpiries, .. } => {
+                "the request was not applied; a replica can lack the current value, so read its expiry and put with \
+                 that, as `update` of the packages does"
+            }
             RequestError::NotInMode { feature, .. } if feature.needs_order() => {
                 "the request was not applied; use a sync, async, raft or paxos keyspace"
             }

@@ -63,6 +63,8 @@ pub enum Feature {
     Renewals,
     /// Snapshots. Their cut is a position in a log.
     Snapshots,
+    /// Puts that keep the key's expiry. Without an order of writes, the accepting replica can lack the current value.
+    KeptExpiries,
 }
 
 /// When replicas flush acknowledged writes to disk.
@@ -228,6 +230,7 @@ impl Feature {
             Feature::ExpiringCounters => "increments with a time to live",
             Feature::Renewals => "leases",
             Feature::Snapshots => "snapshots",
+            Feature::KeptExpiries => "puts that keep the expiry",
         }
     }
 

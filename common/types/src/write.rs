@@ -58,7 +58,7 @@ pub enum Mutation {
         /// The new value.
         #[serde(deserialize_with = "crate::codec::shared")]
         value: Bytes,
-        /// Time to live. `None` means that the value never expires.
+        /// Time to live. `None` means that the value never expires, even if the key had an expiry.
         ttl: Option<Duration>,
     },
     /// Sets the value until a fixed point in replicated time. Imports and restores use it to preserve a value's expiry.
@@ -86,6 +86,13 @@ pub enum Mutation {
         /// The value lives for at least this much longer. A value without an expiry gets none.
         ttl: Duration,
     },
+    /// Sets the value, which takes over the expiry of the value that it replaces. If the key has no value, the new one
+    /// never expires. Only ordered keyspaces have this put.
+    PutKeepingExpiry {
+        /// The new value.
+        #[serde(deserialize_with = "crate::codec::shared")]
+        value: Bytes,
+    },
 }
 
 impl Mutation {
@@ -100,6 +107,12 @@ impl Mutation {
     #[must_use]
     pub const fn increment(by: i64) -> Self {
         Mutation::Increment { by, ttl: None, at_least: None }
+    }
+
+    /// Whether this is a [`Mutation::PutKeepingExpiry`].
+    #[must_use]
+    pub const fn is_put_keeping_expiry(&self) -> bool {
+        matches!(self, Mutation::PutKeepingExpiry { .. })
     }
 
     /// The lower bound of an increment.
@@ -128,7 +141,9 @@ impl Mutation {
     #[must_use]
     pub fn value(&self) -> Option<&Bytes> {
         match self {
-            Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => Some(value),
+            Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } | Mutation::PutKeepingExpiry { value } => {
+                Some(value)
+            }
             Mutation::Delete | Mutation::Increment { .. } | Mutation::Renew { .. } => None,
         }
     }
@@ -145,6 +160,7 @@ impl Mutation {
         match self {
             Mutation::Put { ttl, .. } => ttl.map_or(NEVER, after),
             Mutation::PutUntil { expires_at_ms, .. } => (*expires_at_ms).max(1),
+            Mutation::PutKeepingExpiry { .. } => current_ms.unwrap_or(NEVER),
             Mutation::Delete => NEVER,
             Mutation::Increment { ttl, .. } => current_ms.unwrap_or_else(|| ttl.map_or(NEVER, after)),
             Mutation::Renew { ttl } => match current_ms {

@@ -42,6 +42,7 @@ impl WriteFingerprint {
                 self.number(3).number(by.cast_unsigned()).ttl(*ttl).optional(at_least.map(i64::cast_unsigned))
             }
             Mutation::Renew { ttl } => self.number(4).ttl(Some(*ttl)),
+            Mutation::PutKeepingExpiry { value } => self.number(5).bytes(value),
         }
     }
 
@@ -89,6 +90,7 @@ mod tests {
                 Mutation::Increment { by: 1, ttl: Some(ttl), at_least: None },
                 Mutation::Increment { by: 1, ttl: None, at_least: Some(number.into()) },
                 Mutation::Renew { ttl },
+                Mutation::PutKeepingExpiry { value: text.into() },
             ]);
         }
 

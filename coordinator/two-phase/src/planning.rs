@@ -85,6 +85,7 @@ mod tag {
     pub(super) const PUT: u8 = 3;
     pub(super) const DELETE: u8 = 4;
     pub(super) const PUT_UNTIL: u8 = 5;
+    pub(super) const PUT_KEEPING_EXPIRY: u8 = 6;
     pub(super) const INCREMENT: u8 = 16;
 }
 
@@ -198,6 +199,12 @@ impl<'a> PlanBuilder<'a> {
                 let placed = self.add_key(keyspace, &write.key, tag::PUT_UNTIL)?;
                 self.hash_and_count(value);
                 self.hash_number(*expires_at_ms);
+                placed
+            }
+            Mutation::PutKeepingExpiry { value } => {
+                validate_value(value)?;
+                let placed = self.add_key(keyspace, &write.key, tag::PUT_KEEPING_EXPIRY)?;
+                self.hash_and_count(value);
                 placed
             }
             Mutation::Delete => self.add_key(keyspace, &write.key, tag::DELETE)?,
@@ -382,6 +389,9 @@ mod tests {
         assert_eq!(of(again), once);
         assert_ne!(of(writes(vec![put("stock", "a")])), once);
         assert_ne!(of(writes(vec![put("orders", "b")])), once);
+        let mut keeping = put("orders", "a");
+        keeping.what.mutation = Mutation::PutKeepingExpiry { value: keeping.what.mutation.value().unwrap().clone() };
+        assert_ne!(of(writes(vec![keeping])), once);
         let second = Some(std::time::Duration::from_secs(1));
         let increments = [(1, None, None), (2, None, None), (1, second, None), (1, None, Some(0))];
         let fingerprints = increments.map(|(by, ttl, at_least)| {

@@ -67,7 +67,9 @@ fn with_keys<'a>(kind: Kind, keys: impl Iterator<Item = (&'a Bytes, String)>) ->
 /// The text that follows the key of a write, such as ` = tea`.
 fn mutation_suffix(mutation: &Mutation) -> String {
     match mutation {
-        Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => format!(" = {}", truncated(value)),
+        Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } | Mutation::PutKeepingExpiry { value } => {
+            format!(" = {}", truncated(value))
+        }
         Mutation::Increment { by, .. } => format!(" {by:+}"),
         Mutation::Delete => " deleted".to_owned(),
         Mutation::Renew { .. } => " renewed".to_owned(),

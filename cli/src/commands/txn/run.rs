@@ -101,6 +101,7 @@ async fn perform(txn: &Transaction, commands: &[ScriptCommand]) -> Result<ReadVa
                     reads.extend(rows.into_iter().map(|(key, value)| read(key, Some(value))));
                 }
                 Verb::Put(value) => drop(txn.put(keyspace, key, value)),
+                Verb::PutKeepingExpiry(value) => txn.put(keyspace, key, value).keep_expiry(),
                 Verb::Delete => txn.delete(keyspace, key),
                 Verb::Increment { by, ttl, at_least } => {
                     let mut increment = txn.increment(keyspace, key, *by);

@@ -176,7 +176,7 @@ impl<C: Codec> TypedKeyspace<C> {
         Typed::new(self.keyspace.watch(), &self.codec)
     }
 
-    /// Sets the value of a key.
+    /// Sets the value of a key. By default, the value never expires. See [`Keyspace::put`].
     ///
     /// # Errors
     /// [`Error::Codec`], or as for [`Write::send`].
@@ -196,7 +196,8 @@ impl<C: Codec> TypedKeyspace<C> {
         self.put(key, value).only_if(Condition::VersionIs(expected))
     }
 
-    /// Returns the request that sets any number of keys. See [`Keyspace::batch_write`].
+    /// Returns the request that sets any number of keys. The values never expire, unless
+    /// [`BatchWrite::keep_expiry`] follows. See [`Keyspace::batch_write`].
     ///
     /// # Errors
     /// [`Error::Codec`] if a value cannot be encoded.

@@ -76,6 +76,8 @@ impl Keyspace {
             let put = self.put(key, merge(&read.values)?).replacing(&read).within(attempts.time_left());
             let put = match ttl {
                 Some(ttl) => put.expires_in(ttl),
+                // A renewal after the read extends the expiry without failing the condition.
+                None if read.receipt.mode.is_ordered() => put.keep_expiry(),
                 None => put.expires_at_ms(latest_expiry_ms(&read.values)),
             };
 
@@ -163,9 +165,9 @@ fn merged_put(
 ) -> Result<Mutation, Error> {
     let stored = stored.map(|old| Sibling { value: old.value, written_at_ms: 0, expires_at_ms: old.expires_at_ms });
     let value = merge(stored.as_slice())?;
-    Ok(match (ttl, latest_expiry_ms(stored.as_slice())) {
-        (None, expires_at_ms @ 1..) => Mutation::PutUntil { value, expires_at_ms },
-        _ => Mutation::Put { value, ttl },
+    Ok(match ttl {
+        None => Mutation::PutKeepingExpiry { value },
+        Some(_) => Mutation::Put { value, ttl },
     })
 }
 

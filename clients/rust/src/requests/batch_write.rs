@@ -19,7 +19,7 @@ use crate::values::unfinished::UnfinishedWrite;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::key::{bytes_of, validate_batch};
-use fulcrum_types::{Condition, RequestError, WriteOp, WriteOutcome};
+use fulcrum_types::{Condition, Mutation, RequestError, WriteOp, WriteOutcome};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -62,6 +62,17 @@ impl<'a> BatchWrite<'a> {
     /// Sends the writes as they are, without reading contexts first. See [`Write::blind`](crate::Write::blind).
     pub fn blind(mut self) -> Self {
         self.is_blind = true;
+        self
+    }
+
+    /// Lets each put without an expiry of its own keep that of its key. By default, such a value never expires. See
+    /// [`Write::keep_expiry`](crate::Write::keep_expiry).
+    pub fn keep_expiry(mut self) -> Self {
+        for op in &mut self.ops {
+            if let Mutation::Put { value, ttl: None } = &op.mutation {
+                op.mutation = Mutation::PutKeepingExpiry { value: value.clone() };
+            }
+        }
         self
     }
 

@@ -102,7 +102,8 @@ impl<'a> Write<'a> {
     /// time of 0 is invalid, and so is an expiry of a delete.
     pub fn expires_in(mut self, after: Duration) -> Self {
         let (Mutation::Put { ttl, .. } | Mutation::Increment { ttl, .. }) = &mut self.op.mutation else {
-            let reason = "`expires_in` fits no delete and no put with `expires_at_ms`; nothing was written; omit it";
+            let reason = "`expires_in` fits no delete, and no put with `expires_at_ms` or `keep_expiry`; nothing was \
+                          written; omit it";
             return self.failing_with(Error::invalid(reason));
         };
         *ttl = Some(after);
@@ -133,6 +134,19 @@ impl<'a> Write<'a> {
         if expires_at_ms > 0 {
             self.op.mutation = Mutation::PutUntil { value: value.clone(), expires_at_ms };
         }
+        self
+    }
+
+    /// Lets the value expire when the value that it replaces would have expired. If the key has no value, the new one
+    /// never expires. [`Condition::Exists`] prevents that.
+    ///
+    /// It is valid only for a put without another expiry. In a leaderless keyspace, use [`Keyspace::update`].
+    pub fn keep_expiry(mut self) -> Self {
+        let (Mutation::Put { value, ttl: None } | Mutation::PutKeepingExpiry { value }) = &self.op.mutation else {
+            let reason = "`keep_expiry` fits only a put without another expiry; nothing was written; omit one of them";
+            return self.failing_with(Error::invalid(reason));
+        };
+        self.op.mutation = Mutation::PutKeepingExpiry { value: value.clone() };
         self
     }
 

@@ -47,12 +47,14 @@ impl SingleKeyWrite {
 impl TryFrom<v1::PutRequest> for SingleKeyWrite {
     type Error = RequestError;
     fn try_from(wire: v1::PutRequest) -> Result<Self, RequestError> {
+        let v1::PutRequest { value, ttl_ms, expires_at_ms, keep_expiry, .. } = wire;
+        let put = v1::write::Put { value, ttl_ms, expires_at_ms, keep_expiry };
         Ok(Self {
             keyspace: wire.keyspace,
             op: WriteOp {
                 key: wire.key,
                 condition: types::condition(wire.condition),
-                mutation: types::mutation(wire.value, wire.ttl_ms, wire.expires_at_ms)?,
+                mutation: types::mutation(put)?,
                 context: wire.context,
             },
             idempotency: wire.idempotency.map(TryInto::try_into).transpose()?,

@@ -489,6 +489,7 @@ mod tests {
         let condition = |condition| named(KeyCondition { key: key(), condition });
         let write = |mutation| named(KeyWrite { key: key(), mutation });
         let put = Mutation::Put { value: Bytes::from_static(b"v"), ttl: Some(Duration::from_millis(9)) };
+        let keeping = Mutation::PutKeepingExpiry { value: Bytes::from_static(b"v") };
         let increment = Mutation::Increment { by: -3, ttl: Some(Duration::from_millis(8)), at_least: Some(0) };
         CommitRequest {
             id: attempt(2),
@@ -501,7 +502,7 @@ mod tests {
                 condition(Condition::VersionIs(Version(6))),
                 condition(Condition::ValueIs(Bytes::from_static(b"w"))),
             ],
-            writes: vec![write(put), write(Mutation::Delete), write(increment)],
+            writes: vec![write(put), write(Mutation::Delete), write(increment), write(keeping)],
             session: session(),
         }
     }
@@ -602,6 +603,17 @@ mod tests {
         let expected = KeyCondition { key: key(), condition: Condition::Exists };
         assert_eq!(request.conditions.last(), Some(&named(expected)));
         assert_eq!((request.conditions.len(), request.writes.len()), (5, 1));
+    }
+
+    #[test]
+    fn a_put_that_keeps_the_expiry_can_have_no_other_expiry() {
+        for (ttl_ms, expires_at_ms) in [(1, 0), (0, u64::MAX)] {
+            let put = v1::write::Put { ttl_ms, expires_at_ms, keep_expiry: true, ..Default::default() };
+            let write = v1::Write { mutation: Some(v1::write::Mutation::Put(put)), ..Default::default() };
+            let mut wire = v1::CommitRequest::from(commit());
+            wire.writes = vec![commit_request::KeyWrite { keyspace: "orders".into(), write: Some(write) }];
+            assert!(CommitRequest::try_from(wire).unwrap_err().to_string().contains("keep_expiry contradicts"));
+        }
     }
 
     #[test]

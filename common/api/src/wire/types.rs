@@ -5,7 +5,6 @@
 
 use super::leaderless::{clock_from_wire, clock_to_wire};
 use super::{Malformed, v1};
-use bytes::Bytes;
 use fulcrum_cluster::limits::MIN_EXPIRES_AT_MS;
 use fulcrum_cluster::rights::{Grant, Scope};
 use fulcrum_types::{
@@ -372,11 +371,18 @@ impl From<WriteOp> for v1::Write {
     fn from(op: WriteOp) -> Self {
         let mutation = match op.mutation {
             Mutation::Put { value, ttl } => {
-                v1::write::Mutation::Put(v1::write::Put { value, ttl_ms: ttl_to_wire(ttl), expires_at_ms: 0 })
+                v1::write::Mutation::Put(v1::write::Put { value, ttl_ms: ttl_to_wire(ttl), ..Default::default() })
             }
             Mutation::PutUntil { value, expires_at_ms } => {
                 // On the wire, 0 would mean that the value never expires.
-                v1::write::Mutation::Put(v1::write::Put { value, ttl_ms: 0, expires_at_ms: expires_at_ms.max(1) })
+                v1::write::Mutation::Put(v1::write::Put {
+                    value,
+                    expires_at_ms: expires_at_ms.max(1),
+                    ..Default::default()
+                })
+            }
+            Mutation::PutKeepingExpiry { value } => {
+                v1::write::Mutation::Put(v1::write::Put { value, keep_expiry: true, ..Default::default() })
             }
             Mutation::Delete => v1::write::Mutation::Delete(v1::write::Delete {}),
             Mutation::Increment { by, ttl, at_least } => {
@@ -392,7 +398,7 @@ impl TryFrom<v1::Write> for WriteOp {
     type Error = Malformed;
     fn try_from(wire: v1::Write) -> Result<Self, Malformed> {
         let mutation = match wire.mutation {
-            Some(v1::write::Mutation::Put(put)) => mutation(put.value, put.ttl_ms, put.expires_at_ms)?,
+            Some(v1::write::Mutation::Put(put)) => mutation(put)?,
             Some(v1::write::Mutation::Delete(_)) => Mutation::Delete,
             Some(v1::write::Mutation::Increment(v1::write::Increment { by, ttl_ms, at_least })) => {
                 Mutation::Increment { by, ttl: ttl(ttl_ms), at_least }
@@ -404,12 +410,17 @@ impl TryFrom<v1::Write> for WriteOp {
     }
 }
 
-/// Creates a put that expires after `ttl_ms` or at `expires_at_ms`. If both are 0, the value never expires.
+/// Converts a put. Without one of its three options for the expiry, the value never expires.
 ///
 /// # Errors
-/// If both times are set, or if `expires_at_ms` is in another unit.
-pub fn mutation(value: Bytes, ttl_ms: u64, expires_at_ms: u64) -> Result<Mutation, Malformed> {
+/// If several options are set, or if `expires_at_ms` is in another unit.
+pub fn mutation(put: v1::write::Put) -> Result<Mutation, Malformed> {
+    let v1::write::Put { value, ttl_ms, expires_at_ms, keep_expiry } = put;
     match (ttl_ms, expires_at_ms) {
+        (0, 0) if keep_expiry => Ok(Mutation::PutKeepingExpiry { value }),
+        _ if keep_expiry => Err(Malformed(
+            "keep_expiry contradicts ttl_ms and expires_at_ms; nothing was written; set only one of them".into(),
+        )),
         (ttl_ms, 0) => Ok(Mutation::Put { value, ttl: ttl(ttl_ms) }),
         (0, ..MIN_EXPIRES_AT_MS) => Err(Malformed(format!(
             "expires_at_ms {expires_at_ms} is decades in the past; nothing was written; use milliseconds since \

@@ -144,6 +144,7 @@ impl Keyspace {
         // These features need an order of writes.
         self.reject_if(op.condition != Condition::None || op.mutation.at_least().is_some(), Feature::Conditions)?;
         self.reject_if(matches!(op.mutation, Mutation::Increment { ttl: Some(_), .. }), Feature::ExpiringCounters)?;
+        self.reject_if(op.mutation.is_put_keeping_expiry(), Feature::KeptExpiries)?;
         options.check_quorum("write_quorum", quorum, options.write_quorum)?;
 
         // A keyspace holds either only counters or none.

@@ -199,6 +199,8 @@ impl Runner<'_> {
                 let put = t.put(keyspace, key, text(step, "value"));
                 if let Some(ttl) = ttl(step) {
                     put.expires_in(ttl);
+                } else if step["keep_expiry"] == true {
+                    put.keep_expiry();
                 }
             }
             "delete" => t.delete(keyspace, key),
@@ -206,6 +208,9 @@ impl Runner<'_> {
                 let mut increment = t.increment(keyspace, key, step["by"].as_i64().unwrap());
                 if let Some(bound) = step["at_least"].as_i64() {
                     increment.at_least(bound);
+                }
+                if let Some(ttl) = ttl(step) {
+                    increment.expires_in(ttl);
                 }
             }
             "fence" => t.fence(&self.locks.borrow()[text(step, "name")]),
@@ -251,7 +256,7 @@ async fn get(mut get: Get<'_>, step: &Value) -> Result<Value, Error> {
     };
     let (value, expires, mode) = (utf8(&found.value), found.expires_at_ms > 0, got.receipt.mode.to_string());
     Ok(json!({
-        "value": value, "version": found.version.0, "expires": expires,
+        "value": value, "version": found.version.0, "expires": expires, "expires_at_ms": found.expires_at_ms,
         "mode": mode, "asked": asked, "lowered": got.receipt.lowered,
     }))
 }
@@ -265,6 +270,9 @@ async fn write(mut write: Write<'_>, step: &Value) -> Result<Value, Error> {
     };
     if let Some(ttl) = ttl(step) {
         write = write.expires_in(ttl);
+    }
+    if step["keep_expiry"] == true {
+        write = write.keep_expiry();
     }
     if let Some(bound) = step["at_least"].as_i64() {
         write = write.at_least(bound);
@@ -283,11 +291,12 @@ async fn write(mut write: Write<'_>, step: &Value) -> Result<Value, Error> {
 
 async fn write_many(keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
     let puts = step["values"].as_object().into_iter().flatten().map(|(key, value)| {
-        WriteOp::new(key.clone(), Mutation::Put { value: value.as_str().unwrap().to_owned().into(), ttl: None })
+        WriteOp::new(key.clone(), Mutation::Put { value: value.as_str().unwrap().to_owned().into(), ttl: ttl(step) })
     });
     let deletes =
         list(&step["keys"]).iter().map(|key| WriteOp::new(key.as_str().unwrap().to_owned(), Mutation::Delete));
-    let written = keyspace.batch_write(puts.chain(deletes)).await?;
+    let batch = keyspace.batch_write(puts.chain(deletes));
+    let written = if step["keep_expiry"] == true { batch.keep_expiry() } else { batch }.await?;
     assert!(written.items.iter().all(Result::is_ok), "{written:?}");
     Ok(json!({}))
 }

@@ -176,6 +176,20 @@ impl AttemptContents {
         }
     }
 
+    pub(super) fn buffered_write(&self, key: &NamedKey) -> Option<&Mutation> {
+        self.writes.get(key)
+    }
+
+    /// Makes a buffered put keep the expiry that the key had after the `earlier` write, which the put has replaced.
+    pub(super) fn keep_expiry(&mut self, key: &NamedKey, earlier: Option<&Mutation>) {
+        let Some(put) = self.writes.get_mut(key) else { return };
+        let Some(value) = put.value().cloned() else { return };
+        match increment::put_keeping_expiry(earlier, value, self.reads.get(key)) {
+            Ok(keeping) => *put = keeping,
+            Err(error) => self.fail(&error),
+        }
+    }
+
     /// Counts the buffered deletes in a range.
     pub(super) fn deletes_in(&self, keyspace: &str, range: &KeyRange) -> usize {
         self.writes

@@ -18,10 +18,12 @@ pub struct Transaction {
     pub(super) attempt: Arc<Attempt>,
 }
 
-/// A buffered put. Use it to set a time to live.
+/// A buffered put. Use it to set a time to live, or to keep the key's expiry.
 pub struct Put<'a> {
     attempt: &'a Attempt,
     key: NamedKey,
+    /// The buffered write that this put has replaced.
+    earlier: Option<Mutation>,
 }
 
 impl Transaction {
@@ -61,11 +63,15 @@ impl Transaction {
     }
 
     /// Sets the value of a key when the transaction commits. The group of the first written key records the decision.
+    ///
+    /// By default, the value never expires, even if the key had an expiry. See [`Put::keep_expiry`].
     pub fn put(&self, keyspace: &str, key: impl IntoBytes, value: impl IntoBytes) -> Put<'_> {
         let key = named_key(keyspace, key);
         let value = value.into_bytes();
-        self.attempt.contents().write(key.clone(), Mutation::Put { value, ttl: None });
-        Put { attempt: &self.attempt, key }
+        let mut contents = self.attempt.contents();
+        let earlier = contents.buffered_write(&key).cloned();
+        contents.write(key.clone(), Mutation::Put { value, ttl: None });
+        Put { attempt: &self.attempt, key, earlier }
     }
 
     /// Deletes a key when the transaction commits.
@@ -137,6 +143,14 @@ impl Put<'_> {
     /// Lets the value expire after this time, measured by the group's replicated time.
     pub fn expires_in(self, after: Duration) {
         self.attempt.contents().set_ttl(&self.key, after);
+    }
+
+    /// Keeps the expiry that the key has after the transaction's earlier writes. If the key has no value, the new one
+    /// never expires.
+    ///
+    /// After an increment with a time to live, first get the key. Otherwise the result is [`Error::Config`].
+    pub fn keep_expiry(self) {
+        self.attempt.contents().keep_expiry(&self.key, self.earlier.as_ref());
     }
 }
 

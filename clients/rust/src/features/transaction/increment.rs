@@ -5,7 +5,8 @@
 //! | increment by 2 | increment by 3 | increment by 5 |
 //! | put `7` | increment by 3 | put `10` |
 //! | delete | increment by 3 | put `3` |
-//! | any | put or delete | the later write |
+//! | put with a time to live | put that keeps the expiry | the later value, with that time to live |
+//! | any | other put or delete | the later write |
 
 use crate::values::error::Error;
 use bytes::Bytes;
@@ -43,11 +44,11 @@ pub(super) fn combine(earlier: &Mutation, later: Mutation, read: Option<&Observe
         // After a put or delete, the client knows the counter and can compute the result itself.
         (_, Mutation::Increment { by, ttl, at_least }) => {
             let counter = add(earlier.value(), by)?;
-            let ttl = match earlier {
-                Mutation::Put { ttl, .. } => *ttl,
-                _ => ttl,
+            let value = counter.to_string().into();
+            let mutation = match earlier {
+                Mutation::Delete => Mutation::Put { value, ttl },
+                _ => put_keeping_expiry(Some(earlier), value, read)?,
             };
-            let mutation = Mutation::Put { value: counter.to_string().into(), ttl };
             Ok(CombinedWrite { mutation, bounds_hold: at_least.is_none_or(|bound| counter >= bound) })
         }
 
@@ -61,6 +62,28 @@ pub(super) fn combine(earlier: &Mutation, later: Mutation, read: Option<&Observe
         }
 
         (_, mutation) => Ok(CombinedWrite { mutation, bounds_hold: true }),
+    }
+}
+
+/// Returns the put of `value` that keeps the expiry that a key has after the transaction's `earlier` write.
+pub(super) fn put_keeping_expiry(
+    earlier: Option<&Mutation>,
+    value: Bytes,
+    read: Option<&Observed>,
+) -> Result<Mutation, Error> {
+    match earlier {
+        Some(Mutation::Delete) => Ok(Mutation::put(value)),
+        Some(&Mutation::Put { ttl, .. }) => Ok(Mutation::Put { value, ttl }),
+
+        // The time to live of an increment applies only if the increment creates the key.
+        Some(&Mutation::Increment { ttl: ttl @ Some(_), .. }) => {
+            let reason = "a put keeps the expiry of an increment with a time to live, which depends on whether the key \
+                          exists; nothing was applied; get the key before the put";
+            let read = read.ok_or_else(|| Error::Config { reason: reason.into() })?;
+            Ok(if read.value.is_some() { Mutation::PutKeepingExpiry { value } } else { Mutation::Put { value, ttl } })
+        }
+
+        _ => Ok(Mutation::PutKeepingExpiry { value }),
     }
 }
 
@@ -108,6 +131,17 @@ mod tests {
         assert_eq!(overwrite(Some(&one)).unwrap(), CombinedWrite { mutation: Mutation::Delete, bounds_hold: true });
         assert_eq!(overwrite(Some(&absent)).unwrap(), CombinedWrite { mutation: Mutation::Delete, bounds_hold: false });
         assert_eq!(overwrite(None).unwrap_err().code(), "CONFIG");
+    }
+
+    #[test]
+    fn the_expiry_after_an_increment_with_a_time_to_live_depends_on_the_read_value() {
+        let keep = |read| put_keeping_expiry(Some(&increment(1, SECOND, None)), "v".into(), read);
+        let version = Version(1);
+        let one = Observed { version, value: Some(VersionedValue { value: "1".into(), version, expires_at_ms: 0 }) };
+        let absent = Observed { version, value: None };
+        assert_eq!(keep(Some(&one)).unwrap(), Mutation::PutKeepingExpiry { value: "v".into() });
+        assert_eq!(keep(Some(&absent)).unwrap(), put("v", SECOND));
+        assert_eq!(keep(None).unwrap_err().code(), "CONFIG");
     }
 
     #[test]

@@ -46,6 +46,7 @@ struct CommitStep {
 enum StepAction {
     Check(Condition),
     Write(Mutation),
+    PutKeepingExpiry(Bytes),
 }
 
 impl Commit {
@@ -56,7 +57,7 @@ impl Commit {
     options!();
 
     /// Sets the value of a key. The group of the first written key records the decision. If a key is written twice, the
-    /// last write wins.
+    /// last write wins. The value never expires, even if the key had an expiry.
     pub fn put(self, keyspace: &str, key: impl IntoBytes, value: impl IntoBytes) -> Self {
         let value = value.into_bytes();
         self.step(keyspace, key, StepAction::Write(Mutation::Put { value, ttl: None }))
@@ -67,6 +68,11 @@ impl Commit {
         let value = value.into_bytes();
         let ttl = Some(after);
         self.step(keyspace, key, StepAction::Write(Mutation::Put { value, ttl }))
+    }
+
+    /// Sets the value of a key, and keeps its expiry. See [`Put::keep_expiry`](super::handle::Put::keep_expiry).
+    pub fn put_keeping_expiry(self, keyspace: &str, key: impl IntoBytes, value: impl IntoBytes) -> Self {
+        self.step(keyspace, key, StepAction::PutKeepingExpiry(value.into_bytes()))
     }
 
     /// Deletes a key.
@@ -141,6 +147,7 @@ impl CommitStep {
         match &self.action {
             StepAction::Check(condition) => transaction.only_if(&self.keyspace, &self.key, condition.clone()),
             StepAction::Write(mutation) => transaction.write(&self.keyspace, &self.key, mutation.clone()),
+            StepAction::PutKeepingExpiry(value) => transaction.put(&self.keyspace, &self.key, value).keep_expiry(),
         }
     }
 }

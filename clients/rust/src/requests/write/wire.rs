@@ -15,6 +15,9 @@ impl Write<'_> {
             Mutation::PutUntil { ref value, expires_at_ms } => {
                 Op::Put(v1::PutRequest { expires_at_ms, ..self.put_request(value, idempotency) })
             }
+            Mutation::PutKeepingExpiry { ref value } => {
+                Op::Put(v1::PutRequest { keep_expiry: true, ..self.put_request(value, idempotency) })
+            }
 
             Mutation::Delete => Op::Delete(v1::DeleteRequest {
                 keyspace: self.keyspace.name.clone(),
@@ -49,6 +52,7 @@ impl Write<'_> {
             value: value.clone(),
             ttl_ms: 0,
             expires_at_ms: 0,
+            keep_expiry: false,
             condition: condition_to_wire(self.op.condition.clone()),
             idempotency: Some(idempotency),
             session: self.options.session_token(),

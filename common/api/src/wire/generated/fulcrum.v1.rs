@@ -226,10 +226,13 @@ pub mod write {
         /// Time to live in milliseconds. If 0, `expires_at_ms` applies.
         #[prost(uint64, tag = "2")]
         pub ttl_ms: u64,
-        /// Expiry in milliseconds since the Unix epoch. Set at most one of `ttl_ms` and `expires_at_ms`. If both are 0, the
-        /// value never expires.
+        /// Expiry in milliseconds since the Unix epoch. Set at most one of `ttl_ms`, `expires_at_ms` and `keep_expiry`.
+        /// Without them, the value never expires, even if the value that it replaces had an expiry.
         #[prost(uint64, tag = "3")]
         pub expires_at_ms: u64,
+        /// See PutRequest.
+        #[prost(bool, tag = "4")]
+        pub keep_expiry: bool,
     }
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Delete {}
@@ -1128,8 +1131,8 @@ pub struct PutRequest {
     pub idempotency: ::core::option::Option<IdempotencyKey>,
     #[prost(message, optional, tag = "7")]
     pub session: ::core::option::Option<SessionToken>,
-    /// Expiry in milliseconds since the Unix epoch. Set at most one of `ttl_ms` and `expires_at_ms`. If both are 0, the
-    /// value never expires.
+    /// Expiry in milliseconds since the Unix epoch. Set at most one of `ttl_ms`, `expires_at_ms` and `keep_expiry`.
+    /// Without them, the value never expires, even if the value that it replaces had an expiry.
     #[prost(uint64, tag = "8")]
     pub expires_at_ms: u64,
     /// `leaderless`: the causal context from a read or write of the key. The put replaces only the values that the context
@@ -1140,6 +1143,10 @@ pub struct PutRequest {
     /// also the minimum.
     #[prost(uint32, tag = "10")]
     pub write_quorum: u32,
+    /// The value expires when the value that it replaces would have expired. If the key has no value, the new one never
+    /// expires. The condition `exists` prevents that. Not in `leaderless` keyspaces.
+    #[prost(bool, tag = "11")]
+    pub keep_expiry: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DeleteRequest {
@@ -1733,6 +1740,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("fulcrum.v1.Kv", "Get"));
             crate::wire::unary::call(&mut self.inner, req, path, codec).await
         }
+        /// Sets the value of a key. By default, the value never expires, and the key loses its expiry.
         pub async fn put(
             &mut self,
             request: impl tonic::IntoRequest<super::PutRequest>,
@@ -2083,6 +2091,7 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::GetRequest>,
         ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status>;
+        /// Sets the value of a key. By default, the value never expires, and the key loses its expiry.
         async fn put(
             &self,
             request: tonic::Request<super::PutRequest>,

@@ -50,7 +50,9 @@ impl<'a> RequestEffect<'a> {
         // Only the first write of a key replaces its stored value.
         let old_bytes = if self.replaced.contains_key(key) { 0 } else { found_bytes };
         let new_bytes = match mutation {
-            Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => (key.len() + value.len()) as u64,
+            Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } | Mutation::PutKeepingExpiry { value } => {
+                (key.len() + value.len()) as u64
+            }
             Mutation::Delete => 0,
             Mutation::Increment { by, .. } if found_bytes == 0 => (key.len() + by.to_string().len()) as u64,
             // A counter grows to at most 20 bytes.

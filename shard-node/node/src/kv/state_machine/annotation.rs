@@ -19,6 +19,8 @@ pub(super) struct EntryAnnotation {
     pub(super) unchanged: Vec<u32>,
     /// Increments that took effect, in order: the index of the write within the entry, and the key's new record.
     pub(super) incremented: Vec<(u32, ValueRecord)>,
+    /// Puts that kept an expiry, in order: the index of the write, and that expiry.
+    pub(super) kept_expiries: Vec<(u32, u64)>,
     /// Renewals that took effect, in order: the index of the write, the value's version, and its new expiry.
     pub(super) renewed: Vec<(u32, Version, u64)>,
     /// Writes that replaced an expired value: the index of the write within the entry, and the version of the expired

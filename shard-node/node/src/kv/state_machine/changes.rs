@@ -108,6 +108,7 @@ impl ChangeList<'_> {
     /// Adds the changes of a command's writes. The annotation refers to each write by its number.
     fn add_writes(&mut self, ops: Vec<WriteOp>, version: Version, annotation: &EntryAnnotation) {
         let mut incremented = annotation.incremented.iter().peekable();
+        let mut kept_expiries = annotation.kept_expiries.iter().peekable();
         let mut renewed = annotation.renewed.iter().peekable();
         for (number, op) in (0u32..).zip(ops) {
             // A write can replace an expired value that the sweep has not removed yet. Watches see that expiry first.
@@ -127,11 +128,12 @@ impl ChangeList<'_> {
                 continue;
             }
 
+            let kept_ms = kept_expiries.next_if(|(write, _)| *write == number).map(|(_, kept_ms)| *kept_ms);
             let kind = match op.mutation.value() {
                 Some(value) => ChangeKind::Put(VersionedValue {
                     value: value.clone(),
                     version,
-                    expires_at_ms: op.mutation.expires_at_ms(self.entry.time.0, None),
+                    expires_at_ms: op.mutation.expires_at_ms(self.entry.time.0, kept_ms),
                 }),
                 None => ChangeKind::Delete { version },
             };

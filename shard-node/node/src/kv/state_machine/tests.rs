@@ -5,6 +5,7 @@ mod coalesced;
 mod data_directory;
 mod encodings;
 mod increments;
+mod kept_expiries;
 mod large_values;
 mod leases;
 mod renewals;
@@ -124,6 +125,10 @@ fn put_for(key: &'static str, value: &'static str, ms: u64) -> WriteOp {
         mutation: Mutation::Put { value: value.into(), ttl },
         context: Default::default(),
     }
+}
+
+fn put_keeping_expiry(key: &'static str, value: &'static str) -> WriteOp {
+    WriteOp::new(key, Mutation::PutKeepingExpiry { value: value.into() })
 }
 
 fn delete(key: &'static str) -> WriteOp {

@@ -7,7 +7,7 @@ use super::due::DueEntry;
 use super::expiry_clock::{ExpiryClock, lease_ms};
 use super::moment::Moment;
 use super::ownership::Ownership;
-use super::value::{Content, Summary, ValueRecord};
+use super::value::{Content, NO_EXPIRY, Summary, ValueRecord};
 use super::values::Values;
 use bytes::Bytes;
 use fulcrum_storage::{Space, StorageError, Store, put_annotation};
@@ -98,6 +98,9 @@ impl<'a> EntryWriter<'a> {
         if current.is_none() && op.mutation == Mutation::Delete {
             self.annotation.unchanged.push(number);
         }
+        if op.mutation.is_put_keeping_expiry() && record.due_ms() != NO_EXPIRY {
+            self.annotation.kept_expiries.push((number, record.due_ms()));
+        }
         if op.is_increment() {
             self.annotation.incremented.push((number, record));
         }
@@ -129,8 +132,8 @@ impl<'a> EntryWriter<'a> {
         let replaced = self.values.read_header(self.store, key)?;
         self.replace(key, &replaced, &record);
 
-        // An increment keeps the expiry time of the old counter. If that time has passed, watches must see only the
-        // expiry of the new counter.
+        // An increment or a put can keep the expiry time of the old value. If that time has passed, watches must see
+        // only the expiry of the new value.
         let is_delete = matches!(record.content, Content::Tombstone { .. });
         let keeps_expiry = !is_delete && record.due_ms() == replaced.due_ms;
         let deletes_nothing = is_delete && replaced.live_version(now).is_none();

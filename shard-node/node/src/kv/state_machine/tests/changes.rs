@@ -53,6 +53,15 @@ impl Logged {
         entries.collect::<Result<_, _>>().unwrap()
     }
 
+    /// Returns the expiries that a watch receives for the puts of the last entry.
+    pub(super) fn reported_expiries(&self) -> Vec<u64> {
+        let expiry_of = |change: Change| match change.kind {
+            ChangeKind::Put(value) => Some(value.expires_at_ms),
+            _ => None,
+        };
+        self.changes(self.machine.applied().position.index).into_iter().filter_map(expiry_of).collect()
+    }
+
     fn changes(&self, index: Index) -> Vec<Change> {
         changes_of(&self.noted(index, index)[0], self.machine.version_bases()).unwrap()
     }

@@ -2,7 +2,8 @@
 //! decision is known.
 //!
 //! The intent of an increment holds the resulting counter and its expiry, both computed at the prepare. The exclusive
-//! lock keeps that result valid. Reads, watches and backups therefore treat it like the intent of a put.
+//! lock keeps that result valid. Reads, watches and backups therefore treat it like the intent of a put. A put
+//! that keeps the expiry also takes that expiry at the prepare.
 
 use super::Transactions;
 use super::keys::{ID_BYTES, id_from_key, id_key};
@@ -50,9 +51,9 @@ impl Transactions {
         debug_assert!(!self.has_intent(&write.key), "a key must have only one intent");
         let moment = writer.moment;
 
-        // Only an increment depends on the current value.
+        // Only these writes depend on the current value.
         let found = match write.mutation {
-            Mutation::Increment { .. } => writer.read_summary(&write.key)?,
+            Mutation::Increment { .. } | Mutation::PutKeepingExpiry { .. } => writer.read_summary(&write.key)?,
             _ => Summary::default(),
         };
         let effect = effect_of(&write.mutation, &found, moment, writer.expiry_clock);

@@ -1,4 +1,4 @@
-//! Increments in transactions.
+//! Writes in transactions that depend on the current value: increments, and puts that keep the expiry.
 
 use super::*;
 use crate::kv::state_machine::tests::changes::Logged;
@@ -74,4 +74,24 @@ fn watches_see_a_prepared_increment_before_the_expiry_that_it_found() {
         assert!(logged.pass(T + 499).is_empty());
         assert_eq!(logged.pass(T + 500), later);
     }
+}
+
+#[test]
+fn a_prepared_put_keeps_the_expiry_that_it_found_even_if_that_passes_before_the_resolve() {
+    let mut logged = Logged::new(MemoryDisk::new());
+    logged.write(T - 1, None, &[put_for("ended", "5", 1), put_for("live", "5", 501), put_for("old", "5", 101)]);
+    let mut wanted = part();
+    wanted
+        .0
+        .writes
+        .extend(["ended", "live", "old"].map(|key| KeyWrite::new(key, put_keeping_expiry(key, "6").mutation)));
+    let request = Box::new(prepare_at(id(1), elsewhere(), wanted));
+    assert!(logged.command(T, Command::Prepare { at: here(), request, give_way: None }.encode()).is_empty());
+    assert!(logged.pass(T + 100).is_empty());
+
+    let resolve = Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::Commit(fingerprint(id(1))) }]);
+    let reported = logged.command(T + 200, resolve.encode());
+    assert_eq!(reported, ["ended expired@1", "ended=6@2", "live=6@2", "old=6@2", "old expired@2"]);
+    assert_eq!(logged.reported_expiries(), [0, T + 500, T + 100]);
+    assert_eq!(logged.pass(T + 500), ["live expired@2"]);
 }
