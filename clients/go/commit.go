@@ -186,7 +186,7 @@ func (tx *Tx) run(ctx, lookUpCtx context.Context, work func(context.Context, *Tx
 }
 
 func (tx *Tx) combineWrites(ctx context.Context) ([]*pb.CommitRequest_KeyWrite, error) {
-	// The client checks the bounds of increments that a put or delete has replaced.
+	// The client checks the bounds and expiries of increments that a put or delete has replaced.
 	replaced := slices.DeleteFunc(slices.Clone(tx.written), (*keyState).onlyIncrements)
 	if err := tx.observe(ctx, replaced); err != nil {
 		return nil, err

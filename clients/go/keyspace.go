@@ -105,10 +105,11 @@ func (k *Keyspace[V]) read(ctx context.Context, key string, given []ReadOption, 
 	return k.getInto(ctx, []byte(key), options, answer)
 }
 
-// Put sets the value of a key. Its options are [TTL], a condition, and [Blind] or [Replacing]. Without TTL, the value
-// never expires. It fails with [ErrConditionFailed] if the condition does not hold.
+// Put sets the value of a key. Its options are [TTL] or [KeepExpiry], a condition, and [Blind] or [Replacing]. By
+// default, the value never expires, even if the key had an expiry. It fails with [ErrConditionFailed] if the condition
+// does not hold.
 func (k *Keyspace[V]) Put(ctx context.Context, key string, value V, options ...WriteOption) (Written, error) {
-	parsed, err := parseOptions("Put", options, ttlOption, conditionOption, contextOption)
+	parsed, err := parseOptions("Put", options, ttlOption, keepOption, conditionOption, contextOption)
 	if err != nil {
 		return Written{}, err
 	}
@@ -169,6 +170,7 @@ func (k *Keyspace[V]) Update(
 	if err != nil {
 		return Written{}, err
 	}
+	parsed.keepExpiry = parsed.ttlMs == 0
 
 	return k.rewrite(ctx, key, func(_ context.Context, stored []*pb.Value) (*pb.Write, error) {
 		values := make([]V, len(stored))
@@ -189,11 +191,7 @@ func (k *Keyspace[V]) Update(
 		}
 
 		encoded, err := k.codec.encode(key, merged)
-		write := parsed.put(key, encoded)
-		if parsed.ttlMs == 0 {
-			write.GetPut().ExpiresAtMs = latestExpiry(stored)
-		}
-		return write, err
+		return parsed.put(key, encoded), err
 	})
 }
 
@@ -265,6 +263,9 @@ func (q requests) rewrite(ctx context.Context, key string, change changeFunc) (W
 		switch {
 		case found.Receipt.GetMode() == pb.Mode_MODE_LEADERLESS:
 			write.Context = append([]byte{}, found.Context...)
+			if put := write.GetPut(); put.GetKeepExpiry() {
+				put.KeepExpiry, put.ExpiresAtMs = false, latestExpiry(valuesOf(found.Value, found.Siblings))
+			}
 		case found.Value == nil:
 			write.Condition = isAbsent
 		default:
@@ -300,10 +301,10 @@ func (k *Keyspace[V]) GetMany(ctx context.Context, keys []string, options ...Rea
 	return k.codec.decodeMany(keys, values)
 }
 
-// PutMany sets any number of keys, in as many requests as they need. Its option is [TTL]. It is not atomic: after
-// [ErrIncomplete], [Error.Failures] names the failed writes.
+// PutMany sets any number of keys, in as many requests as they need. Its option is [TTL] or [KeepExpiry]. By default,
+// the values never expire. It is not atomic: after [ErrIncomplete], [Error.Failures] names the failed writes.
 func (k *Keyspace[V]) PutMany(ctx context.Context, values map[string]V, options ...WriteOption) error {
-	parsed, err := parseOptions("PutMany", options, ttlOption)
+	parsed, err := parseOptions("PutMany", options, ttlOption, keepOption)
 	if err != nil {
 		return err
 	}

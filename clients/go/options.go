@@ -84,15 +84,17 @@ type optionKind string
 
 const (
 	ttlOption       optionKind = "TTL"
+	keepOption      optionKind = "KeepExpiry"
 	conditionOption optionKind = "one of IfAbsent, IfExists, IfVersion and IfValue"
 	boundOption     optionKind = "AtLeast"
 	contextOption   optionKind = "Blind or Replacing"
 )
 
 type writeOptions struct {
-	ttlMs     uint64
-	condition *pb.Condition
-	atLeast   *int64
+	ttlMs      uint64
+	keepExpiry bool
+	condition  *pb.Condition
+	atLeast    *int64
 	// context is nil if the client chooses it.
 	context []byte
 }
@@ -104,6 +106,16 @@ func TTL(ttl time.Duration) WriteOption {
 			return invalid("the time to live is %v; use a duration such as 10*time.Second, or omit it", ttl)
 		}
 		options.ttlMs = uint64((ttl-1)/time.Millisecond) + 1
+		return nil
+	}}
+}
+
+// KeepExpiry lets the value of a put take over the expiry of the value that it replaces. If the key has no value, the
+// new one never expires, which [IfExists] prevents. It contradicts [TTL]. In a leaderless keyspace, use
+// [Keyspace.Update] instead.
+func KeepExpiry() WriteOption {
+	return WriteOption{keepOption, func(options *writeOptions) error {
+		options.keepExpiry = true
 		return nil
 	}}
 }
@@ -174,11 +186,14 @@ func parseOptions(call string, given []WriteOption, allowed ...optionKind) (writ
 			return options, err
 		}
 	}
+	if options.keepExpiry && options.ttlMs > 0 {
+		return options, invalid("KeepExpiry contradicts TTL; pass only one of them to %s", call)
+	}
 	return options, nil
 }
 
 func (o writeOptions) put(key string, value []byte) *pb.Write {
-	put := &pb.Write_Put_{Put: &pb.Write_Put{Value: value, TtlMs: o.ttlMs}}
+	put := &pb.Write_Put_{Put: &pb.Write_Put{Value: value, TtlMs: o.ttlMs, KeepExpiry: o.keepExpiry}}
 	return &pb.Write{Key: []byte(key), Condition: o.condition, Context: o.context, Mutation: put}
 }
 

@@ -271,7 +271,7 @@ func (q requests) writeOne(ctx context.Context, write *pb.Write, causal []byte) 
 			return &pb.PipelineOp{Op: &pb.PipelineOp_Put{Put: &pb.PutRequest{
 				Keyspace: q.name, Key: write.Key, Idempotency: idempotency, Session: token,
 				Condition: write.Condition, Context: causal,
-				Value: put.Value, TtlMs: put.TtlMs, ExpiresAtMs: put.ExpiresAtMs,
+				Value: put.Value, TtlMs: put.TtlMs, ExpiresAtMs: put.ExpiresAtMs, KeepExpiry: put.KeepExpiry,
 			}}}
 		}
 		return &pb.PipelineOp{Op: &pb.PipelineOp_Delete{Delete: &pb.DeleteRequest{

@@ -28,6 +28,7 @@ type step struct {
 	Client, Limit, Count                int
 	Reverse, Blind, Eventually          bool
 	KeysOnly                            bool   `json:"keys_only"`
+	KeepExpiry                          bool   `json:"keep_expiry"`
 	TTL                                 int    `json:"ttl_ms"`
 	Within                              int    `json:"within_ms"`
 	AtLeast                             *int64 `json:"at_least"`
@@ -192,6 +193,9 @@ func (s step) writeOptions() (options []fulcrum.WriteOption) {
 	if s.TTL != 0 {
 		options = append(options, fulcrum.TTL(s.ttl()))
 	}
+	if s.KeepExpiry {
+		options = append(options, fulcrum.KeepExpiry())
+	}
 	if s.AtLeast != nil {
 		options = append(options, fulcrum.AtLeast(*s.AtLeast))
 	}
@@ -235,7 +239,8 @@ func entryResult(entry fulcrum.Entry[string], err error) (object, error) {
 	}
 	return object{
 		"value": entry.Value, "version": entry.Version, "expires": !entry.ExpiresAt.IsZero(), "asked": asked,
-		"mode": enumName(entry.Receipt.GetMode()), "lowered": enumName(entry.Receipt.GetLowered()),
+		"expires_at_ms": entry.ExpiresAt.UnixMilli(),
+		"mode":          enumName(entry.Receipt.GetMode()), "lowered": enumName(entry.Receipt.GetLowered()),
 	}, err
 }
 

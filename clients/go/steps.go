@@ -40,9 +40,14 @@ func (s *keyState) overlay(stored *pb.Value) (*pb.Value, error) {
 // applySteps applies the writes of a key to its stored value, like a group does. Nil means that no value is left.
 func (s *keyState) applySteps(stored *pb.Value) (current *pb.Write_Put, _ error) {
 	if stored != nil {
-		current = &pb.Write_Put{Value: stored.Value}
+		current = &pb.Write_Put{Value: stored.Value, KeepExpiry: true}
 	}
-	for _, step := range s.steps {
+	for index, step := range s.steps {
+		if put := step.GetPut(); put.GetKeepExpiry() && index > 0 {
+			current = withValue(current, put.Value)
+			continue
+		}
+
 		increment := step.GetIncrement()
 		if increment == nil {
 			current = step.GetPut()
@@ -60,9 +65,14 @@ func (s *keyState) applySteps(stored *pb.Value) (current *pb.Write_Put, _ error)
 		if increment.AtLeast != nil && sum < *increment.AtLeast {
 			return nil, conditionFailed(s.keyspace, s.key, stored.GetVersion())
 		}
-		current = &pb.Write_Put{Value: strconv.AppendInt(nil, sum, 10), TtlMs: current.TtlMs}
+		current = withValue(current, strconv.AppendInt(nil, sum, 10))
 	}
 	return current, nil
+}
+
+// withValue returns a put of value with the expiry of an earlier put. After nil, the value never expires.
+func withValue(earlier *pb.Write_Put, value []byte) *pb.Write_Put {
+	return &pb.Write_Put{Value: value, TtlMs: earlier.GetTtlMs(), KeepExpiry: earlier.GetKeepExpiry()}
 }
 
 // combineSteps returns the one write that a commit can have for the key.
@@ -72,7 +82,7 @@ func (s *keyState) combineSteps() (*pb.Write, error) {
 		if put == nil {
 			return writeOptions{}.delete(s.key), err
 		}
-		return writeOptions{ttlMs: put.TtlMs}.put(s.key, put.Value), nil
+		return writeOptions{ttlMs: put.TtlMs, keepExpiry: put.KeepExpiry}.put(s.key, put.Value), nil
 	}
 
 	// Later increments shift each bound. The highest one then implies all others.

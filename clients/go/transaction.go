@@ -98,9 +98,10 @@ func (k TxKeyspace[V]) Scan(ctx context.Context, keys Range) ([]Entry[V], error)
 	return entries, nil
 }
 
-// Put sets the value of a key at the commit. Its option is [TTL].
+// Put sets the value of a key at the commit. Its option is [TTL] or [KeepExpiry], which follows the transaction's
+// earlier writes. By default, the value never expires, even if the key had an expiry.
 func (k TxKeyspace[V]) Put(key string, value V, options ...WriteOption) error {
-	parsed, optionErr := parseOptions("Put in a transaction", options, ttlOption)
+	parsed, optionErr := parseOptions("Put in a transaction", options, ttlOption, keepOption)
 	encoded, codecErr := k.keyspace.codec.encode(key, value)
 	return k.tx.write(k.keyspace.requests, parsed.put(key, slices.Clone(encoded)), cmp.Or(optionErr, codecErr))
 }
@@ -169,9 +170,9 @@ func (tx *Tx) write(q requests, step *pb.Write, argumentErr error) error {
 			tx.written = append(tx.written, state)
 		}
 
-		// A put or delete replaces the earlier steps, unless a bound must still be checked.
+		// A put or delete replaces the earlier steps, unless it keeps their expiry or a bound must still be checked.
 		hasBound := func(earlier *pb.Write) bool { return isIncrement(earlier) && earlier.GetIncrement().AtLeast != nil }
-		if !isIncrement(step) && !slices.ContainsFunc(state.steps, hasBound) {
+		if !isIncrement(step) && !step.GetPut().GetKeepExpiry() && !slices.ContainsFunc(state.steps, hasBound) {
 			state.steps = nil
 		}
 		state.steps = append(state.steps, step)

@@ -689,15 +689,18 @@ type PutRequest struct {
 	Condition   *Condition      `protobuf:"bytes,5,opt,name=condition,proto3" json:"condition,omitempty"`
 	Idempotency *IdempotencyKey `protobuf:"bytes,6,opt,name=idempotency,proto3" json:"idempotency,omitempty"`
 	Session     *SessionToken   `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
-	// Expiry in milliseconds since the Unix epoch. Set at most one of `ttl_ms` and `expires_at_ms`. If both are 0, the
-	// value never expires.
+	// Expiry in milliseconds since the Unix epoch. Set at most one of `ttl_ms`, `expires_at_ms` and `keep_expiry`.
+	// Without them, the value never expires, even if the value that it replaces had an expiry.
 	ExpiresAtMs uint64 `protobuf:"varint,8,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
 	// `leaderless`: the causal context from a read or write of the key. The put replaces only the values that the context
 	// covers. Other values remain as siblings.
 	Context []byte `protobuf:"bytes,9,opt,name=context,proto3" json:"context,omitempty"`
 	// `leaderless`: the number of replicas that must store the write. 0 means the keyspace's `write_quorum`, which is
 	// also the minimum.
-	WriteQuorum   uint32 `protobuf:"varint,10,opt,name=write_quorum,json=writeQuorum,proto3" json:"write_quorum,omitempty"`
+	WriteQuorum uint32 `protobuf:"varint,10,opt,name=write_quorum,json=writeQuorum,proto3" json:"write_quorum,omitempty"`
+	// The value expires when the value that it replaces would have expired. If the key has no value, the new one never
+	// expires. The condition `exists` prevents that. Not in `leaderless` keyspaces.
+	KeepExpiry    bool `protobuf:"varint,11,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -800,6 +803,13 @@ func (x *PutRequest) GetWriteQuorum() uint32 {
 		return x.WriteQuorum
 	}
 	return 0
+}
+
+func (x *PutRequest) GetKeepExpiry() bool {
+	if x != nil {
+		return x.KeepExpiry
+	}
+	return false
 }
 
 type DeleteRequest struct {
@@ -2997,7 +3007,7 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\x05value\x18\x01 \x01(\v2\x11.fulcrum.v1.ValueR\x05value\x12-\n" +
 	"\areceipt\x18\x02 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\x12-\n" +
 	"\bsiblings\x18\x03 \x03(\v2\x11.fulcrum.v1.ValueR\bsiblings\x12\x18\n" +
-	"\acontext\x18\x04 \x01(\fR\acontext\"\xef\x02\n" +
+	"\acontext\x18\x04 \x01(\fR\acontext\"\x90\x03\n" +
 	"\n" +
 	"PutRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
@@ -3010,7 +3020,9 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\rexpires_at_ms\x18\b \x01(\x04R\vexpiresAtMs\x12\x18\n" +
 	"\acontext\x18\t \x01(\fR\acontext\x12!\n" +
 	"\fwrite_quorum\x18\n" +
-	" \x01(\rR\vwriteQuorum\"\xa1\x02\n" +
+	" \x01(\rR\vwriteQuorum\x12\x1f\n" +
+	"\vkeep_expiry\x18\v \x01(\bR\n" +
+	"keepExpiry\"\xa1\x02\n" +
 	"\rDeleteRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x123\n" +

@@ -2963,9 +2963,11 @@ type Write_Put struct {
 	Value []byte                 `protobuf:"bytes,1,opt,name=value,proto3" json:"value,omitempty"`
 	// Time to live in milliseconds. If 0, `expires_at_ms` applies.
 	TtlMs uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// Expiry in milliseconds since the Unix epoch. Set at most one of `ttl_ms` and `expires_at_ms`. If both are 0, the
-	// value never expires.
-	ExpiresAtMs   uint64 `protobuf:"varint,3,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
+	// Expiry in milliseconds since the Unix epoch. Set at most one of `ttl_ms`, `expires_at_ms` and `keep_expiry`.
+	// Without them, the value never expires, even if the value that it replaces had an expiry.
+	ExpiresAtMs uint64 `protobuf:"varint,3,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
+	// See PutRequest.
+	KeepExpiry    bool `protobuf:"varint,4,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3019,6 +3021,13 @@ func (x *Write_Put) GetExpiresAtMs() uint64 {
 		return x.ExpiresAtMs
 	}
 	return 0
+}
+
+func (x *Write_Put) GetKeepExpiry() bool {
+	if x != nil {
+		return x.KeepExpiry
+	}
+	return false
 }
 
 type Write_Delete struct {
@@ -3648,7 +3657,7 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x05value\x18\x01 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\"\n" +
 	"\rexpires_at_ms\x18\x03 \x01(\x04R\vexpiresAtMs\x12\"\n" +
-	"\rwritten_at_ms\x18\x04 \x01(\x04R\vwrittenAtMs\"\xa4\x04\n" +
+	"\rwritten_at_ms\x18\x04 \x01(\x04R\vwrittenAtMs\"\xc5\x04\n" +
 	"\x05Write\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x123\n" +
 	"\tcondition\x18\x02 \x01(\v2\x15.fulcrum.v1.ConditionR\tcondition\x12)\n" +
@@ -3656,11 +3665,13 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x06delete\x18\x04 \x01(\v2\x18.fulcrum.v1.Write.DeleteH\x00R\x06delete\x12;\n" +
 	"\tincrement\x18\x05 \x01(\v2\x1b.fulcrum.v1.Write.IncrementH\x00R\tincrement\x12/\n" +
 	"\x05renew\x18\a \x01(\v2\x17.fulcrum.v1.Write.RenewH\x00R\x05renew\x12\x18\n" +
-	"\acontext\x18\x06 \x01(\fR\acontext\x1aV\n" +
+	"\acontext\x18\x06 \x01(\fR\acontext\x1aw\n" +
 	"\x03Put\x12\x14\n" +
 	"\x05value\x18\x01 \x01(\fR\x05value\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x12\"\n" +
-	"\rexpires_at_ms\x18\x03 \x01(\x04R\vexpiresAtMs\x1a\b\n" +
+	"\rexpires_at_ms\x18\x03 \x01(\x04R\vexpiresAtMs\x12\x1f\n" +
+	"\vkeep_expiry\x18\x04 \x01(\bR\n" +
+	"keepExpiry\x1a\b\n" +
 	"\x06Delete\x1a_\n" +
 	"\tIncrement\x12\x0e\n" +
 	"\x02by\x18\x01 \x01(\x12R\x02by\x12\x15\n" +

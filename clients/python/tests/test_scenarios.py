@@ -40,6 +40,8 @@ def event_text(change: Any) -> str:
 def options_of(step: Step) -> dict[str, Any]:
     names = ("prefix", "start", "end", "limit", "reverse", "keys_only", "blind", "at_least", "by", "accept")
     options = {name: step[name] for name in names if name in step}
+    if "keep_expiry" in step:
+        options["keep_expiry"] = step["keep_expiry"]
     if "ttl_ms" in step:
         options["ttl"] = step["ttl_ms"] / 1000
     if "within_ms" in step:
@@ -139,6 +141,7 @@ class Scenario:
             case "get" if result:
                 asked = result.receipt.message.asked.bounded_ms or result.receipt.asked
                 found = {"value": text(result), "version": result.version, "expires": bool(result.expires_at_ms)}
+                found["expires_at_ms"] = result.expires_at_ms
                 return {**found, "mode": result.receipt.mode, "asked": asked, "lowered": result.receipt.lowered}
             case "get":
                 return {"value": None}

@@ -16,6 +16,7 @@ from support import done, transact
 import fulcrum
 from fulcrum import InvalidError, _pipeline, partition
 from fulcrum._codecs import codec_of
+from fulcrum._large import LargeValues
 from fulcrum.v1 import types_pb2
 
 VECTORS = json.loads((Path(__file__).parents[2] / "keys.json").read_text(encoding="utf-8"))
@@ -175,6 +176,19 @@ async def test_touch_only_extends_an_expiry_and_update_keeps_it(connect: Any, mo
         await done(keyspace.put(prefix, "sibling", blind=True))
         with pytest.raises(fulcrum.ConflictError):
             await done(keyspace.touch(prefix, 600))
+
+
+def test_update_keeps_a_renewal_that_follows_its_read(shared: Any, prefix: str) -> None:
+    version = shared.put(prefix, "a", ttl=600).version
+    first = shared.get(prefix).expires_at_ms
+
+    def renew(values: list[bytes]) -> bytes:
+        write = types_pb2.Write(key=prefix.encode(), condition={"version": version}, renew={"ttl_ms": 3_600_000})
+        LargeValues(shared).apply([write])
+        return b"b"
+
+    shared.update(prefix, renew)
+    assert shared.get(prefix).expires_at_ms > first + 2_900_000
 
 
 async def test_a_session_token_passes_between_clients(connect: Any, shared: Any, prefix: str, monkeypatch: Any) -> None:

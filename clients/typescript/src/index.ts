@@ -42,6 +42,7 @@ export type {
   Deleted,
   DeleteOptions,
   DeleteRangeOptions,
+  ExpiryOptions,
   IncrementOptions,
   KeyRange,
   PutOptions,

@@ -9,7 +9,7 @@ import { copyKey, encodeKey, type Key, showKey } from './keys.js';
 import { acquire, LEASE, Lease, type LeaseOptions, LOCK, type Lock, type LockOptions, tryOnce } from './lease.js';
 import * as option from './options.js';
 import type { Deleted, DeleteOptions, DeleteRangeOptions, IncrementOptions, KeyRange } from './options.js';
-import type { PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
+import type { ExpiryOptions, PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
 import type { Found, Requests, Write } from './requests.js';
 import { rewriteInTransaction } from './transaction.js';
 import { checkCodec, type Codec, decodeValue, encodeValue, Entry, type Input, Row, type Written } from './values.js';
@@ -129,7 +129,7 @@ export class Keyspace<V = Buffer> {
   }
 
   /**
-   * Sets the value of a key.
+   * Sets the value of a key. Without `ttlMs` or `keepExpiry`, the value never expires, even if the key had an expiry.
    * @throws {@link ConditionFailedError} if `if` does not hold, and {@link UnknownOutcomeError} without a response.
    * @example await shop.put(['order', 1], order, { if: 'absent', ttlMs: 60_000 });
    */
@@ -190,9 +190,8 @@ export class Keyspace<V = Buffer> {
         throw new TypeError(`the function of update returned undefined; nothing was written; ${advice}`);
       }
 
-      const expiresAtMs = options.ttlMs ? 0 : lastExpiry(values);
-      const mutation =
-        merged === DELETE_KEY ? { delete: {} } : { put: { ...this.putToWire(merged, options), expiresAtMs } };
+      const expiry = { ttlMs: options.ttlMs, keepExpiry: !options.ttlMs };
+      const mutation = merged === DELETE_KEY ? { delete: {} } : { put: this.putToWire(merged, expiry) };
       return { key: encoded, ...mutation };
     };
 
@@ -252,13 +251,17 @@ export class Keyspace<V = Buffer> {
   }
 
   /**
-   * Sets any number of keys, in as many requests as they need. It is not atomic.
+   * Sets any number of keys, in as many requests as they need. It is not atomic. Without `ttlMs` or `keepExpiry`, the
+   * values never expire.
    * @throws {@link BatchError} if some writes fail, and {@link UnknownOutcomeError} without a response.
    * @example await stock.putMany(Object.entries({ tea: 10, milk: 4 }));
    */
-  async putMany(pairs: Iterable<readonly [Key, Input<V>]>, options: WriteOptions = NO_OPTIONS): Promise<void> {
+  async putMany(
+    pairs: Iterable<readonly [Key, Input<V>]>,
+    options: ExpiryOptions & CallOptions = NO_OPTIONS,
+  ): Promise<void> {
     entries(pairs, 'the first argument of putMany');
-    checkOptions('putMany', options, option.WRITE);
+    checkOptions('putMany', options, option.PUT_MANY);
     const writes = [...pairs].map((each) => {
       pair(each, 'each item of putMany');
       return { key: encodeKey(each[0]), put: this.putToWire(each[1], options) };
@@ -420,14 +423,18 @@ export class Keyspace<V = Buffer> {
     };
   }
 
-  private putToWire(value: Input<V>, options: WriteOptions) {
-    return { value: encodeValue(this.codec, value), ttlMs: option.ttlToWire(options.ttlMs) };
+  private putToWire(value: Input<V>, options: ExpiryOptions) {
+    const { ttlMs, keepExpiry } = option.expiryToWire(options);
+    return { value: encodeValue(this.codec, value), ttlMs, keepExpiry };
   }
 
   /** Replaces only the values that a read has found. Returns undefined if the key has changed since. */
   private async replace({ values, context, receipt }: Found, write: Write, deadline: Deadline, options: CallOptions) {
     const unchanged = values[0] ? { version: values[0].version } : { absent: {} };
     const replacing = receipt.mode === 'leaderless' ? { context } : { condition: unchanged };
+    if (receipt.mode === 'leaderless' && write.put?.keepExpiry) {
+      write.put = { value: write.put.value, expiresAtMs: lastExpiry(values) };
+    }
 
     try {
       return (await this.requests.write({ ...write, ...replacing }, deadline, options)).written;

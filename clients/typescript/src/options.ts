@@ -31,12 +31,24 @@ export interface DeleteOptions<V = Buffer> extends CallOptions {
   blind?: boolean;
 }
 
+/** Options of `update`. */
 export interface WriteOptions extends CallOptions {
-  /** Time to live in milliseconds. Default: the value never expires, but `update` keeps its expiry. */
+  /** Time to live in milliseconds. Default: the key keeps its expiry. */
   ttlMs?: number;
 }
 
-export interface PutOptions<V = Buffer> extends DeleteOptions<V>, WriteOptions {}
+/** Without these options, the value of a put never expires, even if the key had an expiry. Set at most one. */
+export interface ExpiryOptions {
+  /** Time to live in milliseconds. */
+  ttlMs?: number;
+  /**
+   * Takes over the expiry of the value that the put replaces. If the key has no value, the new one never expires, which
+   * the condition `'exists'` prevents. In a leaderless keyspace, use `update` instead.
+   */
+  keepExpiry?: boolean;
+}
+
+export interface PutOptions<V = Buffer> extends DeleteOptions<V>, ExpiryOptions {}
 
 export interface IncrementOptions {
   /** Time to live in milliseconds, if the increment creates the key. */
@@ -80,7 +92,9 @@ const accept = check.is("an array of levels, such as ['eventual']", Array.isArra
 export const READ = { level: converted, accept, withinMs: duration, ...CALL };
 export const WRITE = { ttlMs: duration, ...CALL };
 export const DELETE = { if: converted, context, blind: flag, ...CALL };
-export const PUT = { ...WRITE, ...DELETE };
+export const EXPIRY = { ttlMs: duration, keepExpiry: flag };
+export const PUT = { ...EXPIRY, ...DELETE };
+export const PUT_MANY = { ...EXPIRY, ...CALL };
 export const BUFFERED_INCREMENT = { ttlMs: duration, atLeast: check.integer };
 export const INCREMENT = { ...BUFFERED_INCREMENT, ...CALL };
 export const COUNT = { ...RANGE, ...READ };
@@ -90,6 +104,11 @@ export const DELETE_RANGE = { ...RANGE, all: flag, ...DELETE_PREFIX };
 
 /** 0 means no time to live. */
 export const ttlToWire = (ttlMs = 0): number => Math.ceil(ttlMs);
+
+export function expiryToWire({ ttlMs, keepExpiry }: ExpiryOptions) {
+  if (keepExpiry && ttlMs) throw invalid('keepExpiry contradicts ttlMs; nothing was written; set only one of them');
+  return { ttlMs: ttlToWire(ttlMs), keepExpiry };
+}
 
 export function levelToWire(level: Level): v1.IConsistency {
   if (level === 'linearizable' || level === 'session' || level === 'eventual') return { [level]: {} };

@@ -255,8 +255,10 @@ export class Requests {
     const operation: Operation = ({ keyspace, idempotency, session }) => {
       if (increment) return { increment: { keyspace, key, idempotency, session, ...increment } };
       if (!put) return { delete: { keyspace, key, condition, context, idempotency, session } };
-      const { value, ttlMs, expiresAtMs } = put;
-      return { put: { keyspace, key, value, ttlMs, expiresAtMs, condition, context, idempotency, session } };
+      const { value, ttlMs, expiresAtMs, keepExpiry } = put;
+      return {
+        put: { keyspace, key, value, ttlMs, expiresAtMs, keepExpiry, condition, context, idempotency, session },
+      };
     };
     const { answer } = await this.send(operation, deadline, history);
 

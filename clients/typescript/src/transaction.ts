@@ -54,7 +54,7 @@ export interface RangeOptions extends option.KeyRange {
 const RANGE = { ...check.RANGE, limit: check.count, reverse: check.flag };
 
 /** A buffered write. An increment has `by`, a put has `value`, and a delete has neither. */
-type Step = { by?: bigint; atLeast?: bigint; value?: Buffer; ttlMs?: number };
+type Step = { by?: bigint; atLeast?: bigint; value?: Buffer; ttlMs?: number; keepExpiry?: boolean };
 /** What a transaction knows about one key. */
 type KeyState = { keyspace: string; key: Buffer; observed?: v1.Observed; steps: Step[] };
 
@@ -64,10 +64,10 @@ const dependsOnStored = ({ steps }: KeyState) => !steps[0] || isIncrement(steps[
 
 /** Applies the writes of a key to its stored value, like a group does. */
 function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undefined): Step {
-  let current: Step = stored ? { value: wire.bufferOf(stored.value) } : {};
+  let current: Step = { value: stored ? wire.bufferOf(stored.value) : undefined, keepExpiry: true };
   for (const step of steps) {
     if (step.by === undefined) {
-      current = step;
+      current = step.keepExpiry ? { ...current, value: step.value } : step;
       continue;
     }
 
@@ -81,7 +81,8 @@ function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undef
     }
     if (step.atLeast !== undefined && sum < step.atLeast) throw new ConditionFailedError(keyspace, key);
 
-    current = { value: Buffer.from(`${sum}`), ttlMs: current.value ? current.ttlMs : step.ttlMs };
+    const value = Buffer.from(`${sum}`);
+    current = current.value ? { ...current, value } : { value, ttlMs: step.ttlMs };
   }
   return current;
 }
@@ -116,8 +117,8 @@ function contains({ prefix, start, end }: ReturnType<typeof option.rangeToWire>,
 function combineSteps(state: KeyState): v1.IWrite {
   const { key, steps, observed } = state;
   if (!steps.every(isIncrement)) {
-    const put = applySteps(state, observed?.value);
-    return put.value ? { key, put: { value: put.value, ttlMs: put.ttlMs } } : { key, delete: {} };
+    const { value, ttlMs, keepExpiry } = applySteps(state, observed?.value);
+    return value ? { key, put: { value, ttlMs, keepExpiry } } : { key, delete: {} };
   }
 
   // Later increments shift each bound. The highest one then implies all others.
@@ -237,14 +238,15 @@ export class Transaction {
   }
 
   /**
-   * Sets the value of a key at the commit. `ttlMs` is its time to live in milliseconds. For a condition, use `require`.
+   * Sets the value of a key at the commit. Without `ttlMs` or `keepExpiry`, the value never expires, even if the key had
+   * an expiry. `keepExpiry` follows the transaction's earlier writes. For a condition, use `require`.
    * @throws The error of the codec's `encode`.
    */
-  put<V>(keyspace: Keyspace<V>, key: Key, value: Input<NoInfer<V>>, options: { ttlMs?: number } = NO_OPTIONS): void {
+  put<V>(keyspace: Keyspace<V>, key: Key, value: Input<NoInfer<V>>, options: option.ExpiryOptions = NO_OPTIONS): void {
     this.use(keyspace);
-    checkOptions('put of a transaction', options, { ttlMs: check.duration });
+    checkOptions('put of a transaction', options, option.EXPIRY);
     const encoded = Buffer.from(encodeValue<V>(keyspace.codec, value));
-    this.write(keyspace, key, { value: encoded, ttlMs: option.ttlToWire(options.ttlMs) });
+    this.write(keyspace, key, { value: encoded, ...option.expiryToWire(options) });
   }
 
   /**
@@ -326,7 +328,7 @@ export class Transaction {
         throw wire.invalid('an inner transaction is still running, or failed after a write; await it without a catch');
       }
 
-      // The client checks the bounds of increments that a put or delete has replaced.
+      // The client checks the bounds and expiries of increments that a put or delete has replaced.
       await this.observe(
         [...this.written].filter((state) => dependsOnStored(state) && !state.steps.every(isIncrement)),
       );
@@ -391,7 +393,8 @@ export class Transaction {
 
   private write(keyspace: { requests: Requests }, key: Key, step: Step): void {
     const state = this.state(keyspace, key);
-    const needsEarlier = isIncrement(step) || state.steps.some(({ atLeast }) => atLeast !== undefined);
+    const needsEarlier =
+      isIncrement(step) || step.keepExpiry || state.steps.some(({ atLeast }) => atLeast !== undefined);
     state.steps = needsEarlier ? [...state.steps, step] : [step];
     this.written.add(state);
     this.writeCount++;

@@ -27,7 +27,8 @@ function entryOf(entry: Entry | undefined): Json {
   if (!entry) return { value: null };
   const { mode, asked, lowered = null } = entry.receipt;
   const level = typeof asked === 'object' ? asked.boundedMs : asked;
-  return { value: text(entry), version: entry.version, expires: entry.expiresAtMs > 0, mode, asked: level, lowered };
+  const expiry = { expires: entry.expiresAtMs > 0, expires_at_ms: entry.expiresAtMs };
+  return { value: text(entry), version: entry.version, ...expiry, mode, asked: level, lowered };
 }
 
 function writtenOf({ receipt, ...written }: Written): Json {
@@ -43,7 +44,7 @@ function eventText(event: WatchEvent): string {
 /** The options of a step, under the names of this package. */
 function optionsOf({ prefix, start, end, limit, reverse, blind, level, ...step }: Json): any {
   const options = {
-    ...{ prefix, start, end, limit, reverse, blind, keysOnly: step.keys_only },
+    ...{ prefix, start, end, limit, reverse, blind, keysOnly: step.keys_only, keepExpiry: step.keep_expiry },
     ...{ ttlMs: step.ttl_ms, atLeast: step.at_least, accept: step.accept, withinMs: step.within_ms },
     level: typeof level === 'number' ? { boundedMs: level } : level,
     if: typeof step.if === 'bigint' ? { version: step.if } : step.if,
@@ -119,7 +120,7 @@ class Scenario {
       delete: () => keyspace.delete(key, options).then(writtenOf),
       increment: async () => ({ applied: true, counter: await keyspace.increment(key, step.by, options) }),
       get_many: async () => ({ values: (await keyspace.getMany(step.keys)).map(text) }),
-      put_many: () => keyspace.putMany(Object.entries(step.values)),
+      put_many: () => keyspace.putMany(Object.entries(step.values), options),
       delete_many: () => keyspace.deleteMany(step.keys),
       count: async () => ({ count: await keyspace.count(options) }),
       delete_range: () => keyspace.deleteRange(options),

@@ -186,6 +186,10 @@ class Access:
         options: WriteOptions = {"context": entry.context}
         if entry._receipt.mode != pb.MODE_LEADERLESS:
             options = {"if_version": entry.version} if entry._values else {"if_absent": True}
+        elif "keep_expiry" in expiry:
+            # Merged siblings live as long as the last of them. 0 means forever.
+            expiries = [stored.expires_at_ms for stored in entry._values]
+            expiry = {"expires_at_ms": max(expiries, default=0) if all(expiries) else 0}
 
         if value is None:
             return await self.replace(kv.DeleteRequest(keyspace=self.name, key=entry.key), options, deadline)
@@ -312,7 +316,10 @@ class Access:
 
     def _single_request(self, write: pb.Write) -> kv.PutRequest | kv.DeleteRequest:
         if write.HasField("put"):
-            return kv.PutRequest(keyspace=self.name, key=write.key, value=write.put.value, ttl_ms=write.put.ttl_ms)
+            put = write.put
+            return kv.PutRequest(
+                keyspace=self.name, key=write.key, value=put.value, ttl_ms=put.ttl_ms, keep_expiry=put.keep_expiry
+            )
         return kv.DeleteRequest(keyspace=self.name, key=write.key)
 
     async def send(

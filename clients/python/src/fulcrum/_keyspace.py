@@ -97,24 +97,38 @@ class Keyspace(Generic[V]):
 
     @overload
     async def put(
-        self: "Keyspace[bytes]", key: Key, value: Data, *, ttl: Seconds = None, **options: Unpack[WriteOptions]
+        self: "Keyspace[bytes]",
+        key: Key,
+        value: Data,
+        *,
+        ttl: Seconds = None,
+        keep_expiry: bool = False,
+        **options: Unpack[WriteOptions],
     ) -> Written: ...
     @overload
-    async def put(self, key: Key, value: V, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written: ...
-    async def put(self, key: Key, value: Any, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written:
-        """Sets the value of a key. With `ttl`, the value expires.
+    async def put(
+        self, key: Key, value: V, *, ttl: Seconds = None, keep_expiry: bool = False, **options: Unpack[WriteOptions]
+    ) -> Written: ...
+    async def put(
+        self, key: Key, value: Any, *, ttl: Seconds = None, keep_expiry: bool = False, **options: Unpack[WriteOptions]
+    ) -> Written:
+        """Sets the value of a key. By default, the value never expires, even if the key had an expiry.
+
+        With `ttl`, the value expires. With `keep_expiry`, it takes over the expiry of the value that it replaces. If
+        the key has no value, the new one then never expires, which `if_exists` prevents. A `leaderless` keyspace
+        rejects `keep_expiry`, so use `update` there.
 
         In a `leaderless` keyspace, the put replaces what this client has read. It reads first if it has read nothing.
 
         Raises `ConditionFailedError` if the condition does not hold. After the timeout, raises `UnavailableError`, or
         `UnknownOutcomeError` if the write may have been applied.
         """
-        request = self._put_request(key, value, ttl)
+        request = self._put_request(key, value, ttl, keep_expiry)
         return await self._access.replace(request, options, self._core.deadline(options.get("timeout")))
 
-    def _put_request(self, key: Key, value: V, ttl: Seconds) -> kv.PutRequest:
+    def _put_request(self, key: Key, value: V, ttl: Seconds, keep_expiry: bool) -> kv.PutRequest:
         data = self.codec.encode(value)
-        return kv.PutRequest(keyspace=self.name, key=encode_key(key), value=data, ttl_ms=ttl_ms(ttl))
+        return kv.PutRequest(keyspace=self.name, key=encode_key(key), value=data, **wire.expiry(ttl, keep_expiry))
 
     async def delete(self, key: Key, **options: Unpack[WriteOptions]) -> Written:
         """Deletes a key. In a `leaderless` keyspace, it removes the values that `put` would replace.
@@ -186,27 +200,21 @@ class Keyspace(Generic[V]):
         self, key: Key, change: Callable[[Row[V]], Awaitable[bytes | None]], ttl: Seconds, timeout: Seconds
     ) -> Written:
         encoded = encode_key(key)
-        new_ttl_ms = ttl_ms(ttl)
+        expiry = wire.expiry(ttl, keep_expiry=ttl is None)
         deadline = self._core.deadline(timeout)
         begun = now()
         lost = 0
 
-        def expiry(row: Row[V]) -> dict[str, int]:
-            # Merged siblings live as long as the last of them. 0 means forever.
-            expiries = [stored.expires_at_ms for stored in row._values]
-            kept = {"expires_at_ms": max(expiries, default=0) if all(expiries) else 0}
-            return {"ttl_ms": new_ttl_ms} if new_ttl_ms else kept
-
         async def write_of(row: Row[V]) -> pb.Write:
             value = await change(row)
-            return pb.Write(delete={}) if value is None else pb.Write(put={"value": value, **expiry(row)})
+            return pb.Write(delete={}) if value is None else pb.Write(put={"value": value, **expiry})
 
         async def attempt() -> Written:
             nonlocal lost
             entry = await self._access.get(encoded, {}, deadline)
             value = await change(entry)
             try:
-                return await self._access.rewrite(entry, value, expiry(entry), deadline)
+                return await self._access.rewrite(entry, value, expiry, deadline)
             except errors.ConditionFailedError:
                 lost += 1
                 escalates = entry._receipt.mode != pb.MODE_ASYNC and lost >= COMPARE_AND_SET_ATTEMPTS
@@ -229,31 +237,44 @@ class Keyspace(Generic[V]):
 
     @overload
     async def put_many(
-        self: "Keyspace[bytes]", values: Mapping[K, Data], *, ttl: Seconds = None, timeout: Seconds = None
+        self: "Keyspace[bytes]",
+        values: Mapping[K, Data],
+        *,
+        ttl: Seconds = None,
+        keep_expiry: bool = False,
+        timeout: Seconds = None,
     ) -> Batch[int]: ...
     @overload
-    async def put_many(self, values: Mapping[K, V], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]: ...
-    async def put_many(self, values: Mapping[K, Any], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]:
+    async def put_many(
+        self, values: Mapping[K, V], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
+    ) -> Batch[int]: ...
+    async def put_many(
+        self, values: Mapping[K, Any], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
+    ) -> Batch[int]:
         """Puts any number of keys, and returns their versions. It is not atomic.
+
+        Without `ttl` or `keep_expiry`, the values never expire, as for `put`.
 
         Raises `BatchError` if some writes fail, and the errors of `put`.
         """
-        return await self._access.write_many(self._puts_request(values, ttl), self._core.deadline(timeout))
+        request = self._puts_request(values, ttl, keep_expiry)
+        return await self._access.write_many(request, self._core.deadline(timeout))
 
-    def _puts_request(self, values: Mapping[K, V], ttl: Seconds) -> kv.BatchWriteRequest:
+    def _puts_request(self, values: Mapping[K, V], ttl: Seconds, keep_expiry: bool) -> kv.BatchWriteRequest:
         if not isinstance(values, Mapping):
             raise TypeError(f"`values` must be a dict of keys and values, not {type(values).__name__}")
 
         request = kv.BatchWriteRequest(keyspace=self.name)
         add = request.writes.add
         encode = self.codec.encode
-        expiry = ttl_ms(ttl)
+        expiry = pb.Write.Put(**wire.expiry(ttl, keep_expiry))
+        has_expiry = expiry.ByteSize() > 0
         for key, value in values.items():
             write = add()
             write.key = key if isinstance(key, bytes) else encode_key(key)
             write.put.value = encode(value)
-            if expiry:
-                write.put.ttl_ms = expiry
+            if has_expiry:
+                write.put.MergeFrom(expiry)
         return request
 
     async def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Batch[int]:

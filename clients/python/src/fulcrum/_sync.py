@@ -162,12 +162,22 @@ class Keyspace(_Wrapper, Generic[V]):
 
     @overload
     def put(
-        self: "Keyspace[bytes]", key: Key, value: Data, *, ttl: Seconds = None, **options: Unpack[WriteOptions]
+        self: "Keyspace[bytes]",
+        key: Key,
+        value: Data,
+        *,
+        ttl: Seconds = None,
+        keep_expiry: bool = False,
+        **options: Unpack[WriteOptions],
     ) -> Written: ...
     @overload
-    def put(self, key: Key, value: V, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written: ...
-    def put(self, key: Key, value: Any, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written:
-        request = self._inner._put_request(key, value, ttl)
+    def put(
+        self, key: Key, value: V, *, ttl: Seconds = None, keep_expiry: bool = False, **options: Unpack[WriteOptions]
+    ) -> Written: ...
+    def put(
+        self, key: Key, value: Any, *, ttl: Seconds = None, keep_expiry: bool = False, **options: Unpack[WriteOptions]
+    ) -> Written:
+        request = self._inner._put_request(key, value, ttl, keep_expiry)
         return run(self._access.replace(request, options, self._access.core.deadline(options.get("timeout"))))
 
     def update(
@@ -183,12 +193,22 @@ class Keyspace(_Wrapper, Generic[V]):
 
     @overload
     def put_many(
-        self: "Keyspace[bytes]", values: Mapping[K, Data], *, ttl: Seconds = None, timeout: Seconds = None
+        self: "Keyspace[bytes]",
+        values: Mapping[K, Data],
+        *,
+        ttl: Seconds = None,
+        keep_expiry: bool = False,
+        timeout: Seconds = None,
     ) -> Batch[int]: ...
     @overload
-    def put_many(self, values: Mapping[K, V], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]: ...
-    def put_many(self, values: Mapping[K, Any], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]:
-        return run(self._access.write_many(self._inner._puts_request(values, ttl), self._access.core.deadline(timeout)))
+    def put_many(
+        self, values: Mapping[K, V], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
+    ) -> Batch[int]: ...
+    def put_many(
+        self, values: Mapping[K, Any], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
+    ) -> Batch[int]:
+        request = self._inner._puts_request(values, ttl, keep_expiry)
+        return run(self._access.write_many(request, self._access.core.deadline(timeout)))
 
     def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Batch[int]:
         return run(self._inner.delete_many(encode_keys(keys), timeout=timeout))
@@ -248,11 +268,17 @@ class Transaction(_Wrapper):
         return run(self._inner.scan(keyspace, prefix, **options))
 
     @overload
-    def put(self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None) -> None: ...
+    def put(
+        self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None: ...
     @overload
-    def put(self, keyspace: Handle[V], key: Key, value: V, *, ttl: Seconds = None) -> None: ...
-    def put(self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None) -> None:
-        self._inner.put(keyspace, key, value, ttl=ttl)
+    def put(
+        self, keyspace: Handle[V], key: Key, value: V, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None: ...
+    def put(
+        self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None:
+        self._inner.put(keyspace, key, value, ttl=ttl, keep_expiry=keep_expiry)
 
     delete = _plain(aio.Transaction.delete)
     increment = _plain(aio.Transaction.increment)

@@ -18,7 +18,7 @@ from fulcrum._reader import Place, Reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
 from fulcrum._runtime import now
 from fulcrum._session import Session
-from fulcrum._wire import BATCH_MAX, Condition, Data, Seconds, ttl_ms
+from fulcrum._wire import BATCH_MAX, Condition, Data, Seconds
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, TransactionAbortedError, UnknownOutcomeError
 from fulcrum.v1 import transactions_pb2 as txn, types_pb2 as pb
 
@@ -131,16 +131,29 @@ class Transaction:
         return list(itertools.islice(filter(None, rows), limit))
 
     @overload
-    def put(self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None) -> None: ...
+    def put(
+        self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None: ...
     @overload
-    def put(self, keyspace: Handle[V], key: Key, value: V, *, ttl: Seconds = None) -> None: ...
-    def put(self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None) -> None:
-        """Sets the value of a key at the commit.
+    def put(
+        self, keyspace: Handle[V], key: Key, value: V, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None: ...
+    def put(
+        self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None:
+        """Sets the value of a key at the commit. By default, the value never expires, even if the key had an expiry.
+
+        `keep_expiry` keeps the expiry that the key has after the transaction's earlier writes. If the key has no value,
+        the new one never expires.
 
         Raises `InvalidError` if it replaces an increment with `at_least` of a key that the transaction has not read.
+        With `keep_expiry`, that also holds for an increment with `ttl`.
         """
         place = self._place(keyspace, key)
-        self._overwrite(place, pb.Write(put={"value": _codec_of(keyspace).encode(value), "ttl_ms": ttl_ms(ttl)}))
+        expiry = wire.expiry(ttl, keep_expiry)
+        if keep_expiry:
+            expiry = self._kept_expiry(place)
+        self._overwrite(place, pb.Write(put={"value": _codec_of(keyspace).encode(value), **expiry}))
 
     def delete(self, keyspace: Handle[Any] | str, key: Key) -> None:
         """Deletes a key at the commit. Raises the errors of `put`."""
@@ -165,8 +178,9 @@ class Transaction:
             self._writes[place] = pb.Write(increment=_combine_increments(earlier.increment, step))
         else:
             base = earlier.put if earlier.HasField("put") else pb.Write.Put(value=b"0", ttl_ms=step.ttl_ms)
+            counter = _apply_increment(place, base.value, step)
             self._writes[place] = pb.Write(
-                put={"value": _apply_increment(place, base.value, step), "ttl_ms": base.ttl_ms}
+                put={"value": counter, "ttl_ms": base.ttl_ms, "keep_expiry": base.keep_expiry}
             )
         self._write_count += 1
 
@@ -225,6 +239,22 @@ class Transaction:
         else:
             return None
         return Row(key, (pb.Value(value=value),), codec)
+
+    def _kept_expiry(self, place: Place) -> dict[str, Any]:
+        """Returns the fields of a put that keeps the expiry that a key has after the earlier write."""
+        earlier = self._writes.get(place)
+        if earlier and not earlier.HasField("increment"):
+            return {"ttl_ms": earlier.put.ttl_ms, "keep_expiry": earlier.put.keep_expiry}
+
+        # The time to live of an increment applies only if the increment creates the key.
+        if earlier and earlier.increment.ttl_ms:
+            if place not in self._reads:
+                _, key = place
+                reason = "the expiry after an increment with `ttl` depends on whether the key exists"
+                raise InvalidError(f"{reason}; read {shown(key)} before a put with `keep_expiry`")
+            if not self._reads[place].HasField("value"):
+                return {"ttl_ms": earlier.increment.ttl_ms}
+        return {"keep_expiry": True}
 
     def _overwrite(self, place: Place, write: pb.Write) -> None:
         earlier = self._writes.get(place)

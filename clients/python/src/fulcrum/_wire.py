@@ -158,6 +158,15 @@ def ttl_ms(ttl: Seconds) -> int:
     return math.ceil(ttl * 1000)
 
 
+def expiry(ttl: Seconds, keep_expiry: bool) -> dict[str, Any]:
+    """Returns the fields of a put that decide its expiry."""
+    if not flag("keep_expiry", keep_expiry):
+        return {} if ttl is None else {"ttl_ms": ttl_ms(ttl)}
+    if ttl is not None:
+        raise InvalidError("`keep_expiry` contradicts `ttl`; nothing was written; pass only one of them")
+    return {"keep_expiry": True}
+
+
 def check_names(options: Mapping[str, object], allowed: frozenset[str]) -> None:
     """A misspelled condition must not turn into an unconditional write."""
     if unknown := options.keys() - allowed:
