@@ -297,11 +297,14 @@ pub enum Command {
     /// Run a command while holding a lock
     ///
     /// The command gets the fencing token in FULCRUM_LOCK_TOKEN, and its exit code is passed on. If the lock is lost,
-    /// the command and its children get SIGTERM, and SIGKILL before the key expires. If `fulcrum` is signalled, they
+    /// the command and its children get SIGTERM, and SIGKILL before the lock expires. If `fulcrum` is signalled, they
     /// have 10 s between the two.
     #[command(after_help = "Examples:\n  fulcrum lock jobs backup -- ./backup.sh\n  \
                             fulcrum lock jobs scheduler --value host-7 --wait 30s -- ./scheduler")]
     Lock(LockArgs),
+    /// List the locks that are held, with holder, age and value
+    #[command(after_help = "Example:\n  fulcrum locks jobs")]
+    Locks(LocksArgs),
     /// Run transactions, and inspect or resolve unfinished ones
     #[command(subcommand, after_help = "Example:\n  fulcrum txn run -e 'if users alice exists' -e 'put users bob 1'")]
     Txn(TxnCommand),

@@ -26,6 +26,7 @@ pub mod upgrade;
 pub mod delete_range;
 pub mod get;
 pub mod lock;
+pub mod locks;
 pub mod outcome;
 mod prefix_hint;
 pub mod scan;

@@ -134,6 +134,7 @@ async fn dispatch(cli: Cli) -> CommandResult {
         Command::DeleteRange(args) => commands::delete_range::run(&context, &args).await,
         Command::Watch(args) => commands::watch::run(&context, &args).await,
         Command::Lock(args) => commands::lock::run(&context, &args).await,
+        Command::Locks(args) => commands::locks::run(&context, &args).await,
         Command::Txn(command) => commands::txn::run(&context, &command).await,
 
         // Files.

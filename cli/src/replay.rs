@@ -18,6 +18,7 @@
 
 use bytes::Bytes;
 use fulcrum_client::{Certificate, IdempotencyKey, LostEntry};
+use fulcrum_cluster::locks::is_lock_key;
 use fulcrum_types::{Condition, LogPosition, Mutation, Version, VersionedValue, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -79,7 +80,8 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
     for entry in entries.into_iter().filter(|entry| entry.acknowledged || unacknowledged) {
         let idempotency_keys = entry.idempotency.iter().chain(std::iter::repeat(&None));
         let mut entry_requests = Vec::new();
-        for (op, idempotency) in entry.writes.iter().zip(idempotency_keys) {
+        // A lock whose release was lost expires by itself.
+        for (op, idempotency) in entry.writes.iter().zip(idempotency_keys).filter(|(op, _)| !is_lock_key(&op.key)) {
             let request = idempotency.map(|key| (key.client, key.sequence));
             if request.is_some_and(|request| earlier_requests.contains(&request)) {
                 continue;

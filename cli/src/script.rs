@@ -28,7 +28,7 @@ use words::{Word, words};
 pub struct ScriptCommand {
     /// The keyspace.
     pub keyspace: String,
-    /// The key, or the prefix of a scan.
+    /// The key, the prefix of a scan, or the name of a lock.
     pub key: Bytes,
     /// What to do with the key.
     pub verb: Verb,
@@ -56,6 +56,8 @@ pub enum Verb {
     },
     /// Commit the transaction only if this condition holds.
     If(Condition),
+    /// Commit the transaction only if the lock with this name has this fencing token.
+    Fence(Version),
 }
 
 /// The options of a scan.
@@ -125,7 +127,7 @@ pub fn parse(source: &[u8], encodings: ScriptEncodings) -> Result<Vec<ScriptComm
         return Err(ScriptError {
             line,
             column: 1,
-            reason: "no command: a script needs at least one get, scan, put, delete, increment or if".to_owned(),
+            reason: "no command: a script needs at least one get, scan, put, delete, increment, if or fence".to_owned(),
         });
     }
     Ok(commands)
@@ -149,8 +151,8 @@ fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCo
     let Some(verb) = words.next() else { return Ok(None) };
 
     // Check the verb first, so that a misspelt one is not reported as a missing argument.
-    const VERBS: &str = "use get, scan, put, delete, increment or if";
-    if !matches!(verb.text.as_str(), "get" | "scan" | "put" | "delete" | "increment" | "if") {
+    const VERBS: &str = "use get, scan, put, delete, increment, if or fence";
+    if !matches!(verb.text.as_str(), "get" | "scan" | "put" | "delete" | "increment" | "if" | "fence") {
         return Err(SyntaxError::at(verb.column, format!("unknown command '{}': {VERBS}", excerpt(&verb.text))));
     }
 
@@ -163,6 +165,7 @@ fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCo
         "put" => Verb::Put(parse_value(&words.require("the value")?, encodings)?),
         "delete" => Verb::Delete,
         "increment" => parse_increment(&mut words)?,
+        "fence" => Verb::Fence(parse_token(&words.require("the fencing token")?)?),
         _ => Verb::If(parse_condition(&mut words, encodings)?),
     };
 
@@ -234,6 +237,13 @@ fn parse_increment(words: &mut LineWords) -> Result<Verb, SyntaxError> {
 fn parse_integer(word: &Word) -> Result<i64, SyntaxError> {
     word.text.parse().map_err(|_| {
         SyntaxError::at(word.column, format!("invalid number '{}': use a signed 64-bit integer", excerpt(&word.text)))
+    })
+}
+
+fn parse_token(word: &Word) -> Result<Version, SyntaxError> {
+    word.text.parse().map(Version).map_err(|_| {
+        let reason = format!("invalid fencing token '{}': use the number in FULCRUM_LOCK_TOKEN", excerpt(&word.text));
+        SyntaxError::at(word.column, reason)
     })
 }
 

@@ -369,17 +369,37 @@ func TestABatchNamesItsFailedWrites(t *testing.T) {
 func TestALockRenewsItselfAndReportsItsLoss(t *testing.T) {
 	t.Parallel()
 	keys := plain(db)
-	lock := must(keys.Lock(ctx, "renewed", fulcrum.TTL(30*time.Second)))
-	first := must(keys.Get(ctx, "renewed")).ExpiresAt
-	until(t, func() bool { return must(keys.Get(ctx, "renewed")).ExpiresAt.After(first) })
-	fails(t, errOf(keys.Lock(within(t, 200*time.Millisecond), "renewed")), context.DeadlineExceeded)
+	lock := must(keys.Lock(ctx, "renewed", fulcrum.TTL(30*time.Second), fulcrum.Holder("alice")))
+	first := lock.RenewedAt()
+	until(t, func() bool { return lock.RenewedAt().After(first) })
+	late := fails(t, errOf(keys.Lock(within(t, 200*time.Millisecond), "renewed")), context.DeadlineExceeded)
+	equal(t, strings.Contains(late.Error(), "held by alice"), true)
 	check(lock.Err())
 
 	lock.Age(27 * time.Second)
 	fails(t, lock.Err(), fulcrum.ErrLeaseLost)
 	fails(t, context.Cause(lock.Context()), fulcrum.ErrLeaseLost)
 	fails(t, lock.Unlock(within(t, 0)), fulcrum.ErrLeaseLost)
-	fails(t, errOf(keys.Get(ctx, "renewed")), fulcrum.ErrNotFound)
+	equal(t, must(keys.HeldLock(ctx, "renewed")) == nil, true)
+}
+
+func TestAnObserverSeesEachLeader(t *testing.T) {
+	t.Parallel()
+	keys := plain(db)
+	var seen []string
+	var leadership *fulcrum.Lock
+	for leader, err := range keys.ObserveLock(within(t, patience), "observed") {
+		check(err)
+		if leader != nil {
+			seen = append(seen, must(leader.Value()))
+			check(leadership.Unlock(ctx))
+		} else if len(seen) < 2 {
+			leadership = must(keys.Campaign(ctx, "observed", []string{"alice", "bob"}[len(seen)]))
+		} else {
+			break
+		}
+	}
+	equal(t, strings.Join(seen, " "), "alice bob")
 }
 
 func TestCloseReleasesLeasesAndEndsWatches(t *testing.T) {

@@ -93,7 +93,7 @@ func (c *Client) begin(ctx context.Context, h *history, aborted *Tx, takesLocks 
 	if aborted != nil {
 		// Older transactions win conflicts, so every attempt keeps the age of the first one.
 		reads.firstAttempt = cmp.Or(aborted.reader.firstAttempt, aborted.reader.id)
-		isReadOnly := len(aborted.written)+len(aborted.conditions) == 0
+		isReadOnly := len(aborted.written)+len(aborted.conditions)+len(aborted.fences) == 0
 		if takesLocks || isReadOnly {
 			reads.prefetch(ctx, aborted.reader, isReadOnly)
 		}
@@ -172,13 +172,13 @@ func (tx *Tx) run(ctx, lookUpCtx context.Context, work func(context.Context, *Tx
 	}
 	if err != nil {
 		// Reads from different moments can have caused the error. It counts only if they were consistent.
-		if failure := tx.commit(ctx, lookUpCtx, nil, nil); canRestart(failure) {
+		if failure := tx.commit(ctx, lookUpCtx, &pb.CommitRequest{}); canRestart(failure) {
 			return failure
 		}
 		return err
 	}
 
-	err = tx.commit(ctx, lookUpCtx, writes, tx.conditions)
+	err = tx.commit(ctx, lookUpCtx, &pb.CommitRequest{Writes: writes, Conditions: tx.conditions, Fences: tx.fences})
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	tx.hasCommitted = err == nil
@@ -203,12 +203,9 @@ func (tx *Tx) combineWrites(ctx context.Context) ([]*pb.CommitRequest_KeyWrite, 
 	return writes, nil
 }
 
-func (tx *Tx) commit(
-	ctx, lookUpCtx context.Context, writes []*pb.CommitRequest_KeyWrite, conditions []*pb.CommitRequest_KeyCondition,
-) error {
-	request := &pb.CommitRequest{
-		Id: tx.reader.id, FirstAttempt: tx.reader.firstAttempt, Ranges: tx.ranges, Conditions: conditions, Writes: writes,
-	}
+// commit adds the ids and the reads to request, and sends it.
+func (tx *Tx) commit(ctx, lookUpCtx context.Context, request *pb.CommitRequest) error {
+	request.Id, request.FirstAttempt, request.Ranges = tx.reader.id, tx.reader.firstAttempt, tx.ranges
 	for name, state := range tx.keys {
 		if seen := state.observed; seen != nil {
 			request.Reads = append(request.Reads, &pb.CommitRequest_CheckedRead{
@@ -219,7 +216,7 @@ func (tx *Tx) commit(
 
 	// A single read is consistent by itself.
 	isConsistent := tx.reader.isSnapshot || (len(request.Ranges) == 0 && len(request.Reads) <= 1)
-	if len(writes)+len(conditions) == 0 && isConsistent {
+	if len(request.Writes)+len(request.Conditions)+len(request.Fences) == 0 && isConsistent {
 		return nil
 	}
 	if time.Since(tx.reader.begunAt) > attemptMaxAge {
@@ -228,7 +225,7 @@ func (tx *Tx) commit(
 
 	// OUTCOME_EXPIRED can also mean that the transaction has committed, and that its record has expired since.
 	response, err := tx.send(ctx, request)
-	if len(writes) > 0 && hasCode(err, "UNKNOWN", "OUTCOME_EXPIRED") {
+	if len(request.Writes) > 0 && hasCode(err, "UNKNOWN", "OUTCOME_EXPIRED") {
 		return tx.settle(lookUpCtx, request, asError(err))
 	}
 	if err != nil {

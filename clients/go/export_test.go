@@ -21,6 +21,9 @@ func init() {
 // Age moves the last renewal into the past, as if the process had paused.
 func (l *Lock) Age(by time.Duration) { l.renewedAt.Store(new(l.renewedAt.Load().Add(-by))) }
 
+// RenewedAt returns the time of the last renewal.
+func (l *Lock) RenewedAt() time.Time { return *l.renewedAt.Load() }
+
 // MarkUnknown acts as if a group had committed a write without a response.
 func (k *Keyspace[V]) MarkUnknown(group uint64) { k.session.markUnknown(group) }
 
@@ -41,3 +44,12 @@ func (c *Client) ConnectionLifetime() context.Context { return c.routers.current
 
 // HasClientID reports whether a new write would use an existing client id.
 func (c *Client) HasClientID() bool { return c.routers.current.Load().usableID() != nil }
+
+// BreakLock releases the lock of another client, as its expiry would.
+func (k *Keyspace[V]) BreakLock(ctx context.Context, key string) error {
+	held, err := k.getLock(ctx, key, nil)
+	if err != nil {
+		return err
+	}
+	return (&lease{requests: k.requests}).renewOrRelease(ctx, key, held.Token, nil)
+}

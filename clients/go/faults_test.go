@@ -69,7 +69,9 @@ func TestCancelledCallsSayWhatTheyMayHaveApplied(t *testing.T) {
 	commit := inBackground(func() error { return putInTransaction(cancelled, client, "cancel/commit") })
 	longest := fulcrum.TTL(10 * time.Minute)
 	lock := inBackground(func() error { return errOf(keys.TryLock(cancelled, "cancel/lock", longest)) })
-	until(t, hasKeys("cancel/", 3))
+	isLocked := func() bool { return must(plain(db).HeldLock(ctx, "cancel/lock")) != nil }
+	until(t, hasKeys("cancel/", 2))
+	until(t, isLocked)
 	cancel()
 
 	fails(t, fails(t, put(), fulcrum.ErrUnknownOutcome), context.Canceled)
@@ -80,7 +82,7 @@ func TestCancelledCallsSayWhatTheyMayHaveApplied(t *testing.T) {
 	equal(t, must(unknown.LookUp(ctx)), true)
 
 	// The client releases the lock that it got after the cancellation.
-	until(t, hasKeys("cancel/lock", 0))
+	until(t, func() bool { return !isLocked() })
 }
 
 func TestAnErrorNamesItsCause(t *testing.T) {
@@ -201,7 +203,7 @@ func TestWatchesAndWaitingLocksSurviveTheRotationOfAToken(t *testing.T) {
 	revoke := proxy.allow("fulcrum_first")
 	check(os.WriteFile(file, []byte("fulcrum_first\n"), 0o600))
 	keys := plain(connect(t, fulcrum.Config{Routers: []string{proxy.address}, TokenFile: file}))
-	must(keys.Put(ctx, "rotation/lock", "other"))
+	held := must(plain(db).Lock(ctx, "rotation/lock"))
 	watch := must(keys.Watch(within(t, patience), fulcrum.WatchOptions{Key: "rotation/colour"}))
 	standby := inBackground(func() error { return errOf(keys.Lock(within(t, patience), "rotation/lock")) })
 	until(t, func() bool { return proxy.hasSeen("AwaitLock") })
@@ -209,7 +211,7 @@ func TestWatchesAndWaitingLocksSurviveTheRotationOfAToken(t *testing.T) {
 	check(os.WriteFile(file, []byte("fulcrum_second\n"), 0o600))
 	revoke()
 	must(keys.Put(ctx, "rotation/colour", "green"))
-	must(keys.Delete(ctx, "rotation/lock"))
+	check(held.Unlock(ctx))
 	equal(t, must(nextEvent(watch)).Value, "green")
 	check(standby())
 

@@ -115,6 +115,8 @@ func firstKeyspace(call *pb.TransactionCall) string {
 		return commit.Writes[0].Keyspace
 	case len(commit.GetConditions()) > 0:
 		return commit.Conditions[0].Keyspace
+	case len(commit.GetFences()) > 0:
+		return commit.Fences[0].Keyspace
 	default:
 		return ""
 	}

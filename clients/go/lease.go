@@ -48,6 +48,8 @@ type lease struct {
 	// Puts, renewals and the release take turns, so that each has the current versions.
 	turn     sync.Mutex
 	versions map[string]uint64
+	// isLock is set if versions has the name of a lock and its fencing token.
+	isLock bool
 	// changed is the loss of a key that has expired or was replaced. The release can discover it after the end.
 	changed error
 }
@@ -55,17 +57,20 @@ type lease struct {
 // Lease starts a lease without keys. The caller must release it. Its option is a [TTL] from 5 s to 10 minutes, by default
 // 10 s. It fails with [ErrInvalid] for other options.
 func (k *Keyspace[V]) Lease(options ...WriteOption) (*Lease[V], error) {
-	ttl, err := leaseTTL(options)
+	parsed, err := parseOptions("a lease", options, ttlOption)
+	if err != nil {
+		return nil, err
+	}
+	ttl, err := leaseTTL(parsed)
 	if err != nil {
 		return nil, err
 	}
 	return &Lease[V]{k.newLease(context.Background(), ttl), k.codec}, nil
 }
 
-func leaseTTL(options []WriteOption) (time.Duration, error) {
-	parsed, err := parseOptions("a lease or lock", options, ttlOption)
-	if err != nil || parsed.ttlMs == 0 {
-		return defaultLeaseTTL, err
+func leaseTTL(parsed writeOptions) (time.Duration, error) {
+	if parsed.ttlMs == 0 {
+		return defaultLeaseTTL, nil
 	}
 	ttl := time.Duration(parsed.ttlMs) * time.Millisecond
 	if ttl < minLeaseTTL || ttl > maxLeaseTTL {
@@ -140,7 +145,12 @@ func (l *lease) put(ctx context.Context, key string, value []byte, condition *pb
 	if err := l.checkLeaseMode(ctx); err != nil {
 		return Written{}, err
 	}
+	put := writeOptions{ttlMs: uint64(l.ttl.Milliseconds()), condition: condition}.put(key, value)
+	return l.add(key, func() (Written, error) { return l.apply(ctx, put) })
+}
 
+// add sends the first write of a key or a lock, and renews it from then on.
+func (l *lease) add(key string, write func() (Written, error)) (Written, error) {
 	l.turn.Lock()
 	defer l.turn.Unlock()
 	if l.hasEnded() {
@@ -151,7 +161,7 @@ func (l *lease) put(ctx context.Context, key string, value []byte, condition *pb
 	}
 
 	oldestWriteAt := time.Now()
-	written, err := l.apply(ctx, writeOptions{ttlMs: uint64(l.ttl.Milliseconds()), condition: condition}.put(key, value))
+	written, err := write()
 	if err != nil {
 		return Written{}, err
 	}
@@ -235,6 +245,9 @@ func (l *lease) writeAll(ctx context.Context, writeOf func(key string) *pb.Write
 	var writes []*pb.Write
 	for key, version := range l.versions {
 		write := writeOf(key)
+		if l.isLock {
+			return l.renewOrRelease(ctx, key, version, write.GetRenew())
+		}
 		write.Condition = versionIs(version)
 		writes = append(writes, write)
 	}

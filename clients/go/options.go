@@ -85,6 +85,7 @@ type optionKind string
 const (
 	ttlOption       optionKind = "TTL"
 	conditionOption optionKind = "one of IfAbsent, IfExists, IfVersion and IfValue"
+	holderOption    optionKind = "Holder"
 	boundOption     optionKind = "AtLeast"
 	contextOption   optionKind = "Blind or Replacing"
 )
@@ -93,6 +94,7 @@ type writeOptions struct {
 	ttlMs     uint64
 	condition *pb.Condition
 	atLeast   *int64
+	holder    string
 	// context is nil if the client chooses it.
 	context []byte
 }
@@ -104,6 +106,17 @@ func TTL(ttl time.Duration) WriteOption {
 			return invalid("the time to live is %v; use a duration such as 10*time.Second, or omit it", ttl)
 		}
 		options.ttlMs = uint64((ttl-1)/time.Millisecond) + 1
+		return nil
+	}}
+}
+
+// Holder names this client in [Keyspace.Locks], by default as HOST:PID. It must contain no secret.
+func Holder(name string) WriteOption {
+	return WriteOption{holderOption, func(options *writeOptions) error {
+		if name == "" {
+			return invalid("the name of the holder is empty; set it, or omit the option")
+		}
+		options.holder = name
 		return nil
 	}}
 }

@@ -65,7 +65,8 @@ func (tx *Tx) rewrite(ctx context.Context, q requests, key string, change change
 
 	commitCtx, cancel := beforeLookUp(ctx)
 	defer cancel()
-	if err := tx.commit(commitCtx, ctx, []*pb.CommitRequest_KeyWrite{{Keyspace: q.name, Write: write}}, nil); err != nil {
+	request := &pb.CommitRequest{Writes: []*pb.CommitRequest_KeyWrite{{Keyspace: q.name, Write: write}}}
+	if err := tx.commit(commitCtx, ctx, request); err != nil {
 		return Written{}, nil, err
 	}
 	return Written{Version: tx.version, Existed: len(values[0]) > 0, Receipt: tx.receipt}, nil, nil

@@ -23,21 +23,21 @@ type object = map[string]any
 
 // step has the fields of a step, after the references in them were resolved.
 type step struct {
-	Do, In, Name, Save, Key, Value, Add string
-	Prefix, Start, End, Snapshot        string
-	Client, Limit, Count                int
-	Reverse, Blind, Eventually          bool
-	KeysOnly                            bool   `json:"keys_only"`
-	TTL                                 int    `json:"ttl_ms"`
-	Within                              int    `json:"within_ms"`
-	AtLeast                             *int64 `json:"at_least"`
-	By                                  int64
-	If, Level                           any
-	Accept                              []any
-	Keys, Keyspaces                     []string
-	Values                              map[string]string
-	Steps, Meanwhile                    []object
-	Expect                              object
+	Do, In, Name, Save, Key, Value, Add  string
+	Prefix, Start, End, Snapshot, Holder string
+	Client, Limit, Count                 int
+	Reverse, Blind, Eventually           bool
+	KeysOnly                             bool   `json:"keys_only"`
+	TTL                                  int    `json:"ttl_ms"`
+	Within                               int    `json:"within_ms"`
+	AtLeast                              *int64 `json:"at_least"`
+	By                                   int64
+	If, Level                            any
+	Accept                               []any
+	Keys, Keyspaces                      []string
+	Values                               map[string]string
+	Steps, Meanwhile                     []object
+	Expect                               object
 }
 
 type scenario struct {
@@ -387,20 +387,40 @@ func (s scenario) callByName(ctx context.Context, current step, keyspace *fulcru
 		if current.Do == "try_lock" {
 			acquire = keyspace.TryLock
 		}
-		if s.locks[name], err = acquire(ctx, current.Key); err == nil {
+		var holder []fulcrum.WriteOption
+		if current.Holder != "" {
+			holder = append(holder, fulcrum.Holder(current.Holder))
+		}
+		if s.locks[name], err = acquire(ctx, current.Key, holder...); err == nil {
 			return object{"acquired": true, "token": s.locks[name].Token()}, nil
 		}
 		if errors.Is(err, fulcrum.ErrLocked) {
 			return object{"acquired": false}, nil
 		}
 		return nil, err
+	case "held_lock":
+		held, err := keyspace.HeldLock(ctx, current.Key)
+		if held == nil {
+			return object{"token": nil}, err
+		}
+		isDefault := strings.HasSuffix(held.Holder, fmt.Sprintf(":%d", os.Getpid()))
+		return object{"token": held.Token, "has_default_holder": isDefault}, nil
+	case "locks":
+		locks, err := keyspace.Locks(ctx)
+		var keys, holders []string
+		for _, held := range locks {
+			keys, holders = append(keys, held.Key), append(holders, held.Holder)
+		}
+		return object{"keys": keys, "holders": holders}, err
+	case "break_lock":
+		return nil, keyspace.BreakLock(ctx, current.Key)
 	case "unlock":
 		if err := s.locks[name].Unlock(ctx); !errors.Is(err, fulcrum.ErrLeaseLost) {
 			return nil, err
 		}
 		return nil, nil
 	case "watch":
-		s.watches[name], err = keyspace.Watch(ctx, fulcrum.WatchOptions{Prefix: current.Prefix, IncludeCurrent: true})
+		s.watches[name], err = keyspace.Watch(ctx, fulcrum.WatchOptions{Prefix: current.Prefix, All: current.Prefix == "", IncludeCurrent: true})
 		return nil, err
 	case "events":
 		var events []string

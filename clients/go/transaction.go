@@ -29,6 +29,7 @@ type Tx struct {
 	writeCount int
 	ranges     []*pb.CommitRequest_CheckedRange
 	conditions []*pb.CommitRequest_KeyCondition
+	fences     []*pb.CommitRequest_Fence
 
 	failure error
 	// incompleteCalls counts inner transactions that are running, or have failed after a write.
@@ -125,7 +126,10 @@ func (k TxKeyspace[V]) Require(key string, condition WriteOption) error {
 // Fence makes the transaction commit only while the lock is held. The commit then precedes every action of the next
 // holder. It fails with [ErrInvalid] if the lock belongs to another client.
 func (tx *Tx) Fence(lock *Lock) error {
-	return tx.require(lock.requests, lock.key, IfVersion(lock.token))
+	return tx.use(lock.requests, func() error {
+		tx.fences = append(tx.fences, &pb.CommitRequest_Fence{Keyspace: lock.name, Name: []byte(lock.key), Token: lock.token})
+		return nil
+	})
 }
 
 // use runs a call of the application, and remembers its failure.

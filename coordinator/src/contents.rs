@@ -163,8 +163,8 @@ impl Contents<'_> {
         versions.unwrap_or_default()
     }
 
-    /// Finds the failed condition by its position in the part of its group. The bounds of increments follow the
-    /// conditions.
+    /// Finds the failed condition by its position in the part of its group. The fences follow the conditions, and the
+    /// bounds of increments follow those.
     ///
     /// # Errors
     /// That part has no condition at this position, because its group has split since it refused an earlier request.
@@ -175,22 +175,25 @@ impl Contents<'_> {
         condition: u32,
         current: Option<Version>,
     ) -> Result<CommitOutcome, RequestError> {
-        let CommitRequest { id, conditions, writes, .. } = self.request;
+        let CommitRequest { id, conditions, fences, writes, .. } = self.request;
 
         // List the keys in the order in which a group numbers its conditions.
-        let condition_keys = conditions.iter().map(|condition| (&condition.keyspace, &condition.what.key));
+        let condition_keys = conditions.iter().map(|condition| (&condition.keyspace, &condition.what.key, false));
+        // A lock is in the group of its name.
+        let lock_names = fences.iter().map(|fence| (&fence.keyspace, &fence.what.name, true));
         let bounded_keys = writes
             .iter()
             .filter(|write| write.what.mutation.at_least().is_some())
-            .map(|write| (&write.keyspace, &write.what.key));
+            .map(|write| (&write.keyspace, &write.what.key, false));
 
-        let (keyspace, key) = condition_keys
+        let (keyspace, key, is_fence) = condition_keys
+            .chain(lock_names)
             .chain(bounded_keys)
-            .filter(|(keyspace, key)| self.group_of(keyspace, key) == Some(group))
+            .filter(|(keyspace, key, _)| self.group_of(keyspace, key) == Some(group))
             .nth(condition as usize)
             .ok_or(RequestError::Aborted { id: *id, cause: AbortCause::NotPrepared { group } })?;
         let key = InKeyspace { keyspace: keyspace.clone(), what: key.clone() };
-        Ok(CommitOutcome::ConditionFailed { key, current })
+        Ok(CommitOutcome::ConditionFailed { key, current, is_fence })
     }
 }
 

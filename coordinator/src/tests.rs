@@ -229,7 +229,8 @@ async fn a_failed_condition_is_reported_with_its_key() {
     let condition = |name: &str| named(KeyCondition { key: key(name), condition: Condition::Exists });
     let request = CommitRequest { conditions: vec![condition("{a}1"), condition("{a}2")], ..write_of(&["{a}3"]) };
     let failed = coordinator.commit(request, ANYONE, until(), None).await.unwrap();
-    let outcome = CommitOutcome::ConditionFailed { key: named(key("{a}2")), current: Some(Version(7)) };
+    let outcome =
+        CommitOutcome::ConditionFailed { key: named(key("{a}2")), current: Some(Version(7)), is_fence: false };
     assert_eq!(failed.outcome, outcome);
 }
 

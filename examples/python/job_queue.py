@@ -18,9 +18,9 @@ def submit(payload: str) -> None:
 def claim() -> tuple[fulcrum.Row[str], fulcrum.Lock] | None:
     turn = queue.lock("turn", ttl=5)  # workers choose one after another, so their claims do not collide
     try:
-        claimed = {row.parts[2] for row in queue.scan((Q, "claim"))}
+        claimed = {lock.key for lock in queue.locks()}
         for job in queue.scan((Q, "job"), limit=len(claimed) + 1):
-            if job.parts[2] not in claimed and (held := queue.try_lock((Q, "claim", job.parts[2]), ttl=5)):
+            if job.key not in claimed and (held := queue.try_lock(job.key, ttl=5)):  # the lock has the name of the job
                 return job, held
         time.sleep(0.1)  # the other idle workers wait for the turn
         return None

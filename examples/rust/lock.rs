@@ -23,9 +23,15 @@ async fn main() -> Result<(), Error> {
     shop.delete("invoices").await?;
     try_join_all((0..5).map(|_| bill(&client))).await?;
 
-    let lost = shop.lock("billing").await?;
-    shop.delete("billing").await?; // has the same effect as an expiry
-    assert!(!client.commit().fence(&lost).increment("shop", "invoices", 1).await?.committed());
+    let former = shop.lock("billing").await?;
+    let token = former.token();
+    former.release().await?; // has the same effect as an expiry
+    let late = client.transaction(async |txn| {
+        txn.fence_with_token("shop", "billing", token);
+        txn.increment("shop", "invoices", 1);
+        Ok::<_, Error>(())
+    });
+    assert!(!late.await?.committed());
     assert_eq!(shop.get("invoices").await?.map(|invoices| invoices.value), Some(5));
     Ok(())
 }

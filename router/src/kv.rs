@@ -5,7 +5,7 @@
 //! - [`scan`] merges the groups' keys in order, and [`delete_range`] deletes them.
 //! - [`snapshot_gets`] reads keys from a snapshot.
 //! - [`watch`] follows the groups' logs.
-//! - [`locks`] wakes the clients that wait for a lock.
+//! - [`locks`] reads and writes locks, and wakes the clients that wait for one.
 //! - [`counting`] records each call in the metrics.
 //!
 //! All of them reach the groups through [`Dispatch`]. None of them knows the [`KvService`].

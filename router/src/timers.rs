@@ -1,6 +1,6 @@
 //! The timers of a router that depend on each other, and assertions of their relations.
 
-use fulcrum_cluster::lock_queue::ENTRY_TTL;
+use fulcrum_cluster::locks::ENTRY_TTL;
 use fulcrum_routing::timers::ATTEMPT_TIMEOUT;
 use fulcrum_server::timers::DEFAULT_DEADLINE;
 use std::time::Duration;
@@ -15,6 +15,8 @@ pub(crate) const LOCK_RENEW_AFTER: Duration = Duration::from_secs(1);
 pub(crate) const LOCK_POLL_WAIT: Duration = Duration::from_millis(500);
 /// Time limit of such a poll, including its retries.
 pub(crate) const LOCK_POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest time for which `GetLock` waits for the next holder.
+pub(crate) const LOCK_OBSERVE_MAX: Duration = Duration::from_secs(10);
 
 const _: () = {
     assert!(LOCK_POLL_WAIT.as_millis() < ATTEMPT_TIMEOUT.as_millis(), "a waiting node must not seem to be silent");

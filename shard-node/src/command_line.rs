@@ -125,7 +125,7 @@ impl ShardNodeSettings {
 }
 
 fn host_name() -> Result<String, ConfigError> {
-    fulcrum_server::machine::host_name()
+    fulcrum_os::machine::host_name()
         .map_err(|error| invalid("shard_node.machine", format!("cannot read the host name ({error}); set a name")))
 }
 

@@ -251,13 +251,16 @@ pub struct WatchArgs {
 /// Arguments of `fulcrum lock`.
 #[derive(Debug, Args)]
 pub struct LockArgs {
-    /// Key of the lock
+    /// Name of the lock
     #[command(flatten)]
     pub key: KeyArgs,
     /// Time to live, from 5s to 10m: how long the lock outlives a crash of this process
     #[arg(long, default_value = "10s", value_parser = positive, value_name = "TIME")]
     pub ttl: Duration,
-    /// Value of the key. In an election, it names the leader for `fulcrum get` and `fulcrum watch`
+    /// Names this process in `fulcrum locks`. It must contain no secret [default: HOST:PID]
+    #[arg(long, value_name = "TEXT")]
+    pub holder: Option<String>,
+    /// Value of the lock. In an election, it names the leader for `fulcrum locks`
     #[arg(long, allow_negative_numbers = true)]
     pub value: Option<String>,
     /// Give up after this time. 0s tries once [default: no limit]
@@ -269,6 +272,16 @@ pub struct LockArgs {
     /// Internal: take no lock, and end the command if this parent process dies
     #[arg(long, hide = true)]
     pub guard_for: Option<i32>,
+}
+
+/// Arguments of `fulcrum locks`.
+#[derive(Debug, Args)]
+pub struct LocksArgs {
+    /// Name of the keyspace
+    pub keyspace: String,
+    /// Encoding of the printed values
+    #[command(flatten)]
+    pub encoding: EncodingArgs,
 }
 
 /// Arguments of `fulcrum outcome`.

@@ -33,7 +33,8 @@ Script commands, one per line:
   if KEYSPACE KEY exists            require that the key has a value
   if KEYSPACE KEY absent            require that the key has no value
   if KEYSPACE KEY = VALUE           require this value
-  if KEYSPACE KEY version = N       require this version, for example the fencing token of a lock
+  if KEYSPACE KEY version = N       require this version
+  fence KEYSPACE LOCK TOKEN         require that the lock still has this fencing token
 
 Quote words that contain spaces. 'Single quotes' have no escapes. \"Double quotes\" support
 \\\\, \\\", \\t, \\n and \\r. A # at the start of a word begins a comment.

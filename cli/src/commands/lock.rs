@@ -1,6 +1,6 @@
 //! `fulcrum lock`: runs a command while this process holds a lock.
 //!
-//! The lock is a key with a time to live, which the client library renews. If the lock is lost or a signal arrives,
+//! The lock has a time to live, and the client library renews it. If the lock is lost or a signal arrives,
 //! the command gets SIGTERM and later SIGKILL. On Linux, a guard process ends the command if this process is killed:
 //!
 //! ```text
@@ -13,16 +13,19 @@ mod guard;
 use crate::args::LockArgs;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
+use crate::render::span;
 use crate::stop_signals::StopSignals;
 use child::Child;
 use fulcrum_client::{Keyspace, Lock};
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// The environment variable with the fencing token.
 const TOKEN_VARIABLE: &str = "FULCRUM_LOCK_TOKEN";
 /// How long the command has to end after this process was signalled. The lock is renewed meanwhile.
 const GRACE: Duration = Duration::from_secs(10);
+/// Time limit for reading the holder after a timeout.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Acquires the lock, runs the command, and releases the lock. Returns the command's exit code.
 pub(crate) async fn run(context: &Context, args: &LockArgs) -> CommandResult {
@@ -53,17 +56,27 @@ pub(crate) async fn run(context: &Context, args: &LockArgs) -> CommandResult {
 
 /// Waits for the lock, for at most `--wait`.
 async fn acquire(keyspace: &Keyspace, args: &LockArgs) -> Result<Lock, CliError> {
-    let request = keyspace.campaign(args.key.bytes()?, args.value.as_deref().unwrap_or_default()).ttl(args.ttl);
+    let name = args.key.bytes()?;
+    let mut request = keyspace.campaign(&name, args.value.as_deref().unwrap_or_default()).ttl(args.ttl);
+    if let Some(holder) = &args.holder {
+        request = request.holder(holder);
+    }
     let acquired = match args.wait {
         None => request.await.map(Some),
         Some(limit) => request.wait_at_most(limit).await,
     };
 
     let what = format!("cannot lock {}", args.key.describe());
-    acquired.or_fail(&what)?.ok_or_else(|| {
-        let why = "the lock did not become free in time; the command was not run";
-        CliError::new(Exit::LockBusy, "LOCK_BUSY", what, why).remedy("use a longer --wait, or omit it")
-    })
+    if let Some(lock) = acquired.or_fail(&what)? {
+        return Ok(lock);
+    }
+
+    let cause = match timeout(HOLDER_TIMEOUT, keyspace.held_lock(name)).await {
+        Ok(Ok(Some(lock))) => format!("{} has held it for {}", lock.holder, span(lock.age)),
+        _ => "it did not become free in time".to_owned(),
+    };
+    let why = format!("{cause}; the command was not run");
+    Err(CliError::new(Exit::LockBusy, "LOCK_BUSY", what, why).remedy("use a longer --wait, or omit it"))
 }
 
 /// Runs the command until it ends, the lock is lost or a signal arrives.
@@ -72,7 +85,7 @@ async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut StopSignals) -> C
     let token = (TOKEN_VARIABLE, lock.token().0.to_string());
     let mut child = Child::start(&guard::guarded(&args.command), Some(token))?;
 
-    // The key expires a tenth of its time to live after the lock counts as lost. The command gets half of that.
+    // The lock expires a tenth of its time to live after it counts as lost. The command gets half of that.
     let about_to_expire = async {
         lock.lost().await;
         sleep(args.ttl / 20).await;
@@ -97,7 +110,7 @@ async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut StopSignals) -> C
 }
 
 fn lost_error(args: &LockArgs) -> CliError {
-    let why = "its key has expired or changed; the command has ended, and may have overlapped with the next holder";
+    let why = "it has expired or was released; the command has ended, and may have overlapped with the next holder";
     CliError::new(Exit::LockLost, "LOCK_LOST", format!("lost the lock {}", args.key.describe()), why)
         .remedy("check the command's work; a longer --ttl survives longer pauses and outages")
 }

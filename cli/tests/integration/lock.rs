@@ -3,6 +3,7 @@
 use crate::support::{DevProcess, FULCRUM, text};
 use fulcrum_test_support::process::{Identity, Process, Signal};
 use fulcrum_test_support::wait::{TIMEOUT, until};
+use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
 
@@ -24,21 +25,27 @@ fn a_command_runs_only_while_its_lock_is_held() {
     dev.ok(&["keyspace", "create", "k", "--groups", "1"]);
     let locked = |script: &str| dev.run(&["lock", "k", "job", "--", "sh", "-c", script]);
 
-    let fenced = locked(&format!("{FULCRUM} txn run -e \"if k job version = $FULCRUM_LOCK_TOKEN\" -e 'put k done 1'"));
+    let fenced = locked(&format!("{FULCRUM} txn run -e \"fence k job $FULCRUM_LOCK_TOKEN\" -e 'put k job 1'"));
     assert!(fenced.status.success(), "{fenced:?}");
     assert_eq!(locked("exit 42").status.code(), Some(42));
     assert_eq!(locked("kill -9 $$").status.code(), Some(137));
     assert_eq!(dev.exit(&["lock", "k", "job", "--", "/no/such/program"]), Some(127));
-    assert_eq!(dev.exit(&["get", "k", "job"]), Some(3), "each run has released the lock");
+    assert_eq!(dev.ok(&["locks", "k"]), "no lock is held\n");
+    assert_eq!(dev.exit(&["txn", "run", "-e", "fence k job 1", "-e", "delete k job"]), Some(4));
+    assert_eq!(dev.ok(&["get", "k", "job"]), "1\n");
     let short = dev.run(&["lock", "k", "job", "--ttl", "1s", "--", "true"]);
     assert!(text(&short.stderr).contains("5s to 10m"), "{short:?}");
 
     let (mut holder, orphan) = hold(&dev, &log);
-    assert_eq!(dev.ok(&["get", "k", "job"]), "alice\n");
+    let listed: Value = serde_json::from_str(&dev.ok(&["locks", "k", "-o", "json"])).unwrap();
+    let name = listed["locks"][0]["holder"].as_str().unwrap();
+    assert!(name.ends_with(&format!(":{}", holder.pid())) && listed["locks"][0]["value"] == "alice", "{listed}");
     for limit in ["0s", "200ms"] {
-        assert_eq!(dev.exit(&["lock", "k", "job", "--wait", limit, "--", "true"]), Some(11));
+        let late = dev.run(&["lock", "k", "job", "--wait", limit, "--", "true"]);
+        assert!(late.status.code() == Some(11) && text(&late.stderr).contains(name), "{late:?}");
     }
-    dev.ok(&["delete", "k", "job"]);
+    dev.ok(&["keyspace", "drop", "k", "--yes"]);
+    dev.ok(&["keyspace", "create", "k", "--groups", "1"]);
     assert_eq!(until(TIMEOUT, || holder.exit_status()).unwrap().code(), Some(12), "{}", holder.log());
     assert!(!orphan.is_running());
 
@@ -50,7 +57,7 @@ fn a_command_runs_only_while_its_lock_is_held() {
     });
     assert_eq!(ended.unwrap().code(), Some(130), "{}", holder.log());
     assert!(!orphan.is_running());
-    assert_eq!(dev.exit(&["get", "k", "job"]), Some(3));
+    assert_eq!(dev.ok(&["locks", "k"]), "no lock is held\n");
 
     let (holder, orphan) = hold(&dev, &log);
     holder.signal(Signal::KILL);

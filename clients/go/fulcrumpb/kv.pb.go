@@ -73,7 +73,7 @@ func (x GetOutcomeResponse_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use GetOutcomeResponse_State.Descriptor instead.
 func (GetOutcomeResponse_State) EnumDescriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{32, 0}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{38, 0}
 }
 
 type BeginSnapshotRequest struct {
@@ -1663,8 +1663,8 @@ func (x *DeleteRangeProgress) GetReceipts() []*Receipt {
 type AwaitLockRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// The key of the lock.
-	Key           []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The name of the lock.
+	Name          []byte `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1706,9 +1706,9 @@ func (x *AwaitLockRequest) GetKeyspace() string {
 	return ""
 }
 
-func (x *AwaitLockRequest) GetKey() []byte {
+func (x *AwaitLockRequest) GetName() []byte {
 	if x != nil {
-		return x.Key
+		return x.Name
 	}
 	return nil
 }
@@ -1758,6 +1758,430 @@ func (x *AwaitLockResponse) GetReceipt() *Receipt {
 	return nil
 }
 
+type WriteLockRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The name of the lock. It has the limits of a key, and selects the same group as that key.
+	Name []byte `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// Types that are valid to be assigned to Action:
+	//
+	//	*WriteLockRequest_Acquire_
+	//	*WriteLockRequest_Renew_
+	//	*WriteLockRequest_Release_
+	Action        isWriteLockRequest_Action `protobuf_oneof:"action"`
+	Idempotency   *IdempotencyKey           `protobuf:"bytes,6,opt,name=idempotency,proto3" json:"idempotency,omitempty"`
+	Session       *SessionToken             `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WriteLockRequest) Reset() {
+	*x = WriteLockRequest{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WriteLockRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WriteLockRequest) ProtoMessage() {}
+
+func (x *WriteLockRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WriteLockRequest.ProtoReflect.Descriptor instead.
+func (*WriteLockRequest) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *WriteLockRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *WriteLockRequest) GetName() []byte {
+	if x != nil {
+		return x.Name
+	}
+	return nil
+}
+
+func (x *WriteLockRequest) GetAction() isWriteLockRequest_Action {
+	if x != nil {
+		return x.Action
+	}
+	return nil
+}
+
+func (x *WriteLockRequest) GetAcquire() *WriteLockRequest_Acquire {
+	if x != nil {
+		if x, ok := x.Action.(*WriteLockRequest_Acquire_); ok {
+			return x.Acquire
+		}
+	}
+	return nil
+}
+
+func (x *WriteLockRequest) GetRenew() *WriteLockRequest_Renew {
+	if x != nil {
+		if x, ok := x.Action.(*WriteLockRequest_Renew_); ok {
+			return x.Renew
+		}
+	}
+	return nil
+}
+
+func (x *WriteLockRequest) GetRelease() *WriteLockRequest_Release {
+	if x != nil {
+		if x, ok := x.Action.(*WriteLockRequest_Release_); ok {
+			return x.Release
+		}
+	}
+	return nil
+}
+
+func (x *WriteLockRequest) GetIdempotency() *IdempotencyKey {
+	if x != nil {
+		return x.Idempotency
+	}
+	return nil
+}
+
+func (x *WriteLockRequest) GetSession() *SessionToken {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+type isWriteLockRequest_Action interface {
+	isWriteLockRequest_Action()
+}
+
+type WriteLockRequest_Acquire_ struct {
+	Acquire *WriteLockRequest_Acquire `protobuf:"bytes,3,opt,name=acquire,proto3,oneof"`
+}
+
+type WriteLockRequest_Renew_ struct {
+	Renew *WriteLockRequest_Renew `protobuf:"bytes,4,opt,name=renew,proto3,oneof"`
+}
+
+type WriteLockRequest_Release_ struct {
+	Release *WriteLockRequest_Release `protobuf:"bytes,5,opt,name=release,proto3,oneof"`
+}
+
+func (*WriteLockRequest_Acquire_) isWriteLockRequest_Action() {}
+
+func (*WriteLockRequest_Renew_) isWriteLockRequest_Action() {}
+
+func (*WriteLockRequest_Release_) isWriteLockRequest_Action() {}
+
+// A lock that a client holds.
+type HeldLock struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Name   []byte                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Holder string                 `protobuf:"bytes,2,opt,name=holder,proto3" json:"holder,omitempty"`
+	Value  []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
+	// The fencing token. It grows with each holder, and is never 0.
+	Token uint64 `protobuf:"varint,4,opt,name=token,proto3" json:"token,omitempty"`
+	// Milliseconds since the holder has acquired the lock.
+	AgeMs         uint64 `protobuf:"varint,5,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeldLock) Reset() {
+	*x = HeldLock{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeldLock) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeldLock) ProtoMessage() {}
+
+func (x *HeldLock) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeldLock.ProtoReflect.Descriptor instead.
+func (*HeldLock) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *HeldLock) GetName() []byte {
+	if x != nil {
+		return x.Name
+	}
+	return nil
+}
+
+func (x *HeldLock) GetHolder() string {
+	if x != nil {
+		return x.Holder
+	}
+	return ""
+}
+
+func (x *HeldLock) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+func (x *HeldLock) GetToken() uint64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
+}
+
+func (x *HeldLock) GetAgeMs() uint64 {
+	if x != nil {
+		return x.AgeMs
+	}
+	return 0
+}
+
+type GetLockRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	Name     []byte                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// Delays the response while the lock has this fencing token. 0 stands for a free lock. The delay ends after half of
+	// the call's time limit, or 10 s. To observe a lock, repeat the call with the token of each response.
+	WaitWhileToken *uint64 `protobuf:"varint,3,opt,name=wait_while_token,json=waitWhileToken,proto3,oneof" json:"wait_while_token,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *GetLockRequest) Reset() {
+	*x = GetLockRequest{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetLockRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetLockRequest) ProtoMessage() {}
+
+func (x *GetLockRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetLockRequest.ProtoReflect.Descriptor instead.
+func (*GetLockRequest) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *GetLockRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *GetLockRequest) GetName() []byte {
+	if x != nil {
+		return x.Name
+	}
+	return nil
+}
+
+func (x *GetLockRequest) GetWaitWhileToken() uint64 {
+	if x != nil && x.WaitWhileToken != nil {
+		return *x.WaitWhileToken
+	}
+	return 0
+}
+
+type GetLockResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Absent if the lock is free.
+	Lock          *HeldLock `protobuf:"bytes,1,opt,name=lock,proto3" json:"lock,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetLockResponse) Reset() {
+	*x = GetLockResponse{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetLockResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetLockResponse) ProtoMessage() {}
+
+func (x *GetLockResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetLockResponse.ProtoReflect.Descriptor instead.
+func (*GetLockResponse) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *GetLockResponse) GetLock() *HeldLock {
+	if x != nil {
+		return x.Lock
+	}
+	return nil
+}
+
+type ListLocksRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// Token of an earlier page. The list continues after that page.
+	ResumeToken   []byte `protobuf:"bytes,2,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLocksRequest) Reset() {
+	*x = ListLocksRequest{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLocksRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLocksRequest) ProtoMessage() {}
+
+func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLocksRequest.ProtoReflect.Descriptor instead.
+func (*ListLocksRequest) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *ListLocksRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *ListLocksRequest) GetResumeToken() []byte {
+	if x != nil {
+		return x.ResumeToken
+	}
+	return nil
+}
+
+type ListLocksResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 1,000 locks. A page can be empty before the end.
+	Locks []*HeldLock `protobuf:"bytes,1,rep,name=locks,proto3" json:"locks,omitempty"`
+	// Token to continue after this page. Empty at the end.
+	ResumeToken   []byte `protobuf:"bytes,2,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLocksResponse) Reset() {
+	*x = ListLocksResponse{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLocksResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLocksResponse) ProtoMessage() {}
+
+func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLocksResponse.ProtoReflect.Descriptor instead.
+func (*ListLocksResponse) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *ListLocksResponse) GetLocks() []*HeldLock {
+	if x != nil {
+		return x.Locks
+	}
+	return nil
+}
+
+func (x *ListLocksResponse) GetResumeToken() []byte {
+	if x != nil {
+		return x.ResumeToken
+	}
+	return nil
+}
+
 type WatchRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
@@ -1787,7 +2211,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1799,7 +2223,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1812,7 +2236,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *WatchRequest) GetKeyspace() string {
@@ -1929,7 +2353,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1941,7 +2365,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1954,7 +2378,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *WatchResponse) GetStart() *WatchToken {
@@ -2043,7 +2467,7 @@ type PipelineRequest struct {
 
 func (x *PipelineRequest) Reset() {
 	*x = PipelineRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2055,7 +2479,7 @@ func (x *PipelineRequest) String() string {
 func (*PipelineRequest) ProtoMessage() {}
 
 func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2068,7 +2492,7 @@ func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineRequest.ProtoReflect.Descriptor instead.
 func (*PipelineRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{27}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PipelineRequest) GetOps() []*PipelineOp {
@@ -2091,6 +2515,7 @@ type PipelineOp struct {
 	//	*PipelineOp_BatchGet
 	//	*PipelineOp_BatchWrite
 	//	*PipelineOp_Scan
+	//	*PipelineOp_WriteLock
 	Op isPipelineOp_Op `protobuf_oneof:"op"`
 	// Time limit for this operation in milliseconds. 0 means the server's default.
 	DeadlineMs uint32 `protobuf:"varint,5,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
@@ -2105,7 +2530,7 @@ type PipelineOp struct {
 
 func (x *PipelineOp) Reset() {
 	*x = PipelineOp{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2117,7 +2542,7 @@ func (x *PipelineOp) String() string {
 func (*PipelineOp) ProtoMessage() {}
 
 func (x *PipelineOp) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2130,7 +2555,7 @@ func (x *PipelineOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineOp.ProtoReflect.Descriptor instead.
 func (*PipelineOp) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PipelineOp) GetId() uint64 {
@@ -2210,6 +2635,15 @@ func (x *PipelineOp) GetScan() *ScanRequest {
 	return nil
 }
 
+func (x *PipelineOp) GetWriteLock() *WriteLockRequest {
+	if x != nil {
+		if x, ok := x.Op.(*PipelineOp_WriteLock); ok {
+			return x.WriteLock
+		}
+	}
+	return nil
+}
+
 func (x *PipelineOp) GetDeadlineMs() uint32 {
 	if x != nil {
 		return x.DeadlineMs
@@ -2265,6 +2699,10 @@ type PipelineOp_Scan struct {
 	Scan *ScanRequest `protobuf:"bytes,10,opt,name=scan,proto3,oneof"`
 }
 
+type PipelineOp_WriteLock struct {
+	WriteLock *WriteLockRequest `protobuf:"bytes,12,opt,name=write_lock,json=writeLock,proto3,oneof"`
+}
+
 func (*PipelineOp_Get) isPipelineOp_Op() {}
 
 func (*PipelineOp_Put) isPipelineOp_Op() {}
@@ -2279,6 +2717,8 @@ func (*PipelineOp_BatchWrite) isPipelineOp_Op() {}
 
 func (*PipelineOp_Scan) isPipelineOp_Op() {}
 
+func (*PipelineOp_WriteLock) isPipelineOp_Op() {}
+
 type PipelineResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Answers       []*PipelineAnswer      `protobuf:"bytes,1,rep,name=answers,proto3" json:"answers,omitempty"`
@@ -2288,7 +2728,7 @@ type PipelineResponse struct {
 
 func (x *PipelineResponse) Reset() {
 	*x = PipelineResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2300,7 +2740,7 @@ func (x *PipelineResponse) String() string {
 func (*PipelineResponse) ProtoMessage() {}
 
 func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2313,7 +2753,7 @@ func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineResponse.ProtoReflect.Descriptor instead.
 func (*PipelineResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{29}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PipelineResponse) GetAnswers() []*PipelineAnswer {
@@ -2341,7 +2781,7 @@ type PipelineAnswer struct {
 
 func (x *PipelineAnswer) Reset() {
 	*x = PipelineAnswer{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2353,7 +2793,7 @@ func (x *PipelineAnswer) String() string {
 func (*PipelineAnswer) ProtoMessage() {}
 
 func (x *PipelineAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2366,7 +2806,7 @@ func (x *PipelineAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineAnswer.ProtoReflect.Descriptor instead.
 func (*PipelineAnswer) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{30}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PipelineAnswer) GetId() uint64 {
@@ -2489,7 +2929,7 @@ type GetOutcomeRequest struct {
 
 func (x *GetOutcomeRequest) Reset() {
 	*x = GetOutcomeRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2501,7 +2941,7 @@ func (x *GetOutcomeRequest) String() string {
 func (*GetOutcomeRequest) ProtoMessage() {}
 
 func (x *GetOutcomeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2514,7 +2954,7 @@ func (x *GetOutcomeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOutcomeRequest.ProtoReflect.Descriptor instead.
 func (*GetOutcomeRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{31}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GetOutcomeRequest) GetKeyspace() string {
@@ -2549,7 +2989,7 @@ type GetOutcomeResponse struct {
 
 func (x *GetOutcomeResponse) Reset() {
 	*x = GetOutcomeResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2561,7 +3001,7 @@ func (x *GetOutcomeResponse) String() string {
 func (*GetOutcomeResponse) ProtoMessage() {}
 
 func (x *GetOutcomeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2574,7 +3014,7 @@ func (x *GetOutcomeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOutcomeResponse.ProtoReflect.Descriptor instead.
 func (*GetOutcomeResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{32}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GetOutcomeResponse) GetState() GetOutcomeResponse_State {
@@ -2615,7 +3055,7 @@ type BatchGetResponse_Item struct {
 
 func (x *BatchGetResponse_Item) Reset() {
 	*x = BatchGetResponse_Item{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2627,7 +3067,7 @@ func (x *BatchGetResponse_Item) String() string {
 func (*BatchGetResponse_Item) ProtoMessage() {}
 
 func (x *BatchGetResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2730,7 +3170,7 @@ type BatchGetResponse_Missing struct {
 
 func (x *BatchGetResponse_Missing) Reset() {
 	*x = BatchGetResponse_Missing{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2742,7 +3182,7 @@ func (x *BatchGetResponse_Missing) String() string {
 func (*BatchGetResponse_Missing) ProtoMessage() {}
 
 func (x *BatchGetResponse_Missing) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2767,7 +3207,7 @@ type BatchGetResponse_Siblings struct {
 
 func (x *BatchGetResponse_Siblings) Reset() {
 	*x = BatchGetResponse_Siblings{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2779,7 +3219,7 @@ func (x *BatchGetResponse_Siblings) String() string {
 func (*BatchGetResponse_Siblings) ProtoMessage() {}
 
 func (x *BatchGetResponse_Siblings) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2815,7 +3255,7 @@ type BatchWriteResponse_Item struct {
 
 func (x *BatchWriteResponse_Item) Reset() {
 	*x = BatchWriteResponse_Item{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2827,7 +3267,7 @@ func (x *BatchWriteResponse_Item) String() string {
 func (*BatchWriteResponse_Item) ProtoMessage() {}
 
 func (x *BatchWriteResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2897,7 +3337,7 @@ type ScanPage_Row struct {
 
 func (x *ScanPage_Row) Reset() {
 	*x = ScanPage_Row{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2909,7 +3349,7 @@ func (x *ScanPage_Row) String() string {
 func (*ScanPage_Row) ProtoMessage() {}
 
 func (x *ScanPage_Row) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2951,6 +3391,170 @@ func (x *ScanPage_Row) GetContext() []byte {
 		return x.Context
 	}
 	return nil
+}
+
+// Applied if the lock is free. The version of the outcome is the fencing token.
+type WriteLockRequest_Acquire struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Time to live in milliseconds, from 5,000 to 600,000.
+	TtlMs uint64 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// Names the caller, for example by host and process id. 1 to 512 bytes, without control characters. Every client
+	// with the right `read` sees it, so it must contain no secret.
+	Holder string `protobuf:"bytes,2,opt,name=holder,proto3" json:"holder,omitempty"`
+	// At most 1,000,000 bytes. In an election, it names the leader.
+	Value         []byte `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WriteLockRequest_Acquire) Reset() {
+	*x = WriteLockRequest_Acquire{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WriteLockRequest_Acquire) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WriteLockRequest_Acquire) ProtoMessage() {}
+
+func (x *WriteLockRequest_Acquire) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WriteLockRequest_Acquire.ProtoReflect.Descriptor instead.
+func (*WriteLockRequest_Acquire) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{25, 0}
+}
+
+func (x *WriteLockRequest_Acquire) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+func (x *WriteLockRequest_Acquire) GetHolder() string {
+	if x != nil {
+		return x.Holder
+	}
+	return ""
+}
+
+func (x *WriteLockRequest_Acquire) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+// Applied if the lock still has this fencing token. It never shortens the time to live.
+type WriteLockRequest_Renew struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Token uint64                 `protobuf:"varint,1,opt,name=token,proto3" json:"token,omitempty"`
+	// See Acquire.
+	TtlMs         uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WriteLockRequest_Renew) Reset() {
+	*x = WriteLockRequest_Renew{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[45]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WriteLockRequest_Renew) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WriteLockRequest_Renew) ProtoMessage() {}
+
+func (x *WriteLockRequest_Renew) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[45]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WriteLockRequest_Renew.ProtoReflect.Descriptor instead.
+func (*WriteLockRequest_Renew) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{25, 1}
+}
+
+func (x *WriteLockRequest_Renew) GetToken() uint64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
+}
+
+func (x *WriteLockRequest_Renew) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+// Applied if the lock still has this fencing token.
+type WriteLockRequest_Release struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Token         uint64                 `protobuf:"varint,1,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WriteLockRequest_Release) Reset() {
+	*x = WriteLockRequest_Release{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WriteLockRequest_Release) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WriteLockRequest_Release) ProtoMessage() {}
+
+func (x *WriteLockRequest_Release) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WriteLockRequest_Release.ProtoReflect.Descriptor instead.
+func (*WriteLockRequest_Release) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{25, 2}
+}
+
+func (x *WriteLockRequest_Release) GetToken() uint64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
 }
 
 var File_fulcrum_v1_kv_proto protoreflect.FileDescriptor
@@ -3097,12 +3701,49 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12\x18\n" +
 	"\askipped\x18\x02 \x01(\x04R\askipped\x12!\n" +
 	"\fresume_token\x18\x03 \x01(\fR\vresumeToken\x12/\n" +
-	"\breceipts\x18\x04 \x03(\v2\x13.fulcrum.v1.ReceiptR\breceipts\"@\n" +
+	"\breceipts\x18\x04 \x03(\v2\x13.fulcrum.v1.ReceiptR\breceipts\"B\n" +
 	"\x10AwaitLockRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\fR\x03key\"B\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\fR\x04name\"B\n" +
 	"\x11AwaitLockResponse\x12-\n" +
-	"\areceipt\x18\x01 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\"\xae\x02\n" +
+	"\areceipt\x18\x01 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\"\xa5\x04\n" +
+	"\x10WriteLockRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\fR\x04name\x12@\n" +
+	"\aacquire\x18\x03 \x01(\v2$.fulcrum.v1.WriteLockRequest.AcquireH\x00R\aacquire\x12:\n" +
+	"\x05renew\x18\x04 \x01(\v2\".fulcrum.v1.WriteLockRequest.RenewH\x00R\x05renew\x12@\n" +
+	"\arelease\x18\x05 \x01(\v2$.fulcrum.v1.WriteLockRequest.ReleaseH\x00R\arelease\x12<\n" +
+	"\vidempotency\x18\x06 \x01(\v2\x1a.fulcrum.v1.IdempotencyKeyR\vidempotency\x122\n" +
+	"\asession\x18\a \x01(\v2\x18.fulcrum.v1.SessionTokenR\asession\x1aN\n" +
+	"\aAcquire\x12\x15\n" +
+	"\x06ttl_ms\x18\x01 \x01(\x04R\x05ttlMs\x12\x16\n" +
+	"\x06holder\x18\x02 \x01(\tR\x06holder\x12\x14\n" +
+	"\x05value\x18\x03 \x01(\fR\x05value\x1a4\n" +
+	"\x05Renew\x12\x14\n" +
+	"\x05token\x18\x01 \x01(\x04R\x05token\x12\x15\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x1a\x1f\n" +
+	"\aRelease\x12\x14\n" +
+	"\x05token\x18\x01 \x01(\x04R\x05tokenB\b\n" +
+	"\x06action\"y\n" +
+	"\bHeldLock\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\fR\x04name\x12\x16\n" +
+	"\x06holder\x18\x02 \x01(\tR\x06holder\x12\x14\n" +
+	"\x05value\x18\x03 \x01(\fR\x05value\x12\x14\n" +
+	"\x05token\x18\x04 \x01(\x04R\x05token\x12\x15\n" +
+	"\x06age_ms\x18\x05 \x01(\x04R\x05ageMs\"\x84\x01\n" +
+	"\x0eGetLockRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\fR\x04name\x12-\n" +
+	"\x10wait_while_token\x18\x03 \x01(\x04H\x00R\x0ewaitWhileToken\x88\x01\x01B\x13\n" +
+	"\x11_wait_while_token\";\n" +
+	"\x0fGetLockResponse\x12(\n" +
+	"\x04lock\x18\x01 \x01(\v2\x14.fulcrum.v1.HeldLockR\x04lock\"Q\n" +
+	"\x10ListLocksRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12!\n" +
+	"\fresume_token\x18\x02 \x01(\fR\vresumeToken\"b\n" +
+	"\x11ListLocksResponse\x12*\n" +
+	"\x05locks\x18\x01 \x03(\v2\x14.fulcrum.v1.HeldLockR\x05locks\x12!\n" +
+	"\fresume_token\x18\x02 \x01(\fR\vresumeToken\"\xae\x02\n" +
 	"\fWatchRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x12\n" +
 	"\x03key\x18\x02 \x01(\fH\x00R\x03key\x12\x18\n" +
@@ -3129,7 +3770,7 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\x05ended\x18\v \x01(\bR\x05endedB\x0f\n" +
 	"\r_staleness_us\";\n" +
 	"\x0fPipelineRequest\x12(\n" +
-	"\x03ops\x18\x01 \x03(\v2\x16.fulcrum.v1.PipelineOpR\x03ops\"\x84\x04\n" +
+	"\x03ops\x18\x01 \x03(\v2\x16.fulcrum.v1.PipelineOpR\x03ops\"\xc3\x04\n" +
 	"\n" +
 	"PipelineOp\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
@@ -3141,7 +3782,9 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\vbatch_write\x18\t \x01(\v2\x1d.fulcrum.v1.BatchWriteRequestH\x00R\n" +
 	"batchWrite\x12-\n" +
 	"\x04scan\x18\n" +
-	" \x01(\v2\x17.fulcrum.v1.ScanRequestH\x00R\x04scan\x12\x1f\n" +
+	" \x01(\v2\x17.fulcrum.v1.ScanRequestH\x00R\x04scan\x12=\n" +
+	"\n" +
+	"write_lock\x18\f \x01(\v2\x1c.fulcrum.v1.WriteLockRequestH\x00R\twriteLock\x12\x1f\n" +
 	"\vdeadline_ms\x18\x05 \x01(\rR\n" +
 	"deadlineMs\x12\x14\n" +
 	"\x05trace\x18\x06 \x01(\fR\x05trace\x121\n" +
@@ -3171,7 +3814,8 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vSTATE_KNOWN\x10\x01\x12\x12\n" +
 	"\x0eSTATE_NOT_SEEN\x10\x02\x12\x11\n" +
-	"\rSTATE_EXPIRED\x10\x032\x88\t\n" +
+	"\rSTATE_EXPIRED\x10\x032\xdc\n" +
+	"\n" +
 	"\x02Kv\x12N\n" +
 	"\vOpenSession\x12\x1e.fulcrum.v1.OpenSessionRequest\x1a\x1f.fulcrum.v1.OpenSessionResponse\x126\n" +
 	"\x03Get\x12\x16.fulcrum.v1.GetRequest\x1a\x17.fulcrum.v1.GetResponse\x128\n" +
@@ -3183,7 +3827,10 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"BatchWrite\x12\x1d.fulcrum.v1.BatchWriteRequest\x1a\x1e.fulcrum.v1.BatchWriteResponse\x127\n" +
 	"\x04Scan\x12\x17.fulcrum.v1.ScanRequest\x1a\x14.fulcrum.v1.ScanPage0\x01\x12P\n" +
 	"\vDeleteRange\x12\x1e.fulcrum.v1.DeleteRangeRequest\x1a\x1f.fulcrum.v1.DeleteRangeProgress0\x01\x12J\n" +
-	"\tAwaitLock\x12\x1c.fulcrum.v1.AwaitLockRequest\x1a\x1d.fulcrum.v1.AwaitLockResponse0\x01\x12>\n" +
+	"\tAwaitLock\x12\x1c.fulcrum.v1.AwaitLockRequest\x1a\x1d.fulcrum.v1.AwaitLockResponse0\x01\x12D\n" +
+	"\tWriteLock\x12\x1c.fulcrum.v1.WriteLockRequest\x1a\x19.fulcrum.v1.WriteResponse\x12B\n" +
+	"\aGetLock\x12\x1a.fulcrum.v1.GetLockRequest\x1a\x1b.fulcrum.v1.GetLockResponse\x12H\n" +
+	"\tListLocks\x12\x1c.fulcrum.v1.ListLocksRequest\x1a\x1d.fulcrum.v1.ListLocksResponse\x12>\n" +
 	"\x05Watch\x12\x18.fulcrum.v1.WatchRequest\x1a\x19.fulcrum.v1.WatchResponse0\x01\x12I\n" +
 	"\bPipeline\x12\x1b.fulcrum.v1.PipelineRequest\x1a\x1c.fulcrum.v1.PipelineResponse(\x010\x01\x12K\n" +
 	"\n" +
@@ -3206,7 +3853,7 @@ func file_fulcrum_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fulcrum_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_fulcrum_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_fulcrum_v1_kv_proto_goTypes = []any{
 	(GetOutcomeResponse_State)(0),     // 0: fulcrum.v1.GetOutcomeResponse.State
 	(*BeginSnapshotRequest)(nil),      // 1: fulcrum.v1.BeginSnapshotRequest
@@ -3234,136 +3881,159 @@ var file_fulcrum_v1_kv_proto_goTypes = []any{
 	(*DeleteRangeProgress)(nil),       // 23: fulcrum.v1.DeleteRangeProgress
 	(*AwaitLockRequest)(nil),          // 24: fulcrum.v1.AwaitLockRequest
 	(*AwaitLockResponse)(nil),         // 25: fulcrum.v1.AwaitLockResponse
-	(*WatchRequest)(nil),              // 26: fulcrum.v1.WatchRequest
-	(*WatchResponse)(nil),             // 27: fulcrum.v1.WatchResponse
-	(*PipelineRequest)(nil),           // 28: fulcrum.v1.PipelineRequest
-	(*PipelineOp)(nil),                // 29: fulcrum.v1.PipelineOp
-	(*PipelineResponse)(nil),          // 30: fulcrum.v1.PipelineResponse
-	(*PipelineAnswer)(nil),            // 31: fulcrum.v1.PipelineAnswer
-	(*GetOutcomeRequest)(nil),         // 32: fulcrum.v1.GetOutcomeRequest
-	(*GetOutcomeResponse)(nil),        // 33: fulcrum.v1.GetOutcomeResponse
-	(*BatchGetResponse_Item)(nil),     // 34: fulcrum.v1.BatchGetResponse.Item
-	(*BatchGetResponse_Missing)(nil),  // 35: fulcrum.v1.BatchGetResponse.Missing
-	(*BatchGetResponse_Siblings)(nil), // 36: fulcrum.v1.BatchGetResponse.Siblings
-	(*BatchWriteResponse_Item)(nil),   // 37: fulcrum.v1.BatchWriteResponse.Item
-	(*ScanPage_Row)(nil),              // 38: fulcrum.v1.ScanPage.Row
-	(*Consistency)(nil),               // 39: fulcrum.v1.Consistency
-	(*SessionToken)(nil),              // 40: fulcrum.v1.SessionToken
-	(*Value)(nil),                     // 41: fulcrum.v1.Value
-	(*Receipt)(nil),                   // 42: fulcrum.v1.Receipt
-	(*Condition)(nil),                 // 43: fulcrum.v1.Condition
-	(*IdempotencyKey)(nil),            // 44: fulcrum.v1.IdempotencyKey
-	(*WriteOutcome)(nil),              // 45: fulcrum.v1.WriteOutcome
-	(*Write)(nil),                     // 46: fulcrum.v1.Write
-	(*WatchToken)(nil),                // 47: fulcrum.v1.WatchToken
-	(*Change)(nil),                    // 48: fulcrum.v1.Change
-	(*WatchPosition)(nil),             // 49: fulcrum.v1.WatchPosition
-	(*CallHistory)(nil),               // 50: fulcrum.v1.CallHistory
-	(*Error)(nil),                     // 51: fulcrum.v1.Error
+	(*WriteLockRequest)(nil),          // 26: fulcrum.v1.WriteLockRequest
+	(*HeldLock)(nil),                  // 27: fulcrum.v1.HeldLock
+	(*GetLockRequest)(nil),            // 28: fulcrum.v1.GetLockRequest
+	(*GetLockResponse)(nil),           // 29: fulcrum.v1.GetLockResponse
+	(*ListLocksRequest)(nil),          // 30: fulcrum.v1.ListLocksRequest
+	(*ListLocksResponse)(nil),         // 31: fulcrum.v1.ListLocksResponse
+	(*WatchRequest)(nil),              // 32: fulcrum.v1.WatchRequest
+	(*WatchResponse)(nil),             // 33: fulcrum.v1.WatchResponse
+	(*PipelineRequest)(nil),           // 34: fulcrum.v1.PipelineRequest
+	(*PipelineOp)(nil),                // 35: fulcrum.v1.PipelineOp
+	(*PipelineResponse)(nil),          // 36: fulcrum.v1.PipelineResponse
+	(*PipelineAnswer)(nil),            // 37: fulcrum.v1.PipelineAnswer
+	(*GetOutcomeRequest)(nil),         // 38: fulcrum.v1.GetOutcomeRequest
+	(*GetOutcomeResponse)(nil),        // 39: fulcrum.v1.GetOutcomeResponse
+	(*BatchGetResponse_Item)(nil),     // 40: fulcrum.v1.BatchGetResponse.Item
+	(*BatchGetResponse_Missing)(nil),  // 41: fulcrum.v1.BatchGetResponse.Missing
+	(*BatchGetResponse_Siblings)(nil), // 42: fulcrum.v1.BatchGetResponse.Siblings
+	(*BatchWriteResponse_Item)(nil),   // 43: fulcrum.v1.BatchWriteResponse.Item
+	(*ScanPage_Row)(nil),              // 44: fulcrum.v1.ScanPage.Row
+	(*WriteLockRequest_Acquire)(nil),  // 45: fulcrum.v1.WriteLockRequest.Acquire
+	(*WriteLockRequest_Renew)(nil),    // 46: fulcrum.v1.WriteLockRequest.Renew
+	(*WriteLockRequest_Release)(nil),  // 47: fulcrum.v1.WriteLockRequest.Release
+	(*Consistency)(nil),               // 48: fulcrum.v1.Consistency
+	(*SessionToken)(nil),              // 49: fulcrum.v1.SessionToken
+	(*Value)(nil),                     // 50: fulcrum.v1.Value
+	(*Receipt)(nil),                   // 51: fulcrum.v1.Receipt
+	(*Condition)(nil),                 // 52: fulcrum.v1.Condition
+	(*IdempotencyKey)(nil),            // 53: fulcrum.v1.IdempotencyKey
+	(*WriteOutcome)(nil),              // 54: fulcrum.v1.WriteOutcome
+	(*Write)(nil),                     // 55: fulcrum.v1.Write
+	(*WatchToken)(nil),                // 56: fulcrum.v1.WatchToken
+	(*Change)(nil),                    // 57: fulcrum.v1.Change
+	(*WatchPosition)(nil),             // 58: fulcrum.v1.WatchPosition
+	(*CallHistory)(nil),               // 59: fulcrum.v1.CallHistory
+	(*Error)(nil),                     // 60: fulcrum.v1.Error
 }
 var file_fulcrum_v1_kv_proto_depIdxs = []int32{
-	39, // 0: fulcrum.v1.ReadOptions.consistency:type_name -> fulcrum.v1.Consistency
-	39, // 1: fulcrum.v1.ReadOptions.acceptable:type_name -> fulcrum.v1.Consistency
-	40, // 2: fulcrum.v1.ReadOptions.session:type_name -> fulcrum.v1.SessionToken
+	48, // 0: fulcrum.v1.ReadOptions.consistency:type_name -> fulcrum.v1.Consistency
+	48, // 1: fulcrum.v1.ReadOptions.acceptable:type_name -> fulcrum.v1.Consistency
+	49, // 2: fulcrum.v1.ReadOptions.session:type_name -> fulcrum.v1.SessionToken
 	9,  // 3: fulcrum.v1.GetRequest.options:type_name -> fulcrum.v1.ReadOptions
-	41, // 4: fulcrum.v1.GetResponse.value:type_name -> fulcrum.v1.Value
-	42, // 5: fulcrum.v1.GetResponse.receipt:type_name -> fulcrum.v1.Receipt
-	41, // 6: fulcrum.v1.GetResponse.siblings:type_name -> fulcrum.v1.Value
-	43, // 7: fulcrum.v1.PutRequest.condition:type_name -> fulcrum.v1.Condition
-	44, // 8: fulcrum.v1.PutRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	40, // 9: fulcrum.v1.PutRequest.session:type_name -> fulcrum.v1.SessionToken
-	43, // 10: fulcrum.v1.DeleteRequest.condition:type_name -> fulcrum.v1.Condition
-	44, // 11: fulcrum.v1.DeleteRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	40, // 12: fulcrum.v1.DeleteRequest.session:type_name -> fulcrum.v1.SessionToken
-	44, // 13: fulcrum.v1.IncrementRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	40, // 14: fulcrum.v1.IncrementRequest.session:type_name -> fulcrum.v1.SessionToken
-	45, // 15: fulcrum.v1.WriteResponse.outcome:type_name -> fulcrum.v1.WriteOutcome
-	42, // 16: fulcrum.v1.WriteResponse.receipt:type_name -> fulcrum.v1.Receipt
+	50, // 4: fulcrum.v1.GetResponse.value:type_name -> fulcrum.v1.Value
+	51, // 5: fulcrum.v1.GetResponse.receipt:type_name -> fulcrum.v1.Receipt
+	50, // 6: fulcrum.v1.GetResponse.siblings:type_name -> fulcrum.v1.Value
+	52, // 7: fulcrum.v1.PutRequest.condition:type_name -> fulcrum.v1.Condition
+	53, // 8: fulcrum.v1.PutRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	49, // 9: fulcrum.v1.PutRequest.session:type_name -> fulcrum.v1.SessionToken
+	52, // 10: fulcrum.v1.DeleteRequest.condition:type_name -> fulcrum.v1.Condition
+	53, // 11: fulcrum.v1.DeleteRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	49, // 12: fulcrum.v1.DeleteRequest.session:type_name -> fulcrum.v1.SessionToken
+	53, // 13: fulcrum.v1.IncrementRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	49, // 14: fulcrum.v1.IncrementRequest.session:type_name -> fulcrum.v1.SessionToken
+	54, // 15: fulcrum.v1.WriteResponse.outcome:type_name -> fulcrum.v1.WriteOutcome
+	51, // 16: fulcrum.v1.WriteResponse.receipt:type_name -> fulcrum.v1.Receipt
 	9,  // 17: fulcrum.v1.BatchGetRequest.options:type_name -> fulcrum.v1.ReadOptions
-	34, // 18: fulcrum.v1.BatchGetResponse.items:type_name -> fulcrum.v1.BatchGetResponse.Item
-	42, // 19: fulcrum.v1.BatchGetResponse.receipts:type_name -> fulcrum.v1.Receipt
-	46, // 20: fulcrum.v1.BatchWriteRequest.writes:type_name -> fulcrum.v1.Write
-	44, // 21: fulcrum.v1.BatchWriteRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	40, // 22: fulcrum.v1.BatchWriteRequest.session:type_name -> fulcrum.v1.SessionToken
-	37, // 23: fulcrum.v1.BatchWriteResponse.items:type_name -> fulcrum.v1.BatchWriteResponse.Item
-	42, // 24: fulcrum.v1.BatchWriteResponse.receipts:type_name -> fulcrum.v1.Receipt
+	40, // 18: fulcrum.v1.BatchGetResponse.items:type_name -> fulcrum.v1.BatchGetResponse.Item
+	51, // 19: fulcrum.v1.BatchGetResponse.receipts:type_name -> fulcrum.v1.Receipt
+	55, // 20: fulcrum.v1.BatchWriteRequest.writes:type_name -> fulcrum.v1.Write
+	53, // 21: fulcrum.v1.BatchWriteRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	49, // 22: fulcrum.v1.BatchWriteRequest.session:type_name -> fulcrum.v1.SessionToken
+	43, // 23: fulcrum.v1.BatchWriteResponse.items:type_name -> fulcrum.v1.BatchWriteResponse.Item
+	51, // 24: fulcrum.v1.BatchWriteResponse.receipts:type_name -> fulcrum.v1.Receipt
 	9,  // 25: fulcrum.v1.ScanRequest.options:type_name -> fulcrum.v1.ReadOptions
-	38, // 26: fulcrum.v1.ScanPage.rows:type_name -> fulcrum.v1.ScanPage.Row
-	42, // 27: fulcrum.v1.ScanPage.receipts:type_name -> fulcrum.v1.Receipt
-	40, // 28: fulcrum.v1.DeleteRangeRequest.session:type_name -> fulcrum.v1.SessionToken
-	42, // 29: fulcrum.v1.DeleteRangeProgress.receipts:type_name -> fulcrum.v1.Receipt
-	42, // 30: fulcrum.v1.AwaitLockResponse.receipt:type_name -> fulcrum.v1.Receipt
-	47, // 31: fulcrum.v1.WatchRequest.from:type_name -> fulcrum.v1.WatchToken
-	47, // 32: fulcrum.v1.WatchResponse.start:type_name -> fulcrum.v1.WatchToken
-	38, // 33: fulcrum.v1.WatchResponse.current:type_name -> fulcrum.v1.ScanPage.Row
-	48, // 34: fulcrum.v1.WatchResponse.changes:type_name -> fulcrum.v1.Change
-	49, // 35: fulcrum.v1.WatchResponse.position:type_name -> fulcrum.v1.WatchPosition
-	29, // 36: fulcrum.v1.PipelineRequest.ops:type_name -> fulcrum.v1.PipelineOp
-	10, // 37: fulcrum.v1.PipelineOp.get:type_name -> fulcrum.v1.GetRequest
-	12, // 38: fulcrum.v1.PipelineOp.put:type_name -> fulcrum.v1.PutRequest
-	13, // 39: fulcrum.v1.PipelineOp.delete:type_name -> fulcrum.v1.DeleteRequest
-	14, // 40: fulcrum.v1.PipelineOp.increment:type_name -> fulcrum.v1.IncrementRequest
-	16, // 41: fulcrum.v1.PipelineOp.batch_get:type_name -> fulcrum.v1.BatchGetRequest
-	18, // 42: fulcrum.v1.PipelineOp.batch_write:type_name -> fulcrum.v1.BatchWriteRequest
-	20, // 43: fulcrum.v1.PipelineOp.scan:type_name -> fulcrum.v1.ScanRequest
-	50, // 44: fulcrum.v1.PipelineOp.history:type_name -> fulcrum.v1.CallHistory
-	31, // 45: fulcrum.v1.PipelineResponse.answers:type_name -> fulcrum.v1.PipelineAnswer
-	11, // 46: fulcrum.v1.PipelineAnswer.get:type_name -> fulcrum.v1.GetResponse
-	15, // 47: fulcrum.v1.PipelineAnswer.write:type_name -> fulcrum.v1.WriteResponse
-	51, // 48: fulcrum.v1.PipelineAnswer.error:type_name -> fulcrum.v1.Error
-	17, // 49: fulcrum.v1.PipelineAnswer.batch_get:type_name -> fulcrum.v1.BatchGetResponse
-	19, // 50: fulcrum.v1.PipelineAnswer.batch_write:type_name -> fulcrum.v1.BatchWriteResponse
-	21, // 51: fulcrum.v1.PipelineAnswer.scan:type_name -> fulcrum.v1.ScanPage
-	44, // 52: fulcrum.v1.GetOutcomeRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	0,  // 53: fulcrum.v1.GetOutcomeResponse.state:type_name -> fulcrum.v1.GetOutcomeResponse.State
-	45, // 54: fulcrum.v1.GetOutcomeResponse.outcomes:type_name -> fulcrum.v1.WriteOutcome
-	42, // 55: fulcrum.v1.GetOutcomeResponse.receipt:type_name -> fulcrum.v1.Receipt
-	41, // 56: fulcrum.v1.BatchGetResponse.Item.value:type_name -> fulcrum.v1.Value
-	35, // 57: fulcrum.v1.BatchGetResponse.Item.missing:type_name -> fulcrum.v1.BatchGetResponse.Missing
-	51, // 58: fulcrum.v1.BatchGetResponse.Item.error:type_name -> fulcrum.v1.Error
-	36, // 59: fulcrum.v1.BatchGetResponse.Item.siblings:type_name -> fulcrum.v1.BatchGetResponse.Siblings
-	41, // 60: fulcrum.v1.BatchGetResponse.Siblings.values:type_name -> fulcrum.v1.Value
-	45, // 61: fulcrum.v1.BatchWriteResponse.Item.outcome:type_name -> fulcrum.v1.WriteOutcome
-	51, // 62: fulcrum.v1.BatchWriteResponse.Item.error:type_name -> fulcrum.v1.Error
-	41, // 63: fulcrum.v1.ScanPage.Row.value:type_name -> fulcrum.v1.Value
-	41, // 64: fulcrum.v1.ScanPage.Row.siblings:type_name -> fulcrum.v1.Value
-	7,  // 65: fulcrum.v1.Kv.OpenSession:input_type -> fulcrum.v1.OpenSessionRequest
-	10, // 66: fulcrum.v1.Kv.Get:input_type -> fulcrum.v1.GetRequest
-	12, // 67: fulcrum.v1.Kv.Put:input_type -> fulcrum.v1.PutRequest
-	13, // 68: fulcrum.v1.Kv.Delete:input_type -> fulcrum.v1.DeleteRequest
-	14, // 69: fulcrum.v1.Kv.Increment:input_type -> fulcrum.v1.IncrementRequest
-	16, // 70: fulcrum.v1.Kv.BatchGet:input_type -> fulcrum.v1.BatchGetRequest
-	18, // 71: fulcrum.v1.Kv.BatchWrite:input_type -> fulcrum.v1.BatchWriteRequest
-	20, // 72: fulcrum.v1.Kv.Scan:input_type -> fulcrum.v1.ScanRequest
-	22, // 73: fulcrum.v1.Kv.DeleteRange:input_type -> fulcrum.v1.DeleteRangeRequest
-	24, // 74: fulcrum.v1.Kv.AwaitLock:input_type -> fulcrum.v1.AwaitLockRequest
-	26, // 75: fulcrum.v1.Kv.Watch:input_type -> fulcrum.v1.WatchRequest
-	28, // 76: fulcrum.v1.Kv.Pipeline:input_type -> fulcrum.v1.PipelineRequest
-	32, // 77: fulcrum.v1.Kv.GetOutcome:input_type -> fulcrum.v1.GetOutcomeRequest
-	1,  // 78: fulcrum.v1.Kv.BeginSnapshot:input_type -> fulcrum.v1.BeginSnapshotRequest
-	3,  // 79: fulcrum.v1.Kv.KeepSnapshot:input_type -> fulcrum.v1.KeepSnapshotRequest
-	5,  // 80: fulcrum.v1.Kv.EndSnapshot:input_type -> fulcrum.v1.EndSnapshotRequest
-	8,  // 81: fulcrum.v1.Kv.OpenSession:output_type -> fulcrum.v1.OpenSessionResponse
-	11, // 82: fulcrum.v1.Kv.Get:output_type -> fulcrum.v1.GetResponse
-	15, // 83: fulcrum.v1.Kv.Put:output_type -> fulcrum.v1.WriteResponse
-	15, // 84: fulcrum.v1.Kv.Delete:output_type -> fulcrum.v1.WriteResponse
-	15, // 85: fulcrum.v1.Kv.Increment:output_type -> fulcrum.v1.WriteResponse
-	17, // 86: fulcrum.v1.Kv.BatchGet:output_type -> fulcrum.v1.BatchGetResponse
-	19, // 87: fulcrum.v1.Kv.BatchWrite:output_type -> fulcrum.v1.BatchWriteResponse
-	21, // 88: fulcrum.v1.Kv.Scan:output_type -> fulcrum.v1.ScanPage
-	23, // 89: fulcrum.v1.Kv.DeleteRange:output_type -> fulcrum.v1.DeleteRangeProgress
-	25, // 90: fulcrum.v1.Kv.AwaitLock:output_type -> fulcrum.v1.AwaitLockResponse
-	27, // 91: fulcrum.v1.Kv.Watch:output_type -> fulcrum.v1.WatchResponse
-	30, // 92: fulcrum.v1.Kv.Pipeline:output_type -> fulcrum.v1.PipelineResponse
-	33, // 93: fulcrum.v1.Kv.GetOutcome:output_type -> fulcrum.v1.GetOutcomeResponse
-	2,  // 94: fulcrum.v1.Kv.BeginSnapshot:output_type -> fulcrum.v1.BeginSnapshotResponse
-	4,  // 95: fulcrum.v1.Kv.KeepSnapshot:output_type -> fulcrum.v1.KeepSnapshotResponse
-	6,  // 96: fulcrum.v1.Kv.EndSnapshot:output_type -> fulcrum.v1.EndSnapshotResponse
-	81, // [81:97] is the sub-list for method output_type
-	65, // [65:81] is the sub-list for method input_type
-	65, // [65:65] is the sub-list for extension type_name
-	65, // [65:65] is the sub-list for extension extendee
-	0,  // [0:65] is the sub-list for field type_name
+	44, // 26: fulcrum.v1.ScanPage.rows:type_name -> fulcrum.v1.ScanPage.Row
+	51, // 27: fulcrum.v1.ScanPage.receipts:type_name -> fulcrum.v1.Receipt
+	49, // 28: fulcrum.v1.DeleteRangeRequest.session:type_name -> fulcrum.v1.SessionToken
+	51, // 29: fulcrum.v1.DeleteRangeProgress.receipts:type_name -> fulcrum.v1.Receipt
+	51, // 30: fulcrum.v1.AwaitLockResponse.receipt:type_name -> fulcrum.v1.Receipt
+	45, // 31: fulcrum.v1.WriteLockRequest.acquire:type_name -> fulcrum.v1.WriteLockRequest.Acquire
+	46, // 32: fulcrum.v1.WriteLockRequest.renew:type_name -> fulcrum.v1.WriteLockRequest.Renew
+	47, // 33: fulcrum.v1.WriteLockRequest.release:type_name -> fulcrum.v1.WriteLockRequest.Release
+	53, // 34: fulcrum.v1.WriteLockRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	49, // 35: fulcrum.v1.WriteLockRequest.session:type_name -> fulcrum.v1.SessionToken
+	27, // 36: fulcrum.v1.GetLockResponse.lock:type_name -> fulcrum.v1.HeldLock
+	27, // 37: fulcrum.v1.ListLocksResponse.locks:type_name -> fulcrum.v1.HeldLock
+	56, // 38: fulcrum.v1.WatchRequest.from:type_name -> fulcrum.v1.WatchToken
+	56, // 39: fulcrum.v1.WatchResponse.start:type_name -> fulcrum.v1.WatchToken
+	44, // 40: fulcrum.v1.WatchResponse.current:type_name -> fulcrum.v1.ScanPage.Row
+	57, // 41: fulcrum.v1.WatchResponse.changes:type_name -> fulcrum.v1.Change
+	58, // 42: fulcrum.v1.WatchResponse.position:type_name -> fulcrum.v1.WatchPosition
+	35, // 43: fulcrum.v1.PipelineRequest.ops:type_name -> fulcrum.v1.PipelineOp
+	10, // 44: fulcrum.v1.PipelineOp.get:type_name -> fulcrum.v1.GetRequest
+	12, // 45: fulcrum.v1.PipelineOp.put:type_name -> fulcrum.v1.PutRequest
+	13, // 46: fulcrum.v1.PipelineOp.delete:type_name -> fulcrum.v1.DeleteRequest
+	14, // 47: fulcrum.v1.PipelineOp.increment:type_name -> fulcrum.v1.IncrementRequest
+	16, // 48: fulcrum.v1.PipelineOp.batch_get:type_name -> fulcrum.v1.BatchGetRequest
+	18, // 49: fulcrum.v1.PipelineOp.batch_write:type_name -> fulcrum.v1.BatchWriteRequest
+	20, // 50: fulcrum.v1.PipelineOp.scan:type_name -> fulcrum.v1.ScanRequest
+	26, // 51: fulcrum.v1.PipelineOp.write_lock:type_name -> fulcrum.v1.WriteLockRequest
+	59, // 52: fulcrum.v1.PipelineOp.history:type_name -> fulcrum.v1.CallHistory
+	37, // 53: fulcrum.v1.PipelineResponse.answers:type_name -> fulcrum.v1.PipelineAnswer
+	11, // 54: fulcrum.v1.PipelineAnswer.get:type_name -> fulcrum.v1.GetResponse
+	15, // 55: fulcrum.v1.PipelineAnswer.write:type_name -> fulcrum.v1.WriteResponse
+	60, // 56: fulcrum.v1.PipelineAnswer.error:type_name -> fulcrum.v1.Error
+	17, // 57: fulcrum.v1.PipelineAnswer.batch_get:type_name -> fulcrum.v1.BatchGetResponse
+	19, // 58: fulcrum.v1.PipelineAnswer.batch_write:type_name -> fulcrum.v1.BatchWriteResponse
+	21, // 59: fulcrum.v1.PipelineAnswer.scan:type_name -> fulcrum.v1.ScanPage
+	53, // 60: fulcrum.v1.GetOutcomeRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	0,  // 61: fulcrum.v1.GetOutcomeResponse.state:type_name -> fulcrum.v1.GetOutcomeResponse.State
+	54, // 62: fulcrum.v1.GetOutcomeResponse.outcomes:type_name -> fulcrum.v1.WriteOutcome
+	51, // 63: fulcrum.v1.GetOutcomeResponse.receipt:type_name -> fulcrum.v1.Receipt
+	50, // 64: fulcrum.v1.BatchGetResponse.Item.value:type_name -> fulcrum.v1.Value
+	41, // 65: fulcrum.v1.BatchGetResponse.Item.missing:type_name -> fulcrum.v1.BatchGetResponse.Missing
+	60, // 66: fulcrum.v1.BatchGetResponse.Item.error:type_name -> fulcrum.v1.Error
+	42, // 67: fulcrum.v1.BatchGetResponse.Item.siblings:type_name -> fulcrum.v1.BatchGetResponse.Siblings
+	50, // 68: fulcrum.v1.BatchGetResponse.Siblings.values:type_name -> fulcrum.v1.Value
+	54, // 69: fulcrum.v1.BatchWriteResponse.Item.outcome:type_name -> fulcrum.v1.WriteOutcome
+	60, // 70: fulcrum.v1.BatchWriteResponse.Item.error:type_name -> fulcrum.v1.Error
+	50, // 71: fulcrum.v1.ScanPage.Row.value:type_name -> fulcrum.v1.Value
+	50, // 72: fulcrum.v1.ScanPage.Row.siblings:type_name -> fulcrum.v1.Value
+	7,  // 73: fulcrum.v1.Kv.OpenSession:input_type -> fulcrum.v1.OpenSessionRequest
+	10, // 74: fulcrum.v1.Kv.Get:input_type -> fulcrum.v1.GetRequest
+	12, // 75: fulcrum.v1.Kv.Put:input_type -> fulcrum.v1.PutRequest
+	13, // 76: fulcrum.v1.Kv.Delete:input_type -> fulcrum.v1.DeleteRequest
+	14, // 77: fulcrum.v1.Kv.Increment:input_type -> fulcrum.v1.IncrementRequest
+	16, // 78: fulcrum.v1.Kv.BatchGet:input_type -> fulcrum.v1.BatchGetRequest
+	18, // 79: fulcrum.v1.Kv.BatchWrite:input_type -> fulcrum.v1.BatchWriteRequest
+	20, // 80: fulcrum.v1.Kv.Scan:input_type -> fulcrum.v1.ScanRequest
+	22, // 81: fulcrum.v1.Kv.DeleteRange:input_type -> fulcrum.v1.DeleteRangeRequest
+	24, // 82: fulcrum.v1.Kv.AwaitLock:input_type -> fulcrum.v1.AwaitLockRequest
+	26, // 83: fulcrum.v1.Kv.WriteLock:input_type -> fulcrum.v1.WriteLockRequest
+	28, // 84: fulcrum.v1.Kv.GetLock:input_type -> fulcrum.v1.GetLockRequest
+	30, // 85: fulcrum.v1.Kv.ListLocks:input_type -> fulcrum.v1.ListLocksRequest
+	32, // 86: fulcrum.v1.Kv.Watch:input_type -> fulcrum.v1.WatchRequest
+	34, // 87: fulcrum.v1.Kv.Pipeline:input_type -> fulcrum.v1.PipelineRequest
+	38, // 88: fulcrum.v1.Kv.GetOutcome:input_type -> fulcrum.v1.GetOutcomeRequest
+	1,  // 89: fulcrum.v1.Kv.BeginSnapshot:input_type -> fulcrum.v1.BeginSnapshotRequest
+	3,  // 90: fulcrum.v1.Kv.KeepSnapshot:input_type -> fulcrum.v1.KeepSnapshotRequest
+	5,  // 91: fulcrum.v1.Kv.EndSnapshot:input_type -> fulcrum.v1.EndSnapshotRequest
+	8,  // 92: fulcrum.v1.Kv.OpenSession:output_type -> fulcrum.v1.OpenSessionResponse
+	11, // 93: fulcrum.v1.Kv.Get:output_type -> fulcrum.v1.GetResponse
+	15, // 94: fulcrum.v1.Kv.Put:output_type -> fulcrum.v1.WriteResponse
+	15, // 95: fulcrum.v1.Kv.Delete:output_type -> fulcrum.v1.WriteResponse
+	15, // 96: fulcrum.v1.Kv.Increment:output_type -> fulcrum.v1.WriteResponse
+	17, // 97: fulcrum.v1.Kv.BatchGet:output_type -> fulcrum.v1.BatchGetResponse
+	19, // 98: fulcrum.v1.Kv.BatchWrite:output_type -> fulcrum.v1.BatchWriteResponse
+	21, // 99: fulcrum.v1.Kv.Scan:output_type -> fulcrum.v1.ScanPage
+	23, // 100: fulcrum.v1.Kv.DeleteRange:output_type -> fulcrum.v1.DeleteRangeProgress
+	25, // 101: fulcrum.v1.Kv.AwaitLock:output_type -> fulcrum.v1.AwaitLockResponse
+	15, // 102: fulcrum.v1.Kv.WriteLock:output_type -> fulcrum.v1.WriteResponse
+	29, // 103: fulcrum.v1.Kv.GetLock:output_type -> fulcrum.v1.GetLockResponse
+	31, // 104: fulcrum.v1.Kv.ListLocks:output_type -> fulcrum.v1.ListLocksResponse
+	33, // 105: fulcrum.v1.Kv.Watch:output_type -> fulcrum.v1.WatchResponse
+	36, // 106: fulcrum.v1.Kv.Pipeline:output_type -> fulcrum.v1.PipelineResponse
+	39, // 107: fulcrum.v1.Kv.GetOutcome:output_type -> fulcrum.v1.GetOutcomeResponse
+	2,  // 108: fulcrum.v1.Kv.BeginSnapshot:output_type -> fulcrum.v1.BeginSnapshotResponse
+	4,  // 109: fulcrum.v1.Kv.KeepSnapshot:output_type -> fulcrum.v1.KeepSnapshotResponse
+	6,  // 110: fulcrum.v1.Kv.EndSnapshot:output_type -> fulcrum.v1.EndSnapshotResponse
+	92, // [92:111] is the sub-list for method output_type
+	73, // [73:92] is the sub-list for method input_type
+	73, // [73:73] is the sub-list for extension type_name
+	73, // [73:73] is the sub-list for extension extendee
+	0,  // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_kv_proto_init() }
@@ -3374,11 +4044,17 @@ func file_fulcrum_v1_kv_proto_init() {
 	file_fulcrum_v1_types_proto_init()
 	file_fulcrum_v1_kv_proto_msgTypes[13].OneofWrappers = []any{}
 	file_fulcrum_v1_kv_proto_msgTypes[25].OneofWrappers = []any{
+		(*WriteLockRequest_Acquire_)(nil),
+		(*WriteLockRequest_Renew_)(nil),
+		(*WriteLockRequest_Release_)(nil),
+	}
+	file_fulcrum_v1_kv_proto_msgTypes[27].OneofWrappers = []any{}
+	file_fulcrum_v1_kv_proto_msgTypes[31].OneofWrappers = []any{
 		(*WatchRequest_Key)(nil),
 		(*WatchRequest_Prefix)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[26].OneofWrappers = []any{}
-	file_fulcrum_v1_kv_proto_msgTypes[28].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[32].OneofWrappers = []any{}
+	file_fulcrum_v1_kv_proto_msgTypes[34].OneofWrappers = []any{
 		(*PipelineOp_Get)(nil),
 		(*PipelineOp_Put)(nil),
 		(*PipelineOp_Delete)(nil),
@@ -3386,8 +4062,9 @@ func file_fulcrum_v1_kv_proto_init() {
 		(*PipelineOp_BatchGet)(nil),
 		(*PipelineOp_BatchWrite)(nil),
 		(*PipelineOp_Scan)(nil),
+		(*PipelineOp_WriteLock)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[30].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[36].OneofWrappers = []any{
 		(*PipelineAnswer_Get)(nil),
 		(*PipelineAnswer_Write)(nil),
 		(*PipelineAnswer_Error)(nil),
@@ -3395,13 +4072,13 @@ func file_fulcrum_v1_kv_proto_init() {
 		(*PipelineAnswer_BatchWrite)(nil),
 		(*PipelineAnswer_Scan)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[33].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[39].OneofWrappers = []any{
 		(*BatchGetResponse_Item_Value)(nil),
 		(*BatchGetResponse_Item_Missing)(nil),
 		(*BatchGetResponse_Item_Error)(nil),
 		(*BatchGetResponse_Item_Siblings)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[36].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[42].OneofWrappers = []any{
 		(*BatchWriteResponse_Item_Outcome)(nil),
 		(*BatchWriteResponse_Item_Error)(nil),
 	}
@@ -3411,7 +4088,7 @@ func file_fulcrum_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_kv_proto_rawDesc), len(file_fulcrum_v1_kv_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   38,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

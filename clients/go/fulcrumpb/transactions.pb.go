@@ -613,7 +613,9 @@ type CommitRequest struct {
 	Writes  []*CommitRequest_KeyWrite `protobuf:"bytes,5,rep,name=writes,proto3" json:"writes,omitempty"`
 	Session *SessionToken             `protobuf:"bytes,6,opt,name=session,proto3" json:"session,omitempty"`
 	// The ranges that the transaction has read. At most 16.
-	Ranges        []*CommitRequest_CheckedRange `protobuf:"bytes,7,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	Ranges []*CommitRequest_CheckedRange `protobuf:"bytes,7,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	// The locks that must still be held. Each counts as a condition.
+	Fences        []*CommitRequest_Fence `protobuf:"bytes,8,rep,name=fences,proto3" json:"fences,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -693,6 +695,13 @@ func (x *CommitRequest) GetSession() *SessionToken {
 func (x *CommitRequest) GetRanges() []*CommitRequest_CheckedRange {
 	if x != nil {
 		return x.Ranges
+	}
+	return nil
+}
+
+func (x *CommitRequest) GetFences() []*CommitRequest_Fence {
+	if x != nil {
+		return x.Fences
 	}
 	return nil
 }
@@ -1637,6 +1646,68 @@ func (x *RangeRows_Row) GetValue() *Value {
 	return nil
 }
 
+// Holds while the lock has this fencing token. The commit then precedes every action of the next holder.
+type CommitRequest_Fence struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The name of the lock.
+	Name          []byte `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Token         uint64 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CommitRequest_Fence) Reset() {
+	*x = CommitRequest_Fence{}
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CommitRequest_Fence) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CommitRequest_Fence) ProtoMessage() {}
+
+func (x *CommitRequest_Fence) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CommitRequest_Fence.ProtoReflect.Descriptor instead.
+func (*CommitRequest_Fence) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_transactions_proto_rawDescGZIP(), []int{6, 0}
+}
+
+func (x *CommitRequest_Fence) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *CommitRequest_Fence) GetName() []byte {
+	if x != nil {
+		return x.Name
+	}
+	return nil
+}
+
+func (x *CommitRequest_Fence) GetToken() uint64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
+}
+
 type CommitRequest_CheckedRange struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
@@ -1648,7 +1719,7 @@ type CommitRequest_CheckedRange struct {
 
 func (x *CommitRequest_CheckedRange) Reset() {
 	*x = CommitRequest_CheckedRange{}
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[20]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1660,7 +1731,7 @@ func (x *CommitRequest_CheckedRange) String() string {
 func (*CommitRequest_CheckedRange) ProtoMessage() {}
 
 func (x *CommitRequest_CheckedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[20]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1673,7 +1744,7 @@ func (x *CommitRequest_CheckedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest_CheckedRange.ProtoReflect.Descriptor instead.
 func (*CommitRequest_CheckedRange) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_transactions_proto_rawDescGZIP(), []int{6, 0}
+	return file_fulcrum_v1_transactions_proto_rawDescGZIP(), []int{6, 1}
 }
 
 func (x *CommitRequest_CheckedRange) GetKeyspace() string {
@@ -1704,7 +1775,7 @@ type CommitRequest_CheckedRead struct {
 
 func (x *CommitRequest_CheckedRead) Reset() {
 	*x = CommitRequest_CheckedRead{}
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[21]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1716,7 +1787,7 @@ func (x *CommitRequest_CheckedRead) String() string {
 func (*CommitRequest_CheckedRead) ProtoMessage() {}
 
 func (x *CommitRequest_CheckedRead) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[21]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1729,7 +1800,7 @@ func (x *CommitRequest_CheckedRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest_CheckedRead.ProtoReflect.Descriptor instead.
 func (*CommitRequest_CheckedRead) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_transactions_proto_rawDescGZIP(), []int{6, 1}
+	return file_fulcrum_v1_transactions_proto_rawDescGZIP(), []int{6, 2}
 }
 
 func (x *CommitRequest_CheckedRead) GetKeyspace() string {
@@ -1771,7 +1842,7 @@ type CommitRequest_KeyCondition struct {
 
 func (x *CommitRequest_KeyCondition) Reset() {
 	*x = CommitRequest_KeyCondition{}
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[22]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1783,7 +1854,7 @@ func (x *CommitRequest_KeyCondition) String() string {
 func (*CommitRequest_KeyCondition) ProtoMessage() {}
 
 func (x *CommitRequest_KeyCondition) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[22]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1796,7 +1867,7 @@ func (x *CommitRequest_KeyCondition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest_KeyCondition.ProtoReflect.Descriptor instead.
 func (*CommitRequest_KeyCondition) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_transactions_proto_rawDescGZIP(), []int{6, 2}
+	return file_fulcrum_v1_transactions_proto_rawDescGZIP(), []int{6, 3}
 }
 
 func (x *CommitRequest_KeyCondition) GetKeyspace() string {
@@ -1831,7 +1902,7 @@ type CommitRequest_KeyWrite struct {
 
 func (x *CommitRequest_KeyWrite) Reset() {
 	*x = CommitRequest_KeyWrite{}
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[23]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1843,7 +1914,7 @@ func (x *CommitRequest_KeyWrite) String() string {
 func (*CommitRequest_KeyWrite) ProtoMessage() {}
 
 func (x *CommitRequest_KeyWrite) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[23]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1856,7 +1927,7 @@ func (x *CommitRequest_KeyWrite) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest_KeyWrite.ProtoReflect.Descriptor instead.
 func (*CommitRequest_KeyWrite) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_transactions_proto_rawDescGZIP(), []int{6, 3}
+	return file_fulcrum_v1_transactions_proto_rawDescGZIP(), []int{6, 4}
 }
 
 func (x *CommitRequest_KeyWrite) GetKeyspace() string {
@@ -1887,7 +1958,7 @@ type CommitResponse_Committed struct {
 
 func (x *CommitResponse_Committed) Reset() {
 	*x = CommitResponse_Committed{}
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[24]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1899,7 +1970,7 @@ func (x *CommitResponse_Committed) String() string {
 func (*CommitResponse_Committed) ProtoMessage() {}
 
 func (x *CommitResponse_Committed) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[24]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1935,13 +2006,15 @@ type CommitResponse_ConditionFailed struct {
 	Key *KeyRef `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Version of the key at that time, if it had a value.
 	CurrentVersion *uint64 `protobuf:"varint,2,opt,name=current_version,json=currentVersion,proto3,oneof" json:"current_version,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Whether the condition is a fence. The other fields are then the name and the fencing token of the lock.
+	Fence         bool `protobuf:"varint,3,opt,name=fence,proto3" json:"fence,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CommitResponse_ConditionFailed) Reset() {
 	*x = CommitResponse_ConditionFailed{}
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1953,7 +2026,7 @@ func (x *CommitResponse_ConditionFailed) String() string {
 func (*CommitResponse_ConditionFailed) ProtoMessage() {}
 
 func (x *CommitResponse_ConditionFailed) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1983,6 +2056,13 @@ func (x *CommitResponse_ConditionFailed) GetCurrentVersion() uint64 {
 	return 0
 }
 
+func (x *CommitResponse_ConditionFailed) GetFence() bool {
+	if x != nil {
+		return x.Fence
+	}
+	return false
+}
+
 type TransactionOutcomeResponse_Part struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace      uint64                 `protobuf:"varint,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
@@ -1994,7 +2074,7 @@ type TransactionOutcomeResponse_Part struct {
 
 func (x *TransactionOutcomeResponse_Part) Reset() {
 	*x = TransactionOutcomeResponse_Part{}
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2006,7 +2086,7 @@ func (x *TransactionOutcomeResponse_Part) String() string {
 func (*TransactionOutcomeResponse_Part) ProtoMessage() {}
 
 func (x *TransactionOutcomeResponse_Part) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2053,7 +2133,7 @@ type PendingTransaction_Participant struct {
 
 func (x *PendingTransaction_Participant) Reset() {
 	*x = PendingTransaction_Participant{}
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2065,7 +2145,7 @@ func (x *PendingTransaction_Participant) String() string {
 func (*PendingTransaction_Participant) ProtoMessage() {}
 
 func (x *PendingTransaction_Participant) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_transactions_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_transactions_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2137,7 +2217,7 @@ const file_fulcrum_v1_transactions_proto_rawDesc = "" +
 	"\x06ranges\x18\x03 \x03(\v2\x15.fulcrum.v1.RangeRowsR\x06ranges\"M\n" +
 	"\bObserved\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12'\n" +
-	"\x05value\x18\x02 \x01(\v2\x11.fulcrum.v1.ValueR\x05value\"\xa4\x06\n" +
+	"\x05value\x18\x02 \x01(\v2\x11.fulcrum.v1.ValueR\x05value\"\xac\a\n" +
 	"\rCommitRequest\x12)\n" +
 	"\x02id\x18\x01 \x01(\v2\x19.fulcrum.v1.TransactionIdR\x02id\x12>\n" +
 	"\rfirst_attempt\x18\x02 \x01(\v2\x19.fulcrum.v1.TransactionIdR\ffirstAttempt\x12;\n" +
@@ -2147,7 +2227,12 @@ const file_fulcrum_v1_transactions_proto_rawDesc = "" +
 	"conditions\x12:\n" +
 	"\x06writes\x18\x05 \x03(\v2\".fulcrum.v1.CommitRequest.KeyWriteR\x06writes\x122\n" +
 	"\asession\x18\x06 \x01(\v2\x18.fulcrum.v1.SessionTokenR\asession\x12>\n" +
-	"\x06ranges\x18\a \x03(\v2&.fulcrum.v1.CommitRequest.CheckedRangeR\x06ranges\x1a@\n" +
+	"\x06ranges\x18\a \x03(\v2&.fulcrum.v1.CommitRequest.CheckedRangeR\x06ranges\x127\n" +
+	"\x06fences\x18\b \x03(\v2\x1f.fulcrum.v1.CommitRequest.FenceR\x06fences\x1aM\n" +
+	"\x05Fence\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\fR\x04name\x12\x14\n" +
+	"\x05token\x18\x03 \x01(\x04R\x05token\x1a@\n" +
 	"\fCheckedRange\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
 	"\x05check\x18\x02 \x01(\fR\x05check\x1am\n" +
@@ -2162,17 +2247,18 @@ const file_fulcrum_v1_transactions_proto_rawDesc = "" +
 	"\tcondition\x18\x03 \x01(\v2\x15.fulcrum.v1.ConditionR\tcondition\x1aO\n" +
 	"\bKeyWrite\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12'\n" +
-	"\x05write\x18\x02 \x01(\v2\x11.fulcrum.v1.WriteR\x05write\"\xa7\x03\n" +
+	"\x05write\x18\x02 \x01(\v2\x11.fulcrum.v1.WriteR\x05write\"\xbe\x03\n" +
 	"\x0eCommitResponse\x12D\n" +
 	"\tcommitted\x18\x01 \x01(\v2$.fulcrum.v1.CommitResponse.CommittedH\x00R\tcommitted\x12W\n" +
 	"\x10condition_failed\x18\x02 \x01(\v2*.fulcrum.v1.CommitResponse.ConditionFailedH\x00R\x0fconditionFailed\x12/\n" +
 	"\breceipts\x18\x03 \x03(\v2\x13.fulcrum.v1.ReceiptR\breceipts\x1a?\n" +
 	"\tCommitted\x12\x1a\n" +
 	"\bversions\x18\x01 \x03(\x04R\bversions\x12\x16\n" +
-	"\x06rounds\x18\x02 \x01(\rR\x06rounds\x1ay\n" +
+	"\x06rounds\x18\x02 \x01(\rR\x06rounds\x1a\x8f\x01\n" +
 	"\x0fConditionFailed\x12$\n" +
 	"\x03key\x18\x01 \x01(\v2\x12.fulcrum.v1.KeyRefR\x03key\x12,\n" +
-	"\x0fcurrent_version\x18\x02 \x01(\x04H\x00R\x0ecurrentVersion\x88\x01\x01B\x12\n" +
+	"\x0fcurrent_version\x18\x02 \x01(\x04H\x00R\x0ecurrentVersion\x88\x01\x01\x12\x14\n" +
+	"\x05fence\x18\x03 \x01(\bR\x05fenceB\x12\n" +
 	"\x10_current_versionB\t\n" +
 	"\aoutcome\"O\n" +
 	"\x1aTransactionPipelineRequest\x121\n" +
@@ -2274,7 +2360,7 @@ func file_fulcrum_v1_transactions_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_transactions_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_fulcrum_v1_transactions_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_fulcrum_v1_transactions_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_fulcrum_v1_transactions_proto_goTypes = []any{
 	(TransactionReadRequest_Locking)(0),     // 0: fulcrum.v1.TransactionReadRequest.Locking
 	(TransactionOutcomeResponse_State)(0),   // 1: fulcrum.v1.TransactionOutcomeResponse.State
@@ -2299,88 +2385,90 @@ var file_fulcrum_v1_transactions_proto_goTypes = []any{
 	(*ResolveRequest)(nil),                  // 20: fulcrum.v1.ResolveRequest
 	(*ResolveResponse)(nil),                 // 21: fulcrum.v1.ResolveResponse
 	(*RangeRows_Row)(nil),                   // 22: fulcrum.v1.RangeRows.Row
-	(*CommitRequest_CheckedRange)(nil),      // 23: fulcrum.v1.CommitRequest.CheckedRange
-	(*CommitRequest_CheckedRead)(nil),       // 24: fulcrum.v1.CommitRequest.CheckedRead
-	(*CommitRequest_KeyCondition)(nil),      // 25: fulcrum.v1.CommitRequest.KeyCondition
-	(*CommitRequest_KeyWrite)(nil),          // 26: fulcrum.v1.CommitRequest.KeyWrite
-	(*CommitResponse_Committed)(nil),        // 27: fulcrum.v1.CommitResponse.Committed
-	(*CommitResponse_ConditionFailed)(nil),  // 28: fulcrum.v1.CommitResponse.ConditionFailed
-	(*TransactionOutcomeResponse_Part)(nil), // 29: fulcrum.v1.TransactionOutcomeResponse.Part
-	(*PendingTransaction_Participant)(nil),  // 30: fulcrum.v1.PendingTransaction.Participant
-	(*TransactionId)(nil),                   // 31: fulcrum.v1.TransactionId
-	(*SessionToken)(nil),                    // 32: fulcrum.v1.SessionToken
-	(*Receipt)(nil),                         // 33: fulcrum.v1.Receipt
-	(*Value)(nil),                           // 34: fulcrum.v1.Value
-	(*CallHistory)(nil),                     // 35: fulcrum.v1.CallHistory
-	(*Error)(nil),                           // 36: fulcrum.v1.Error
-	(*AbortCause)(nil),                      // 37: fulcrum.v1.AbortCause
-	(*Condition)(nil),                       // 38: fulcrum.v1.Condition
-	(*Write)(nil),                           // 39: fulcrum.v1.Write
+	(*CommitRequest_Fence)(nil),             // 23: fulcrum.v1.CommitRequest.Fence
+	(*CommitRequest_CheckedRange)(nil),      // 24: fulcrum.v1.CommitRequest.CheckedRange
+	(*CommitRequest_CheckedRead)(nil),       // 25: fulcrum.v1.CommitRequest.CheckedRead
+	(*CommitRequest_KeyCondition)(nil),      // 26: fulcrum.v1.CommitRequest.KeyCondition
+	(*CommitRequest_KeyWrite)(nil),          // 27: fulcrum.v1.CommitRequest.KeyWrite
+	(*CommitResponse_Committed)(nil),        // 28: fulcrum.v1.CommitResponse.Committed
+	(*CommitResponse_ConditionFailed)(nil),  // 29: fulcrum.v1.CommitResponse.ConditionFailed
+	(*TransactionOutcomeResponse_Part)(nil), // 30: fulcrum.v1.TransactionOutcomeResponse.Part
+	(*PendingTransaction_Participant)(nil),  // 31: fulcrum.v1.PendingTransaction.Participant
+	(*TransactionId)(nil),                   // 32: fulcrum.v1.TransactionId
+	(*SessionToken)(nil),                    // 33: fulcrum.v1.SessionToken
+	(*Receipt)(nil),                         // 34: fulcrum.v1.Receipt
+	(*Value)(nil),                           // 35: fulcrum.v1.Value
+	(*CallHistory)(nil),                     // 36: fulcrum.v1.CallHistory
+	(*Error)(nil),                           // 37: fulcrum.v1.Error
+	(*AbortCause)(nil),                      // 38: fulcrum.v1.AbortCause
+	(*Condition)(nil),                       // 39: fulcrum.v1.Condition
+	(*Write)(nil),                           // 40: fulcrum.v1.Write
 }
 var file_fulcrum_v1_transactions_proto_depIdxs = []int32{
-	31, // 0: fulcrum.v1.TransactionReadRequest.id:type_name -> fulcrum.v1.TransactionId
+	32, // 0: fulcrum.v1.TransactionReadRequest.id:type_name -> fulcrum.v1.TransactionId
 	3,  // 1: fulcrum.v1.TransactionReadRequest.keys:type_name -> fulcrum.v1.KeyRef
-	32, // 2: fulcrum.v1.TransactionReadRequest.session:type_name -> fulcrum.v1.SessionToken
+	33, // 2: fulcrum.v1.TransactionReadRequest.session:type_name -> fulcrum.v1.SessionToken
 	5,  // 3: fulcrum.v1.TransactionReadRequest.ranges:type_name -> fulcrum.v1.RangeRead
-	31, // 4: fulcrum.v1.TransactionReadRequest.first_attempt:type_name -> fulcrum.v1.TransactionId
+	32, // 4: fulcrum.v1.TransactionReadRequest.first_attempt:type_name -> fulcrum.v1.TransactionId
 	0,  // 5: fulcrum.v1.TransactionReadRequest.locking:type_name -> fulcrum.v1.TransactionReadRequest.Locking
 	22, // 6: fulcrum.v1.RangeRows.rows:type_name -> fulcrum.v1.RangeRows.Row
 	8,  // 7: fulcrum.v1.TransactionReadResponse.observed:type_name -> fulcrum.v1.Observed
-	33, // 8: fulcrum.v1.TransactionReadResponse.receipts:type_name -> fulcrum.v1.Receipt
+	34, // 8: fulcrum.v1.TransactionReadResponse.receipts:type_name -> fulcrum.v1.Receipt
 	6,  // 9: fulcrum.v1.TransactionReadResponse.ranges:type_name -> fulcrum.v1.RangeRows
-	34, // 10: fulcrum.v1.Observed.value:type_name -> fulcrum.v1.Value
-	31, // 11: fulcrum.v1.CommitRequest.id:type_name -> fulcrum.v1.TransactionId
-	31, // 12: fulcrum.v1.CommitRequest.first_attempt:type_name -> fulcrum.v1.TransactionId
-	24, // 13: fulcrum.v1.CommitRequest.reads:type_name -> fulcrum.v1.CommitRequest.CheckedRead
-	25, // 14: fulcrum.v1.CommitRequest.conditions:type_name -> fulcrum.v1.CommitRequest.KeyCondition
-	26, // 15: fulcrum.v1.CommitRequest.writes:type_name -> fulcrum.v1.CommitRequest.KeyWrite
-	32, // 16: fulcrum.v1.CommitRequest.session:type_name -> fulcrum.v1.SessionToken
-	23, // 17: fulcrum.v1.CommitRequest.ranges:type_name -> fulcrum.v1.CommitRequest.CheckedRange
-	27, // 18: fulcrum.v1.CommitResponse.committed:type_name -> fulcrum.v1.CommitResponse.Committed
-	28, // 19: fulcrum.v1.CommitResponse.condition_failed:type_name -> fulcrum.v1.CommitResponse.ConditionFailed
-	33, // 20: fulcrum.v1.CommitResponse.receipts:type_name -> fulcrum.v1.Receipt
-	12, // 21: fulcrum.v1.TransactionPipelineRequest.calls:type_name -> fulcrum.v1.TransactionCall
-	4,  // 22: fulcrum.v1.TransactionCall.read:type_name -> fulcrum.v1.TransactionReadRequest
-	9,  // 23: fulcrum.v1.TransactionCall.commit:type_name -> fulcrum.v1.CommitRequest
-	35, // 24: fulcrum.v1.TransactionCall.history:type_name -> fulcrum.v1.CallHistory
-	14, // 25: fulcrum.v1.TransactionPipelineResponse.answers:type_name -> fulcrum.v1.TransactionAnswer
-	7,  // 26: fulcrum.v1.TransactionAnswer.read:type_name -> fulcrum.v1.TransactionReadResponse
-	10, // 27: fulcrum.v1.TransactionAnswer.commit:type_name -> fulcrum.v1.CommitResponse
-	36, // 28: fulcrum.v1.TransactionAnswer.error:type_name -> fulcrum.v1.Error
-	31, // 29: fulcrum.v1.TransactionOutcomeRequest.id:type_name -> fulcrum.v1.TransactionId
-	3,  // 30: fulcrum.v1.TransactionOutcomeRequest.first_written:type_name -> fulcrum.v1.KeyRef
-	1,  // 31: fulcrum.v1.TransactionOutcomeResponse.state:type_name -> fulcrum.v1.TransactionOutcomeResponse.State
-	29, // 32: fulcrum.v1.TransactionOutcomeResponse.parts:type_name -> fulcrum.v1.TransactionOutcomeResponse.Part
-	37, // 33: fulcrum.v1.TransactionOutcomeResponse.cause:type_name -> fulcrum.v1.AbortCause
-	33, // 34: fulcrum.v1.TransactionOutcomeResponse.receipt:type_name -> fulcrum.v1.Receipt
-	19, // 35: fulcrum.v1.ListInDoubtResponse.transactions:type_name -> fulcrum.v1.PendingTransaction
-	31, // 36: fulcrum.v1.PendingTransaction.id:type_name -> fulcrum.v1.TransactionId
-	2,  // 37: fulcrum.v1.PendingTransaction.pending:type_name -> fulcrum.v1.PendingTransaction.Pending
-	30, // 38: fulcrum.v1.PendingTransaction.home:type_name -> fulcrum.v1.PendingTransaction.Participant
-	30, // 39: fulcrum.v1.PendingTransaction.participants:type_name -> fulcrum.v1.PendingTransaction.Participant
-	31, // 40: fulcrum.v1.ResolveRequest.id:type_name -> fulcrum.v1.TransactionId
-	16, // 41: fulcrum.v1.ResolveResponse.outcome:type_name -> fulcrum.v1.TransactionOutcomeResponse
-	34, // 42: fulcrum.v1.RangeRows.Row.value:type_name -> fulcrum.v1.Value
-	38, // 43: fulcrum.v1.CommitRequest.KeyCondition.condition:type_name -> fulcrum.v1.Condition
-	39, // 44: fulcrum.v1.CommitRequest.KeyWrite.write:type_name -> fulcrum.v1.Write
-	3,  // 45: fulcrum.v1.CommitResponse.ConditionFailed.key:type_name -> fulcrum.v1.KeyRef
-	4,  // 46: fulcrum.v1.Transactions.Read:input_type -> fulcrum.v1.TransactionReadRequest
-	9,  // 47: fulcrum.v1.Transactions.Commit:input_type -> fulcrum.v1.CommitRequest
-	11, // 48: fulcrum.v1.Transactions.Pipeline:input_type -> fulcrum.v1.TransactionPipelineRequest
-	15, // 49: fulcrum.v1.Transactions.GetOutcome:input_type -> fulcrum.v1.TransactionOutcomeRequest
-	17, // 50: fulcrum.v1.Transactions.ListInDoubt:input_type -> fulcrum.v1.ListInDoubtRequest
-	20, // 51: fulcrum.v1.Transactions.Resolve:input_type -> fulcrum.v1.ResolveRequest
-	7,  // 52: fulcrum.v1.Transactions.Read:output_type -> fulcrum.v1.TransactionReadResponse
-	10, // 53: fulcrum.v1.Transactions.Commit:output_type -> fulcrum.v1.CommitResponse
-	13, // 54: fulcrum.v1.Transactions.Pipeline:output_type -> fulcrum.v1.TransactionPipelineResponse
-	16, // 55: fulcrum.v1.Transactions.GetOutcome:output_type -> fulcrum.v1.TransactionOutcomeResponse
-	18, // 56: fulcrum.v1.Transactions.ListInDoubt:output_type -> fulcrum.v1.ListInDoubtResponse
-	21, // 57: fulcrum.v1.Transactions.Resolve:output_type -> fulcrum.v1.ResolveResponse
-	52, // [52:58] is the sub-list for method output_type
-	46, // [46:52] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	35, // 10: fulcrum.v1.Observed.value:type_name -> fulcrum.v1.Value
+	32, // 11: fulcrum.v1.CommitRequest.id:type_name -> fulcrum.v1.TransactionId
+	32, // 12: fulcrum.v1.CommitRequest.first_attempt:type_name -> fulcrum.v1.TransactionId
+	25, // 13: fulcrum.v1.CommitRequest.reads:type_name -> fulcrum.v1.CommitRequest.CheckedRead
+	26, // 14: fulcrum.v1.CommitRequest.conditions:type_name -> fulcrum.v1.CommitRequest.KeyCondition
+	27, // 15: fulcrum.v1.CommitRequest.writes:type_name -> fulcrum.v1.CommitRequest.KeyWrite
+	33, // 16: fulcrum.v1.CommitRequest.session:type_name -> fulcrum.v1.SessionToken
+	24, // 17: fulcrum.v1.CommitRequest.ranges:type_name -> fulcrum.v1.CommitRequest.CheckedRange
+	23, // 18: fulcrum.v1.CommitRequest.fences:type_name -> fulcrum.v1.CommitRequest.Fence
+	28, // 19: fulcrum.v1.CommitResponse.committed:type_name -> fulcrum.v1.CommitResponse.Committed
+	29, // 20: fulcrum.v1.CommitResponse.condition_failed:type_name -> fulcrum.v1.CommitResponse.ConditionFailed
+	34, // 21: fulcrum.v1.CommitResponse.receipts:type_name -> fulcrum.v1.Receipt
+	12, // 22: fulcrum.v1.TransactionPipelineRequest.calls:type_name -> fulcrum.v1.TransactionCall
+	4,  // 23: fulcrum.v1.TransactionCall.read:type_name -> fulcrum.v1.TransactionReadRequest
+	9,  // 24: fulcrum.v1.TransactionCall.commit:type_name -> fulcrum.v1.CommitRequest
+	36, // 25: fulcrum.v1.TransactionCall.history:type_name -> fulcrum.v1.CallHistory
+	14, // 26: fulcrum.v1.TransactionPipelineResponse.answers:type_name -> fulcrum.v1.TransactionAnswer
+	7,  // 27: fulcrum.v1.TransactionAnswer.read:type_name -> fulcrum.v1.TransactionReadResponse
+	10, // 28: fulcrum.v1.TransactionAnswer.commit:type_name -> fulcrum.v1.CommitResponse
+	37, // 29: fulcrum.v1.TransactionAnswer.error:type_name -> fulcrum.v1.Error
+	32, // 30: fulcrum.v1.TransactionOutcomeRequest.id:type_name -> fulcrum.v1.TransactionId
+	3,  // 31: fulcrum.v1.TransactionOutcomeRequest.first_written:type_name -> fulcrum.v1.KeyRef
+	1,  // 32: fulcrum.v1.TransactionOutcomeResponse.state:type_name -> fulcrum.v1.TransactionOutcomeResponse.State
+	30, // 33: fulcrum.v1.TransactionOutcomeResponse.parts:type_name -> fulcrum.v1.TransactionOutcomeResponse.Part
+	38, // 34: fulcrum.v1.TransactionOutcomeResponse.cause:type_name -> fulcrum.v1.AbortCause
+	34, // 35: fulcrum.v1.TransactionOutcomeResponse.receipt:type_name -> fulcrum.v1.Receipt
+	19, // 36: fulcrum.v1.ListInDoubtResponse.transactions:type_name -> fulcrum.v1.PendingTransaction
+	32, // 37: fulcrum.v1.PendingTransaction.id:type_name -> fulcrum.v1.TransactionId
+	2,  // 38: fulcrum.v1.PendingTransaction.pending:type_name -> fulcrum.v1.PendingTransaction.Pending
+	31, // 39: fulcrum.v1.PendingTransaction.home:type_name -> fulcrum.v1.PendingTransaction.Participant
+	31, // 40: fulcrum.v1.PendingTransaction.participants:type_name -> fulcrum.v1.PendingTransaction.Participant
+	32, // 41: fulcrum.v1.ResolveRequest.id:type_name -> fulcrum.v1.TransactionId
+	16, // 42: fulcrum.v1.ResolveResponse.outcome:type_name -> fulcrum.v1.TransactionOutcomeResponse
+	35, // 43: fulcrum.v1.RangeRows.Row.value:type_name -> fulcrum.v1.Value
+	39, // 44: fulcrum.v1.CommitRequest.KeyCondition.condition:type_name -> fulcrum.v1.Condition
+	40, // 45: fulcrum.v1.CommitRequest.KeyWrite.write:type_name -> fulcrum.v1.Write
+	3,  // 46: fulcrum.v1.CommitResponse.ConditionFailed.key:type_name -> fulcrum.v1.KeyRef
+	4,  // 47: fulcrum.v1.Transactions.Read:input_type -> fulcrum.v1.TransactionReadRequest
+	9,  // 48: fulcrum.v1.Transactions.Commit:input_type -> fulcrum.v1.CommitRequest
+	11, // 49: fulcrum.v1.Transactions.Pipeline:input_type -> fulcrum.v1.TransactionPipelineRequest
+	15, // 50: fulcrum.v1.Transactions.GetOutcome:input_type -> fulcrum.v1.TransactionOutcomeRequest
+	17, // 51: fulcrum.v1.Transactions.ListInDoubt:input_type -> fulcrum.v1.ListInDoubtRequest
+	20, // 52: fulcrum.v1.Transactions.Resolve:input_type -> fulcrum.v1.ResolveRequest
+	7,  // 53: fulcrum.v1.Transactions.Read:output_type -> fulcrum.v1.TransactionReadResponse
+	10, // 54: fulcrum.v1.Transactions.Commit:output_type -> fulcrum.v1.CommitResponse
+	13, // 55: fulcrum.v1.Transactions.Pipeline:output_type -> fulcrum.v1.TransactionPipelineResponse
+	16, // 56: fulcrum.v1.Transactions.GetOutcome:output_type -> fulcrum.v1.TransactionOutcomeResponse
+	18, // 57: fulcrum.v1.Transactions.ListInDoubt:output_type -> fulcrum.v1.ListInDoubtResponse
+	21, // 58: fulcrum.v1.Transactions.Resolve:output_type -> fulcrum.v1.ResolveResponse
+	53, // [53:59] is the sub-list for method output_type
+	47, // [47:53] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_transactions_proto_init() }
@@ -2403,14 +2491,14 @@ func file_fulcrum_v1_transactions_proto_init() {
 		(*TransactionAnswer_Error)(nil),
 	}
 	file_fulcrum_v1_transactions_proto_msgTypes[16].OneofWrappers = []any{}
-	file_fulcrum_v1_transactions_proto_msgTypes[25].OneofWrappers = []any{}
+	file_fulcrum_v1_transactions_proto_msgTypes[26].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_transactions_proto_rawDesc), len(file_fulcrum_v1_transactions_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

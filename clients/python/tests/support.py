@@ -29,6 +29,14 @@ def concurrently(function: Callable[[int], T], numbers: Iterable[int], threads: 
         return list(pool.map(function, numbers))
 
 
+async def break_lock(keyspace: str, key: fulcrum.Key) -> None:
+    """Releases the lock of another client, as its expiry would."""
+    async with fulcrum.aio.connect(timeout=30) as db:
+        access = db.keyspace(keyspace)._access
+        held = await db.keyspace(keyspace).held_lock(key)
+        assert held and await access.write_lock(held.key, {"release": {"token": held.token}}, access.core.deadline())
+
+
 async def done(result: Any) -> Any:
     """The result of a call of either client. A scan becomes a list."""
     if isinstance(result, fulcrum.aio.Scan):

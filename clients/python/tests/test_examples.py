@@ -1,5 +1,6 @@
 """Runs the applications of `examples/python` under the concurrency that breaks their naive versions."""
 
+import asyncio
 import contextlib
 import importlib
 import os
@@ -10,7 +11,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from support import concurrently, until
+from support import break_lock, concurrently, until
 
 import fulcrum
 from fulcrum import _lease, partition
@@ -26,19 +27,14 @@ def load(name: str, output: str, capsys: pytest.CaptureFixture[str]) -> Any:
 
 @pytest.fixture
 def attempts(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
-    """Whether each put of a lock key succeeded."""
-    results, put = [], _lease.Lock._put
+    """Whether each attempt to acquire a lock succeeded."""
+    results, acquire = [], _lease.Lock._acquire
 
-    async def counted(*arguments: Any, **options: Any) -> Any:
-        try:
-            written = await put(*arguments, **options)
-        except fulcrum.FulcrumError:
-            results.append(False)
-            raise
-        results.append(True)
-        return written
+    async def counted(*arguments: Any) -> bool:
+        results.append(is_acquired := await acquire(*arguments))
+        return is_acquired
 
-    monkeypatch.setattr(_lease.Lock, "_put", counted)
+    monkeypatch.setattr(_lease.Lock, "_acquire", counted)
     return results
 
 
@@ -75,7 +71,7 @@ def test_the_lock_admits_one_holder_and_fences_a_former_one(
     assert attempts.count(False) < 10
 
     def pause_until_replaced(number: int) -> str:
-        lock.billing.delete("lock")
+        asyncio.run(break_lock("billing", "lock"))
         assert lock.issue_invoice(lambda _: "new holder") == number
         return "former holder"
 
@@ -95,7 +91,7 @@ def test_the_queue_runs_each_job_and_survives_a_dead_worker(
             jobs.work(lambda _: os.kill(os.getpid(), signal.SIGKILL))
         finally:
             os._exit(1)
-    assert os.waitpid(pid, 0)[1] == signal.SIGKILL and jobs.queue.count((jobs.Q, "claim")) == 1
+    assert os.waitpid(pid, 0)[1] == signal.SIGKILL and len(jobs.queue.locks()) == 1
     handled: list[str] = []
 
     def handle(payload: str) -> str:

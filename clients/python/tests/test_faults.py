@@ -1,14 +1,15 @@
 """Both clients behind a network that loses responses, breaks connections and goes silent."""
 
 import asyncio
+import os
 import time
 from typing import Any
 
 import pytest
-from support import Proxy, done, fails_with, transact
+from support import Proxy, break_lock, done, fails_with, transact
 
 import fulcrum
-from fulcrum import _pipeline, _session
+from fulcrum import _access, _pipeline, _session
 from fulcrum.v1 import kv_pb2, types_pb2
 
 
@@ -218,35 +219,52 @@ async def test_a_lock_lives_while_it_is_renewed_and_is_lost_before_it_expires(
         kept, lease = shared.lock(prefix + "sync", ttl=5), shared.lease(ttl=5)
         versions = [lease.put(f"{prefix}lease/{name}", "").version for name in "aab"]
         replaced = await db.keyspace(shared.name).lock(prefix + "replaced", ttl=5)
-        shared.delete(replaced.key)
+        await break_lock(shared.name, replaced.key)
         async with db.keyspace(shared.name).lock(prefix + "asyncio", ttl=5) as renewed:
             cut_off = await isolated.keyspace(shared.name).lock(prefix + "cut off", ttl=5)
             proxy.is_frozen = True
             assert await replaced.wait_lost(30) and not cut_off.lost
             async with db.keyspace(shared.name).lock(cut_off.key, timeout=30) as successor:
                 assert cut_off.lost and successor.token > cut_off.token
-            assert [row and row.version for row in shared.get_many([kept.key, renewed.key])] == [
-                kept.token,
-                renewed.token,
-            ]
+            held = [shared.held_lock(kept.key), shared.held_lock(renewed.key)]
+            assert [lock and lock.age > 4 and lock.token for lock in held] == [kept.token, renewed.token]
         with lease:
             assert [row.version for row in shared.scan(prefix + "lease/")] == versions[1:]
         assert shared.count(prefix + "lease/") == 0
-        with pytest.raises(fulcrum.UnavailableError, match="not acquired"):
+        with pytest.raises(fulcrum.UnavailableError, match=f"not acquired.*held by .*:{os.getpid()}"):
             shared.lock(kept.key, timeout=0.05)
         with pytest.raises(fulcrum.LeaseLostError), kept:
-            shared.delete(kept.key)
+            await break_lock(shared.name, kept.key)
 
 
 async def test_a_cancelled_attempt_releases_the_lock_that_it_takes(
-    runner: asyncio.Runner, shared: fulcrum.Keyspace, prefix: str
+    runner: asyncio.Runner, shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any
 ) -> None:
-    async with fulcrum.aio.connect(timeout=30) as db, db.keyspace(shared.name).watch(prefix) as watch:
+    write_lock, applied = _access.Access.write_lock, asyncio.Queue[tuple[str, bool]]()
+
+    async def record(access: Any, name: bytes, action: Any, deadline: float) -> int:
+        version = await write_lock(access, name, action, deadline)
+        applied.put_nowait((next(iter(action)), bool(version)))
+        return version
+
+    monkeypatch.setattr(_access.Access, "write_lock", record)
+    async with fulcrum.aio.connect(timeout=30) as db:
         attempt = asyncio.create_task(db.keyspace(shared.name).try_lock(prefix, ttl=600))
         asyncio.get_running_loop().call_soon(attempt.cancel)
-        assert [(await anext(watch)).kind for _ in range(2)] == ["put", "deleted"]
+        assert [await applied.get() for _ in range(2)] == [("acquire", True), ("release", True)]
         await asyncio.wait([attempt])
         assert attempt.cancelled()
+
+
+def test_an_observer_sees_each_leader(shared: fulcrum.Keyspace, prefix: str) -> None:
+    election = shared.with_codec(fulcrum.JSON)
+    leaders = election.observe_lock((prefix, 1))
+    assert next(leaders) is None
+    for value in ({"port": 1}, {"port": 2}):
+        with election.lock((prefix, 1), value=value) as lock:
+            leader = next(leaders)
+            assert leader and (leader.value, leader.token) == (value, lock.token)
+        assert next(leaders) is None
 
 
 async def test_the_client_id_is_renewed_and_an_expired_one_is_replaced(

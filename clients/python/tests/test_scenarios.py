@@ -2,12 +2,13 @@
 
 import asyncio
 import json
+import os
 import time
 from pathlib import Path
 from typing import Any
 
 import pytest
-from support import done, transact
+from support import break_lock, done, transact
 
 import fulcrum
 
@@ -121,6 +122,11 @@ class Scenario:
             case "unlock":
                 await done(self.named[step["name"]].release())
                 return {}
+            case "break_lock":
+                await break_lock(keyspace.name, step["key"])
+                return {}
+            case "lock" if "holder" in step:
+                return self.describe(step, await done(keyspace.lock(step["key"], holder=step["holder"])))
             case "watch":
                 watch = keyspace.watch(step["prefix"], include_current=True)
                 self.named[step["name"]] = watch if self.flavour == "sync" else await watch.__aenter__()
@@ -160,6 +166,11 @@ class Scenario:
             case "siblings":
                 values = sorted(value.decode() for value in result.values)
                 return {"values": values, "written_at_ms": result.siblings[0].written_at_ms}
+            case "held_lock":
+                is_default = result and result.holder.endswith(f":{os.getpid()}")
+                return {"token": result and result.token, "has_default_holder": is_default}
+            case "locks":
+                return {"keys": [lock.key.decode() for lock in result], "holders": [lock.holder for lock in result]}
             case "lock" | "try_lock":
                 self.named[step["name"]] = result
                 return {"acquired": result is not None, "token": result and result.token}

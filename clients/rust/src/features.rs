@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod backup;
+pub(crate) mod held_locks;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod snapshot;

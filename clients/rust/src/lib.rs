@@ -70,6 +70,7 @@ pub use connection::config::{Config, Tls};
 pub use connection::token::Token;
 pub use features::admin::{Admin, Certificate, FailoverReport, KeyspaceInfo, LostEntry, NewToken};
 pub use features::backup::{Cut, CutGroup, CutPages};
+pub use features::held_locks::HeldLock;
 pub use features::lease::Lease;
 pub use features::lock::{Lock, LockRequest};
 pub use features::snapshot::{Snapshot, SnapshotKeyspace};

@@ -93,6 +93,8 @@ pub(crate) const RENEWAL_DEADLINE_DIVISOR: u32 = 4;
 pub(crate) const LEASE_MARGIN_DIVISOR: u32 = 10;
 /// For a client that waits for a lock, an outage has ended after this time without a failure.
 pub(crate) const OUTAGE_GAP: Duration = Duration::from_millis(1500);
+/// An observer of a lock fails after this time without a response. Routers respond within 10 s.
+pub(crate) const LOCK_OBSERVE_DEADLINE: Duration = Duration::from_secs(60);
 
 const _: () = {
     let shortest = ms(*LEASE_TTL.start());

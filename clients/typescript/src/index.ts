@@ -58,6 +58,7 @@ export {
   type Input,
   json,
   type KeyVersion,
+  type HeldLock,
   type Row,
   text,
   type Written,

@@ -2,8 +2,8 @@
 
 import * as check from './arguments.js';
 import { checkOptions, NO_OPTIONS } from './arguments.js';
-import type { CallOptions } from './core.js';
-import { backoffMs, type Deadline, now } from './deadline.js';
+import { type CallOptions, Retries } from './core.js';
+import { backoffMs, Deadline, now } from './deadline.js';
 import * as errors from './errors.js';
 import { copyKey, encodeKey, type Key, showKey } from './keys.js';
 import { acquire, LEASE, Lease, type LeaseOptions, LOCK, type Lock, type LockOptions, tryOnce } from './lease.js';
@@ -12,10 +12,23 @@ import type { Deleted, DeleteOptions, DeleteRangeOptions, IncrementOptions, KeyR
 import type { PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
 import type { Found, Requests, Write } from './requests.js';
 import { rewriteInTransaction } from './transaction.js';
-import { checkCodec, type Codec, decodeValue, encodeValue, Entry, type Input, Row, type Written } from './values.js';
+import {
+  checkCodec,
+  type Codec,
+  decodeValue,
+  encodeValue,
+  Entry,
+  HeldLock,
+  type Input,
+  Row,
+  type Written,
+} from './values.js';
 import { Watch, type WatchOptions } from './watch.js';
 import * as wire from './wire.js';
 import { bufferOf, numberOf, type Receipt, type v1 } from './wire.js';
+
+/** An observer of a lock fails after this time without a response. Routers respond within 10 s. */
+const OBSERVE_TIMEOUT_MS = 60_000;
 
 /** All values of a key, oldest first. Only a leaderless key can have more than one. */
 export interface Siblings<V = Buffer> {
@@ -368,6 +381,7 @@ export class Keyspace<V = Buffer> {
   /**
    * Waits in the queue of a lock and acquires it. The caller must release it. Without `timeoutMs`, the wait has no
    * limit. With 0, the call makes one attempt. A call that fails or is cancelled does not keep the lock.
+   * `key` names the lock, which never touches the record with that key.
    * @throws {@link UnavailableError} with the code `LOCK_TIMEOUT` after `timeoutMs`.
    * @throws {@link InvalidError} with the code `NOT_IN_MODE` in `async` and leaderless keyspaces.
    */
@@ -408,6 +422,51 @@ export class Keyspace<V = Buffer> {
 
     if (lock.lost) throw new errors.LeaseLostError(`the lock ${showKey(lock.key)} ended before its work`);
     return result;
+  }
+
+  /**
+   * Reads a lock, for example to find the leader of an election. Returns undefined if it is free.
+   * @throws {@link InvalidError} with the code `NOT_IN_MODE` in `async` and leaderless keyspaces.
+   */
+  async heldLock(key: Key, options: CallOptions = NO_OPTIONS): Promise<HeldLock<V> | undefined> {
+    checkOptions('heldLock', options, check.CALL);
+    const held = await this.requests.getLock(copyKey(key), this.requests.core.deadline(options));
+    return held && new HeldLock(this.codec, held);
+  }
+
+  /**
+   * Yields the result of {@link heldLock} now, and after each change of the holder. A slow reader skips holders.
+   * @throws The errors of {@link heldLock}, and {@link UnavailableError} after 60 s without a response.
+   */
+  observeLock(key: Key, options: Pick<CallOptions, 'signal'> = NO_OPTIONS): AsyncGenerator<HeldLock<V> | undefined> {
+    checkOptions('observeLock', options, { signal: check.signal });
+    const { requests, codec } = this;
+    const name = copyKey(key);
+    return (async function* () {
+      for (let known: bigint | undefined; ;) {
+        const held = await requests.getLock(name, new Deadline(OBSERVE_TIMEOUT_MS, options.signal), known);
+        const token = wire.bigintOf(held?.token ?? 0);
+        if (token !== known) yield held && new HeldLock(codec, held);
+        known = token;
+      }
+    })();
+  }
+
+  /**
+   * Lists the locks that are held, ordered by name. `timeoutMs` applies to each page of 1,000 locks.
+   * @throws The errors of {@link heldLock}.
+   */
+  async locks(options: CallOptions = NO_OPTIONS): Promise<HeldLock<V>[]> {
+    checkOptions('locks', options, check.CALL);
+    const { core } = this.requests;
+    const request: v1.IListLocksRequest = { keyspace: this.name };
+    const locks = [];
+    do {
+      const page = await core.unary(wire.rpc.listLocks, request, new Retries(core.deadline(options)));
+      locks.push(...page.locks.map((held) => new HeldLock(this.codec, held)));
+      request.resumeToken = page.resumeToken;
+    } while (request.resumeToken.length > 0);
+    return locks.sort((left, right) => left.key.compare(right.key));
   }
 
   /** Returns the fields that puts and deletes share. */

@@ -1,16 +1,11 @@
-// Leases and locks. A lease is a set of keys with a time to live that the client renews. A lock is a lease of one key.
+// Leases and locks. A lease is a set of keys with a time to live that the client renews. The client renews a lock in
+// the same way.
 
+import { hostname } from 'node:os';
 import * as check from './arguments.js';
 import { type CallOptions, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
-import {
-  ConditionFailedError,
-  InvalidError,
-  LeaseLostError,
-  reasonOf,
-  UnavailableError,
-  UnknownOutcomeError,
-} from './errors.js';
+import { InvalidError, LeaseLostError, reasonOf, UnavailableError, UnknownOutcomeError } from './errors.js';
 import { copyKey, type Key, showKey, toBinary } from './keys.js';
 import type { Keyspace } from './keyspace.js';
 import { type Condition, conditionToWire, ttlToWire } from './options.js';
@@ -27,6 +22,8 @@ const MAX_TTL_MS = 600_000;
 const PAUSE_AFTER_FAILURE_MS = 100;
 /** A shorter wait for a lock can end before the queue has answered. One attempt with this time limit follows it. */
 const ATTEMPT_MS = 1000;
+/** The time limit for reading the holder of a lock after a timeout. */
+const HOLDER_TIMEOUT_MS = 1000;
 
 // Shares of the time to live. The rest after `LOST_AFTER` allows for clock drift.
 const RENEW_AFTER = 1 / 3;
@@ -45,12 +42,16 @@ export interface LeaseOptions {
 }
 
 export interface LockOptions<V = Buffer> extends LeaseOptions, CallOptions {
-  /** The value of the lock's key, for example the name of the holder. Default: no bytes, whatever the codec is. */
+  /** In an election, the value names the leader. Default: no bytes, whatever the codec is. */
   value?: Input<V>;
+  /** Names this client in {@link Keyspace.locks}. It must contain no secret. Default: `HOST:PID`. */
+  holder?: string;
 }
 
 export const LEASE = { ttlMs: check.duration };
-export const LOCK = { ...LEASE, value: check.converted, ...check.CALL, timeoutMs: check.wait };
+export const LOCK = { ...LEASE, value: check.converted, holder: check.nonEmpty, ...check.CALL, timeoutMs: check.wait };
+
+type Mutation = Pick<v1.IWrite, 'delete' | 'renew'>;
 
 interface LeasedKey {
   key: Buffer;
@@ -68,7 +69,8 @@ export class Lease<V = Buffer> implements AsyncDisposable {
   /** @internal */
   readonly codec: Codec<V>;
 
-  private readonly ttlMs: number;
+  /** @internal */
+  protected readonly ttlMs: number;
   private readonly keys = new Map<string, LeasedKey>();
   /** Every key lives at least `ttlMs` from this time. */
   private renewedAt = Infinity;
@@ -103,35 +105,37 @@ export class Lease<V = Buffer> implements AsyncDisposable {
   ): Promise<Written> {
     check.checkOptions('put of a lease', options, { if: check.converted, ...check.CALL });
     const condition = options.if === undefined ? ALWAYS : conditionToWire(this.codec, options.if);
-    return this.add({ key: copyKey(key), condition }, encodeValue(this.codec, value), options);
-  }
+    const write = { key: copyKey(key), condition, put: { value: encodeValue(this.codec, value), ttlMs: this.ttlMs } };
 
-  /** @internal */
-  add(
-    { key, condition }: { key: Buffer; condition: v1.ICondition },
-    value: Uint8Array,
-    options: CallOptions,
-  ): Promise<Written> {
     return this.inTurn(async () => {
       const deadline = this.requests.core.deadline(options);
-      this.checkCanAdd(key);
-      this.requests.core.leases.add(this);
-      await this.checkMode(deadline);
-
-      const sentAt = now();
-      const write = { key, condition, put: { value, ttlMs: this.ttlMs } };
-      const { written } = await this.requests.write(write, deadline, options);
-
-      const isFirstKey = this.keys.size === 0;
-      this.keys.set(toBinary(key), { key, condition: { version: wire.toLong(written.version) } });
-      await this.renewIfDue(sentAt);
-      if (isFirstKey) void outsideTrace(() => this.keepAlive());
-
+      this.checkCanAdd(write.key);
+      const written = await this.renewAfter(async () => {
+        await this.checkMode(deadline);
+        const { written } = await this.requests.write(write, deadline, options);
+        this.keys.set(toBinary(write.key), { key: write.key, condition: { version: wire.toLong(written.version) } });
+        return written;
+      });
       if (this.lost) throw new LeaseLostError('it ended during the put');
       return written;
-    }).finally(() => {
-      if (this.keys.size === 0) this.requests.core.leases.delete(this);
     });
+  }
+
+  /** @internal Sends the first write of a key or a lock. Starts the renewals if its result is truthy. */
+  protected async renewAfter<T>(write: () => Promise<T>): Promise<T> {
+    const isFirst = this.renewedAt === Infinity;
+    this.requests.core.leases.add(this);
+    try {
+      const sentAt = now();
+      const result = await write();
+      if (!result) return result;
+
+      await this.renewIfDue(sentAt);
+      if (isFirst) void outsideTrace(() => this.keepAlive());
+      return result;
+    } finally {
+      if (this.renewedAt === Infinity) this.requests.core.leases.delete(this);
+    }
   }
 
   /**
@@ -173,8 +177,8 @@ export class Lease<V = Buffer> implements AsyncDisposable {
     throw new InvalidError('NOT_IN_MODE', 'leases and locks need the mode sync, raft or paxos; nothing was applied');
   }
 
-  /** Puts, renewals and the release take turns, so that each has the current versions. */
-  private inTurn<T>(work: () => Promise<T>): Promise<T> {
+  /** @internal Puts, renewals and the release take turns, so that each has the current versions. */
+  protected inTurn<T>(work: () => Promise<T>): Promise<T> {
     const result = this.lastTurn.then(work);
     this.lastTurn = result.catch(() => {});
     return result;
@@ -230,40 +234,70 @@ export class Lease<V = Buffer> implements AsyncDisposable {
     return true;
   }
 
-  /** Returns whether the mutation was applied to all keys. A key with another version ends the lease. */
-  private async writeAll(mutation: Pick<v1.IWrite, 'delete' | 'renew'>, deadline: Deadline): Promise<boolean> {
+  /** @internal Returns whether the mutation was applied to all keys. A key with another version ends the lease. */
+  protected async writeAll(mutation: Mutation, deadline: Deadline): Promise<boolean> {
     const writes = [...this.keys.values()].map((leased) => ({ ...leased, ...mutation }));
-    if (writes.length === 0) return false;
+    if (writes.length === 0) return true;
 
     const response = await this.requests.batch(writes, deadline).catch(() => undefined);
     if (!response) return false;
 
     const changed = writes.find((_, index) => response.items[index]?.outcome?.conditionFailed);
-    if (changed) {
-      this.ending.abort(new LeaseLostError(`the key ${showKey(changed.key)} has expired or was changed`));
-      this.wasChanged = true;
-    }
+    if (changed) this.observeChange(`the key ${showKey(changed.key)} has expired or was changed`);
     return response.items.every((item) => item.outcome);
+  }
+
+  /** @internal */
+  protected observeChange(reason: string): void {
+    this.ending.abort(new LeaseLostError(reason));
+    this.wasChanged = true;
   }
 }
 
 /** A lock that this client holds. It renews itself until it is released or lost. */
 export class Lock<V = Buffer> extends Lease<V> {
+  /** The name of the lock. */
   key!: Buffer;
   /** The fencing token, which grows with each holder. */
-  token!: bigint;
+  token = 0n;
   /** The number of attempts that failed before this client got the lock. */
   failedAttempts = 0;
+  private isReleased = false;
 
   /** Returns the fields for `JSON.stringify`. The token is a decimal string. */
   toJSON(): object {
     return { key: this.key, token: `${this.token}`, lost: this.lost };
+  }
+
+  /** @internal Returns whether this client now holds the lock. */
+  acquire(key: Buffer, claim: { holder: string; value: Uint8Array }, options: CallOptions): Promise<boolean> {
+    this.key = key;
+    const action = { acquire: { ...claim, ttlMs: this.ttlMs } };
+    const write = async () => {
+      this.token = await this.requests.writeLock(key, action, this.requests.core.deadline(), options);
+      return this.token > 0n;
+    };
+    return this.inTurn(async () => (await this.renewAfter(write)) && !this.lost);
+  }
+
+  /** @internal */
+  protected override async writeAll(mutation: Mutation, deadline: Deadline): Promise<boolean> {
+    const isApplied = await super.writeAll(mutation, deadline);
+    if (!this.token || this.isReleased) return isApplied;
+
+    this.isReleased = !mutation.renew;
+    const token = wire.toLong(this.token);
+    const action = mutation.renew ? { renew: { token, ...mutation.renew } } : { release: { token } };
+    const version = await this.requests.writeLock(this.key, action, deadline).catch(() => undefined);
+    if (version === 0n) this.observeChange(`the lock ${showKey(this.key)} has expired or was released`);
+    return isApplied && Boolean(version);
   }
 }
 
 /** Returns a function that tries once to take the lock. Its result is undefined if another client may hold it. */
 function attempter<V>({ requests, codec }: Keyspace<V>, key: Buffer, options: LockOptions<V>) {
   const value = options.value === undefined ? Buffer.alloc(0) : encodeValue(codec, options.value);
+  const holder = options.holder ?? `${hostname()}:${process.pid}`;
   let next = new Lock(requests, codec, options);
 
   return async (deadline: Deadline): Promise<Lock<V> | undefined> => {
@@ -271,20 +305,18 @@ function attempter<V>({ requests, codec }: Keyspace<V>, key: Buffer, options: Lo
     next = new Lock(requests, codec, options);
     next.failedAttempts = lock.failedAttempts + 1;
 
+    let isAcquired = false;
     try {
-      // The put ignores the deadline, because only its response tells whether there is a lock to release.
-      const put = lock.add({ key, condition: { absent: {} } }, value, { onReceipt: options.onReceipt });
-      const { version } = await deadline.race(put);
-      return Object.assign(lock, { key, token: version });
-    } catch (error) {
-      void lock.release();
-      if (error instanceof ConditionFailedError || error instanceof LeaseLostError) return undefined;
-      throw error;
+      // The write ignores the deadline, because only its response tells whether there is a lock to release.
+      isAcquired = await deadline.race(lock.acquire(key, { holder, value }, { onReceipt: options.onReceipt }));
+      return isAcquired ? lock : undefined;
+    } finally {
+      if (!isAcquired) void lock.release();
     }
   };
 }
 
-/** Makes one attempt. Without a time limit above 0, the attempt ends with its put, which has that of the client. */
+/** Makes one attempt. Without a time limit above 0, the attempt ends with its write, which has that of the client. */
 export function tryOnce<V>(keyspace: Keyspace<V>, key: Buffer, options: LockOptions<V>): Promise<Lock<V> | undefined> {
   return attempter(keyspace, key, options)(new Deadline(options.timeoutMs || Infinity, options.signal));
 }
@@ -294,7 +326,7 @@ export async function acquire<V>(keyspace: Keyspace<V>, key: Buffer, options: Lo
   const { timeoutMs = Infinity, signal } = options;
   const deadline = new Deadline(timeoutMs, signal);
   const attempt = attempter(keyspace, key, options);
-  const request = { keyspace: keyspace.name, key };
+  const request = { keyspace: keyspace.name, name: key };
   // An attempt that has begun gets time to finish, so that the last one does not find the lock held by its predecessor.
   const attemptDeadline = () =>
     new Deadline(timeoutMs === 0 ? Infinity : Math.max(deadline.leftMs, ATTEMPT_MS), signal);
@@ -305,7 +337,7 @@ export async function acquire<V>(keyspace: Keyspace<V>, key: Buffer, options: Lo
     retries.expectsTimeout = true;
     let hasTurn = false;
     try {
-      // A message means that it is this client's turn. The stream stays open during the put, which keeps the turn.
+      // A message means that it is this client's turn. The stream stays open during the write, which keeps the turn.
       for await (const _ of keyspace.requests.core.stream(wire.rpc.awaitLock, request, retries)) {
         hasTurn = true;
         const lock = await attempt(attemptDeadline());
@@ -313,7 +345,7 @@ export async function acquire<V>(keyspace: Keyspace<V>, key: Buffer, options: Lo
         break;
       }
     } catch (error) {
-      // A put with an unknown outcome expires by itself.
+      // After an unknown outcome, the lock expires by itself.
       const mayRetry = error instanceof UnavailableError || error instanceof UnknownOutcomeError;
       if (!mayRetry) throw error;
       if (hasTurn || retries.hasFailedEarly) firstFailure ??= error;
@@ -325,7 +357,12 @@ export async function acquire<V>(keyspace: Keyspace<V>, key: Buffer, options: Lo
   const lock = timeoutMs < ATTEMPT_MS && !firstFailure ? await attempt(attemptDeadline()) : undefined;
   if (lock) return lock;
 
-  const cause = firstFailure ? ` (${reasonOf(firstFailure)})` : '';
+  const cause = firstFailure ? ` (${reasonOf(firstFailure)})` : await describeHolder(keyspace.requests, key, signal);
   const message = `the lock ${showKey(key)} was not acquired in time${cause}; retry later`;
   throw new UnavailableError('LOCK_TIMEOUT', message, { cause: firstFailure });
+}
+
+async function describeHolder(requests: Requests, key: Buffer, signal?: AbortSignal): Promise<string> {
+  const held = await requests.getLock(key, new Deadline(HOLDER_TIMEOUT_MS, signal)).catch(() => undefined);
+  return held ? ` (it is held by ${held.holder}, for ${wire.numberOf(held.ageMs)} ms now)` : '';
 }

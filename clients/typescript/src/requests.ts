@@ -15,6 +15,7 @@ import { hasCode, v1 } from './wire.js';
 export type Write = v1.IWrite & { key: Buffer };
 /** The result of a read of one key. */
 export type Found = { values: v1.Value[]; context: Uint8Array; receipt: wire.Receipt };
+type LockAction = Pick<v1.IWriteLockRequest, 'acquire' | 'renew' | 'release'>;
 type Page = { resumeToken: Uint8Array; receipts: v1.Receipt[] };
 
 /** The read before a leaderless write accepts `eventual`, because a write may need fewer replicas than a read. */
@@ -217,6 +218,22 @@ export class Requests {
     const { answer, retries } = await this.send((fields) => ({ batchWrite: { writes, ...fields } }), deadline, history);
     for (const receipt of answer.batchWrite!.receipts) this.session.observe(receipt, options);
     return { items: answer.batchWrite!.items, retries };
+  }
+
+  /** Acquires, renews or releases a lock. Returns the version of the write, or 0 if it was not applied. */
+  async writeLock(name: Buffer, action: LockAction, deadline: Deadline, options?: CallOptions): Promise<bigint> {
+    const operation: Operation = (fields) => ({ writeLock: { name, ...action, ...fields } });
+    const { answer } = await this.send(operation, deadline, new History());
+    this.session.observe(answer.write!.receipt, options);
+    return wire.bigintOf(answer.write!.outcome.applied?.version ?? 0);
+  }
+
+  /** Reads a lock. The router delays its response while the lock has the token `known`. */
+  async getLock(name: Buffer, deadline: Deadline, known?: bigint): Promise<v1.HeldLock | undefined> {
+    const waitWhileToken = known === undefined ? undefined : wire.toLong(known);
+    const request = { keyspace: this.keyspace, name, waitWhileToken };
+    const { lock } = await this.core.unary(wire.rpc.getLock, request, new Retries(deadline));
+    return lock ?? undefined;
   }
 
   /** Yields the pages of a range, and resumes after failures. The time limit applies to each page. */

@@ -161,6 +161,7 @@ export class Transaction {
   private readonly written = new Set<KeyState>();
   private readonly ranges: v1.CommitRequest.ICheckedRange[] = [];
   private readonly conditions: v1.CommitRequest.IKeyCondition[] = [];
+  private readonly fences: v1.CommitRequest.IFence[] = [];
 
   /** The first error of a read. The function may have ignored it, but the attempt must not commit. */
   private failure?: unknown;
@@ -278,7 +279,7 @@ export class Transaction {
    * Commits only if the condition holds before the transaction's writes.
    * @throws Only the errors of every method. The commit checks the condition.
    */
-  require<V>(keyspace: Keyspace<V> | Lock<V>, key: Key, must: option.Condition<NoInfer<V>>): void {
+  require<V>(keyspace: Keyspace<V>, key: Key, must: option.Condition<NoInfer<V>>): void {
     const name = this.use(keyspace);
     const condition = option.conditionToWire<V>(keyspace.codec, must);
     this.conditions.push({ keyspace: name, key: copyKey(key), condition });
@@ -290,12 +291,12 @@ export class Transaction {
    */
   fence<V>(lock: Lock<V>): void {
     if (!(lock instanceof Lock)) throw check.wrongType('the argument of fence', 'an acquired lock', lock);
-    this.require(lock, lock.key, { version: lock.token });
+    this.fences.push({ keyspace: this.use(lock), name: lock.key, token: wire.toLong(lock.token) });
   }
 
   /** @internal */
   get isReadOnly(): boolean {
-    return this.written.size + this.conditions.length === 0;
+    return this.written.size + this.conditions.length + this.fences.length === 0;
   }
 
   /** @internal Runs inner calls one at a time. Two that read and write one key would otherwise lose an update. */
@@ -337,7 +338,7 @@ export class Transaction {
       throw canRestart(failure) ? failure : error;
     }
 
-    await this.commit(writes, this.conditions);
+    await this.commit(writes, this.conditions, this.fences);
     this.hasCommitted = true;
     return result;
   }
@@ -419,7 +420,7 @@ export class Transaction {
 
   private async send(commit: v1.ICommitRequest): Promise<v1.TransactionAnswer> {
     const { history } = this.reader;
-    history.keyspace ??= (commit.writes?.[0] ?? commit.conditions?.[0])?.keyspace;
+    history.keyspace ??= (commit.writes?.[0] ?? commit.conditions?.[0] ?? commit.fences?.[0])?.keyspace;
     const mayRepeat = commit.writes?.length ? () => true : undefined;
     const retries = new Retries(this.limits.deadline, { mayRepeat }, history);
     const answer = await this.core.call(
@@ -440,7 +441,11 @@ export class Transaction {
     }
   }
 
-  private async commit(writes: v1.CommitRequest.IKeyWrite[], conditions: v1.CommitRequest.IKeyCondition[]) {
+  private async commit(
+    writes: v1.CommitRequest.IKeyWrite[],
+    conditions: v1.CommitRequest.IKeyCondition[],
+    fences: v1.CommitRequest.IFence[] = [],
+  ) {
     if (this.failure) throw this.failure;
     const reads = [...this.keys.values()].flatMap(({ keyspace, key, observed }) =>
       observed ? { keyspace, key, version: observed.version, exists: Boolean(observed.value) } : [],
@@ -448,10 +453,10 @@ export class Transaction {
 
     // A single read is consistent by itself.
     const isConsistent = this.reader.isSnapshot || (this.ranges.length === 0 && reads.length <= 1);
-    if (writes.length + conditions.length === 0 && isConsistent) return;
+    if (writes.length + conditions.length + fences.length === 0 && isConsistent) return;
     if (now() - this.begunAt > ATTEMPT_MAX_MS) throw new TransactionAbortedError('ABORTED', 'it took over 30 s');
 
-    const commit = { ...this.reader.ids, reads, ranges: this.ranges, conditions, writes };
+    const commit = { ...this.reader.ids, reads, ranges: this.ranges, conditions, fences, writes };
     const answer = await this.send(commit).catch((error) => {
       // `OUTCOME_EXPIRED` can also mean that the transaction has committed, and that its record has expired since.
       if (!writes[0] || !hasCode(error, 'UNKNOWN', 'OUTCOME_EXPIRED')) throw error;

@@ -122,6 +122,41 @@ export class Entry<V = Buffer> extends Row<V> {
   }
 }
 
+/** A lock that a client holds. */
+export class HeldLock<V = Buffer> {
+  /** The name of the lock. */
+  readonly key: Buffer;
+  /** Names the client, by default as `HOST:PID`. */
+  readonly holder: string;
+  /** The fencing token. */
+  readonly token: bigint;
+  /** Milliseconds since the client has acquired the lock. */
+  readonly ageMs: number;
+  readonly #decode: () => V | undefined;
+
+  /** @internal */
+  constructor(codec: Codec<V>, { name, holder, token, ageMs, value }: v1.HeldLock) {
+    this.key = bufferOf(name);
+    this.holder = holder;
+    this.token = bigintOf(token);
+    this.ageMs = numberOf(ageMs);
+    this.#decode = () => (value.length === 0 ? undefined : decodeValue(codec, this.key, value));
+  }
+
+  /**
+   * The value, or undefined if it has no bytes.
+   * @throws {@link DecodeError} if the codec rejects it.
+   */
+  get value(): V | undefined {
+    return this.#decode();
+  }
+
+  /** Returns the fields for `JSON.stringify`. The token is a decimal string. */
+  toJSON(): object {
+    return { ...this, token: `${this.token}`, value: this.value };
+  }
+}
+
 /** The result of a put or delete. */
 export class Written extends KeyVersion {
   /** Whether the key had a value before. Always false in leaderless keyspaces. */

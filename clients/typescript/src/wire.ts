@@ -158,6 +158,8 @@ export const rpc = {
   scan: method('Kv/Scan', v1.ScanRequest, v1.ScanPage),
   deleteRange: { ...method('Kv/DeleteRange', v1.DeleteRangeRequest, v1.DeleteRangeProgress), isEndless: true },
   awaitLock: { ...method('Kv/AwaitLock', v1.AwaitLockRequest, v1.AwaitLockResponse), isEndless: true },
+  getLock: method('Kv/GetLock', v1.GetLockRequest, v1.GetLockResponse),
+  listLocks: method('Kv/ListLocks', v1.ListLocksRequest, v1.ListLocksResponse),
   watch: {
     ...method('Kv/Watch', v1.WatchRequest, v1.WatchResponse),
     decode: (bytes: Buffer): v1.WatchResponse => v1.WatchResponse.decode(keepingUnknownFields(bytes)),

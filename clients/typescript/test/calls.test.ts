@@ -5,7 +5,7 @@ import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { AbortError, BatchError, ConditionFailedError, connect, LeaseLostError } from 'fulcrum-client';
 import type { Receipt, Transaction, Watch } from 'fulcrum-client';
-import { cluster, db, PATIENT, plain, range, until } from './support.js';
+import { breakLock, cluster, db, PATIENT, plain, range, until } from './support.js';
 
 const read = async (key: string) => (await plain.get(key))?.value.toString();
 
@@ -265,10 +265,20 @@ describe('leases and locks', { concurrency: true }, () => {
 
   it('reports a loss that only the release notices', async () => {
     await assert.rejects(
-      plain.withLock('stolen', () => plain.put('stolen', 'thief')),
+      plain.withLock('stolen', () => breakLock(plain, 'stolen')),
       LeaseLostError,
     );
-    assert.equal(await read('stolen'), 'thief');
+  });
+
+  it('observes each leader', async () => {
+    const leaders = plain.observeLock(['leader', 1]);
+    assert.equal((await leaders.next()).value, undefined);
+    for (const value of ['alice', 'bob']) {
+      const [next, lock] = await Promise.all([leaders.next(), plain.lock(['leader', 1], { value })]);
+      assert.deepEqual([`${next.value.value}`, next.value.token], [value, lock.token]);
+      await lock.release();
+      assert.equal((await leaders.next()).value, undefined);
+    }
   });
 
   it('makes one real attempt with a timeout of 0', async () => {
@@ -284,16 +294,19 @@ describe('leases and locks', { concurrency: true }, () => {
     const options = { signal: controller.signal, onReceipt: () => controller.abort(), ttlMs: 600_000 };
     await assert.rejects(client.keyspace('plain').lock('cancelled', options), AbortError);
     await client.close();
-    assert.equal(await read('cancelled'), undefined);
+    assert.equal(await plain.heldLock('cancelled'), undefined);
   });
 
   it('stops waiting for a lock, and releases it when the client closes', async () => {
     const holder = connect(cluster.router, PATIENT);
-    await holder.keyspace('plain').lock('held', { value: 'holder', ttlMs: 600_000 });
-    await assert.rejects(plain.lock('held', { timeoutMs: 1000 }), { code: 'LOCK_TIMEOUT' });
+    await holder.keyspace('plain').lock('held', { holder: 'alice', ttlMs: 600_000 });
+    await assert.rejects(plain.lock('held', { timeoutMs: 1000 }), { code: 'LOCK_TIMEOUT', message: /held by alice/ });
     await assert.rejects(plain.lock('held', { signal: AbortSignal.timeout(100) }), AbortError);
     await assert.rejects(plain.lock('held', { ttlMs: 10 }), { code: 'INVALID' });
-    const next = plain.withLock('held', () => read('held'), { value: 'next', ...PATIENT });
+    const next = plain.withLock('held', async () => `${(await plain.heldLock('held'))?.value}`, {
+      value: 'next',
+      ...PATIENT,
+    });
     await holder.close();
     assert.equal(await next, 'next');
     await assert.rejects(holder.keyspace('plain').get('held'), { code: 'CLOSED' });

@@ -136,14 +136,15 @@ describe('behind a proxy', { concurrency: true }, () => {
     const gateway = new Gateway();
     const { keyspace } = await through(t, gateway.server, { tokenFile });
 
-    await plain.put('rotated', 'held');
+    await plain.put('rotated', 'old');
+    const held = await plain.lock('rotated');
     const watch = await keyspace.watch({ key: 'rotated' }).start();
     const event = nextKind(watch);
     const locked = keyspace.withLock('rotated', () => 'locked', PATIENT);
     await until(() => gateway.calls.some(({ headers }) => headers[':path']?.endsWith('AwaitLock')));
     writeFileSync(tokenFile, 'second\n');
     gateway.revoke('first');
-    await plain.delete('rotated');
+    await Promise.all([plain.delete('rotated'), held.release()]);
     assert.deepEqual(await Promise.all([event, locked]), ['deleted', 'locked']);
 
     gateway.revoke('second');

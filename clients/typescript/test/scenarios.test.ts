@@ -6,7 +6,7 @@ import { before, describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ConditionFailedError, connect, type Entry, FulcrumError, type Snapshot } from 'fulcrum-client';
 import type { Keyspace, Lock, Row, ScanOptions, Transaction, Watch, WatchEvent, Written } from 'fulcrum-client';
-import { cluster, db, PACKAGE, PATIENT } from './support.js';
+import { breakLock, cluster, db, PACKAGE, PATIENT } from './support.js';
 
 type Json = Record<string, any>;
 
@@ -129,8 +129,18 @@ class Scenario {
       },
       update: () => keyspace.update(key, merge, options),
       touch: async () => ({ exists: await keyspace.touch(key, step.ttl_ms) }),
-      lock: async () => lockOf(this.locks.set(name, await keyspace.lock(key, PATIENT)).get(name)),
+      lock: async () =>
+        lockOf(this.locks.set(name, await keyspace.lock(key, { ...PATIENT, holder: step.holder })).get(name)),
       try_lock: async () => lockOf(this.locks.set(name, await keyspace.tryLock(key)).get(name)),
+      held_lock: async () => {
+        const held = await keyspace.heldLock(key);
+        return { token: held?.token ?? null, has_default_holder: held?.holder.endsWith(`:${process.pid}`) };
+      },
+      locks: async () => {
+        const locks = await keyspace.locks();
+        return { keys: locks.map(({ key }) => `${key}`), holders: locks.map(({ holder }) => holder) };
+      },
+      break_lock: () => breakLock(keyspace, key),
       unlock: () => this.locks.get(name)!.release(),
       watch: async () =>
         void this.watches.set(name, await keyspace.watch({ ...options, includeCurrent: true }).start()),

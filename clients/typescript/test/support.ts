@@ -7,7 +7,7 @@ import { performance } from 'node:perf_hooks';
 import { after, type TestContext } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { fileURLToPath } from 'node:url';
-import { connect, type ConnectOptions } from 'fulcrum-client';
+import { connect, type ConnectOptions, type Keyspace } from 'fulcrum-client';
 import { startDevCluster } from 'fulcrum-client/testing';
 
 /** The folder of the package. The compiled tests are in `build/clients/typescript/test`. */
@@ -22,6 +22,13 @@ after(async () => {
   await db.close();
   await cluster.stop();
 });
+
+/** Releases the lock of another client, as its expiry would. */
+export async function breakLock(keyspace: Keyspace, key: string): Promise<void> {
+  const { requests } = keyspace as any;
+  const held = await requests.getLock(Buffer.from(key), requests.core.deadline());
+  assert.ok(await requests.writeLock(held.name, { release: { token: held.token } }, requests.core.deadline()));
+}
 
 export const range = (length: number) => Array.from({ length }, (_, index) => index);
 

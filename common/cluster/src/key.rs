@@ -5,7 +5,7 @@ use crate::limits::{
     MAX_TRANSACTION_RANGES, MAX_VALUE_BYTES,
 };
 use crate::partitioning::{Partitioning, slot_of_range};
-use crate::{lock_queue, restore_progress};
+use crate::{locks, restore_progress};
 use bytes::Bytes;
 use fulcrum_types::{Condition, KeyRange, Mutation, RangeQuery, RequestError, Slot, WriteOp};
 use thiserror::Error;
@@ -19,7 +19,7 @@ pub enum LimitError {
     /// The key is too long.
     #[error("the key has {0} bytes, the limit is {MAX_KEY_BYTES}")]
     KeyTooLong(usize),
-    /// The key belongs to the [`lock_queue`].
+    /// The key has the prefix that is reserved for [`locks`].
     #[error("the key begins with the prefix that is reserved for locks; nothing was applied; use another key")]
     ReservedKey,
     /// The value is too large.
@@ -132,9 +132,18 @@ pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
     Ok(())
 }
 
-/// Whether a write changes a reserved key in another way than a lock queue or a restore does.
+/// Whether a write changes a reserved key in another way than a lock or a restore does.
 fn misuses_reserved_key(op: &WriteOp) -> bool {
-    lock_queue::is_entry(&op.key) && !lock_queue::is_entry_mutation(&op.mutation) && !restore_progress::is_update(op)
+    locks::is_reserved(&op.key)
+        && !locks::is_lock_key(&op.key)
+        && op.mutation != Mutation::Delete
+        && !restore_progress::is_update(op)
+}
+
+/// Checks that a client's key, prefix or bound does not name the storage of a lock. Groups cannot tell routers from
+/// clients, so each public service must call this.
+pub fn reject_lock_key(key: &[u8]) -> Result<(), LimitError> {
+    if locks::is_lock_key(key) { Err(LimitError::ReservedKey) } else { Ok(()) }
 }
 
 /// Checks each write of a batch, and the limits of the batch as a whole.
@@ -164,6 +173,7 @@ pub fn validate_range(range: &KeyRange, partitioning: Partitioning) -> Result<Sl
     if let Some(bound) = [&range.start, &range.end].into_iter().find(|bound| bound.len() > MAX_KEY_BYTES + 1) {
         return Err(LimitError::KeyTooLong(bound.len()));
     }
+    reject_lock_key(&range.start)?;
     if range.start.is_empty() || range.start > range.end {
         return Err(LimitError::RangeWithoutPartitionKey);
     }

@@ -4,13 +4,13 @@
 //! - [`ring`] proposes a group for each slot. [`placement`] proposes the nodes of each group.
 //! - [`space`]: whether a replica fits on a disk.
 //! - [`keyspace`] and [`map`]: the keyspaces and the cluster map.
-//! - [`lock_queue`]: the keys with which routers wait for locks.
+//! - [`locks`]: the keys and values that store locks and their queues.
 //! - [`rights`]: what a token may do in a keyspace.
 
 pub mod key;
 pub mod keyspace;
 pub mod limits;
-pub mod lock_queue;
+pub mod locks;
 pub mod map;
 pub mod partitioning;
 pub mod placement;

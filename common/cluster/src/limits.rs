@@ -48,6 +48,10 @@ pub const MAX_GROUP_TIME_SPREAD: Duration = Duration::from_secs(10 * 365 * 24 * 
 /// The time to live of a lease or lock. A shorter one would not survive a failover. The upper limit bounds how long a
 /// jump of time can delay the expiry of other values.
 pub const LEASE_TTL: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(600);
+/// Maximum size of the text that names the holder of a lock.
+pub const MAX_HOLDER_BYTES: usize = 512;
+/// Maximum size of the value of a lock. It shares one stored value with the name and the holder.
+pub const MAX_LOCK_VALUE_BYTES: usize = 1_000_000;
 /// Maximum number of rows that one scan of one group returns.
 pub const MAX_SCAN_ROWS: u32 = 10_000;
 /// Default row limit for a scan that specifies none.
@@ -75,6 +79,7 @@ pub const MAX_LOCATION_BYTES: usize = 300;
 /// Maximum length of the name of a keyspace or cluster, in bytes.
 pub const MAX_NAME_BYTES: usize = 63;
 
+const _: () = assert!(MAX_LOCK_VALUE_BYTES + MAX_KEY_BYTES + 2 * MAX_HOLDER_BYTES < MAX_VALUE_BYTES);
 const _: () = assert!(MAX_TRANSACTION_BYTES <= MAX_BATCH_BYTES);
 const _: () = assert!(MAX_BATCH_BYTES > MAX_VALUE_BYTES + MAX_KEY_BYTES);
 const _: () = assert!(MAX_MESSAGE_BYTES >= 2 * MAX_BATCH_BYTES);

@@ -1,10 +1,10 @@
 //! The keys in which an unfinished restore records its progress.
 //!
 //! They lie in the restored keyspace, so any machine can continue the restore, and a drop removes them. They have the
-//! reserved prefix of the [`lock_queue`](crate::lock_queue), which scans, watches and backups skip. Each holds one
+//! reserved prefix of the [`locks`](crate::locks), which scans, watches and backups skip. Each holds one
 //! decimal number, because a keyspace of counters can store nothing else.
 
-use crate::lock_queue::RESERVED;
+use crate::locks::RESERVED;
 use bytes::Bytes;
 use fulcrum_types::WriteOp;
 

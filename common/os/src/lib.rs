@@ -2,11 +2,13 @@
 //!
 //! - [`clock`] and [`entropy`]: the only sources of real time and randomness.
 //! - [`durable_file`] replaces a small file atomically.
+//! - [`machine`] identifies the host.
 //! - [`open_files`] shares the limit on open files between connections and storage.
 
 pub mod clock;
 pub mod durable_file;
 pub mod entropy;
+pub mod machine;
 pub mod open_files;
 
 pub use clock::{Clock, ManualClock, SystemClock};

@@ -4,7 +4,7 @@
 //!   [`lifecycle`] runs the thread of any service.
 //! - [`http_server`] accepts the connections of the metrics port and of the console.
 //! - [`listener`] limits connections and requests. [`fair_queue`] shares a process between keyspaces.
-//!   [`memory`] says how much of the machine a process may use. [`machine`] identifies the machine.
+//!   [`memory`] says how much of the machine a process may use.
 //! - [`pools`] limits the memory that clients cause. [`batch_get`] limits the size of a response.
 //! - [`tls`] encrypts connections. [`auth`] checks tokens. [`audit`] records what operators do.
 //! - [`call`] traces and answers the calls of clients.
@@ -21,7 +21,6 @@ pub mod http_server;
 pub mod lifecycle;
 pub mod listener;
 pub mod log_rate_limiter;
-pub mod machine;
 pub mod memory;
 pub mod metrics;
 pub mod metrics_server;

@@ -107,8 +107,8 @@ pub use transaction::{
     Verdict, Vote,
 };
 pub use transaction_request::{
-    CommitOutcome, CommitRequest, Committed, InDoubt, InKeyspace, KeyspaceReadCheck, ListInDoubt, Locking, NamedKey,
-    OutcomeRequest, OutcomeResponse, ResolveRequest, TransactionOutcome, TransactionRead, TransactionValues,
+    CommitOutcome, CommitRequest, Committed, Fence, InDoubt, InKeyspace, KeyspaceReadCheck, ListInDoubt, Locking,
+    NamedKey, OutcomeRequest, OutcomeResponse, ResolveRequest, TransactionOutcome, TransactionRead, TransactionValues,
 };
 pub use watch::{Change, ChangeKind, Cursor, KeyFilter, Selection, SelectionHash, SelectionIndex, WatchPosition};
 pub use watch_state::WatchState;

@@ -71,6 +71,15 @@ pub struct TransactionValues {
     pub receipts: Vec<Receipt>,
 }
 
+/// The condition that a lock still has a fencing token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fence {
+    /// The name of the lock.
+    pub name: Bytes,
+    /// The fencing token.
+    pub token: Version,
+}
+
 /// A transaction to commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommitRequest {
@@ -84,6 +93,8 @@ pub struct CommitRequest {
     pub ranges: Vec<InKeyspace<Bytes>>,
     /// Conditions, including those of the writes.
     pub conditions: Vec<InKeyspace<KeyCondition>>,
+    /// The locks that must still be held. Groups see them as further conditions.
+    pub fences: Vec<InKeyspace<Fence>>,
     /// Writes, at most one per key. The group of the first written key is the home group.
     pub writes: Vec<InKeyspace<KeyWrite>>,
     /// The client's session token.
@@ -117,6 +128,8 @@ pub enum CommitOutcome {
         key: NamedKey,
         /// Version of the key at that time, if it had a value.
         current: Option<Version>,
+        /// Whether the condition is a fence. The other fields are then the name and the fencing token of the lock.
+        is_fence: bool,
     },
 }
 

@@ -8,10 +8,10 @@ use crate::{Plan, PlannedPart};
 use bytes::Bytes;
 use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_value};
 use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
-use fulcrum_cluster::{ClusterMap, Keyspace, lock_queue};
+use fulcrum_cluster::{ClusterMap, Keyspace, locks};
 use fulcrum_types::{
-    CommitRequest, Condition, Fingerprint, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, LogPosition, Mutation, Part,
-    Participant, RangeCheck, ReadCheck, RequestError, SessionToken, Slot, codec,
+    CommitRequest, Condition, Fence, Fingerprint, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, LogPosition,
+    Mutation, Part, Participant, RangeCheck, ReadCheck, RequestError, SessionToken, Slot, codec,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::Xxh3;
@@ -23,7 +23,7 @@ use xxhash_rust::xxh3::Xxh3;
 /// group.
 pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestError> {
     validate_range_count(request.ranges.len())?;
-    let operations = request.reads.len() + request.conditions.len() + request.writes.len();
+    let operations = request.reads.len() + request.conditions.len() + request.fences.len() + request.writes.len();
     check_limit(operations, MAX_TRANSACTION_OPS, "reads, conditions and writes")?;
 
     // The order of the items is part of the fingerprint.
@@ -36,6 +36,9 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
     }
     for InKeyspace { keyspace, what } in request.conditions {
         builder.add_condition(&keyspace, what)?;
+    }
+    for InKeyspace { keyspace, what } in request.fences {
+        builder.add_fence(&keyspace, &what)?;
     }
     for InKeyspace { keyspace, what } in request.writes {
         builder.add_write(&keyspace, what)?;
@@ -177,9 +180,17 @@ impl<'a> PlanBuilder<'a> {
         Ok(())
     }
 
+    /// Adds a fence, as a condition on the key that stores its lock.
+    fn add_fence(&mut self, keyspace: &str, fence: &Fence) -> Result<(), RequestError> {
+        validate_key(&fence.name)?;
+        let found = self.map.keyspace_by_name(keyspace).ok_or_else(|| self.map.missing_keyspace(keyspace))?;
+        let key = locks::key_of(&fence.name, found.options.partitioning());
+        self.add_condition(keyspace, KeyCondition { key, condition: Condition::VersionIs(fence.token) })
+    }
+
     /// Adds a write to the part of its key's group. The first write determines the home group.
     fn add_write(&mut self, keyspace: &str, write: KeyWrite) -> Result<(), RequestError> {
-        if lock_queue::is_entry(&write.key) {
+        if locks::is_reserved(&write.key) {
             return Err(LimitError::ReservedKey.into());
         }
 
@@ -459,7 +470,7 @@ mod tests {
         let twice = refused(writes(vec![put("orders", "a"), put("orders", "a")]));
         assert!(twice.to_string().contains("written twice"), "{twice}");
         let mut reserved = put("orders", "a");
-        reserved.what.key = lock_queue::prefix_of(b"a", fulcrum_cluster::Partitioning::HashTag);
+        reserved.what.key = locks::key_of(b"a", fulcrum_cluster::Partitioning::HashTag);
         assert_eq!(refused(writes(vec![reserved])), RequestError::from(LimitError::ReservedKey));
         assert_eq!(refused(CommitRequest::default()).action(), ErrorAction::FixRequest);
         let many = (0..=MAX_TRANSACTION_KEYS).map(|n| put("orders", &format!("{{a}}{n}")));

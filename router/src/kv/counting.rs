@@ -62,6 +62,7 @@ counted!(GetRequest, "get", |get| (Some(&get.key), Access::Read(get.options.as_r
 counted!(PutRequest, "write", |put| (Some(&put.key), Access::Write));
 counted!(DeleteRequest, "write", |delete| (Some(&delete.key), Access::Write));
 counted!(IncrementRequest, "write", |increment| (Some(&increment.key), Access::Write));
+counted!(WriteLockRequest, "write", |write| (Some(&write.name), Access::Write));
 counted!(BatchGetRequest, "batch_get", |batch| (None, Access::Read(batch.options.as_ref())));
 counted!(BatchWriteRequest, "batch_write", |batch| (None, Access::Write));
 counted!(ScanRequest, "scan", |scan| (None, Access::Read(scan.options.as_ref())));
@@ -78,6 +79,7 @@ impl Counted for Op {
             Op::BatchGet(request) => request.target(),
             Op::BatchWrite(request) => request.target(),
             Op::Scan(request) => request.target(),
+            Op::WriteLock(request) => request.target(),
         }
     }
 }

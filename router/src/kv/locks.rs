@@ -1,10 +1,10 @@
-//! `Kv.AwaitLock`: wakes the clients that wait for a lock, one at a time.
+//! `Kv.AwaitLock`: wakes the clients that wait for a lock, one at a time. [`calls`] has the other calls for locks.
 //!
-//! The queue only orders the wake-ups. The client's put with the condition `absent` acquires the lock, so a second
-//! wake-up costs one failed put and nothing else.
+//! The queue only orders the wake-ups. The client's `WriteLock` acquires the lock, so a second wake-up costs one failed
+//! write and nothing else.
 //!
 //! **Two levels.** The clients of one router wait in its memory, in the order of their arrival. Only the first of them
-//! has an *entry* in the group: a key of the [`lock_queue`] with a time to live. The versions of the entries order the
+//! has an *entry* in the group: a [reserved key](locks) with a time to live. The versions of the entries order the
 //! routers. A router always uses the same key for a lock, so a busy lock leaves only one tombstone per router.
 //!
 //! **Protocol.** A router watches the entry before its own. If there is none, it watches the lock. Each watch starts at
@@ -13,7 +13,10 @@
 //!
 //! A client needs no entry if the lock is free and no other client waits.
 
+mod calls;
 mod queues;
+
+pub(super) use calls::{decode_write, get, list, route_write};
 
 use crate::calls::charge_call;
 use crate::dispatch::{Dispatch, RoutedRequest};
@@ -24,7 +27,7 @@ use fulcrum_advice::UsedFeature;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::validate_key;
-use fulcrum_cluster::lock_queue::{self, ENTRY_TTL};
+use fulcrum_cluster::locks::{self, ENTRY_TTL};
 use fulcrum_routing::{Purpose, RequestKind};
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::pools::Account;
@@ -70,12 +73,12 @@ impl Locks {
         request: v1::AwaitLockRequest,
         peer: Option<SocketAddr>,
     ) -> Result<ReceiverStream<Result<v1::AwaitLockResponse, Status>>, RequestError> {
-        let keyspace = self.keyspace(&request.keyspace)?;
-        validate_key(&request.key)?;
-        charge_call(WAITER_BYTES + request.key.len())?;
+        let keyspace = keyspace_with_locks(&self.dispatch, &request.keyspace)?;
+        validate_key(&request.name)?;
+        charge_call(WAITER_BYTES)?;
 
         // From here on, dropping the waiter removes it from the queue.
-        let prefix = lock_queue::prefix_of(&request.key, keyspace.options.partitioning());
+        let prefix = locks::key_of(&request.name, keyspace.options.partitioning());
         let (responses, stream) = mpsc::channel(1);
         let entry_key = [&prefix[..], &self.queues.router_id.to_be_bytes()].concat().into();
         let queue = QueueId { keyspace: keyspace.id, prefix };
@@ -85,8 +88,7 @@ impl Locks {
         let waiter = Waiter {
             locks: self.clone(),
             keyspace,
-            // A slice would keep the whole request in memory.
-            key: Bytes::copy_from_slice(&request.key),
+            key: queue.prefix.clone(),
             queue,
             peer,
             entry_key,
@@ -102,14 +104,14 @@ impl Locks {
         Account::current().spawn(waiter.run(head));
         Ok(ReceiverStream::new(stream))
     }
+}
 
-    /// Returns the keyspace if its mode supports locks.
-    fn keyspace(&self, name: &str) -> Result<Arc<Keyspace>, RequestError> {
-        let keyspace = self.dispatch.keyspace(name)?;
-        match keyspace.options.mode {
-            mode if mode.is_strict() => Ok(keyspace),
-            mode => Err(RequestError::NotInMode { feature: Feature::Renewals, mode }),
-        }
+/// Returns the keyspace if its mode supports locks.
+fn keyspace_with_locks(dispatch: &Dispatch, name: &str) -> Result<Arc<Keyspace>, RequestError> {
+    let keyspace = dispatch.keyspace(name)?;
+    match keyspace.options.mode {
+        mode if mode.is_strict() => Ok(keyspace),
+        mode => Err(RequestError::NotInMode { feature: Feature::Renewals, mode }),
     }
 }
 
@@ -131,7 +133,7 @@ struct Waiter {
     queue: QueueId,
     /// The address of the client's connection.
     peer: Option<SocketAddr>,
-    /// The key of this router's entry: the prefix of the queue, and the id of the router.
+    /// The key of this router's entry: the key of the lock, and the id of the router.
     entry_key: Bytes,
     entry: Option<QueueEntry>,
     /// Whether the entry may exist, even if its put has failed.
@@ -194,7 +196,7 @@ impl Waiter {
         let mut is_alone = self.locks.queues.has_one_waiter(&self.queue);
         while self.stream_ended().now_or_never().is_none() {
             let map_version = self.locks.dispatch.table.view().map.version();
-            self.keyspace = self.locks.keyspace(&self.keyspace.name)?;
+            self.keyspace = keyspace_with_locks(&self.locks.dispatch, &self.keyspace.name)?;
             if self.keyspace.id != self.queue.keyspace {
                 // The keyspace was created again. The client's next call joins the queue of the new one.
                 return Ok(None);
@@ -224,7 +226,7 @@ impl Waiter {
         }
 
         // Only the first router of the queue watches the lock itself.
-        let (entries, queue_receipt) = self.read(KeyRange::prefix(&self.queue.prefix), ROWS_MAX).await?;
+        let (entries, queue_receipt) = self.read(locks::queue_range(&self.key), ROWS_MAX).await?;
         let (key, receipt) = match self.predecessor(entries) {
             Some(predecessor) => (predecessor, queue_receipt),
             None => match self.read(KeyRange::key(&self.key), 1).await? {

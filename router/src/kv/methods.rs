@@ -5,7 +5,7 @@ use crate::cuts::names_snapshot;
 use crate::dispatch::RoutedRequest;
 use crate::kv::counting::{CallCounter, Counted, progress_of};
 use crate::kv::delete_range::RangeDelete;
-use crate::kv::{KvService, batch, pipeline, scan, snapshot_gets};
+use crate::kv::{KvService, batch, locks, pipeline, scan, snapshot_gets};
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::kv::{SingleKeyWrite, get_response, outcome_response, write_response};
@@ -210,6 +210,35 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/AwaitLock", &request);
         let peer = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.peer);
         end(span, self.locks.open(permitted(request)?, peer))
+    }
+
+    async fn write_lock(&self, request: Request<v1::WriteLockRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/WriteLock", &request);
+        let until = self.unary_deadline(&request);
+        let (request, counter) = self.accept(request)?;
+        let seen = session_map_version(request.session.as_ref());
+        let route = |view: &RoutingView| locks::route_write(&self.dispatch, view, request, until);
+        let result = self.call(seen, until, &span, route, write_response).await;
+        counter.end(&result);
+        end(span, result)
+    }
+
+    async fn get_lock(&self, request: Request<v1::GetLockRequest>) -> Result<Response<v1::GetLockResponse>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/GetLock", &request);
+        let until = self.unary_deadline(&request);
+        let retirement = ConnectionInfo::retirement_of(&request);
+        let lock = locks::get(&self.dispatch, &self.watches, permitted(request)?, until, retirement, span.context());
+        end(span, lock.await.map(|lock| v1::GetLockResponse { lock }))
+    }
+
+    async fn list_locks(
+        &self,
+        request: Request<v1::ListLocksRequest>,
+    ) -> Result<Response<v1::ListLocksResponse>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/ListLocks", &request);
+        let until = self.unary_deadline(&request);
+        let page = locks::list(&self.dispatch, permitted(request)?, until, span.context()).await;
+        end(span, page)
     }
 
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;

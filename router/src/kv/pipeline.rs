@@ -19,7 +19,7 @@ use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::{status, trace, v1};
 use fulcrum_cluster::limits;
 use fulcrum_server::auth::Caller;
-use fulcrum_server::auth::needs::Needs;
+use fulcrum_server::auth::needs::check_operation;
 use fulcrum_server::listener::{Batches, Retirement, StreamEnd, end_retired_pipeline};
 use fulcrum_server::telemetry::in_trace;
 use fulcrum_types::RequestError;
@@ -135,7 +135,7 @@ impl Pipeline {
     fn check(&self, operation: &v1::PipelineOp, end: Option<StreamEnd>) -> Result<(), RequestError> {
         // `Submission::add` rejects an empty operation.
         let Some(op) = &operation.op else { return Ok(()) };
-        in_trace(trace::from_wire(&operation.trace), || op.check(&self.caller))?;
+        in_trace(trace::from_wire(&operation.trace), || check_operation(op, &self.caller))?;
         end.map_or(Ok(()), |end| Err(end.error()))
     }
 }

@@ -59,7 +59,7 @@ impl Location {
     pub(crate) fn of(directory: &Path) -> io::Result<Self> {
         let existing = fs::metadata(directory)?;
         // On a system without a boot id, device and inode must suffice.
-        let machine = fulcrum_server::machine::boot_id().unwrap_or_default();
+        let machine = fulcrum_os::machine::boot_id().unwrap_or_default();
         Ok(Self(format!("{machine}:{}:{}", existing.dev(), existing.ino())))
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use fulcrum_api::platform;
 use fulcrum_os::Clock;
 use fulcrum_os::entropy::random_u64;
-use fulcrum_server::machine::boot_id;
+use fulcrum_os::machine::boot_id;
 use fulcrum_storage::{
     Backend, Batch, BatchDone, BatchId, DiskSpace, Fullness, PinId, Reader, RecordIter, Space, Splits, StorageError,
     set_aside_folder,

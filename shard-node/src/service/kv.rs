@@ -142,6 +142,18 @@ impl v1::kv_server::Kv for KvService {
         only_at_routers("request for a lock")
     }
 
+    async fn write_lock(&self, _: Request<v1::WriteLockRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        only_at_routers("request for a lock")
+    }
+
+    async fn get_lock(&self, _: Request<v1::GetLockRequest>) -> Result<Response<v1::GetLockResponse>, Status> {
+        only_at_routers("request for a lock")
+    }
+
+    async fn list_locks(&self, _: Request<v1::ListLocksRequest>) -> Result<Response<v1::ListLocksResponse>, Status> {
+        only_at_routers("request for locks")
+    }
+
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
 
     async fn pipeline(&self, _: Request<Streaming<PipelineRequest>>) -> Result<Response<Self::PipelineStream>, Status> {

@@ -239,8 +239,16 @@ async fn at_the_router_only(calls: &TokenClients, read: Option<&str>, write: Opt
     assert_eq!(needs(kv.watch(watch("a")).await).as_deref(), read);
     let range = v1::DeleteRangeRequest { keyspace: "a".into(), prefix: "none/".into(), ..Default::default() };
     assert_eq!(needs(kv.delete_range(range).await).as_deref(), write.or(read));
-    let lock = v1::AwaitLockRequest { keyspace: "a".into(), key: "k".into() };
+    let lock = v1::AwaitLockRequest { keyspace: "a".into(), name: "k".into() };
     assert_eq!(needs(kv.await_lock(lock).await).as_deref(), write.or(read));
+    let action = Some(v1::write_lock_request::Action::Release(Default::default()));
+    let release = v1::WriteLockRequest { keyspace: "a".into(), name: "k".into(), action, ..Default::default() };
+    assert_eq!(needs(kv.write_lock(release.clone()).await).as_deref(), write.or(read));
+    assert_eq!(pipelined(calls, Op::WriteLock(release)).await.as_deref(), write.or(read));
+    let lock = v1::GetLockRequest { keyspace: "a".into(), name: "k".into(), wait_while_token: None };
+    assert_eq!(needs(kv.get_lock(lock).await).as_deref(), read);
+    let locks = v1::ListLocksRequest { keyspace: "a".into(), ..Default::default() };
+    assert_eq!(needs(kv.list_locks(locks).await).as_deref(), read);
     assert_eq!(needs(calls.admin.clone().get_keyspace(v1::GetKeyspaceRequest { name: "a".into() }).await), None);
     assert_eq!(pipelined(calls, Op::Get(get("a"))).await.as_deref(), read);
     assert_eq!(pipelined(calls, Op::Put(put("a"))).await.as_deref(), write);

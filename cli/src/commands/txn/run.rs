@@ -112,6 +112,7 @@ async fn perform(txn: &Transaction, commands: &[ScriptCommand]) -> Result<ReadVa
                     }
                 }
                 Verb::If(condition) => txn.only_if(keyspace, key, condition.clone()),
+                Verb::Fence(token) => txn.fence_with_token(keyspace, key, *token),
             }
         }
     }
@@ -140,7 +141,7 @@ fn print_script_summary(context: &Context, commands: &[ScriptCommand]) -> Comman
     let count_of =
         |predicate: fn(&Verb) -> bool| commands.iter().filter(|command| predicate(&command.verb)).count() as u64;
     let reads = count_of(|verb| matches!(verb, Verb::Get | Verb::Scan(_)));
-    let conditions = count_of(|verb| matches!(verb, Verb::If(_)));
+    let conditions = count_of(|verb| matches!(verb, Verb::If(_) | Verb::Fence(_)));
     let writes = commands.len() as u64 - reads - conditions;
 
     context.show(
@@ -194,6 +195,8 @@ fn show(context: &Context, result: &TransactionResult<ReadValues>, values: Encod
 fn failed_condition(failed: &ConditionFailed) -> String {
     let key = format!("'{}' in '{}'", show_key(&failed.key), failed.keyspace);
     match failed.current {
+        Some(token) if failed.is_fence => format!("the lock {key} has the token {}; nothing was changed", token.0),
+        None if failed.is_fence => format!("the lock {key} is not held; nothing was changed"),
         Some(version) => format!("a condition does not hold: {key} has version {}; nothing was changed", version.0),
         None => format!("a condition does not hold: {key} has no value; nothing was changed"),
     }
@@ -226,6 +229,9 @@ fn read_json(read: &ReadValue, encoding: Encoding) -> Value {
 fn failed_condition_json(failed: &ConditionFailed) -> Value {
     let mut object = key_json(&failed.keyspace, &failed.key);
     object["version"] = json!(failed.current);
+    if failed.is_fence {
+        object["fence"] = true.into();
+    }
     object
 }
 

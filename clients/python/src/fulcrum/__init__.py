@@ -7,7 +7,7 @@ from fulcrum import aio, errors
 from fulcrum._codecs import BYTES, JSON, TEXT, Codec
 from fulcrum._keys import Key, Partition, decode_key, encode_key, partition
 from fulcrum._keyspace import DELETE_KEY, DeleteKey
-from fulcrum._results import Batch, Change, Counter, Deleted, Entry, Receipt, Row, Written
+from fulcrum._results import Batch, Change, Counter, Deleted, Entry, HeldLock, Receipt, Row, Written
 from fulcrum._settings import Tls
 from fulcrum._sync import Client, Keyspace, Lease, Lock, Scan, Snapshot, Transaction, Watch, connect
 from fulcrum._wire import Condition, Range, ReadOptions, ScanOptions, SnapshotScanOptions, WriteOptions
@@ -33,7 +33,7 @@ __all__ = [  # noqa: RUF022
     "Key", "partition", "Partition", "encode_key", "decode_key", "Codec", "BYTES", "TEXT", "JSON",
     "ReadOptions", "Range", "ScanOptions", "SnapshotScanOptions",
     "Condition", "WriteOptions", "DELETE_KEY", "DeleteKey",
-    "Row", "Entry", "Written", "Counter", "Batch", "Deleted", "Change", "Receipt",
+    "Row", "Entry", "Written", "Counter", "Batch", "Deleted", "Change", "HeldLock", "Receipt",
     "FulcrumError", "InvalidError", "CompactedError", "UnavailableError", "UnknownOutcomeError",
     "TransactionAbortedError", "ConditionFailedError", "ConflictError", "DecodeError", "BatchError", "LeaseLostError",
 ]

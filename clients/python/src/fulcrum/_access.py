@@ -10,7 +10,7 @@ from fulcrum._codecs import BYTES, Codec
 from fulcrum._core import NEW_ID_CODES, Core, Retries, backoff
 from fulcrum._history import History
 from fulcrum._keys import shown
-from fulcrum._results import Batch, Entry, Row, Written, values_of
+from fulcrum._results import Batch, Entry, HeldLock, Row, Written, held_lock_of, values_of
 from fulcrum._runtime import Closing, now
 from fulcrum._session import Session
 from fulcrum._wire import Method, R, ReadOptions, ScanOptions, WriteOptions
@@ -217,6 +217,18 @@ class Access:
             raise wire.condition_failed(self.name, request.key, response.outcome.condition_failed.current_version)
         return response
 
+    async def write_lock(self, name: bytes, action: dict[str, Any], deadline: float) -> int:
+        """Acquires, renews or releases a lock. Returns the version of the write, or 0 if it was not applied."""
+        request = kv.WriteLockRequest(keyspace=self.name, name=name, **action)
+        response, _ = await self.send(wire.WRITE_LOCK, request, deadline)
+        self.session.observe((response.receipt,))
+        return response.outcome.applied.version
+
+    async def get_lock(self, name: bytes, deadline: float, wait_while_token: int | None = None) -> HeldLock[Any] | None:
+        request = kv.GetLockRequest(keyspace=self.name, name=name, wait_while_token=wait_while_token)
+        response = await self.core.call(wire.GET_LOCK, request, Retries(deadline))
+        return held_lock_of(response.lock, self.codec) if response.HasField("lock") else None
+
     async def write_entry(self, writes: list[pb.Write], deadline: float) -> list[pb.WriteOutcome]:
         """Sends writes of one partition key, which form one log entry. Unlike `write_many`, it never separates them."""
         rejections = Retries(deadline, False, self.session)
@@ -318,7 +330,7 @@ class Access:
     async def send(
         self,
         method: Method[R],
-        request: OneWrite | kv.BatchWriteRequest,
+        request: OneWrite | kv.BatchWriteRequest | kv.WriteLockRequest,
         deadline: float,
         history: History | None = None,
         *,

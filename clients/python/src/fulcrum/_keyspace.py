@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, Unpack, overload
 from fulcrum import _wire as wire, errors
 from fulcrum._access import Access, until_unchanged
 from fulcrum._codecs import Codec, M, V, codec_of
+from fulcrum._core import Retries
 from fulcrum._keys import Key, encode_key, encode_keys
-from fulcrum._lease import DEFAULT_TTL, Lease, Lock, acquire, try_acquire
-from fulcrum._results import Batch, Counter, Deleted, Entry, Row, Written, receipt_of, values_of
+from fulcrum._lease import DEFAULT_TTL, Claim, Lease, Lock, acquire, holder_name, try_acquire
+from fulcrum._results import Batch, Counter, Deleted, Entry, HeldLock, Row, Written, held_lock_of, receipt_of, values_of
 from fulcrum._runtime import Opening, now
 from fulcrum._session import Session
 from fulcrum._transaction import rewrite_in_transaction
-from fulcrum._watch import Watch
+from fulcrum._watch import STALL_TIMEOUT, Watch
 from fulcrum._wire import Data, ReadOptions, ScanOptions, Seconds, WriteOptions, ttl_ms
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
@@ -365,30 +366,73 @@ class Keyspace(Generic[V]):
         return Lease(self._access, ttl)
 
     def lock(
-        self, key: Key, *, value: Any = OMITTED, ttl: float = DEFAULT_TTL, timeout: Seconds = None
+        self,
+        key: Key,
+        *,
+        value: Any = OMITTED,
+        ttl: float = DEFAULT_TTL,
+        timeout: Seconds = None,
+        holder: str | None = None,
     ) -> Opening[Lock]:
         """Waits for a lock, and renews it until its release. A `timeout` of 0 makes one attempt.
 
-        An election is a lock whose `value` names the leader. Other clients `get` or `watch` the key. The codec encodes
-        `value`. Without it, the key has no bytes.
+        `key` names the lock, which never touches the record with that key. An election is a lock whose `value` names
+        the leader. The codec encodes `value`. `holder` names this client in `locks`, by default as `HOST:PID`. It must
+        contain no secret.
 
         Raises `UnavailableError` with `LOCK_TIMEOUT` after `timeout`, and the errors of `try_lock`.
         """
         limit = math.inf if timeout is None else wire.seconds("timeout", timeout, may_be_zero=True)
-        encoded = encode_key(key)
-        data = self._lock_value(value)
-        return Opening(lambda: acquire(self._access, encoded, data, ttl, limit))
+        claim = self._claim(key, value, holder)
+        return Opening(lambda: acquire(self._access, claim, ttl, limit))
 
-    async def try_lock(self, key: Key, *, value: Any = OMITTED, ttl: float = DEFAULT_TTL) -> Lock | None:
+    async def try_lock(
+        self, key: Key, *, value: Any = OMITTED, ttl: float = DEFAULT_TTL, holder: str | None = None
+    ) -> Lock | None:
         """Takes a lock if it is free, ahead of any waiting clients. Otherwise returns `None`.
 
         Raises `InvalidError` in the modes `async` and `leaderless`, and the errors of `lease` and `put`. After
         `UnknownOutcomeError`, the lock may be taken until `ttl` has passed.
         """
-        return await try_acquire(Lock(self._access, ttl), encode_key(key), self._lock_value(value))
+        return await try_acquire(Lock(self._access, ttl), self._claim(key, value, holder))
 
-    def _lock_value(self, value: Any) -> bytes:
-        return b"" if value is OMITTED else self.codec.encode(value)
+    def _claim(self, key: Key, value: Any, holder: str | None) -> Claim:
+        return Claim(encode_key(key), b"" if value is OMITTED else self.codec.encode(value), holder_name(holder))
+
+    async def held_lock(self, key: Key, *, timeout: Seconds = None) -> HeldLock[V] | None:
+        """Reads a lock, for example to find the leader of an election. Returns `None` if it is free.
+
+        Raises `InvalidError` in the modes `async` and `leaderless`.
+        """
+        return await self._access.get_lock(encode_key(key), self._core.deadline(timeout))
+
+    async def observe_lock(self, key: Key) -> AsyncGenerator[HeldLock[V] | None]:
+        """Yields the result of `held_lock` now, and after each change of the holder. A slow reader skips holders.
+
+        Raises the errors of `held_lock`, and `UnavailableError` after 60 s without a response.
+        """
+        name = encode_key(key)
+        last_token = None
+        while True:
+            held = await self._access.get_lock(name, now() + STALL_TIMEOUT, last_token)
+            token = held.token if held else 0
+            if token != last_token:
+                yield held
+            last_token = token
+
+    async def locks(self, *, timeout: Seconds = None) -> list[HeldLock[V]]:
+        """Lists the locks that are held, ordered by name. `timeout` applies to each page of 1,000 locks.
+
+        Raises the errors of `held_lock`.
+        """
+        request = kv.ListLocksRequest(keyspace=self.name)
+        locks: list[HeldLock[V]] = []
+        while True:
+            page = await self._core.call(wire.LIST_LOCKS, request, Retries(self._core.deadline(timeout)))
+            locks += (held_lock_of(lock, self.codec) for lock in page.locks)
+            if not page.resume_token:
+                return sorted(locks, key=lambda lock: lock.key)
+            request.resume_token = page.resume_token
 
 
 class Scan(Generic[V]):

@@ -5,7 +5,8 @@ import contextlib
 import logging
 import math
 import os
-from typing import Any, Self, Unpack, cast
+import socket
+from typing import Any, NamedTuple, Self, Unpack, cast
 
 from fulcrum import _wire as wire
 from fulcrum._access import Access
@@ -14,7 +15,7 @@ from fulcrum._keys import Key, encode_key, shown
 from fulcrum._results import Written
 from fulcrum._runtime import cancel, detach, now, spawn
 from fulcrum._wire import AWAIT_LOCK, BATCH_MAX, BATCH_WRITE, Condition, Seconds, WriteOptions, ttl_ms
-from fulcrum.errors import ConditionFailedError, FulcrumError, InvalidError, LeaseLostError, UnavailableError
+from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, UnavailableError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
 DEFAULT_TTL = 10.0
@@ -28,6 +29,8 @@ LOSS_CHECK_EVERY = 0.05
 CLEANUP_TIME = 1.0
 # A lock with a shorter timeout starts with an attempt, because the queue may not even answer in time.
 QUEUE_TIME_MIN = 1.0
+# Seconds for reading the holder of a lock after a timeout.
+HOLDER_TIMEOUT = 1.0
 
 # Shares of the time to live.
 RENEW_AFTER = 1 / 3
@@ -84,10 +87,9 @@ class Lease:
         Raises `LeaseLostError` if the lease has ended, and the errors of `Keyspace.put`.
         """
         wire.check_names(condition, Condition.__optional_keys__)
-        return await self._put(encode_key(key), self._access.codec.encode(value), condition)
-
-    async def _put(self, key: bytes, value: bytes, condition: Condition) -> Written:
-        request = kv.PutRequest(keyspace=self.keyspace, key=key, value=value, ttl_ms=ttl_ms(self._ttl))
+        key = encode_key(key)
+        data = self._access.codec.encode(value)
+        request = kv.PutRequest(keyspace=self.keyspace, key=key, value=data, ttl_ms=ttl_ms(self._ttl))
         # Groups protect a put against steps of wall clocks only if it has a condition. This default always holds.
         request.condition.unchanged_since = VERSION_MAX
 
@@ -96,10 +98,8 @@ class Lease:
 
             sent = now()
             written = await self._access.replace(request, cast(WriteOptions, condition), self._access.core.deadline())
-            if not (self._renewals or self._is_released):
-                self._renewals = detach(self._keep_alive())
             self._versions[key] = written.version
-            await self._renew_if_due(sent)
+            await self._renew_from(sent)
 
         if self.lost:
             raise LeaseLostError("the lease was lost during the put; take a new lease", nothing_applied=False)
@@ -124,8 +124,6 @@ class Lease:
         # The lease's own event loop may be paused or gone, so a release from another loop does not wait for its turn.
         is_elsewhere = self._renewals and self._renewals.get_loop() is not asyncio.get_running_loop()
         async with contextlib.nullcontext() if is_elsewhere else self._turn:
-            if not self._versions:
-                return
             deadline = min(now() + self._ttl, self._access.core.deadline())
             is_deleted = await self._write_all({"delete": {}}, deadline)
             if not is_deleted:
@@ -162,8 +160,11 @@ class Lease:
         if not self._is_released:
             log.warning("lost a lease in '%s': a key was replaced, or no renewal succeeded in time", self.keyspace)
 
-    async def _renew_if_due(self, put_sent_at: float) -> None:
-        """After a late response, the key may have expired already. Waiting puts must not delay a renewal either."""
+    async def _renew_from(self, put_sent_at: float) -> None:
+        if not (self._renewals or self._is_released):
+            self._renewals = detach(self._keep_alive())
+
+        # After a late response, the key may have expired already. Waiting puts must not delay a renewal either.
         oldest_write_at = min(self._renewed_at, put_sent_at)
         if now() >= oldest_write_at + self._ttl * RENEW_AFTER:
             is_renewed = await self._renew()
@@ -184,6 +185,8 @@ class Lease:
 
     async def _write_all(self, mutation: dict[str, Any], deadline: float) -> bool:
         """Returns whether the mutation was applied to all keys. A key with another version ends the lease."""
+        if not self._versions:
+            return True
         request = kv.BatchWriteRequest(keyspace=self.keyspace)
         for key, version in self._versions.items():
             request.writes.add(key=key, condition={"version": version}, **mutation)
@@ -195,10 +198,13 @@ class Lease:
             return False
 
         self._access.session.observe(response.receipts)
-        # A renewal that the release has overtaken fails its condition too.
-        if "delete" in mutation or not self._is_released:
-            self._is_lost |= any(item.outcome.HasField("condition_failed") for item in response.items)
+        if any(item.outcome.HasField("condition_failed") for item in response.items):
+            self._observe_change(mutation)
         return all(item.HasField("outcome") for item in response.items)
+
+    def _observe_change(self, mutation: dict[str, Any]) -> None:
+        # A renewal that the release has overtaken fails its condition too.
+        self._is_lost |= "delete" in mutation or not self._is_released
 
     async def __aenter__(self) -> Self:
         return self
@@ -213,51 +219,90 @@ class Lease:
             raise LeaseLostError(reason, nothing_applied=False)
 
 
+class Claim(NamedTuple):
+    """What a client stores in a lock."""
+
+    key: bytes
+    value: bytes
+    holder: str
+
+
 class Lock(Lease):
     """A lock that this client has acquired. A paused client can lose it unnoticed, so use `Transaction.fence`."""
 
     key: bytes
-    token: int
-    """The fencing token. Each holder of the key has a higher one than the holder before."""
+    """The name of the lock."""
+    token: int = 0
+    """The fencing token. Each holder of the lock has a higher one than the holder before."""
+
+    async def _acquire(self, claim: Claim) -> bool:
+        self.key = claim.key
+        acquire = {"ttl_ms": ttl_ms(self._ttl), "holder": claim.holder, "value": claim.value}
+        async with self._turn:
+            sent = now()
+            self.token = await self._access.write_lock(self.key, {"acquire": acquire}, self._access.core.deadline())
+            if self.token:
+                await self._renew_from(sent)
+        return bool(self.token) and not self.lost
+
+    async def _write_all(self, mutation: dict[str, Any], deadline: float) -> bool:
+        is_applied = await super()._write_all(mutation, deadline)
+        if not self.token:
+            return is_applied
+
+        held = {"token": self.token}
+        action = {"renew": held | mutation["renew"]} if "renew" in mutation else {"release": held}
+        try:
+            is_held = await self._access.write_lock(self.key, action, deadline)
+        except FulcrumError as error:
+            log.info("cannot write the lock %s in '%s': %s", shown(self.key), self.keyspace, error)
+            return False
+        if not is_held:
+            self._observe_change(mutation)
+        return is_applied
 
 
-async def try_acquire(lock: Lock, key: bytes, value: bytes) -> Lock | None:
+def holder_name(given: str | None) -> str:
+    if given is None:
+        return f"{socket.gethostname()}:{os.getpid()}"
+    if not isinstance(given, str):
+        raise TypeError(f"`holder` must be a str, not {type(given).__name__}")
+    return given
+
+
+async def try_acquire(lock: Lock, claim: Claim) -> Lock | None:
     """Makes one attempt to take the lock. Returns `None` if another client may hold it."""
+    is_acquired = False
     try:
-        written = await asyncio.shield(spawn(lock._put(key, value, {"if_absent": True})))
-    except (Exception, asyncio.CancelledError) as error:
-        # After a cancellation, the put may still take the lock. The release waits for it.
-        await asyncio.wait([spawn(lock.release())], timeout=CLEANUP_TIME)
-        if isinstance(error, ConditionFailedError | LeaseLostError):
-            return None
-        raise
-
-    lock.key = key
-    lock.token = written.version
-    return lock
+        is_acquired = await asyncio.shield(spawn(lock._acquire(claim)))
+    finally:
+        if not is_acquired:
+            # After a cancellation, the write may still take the lock. The release waits for it.
+            await asyncio.wait([spawn(lock.release())], timeout=CLEANUP_TIME)
+    return lock if is_acquired else None
 
 
-async def acquire(access: Access, key: bytes, value: bytes, ttl: float, timeout: float) -> Lock:
+async def acquire(access: Access, claim: Claim, ttl: float, timeout: float) -> Lock:
     """Waits in the queue of the lock, and takes it. After a failed attempt, the client queues again."""
-    request = kv.AwaitLockRequest(keyspace=access.name, key=key)
+    request = kv.AwaitLockRequest(keyspace=access.name, name=claim.key)
     deadline = now() + timeout
     failures = 0
     cause = None
 
-    if timeout < QUEUE_TIME_MIN and (acquired := await try_acquire(Lock(access, ttl), key, value)):
+    if timeout < QUEUE_TIME_MIN and (acquired := await try_acquire(Lock(access, ttl), claim)):
         return acquired
 
     while now() < deadline:
         lock = Lock(access, ttl)
         try:
-            # The stream stays open during the put. Closing it gives the turn to the next client.
+            # The stream stays open during the write. Closing it gives the turn to the next client.
             async with contextlib.aclosing(access.core.stream(AWAIT_LOCK, request, Retries(deadline))) as turns:
                 await anext(turns)
-                acquired = await try_acquire(lock, key, value)
+                acquired = await try_acquire(lock, claim)
                 if acquired:
                     return acquired
         except FulcrumError as error:
-            # A put with an unknown outcome expires by itself.
+            # After an unknown outcome, the lock expires by itself.
             if error.nothing_applied and not isinstance(error, UnavailableError):
                 raise
             cause = cause or error
@@ -265,5 +310,11 @@ async def acquire(access: Access, key: bytes, value: bytes, ttl: float, timeout:
         failures += 1
         await asyncio.sleep(min(backoff(failures), deadline - now()))
 
-    reason = f"the lock {shown(key)} was not acquired within {timeout:g} s ({cause or 'the lock is held'}); wait longer"
+    why = str(cause or "the lock is held")
+    if not cause or cause.code == "LOCK_TIMEOUT":
+        with contextlib.suppress(FulcrumError):
+            if held := await access.get_lock(claim.key, now() + HOLDER_TIMEOUT):
+                why = f"the lock is held by {held.holder}, for {held.age:.1f} s now"
+
+    reason = f"the lock {shown(claim.key)} was not acquired within {timeout:g} s ({why}); wait longer"
     raise UnavailableError(reason, code="LOCK_TIMEOUT") from cause

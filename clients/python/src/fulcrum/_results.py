@@ -67,6 +67,31 @@ def _decode(codec: Codec[V], key: bytes, data: bytes) -> V:
         raise DecodeError(f"{reason}; read it with another codec, or replace it", key=key) from error
 
 
+@dataclass(frozen=True)
+class HeldLock(Generic[V]):
+    """A lock that a client holds."""
+
+    key: bytes
+    """The name of the lock."""
+    holder: str
+    """Names the client, by default as `HOST:PID`."""
+    token: int
+    """The fencing token."""
+    age: float
+    """Seconds since the client has acquired the lock."""
+    _data: bytes = field(repr=False)
+    _codec: Codec[V] = field(repr=False, compare=False)
+
+    @property
+    def value(self) -> V | None:
+        """The value, or `None` if it has no bytes. Raises `DecodeError` if the codec fails."""
+        return _decode(self._codec, self.key, self._data) if self._data else None
+
+
+def held_lock_of(message: kv.HeldLock, codec: Codec[V]) -> HeldLock[V]:
+    return HeldLock(message.name, message.holder, message.token, message.age_ms / 1000, message.value, codec)
+
+
 @dataclass(slots=True, repr=False)
 class Row(Generic[V]):
     """A key with its value.

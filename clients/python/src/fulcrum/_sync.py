@@ -14,7 +14,7 @@ from fulcrum._client import wrap_transactional
 from fulcrum._codecs import BYTES, Codec, M, V
 from fulcrum._keys import Key, encode_keys
 from fulcrum._keyspace import OMITTED, DeleteKey, K
-from fulcrum._results import Batch, Change, Entry, Row, Written
+from fulcrum._results import Batch, Change, Entry, HeldLock, Row, Written
 from fulcrum._runtime import Pending
 from fulcrum._threads import in_caller, run
 from fulcrum._transaction import Handle, Scope
@@ -129,7 +129,7 @@ class Lock(Lease):
         self.keyspace = inner.keyspace
         self.key = inner.key
         self.token = inner.token
-        """The fencing token. Each holder of the key has a higher one than the holder before."""
+        """The fencing token. Each holder of the lock has a higher one than the holder before."""
 
 
 async def _release(lock: aio.Lock | None) -> None:
@@ -217,6 +217,21 @@ class Keyspace(_Wrapper, Generic[V]):
             progress=progress,
         )
         return Watch(run(watch.__aenter__()))
+
+    def held_lock(self, key: Key, *, timeout: Seconds = None) -> HeldLock[V] | None:
+        return run(self._inner.held_lock(key, timeout=timeout))
+
+    def observe_lock(self, key: Key) -> Iterator[HeldLock[V] | None]:
+        holders = self._inner.observe_lock(key)
+
+        async def advance() -> HeldLock[V] | None:
+            return await anext(holders)
+
+        while True:
+            yield run(advance())
+
+    def locks(self, *, timeout: Seconds = None) -> list[HeldLock[V]]:
+        return run(self._inner.locks(timeout=timeout))
 
     session_token = _plain(aio.Keyspace.session_token)
     delete = _blocking(aio.Keyspace.delete)

@@ -69,7 +69,6 @@ class Transaction:
 
         self._reads: dict[Place, txn.Observed] = {}
         self._writes: dict[Place, pb.Write] = {}
-        self._fences: set[Place] = set()
 
         # The function may have continued without the result of a failed read, so the attempt must not commit.
         self._failure: FulcrumError | None = None
@@ -183,8 +182,8 @@ class Transaction:
         """Commits only before the next holder gets the lock. Otherwise the commit raises `LeaseLostError`."""
         if not hasattr(lock, "token"):
             raise TypeError(f"`fence` needs an acquired lock, not {type(lock).__name__}")
-        self.require(lock.keyspace, lock.key, if_version=lock.token)
-        self._fences.add((lock.keyspace, lock.key))
+        keyspace, name = self._place(lock.keyspace, lock.key)
+        self._request.fences.add(keyspace=keyspace, name=name, token=lock.token)
 
     def _place(self, keyspace: Handle[Any] | str, key: Key) -> Place:
         if self._has_ended:
@@ -246,7 +245,7 @@ class Transaction:
             raise
 
     def _is_read_only(self) -> bool:
-        return not (self._writes or self._request.conditions)
+        return not (self._writes or self._request.conditions or self._request.fences)
 
     async def _run(self, function: Callable[["Transaction"], Awaitable[T]], lookup_deadline: float) -> T:
         try:
@@ -259,6 +258,7 @@ class Transaction:
             # Reads from different moments may have caused the exception. The function then runs again.
             self._writes.clear()
             del self._request.conditions[:]
+            del self._request.fences[:]
             try:
                 await self._commit(lookup_deadline)
             except FulcrumError as error:
@@ -289,7 +289,7 @@ class Transaction:
             request.writes.add(keyspace=name, write=write).write.key = key
 
         history = self._reader.history
-        history.keyspace = history.keyspace or (request.writes or request.conditions)[0].keyspace
+        history.keyspace = history.keyspace or (request.writes or request.conditions or request.fences)[0].keyspace
         retries = Retries(self._deadline, bool(self._writes) or None, history=history)
         try:
             response = await self._core.call(wire.COMMIT, request, retries)
@@ -305,7 +305,7 @@ class Transaction:
 
         if response.HasField("condition_failed"):
             failed = response.condition_failed.key
-            if (failed.keyspace, failed.key) in self._fences:
+            if response.condition_failed.fence:
                 raise LeaseLostError(f"the lock {shown(failed.key)} was lost; the transaction was not applied")
             raise wire.condition_failed(failed.keyspace, failed.key, response.condition_failed.current_version)
         return response

@@ -64,10 +64,10 @@ impl<'a> WriteKinds<'a> {
         kinds
     }
 
-    /// Returns `None` for a read.
+    /// Returns `None` for a read or a lock, which every keyspace can repeat.
     pub(crate) fn of_op(op: &'a Op) -> Option<Self> {
         match op {
-            Op::Get(_) | Op::BatchGet(_) | Op::Scan(_) => None,
+            Op::Get(_) | Op::BatchGet(_) | Op::Scan(_) | Op::WriteLock(_) => None,
             Op::BatchWrite(batch) => Some(Self::of_batch(batch)),
             Op::Put(put) => Some(Self::put(&put.keyspace, &put.context)),
             Op::Delete(delete) => Some(Self::put(&delete.keyspace, &delete.context)),

@@ -11,12 +11,15 @@
 
 use crate::dispatch::backoff;
 use crate::handles::keyspace::Keyspace;
+use crate::handles::options::Observers;
 use crate::timers;
 use crate::values::answer::WriteResult;
 use crate::values::client_id::now;
 use crate::values::error::Error;
 use bytes::Bytes;
 use fulcrum_api::task;
+use fulcrum_api::wire::types::millis;
+use fulcrum_api::wire::v1::{self, write_lock_request as lock_request, write_lock_request::Action};
 use fulcrum_cluster::limits::{LEASE_TTL, MAX_BATCH_OPS};
 use fulcrum_keys::IntoBytes;
 use fulcrum_types::{Condition, Feature, Mono, Mutation, RequestError, Version, WriteOp, WriteOutcome};
@@ -51,10 +54,19 @@ pub struct Lease {
     _stop: oneshot::Sender<()>,
 }
 
+/// What a lease keeps alive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    Keys,
+    /// One lock. Its name and its fencing token take the place of a key and its version.
+    Lock,
+}
+
 /// The state that a lease shares with its background task.
 struct LeaseState {
     keyspace: Keyspace,
     ttl: Duration,
+    content: Content,
     keys: Mutex<BTreeMap<Bytes, LeasedKey>>,
     /// Wakes the background task.
     key_added: Notify,
@@ -74,13 +86,13 @@ impl Keyspace {
     /// # Errors
     /// [`Error::Config`] if `ttl` is out of range. [`RequestError::NotInMode`] in `async` and `leaderless` keyspaces.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
-        let lease = Lease::start(self.clone(), ttl)?;
+        let lease = Lease::start(self.clone(), ttl, Content::Keys)?;
         self.check_leases().await?;
         Ok(lease)
     }
 
     /// Fails unless the mode has leases. The other modes would apply a put, and reject only its renewal.
-    pub(crate) async fn check_leases(&self) -> Result<(), Error> {
+    async fn check_leases(&self) -> Result<(), Error> {
         match self.client.admin().show_keyspace(&self.name).await?.options.mode {
             mode if mode.is_strict() => Ok(()),
             mode => Err(Error::Request(RequestError::NotInMode { feature: Feature::Renewals, mode })),
@@ -103,10 +115,11 @@ impl Lease {
     }
 
     /// Creates a lease and starts its background task, without checking the keyspace's mode.
-    pub(crate) fn start(keyspace: Keyspace, ttl: Duration) -> Result<Self, Error> {
+    pub(crate) fn start(keyspace: Keyspace, ttl: Duration, content: Content) -> Result<Self, Error> {
         Self::check_ttl(ttl)?;
         let is_lost = watch::Sender::new(false);
-        let state = Arc::new(LeaseState { keyspace, ttl, keys: Mutex::default(), key_added: Notify::new(), is_lost });
+        let keys = Mutex::default();
+        let state = Arc::new(LeaseState { keyspace, ttl, content, keys, key_added: Notify::new(), is_lost });
 
         let (stop, stopped) = oneshot::channel();
         task::spawn(state.clone().run(stopped));
@@ -130,13 +143,30 @@ impl Lease {
         self.add(key.into_bytes(), value.into_bytes(), Condition::Absent).await
     }
 
-    /// Puts a key with the lease's time to live, and starts to renew it if the put was applied.
+    /// Acquires a lock if it is free, and starts to renew it.
+    pub(crate) async fn acquire(&self, name: Bytes, holder: String, value: Bytes) -> Result<WriteResult, Error> {
+        let acquire = lock_request::Acquire { ttl_ms: millis(self.state.ttl), holder, value };
+        let write = self.state.write_lock(&name, Action::Acquire(acquire), None);
+        self.renew_after(name.clone(), write).await
+    }
+
+    /// Puts a key with the lease's time to live.
     async fn add(&self, key: Bytes, value: Bytes, condition: Condition) -> Result<WriteResult, Error> {
         let state = &self.state;
         state.prepare_put(&key, &condition)?;
+        let put = state.keyspace.put(&key, value).only_if(condition).expires_in(state.ttl);
+        self.renew_after(key, put.send()).await
+    }
 
+    /// Sends the first write of a key, and starts to renew the key if that write was applied.
+    async fn renew_after(
+        &self,
+        key: Bytes,
+        write: impl Future<Output = Result<WriteResult, Error>>,
+    ) -> Result<WriteResult, Error> {
+        let state = &self.state;
         let mut sent_at = now();
-        let written = state.keyspace.put(&key, value).only_if(condition).expires_in(state.ttl).send().await?;
+        let written = write.await?;
         let version = match written.version() {
             Some(version) if written.applied() => version,
             _ => return Ok(written),
@@ -282,12 +312,12 @@ impl LeaseState {
     /// Sends one batch. Its short deadline leaves time to try another router if this one is silent.
     async fn send_renewals(&self, keys: &[(Bytes, Version)]) -> Result<Vec<Outcome>, Error> {
         let deadline = self.ttl / timers::RENEWAL_DEADLINE_DIVISOR;
-        self.send_batch(writes_if_unchanged(keys, &Mutation::Renew { ttl: self.ttl }), Some(deadline)).await
+        self.write_all(keys, &Mutation::Renew { ttl: self.ttl }, Some(deadline)).await
     }
 
     /// Returns whether all keys were unchanged.
     async fn delete_keys(&self) -> Result<bool, Error> {
-        let outcomes = self.send_batch(writes_if_unchanged(&self.versions(), &Mutation::Delete), None).await?;
+        let outcomes = self.write_all(&self.versions(), &Mutation::Delete, None).await?;
         let is_unchanged = outcomes.iter().all(is_applied);
         if let Some(error) = outcomes.into_iter().find_map(Result::err) {
             return Err(Error::Request(error));
@@ -297,15 +327,49 @@ impl LeaseState {
         Ok(is_unchanged)
     }
 
-    async fn send_batch(&self, ops: Vec<WriteOp>, deadline: Option<Duration>) -> Result<Vec<Outcome>, Error> {
-        if ops.is_empty() {
-            return Ok(Vec::new());
+    /// Renews or deletes each key that still has its version.
+    async fn write_all(
+        &self,
+        keys: &[(Bytes, Version)],
+        mutation: &Mutation,
+        deadline: Option<Duration>,
+    ) -> Result<Vec<Outcome>, Error> {
+        let Some(&(ref name, Version(token))) = keys.first() else { return Ok(Vec::new()) };
+        if self.content == Content::Lock {
+            let action = match *mutation {
+                Mutation::Renew { ttl } => Action::Renew(lock_request::Renew { token, ttl_ms: millis(ttl) }),
+                _ => Action::Release(lock_request::Release { token }),
+            };
+            return Ok(vec![Ok(self.write_lock(name, action, deadline).await?.outcome)]);
         }
-        let mut request = self.keyspace.batch_write(ops);
+
+        let mut request = self.keyspace.batch_write(writes_if_unchanged(keys, mutation));
         if let Some(deadline) = deadline {
             request = request.within(deadline);
         }
         Ok(request.await?.items)
+    }
+
+    async fn write_lock(&self, name: &Bytes, action: Action, deadline: Option<Duration>) -> Result<WriteResult, Error> {
+        let keyspace = &self.keyspace;
+        let client = &keyspace.client.inner;
+        let until = client.until(deadline.or(keyspace.options.deadline));
+        let send = |idempotency| {
+            let request = v1::WriteLockRequest {
+                keyspace: keyspace.name.clone(),
+                name: name.clone(),
+                action: Some(action.clone()),
+                idempotency: Some(idempotency),
+                session: keyspace.options.session_token(),
+            };
+            async move { client.call(&request, until).await }
+        };
+
+        let (response, key_guard) = keyspace.send_write(name, until, send).await?;
+        let written = WriteResult::from_wire(response, key_guard.key)?;
+        // A session read of the record with this name then sees what the previous holder has written.
+        Observers::from(keyspace.options.clone()).observe(&written.receipt);
+        Ok(written)
     }
 
     /// Checks that the lease can take a key. A put without a condition ends the renewal of the old version.

@@ -1,15 +1,13 @@
-//! Locks and elections. A lock is a put with the condition `absent` under a [`Lease`]. The router orders the clients
-//! that wait for it.
+//! Locks and elections. A [`Lease`] renews the lock. The router orders the clients that wait for it.
 //!
 //! 1. The client waits on an `AwaitLock` stream for its **turn**: it is first, and the lock is free.
-//! 2. It puts the key, and then closes the stream to end its turn.
-//! 3. If another client was faster, it waits again. Only the put's condition makes the lock exclusive.
+//! 2. It acquires the lock with `WriteLock`, and then closes the stream to end its turn.
+//! 3. If another client was faster, it waits again. Only that write makes the lock exclusive.
 
 use crate::connection::rpc;
 use crate::connection::transport::Transport;
 use crate::dispatch::backoff;
-use crate::features::lease::Lease;
-use crate::features::watch::{WatchEvent, WatchEvents};
+use crate::features::lease::{Content, Lease};
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::into_future;
 use crate::timers::OUTAGE_GAP;
@@ -19,10 +17,10 @@ use fulcrum_api::task;
 use fulcrum_api::wire::trace::into_metadata;
 use fulcrum_api::wire::v1;
 use fulcrum_keys::IntoBytes;
-use fulcrum_types::{AttemptError, ErrorAction, Level, RequestError, Version, VersionedValue};
+use fulcrum_os::machine::host_name;
+use fulcrum_types::{AttemptError, ErrorAction, RequestError, Version};
 use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryStreamExt};
+use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Request, Streaming};
@@ -46,13 +44,13 @@ const QUEUE_TIME_MIN: Duration = Duration::from_secs(1);
 #[must_use = "dropping a lock releases it"]
 pub struct Lock {
     pub(crate) keyspace: String,
-    pub(crate) key: Bytes,
+    pub(crate) name: Bytes,
     token: Version,
     lease: Lease,
 }
 
 impl Lock {
-    /// The fencing token: the version of the lock's key. Each holder has a higher token than all earlier holders.
+    /// The fencing token. Each holder has a higher token than all earlier holders.
     #[must_use]
     pub fn token(&self) -> Version {
         self.token
@@ -69,7 +67,7 @@ impl Lock {
         self.lease.lost().await;
     }
 
-    /// Releases the lock, which wakes one waiting client. Returns false if the key had expired or changed.
+    /// Releases the lock, which wakes one waiting client. Returns false if it had expired.
     ///
     /// # Errors
     /// As for [`Write::send`](crate::Write::send). The lock then expires after its time to live.
@@ -80,7 +78,7 @@ impl Lock {
 
 /// A request for a [`Lock`]. Await it to wait without a time limit, also during outages.
 ///
-/// It is safe to cancel. If its put is in flight, a background task releases the lock afterwards. The client's token
+/// It is safe to cancel. If its write is in flight, a background task releases the lock afterwards. The client's token
 /// needs the rights `read` and `write`.
 ///
 /// ```no_run
@@ -95,7 +93,8 @@ impl Lock {
 #[must_use = "a request is sent when awaited"]
 pub struct LockRequest<'a> {
     keyspace: &'a Keyspace,
-    key: Bytes,
+    name: Bytes,
+    holder: Option<String>,
     value: Bytes,
     ttl: Duration,
 }
@@ -110,18 +109,24 @@ impl LockRequest<'_> {
         self
     }
 
+    /// Names this client in [lists of locks](Keyspace::locks). Default: `HOST:PID`. It must contain no secret.
+    pub fn holder(mut self, holder: impl Into<String>) -> Self {
+        self.holder = Some(holder.into());
+        self
+    }
+
     /// Acquires the lock only if it is free now. It overtakes waiting clients.
     ///
     /// # Errors
     /// As for [`LockRequest::send`] and [`Write::send`](crate::Write::send). After an unknown outcome, the lock may
     /// stay taken for its time to live.
     pub async fn try_lock(self) -> Result<Option<Lock>, Error> {
-        self.keyspace.check_leases().await?;
         self.try_acquire(None).await
     }
 
-    /// Waits for the lock. Returns `None` if it was not free within `limit`. A limit below 1 s begins with
-    /// [`LockRequest::try_lock`], so even a limit of 0 acquires a free lock. A put in flight may outlast the limit.
+    /// Waits for the lock. Returns `None` if it was not free within `limit`. [`Keyspace::held_lock`] then names the
+    /// holder. A limit below 1 s begins with [`LockRequest::try_lock`], so even a limit of 0 acquires a free lock. A
+    /// write in flight may outlast the limit.
     ///
     /// # Errors
     /// As for [`LockRequest::send`]. If the limit ends during an outage, the first error of that outage.
@@ -145,7 +150,7 @@ impl LockRequest<'_> {
         self.acquire(None).await?.ok_or(Error::Request(RequestError::DeadlineExceeded))
     }
 
-    /// Waits for turns and puts the key, until that succeeds or `until` has passed.
+    /// Waits for turns and tries to acquire the lock, until that succeeds or `until` has passed.
     async fn acquire(&self, until: Option<Instant>) -> Result<Option<Lock>, Error> {
         Lease::check_ttl(self.ttl)?;
 
@@ -153,7 +158,7 @@ impl LockRequest<'_> {
         // The first error of the current outage, and when its last attempt failed.
         let mut outage: Option<(Error, Instant)> = None;
         while until.is_none_or(|until| Instant::now() < until) {
-            // Wait for a turn, and then put the key. The time limit ends only the wait.
+            // Wait for a turn, and then acquire the lock. The time limit ends only the wait.
             let turn = match until {
                 Some(until) => tokio::time::timeout_at(until, self.await_turn()).await,
                 None => Ok(self.await_turn().await),
@@ -168,7 +173,7 @@ impl LockRequest<'_> {
                 Ok(Some(lock)) => return Ok(Some(lock)),
                 // Another client was faster. The router has answered, so any outage is over.
                 Ok(None) => (failures, outage) = (0, None),
-                // A put with an unknown outcome needs no lookup. If it was applied, its value expires.
+                // A write with an unknown outcome needs no lookup. If it was applied, the lock expires.
                 Err(error) if is_temporary(&error) => {
                     tracing::debug!(%error, "cannot acquire the lock; retrying");
                     failures += 1;
@@ -188,7 +193,7 @@ impl LockRequest<'_> {
         let inner = &self.keyspace.client.inner;
         let span = inner.start_span("fulcrum.v1.Kv/AwaitLock");
         let mut request =
-            Request::new(v1::AwaitLockRequest { keyspace: self.keyspace.name.clone(), key: self.key.clone() });
+            Request::new(v1::AwaitLockRequest { keyspace: self.keyspace.name.clone(), name: self.name.clone() });
         into_metadata(span.context(), request.metadata_mut());
 
         let router = inner.routers.choose();
@@ -208,15 +213,16 @@ impl LockRequest<'_> {
         result.map_err(Error::Request)
     }
 
-    /// Puts the key once. The put has its own task, so that it releases the lock if the caller is gone.
+    /// Makes one attempt. The write has its own task, so that it releases the lock if the caller is gone.
     async fn try_acquire(&self, turn: Option<Turn>) -> Result<Option<Lock>, Error> {
-        let lease = Lease::start(self.keyspace.clone(), self.ttl)?;
+        let lease = Lease::start(self.keyspace.clone(), self.ttl, Content::Lock)?;
         let keyspace = self.keyspace.name.clone();
-        let key = self.key.clone();
+        let name = self.name.clone();
+        let holder = self.holder.clone().unwrap_or_else(default_holder);
         let value = self.value.clone();
 
         let task = task::spawn(async move {
-            let written = lease.put_if_absent(key.clone(), value).await;
+            let written = lease.acquire(name.clone(), holder, value).await;
             // The router may now give the next client a turn.
             drop(turn);
 
@@ -224,12 +230,17 @@ impl LockRequest<'_> {
             if !written.applied() || lease.is_lost() {
                 return Ok(None);
             }
-            Ok(written.version().map(|token| Lock { keyspace, key, token, lease }))
+            Ok(written.version().map(|token| Lock { keyspace, name, token, lease }))
         });
         task.await.unwrap_or_else(|error| Err(Error::Request(RequestError::Unknown { reason: error.to_string() })))
     }
 }
 into_future!(LockRequest -> Lock);
+
+fn default_holder() -> String {
+    static HOST: LazyLock<String> = LazyLock::new(|| host_name().unwrap_or_else(|_| "unknown".into()));
+    format!("{}:{}", *HOST, std::process::id())
+}
 
 /// Opens an `AwaitLock` stream, and waits for the message that gives this client its turn.
 async fn wait_in_queue(router: Transport, request: Request<v1::AwaitLockRequest>) -> Result<Turn, AttemptError> {
@@ -250,12 +261,13 @@ fn is_temporary(error: &Error) -> bool {
 }
 
 impl Keyspace {
-    /// Requests the lock with this key. Only `sync`, `raft` and `paxos` keyspaces have locks. See [`Lock`].
+    /// Requests the [`Lock`] with this name. It never touches the record with the same key. Only `sync`, `raft` and
+    /// `paxos` keyspaces have locks.
     ///
     /// # Errors
     /// See [`LockRequest::send`].
-    pub fn lock(&self, key: impl IntoBytes) -> LockRequest<'_> {
-        self.campaign(key, Bytes::new())
+    pub fn lock(&self, name: impl IntoBytes) -> LockRequest<'_> {
+        self.campaign(name, Bytes::new())
     }
 
     /// Requests the leadership of an election: a lock whose value names the leader. Release it to resign.
@@ -263,66 +275,15 @@ impl Keyspace {
     /// ```no_run
     /// # async fn example(services: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
     /// let leadership = services.campaign("scheduler", "10.0.0.7:8080").await?;
-    /// assert!(services.leader("scheduler").await?.is_some());
+    /// assert!(services.held_lock("scheduler").await?.is_some());
     /// leadership.lost().await;
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
     /// See [`LockRequest::send`].
-    pub fn campaign(&self, key: impl IntoBytes, value: impl IntoBytes) -> LockRequest<'_> {
-        LockRequest { keyspace: self, key: key.into_bytes(), value: value.into_bytes(), ttl: Lease::DEFAULT_TTL }
-    }
-
-    /// Returns the value of an election's leader. Its version is the leader's fencing token.
-    ///
-    /// # Errors
-    /// As for [`Get::send`](crate::Get::send).
-    pub async fn leader(&self, key: impl IntoBytes) -> Result<Option<VersionedValue>, Error> {
-        Ok(self.get(key).at(Level::Linearizable).send().await?.value)
-    }
-
-    /// Returns the current [leader](Keyspace::leader), and then the leader after each change. A slow reader skips
-    /// leaders that are no longer current. The stream ends only with an error, as a [watch](crate::Watch) does.
-    ///
-    /// # Errors
-    /// As for [`Watch::events`](crate::Watch::events) and [`Keyspace::leader`].
-    pub fn observe_leader(&self, key: impl IntoBytes) -> BoxStream<'static, Result<Option<VersionedValue>, Error>> {
-        let key = key.into_bytes();
-        let events = self.watch().key(&key).events();
-        let observer = LeaderObserver { keyspace: self.clone(), key, events, has_reported: false, last_token: None };
-        stream::try_unfold(observer, LeaderObserver::next).boxed()
-    }
-}
-
-/// The state of [`Keyspace::observe_leader`].
-struct LeaderObserver {
-    keyspace: Keyspace,
-    key: Bytes,
-    events: WatchEvents,
-    has_reported: bool,
-    /// The fencing token in the last report. `None` if there was no leader.
-    last_token: Option<Version>,
-}
-
-impl LeaderObserver {
-    /// Waits until the leader differs from the last report. Returns it with the observer, as `try_unfold` requires.
-    async fn next(mut self) -> Result<Option<(Option<VersionedValue>, Self)>, Error> {
-        while let Some(event) = self.events.try_next().await? {
-            // The first read waits for any event, which proves that the watch is open and will miss no later change.
-            // After that, only a change calls for another read.
-            if self.has_reported && !matches!(event, WatchEvent::Change { .. }) {
-                continue;
-            }
-
-            let leader = self.keyspace.leader(self.key.clone()).await?;
-            let token = leader.as_ref().map(|leader| leader.version);
-            if !self.has_reported || token != self.last_token {
-                self.has_reported = true;
-                self.last_token = token;
-                return Ok(Some((leader, self)));
-            }
-        }
-        Ok(None)
+    pub fn campaign(&self, name: impl IntoBytes, value: impl IntoBytes) -> LockRequest<'_> {
+        let name = name.into_bytes();
+        LockRequest { keyspace: self, name, holder: None, value: value.into_bytes(), ttl: Lease::DEFAULT_TTL }
     }
 }

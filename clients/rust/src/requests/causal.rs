@@ -114,7 +114,7 @@ impl ClientInner {
             Op::Put(put) => self.call(put, until).await,
             Op::Delete(delete) => self.call(delete, until).await,
             Op::Increment(increment) => self.call(increment, until).await,
-            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) | Op::Scan(_) => {
+            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) | Op::Scan(_) | Op::WriteLock(_) => {
                 Err(FinalError::Rejected(RequestError::Invalid {
                     reason: "internal error: a get or a batch was handled as a write of one key".into(),
                 }))

@@ -404,6 +404,18 @@ impl Kv for FakeServer {
         Err(Status::unimplemented("not implemented by the fake server"))
     }
 
+    async fn write_lock(&self, _: Request<v1::WriteLockRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
+    }
+
+    async fn get_lock(&self, _: Request<v1::GetLockRequest>) -> Result<Response<v1::GetLockResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
+    }
+
+    async fn list_locks(&self, _: Request<v1::ListLocksRequest>) -> Result<Response<v1::ListLocksResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
+    }
+
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
 
     /// Answers the requests of each message in reverse order.

@@ -117,6 +117,7 @@ pub fn payload_bytes(op: &Op) -> usize {
         Op::BatchGet(batch) => batch.encoded_len(),
         Op::BatchWrite(batch) => batch.encoded_len(),
         Op::Scan(scan) => scan.encoded_len(),
+        Op::WriteLock(write) => write.encoded_len(),
     }
 }
 

@@ -5,6 +5,7 @@ use super::{types, v1};
 use bytes::Bytes;
 use fulcrum_cluster::key::validate_write;
 use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_cluster::locks;
 use fulcrum_types::{
     Answer, Answered, GroupId, IdempotencyKey, Mutation, Operation, RecordedOutcome, RequestError, SessionToken,
     Siblings, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
@@ -39,9 +40,18 @@ impl SingleKeyWrite {
     #[must_use]
     pub fn into_operation(self, keyspace: &Keyspace, group: GroupId) -> (Operation, Option<SessionToken>) {
         let seen = keyspace.session_position(group, self.session.as_ref());
-        let request = WriteRequest { seen, quorum: self.quorum, ..WriteRequest::new(self.idempotency, vec![self.op]) };
+        let request = WriteRequest { seen, quorum: self.quorum, ..request_of(self.idempotency, self.op) };
         (Operation::Write(vec![request]), self.session)
     }
+}
+
+/// Returns the request for one write. All attempts of a call get the same fingerprint, at any router.
+#[must_use]
+#[inline]
+pub fn request_of(idempotency: Option<IdempotencyKey>, op: WriteOp) -> WriteRequest {
+    let of_lock = locks::fingerprint_of(&op);
+    let request = WriteRequest::new(idempotency, vec![op]);
+    WriteRequest { fingerprint: of_lock.unwrap_or(request.fingerprint), ..request }
 }
 
 impl TryFrom<v1::PutRequest> for SingleKeyWrite {

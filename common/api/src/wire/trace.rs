@@ -81,6 +81,7 @@ impl super::v1::pipeline_op::Op {
             Self::BatchGet(_) => ("batch_get", "fulcrum.v1.Kv/BatchGet"),
             Self::BatchWrite(_) => ("batch_write", "fulcrum.v1.Kv/BatchWrite"),
             Self::Scan(_) => ("scan", "fulcrum.v1.Kv/Scan"),
+            Self::WriteLock(_) => ("write_lock", "fulcrum.v1.Kv/WriteLock"),
         }
     }
 }

@@ -7,7 +7,7 @@ use super::transactions::{pending_from_wire, pending_to_wire};
 use super::{Malformed, types, v1};
 use bytes::Bytes;
 use fulcrum_types::{
-    CommitOutcome, CommitRequest, Committed, CommittedPart, Condition, Direction, GroupId, InDoubt, InKeyspace,
+    CommitOutcome, CommitRequest, Committed, CommittedPart, Condition, Direction, Fence, GroupId, InDoubt, InKeyspace,
     KeyCondition, KeyRange, KeyWrite, ListInDoubt, Locking, NamedKey, OutcomeRequest, OutcomeResponse, Participant,
     Priority, RangeRead, RangeRows, ReadCheck, Receipt, ResolveRequest, SessionToken, TransactionId,
     TransactionOutcome, TransactionRead, TransactionValues, Version, WriteOp,
@@ -187,6 +187,18 @@ impl From<commit_request::KeyCondition> for InKeyspace<KeyCondition> {
     }
 }
 
+impl From<InKeyspace<Fence>> for commit_request::Fence {
+    fn from(fence: InKeyspace<Fence>) -> Self {
+        Self { keyspace: fence.keyspace, name: fence.what.name, token: fence.what.token.0 }
+    }
+}
+
+impl From<commit_request::Fence> for InKeyspace<Fence> {
+    fn from(wire: commit_request::Fence) -> Self {
+        Self { keyspace: wire.keyspace, what: Fence { name: wire.name, token: Version(wire.token) } }
+    }
+}
+
 impl From<InKeyspace<KeyWrite>> for commit_request::KeyWrite {
     fn from(write: InKeyspace<KeyWrite>) -> Self {
         let op = WriteOp::new(write.what.key, write.what.mutation);
@@ -203,6 +215,7 @@ impl From<CommitRequest> for v1::CommitRequest {
             reads: request.reads.into_iter().map(Into::into).collect(),
             ranges: request.ranges.into_iter().map(Into::into).collect(),
             conditions: request.conditions.into_iter().map(Into::into).collect(),
+            fences: request.fences.into_iter().map(Into::into).collect(),
             writes: request.writes.into_iter().map(Into::into).collect(),
             session: session_to_wire(&request.session),
         }
@@ -240,6 +253,7 @@ impl TryFrom<v1::CommitRequest> for CommitRequest {
             reads: wire.reads.into_iter().map(Into::into).collect(),
             ranges: wire.ranges.into_iter().map(Into::into).collect(),
             conditions,
+            fences: wire.fences.into_iter().map(Into::into).collect(),
             writes,
             session: session_from_wire(wire.session),
         })
@@ -255,10 +269,11 @@ impl From<Committed> for v1::CommitResponse {
                     rounds,
                 })
             }
-            CommitOutcome::ConditionFailed { key, current } => {
+            CommitOutcome::ConditionFailed { key, current, is_fence } => {
                 commit_response::Outcome::ConditionFailed(commit_response::ConditionFailed {
                     key: Some(key.into()),
                     current_version: current.map(|version| version.0),
+                    fence: is_fence,
                 })
             }
         };
@@ -277,6 +292,7 @@ impl TryFrom<v1::CommitResponse> for Committed {
             commit_response::Outcome::ConditionFailed(failed) => CommitOutcome::ConditionFailed {
                 key: failed.key.ok_or_else(|| Malformed::missing("condition_failed.key"))?.into(),
                 current: failed.current_version.map(Version),
+                is_fence: failed.fence,
             },
         };
         Ok(Self { outcome, receipts: receipts_from_wire(wire.receipts)? })
@@ -492,6 +508,7 @@ mod tests {
         let increment = Mutation::Increment { by: -3, ttl: Some(Duration::from_millis(8)), at_least: Some(0) };
         CommitRequest {
             id: attempt(2),
+            fences: vec![named(Fence { name: key(), token: Version(4) })],
             priority: Priority(attempt(1)),
             reads: vec![named(ReadCheck { key: key(), version: Version(5), exists: true })],
             ranges: vec![named(Bytes::from_static(b"check"))],
@@ -552,7 +569,8 @@ mod tests {
             receipts: vec![receipt()],
         });
         let committed = CommitOutcome::Committed { versions: vec![Version(3), Version(4)], rounds: 2 };
-        let failed = |current| CommitOutcome::ConditionFailed { key: named(key()), current };
+        let failed =
+            |current| CommitOutcome::ConditionFailed { key: named(key()), current, is_fence: current.is_some() };
         for outcome in [committed, failed(None), failed(Some(Version(0)))] {
             let receipts = vec![receipt()];
             survives::<_, v1::CommitResponse>(Committed { outcome, receipts });

@@ -135,7 +135,7 @@ impl Keyspace {
     /// Names the feature, and the modes or options that have it.
     pub fn check_write(&self, op: &WriteOp, quorum: u32) -> Result<(), RequestError> {
         let options = &self.options;
-        self.reject_if(op.is_renewal() && !options.mode.is_strict(), Feature::Renewals)?;
+        self.reject_if(crate::locks::needs_strict_mode(op) && !options.mode.is_strict(), Feature::Renewals)?;
         if options.mode.is_ordered() {
             self.reject_if(!op.context.is_empty() && !op.is_restore(), Feature::CausalContexts)?;
             return self.reject_if(quorum != 0, Feature::Quorums);

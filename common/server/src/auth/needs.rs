@@ -3,12 +3,16 @@
 //!
 //! A conditional write or an increment also requires the read right, because its outcome reveals data. Looking up the
 //! outcome of a write or transaction requires the write right. A write of a restore requires the admin right.
+//!
+//! No right allows a call for keys to name the storage of a lock.
 
 use crate::auth::Caller;
 use fulcrum_api::wire::status::error_to_status;
-use fulcrum_api::wire::v1;
+use fulcrum_api::wire::v1::{self, pipeline_op::Op, watch_request::Keys};
+use fulcrum_cluster::key::reject_lock_key;
 use fulcrum_cluster::rights::Scope;
 use fulcrum_types::{RequestError, Right, WriteOp};
+use std::iter::{empty, once};
 use tonic::{Request, Status};
 
 /// A request that requires rights.
@@ -19,6 +23,11 @@ pub trait Needs {
     /// Names the first missing right.
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError>;
 
+    /// The keys, prefixes and bounds by which the request reads or changes data.
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        empty()
+    }
+
     /// How often the request counts towards the busiest clients: once for each key of a batch or transaction.
     fn requests(&self) -> usize {
         1
@@ -27,10 +36,11 @@ pub trait Needs {
     /// Counts the request for its caller, and checks the rights. A service calls this once per request.
     ///
     /// # Errors
-    /// Names the first missing right.
+    /// Names the first missing right, or a key that belongs to a lock.
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
         caller.count_requests(self.requests());
-        self.check_rights(caller)
+        self.check_rights(caller)?;
+        Ok(self.keys().try_for_each(reject_lock_key)?)
     }
 }
 
@@ -54,12 +64,20 @@ fn check_restore(caller: &Caller, keyspace: &str, context: &[u8]) -> Result<(), 
 }
 
 impl Needs for v1::GetRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        once(&self.key[..])
+    }
+
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         caller.authorize(Right::Read, &self.keyspace)
     }
 }
 
 impl Needs for v1::BatchGetRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys.iter().map(|key| &key[..])
+    }
+
     fn requests(&self) -> usize {
         self.keys.len()
     }
@@ -70,6 +88,10 @@ impl Needs for v1::BatchGetRequest {
 }
 
 impl Needs for v1::ScanRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        [&self.prefix[..], &self.start, &self.end].into_iter()
+    }
+
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         caller.authorize(Right::Read, &self.keyspace)
     }
@@ -82,6 +104,10 @@ impl Needs for v1::BeginSnapshotRequest {
 }
 
 impl Needs for v1::DeleteRangeRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        [&self.prefix[..], &self.start, &self.end].into_iter()
+    }
+
     /// The counts and the resume tokens reveal keys.
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         check_read_and_write(caller, &self.keyspace)
@@ -89,6 +115,10 @@ impl Needs for v1::DeleteRangeRequest {
 }
 
 impl Needs for v1::WatchRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys.iter().map(|(Keys::Key(key) | Keys::Prefix(key))| &key[..])
+    }
+
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         caller.authorize(Right::Read, &self.keyspace)
     }
@@ -100,7 +130,29 @@ impl Needs for v1::AwaitLockRequest {
     }
 }
 
+impl Needs for v1::WriteLockRequest {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
+        check_read_and_write(caller, &self.keyspace)
+    }
+}
+
+impl Needs for v1::GetLockRequest {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
+        caller.authorize(Right::Read, &self.keyspace)
+    }
+}
+
+impl Needs for v1::ListLocksRequest {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
+        caller.authorize(Right::Read, &self.keyspace)
+    }
+}
+
 impl Needs for v1::PutRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        once(&self.key[..])
+    }
+
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         check_restore(caller, &self.keyspace, &self.context)?;
         check_write(caller, &self.keyspace, is_conditional(self.condition.as_ref()))
@@ -108,6 +160,10 @@ impl Needs for v1::PutRequest {
 }
 
 impl Needs for v1::DeleteRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        once(&self.key[..])
+    }
+
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         check_restore(caller, &self.keyspace, &self.context)?;
         check_write(caller, &self.keyspace, is_conditional(self.condition.as_ref()))
@@ -115,12 +171,20 @@ impl Needs for v1::DeleteRequest {
 }
 
 impl Needs for v1::IncrementRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        once(&self.key[..])
+    }
+
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         check_read_and_write(caller, &self.keyspace)
     }
 }
 
 impl Needs for v1::BatchWriteRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.writes.iter().map(|write| &write.key[..])
+    }
+
     fn requests(&self) -> usize {
         self.writes.len()
     }
@@ -139,29 +203,28 @@ impl Needs for v1::GetOutcomeRequest {
     }
 }
 
-impl Needs for v1::pipeline_op::Op {
-    fn requests(&self) -> usize {
-        match self {
-            Self::BatchGet(batch) => batch.requests(),
-            Self::BatchWrite(batch) => batch.requests(),
-            _ => 1,
-        }
-    }
-
-    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
-        match self {
-            Self::Get(get) => get.check_rights(caller),
-            Self::Put(put) => put.check_rights(caller),
-            Self::Delete(delete) => delete.check_rights(caller),
-            Self::Increment(increment) => increment.check_rights(caller),
-            Self::BatchGet(batch) => batch.check_rights(caller),
-            Self::BatchWrite(batch) => batch.check_rights(caller),
-            Self::Scan(scan) => scan.check_rights(caller),
-        }
+/// Checks an operation of a pipeline as [`Needs::check`] checks the equivalent call.
+///
+/// # Errors
+/// As for that function.
+pub fn check_operation(op: &Op, caller: &Caller) -> Result<(), RequestError> {
+    match op {
+        Op::Get(get) => get.check(caller),
+        Op::Put(put) => put.check(caller),
+        Op::Delete(delete) => delete.check(caller),
+        Op::Increment(increment) => increment.check(caller),
+        Op::BatchGet(batch) => batch.check(caller),
+        Op::BatchWrite(batch) => batch.check(caller),
+        Op::Scan(scan) => scan.check(caller),
+        Op::WriteLock(write) => write.check(caller),
     }
 }
 
 impl Needs for v1::TransactionReadRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys.iter().map(|key| &key.key[..])
+    }
+
     fn requests(&self) -> usize {
         self.keys.len() + self.ranges.len()
     }
@@ -173,6 +236,11 @@ impl Needs for v1::TransactionReadRequest {
 }
 
 impl Needs for v1::CommitRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        let read = self.reads.iter().map(|read| &read.key[..]);
+        read.chain(self.conditions.iter().map(|condition| &condition.key[..]))
+    }
+
     fn requests(&self) -> usize {
         self.writes.len()
     }
@@ -186,6 +254,9 @@ impl Needs for v1::CommitRequest {
         }
         for condition in &self.conditions {
             caller.authorize(Right::Read, &condition.keyspace)?;
+        }
+        for fence in &self.fences {
+            caller.authorize(Right::Read, &fence.keyspace)?;
         }
 
         for entry in &self.writes {

@@ -21,7 +21,7 @@ pub struct Registration {
 impl Registration {
     /// Names the process by its kind and address.
     pub fn new(store: ClusterStore, kind: ProcessKind, address: SocketAddr) -> Self {
-        let name = kind.process_name(&crate::machine::shown_address(address));
+        let name = kind.process_name(&fulcrum_os::machine::shown_address(address));
         Self { store, name, lease: None }
     }
 

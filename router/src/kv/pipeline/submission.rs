@@ -16,7 +16,7 @@ use crate::dispatch::key_issuer::IdempotencyKeyGuard;
 use crate::dispatch::{RoutedRequest, find_keyspace};
 use crate::kv::counting::{CallCounter, CallKind, Counted};
 use crate::kv::scan::Scan;
-use crate::kv::{batch, snapshot_gets};
+use crate::kv::{batch, locks, snapshot_gets};
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::shard::Reply;
@@ -76,6 +76,9 @@ impl<'a> Submission<'a> {
             Op::Put(put) => self.add_write(call, put.try_into()?, until)?,
             Op::Delete(delete) => self.add_write(call, delete.try_into()?, until)?,
             Op::Increment(increment) => self.add_write(call, increment.try_into()?, until)?,
+            Op::WriteLock(write) => {
+                self.add_write(call, locks::decode_write(&self.pipeline.dispatch, self.view, write)?, until)?
+            }
             Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) | Op::Scan(_) => self.send_alone(call, op, until, span),
         }
         Ok(())
@@ -211,6 +214,7 @@ impl<'a> Submission<'a> {
             Op::Put(put) => RoutedRequest::single_write(self.view, put, until),
             Op::Delete(delete) => RoutedRequest::single_write(self.view, delete, until),
             Op::Increment(increment) => RoutedRequest::single_write(self.view, increment, until),
+            Op::WriteLock(write) => locks::route_write(&self.pipeline.dispatch, self.view, write, until),
             Op::BatchGet(request) => return self.spawn_batch_get(call, request, until, span),
             Op::BatchWrite(request) => return self.spawn_batch_write(call, request, until, span),
             Op::Scan(request) => return self.spawn_first_page(call, request, until, span),
@@ -356,6 +360,7 @@ fn required_map_version(op: &Op) -> MapVersion {
         Op::Put(put) => session_map_version(put.session.as_ref()),
         Op::Delete(delete) => session_map_version(delete.session.as_ref()),
         Op::Increment(increment) => session_map_version(increment.session.as_ref()),
+        Op::WriteLock(write) => session_map_version(write.session.as_ref()),
         Op::BatchGet(batch) => read_map_version(batch.options.as_ref()),
         Op::BatchWrite(batch) => session_map_version(batch.session.as_ref()),
         Op::Scan(scan) => read_map_version(scan.options.as_ref()),

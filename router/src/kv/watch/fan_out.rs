@@ -20,7 +20,7 @@
 use super::members::{Member, Members, Offset, Offsets, Stage, Subscriber};
 use super::memory_of;
 use super::poll::{Origin, WATCH_PAGE_BYTES, WatchPage};
-use fulcrum_cluster::lock_queue::is_watched;
+use fulcrum_cluster::locks::is_watched;
 use fulcrum_types::{Cursor, GroupId, Index, KeyFilter, RequestError, Selection};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};

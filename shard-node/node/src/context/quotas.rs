@@ -11,6 +11,8 @@
 //! | --- | --- | --- |
 //! | data | requests that grow the data | nothing |
 //! | retained bytes | also the others, unless they [clean up](RequestEffect::cleans_up) | all but deletes of existing keys |
+//!
+//! Locks are no data. Above the quota, they have an allowance of their own at each node.
 
 mod admissions;
 mod effect;
@@ -202,6 +204,9 @@ impl NodeContext {
             if must_wait {
                 // After the error of the quota, a router sends coalesced writes singly, so that only this one waits.
                 return Err(if effects.len() > 1 { exceeded() } else { RequestError::Overloaded });
+            }
+            if !admissions.count_lock(effect, now) {
+                return Err(exceeded());
             }
             admissions.reserve_freed_keys(effect, deadline);
         }

@@ -216,7 +216,7 @@ impl leaderless::Store for Tables<'_> {
     }
 
     fn is_reserved(&self, key: &[u8]) -> bool {
-        fulcrum_cluster::lock_queue::is_entry(key)
+        fulcrum_cluster::locks::is_reserved(key)
     }
 
     fn disk_bytes(&self) -> Option<u64> {

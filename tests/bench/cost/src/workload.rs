@@ -154,6 +154,7 @@ impl Workload {
             reads: checks.map(|check| self.in_keyspace(check)).collect(),
             ranges: Vec::new(),
             conditions: Vec::new(),
+            fences: Vec::new(),
             writes: accounts.into_values().map(|key| self.in_keyspace(KeyWrite::new(key, mutation()))).collect(),
             session: SessionToken::default(),
         };

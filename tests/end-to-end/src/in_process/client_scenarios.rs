@@ -1,10 +1,11 @@
 //! Runs `clients/scenarios.json` against the Rust package. `clients/README.md` defines the format.
 
-use super::support::{connect, create, start};
+use super::support::{channel, connect, create, start};
 use bytes::Bytes;
+use fulcrum_api::wire::v1::{self, kv_client::KvClient, write_lock_request::Action};
 use fulcrum_client::{
-    BatchGet, ChangeKind, Client, Condition, Error, Get, Keyspace, Level, Lock, Mutation, Range, Row, Scan, Sibling,
-    Snapshot, Transaction, Version, WatchEvent, WatchEvents, Write, WriteOp, WriteOutcome,
+    BatchGet, ChangeKind, Client, Condition, Error, Get, Keyspace, Level, Lock, LockRequest, Mutation, Range, Row,
+    Scan, Sibling, Snapshot, Transaction, Version, WatchEvent, WatchEvents, Write, WriteOp, WriteOutcome,
 };
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::wait::TIMEOUT;
@@ -13,6 +14,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 #[fulcrum_simulator::test]
@@ -28,6 +30,7 @@ async fn the_rust_package_passes_the_shared_scenarios() {
         let runner = Runner {
             name,
             clients: &clients,
+            router: cluster.router_address(),
             saved: RefCell::default(),
             locks: RefCell::default(),
             watches: RefCell::default(),
@@ -45,6 +48,7 @@ async fn the_rust_package_passes_the_shared_scenarios() {
 struct Runner<'a> {
     name: &'a str,
     clients: &'a [Client; 2],
+    router: SocketAddr,
     saved: RefCell<HashMap<String, Value>>,
     locks: RefCell<HashMap<String, Lock>>,
     watches: RefCell<HashMap<String, WatchEvents>>,
@@ -110,7 +114,11 @@ impl Runner<'_> {
                 Ok(json!({}))
             }
             "touch" => Ok(json!({"exists": keyspace.touch(key, ttl(step).unwrap()).await?})),
-            "lock" => Ok(self.keep(name, Some(keyspace.lock(key).await?))),
+            "lock" => {
+                let request = step["holder"].as_str().into_iter().fold(keyspace.lock(key), LockRequest::holder);
+                Ok(self.keep(name, Some(request.await?)))
+            }
+            "held_lock" | "locks" | "break_lock" => self.call_on_held_locks(keyspace, step).await,
             "try_lock" => Ok(self.keep(name, keyspace.lock(key).try_lock().await?)),
             "unlock" => {
                 let lock = self.locks.borrow_mut().remove(name).unwrap();
@@ -137,6 +145,25 @@ impl Runner<'_> {
 
     fn snapshot(&self, name: &str) -> Snapshot {
         self.snapshots.borrow()[name].clone()
+    }
+
+    async fn call_on_held_locks(&self, keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
+        if step["do"] == "locks" {
+            let locks = keyspace.locks().await?;
+            let keys = Vec::from_iter(locks.iter().map(|lock| String::from_utf8_lossy(&lock.name)));
+            return Ok(json!({"keys": keys, "holders": Vec::from_iter(locks.iter().map(|lock| &lock.holder))}));
+        }
+
+        let Some(lock) = keyspace.held_lock(text(step, "key")).await? else { return Ok(json!({"token": null})) };
+        if step["do"] == "break_lock" {
+            let release = Action::Release(v1::write_lock_request::Release { token: lock.token.0 });
+            let keyspace = keyspace.name().to_owned();
+            let request =
+                v1::WriteLockRequest { keyspace, name: lock.name, action: Some(release), ..Default::default() };
+            KvClient::new(channel(self.router)).write_lock(request).await.unwrap();
+        }
+        let has_default_holder = lock.holder.ends_with(&format!(":{}", std::process::id()));
+        Ok(json!({"token": lock.token, "has_default_holder": has_default_holder}))
     }
 
     fn keep(&self, name: &str, lock: Option<Lock>) -> Value {

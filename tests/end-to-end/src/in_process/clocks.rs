@@ -168,7 +168,8 @@ async fn leases_survive_steps_of_all_clocks_also_during_a_restart() {
                 let probe = keyspace.get("probe").await.unwrap().value;
                 probe.is_some_and(|probe| probe.expires_at_ms > clock.now().wall_ms)
             });
-            assert!(keyspace.get("plain").await.unwrap().value.is_some(), "restarts: {restarts}");
         }
+        assert!(locks.held_lock("plain").await.unwrap().is_some(), "restarts: {restarts}");
+        assert!(leases.get("plain").await.unwrap().value.is_some(), "restarts: {restarts}");
     }
 }

@@ -1,10 +1,13 @@
 //! Leases, locks and elections, with two routers. `processes/locks.rs` has the faults.
 
-use crate::in_process::support::{TIMEOUT, channel, connect, scrape, start};
-use fulcrum_api::wire::v1::AwaitLockRequest;
+use crate::in_process::support::{TIMEOUT, channel, connect, create, scrape, start};
 use fulcrum_api::wire::v1::kv_client::KvClient;
+use fulcrum_api::wire::v1::write_lock_request::{Acquire, Action};
+use fulcrum_api::wire::v1::{self, AwaitLockRequest};
 use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Lease, Range, WatchEvent};
+use fulcrum_cluster::{Partitioning, locks};
 use fulcrum_test_support::eventually;
+use fulcrum_types::{Mutation, WriteOp};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -60,7 +63,7 @@ async fn a_free_lock_needs_no_queue(keyspace: &Keyspace, metrics: SocketAddr) {
     assert!(keyspace.lock("free").wait_at_most(Duration::from_millis(100)).await.unwrap().is_none());
     eventually!("the cancelled client has left", metric(metrics, &["fulcrum_router_lock_waiters"]).await == 0);
     drop(second);
-    eventually!("a dropped lock is released", keyspace.get("free").await.unwrap().value.is_none());
+    eventually!("a dropped lock is released", keyspace.held_lock("free").await.unwrap().is_none());
 }
 
 /// The silent client waits at the first router, and the client behind it at the second.
@@ -71,16 +74,17 @@ async fn a_silent_client_loses_its_turn(client: &Client, far: &Keyspace, router:
     let holder = near.lock(&key).await.unwrap();
     eventually!("the holder has left the queue", metric(metrics, &["fulcrum_router_lock_waiters"]).await == 0);
     let writes = queue_writes(metrics).await;
-    let request = AwaitLockRequest { keyspace: "sync".into(), key: key.clone().into() };
+    let request = AwaitLockRequest { keyspace: "sync".into(), name: key.clone().into() };
     let mut raw = KvClient::new(channel(router));
     let mut silent = raw.await_lock(request).await.unwrap().into_inner();
     eventually!("the silent client has an entry", queue_writes(metrics).await > writes);
 
     let rows: Vec<_> = near.scan(Range::all()).rows().try_collect().await.unwrap();
-    assert_eq!(rows.len(), 1, "a scan skips the queue");
+    assert_eq!(rows.len(), 0, "a scan skips the lock and its queue");
+    assert_eq!(near.locks().await.unwrap().len(), 1, "a list skips the queue");
     let cut = client.cut(&["sync".into()]).await.unwrap();
     let page = cut.pages(cut.groups[0].group, Default::default()).next().await.unwrap();
-    assert_eq!(page.unwrap().len(), 1, "a backup skips the queue");
+    assert_eq!(page.unwrap().len(), 0, "a backup skips the lock and its queue");
     cut.end().await.unwrap();
     let expired = metric(metrics, &["fulcrum_router_lock_turns_expired_total"]).await;
     let (next, released) = tokio::join!(far.lock(&key).send(), holder.release());
@@ -89,22 +93,21 @@ async fn a_silent_client_loses_its_turn(client: &Client, far: &Keyspace, router:
     assert_eq!(metric(metrics, &["fulcrum_router_lock_turns_expired_total"]).await, expired + 1);
     assert!(next.unwrap().release().await.unwrap());
 
-    let mut changes = 0;
-    while changes < 4 {
+    near.put("record", "1").await.unwrap();
+    loop {
         if let Some(WatchEvent::Change { change, .. }) = events.try_next().await.unwrap() {
-            assert_eq!(change.key, key, "a watch skips the queue");
-            changes += 1;
+            return assert_eq!(change.key, "record", "a watch skips the lock and its queue");
         }
     }
 }
 
 async fn an_observer_sees_each_leader(near: &Keyspace, far: &Keyspace) {
-    let mut leaders = far.observe_leader("leader").map(|leader| leader.unwrap().map(|leader| leader.value));
+    let mut leaders = far.observe_lock("leader").map(|leader| leader.unwrap().map(|leader| leader.value));
     assert_eq!(leaders.next().await, Some(None));
     for name in ["alice", "bob"] {
         let leadership = near.campaign("leader", name).await.unwrap();
         assert_eq!(leaders.next().await, Some(Some(name.into())));
-        assert_eq!(far.leader("leader").await.unwrap().unwrap().version, leadership.token());
+        assert_eq!(far.held_lock("leader").await.unwrap().unwrap().token, leadership.token());
         leadership.release().await.unwrap();
         assert_eq!(leaders.next().await, Some(None));
     }
@@ -115,9 +118,10 @@ async fn other_modes_have_no_locks(client: &Client) {
         let errors = [
             keyspace.lock("k").await.err(),
             keyspace.lock("k").try_lock().await.err(),
+            keyspace.held_lock("k").await.err(),
             keyspace.lease(Lease::MIN_TTL).await.err(),
         ];
-        assert_eq!(errors.map(|error| error.unwrap().code()), ["NOT_IN_MODE"; 3]);
+        assert_eq!(errors.map(|error| error.unwrap().code()), ["NOT_IN_MODE"; 4]);
     }
 }
 
@@ -144,4 +148,80 @@ async fn a_lease_renews_its_keys_until_one_changes(keyspace: &Keyspace) {
     lease.lost().await;
     assert!(!lease.release().await.unwrap());
     assert_eq!([expiry("a").await, expiry("b").await], [Some(0), None]);
+}
+
+#[fulcrum_simulator::test]
+async fn no_call_for_keys_reaches_the_key_of_a_lock() {
+    let cluster = start(1).await;
+    let client = connect(&cluster).await;
+    let spec = KeyspaceSpec { groups: Some(1), replication_factor: Some(1), ..Default::default() };
+    client.admin().create_keyspace("k", spec).await.unwrap();
+    let keyspace = client.keyspace("k");
+    let lock = keyspace.lock("a").await.unwrap();
+    let key = &locks::key_of(b"a", Partitioning::HashTag);
+    let range = || Range::prefix(&key[..20]);
+
+    let errors = [
+        keyspace.get(key).await.err(),
+        keyspace.batch_get([key]).await.err(),
+        keyspace.put(key, "x").await.err(),
+        keyspace.delete(key).await.err(),
+        keyspace.increment(key, 1).await.err(),
+        keyspace.batch_write([WriteOp::new(key.clone(), Mutation::Delete)]).await.err(),
+        keyspace.scan(range()).count().await.err(),
+        keyspace.delete_range(range()).await.err(),
+        keyspace.watch().key(key).events().try_next().await.err(),
+        keyspace.watch().prefix(&key[..20]).with_current().events().try_next().await.err(),
+        client.commit().delete("k", key).await.err(),
+        client.commit().if_absent("k", key).await.err(),
+        client.transaction(async |txn| txn.get("k", key).await).await.err(),
+        client.transaction(async |txn| txn.scan("k", range()).await).await.err(),
+    ];
+    assert_eq!(errors.map(|error| error.map(|error| error.code())), [Some("INVALID"); 14]);
+    assert_eq!(keyspace.delete_range(Range::prefix(&key[..10])).await.unwrap().deleted, 0);
+
+    // A fence and a condition on the record with its name are different things.
+    let done = client.commit().fence(&lock).put("k", "a", "1").await.unwrap();
+    assert!(done.committed() && done.rounds == 1);
+    let failed = client.commit().fence(&lock).if_absent("k", "a").await.unwrap().outcome.unwrap_err();
+    assert!(!failed.is_fence);
+    let fenced = client.commit().if_value_is("k", "a", "1").fence(&lock);
+    assert!(lock.release().await.unwrap());
+    let failed = fenced.await.unwrap().outcome.unwrap_err();
+    assert!(failed.is_fence && failed.key == "a");
+    cluster.stop().await;
+}
+
+#[fulcrum_simulator::test]
+async fn a_repeated_acquisition_has_one_outcome_and_a_list_has_pages() {
+    let cluster = start(3).await;
+    let client = connect(&cluster).await;
+    create(&client, "k", "sync", 2).await;
+    let mut raw = KvClient::new(channel(cluster.router_address()));
+    let id = raw.open_session(v1::OpenSessionRequest {}).await.unwrap().into_inner();
+    let acquire = |number: u64| v1::WriteLockRequest {
+        keyspace: "k".into(),
+        name: number.to_string().into(),
+        action: Some(Action::Acquire(Acquire { ttl_ms: 60_000, holder: "h".into(), value: vec![0; 900_000].into() })),
+        idempotency: Some(v1::IdempotencyKey {
+            client: id.client,
+            sequence: number,
+            issued_at_ms: id.issued_at_ms,
+            ..Default::default()
+        }),
+        session: None,
+    };
+
+    let first = raw.write_lock(acquire(1)).await.unwrap().into_inner().outcome;
+    eventually!("the lock has an age", !client.keyspace("k").held_lock("1").await.unwrap().unwrap().age.is_zero());
+    assert_eq!(raw.write_lock(acquire(1)).await.unwrap().into_inner().outcome, first);
+
+    for number in 2..=6 {
+        raw.write_lock(acquire(number)).await.unwrap();
+    }
+    let page = raw.list_locks(v1::ListLocksRequest { keyspace: "k".into(), ..Default::default() }).await.unwrap();
+    assert!(page.get_ref().locks.len() < 6);
+    let names = client.keyspace("k").locks().await.unwrap().into_iter().map(|lock| lock.name);
+    assert_eq!(Vec::from_iter(names), ["1", "2", "3", "4", "5", "6"]);
+    cluster.stop().await;
 }

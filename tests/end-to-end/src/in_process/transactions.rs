@@ -78,7 +78,7 @@ async fn conditions_and_reads_are_validated() {
         condition("stock", "none", Condition::Exists),
     ];
     let failed = transactions.commit(request.clone()).await.unwrap();
-    let expected = CommitOutcome::ConditionFailed { key: key("stock", "none"), current: None };
+    let expected = CommitOutcome::ConditionFailed { key: key("stock", "none"), current: None, is_fence: false };
     assert_eq!(failed.outcome, expected);
     assert_eq!(
         transactions.commit(request).await.unwrap().outcome,

@@ -102,7 +102,7 @@ async fn a_watch_and_a_waiting_lock_survive_the_replacement_of_their_token() {
     let config = Config::new(world.router().to_string()).deadline(TIMEOUT).token(Token::from_file(&path).unwrap());
     let keys = Client::new(config).unwrap().keyspace("a");
 
-    root.keyspace("a").put("leader", "other").await.unwrap();
+    let held = root.keyspace("a").lock("leader").await.unwrap();
     let standby = keys.clone();
     let standby = task::spawn(async move { standby.lock("leader").await });
     let mut events = keys.watch().key("colour").events();
@@ -115,7 +115,7 @@ async fn a_watch_and_a_waiting_lock_survive_the_replacement_of_their_token() {
     root.admin().revoke_token("first").await.unwrap();
 
     root.keyspace("a").put("colour", "green").await.unwrap();
-    root.keyspace("a").delete("leader").await.unwrap();
+    held.release().await.unwrap();
     while !matches!(events.try_next().await.unwrap(), Some(WatchEvent::Change { .. })) {}
     assert!(standby.await.unwrap().unwrap().release().await.unwrap());
 

@@ -40,7 +40,9 @@ async fn take_turns(workload: &Workload, zone: Zone, holders: &Mutex<Holders>) {
     let keyspace = client_in(zone).keyspace(ROWS);
     while !workload.context.is_over() {
         sleep(ms(100)).await;
-        let Ok(Some(lock)) = keyspace.lock("lock").ttl(ms(5_000)).wait_at_most(ms(2_000)).await else { continue };
+        // The default holder has the process id, whose length would change the run.
+        let request = keyspace.lock("lock").holder("contender").ttl(ms(5_000));
+        let Ok(Some(lock)) = request.wait_at_most(ms(2_000)).await else { continue };
         workload.record(format_args!("lock with {:?}", lock.token()));
         holders.lock().add(zone, lock);
 

@@ -106,6 +106,13 @@ unary!(kv.increment(IncrementRequest) -> WriteResponse, Write, {
     }
 });
 
+unary!(kv.write_lock(WriteLockRequest) -> WriteResponse, Write, {
+    const SPAN: Option<&'static str> = Some("fulcrum.v1.Kv/WriteLock");
+    on_key_stream!(WriteLock -> Write);
+});
+unary!(kv.get_lock(GetLockRequest) -> GetLockResponse, Read);
+unary!(kv.list_locks(ListLocksRequest) -> ListLocksResponse, Read);
+
 unary!(kv.batch_get(BatchGetRequest) -> BatchGetResponse, Read, {
     const SPAN: Option<&'static str> = Some("fulcrum.v1.Kv/BatchGet");
     with_item_errors!(batch_get_response);

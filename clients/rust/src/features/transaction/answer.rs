@@ -48,6 +48,8 @@ pub struct ConditionFailed {
     pub key: Bytes,
     /// The version of the key when the condition was checked. `None` if it had no value.
     pub current: Option<Version>,
+    /// Whether the condition is a fence. `key` is then the name of the lock, and `current` is its fencing token.
+    pub is_fence: bool,
 }
 
 /// Time spent in each phase of a transaction, summed over all attempts.

@@ -19,8 +19,8 @@ use crate::values::error::Error;
 use crate::values::ttl::{check_ttl, check_ttl_of};
 use bytes::Bytes;
 use fulcrum_types::{
-    CommitRequest, Condition, InKeyspace, KeyCondition, KeyRange, KeyWrite, Mutation, NamedKey, Observed, Priority,
-    RangeRead, Receipt, SessionToken, TransactionId, TransactionValues, Version, VersionedValue,
+    CommitRequest, Condition, Fence, InKeyspace, KeyCondition, KeyRange, KeyWrite, Mutation, NamedKey, Observed,
+    Priority, RangeRead, Receipt, SessionToken, TransactionId, TransactionValues, Version, VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,6 +38,7 @@ pub(super) struct AttemptContents {
     range_reads: Vec<InKeyspace<RangeRead>>,
     receipts: Vec<Receipt>,
     conditions: Vec<InKeyspace<KeyCondition>>,
+    fences: Vec<InKeyspace<Fence>>,
     writes: WriteBuffer,
     /// The error of the first read or increment that failed. The closure may have made decisions without that result,
     /// so the attempt must not commit.
@@ -136,6 +137,10 @@ impl AttemptContents {
         self.conditions.push(InKeyspace { keyspace: key.keyspace, what: KeyCondition { key: key.what, condition } });
     }
 
+    pub(super) fn add_fence(&mut self, name: NamedKey, token: Version) {
+        self.fences.push(InKeyspace { keyspace: name.keyspace, what: Fence { name: name.what, token } });
+    }
+
     /// Buffers a write. A commit has one write per key, so a second write is combined with the first. Fails the attempt
     /// if that is impossible.
     pub(super) fn write(&mut self, key: NamedKey, mutation: Mutation) {
@@ -223,7 +228,7 @@ impl AttemptContents {
 /// The end of the attempt.
 impl AttemptContents {
     pub(super) fn is_read_only(&self) -> bool {
-        self.writes.in_order.is_empty() && self.conditions.is_empty()
+        self.writes.in_order.is_empty() && self.conditions.is_empty() && self.fences.is_empty()
     }
 
     /// Whether a single read makes up the attempt. Such a read is consistent by itself.
@@ -247,6 +252,7 @@ impl AttemptContents {
             reads: read_checks.collect(),
             ranges: self.range_checks.clone(),
             conditions: self.conditions.clone(),
+            fences: self.fences.clone(),
             writes: self.writes.in_order.clone(),
             session,
         }

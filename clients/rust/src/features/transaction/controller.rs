@@ -183,8 +183,8 @@ impl AttemptController {
 
         match committed.outcome {
             CommitOutcome::Committed { versions, rounds } => TransactionResult { versions, rounds, ..result },
-            CommitOutcome::ConditionFailed { key, current } => {
-                let failed = ConditionFailed { keyspace: key.keyspace, key: key.what, current };
+            CommitOutcome::ConditionFailed { key, current, is_fence } => {
+                let failed = ConditionFailed { keyspace: key.keyspace, key: key.what, current, is_fence };
                 TransactionResult { outcome: Err(failed), ..result }
             }
         }

@@ -124,7 +124,12 @@ impl Transaction {
 
     /// Commits only while the lock is held, so never after the next holder has acquired it.
     pub fn fence(&self, lock: &Lock) {
-        self.if_version_is(&lock.keyspace, &lock.key, lock.token());
+        self.fence_with_token(&lock.keyspace, &lock.name, lock.token());
+    }
+
+    /// Like [`Self::fence`], for a lock that another process holds.
+    pub fn fence_with_token(&self, keyspace: &str, name: impl IntoBytes, token: Version) {
+        self.attempt.contents().add_fence(named_key(keyspace, name), token);
     }
 
     /// Commits only if this condition holds for the key.

@@ -45,6 +45,7 @@ struct CommitStep {
 
 enum StepAction {
     Check(Condition),
+    Fence(Version),
     Write(Mutation),
 }
 
@@ -106,7 +107,7 @@ impl Commit {
 
     /// Commits only while the lock is held, so never after the next holder has acquired it.
     pub fn fence(self, lock: &Lock) -> Self {
-        self.if_version_is(&lock.keyspace, &lock.key, lock.token())
+        self.step(&lock.keyspace, &lock.name, StepAction::Fence(lock.token()))
     }
 
     /// Commits only if this condition holds for the key.
@@ -140,6 +141,7 @@ impl CommitStep {
     fn add_to(&self, transaction: &Transaction) {
         match &self.action {
             StepAction::Check(condition) => transaction.only_if(&self.keyspace, &self.key, condition.clone()),
+            StepAction::Fence(token) => transaction.fence_with_token(&self.keyspace, &self.key, *token),
             StepAction::Write(mutation) => transaction.write(&self.keyspace, &self.key, mutation.clone()),
         }
     }

@@ -84,7 +84,7 @@ impl FakeTransactions {
             if !holds(&what.condition, now.as_ref()) {
                 let key = InKeyspace { keyspace: keyspace.clone(), what: what.key.clone() };
                 let current = now.map(|value| value.version);
-                return Ok(CommitOutcome::ConditionFailed { key, current });
+                return Ok(CommitOutcome::ConditionFailed { key, current, is_fence: false });
             }
         }
         if !request.writes.is_empty() {

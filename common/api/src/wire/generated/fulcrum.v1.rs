@@ -1382,15 +1382,120 @@ pub struct DeleteRangeProgress {
 pub struct AwaitLockRequest {
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// The key of the lock.
+    /// The name of the lock.
     #[prost(bytes = "bytes", tag = "2")]
-    pub key: ::prost::bytes::Bytes,
+    pub name: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AwaitLockResponse {
     /// Receipt of the read that found the lock free.
     #[prost(message, optional, tag = "1")]
     pub receipt: ::core::option::Option<Receipt>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WriteLockRequest {
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The name of the lock. It has the limits of a key, and selects the same group as that key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub name: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "6")]
+    pub idempotency: ::core::option::Option<IdempotencyKey>,
+    #[prost(message, optional, tag = "7")]
+    pub session: ::core::option::Option<SessionToken>,
+    #[prost(oneof = "write_lock_request::Action", tags = "3, 4, 5")]
+    pub action: ::core::option::Option<write_lock_request::Action>,
+}
+/// Nested message and enum types in `WriteLockRequest`.
+pub mod write_lock_request {
+    /// Applied if the lock is free. The version of the outcome is the fencing token.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Acquire {
+        /// Time to live in milliseconds, from 5,000 to 600,000.
+        #[prost(uint64, tag = "1")]
+        pub ttl_ms: u64,
+        /// Names the caller, for example by host and process id. 1 to 512 bytes, without control characters. Every client
+        /// with the right `read` sees it, so it must contain no secret.
+        #[prost(string, tag = "2")]
+        pub holder: ::prost::alloc::string::String,
+        /// At most 1,000,000 bytes. In an election, it names the leader.
+        #[prost(bytes = "bytes", tag = "3")]
+        pub value: ::prost::bytes::Bytes,
+    }
+    /// Applied if the lock still has this fencing token. It never shortens the time to live.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Renew {
+        #[prost(uint64, tag = "1")]
+        pub token: u64,
+        /// See Acquire.
+        #[prost(uint64, tag = "2")]
+        pub ttl_ms: u64,
+    }
+    /// Applied if the lock still has this fencing token.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Release {
+        #[prost(uint64, tag = "1")]
+        pub token: u64,
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        #[prost(message, tag = "3")]
+        Acquire(Acquire),
+        #[prost(message, tag = "4")]
+        Renew(Renew),
+        #[prost(message, tag = "5")]
+        Release(Release),
+    }
+}
+/// A lock that a client holds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeldLock {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub holder: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub value: ::prost::bytes::Bytes,
+    /// The fencing token. It grows with each holder, and is never 0.
+    #[prost(uint64, tag = "4")]
+    pub token: u64,
+    /// Milliseconds since the holder has acquired the lock.
+    #[prost(uint64, tag = "5")]
+    pub age_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetLockRequest {
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub name: ::prost::bytes::Bytes,
+    /// Delays the response while the lock has this fencing token. 0 stands for a free lock. The delay ends after half of
+    /// the call's time limit, or 10 s. To observe a lock, repeat the call with the token of each response.
+    #[prost(uint64, optional, tag = "3")]
+    pub wait_while_token: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetLockResponse {
+    /// Absent if the lock is free.
+    #[prost(message, optional, tag = "1")]
+    pub lock: ::core::option::Option<HeldLock>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLocksRequest {
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Token of an earlier page. The list continues after that page.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub resume_token: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLocksResponse {
+    /// At most 1,000 locks. A page can be empty before the end.
+    #[prost(message, repeated, tag = "1")]
+    pub locks: ::prost::alloc::vec::Vec<HeldLock>,
+    /// Token to continue after this page. Empty at the end.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub resume_token: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchRequest {
@@ -1481,7 +1586,7 @@ pub struct PipelineOp {
     /// Absent in the first attempt of a call.
     #[prost(message, optional, boxed, tag = "11")]
     pub history: ::core::option::Option<::prost::alloc::boxed::Box<CallHistory>>,
-    #[prost(oneof = "pipeline_op::Op", tags = "2, 3, 4, 7, 8, 9, 10")]
+    #[prost(oneof = "pipeline_op::Op", tags = "2, 3, 4, 7, 8, 9, 10, 12")]
     pub op: ::core::option::Option<pipeline_op::Op>,
 }
 /// Nested message and enum types in `PipelineOp`.
@@ -1504,6 +1609,8 @@ pub mod pipeline_op {
         /// Returns the first page of the scan.
         #[prost(message, tag = "10")]
         Scan(super::ScanRequest),
+        #[prost(message, tag = "12")]
+        WriteLock(super::WriteLockRequest),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1885,9 +1992,8 @@ pub mod kv_client {
             self.inner.server_streaming(req, path, codec).await
         }
         /// Waits in the queue of a lock, so that a release wakes only one client. One message arrives, when the caller is first
-        /// in the queue and the key has no value. The caller then puts the key with the condition `absent` and a time to live,
-        /// and closes the stream. Only that put acquires the lock, and its version is the fencing token. The router ends the
-        /// stream 1 s after the message. Call again if the put fails, or if the stream ends without a message.
+        /// in the queue and the lock is free. The caller then acquires it with WriteLock, and closes the stream. The router ends
+        /// the stream 1 s after the message. Call again if another client was faster, or if the stream ends without a message.
         pub async fn await_lock(
             &mut self,
             request: impl tonic::IntoRequest<super::AwaitLockRequest>,
@@ -1908,6 +2014,70 @@ pub mod kv_client {
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("fulcrum.v1.Kv", "AwaitLock"));
             self.inner.server_streaming(req, path, codec).await
+        }
+        /// Acquires, renews or releases a lock. The outcome is `applied` or `condition_failed`. Locks have names of their own,
+        /// so no call for keys reads or changes one. They need the mode `sync`, `raft` or `paxos`.
+        pub async fn write_lock(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WriteLockRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/fulcrum.v1.Kv/WriteLock");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("fulcrum.v1.Kv", "WriteLock"));
+            crate::wire::unary::call(&mut self.inner, req, path, codec).await
+        }
+        /// Reads a lock at the level `linearizable`. It can also wait for the next holder.
+        pub async fn get_lock(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetLockRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetLockResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/fulcrum.v1.Kv/GetLock");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("fulcrum.v1.Kv", "GetLock"));
+            crate::wire::unary::call(&mut self.inner, req, path, codec).await
+        }
+        /// Returns one page of the locks that are held, in no particular order.
+        pub async fn list_locks(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLocksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLocksResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/fulcrum.v1.Kv/ListLocks");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("fulcrum.v1.Kv", "ListLocks"));
+            crate::wire::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Returns the changes of a key, a prefix or a keyspace. Each change is delivered once, in the log order of its group.
         /// The messages also state how far each group has progressed.
@@ -2150,13 +2320,31 @@ pub mod kv_server {
             + std::marker::Send
             + 'static;
         /// Waits in the queue of a lock, so that a release wakes only one client. One message arrives, when the caller is first
-        /// in the queue and the key has no value. The caller then puts the key with the condition `absent` and a time to live,
-        /// and closes the stream. Only that put acquires the lock, and its version is the fencing token. The router ends the
-        /// stream 1 s after the message. Call again if the put fails, or if the stream ends without a message.
+        /// in the queue and the lock is free. The caller then acquires it with WriteLock, and closes the stream. The router ends
+        /// the stream 1 s after the message. Call again if another client was faster, or if the stream ends without a message.
         async fn await_lock(
             &self,
             request: tonic::Request<super::AwaitLockRequest>,
         ) -> std::result::Result<tonic::Response<Self::AwaitLockStream>, tonic::Status>;
+        /// Acquires, renews or releases a lock. The outcome is `applied` or `condition_failed`. Locks have names of their own,
+        /// so no call for keys reads or changes one. They need the mode `sync`, `raft` or `paxos`.
+        async fn write_lock(
+            &self,
+            request: tonic::Request<super::WriteLockRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
+        /// Reads a lock at the level `linearizable`. It can also wait for the next holder.
+        async fn get_lock(
+            &self,
+            request: tonic::Request<super::GetLockRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetLockResponse>, tonic::Status>;
+        /// Returns one page of the locks that are held, in no particular order.
+        async fn list_locks(
+            &self,
+            request: tonic::Request<super::ListLocksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLocksResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the Watch method.
         type WatchStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::WatchResponse, tonic::Status>,
@@ -2731,6 +2919,135 @@ pub mod kv_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/fulcrum.v1.Kv/WriteLock" => {
+                    #[allow(non_camel_case_types)]
+                    struct WriteLockSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::WriteLockRequest>
+                    for WriteLockSvc<T> {
+                        type Response = super::WriteResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WriteLockRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::write_lock(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WriteLockSvc(inner);
+                        let codec = crate::wire::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = crate::wire::unary::serve(&mut grpc, method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/fulcrum.v1.Kv/GetLock" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetLockSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::GetLockRequest>
+                    for GetLockSvc<T> {
+                        type Response = super::GetLockResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetLockRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::get_lock(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetLockSvc(inner);
+                        let codec = crate::wire::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = crate::wire::unary::serve(&mut grpc, method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/fulcrum.v1.Kv/ListLocks" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListLocksSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::ListLocksRequest>
+                    for ListLocksSvc<T> {
+                        type Response = super::ListLocksResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListLocksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::list_locks(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListLocksSvc(inner);
+                        let codec = crate::wire::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = crate::wire::unary::serve(&mut grpc, method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6393,9 +6710,23 @@ pub struct CommitRequest {
     /// The ranges that the transaction has read. At most 16.
     #[prost(message, repeated, tag = "7")]
     pub ranges: ::prost::alloc::vec::Vec<commit_request::CheckedRange>,
+    /// The locks that must still be held. Each counts as a condition.
+    #[prost(message, repeated, tag = "8")]
+    pub fences: ::prost::alloc::vec::Vec<commit_request::Fence>,
 }
 /// Nested message and enum types in `CommitRequest`.
 pub mod commit_request {
+    /// Holds while the lock has this fencing token. The commit then precedes every action of the next holder.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Fence {
+        #[prost(string, tag = "1")]
+        pub keyspace: ::prost::alloc::string::String,
+        /// The name of the lock.
+        #[prost(bytes = "bytes", tag = "2")]
+        pub name: ::prost::bytes::Bytes,
+        #[prost(uint64, tag = "3")]
+        pub token: u64,
+    }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct CheckedRange {
         #[prost(string, tag = "1")]
@@ -6467,6 +6798,9 @@ pub mod commit_response {
         /// Version of the key at that time, if it had a value.
         #[prost(uint64, optional, tag = "2")]
         pub current_version: ::core::option::Option<u64>,
+        /// Whether the condition is a fence. The other fields are then the name and the fencing token of the lock.
+        #[prost(bool, tag = "3")]
+        pub fence: bool,
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Outcome {

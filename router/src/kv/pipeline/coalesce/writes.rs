@@ -3,7 +3,7 @@
 use super::{CoalescedRequest, OPERATIONS_MAX, PipelinedCall, Recipient};
 use crate::dispatch::RoutedRequest;
 use crate::dispatch::key_issuer::KeyIssuer;
-use fulcrum_api::wire::kv::SingleKeyWrite;
+use fulcrum_api::wire::kv::{SingleKeyWrite, request_of};
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::bytes_of;
 use fulcrum_types::{GroupId, Operation, Slot, WriteRequest};
@@ -57,7 +57,7 @@ impl CoalescedRequest {
         self.written_bytes += bytes_of(&op);
         self.written_slots.insert(slot);
         let seen = self.request.keyspace.session_position(self.request.group, session.as_ref());
-        writes.push(WriteRequest { seen, quorum, ..WriteRequest::new(idempotency, vec![op]) });
+        writes.push(WriteRequest { seen, quorum, ..request_of(idempotency, op) });
         self.recipients.push(Recipient { call, session });
     }
 }

@@ -1,6 +1,6 @@
 //! What a node has recently admitted in a keyspace that is above its quota.
 
-use super::effect::RequestEffect;
+use super::effect::{LockWrite, RequestEffect};
 use bytes::Bytes;
 use fulcrum_types::Mono;
 use std::collections::BTreeMap;
@@ -10,6 +10,8 @@ use std::time::Duration;
 const BURST: Duration = Duration::from_secs(5);
 /// Requests above this size have a rate of their own, so that a batch cannot delay the renewal of a lock.
 const SMALL_REQUEST_BYTES: u64 = 1024;
+/// The size of the locks and entries that a node admits above the quota.
+const LOCK_BYTES_MAX: u64 = 1_000_000;
 
 #[derive(Default)]
 pub(super) struct Admissions {
@@ -18,11 +20,37 @@ pub(super) struct Admissions {
     /// When the limited rate has made up for the admitted small and large requests.
     small_until: Mono,
     large_until: Mono,
+    /// The locks and entries that this node has admitted or renewed, with their sizes and expiries.
+    locks: BTreeMap<Bytes, (u64, Mono)>,
+    lock_bytes: u64,
 }
 
 impl Admissions {
     pub(super) fn expire(&mut self, now: Mono) {
         self.reserved.retain(|_, (_, until)| now < *until);
+        self.locks.retain(|_, (_, until)| now < *until);
+        self.lock_bytes = self.locks.values().map(|(bytes, _)| bytes).sum();
+    }
+
+    /// Counts the lock that a request writes. Returns `false` if a new lock does not fit. Renewals count too, so that
+    /// a new primary learns of the locks that its predecessor has admitted.
+    pub(super) fn count_lock(&mut self, effect: &RequestEffect<'_>, now: Mono) -> bool {
+        let Some((key, write)) = effect.lock else { return true };
+        let (known_bytes, known_until) = self.locks.get(key).copied().unwrap_or_default();
+        let (LockWrite::Put(bytes, ttl) | LockWrite::Renew(bytes, ttl)) = write else {
+            self.locks.remove(key);
+            self.lock_bytes -= known_bytes;
+            return true;
+        };
+
+        let added_bytes = bytes.saturating_sub(known_bytes);
+        if self.lock_bytes + added_bytes > LOCK_BYTES_MAX {
+            return matches!(write, LockWrite::Renew(..));
+        }
+        self.lock_bytes += added_bytes;
+        // A key can share its memory with a whole message.
+        self.locks.insert(Bytes::copy_from_slice(key), (known_bytes + added_bytes, known_until.max(now + ttl)));
+        true
     }
 
     /// Whether a request counts on a value whose space an unapplied request has spent. Concurrent requests could

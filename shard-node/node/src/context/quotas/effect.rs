@@ -1,8 +1,10 @@
 //! Predicts how a request changes the size of its keyspace, from the present state of its keys.
 
 use bytes::Bytes;
+use fulcrum_cluster::locks::is_lock_key;
 use fulcrum_types::{Mutation, Operation, TransactionOperation};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Approximate size of what a request retains besides its keys and values, such as its outcome.
 const REQUEST_BYTES: u64 = 128;
@@ -26,6 +28,16 @@ pub(super) struct ReplacedKey {
     pub(super) is_freed: bool,
 }
 
+/// The write of a lock, or of an entry in its queue. Routers send each in a request of its own.
+#[derive(Clone, Copy)]
+pub(super) enum LockWrite {
+    /// Stores so many bytes for this time.
+    Put(u64, Duration),
+    /// Keeps so many bytes for this time.
+    Renew(u64, Duration),
+    Delete,
+}
+
 /// The sum of the writes of one request.
 #[derive(Default)]
 pub(crate) struct RequestEffect<'a> {
@@ -33,6 +45,7 @@ pub(crate) struct RequestEffect<'a> {
     freed_bytes: u64,
     replaced: BTreeMap<&'a Bytes, ReplacedKey>,
     cleans_up: bool,
+    pub(super) lock: Option<(&'a Bytes, LockWrite)>,
     /// Size of everything but deletes of existing keys. Those end with the keys, but a client can repeat all else.
     repeatable_bytes: u64,
 }
@@ -47,6 +60,13 @@ impl<'a> RequestEffect<'a> {
         found_bytes: u64,
         certainty: Certainty,
     ) {
+        if is_lock_key(key) {
+            self.lock = lock_write(mutation, sent_bytes, found_bytes, certainty).map(|write| (key, write));
+            if *mutation != Mutation::Delete {
+                return self.add_exempt(sent_bytes);
+            }
+        }
+
         // Only the first write of a key replaces its stored value.
         let old_bytes = if self.replaced.contains_key(key) { 0 } else { found_bytes };
         let new_bytes = match mutation {
@@ -106,6 +126,17 @@ impl<'a> RequestEffect<'a> {
     /// The bytes that count towards the limited rate. `None` if the request only deletes existing keys.
     pub(super) fn limited_bytes(&self) -> Option<u64> {
         (self.repeatable_bytes > 0).then_some(self.repeatable_bytes + REQUEST_BYTES)
+    }
+}
+
+/// Returns `None` if the write leaves its lock as it is.
+fn lock_write(mutation: &Mutation, sent_bytes: usize, found_bytes: u64, certainty: Certainty) -> Option<LockWrite> {
+    match *mutation {
+        // The lock can be free by the time that the put is applied.
+        Mutation::Put { ttl, .. } => Some(LockWrite::Put(sent_bytes as u64, ttl.unwrap_or_default())),
+        Mutation::Renew { ttl } if found_bytes > 0 => Some(LockWrite::Renew(found_bytes, ttl)),
+        Mutation::Delete if certainty != Certainty::Possible => Some(LockWrite::Delete),
+        _ => None,
     }
 }
 

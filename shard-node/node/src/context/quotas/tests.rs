@@ -75,3 +75,27 @@ fn the_usage_is_the_larger_share_of_the_two_limits() {
     assert_eq!(used(1_000, 600, 8_000_001), 1_001);
     assert_eq!(used(50_000_000, 600, 100_000_001), 50_000_001);
 }
+
+#[test]
+fn locks_pass_above_the_quota_until_their_allowance_is_used() {
+    let mut admissions = Admissions::default();
+    let ttl = Duration::from_secs(10);
+    let put = Mutation::Put { value: bytes::Bytes::new(), ttl: Some(ttl) };
+    let mut admits = |at, name: &str, mutation: &Mutation, certainty| {
+        let key = fulcrum_cluster::locks::key_of(name.as_bytes(), Default::default());
+        let mut effect = RequestEffect::default();
+        effect.add_write(&key, mutation, 400_000, 400_000, certainty);
+        assert!(!effect.grows_data() && effect.cleans_up());
+        admissions.expire(second(at));
+        admissions.count_lock(&effect, second(at))
+    };
+
+    assert_eq!(["a", "b", "c", "a"].map(|name| admits(0, name, &put, Certainty::Likely)), [true, true, false, true]);
+    assert!(admits(1, "older", &Mutation::Renew { ttl }, Certainty::Likely), "a renewal always passes");
+    assert!(admits(1, "a", &Mutation::Delete, Certainty::Possible) && !admits(1, "c", &put, Certainty::Likely));
+    assert!(admits(1, "a", &Mutation::Delete, Certainty::Likely) && admits(1, "c", &put, Certainty::Likely));
+
+    // The lock b expires, and the renewed lock c stays.
+    assert!(admits(9, "c", &Mutation::Renew { ttl }, Certainty::Likely));
+    assert_eq!(["d", "e"].map(|name| admits(12, name, &put, Certainty::Likely)), [true, false]);
+}

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_cluster::key::{validate_key, validate_keys, validate_writes};
 use fulcrum_cluster::limits::{DEFAULT_SCAN_ROWS, MAX_CHANGES_BYTES, MAX_SCAN_BYTES, MAX_SCAN_ROWS};
+use fulcrum_cluster::locks::needs_strict_mode;
 use fulcrum_replication::Room;
 use fulcrum_replication::ordered::members_for_writes;
 use fulcrum_types::{
@@ -84,7 +85,7 @@ impl LocalReplica {
         for op in ops.clone() {
             self.check_owner(node, &op.key)?;
             // The router's cluster map may not show a change to `async` yet.
-            if op.is_renewal() && !mode.is_strict() {
+            if needs_strict_mode(op) && !mode.is_strict() {
                 return Err(RequestError::NotInMode { feature: Feature::Renewals, mode });
             }
         }

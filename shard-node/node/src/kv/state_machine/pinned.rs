@@ -12,7 +12,7 @@ use super::transactions::decode_intent;
 use super::value::{Summary, ValueRecord};
 use bytes::Bytes;
 use fulcrum_cluster::limits::MAX_BATCH_BYTES;
-use fulcrum_cluster::lock_queue;
+use fulcrum_cluster::locks;
 use fulcrum_storage::{
     BYTES_PER_WORK, Generation, Reader, Record, RecordIter, STATE_PREFIX, Space, StateKind, StorageError,
 };
@@ -99,7 +99,7 @@ impl<'a, R: Reader> PinnedState<'a, R> {
     pub(crate) fn scan(&self, limits: &Limits, scan: &ScanQuery, slots: Option<SlotSet>) -> Result<Rows, StorageError> {
         let ownership = Ownership::load(self.reader, self.place, limits)?;
         let is_wanted = |key: &Bytes| {
-            !lock_queue::is_hidden(key, &scan.range) && slots.is_none_or(|slots| slots.contains(ownership.slot_of(key)))
+            !locks::is_hidden(key, &scan.range) && slots.is_none_or(|slots| slots.contains(ownership.slot_of(key)))
         };
         let mut values = self.cursor(StateKind::Value, scan)?;
         let mut intents = self.cursor(StateKind::Intent, scan)?;

@@ -9,7 +9,7 @@ use super::retry::RetryStatus;
 use super::value::Summary;
 use super::versions::VersionBases;
 use bytes::{Buf, Bytes};
-use fulcrum_cluster::lock_queue;
+use fulcrum_cluster::locks;
 use fulcrum_storage::{
     BYTES_PER_WORK, Reader, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
 };
@@ -138,7 +138,7 @@ impl StateMachine {
             match record.value {
                 // The key is deleted, or its value has expired.
                 None => {}
-                Some(_) if lock_queue::is_hidden(&key, &scan.range) => skipped_work += 1,
+                Some(_) if locks::is_hidden(&key, &scan.range) => skipped_work += 1,
 
                 // The key belongs to another slot. After many of those, jump over the rest of their partition.
                 Some(_) if slots.is_some_and(|slots| !slots.contains(self.ownership.slot_of(&key))) => {

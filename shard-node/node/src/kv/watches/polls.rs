@@ -12,7 +12,7 @@ use crate::event::RequestId;
 use crate::kv::replica::LocalReplica;
 use crate::kv::requests::{Read, ReadKind};
 use crate::log::ReplicaFault;
-use fulcrum_cluster::lock_queue::is_watched;
+use fulcrum_cluster::locks::is_watched;
 use fulcrum_storage::Fetch;
 use fulcrum_types::{Change, ChangesQuery, Cursor, Index, LogPosition, Mono, Query, SelectionIndex};
 use std::collections::{BTreeMap, BTreeSet};

@@ -11,7 +11,7 @@ use crate::context::NodeContext;
 use crate::kv::replica::LocalReplica;
 use crate::kv::state_machine::{ApplyError, changes_of, effects_of, resets_slots, split_of};
 use crate::log::ReplicaFault;
-use fulcrum_cluster::lock_queue::is_watched;
+use fulcrum_cluster::locks::is_watched;
 use fulcrum_storage::Fetch;
 use fulcrum_types::{
     Answer, Change, ChangesQuery, Cursor, Index, Mono, ReplicatedTime, RequestError, Split, TransactionId, Version,

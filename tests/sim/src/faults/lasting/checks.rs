@@ -125,6 +125,7 @@ impl World {
             reads: Vec::new(),
             ranges: Vec::new(),
             conditions: Vec::new(),
+            fences: Vec::new(),
             writes: writes.collect(),
             session: Default::default(),
         };

@@ -2,12 +2,14 @@
 //!
 //! Each partition key has three keys, and consecutive partition keys are in different keyspaces. The first three
 //! partition keys hold items, the next two hold counters, and the last two hold one lock each.
+//! The first lock is a key of a lease, which ranges and watches see. The second is stored as routers store a lock.
 
 use crate::environment::rng::Rng;
 use crate::environment::time::{MS, Time};
 use crate::run::situations::Situation;
 use bytes::Bytes;
 use fulcrum_checker::serial_order::{Fact, Key, Test, Write};
+use fulcrum_cluster::{Partitioning, locks};
 use fulcrum_types::{Condition, KeyspaceId, Version};
 use std::ops::Range;
 
@@ -15,6 +17,8 @@ use std::ops::Range;
 const KEYS_PER_PARTITION: usize = 3;
 const COUNTERS: Range<Key> = 3 * KEYS_PER_PARTITION..5 * KEYS_PER_PARTITION;
 const LOCKS: [Key; 2] = [5 * KEYS_PER_PARTITION, 6 * KEYS_PER_PARTITION];
+/// The lock that has a name instead of a key.
+pub(super) const NAMED_LOCK: Key = LOCKS[1];
 pub(super) const KEYS: usize = 7 * KEYS_PER_PARTITION;
 /// The lower bound of all counters. They start at 0, so their sum is always 0.
 pub(super) const COUNTER_MIN: i64 = -10;
@@ -85,8 +89,12 @@ pub(super) struct Job {
 impl Job {
     /// Reads whole partition keys at one moment.
     pub(super) fn snapshot_of(keys: Range<Key>) -> Self {
-        let span =
-            |first: Key| Span { keys: first..first + KEYS_PER_PARTITION, is_range: true, limit: 0, reverse: false };
+        let span = |first: Key| Span {
+            keys: first..first + KEYS_PER_PARTITION,
+            is_range: first != NAMED_LOCK,
+            limit: 0,
+            reverse: false,
+        };
         Self::snapshot(keys.step_by(KEYS_PER_PARTITION).map(span).collect())
     }
 
@@ -137,7 +145,13 @@ impl Workload {
         format!("{{{}.{}}}/", self.seed, key / KEYS_PER_PARTITION).into()
     }
 
+    /// Returns the bytes under which the groups store a key.
     pub(super) fn name_of(&self, key: Key) -> Bytes {
+        let name = self.client_name_of(key);
+        if key == NAMED_LOCK { locks::key_of(&name, Partitioning::HashTag) } else { name }
+    }
+
+    pub(super) fn client_name_of(&self, key: Key) -> Bytes {
         format!("{{{}.{}}}/{}", self.seed, key / KEYS_PER_PARTITION, key % KEYS_PER_PARTITION).into()
     }
 
@@ -168,7 +182,9 @@ impl Workload {
         let first = key - key % KEYS_PER_PARTITION;
         let keys = if self.rng.percent(50) { first..first + KEYS_PER_PARTITION } else { key..key + 1 };
         let is_range = keys.len() > 1 || self.rng.percent(85);
-        Span { keys, is_range, limit: self.rng.one_of(&[0, 0, 1, 2]), reverse: self.rng.percent(50) }
+        let span = Span { keys, is_range, limit: self.rng.one_of(&[0, 0, 1, 2]), reverse: self.rng.percent(50) };
+        // No range contains a named lock.
+        if key == NAMED_LOCK { Span { keys: key..key + 1, is_range: false, ..span } } else { span }
     }
 
     fn draw_spans(&mut self, count: u64) -> Vec<Span> {

@@ -1,7 +1,7 @@
 //! Sends the requests of a job, and adds the responses to the history. A client repeats a request until it has a
 //! definite outcome, because unknown outcomes hide violations from the checker.
 
-use super::jobs::{COUNTER_MIN, Job, KEYS, Lease, Role, Shape, Span, Workload, keyspace_of};
+use super::jobs::{COUNTER_MIN, Job, KEYS, Lease, NAMED_LOCK, Role, Shape, Span, Workload, keyspace_of};
 use crate::environment::network::Endpoint;
 use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
 use crate::plan::features::Feature;
@@ -14,7 +14,7 @@ use fulcrum_checker::serial_order::{self, Fact, Key, Read, Write};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_two_phase::{PlannedRead, Reply};
 use fulcrum_types::{
-    AbortCause, Answer, Answered, CommitRequest, Condition, Direction, IdempotencyKey, InKeyspace, KeyCondition,
+    AbortCause, Answer, Answered, CommitRequest, Condition, Direction, Fence, IdempotencyKey, InKeyspace, KeyCondition,
     KeyRange, KeyWrite, Level, Mutation, Observations, Operation, Participant, Priority, Query, RangeRead, RangeRows,
     ReadRequest, RequestError, Sequence, TransactionId, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
 };
@@ -174,7 +174,10 @@ impl World {
         for (key, write) in &job.writes {
             commit.writes.push(in_keyspace(map, *key, KeyWrite::new(workload.name_of(*key), mutation_of(*write))));
         }
-        if let Some(guard) = job.guard.filter(|_| job.condition != Condition::None) {
+        if let (Some(Fact { key: NAMED_LOCK, .. }), &Condition::VersionIs(token)) = (job.guard, &job.condition) {
+            let fence = Fence { name: workload.client_name_of(NAMED_LOCK), token };
+            commit.fences.push(in_keyspace(map, NAMED_LOCK, fence));
+        } else if let Some(guard) = job.guard.filter(|_| job.condition != Condition::None) {
             let condition = KeyCondition { key: workload.name_of(guard.key), condition: job.condition.clone() };
             commit.conditions.push(in_keyspace(map, guard.key, condition));
         }

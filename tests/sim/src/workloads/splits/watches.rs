@@ -13,7 +13,7 @@ use crate::world::World;
 use crate::world::group_calls::Owner;
 use bytes::Bytes;
 use fulcrum_checker::snapshots::Snapshot;
-use fulcrum_cluster::lock_queue::is_watched;
+use fulcrum_cluster::locks::is_watched;
 use fulcrum_types::{
     Answer, Answered, Change, ChangesQuery, GroupId, KeyspaceId, Level, LogPosition, Operation, Participant, Query,
     ReadRequest, RequestError, Selection, SnapshotToken, VersionedValue, WatchPosition, WatchState,

@@ -295,11 +295,11 @@ impl StateMachine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_cluster::{Partitioning, lock_queue};
+    use fulcrum_cluster::{Partitioning, locks};
     use fulcrum_test_support::encodings::Encodings;
 
-    /// Replicas with different digests would decide a transaction differently. Routers with different prefixes would
-    /// use two queues for one lock.
+    /// Replicas with different digests would decide a transaction differently. Routers with different keys would
+    /// give one lock to two clients.
     #[test]
     fn hashes_match_the_golden_file() {
         let mut tally = Tally::default();
@@ -308,8 +308,8 @@ mod tests {
         }
         Encodings::default()
             .with_text("range digest", &tally.digest.to_string())
-            .with_bytes("lock queue", &lock_queue::prefix_of(b"lock", Partitioning::HashTag))
-            .with_bytes("lock queue with a delimiter", &lock_queue::prefix_of(b"lock", Partitioning::Delimiter(b'/')))
+            .with_bytes("lock", &locks::key_of(b"lock", Partitioning::HashTag))
+            .with_bytes("lock with a delimiter", &locks::key_of(b"lock", Partitioning::Delimiter(b'/')))
             .assert_golden(env!("CARGO_MANIFEST_DIR"), "hashes");
     }
 }
