@@ -28,7 +28,7 @@ use words::{Word, words};
 pub struct ScriptCommand {
     /// The keyspace.
     pub keyspace: String,
-    /// The key, or the prefix of a scan.
+    /// The key, the prefix of a scan, or the name of a lock.
     pub key: Bytes,
     /// What to do with the key.
     pub verb: Verb,
@@ -58,6 +58,8 @@ pub enum Verb {
     },
     /// Commit the transaction only if this condition holds.
     If(Condition),
+    /// Commit the transaction only if the lock with this name has this fencing token.
+    Fence(Version),
 }
 
 /// The options of a scan.
@@ -127,7 +129,7 @@ pub fn parse(source: &[u8], encodings: ScriptEncodings) -> Result<Vec<ScriptComm
         return Err(ScriptError {
             line,
             column: 1,
-            reason: "no command: a script needs at least one get, scan, put, delete, increment or if".to_owned(),
+            reason: "no command: a script needs at least one get, scan, put, delete, increment, if or fence".to_owned(),
         });
     }
     Ok(commands)
@@ -151,8 +153,8 @@ fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCo
     let Some(verb) = words.next() else { return Ok(None) };
 
     // Check the verb first, so that a misspelt one is not reported as a missing argument.
-    const VERBS: &str = "use get, scan, put, delete, increment or if";
-    if !matches!(verb.text.as_str(), "get" | "scan" | "put" | "delete" | "increment" | "if") {
+    const VERBS: &str = "use get, scan, put, delete, increment, if or fence";
+    if !matches!(verb.text.as_str(), "get" | "scan" | "put" | "delete" | "increment" | "if" | "fence") {
         return Err(SyntaxError::at(verb.column, format!("unknown command '{}': {VERBS}", excerpt(&verb.text))));
     }
 
@@ -165,6 +167,7 @@ fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCo
         "put" => parse_put(&mut words, encodings)?,
         "delete" => Verb::Delete,
         "increment" => parse_increment(&mut words)?,
+        "fence" => Verb::Fence(parse_token(&words.require("the fencing token")?)?),
         _ => Verb::If(parse_condition(&mut words, encodings)?),
     };
 
@@ -249,6 +252,13 @@ fn parse_increment(words: &mut LineWords) -> Result<Verb, SyntaxError> {
 fn parse_integer(word: &Word) -> Result<i64, SyntaxError> {
     word.text.parse().map_err(|_| {
         SyntaxError::at(word.column, format!("invalid number '{}': use a signed 64-bit integer", excerpt(&word.text)))
+    })
+}
+
+fn parse_token(word: &Word) -> Result<Version, SyntaxError> {
+    word.text.parse().map(Version).map_err(|_| {
+        let reason = format!("invalid fencing token '{}': use the number in FULCRUM_LOCK_TOKEN", excerpt(&word.text));
+        SyntaxError::at(word.column, reason)
     })
 }
 

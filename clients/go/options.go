@@ -86,6 +86,7 @@ const (
 	ttlOption       optionKind = "TTL"
 	keepOption      optionKind = "KeepExpiry"
 	conditionOption optionKind = "one of IfAbsent, IfExists, IfVersion and IfValue"
+	holderOption    optionKind = "Holder"
 	boundOption     optionKind = "AtLeast"
 	contextOption   optionKind = "Blind or Replacing"
 )
@@ -95,6 +96,7 @@ type writeOptions struct {
 	keepExpiry bool
 	condition  *pb.Condition
 	atLeast    *int64
+	holder     string
 	// context is nil if the client chooses it.
 	context []byte
 }
@@ -116,6 +118,17 @@ func TTL(ttl time.Duration) WriteOption {
 func KeepExpiry() WriteOption {
 	return WriteOption{keepOption, func(options *writeOptions) error {
 		options.keepExpiry = true
+		return nil
+	}}
+}
+
+// Holder names this client in [Keyspace.Locks], by default as HOST:PID. It must contain no secret.
+func Holder(name string) WriteOption {
+	return WriteOption{holderOption, func(options *writeOptions) error {
+		if name == "" {
+			return invalid("the name of the holder is empty; set it, or omit the option")
+		}
+		options.holder = name
 		return nil
 	}}
 }

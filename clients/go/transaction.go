@@ -29,6 +29,7 @@ type Tx struct {
 	writeCount int
 	ranges     []*pb.CommitRequest_CheckedRange
 	conditions []*pb.CommitRequest_KeyCondition
+	fences     []*pb.CommitRequest_Fence
 
 	failure error
 	// incompleteCalls counts inner transactions that are running, or have failed after a write.
@@ -129,7 +130,10 @@ func (tx *Tx) Fence(lock *Lock) error {
 	if lock == nil {
 		panic("fulcrum: the lock of Fence is nil; check the error of Lock or TryLock")
 	}
-	return tx.require(lock.requests, lock.key, IfVersion(lock.token))
+	return tx.use(lock.requests, func() error {
+		tx.fences = append(tx.fences, &pb.CommitRequest_Fence{Keyspace: lock.name, Name: []byte(lock.key), Token: lock.token})
+		return nil
+	})
 }
 
 // use runs a call of the application, and remembers its failure.
