@@ -9,6 +9,7 @@
 //! - [`GroupClient`] is its interface for transactions and backups, which tests can replace.
 //! - [`follow()`] updates the routing view from the metadata store.
 //! - The `prober` updates the node table. The process reaches a node through a [`Relay`] if the direct path fails.
+//! - [`RoutingView::is_stopped`] shows whether the probes have found a primary that accepts a group's writes.
 //! - [`NodeContact`] shows whether the process reaches any node.
 //! - [`isolated_nodes`] finds the nodes that must get no replicas.
 //! - [`ClusterClock`] shows the groups' replicated time. Use it for timestamps that groups will check.
@@ -29,6 +30,7 @@ mod relay_choice;
 mod request;
 mod retries;
 pub mod server;
+mod stopped_groups;
 mod stored_version;
 mod streamed;
 #[cfg(test)]

@@ -9,6 +9,7 @@
 
 use crate::node_clock::ClockReadings;
 use crate::relay_choice::RelayChoice;
+use crate::stopped_groups::WritableGroups;
 use crate::timers::{DEPOSED_FOR, FLAPPING_FOR};
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_types::{GroupId, MapVersion, NodeId};
@@ -55,6 +56,7 @@ pub(crate) struct NodeHealth {
     pub(crate) silence: Notify,
     /// When this process learned that a group has replaced the node as its primary.
     deposed_at: Mutex<BTreeMap<GroupId, Instant>>,
+    pub(crate) writable: WritableGroups,
 
     /// The latest measurements of the round-trip time, newest first.
     samples: Mutex<VecDeque<Duration>>,

@@ -1,12 +1,13 @@
 //! Probes the shard-nodes, and records the results in the [node table](super::node_table).
 //!
-//! The node's event loop answers a probe, so a paused node fails it, too. The prober has three occasions:
+//! The node's event loop answers a probe, so a paused node fails it, too. The prober has four occasions:
 //!
 //! | Occasion | Nodes | Result |
 //! | --- | --- | --- |
-//! | a **round**, once per second | all | distance, time, relays, and the [`NodeContact`](super::NodeContact) |
+//! | a **round**, once per second | all | distance, time, relays, writable groups, [contact](super::NodeContact) |
 //! | a **check**, after 50 ms without a response | one that is suspected or has unanswered requests | suspicion |
 //! | a refresh of the [`ClusterClock`] | all | distance and time |
+//! | a [stopped group](super::stopped_groups) that a caller needs | its replicas | their writable groups |
 //!
 //! A slow request alone proves nothing, because it may wait for a disk. Requests that need a primary cause no checks.
 
@@ -137,7 +138,7 @@ impl Prober {
     async fn watch(self: Arc<Self>, node: Arc<NodeHealth>) {
         let first_probes = async {
             for _ in 0..SAMPLES_NEEDED {
-                if self.clock.is_none() || !self.measure_current_path(&node).await {
+                if self.clock.is_none() || !self.measure_current_path(&node, REFRESH_TIMEOUT).await {
                     return;
                 }
                 sleep(FIRST_PROBES_PAUSE).await;
@@ -149,7 +150,14 @@ impl Prober {
                 self.check(&node).await;
             }
         };
-        tokio::join!(first_probes, checks);
+        let refreshes = async {
+            loop {
+                node.writable.refresh.notified().await;
+                self.measure_current_path(&node, PROBE_ROUND).await;
+                sleep(QUIET).await;
+            }
+        };
+        tokio::join!(first_probes, checks, refreshes);
     }
 
     async fn check(&self, node: &NodeHealth) {
@@ -183,7 +191,7 @@ impl Prober {
             for node in self.table.view().nodes.all() {
                 let prober = self.clone();
                 let node = node.clone();
-                answers.push(task::spawn(async move { prober.measure_current_path(&node).await }));
+                answers.push(task::spawn(async move { prober.measure_current_path(&node, REFRESH_TIMEOUT).await }));
             }
 
             let mut missing = answers.len() / 2 + 1;
@@ -199,9 +207,9 @@ impl Prober {
     }
 
     /// Returns whether the node has answered.
-    async fn measure_current_path(&self, node: &NodeHealth) -> bool {
+    async fn measure_current_path(&self, node: &NodeHealth, time_limit: Duration) -> bool {
         let Ok(client) = self.backends.client(&self.table.view(), node.id) else { return false };
-        self.measure(Some(node), client, REFRESH_TIMEOUT).await.is_some()
+        self.measure(Some(node), client, time_limit).await.is_some()
     }
 
     /// Sends a probe, and records its response in the row `node`.
@@ -212,10 +220,17 @@ impl Prober {
         time_limit: Duration,
     ) -> Option<ProbeResponse> {
         let sent_at = Instant::now();
-        let response = probe(client, time_limit).await.ok()?.ok()?;
+        let responses_before = node.map(NodeHealth::responses);
+        let Ok(Ok(mut response)) = probe(client, time_limit).await else {
+            if let Some(node) = node {
+                node.writable.record_failure(responses_before == Some(node.responses()));
+            }
+            return None;
+        };
         self.backends.contact().confirm();
 
         if let Some(node) = node {
+            node.writable.record(std::mem::take(&mut response.writable_groups));
             node.responded();
             node.end_flapping_if_due();
             node.set_disk_full(response.is_disk_full);

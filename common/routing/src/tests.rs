@@ -177,3 +177,23 @@ fn a_busy_primary_causes_no_local_reads() {
         assert_eq!(near_backup(&process), backup, "{zone:?}");
     }
 }
+
+#[test]
+fn a_group_is_stopped_only_if_each_replica_is_silent_or_denies_its_writes() {
+    let (table, group) = table_in(Mode::Sync);
+    let view = table.view();
+    let [first, second, third] = [1, 2, 3].map(|node| view.nodes.get(NodeId(node)).unwrap());
+    first.writable.record_failure(true);
+    second.writable.record(vec![group.0 + 1]);
+    assert!(!view.is_stopped(group), "the third node has had no probe");
+    third.writable.record(Vec::new());
+    assert!(view.is_stopped(group));
+
+    third.writable.record_failure(false);
+    assert!(!view.is_stopped(group), "an overloaded node answers only requests");
+    third.writable.record(vec![group.0 + 2, group.0 + 1, group.0]);
+    assert!(!view.is_stopped(group));
+    third.suspect();
+    assert!(view.is_stopped(group));
+    assert!(!view.is_stopped(GroupId(group.0 + 9)), "a removed group has another error");
+}

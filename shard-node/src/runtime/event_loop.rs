@@ -340,7 +340,10 @@ impl EventLoop {
             }
             Inquiry::Probe(reply) => {
                 let group_times = self.node.group_times(now.mono);
-                let _ = reply.send(ProbedState { group_times, is_disk_full: self.node.spare_bytes() == 0 });
+                let is_disk_full = self.node.spare_bytes() == 0;
+                let writable_groups =
+                    if self.disk.is_healthy(now.mono) { self.node.writable_groups(now) } else { Vec::new() };
+                let _ = reply.send(ProbedState { group_times, is_disk_full, writable_groups });
             }
             Inquiry::Staleness(request, reply) => {
                 let _ = reply.send(self.effects.staleness().answer(&self.node, now, *request));

@@ -32,6 +32,8 @@ pub(crate) struct ProbedState {
     /// Lowest and highest replicated time among the node's groups, in milliseconds.
     pub(crate) group_times: Option<(u64, u64)>,
     pub(crate) is_disk_full: bool,
+    /// See [`fulcrum_node::Node::writable_groups`]. Empty while the disk fails or hangs.
+    pub(crate) writable_groups: Vec<GroupId>,
 }
 
 /// The part of a node's status that only routers and placement ask for.

@@ -108,6 +108,7 @@ impl internal::shard_server::Shard for ShardService {
             light_keyspace: keyspace.0,
             light_load,
             is_disk_full: state.is_disk_full,
+            writable_groups: state.writable_groups.iter().map(|group| group.0).collect(),
         }))
     }
 

@@ -126,6 +126,17 @@ impl Node {
             && (status.lease_left.is_some() || self.replicas.quiescence().contains(group))
     }
 
+    /// The groups that this node leads, and that have enough replicas for a write. Coordinators send no prepare for a
+    /// transaction unless some node names each of its groups.
+    #[must_use]
+    pub fn writable_groups(&self, now: Now) -> Vec<GroupId> {
+        let is_writable = |group: &GroupId| {
+            let is_quiescent = self.replicas.quiescence().contains(*group);
+            self.replicas.service(*group).is_some_and(|service| service.is_writable(now, is_quiescent))
+        };
+        self.replicas.groups().filter(is_writable).collect()
+    }
+
     /// The free space above the reserve, in bytes. 0 while the disk is full.
     #[must_use]
     pub fn spare_bytes(&self) -> u64 {

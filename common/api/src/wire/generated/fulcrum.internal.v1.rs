@@ -32,7 +32,7 @@ pub struct Response {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeRequest {}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeResponse {
     /// Replicated time of this node's groups, in milliseconds since the Unix epoch. Callers base their timestamps on it.
     /// Both fields are 0 if the node does not know the time of any group.
@@ -52,6 +52,9 @@ pub struct ProbeResponse {
     /// The replicas on a full disk can be far behind, so callers ask them last.
     #[prost(bool, tag = "6")]
     pub is_disk_full: bool,
+    /// The groups that this node leads, and that have enough replicas for a write.
+    #[prost(uint64, repeated, tag = "7")]
+    pub writable_groups: ::prost::alloc::vec::Vec<u64>,
 }
 /// Times are readings of the node's monotonic clock. In an ordered group, a dot consists of an epoch and an index.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -7,8 +7,9 @@ use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
 use crate::kv::background::must_expire_within;
 use crate::kv::state_machine::StateMachine;
 use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_replication::contract::PeerStatus;
 use fulcrum_replication::{Idle, Status};
-use fulcrum_types::{DataId, LogPosition, Mono, NodeId, Now, ReplicatedTime, VersionVector};
+use fulcrum_types::{DataId, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime, VersionVector};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,6 +51,28 @@ impl KeyValueService {
     pub(crate) fn core_status(&self, now: Now) -> Status {
         let status = self.replica.log.status(now);
         if self.replica.log.is_halted() { Status { ready: false, staleness: None, ..status } } else { status }
+    }
+
+    /// Whether this replica is a ready primary that hears enough members for a write. It needs no lease, because a
+    /// group across a long distance can commit without one.
+    pub(crate) fn is_writable(&self, now: Now, is_quiescent: bool) -> bool {
+        if !self.replica.log.is_primary() {
+            return false;
+        }
+        let core = self.core_status(now);
+        let options = &self.replica.keyspace().options;
+        let members = core.configuration.in_sync.len();
+        let needed = match self.replica.log.last_status().mode {
+            Mode::Sync => members,
+            Mode::Raft | Mode::Paxos => members / 2 + 1,
+            Mode::Async | Mode::Leaderless => 1,
+        };
+
+        // The core of a quiescent replica sees no heartbeats. A silent member would have resumed it.
+        let is_heard = |peer: &&PeerStatus| is_quiescent || peer.silent_for <= options.timing.grace;
+        let backups = core.peers.iter().filter(|peer| peer.in_sync && !core.suspended.contains(&peer.node));
+        let present = if is_quiescent { members } else { core.present_members() };
+        core.ready && present >= options.min_in_sync as usize && 1 + backups.filter(is_heard).count() >= needed
     }
 
     fn transactions_status(&self, now: Mono) -> TransactionsStatus {
