@@ -8,11 +8,12 @@
 use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_range_limit};
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_routing::local_reads::transaction_allows;
 use fulcrum_two_phase::{PlannedRead, session_position};
 use fulcrum_types::{
-    AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyWrite, NamedKey, Observations,
-    Participant, RangeQuery, RangeRead, RangeRows, Receipt, RequestError, Slot, TransactionRead, TransactionValues,
-    Version,
+    AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyWrite, Locking, NamedKey,
+    Observations, Participant, RangeQuery, RangeRead, RangeRows, Receipt, RequestError, Slot, TransactionRead,
+    TransactionValues, Version,
 };
 use std::collections::BTreeMap;
 
@@ -83,7 +84,15 @@ pub(crate) fn split_read(
     let mut part_of = |parts: &mut Vec<PlannedRead>, participant: Participant| {
         *part_indexes.entry(participant).or_insert_with(|| {
             let seen = session_position(map, &read.session, participant);
-            parts.push(PlannedRead { participant, seen, keys: Vec::new(), ranges: Vec::new(), reservation: None });
+            let may_be_local = read.locking == Locking::None && transaction_allows(&read.session, participant.group);
+            parts.push(PlannedRead {
+                participant,
+                seen,
+                keys: Vec::new(),
+                ranges: Vec::new(),
+                reservation: None,
+                may_be_local,
+            });
             parts.len() - 1
         })
     };

@@ -16,12 +16,14 @@ use crate::load::Load;
 use crate::lock_rights::{LockRights, is_limited, limited_priority};
 use crate::metrics::Metrics;
 use crate::read_locks::ReadLocks;
+use crate::stopped_groups::BlockedTransactions;
 use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_PARTICIPANTS, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
 use fulcrum_os::Clock;
 use fulcrum_os::entropy::random_u64;
-use fulcrum_routing::{GroupClient, RoutingTable};
+use fulcrum_routing::local_reads::transaction_allows;
+use fulcrum_routing::{GroupClient, RoutingTable, RoutingView};
 use fulcrum_server::pools::Account;
 use fulcrum_server::threads::PerThread;
 use fulcrum_two_phase::{
@@ -75,6 +77,8 @@ struct Inner {
     lock_calls: Arc<Semaphore>,
     counters: CounterQueues,
     key_queues: Arc<SharedKeyQueues>,
+    blocked: BlockedTransactions,
+    metrics: Arc<Metrics>,
     next_request: AtomicU64,
     /// Starts the event loop of a thread, at its first request.
     start_loop: Box<dyn Fn() -> RunningLoop + Send + Sync>,
@@ -125,6 +129,7 @@ impl Coordinator {
         let start_loop = {
             let groups = groups.clone();
             let load = load.clone();
+            let metrics = metrics.clone();
             let clock = clock.clone();
             let key_queues = key_queues.clone();
             move || {
@@ -151,6 +156,8 @@ impl Coordinator {
             lock_calls: Arc::new(Semaphore::new(calls_max.clamp(MAX_PARTICIPANTS, Semaphore::MAX_PERMITS))),
             counters: CounterQueues::default(),
             key_queues,
+            blocked: BlockedTransactions::default(),
+            metrics,
             next_request: AtomicU64::new(0),
             start_loop: Box::new(start_loop),
         }))
@@ -203,7 +210,8 @@ impl Coordinator {
             if read.locking == Locking::Release {
                 return Ok(TransactionValues::default());
             }
-            for locks in &locks {
+            let may_lock = !locks.is_empty() && self.0.blocked.may_lock(&self.view(), priority, &parts);
+            for locks in if may_lock { &locks[..] } else { &[] } {
                 let limited = limited_priority(rights, locks.id, priority, self.now_ms());
                 Box::pin(locks.acquire(if locks.is_limited { limited } else { priority }, until)).await;
             }
@@ -240,6 +248,7 @@ impl Coordinator {
         until: Instant,
     ) -> Option<QueuedRequest<'_>> {
         if read.consistent || read.locking == Locking::Release {
+            self.0.key_queues.keep_at_primaries(parts);
             return None;
         }
         let ticket = Ticket { priority: Priority(read.first_attempt.unwrap_or(read.id)), request: self.next_request() };
@@ -294,7 +303,16 @@ impl Coordinator {
             let mut plan = plan(&map, request.clone())?;
             for planned in plan.parts.iter_mut().filter(|planned| planned.part.writes.is_empty()) {
                 planned.is_limited = is_limited(rights, &map, planned.participant);
+                planned.may_be_local = transaction_allows(&request.session, planned.participant.group);
             }
+            if self.stopped_group(&plan).is_some() {
+                match Box::pin(self.await_groups(&plan, until)).await {
+                    Ok(()) => map = self.map(),
+                    Err(group) => break Box::pin(self.abort_unprepared(plan, group, until, trace)).await?,
+                }
+                continue;
+            }
+
             reserve_prepares(&plan, until).await?;
             let written = WrittenKeys::of(&plan);
             let queued =
@@ -302,6 +320,9 @@ impl Coordinator {
 
             // Commits on the same counter start in sequence.
             let _permits = self.0.counters.enter(&plan, until).await;
+            if self.stopped_group(&plan).is_some() {
+                continue;
+            }
             let reply = if InternalAttempts::are_needed(&plan) {
                 Box::pin(self.run_internal_attempts(plan, until, trace)).await
             } else {
@@ -393,6 +414,18 @@ impl Coordinator {
 
     pub(crate) fn map(&self) -> Arc<ClusterMap> {
         self.0.table.view().map.clone()
+    }
+
+    pub(crate) fn view(&self) -> Arc<RoutingView> {
+        self.0.table.view()
+    }
+
+    pub(crate) fn blocked(&self) -> &BlockedTransactions {
+        &self.0.blocked
+    }
+
+    pub(crate) fn metrics(&self) -> &Metrics {
+        &self.0.metrics
     }
 
     /// The groups' replicated time, in milliseconds since the Unix epoch.

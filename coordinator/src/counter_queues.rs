@@ -95,6 +95,7 @@ mod tests {
             seen: None,
             part: Part { writes: vec![KeyWrite::new(group.to_string(), Mutation::increment(1))], ..Part::default() },
             is_limited: false,
+            may_be_local: false,
         };
         Plan {
             id: TransactionId::default(),

@@ -6,7 +6,7 @@ use crate::lock_rights::LIMITED_LOCKS_FROM;
 use fulcrum_api::task;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_two_phase::{AfterAttempt, InternalAttempts, Plan, Reply, unknown_outcome};
-use fulcrum_types::{Operation, Receipt, RequestError, TraceContext, TransactionOperation};
+use fulcrum_types::{AbortCause, Operation, Receipt, RequestError, TraceContext, TransactionOperation};
 use tokio::time::{Instant, sleep};
 
 impl Coordinator {
@@ -27,8 +27,21 @@ impl Coordinator {
                 AfterAttempt::Repeat(pause) => sleep(pause).await,
                 AfterAttempt::Abort(cause) => break cause,
             }
+            if let Err(group) = self.await_groups(attempts.plan(), began + attempts.time_limit()).await {
+                break AbortCause::NotPrepared { group };
+            }
         };
+        self.abort_client_id(attempts, cause, until, trace).await
+    }
 
+    /// Aborts an id that this request has not prepared. The result can be the commit of an earlier request.
+    pub(crate) async fn abort_client_id(
+        &self,
+        mut attempts: InternalAttempts,
+        cause: AbortCause,
+        until: Instant,
+        trace: Option<TraceContext>,
+    ) -> Result<Reply, RequestError> {
         let Plan { id, home, home_slot, .. } = *attempts.plan();
         let abort = ClientOperation::LookUp { id, places: vec![home], home_slot, settle: Some(cause) };
         let mut reply = attempts.after_abort(self.ask(abort, until, trace).await)?;

@@ -68,6 +68,11 @@ impl SharedKeyQueues {
         QueuedRequest { shared: self, ticket }
     }
 
+    /// See [`KeyQueues::keep_at_primaries`].
+    pub(crate) fn keep_at_primaries(&self, parts: &mut [PlannedRead]) {
+        self.update(|state, now| state.queues.keep_at_primaries(now, parts));
+    }
+
     pub(crate) fn tick(&self) {
         self.update(|state, now| state.queues.tick(now));
     }

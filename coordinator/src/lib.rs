@@ -36,6 +36,7 @@ mod metrics;
 mod read_locks;
 mod server;
 mod service;
+mod stopped_groups;
 #[cfg(test)]
 mod tests;
 mod timers;

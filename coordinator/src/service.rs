@@ -44,7 +44,7 @@ pub trait TransactionObserver: Send + Sync {
     /// Whether the observer wants to learn of requests now.
     fn is_active(&self) -> bool;
     /// A read has returned its values.
-    fn on_read(&self, is_consistent: bool, receipts: &[Receipt], took: Duration);
+    fn on_read(&self, read: &TransactionRead, receipts: &[Receipt], took: Duration);
     /// A commit has returned its outcome.
     fn on_commit(&self, commit: &CommitRequest, receipts: &[Receipt], took: Duration);
 }
@@ -128,11 +128,11 @@ impl TransactionsService {
         let read = TransactionRead::try_from(request)?;
 
         let measurement = Measurement::of_read(&self.coordinator.map(), &read, caller, history);
-        let is_consistent = read.consistent;
+        let observed = self.active_observer().map(|observer| (observer, Box::new(read.clone())));
         let values = self.contact.read_until_cut_off(self.coordinator.read(read, caller, until, trace)).await;
         let took = measurement.end(&self.calls, &self.requests, values.as_ref().err());
-        if let (Some(observer), Ok(values)) = (self.active_observer(), &values) {
-            observer.on_read(is_consistent, &values.receipts, took);
+        if let (Some((observer, read)), Ok(values)) = (observed, &values) {
+            observer.on_read(&read, &values.receipts, took);
         }
 
         let response = v1::TransactionReadResponse::from(values?);

@@ -1,6 +1,7 @@
 //! Tests of the coordinator with stubbed groups.
 
 mod key_queues;
+mod local_reads;
 mod read_locks;
 mod splits;
 
@@ -33,6 +34,8 @@ pub(crate) struct FakeGroups {
     locks: Mutex<Vec<(bool, u64)>>,
     /// The groups of the other prepares that are limited.
     limited_prepares: Mutex<Vec<Participant>>,
+    /// Whether the last read or validation could have gone to a backup.
+    was_local: Mutex<bool>,
     /// Whether validations fail until a read has taken locks.
     starves_reads: bool,
     open: watch::Sender<bool>,
@@ -148,6 +151,9 @@ impl GroupClient for FakeGroups {
         let Operation::Transaction(step) = operation else { panic!("not a transaction operation: {operation:?}") };
         let name = step.name();
         self.asked.lock().push((to, name));
+        if step.is_read() {
+            *self.was_local.lock() = step.is_local();
+        }
         match &step {
             TransactionOperation::Prepare(request) if request.only_locks() => {
                 self.locks.lock().push((request.is_limited, request.id.begun_at_ms - request.priority.0.begun_at_ms));

@@ -9,13 +9,16 @@ use std::time::Duration;
 pub(crate) const TICK: Duration = Duration::from_millis(25);
 /// Longest wait of a commit in the queue of a counter.
 pub(crate) const COUNTER_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Longest wait of a commit for a stopped group. It outlasts a failover.
+pub(crate) const STOPPED_GROUP_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Longest lifetime of the read locks of a caller that may write nowhere.
 pub(crate) const READER_LOCK_AGE: Duration = Duration::from_secs(2);
 /// Time limit for looking up a transaction in all groups. This lookup runs before an operator's abort is recorded.
 pub(crate) const LOOK_BEFORE_RESOLVE: Duration = Duration::from_secs(2);
 
 const _: () = {
-    let longest_commit = COUNTER_WAIT_MAX.as_millis() + InternalAttempts::REPEAT_MAX.as_millis();
+    let longest_commit =
+        STOPPED_GROUP_WAIT_MAX.as_millis() + COUNTER_WAIT_MAX.as_millis() + InternalAttempts::REPEAT_MAX.as_millis();
     assert!(longest_commit < MAX_TRANSACTION_AGE.as_millis(), "a commit must end before its transaction is too old");
 
     let deadline = DEFAULT_DEADLINE.as_millis();

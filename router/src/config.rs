@@ -12,9 +12,6 @@ fulcrum_server::declare_server_config! {
         /// Zone of the router. Requests that any replica can serve go to a replica in this zone. Without a zone, or
         /// without a replica in it, they go to the replicas with the shortest round-trip time.
         pub zone: Option<String> = None,
-        /// Whether a backup serves linearizable gets of `sync` keyspaces, under a read lease, if it is much nearer than
-        /// the primary.
-        pub local_reads: bool = true,
         /// Address of the read-only web console. If unset, the console is not served.
         pub console_listen: Option<SocketAddr> = None,
         /// Whether the console shows keys and values.

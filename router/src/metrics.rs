@@ -8,7 +8,7 @@ use crate::usage::Usage;
 use crate::violation::ViolationReason;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
-use fulcrum_routing::{RequestKind, RoutedRequest, RoutingTable, local_reads};
+use fulcrum_routing::{RequestKind, RoutedRequest, RoutingTable};
 use fulcrum_server::metric;
 use fulcrum_server::metrics::{CallMetrics, Metrics as Registry, RequestMetrics, RequestSample, gauge};
 use fulcrum_types::{Answer, GroupId, Level, LoweredBy, RequestError};
@@ -28,8 +28,6 @@ fulcrum_server::declare_metrics! {
             "Reads that got a weaker level which they accept, by reason: distance, silence or lag.",
         extra_reads_total: IntCounterVec[keyspace, mode] =
             "Reads at further levels that the router sent for reads that accept several: hedges and probes.",
-        local_reads_total: IntCounterVec[keyspace, outcome] =
-            "Linearizable gets sent to a near backup, by outcome: served, or else dirty, no_lease or failed.",
         range_deleted_keys_total: IntCounterVec[keyspace] = "Keys that range deletes have deleted.",
         watches: IntGaugeVec[keyspace] = "Open watches.",
         watch_lag_seconds: GaugeVec[keyspace] =
@@ -189,14 +187,7 @@ impl Metrics {
 
     /// Counts the gets of a local read. After an error, they continue at the primary.
     pub(crate) fn local_read(&self, request: &RoutedRequest, error: Option<&RequestError>) {
-        let outcome = match error {
-            None => "served",
-            Some(error) if local_reads::is_dirty(error) => "dirty",
-            Some(RequestError::NotPrimary { .. }) => "no_lease",
-            Some(_) => "failed",
-        };
-        let labels = [request.keyspace.name.as_str(), outcome];
-        self.local_reads_total.with_label_values(&labels).inc_by(request.operation.requests() as u64);
+        request.count_local_read(&self.requests, error);
     }
 
     /// Counts reads that got a weaker level.

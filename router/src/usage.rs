@@ -173,7 +173,7 @@ struct KeyspaceUsage {
     features: BTreeMap<UsedFeature, Series<()>>,
     visibility: ByZone<Series<Duration>>,
     bounds: Series<Duration>,
-    /// The keys of `linearizable` gets.
+    /// The keys of `linearizable` gets, and those that transactions read.
     read_keys: Series<u32>,
     written_keys: Series<u32>,
     /// When each group last had a get that would make a backup request read leases.

@@ -10,6 +10,7 @@ use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_keys, validate_writes};
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
+use fulcrum_server::metrics::RequestMetrics;
 use fulcrum_types::{
     Answer, GroupId, Level, NodeId, Operation, Participant, Query, ReadRequest, RequestError, SessionToken, Slot,
     TraceContext, WriteRequest,
@@ -41,7 +42,7 @@ pub struct RoutedRequest {
     /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
     /// its operations inherit the value.
     pub in_doubt: bool,
-    /// Whether this is a client's get that a near backup may serve in `sync`. The advice needs it in all modes. Reads
+    /// Whether this is a read of keys that a near backup may serve in `sync`. The advice needs it in all modes. Reads
     /// that need the newest position of the group must not set it.
     pub may_be_local: bool,
     /// How long a read of removed data waits for silent replicas.
@@ -273,12 +274,28 @@ impl RoutedRequest {
         true
     }
 
-    /// Addresses a linearizable get to `backup` as a local read, or else to the primary.
+    /// Addresses a linearizable read of keys to `backup` as a local read, or else to the primary.
     pub fn set_backup(&mut self, backup: Option<NodeId>) {
-        let Operation::Read(read) = &mut self.operation else { return };
-        debug_assert!(read.level == Level::Linearizable && matches!(read.query, Query::Get { .. }));
-        read.is_local = backup.is_some();
-        self.kind = backup.map_or(RequestKind::ReadAtPrimary(read.level), RequestKind::LocalRead);
+        match &mut self.operation {
+            Operation::Read(read) => {
+                debug_assert!(read.level == Level::Linearizable && matches!(read.query, Query::Get { .. }));
+                read.is_local = backup.is_some();
+            }
+            Operation::Transaction(step) => step.set_local(backup.is_some()),
+            _ => return,
+        }
+        self.kind = backup.map_or(RequestKind::ReadAtPrimary(Level::Linearizable), RequestKind::LocalRead);
+    }
+
+    /// Counts the result of a local read. After an error, the request continues at the primary.
+    pub fn count_local_read(&self, metrics: &RequestMetrics, error: Option<&RequestError>) {
+        let outcome = match error {
+            None => "served",
+            Some(error) if local_reads::is_dirty(error) => "dirty",
+            Some(RequestError::NotPrimary { .. }) => "no_lease",
+            Some(_) => "failed",
+        };
+        metrics.record_local_reads(&self.keyspace, outcome, self.operation.requests() as u64);
     }
 
     /// Rejects a request that the mode of its group cannot serve. Forbids retries that a `leaderless` group could

@@ -308,15 +308,17 @@ impl ServerContext {
         let calls = Arc::new(CallMetrics::new(&metrics));
         calls.set_latency_goal(config.latency_goal);
         calls.set_zone(None);
+        let requests = Arc::new(RequestMetrics::new(&metrics));
+        let groups = StreamedGroupClient::new(table.clone(), backends.clone());
 
         Ok(Self {
             address: config.listen,
             final_tasks: TaskTracker::new(),
             audit: Audit::open(&config.audit, clock.clone())?,
             cluster_clock: ClusterClock::new(clock.clone()),
-            groups: Arc::new(StreamedGroupClient::new(table.clone(), backends.clone())),
+            groups: Arc::new(groups.with_local_reads(config.local_reads, requests.clone())),
             lifecycle: Lifecycle::of(name),
-            requests: Arc::new(RequestMetrics::new(&metrics)),
+            requests,
             calls,
             metrics,
             store,

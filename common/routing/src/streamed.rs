@@ -4,6 +4,7 @@
 //! to the child. Every other call for the child's keys ends with `WrongGroup`.
 
 mod in_flight;
+mod local_reads;
 
 pub use in_flight::RequestOwner;
 
@@ -15,6 +16,7 @@ use async_trait::async_trait;
 use fulcrum_api::task;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::Keyspace;
+use fulcrum_server::metrics::RequestMetrics;
 use fulcrum_server::pools::Account;
 use fulcrum_types::{Answered, GroupId, KeyspaceId, Operation, Participant, RequestError};
 use std::sync::Arc;
@@ -31,6 +33,8 @@ pub struct StreamedGroupClient {
     pub(crate) backends: Backends,
     /// Counts the calls, to spread them over equally good replicas.
     rotation: AtomicU64,
+    /// Set if near backups may serve the reads of transactions. It counts them.
+    local_reads: Option<Arc<RequestMetrics>>,
     /// Notified by each call. The first one starts `_probes`.
     has_called: Arc<Notify>,
     _probes: Option<AbortOnDropHandle<()>>,
@@ -40,7 +44,14 @@ impl StreamedGroupClient {
     /// Creates a client that reads the primaries from `table`. The caller keeps that table up to date.
     #[must_use]
     pub fn new(table: Arc<RoutingTable>, backends: Backends) -> Self {
-        Self { table, backends, rotation: AtomicU64::new(0), has_called: Arc::default(), _probes: None }
+        Self {
+            table,
+            backends,
+            rotation: AtomicU64::new(0),
+            local_reads: None,
+            has_called: Arc::default(),
+            _probes: None,
+        }
     }
 
     /// Like [`Self::new`], for a shard-node. The client also probes the nodes, and reaches a silent one through a relay.
@@ -98,16 +109,26 @@ impl StreamedGroupClient {
     fn new_attempts(&self, request: &RoutedRequest) -> Attempts {
         self.has_called.notify_one();
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
+        if request.kind.is_local() {
+            return Attempts::new(request.group, request.kind, rotation);
+        }
         Attempts::for_operation(request.group, &request.operation, rotation).of_doubt(request.in_doubt)
     }
 }
 
-/// Creates the request of a call that begins at `started`.
-fn route(keyspace: Arc<Keyspace>, call: GroupCall, started: Instant) -> RoutedRequest {
+/// Creates the request of a call that begins at `started`. It is no local read yet.
+fn route(keyspace: Arc<Keyspace>, mut call: GroupCall, started: Instant) -> RoutedRequest {
+    // With the flag, each backup that the call meets on its way to the primary would request read leases.
+    let mut may_be_local = false;
+    if let Operation::Transaction(step) = &mut call.operation {
+        may_be_local = step.is_local();
+        step.set_local(false);
+    }
+
     let kind = RequestKind::of(&call.operation);
     let until = started + call.deadline;
     let request = RoutedRequest::new(Purpose::Call, kind, keyspace, call.to.group, call.operation, until);
-    RoutedRequest { trace: call.trace, ..request }
+    RoutedRequest { trace: call.trace, may_be_local, ..request }
 }
 
 /// Returns the result of a call. `WrongGroup` states that nothing was applied, so it becomes `Unknown` if an earlier
@@ -138,7 +159,8 @@ impl GroupClient for StreamedGroupClient {
         };
 
         let started = Instant::now();
-        let request = route(keyspace.clone(), call, started);
+        let mut request = route(keyspace.clone(), call, started);
+        self.choose_backup(&mut request, &view);
         let attempts = self.new_attempts(&request);
         let caller = Caller { groups: self.clone(), account: Account::current(), callback };
         self.start(&view, started, request, attempts, caller);
@@ -161,7 +183,13 @@ impl RequestOwner for Caller {
         &self.account
     }
 
-    fn complete(self, _: RoutedRequest, result: Result<Reply, RequestError>, attempts: &Attempts, _: Duration) {
+    fn complete(self, request: RoutedRequest, result: Result<Reply, RequestError>, attempts: &Attempts, _: Duration) {
+        if request.kind.is_local() {
+            self.groups.count_local_read(&request, result.as_ref().err());
+            if result.is_err() {
+                return self.resend_to_primary(request);
+            }
+        }
         (self.callback)(conclude(result, attempts));
     }
 }

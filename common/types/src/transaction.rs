@@ -9,6 +9,7 @@
 //! receives a [`Resolution`]. `docs/design/transactions.md` lists the preconditions and effects of each command.
 
 mod internal_attempt;
+mod local_read;
 mod reservation;
 
 pub use reservation::Reservation;
@@ -569,6 +570,8 @@ pub enum TransactionOperation {
         ranges: Vec<RangeQuery>,
         /// The contended ones among the keys.
         reservation: Option<Box<Reservation>>,
+        /// See [`Self::is_local`].
+        is_local: bool,
     },
     /// Validates earlier reads, linearizably. This is the second round of a read-only transaction. The response is
     /// [`TransactionAnswer::Validation`].
@@ -579,6 +582,8 @@ pub enum TransactionOperation {
         reads: Vec<ReadCheck>,
         /// Ranges that must not have changed at any time since they were read.
         ranges: Vec<RangeCheck>,
+        /// See [`Self::is_local`].
+        is_local: bool,
     },
     /// Lists the pending transactions of the group, linearizably. Transactions in doubt come before unresolved ones,
     /// and each kind is sorted oldest first. The response is [`TransactionAnswer::List`].

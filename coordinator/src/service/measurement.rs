@@ -41,6 +41,7 @@ pub(super) struct Measurement<'a> {
     /// The keyspaces of the request that exist.
     keyspaces: Vec<Arc<Keyspace>>,
     groups: Vec<GroupId>,
+    has_writes: bool,
 }
 
 impl<'a> Measurement<'a> {
@@ -72,6 +73,7 @@ impl<'a> Measurement<'a> {
         history: Option<&'a CallHistory>,
     ) -> Self {
         let mut measurement = Self::begin(map, Step::Commit, caller, history);
+        measurement.has_writes = !commit.writes.is_empty();
         for write in &commit.writes {
             measurement.add(map, &write.keyspace, Some(&write.what.key));
         }
@@ -99,7 +101,15 @@ impl<'a> Measurement<'a> {
     fn begin(map: &ClusterMap, step: Step, caller: &Caller, history: Option<&'a CallHistory>) -> Self {
         let named = history.and_then(|history| map.keyspace_by_name(&history.keyspace));
         let first_keyspace = named.filter(|keyspace| caller.has_any_right(&keyspace.name)).cloned();
-        Self { step, arrived: Instant::now(), history, first_keyspace, keyspaces: Vec::new(), groups: Vec::new() }
+        Self {
+            step,
+            arrived: Instant::now(),
+            history,
+            first_keyspace,
+            keyspaces: Vec::new(),
+            groups: Vec::new(),
+            has_writes: false,
+        }
     }
 
     /// Notes that the request uses a keyspace, and the group of `key` in it. Skips an unknown keyspace.
@@ -161,6 +171,9 @@ impl<'a> Measurement<'a> {
             took: waited,
         });
 
+        if self.has_writes && error.is_none() {
+            metrics.record_commit_duration(keyspace, waited);
+        }
         if let (Step::Commit, None, Some(history)) = (self.step, error, self.history) {
             metrics.record_commit(keyspace, history.transaction_attempt.max(1));
         }

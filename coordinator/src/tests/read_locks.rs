@@ -98,6 +98,7 @@ async fn a_release_counts_against_the_limit_until_its_calls_end() {
         keys: Vec::new(),
         ranges: Vec::new(),
         reservation: None,
+        may_be_local: false,
     };
     let admit =
         || ReadLocks::admit(FakeGroups::new(false), &calls, TransactionId::default(), false, vec![part(1), part(2)]);

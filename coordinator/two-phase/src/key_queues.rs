@@ -120,8 +120,7 @@ impl KeyQueues {
     /// A further read that `takes_locks` shares the reservations at once, because their holders may be waiting for the
     /// locks of its transaction. The first one waits, or each lock would abort a holder, which would then lock too.
     pub fn begin_read(&mut self, now: Mono, ticket: Ticket, keys: &[HashedKey], takes_locks: bool) -> bool {
-        let is_contended = |key: &HashedKey| self.queues.get(key).is_some_and(|queue| queue.is_contended(now));
-        let keys: BTreeSet<_> = keys.iter().copied().filter(is_contended).collect();
+        let keys: BTreeSet<_> = keys.iter().copied().filter(|key| self.is_contended(now, *key)).collect();
         let writer = self.writers.get(&ticket.priority.0.client);
         let Some(&expected) = writer.filter(|_| !keys.is_empty() && self.has_room_for(ticket.priority)) else {
             self.begin_request(ticket);
@@ -155,6 +154,7 @@ impl KeyQueues {
         wait: Duration,
         parts: &mut [PlannedRead],
     ) {
+        self.keep_at_primaries(now, parts);
         let Some(contender) = self.contenders.get(&holder) else { return };
         let is_reserved = |key: &HashedKey| contender.reserved.contains_key(key) && now >= self.queues[key].local_until;
         let lifetime = IDLE_MAX + 2 * contender.expected.hold;
@@ -167,6 +167,14 @@ impl KeyQueues {
                 part.reservation =
                     Some(Box::new(Reservation { coordinator, holder, keys, spans_groups, wait, lifetime }));
             }
+        }
+    }
+
+    /// Forbids the local reads of parts with a contended key, which a backup would mostly find dirty.
+    pub fn keep_at_primaries(&self, now: Mono, parts: &mut [PlannedRead]) {
+        for part in parts.iter_mut().filter(|part| part.may_be_local && !self.queues.is_empty()) {
+            part.may_be_local =
+                !part.keys.iter().any(|key| self.is_contended(now, HashedKey::new(part.participant, key)));
         }
     }
 
@@ -268,6 +276,10 @@ impl KeyQueues {
             ensure!(queue.holders.iter().all(is_known), "{key:?} is reserved for a transaction that has ended");
         }
         Ok(())
+    }
+
+    fn is_contended(&self, now: Mono, key: HashedKey) -> bool {
+        self.queues.get(&key).is_some_and(|queue| queue.is_contended(now))
     }
 
     fn queue_mut(&mut self, key: HashedKey) -> &mut Queue {

@@ -57,6 +57,7 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
         seen: session_position(map, &request.session, participant),
         part,
         is_limited: false,
+        may_be_local: false,
     });
     let mut parts: Vec<_> = parts.collect();
     parts.sort_by_key(|planned| planned.participant.group);

@@ -80,6 +80,7 @@ pub(crate) struct ReadPart {
     keys: Vec<Bytes>,
     ranges: Vec<RangeQuery>,
     reservation: Option<Box<Reservation>>,
+    may_be_local: bool,
     /// The versions that the second round checks.
     checks: Vec<ReadCheck>,
     range_checks: Vec<RangeCheck>,
@@ -113,6 +114,7 @@ impl MultiGroupRead {
             keys: read.keys,
             ranges: read.ranges,
             reservation: read.reservation,
+            may_be_local: read.may_be_local,
             ..ReadPart::default()
         };
         let parts = parts.into_iter().map(part).collect();
@@ -193,10 +195,11 @@ impl MultiGroupRead {
 impl ReadPart {
     /// Creates a part that begins with the second round.
     fn validating(planned: PlannedPart) -> Self {
-        let PlannedPart { participant, seen, part, .. } = planned;
+        let PlannedPart { participant, seen, part, may_be_local, .. } = planned;
         Self {
             participant,
             seen,
+            may_be_local,
             checks: part.reads,
             range_checks: part.ranges,
             round: Round::Validate,
@@ -210,6 +213,7 @@ impl ReadPart {
                 begun_at_ms,
                 reads: self.checks.clone(),
                 ranges: self.range_checks.clone(),
+                is_local: self.may_be_local,
             }
         } else {
             TransactionOperation::Read {
@@ -218,6 +222,7 @@ impl ReadPart {
                 keys: self.keys.clone(),
                 ranges: self.ranges.clone(),
                 reservation: self.reservation.clone(),
+                is_local: self.may_be_local,
             }
         }
     }

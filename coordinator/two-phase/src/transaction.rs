@@ -205,7 +205,7 @@ impl Transaction {
     /// missing.
     pub(crate) fn vote_operation(&self, part: usize) -> Option<(Participant, TransactionOperation)> {
         let Plan { id, priority, fingerprint, home, .. } = self.plan;
-        let PlannedPart { participant, seen, part, is_limited } = self.plan.parts.get(part)?.clone();
+        let PlannedPart { participant, seen, part, is_limited, .. } = self.plan.parts.get(part)?.clone();
         if self.is_of_one_group() {
             let request = Transact { id, priority, fingerprint, seen, part };
             return Some((participant, TransactionOperation::Transact(Box::new(request))));

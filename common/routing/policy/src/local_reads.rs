@@ -1,4 +1,4 @@
-//! Decides whether a near backup of a `sync` group gets a linearizable get, which it serves under a read lease.
+//! Decides whether a near backup of a `sync` group gets a linearizable read of keys, under a read lease.
 //!
 //! Such a **local read** has the kind [`RequestKind::LocalRead`](crate::RequestKind::LocalRead), and asks only that
 //! backup. After any failure, the caller sends an ordinary get to the primary. The backup alone decides whether it can
@@ -19,6 +19,12 @@ const SAVING_MIN: Duration = Duration::from_millis(5);
 #[must_use]
 pub fn session_allows(session: Option<&SessionToken>, group: GroupId) -> bool {
     session.is_none_or(|token| token.groups.get(&group).is_some_and(|seen| seen.index > Index::ZERO))
+}
+
+/// Like [`session_allows`], for a request of a transaction. It has an empty token if its client sends none.
+#[must_use]
+pub fn transaction_allows(session: &SessionToken, group: GroupId) -> bool {
+    *session == SessionToken::default() || session_allows(Some(session), group)
 }
 
 /// Returns whether these round-trip times justify a local read. The get of a dirty key takes both, so the backup must

@@ -10,7 +10,7 @@ pub enum RequestKind {
     Read(Level),
     /// A read that only the primary can serve at this level.
     ReadAtPrimary(Level),
-    /// A linearizable get that asks only this backup. See [`local_reads`](crate::local_reads).
+    /// A linearizable read of keys that asks only this backup. See [`local_reads`](crate::local_reads).
     LocalRead(NodeId),
     /// A write.
     Write {

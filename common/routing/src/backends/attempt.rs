@@ -92,9 +92,9 @@ impl Attempt {
 /// Whether this is a get or scan that another replica can serve. The poll of a watch waits on purpose, so its silence
 /// shows no fault.
 fn is_read_at_any_replica(request: &RoutedRequest) -> bool {
-    !request.kind.needs_primary()
-        && matches!(
-            request.operation,
-            Operation::Scan(_) | Operation::Read(ReadRequest { query: Query::Get { .. } | Query::Scan(_), .. })
-        )
+    let is_get_or_scan = matches!(
+        request.operation,
+        Operation::Scan(_) | Operation::Read(ReadRequest { query: Query::Get { .. } | Query::Scan(_), .. })
+    );
+    request.kind.is_local() || (!request.kind.needs_primary() && is_get_or_scan)
 }

@@ -38,6 +38,9 @@ macro_rules! declare_server_config {
                 pub latency_goal: std::time::Duration,
                 /// Maximum number of transactions in flight. Further transactions are rejected as overload.
                 pub transactions_max: u32,
+                /// Whether a backup serves linearizable gets and the key reads of transactions in `sync` keyspaces,
+                /// under a read lease, if it is much nearer than the primary.
+                pub local_reads: bool,
                 /// Memory for the calls, requests and responses of all clients, at least 64 MiB. Default: half of the
                 /// memory of the machine or container, from 64 MiB to 256 MiB.
                 pub memory: Option<$crate::memory::ByteSize>,
@@ -75,6 +78,7 @@ macro_rules! declare_server_config {
                     default_deadline: $crate::timers::DEFAULT_DEADLINE,
                     latency_goal: $crate::metrics::DEFAULT_LATENCY_GOAL,
                     transactions_max: 4_000,
+                    local_reads: true,
                     memory: None,
                     threads: None,
                     max_connection_age: std::time::Duration::from_secs(300),
@@ -99,6 +103,7 @@ macro_rules! declare_server_config {
                     default_deadline: self.default_deadline,
                     latency_goal: self.latency_goal,
                     transactions_max: self.transactions_max,
+                    local_reads: self.local_reads,
                     memory: self.memory,
                     threads: self.threads,
                     max_connection_age: self.max_connection_age,

@@ -62,6 +62,8 @@ crate::declare_metrics! {
             "Longest time without an answer in the last 30 to 60 s. Consecutive failed calls count as one pause.",
         transaction_attempts: HistogramVec[keyspace, mode](ATTEMPT_BUCKETS) =
             "Attempts per committed transaction. More than 20 count as 21.",
+        commit_duration_seconds: HistogramVec[keyspace, mode] =
+            "Latency of the successful commit requests with writes. It omits the reads and earlier attempts.",
         latency_goal_seconds: Gauge = "The setting latency_goal.",
         farthest_zone_round_trip_seconds: Gauge =
             "Shortest round-trip time ever measured to the farthest shard-node. The goal of a call grows with it.",
@@ -219,6 +221,12 @@ impl CallMetrics {
     pub fn record_commit(&self, keyspace: &Keyspace, attempts: u32) {
         let labels = [keyspace.name.as_str(), keyspace.options.mode.name()];
         self.transaction_attempts.with_label_values(&labels).observe(attempts.min(ATTEMPTS_MAX).into());
+    }
+
+    /// Records the latency of a commit request that has written.
+    pub fn record_commit_duration(&self, keyspace: &Keyspace, took: Duration) {
+        let labels = [keyspace.name.as_str(), keyspace.options.mode.name()];
+        self.commit_duration_seconds.with_label_values(&labels).observe(took.as_secs_f64());
     }
 
     /// Creates all series at once. If one appeared with its first failures, `rate()` would miss a short outage.

@@ -41,6 +41,9 @@ crate::declare_metrics! {
         cross_zone_requests_total: IntCounterVec[keyspace, mode, level, operation] =
             "Requests whose last attempt went to a node outside the router's zone. 0 if the router has no zone.",
         errors_total: IntCounterVec[keyspace, mode, cause] = "Requests that failed after the router's retries, by cause.",
+        local_reads_total: IntCounterVec[keyspace, outcome] =
+            "Linearizable gets and reads of transactions sent to a near backup, by outcome: served, or else dirty, \
+             no_lease or failed.",
         served_staleness_seconds: WeightedHistogramVec[keyspace, mode, level](STALENESS_BUCKETS) =
             "Staleness bound of reads, as proved by their receipts, or else infinite.",
     }
@@ -81,6 +84,11 @@ impl RequestMetrics {
     pub fn follow(&self, map: &ClusterMap) {
         self.registry.keep_keyspaces(map.keyspaces().values().map(|keyspace| keyspace.name.as_str()));
         self.series_by_kind.lock().retain(|key, _| key.exists_in(map));
+    }
+
+    /// Counts reads that went to a near backup.
+    pub fn record_local_reads(&self, keyspace: &Keyspace, outcome: &str, reads: u64) {
+        self.local_reads_total.with_label_values(&[keyspace.name.as_str(), outcome]).inc_by(reads);
     }
 
     /// Counts each request of a sample. Returns whether this is the first sample with its labels.

@@ -37,6 +37,8 @@ pub struct PlannedPart {
     pub part: Part,
     /// See [`PrepareRequest::is_limited`].
     pub is_limited: bool,
+    /// Whether a near backup may validate the reads, if the commit needs no prepare here.
+    pub may_be_local: bool,
 }
 
 /// The part of one group in a read.
@@ -53,6 +55,8 @@ pub struct PlannedRead {
     pub ranges: Vec<RangeQuery>,
     /// The contended ones among the keys. [`KeyQueues::add_reservations`](crate::KeyQueues::add_reservations) sets it.
     pub reservation: Option<Box<Reservation>>,
+    /// Whether a near backup may read and validate the keys. See [`TransactionOperation::is_local`].
+    pub may_be_local: bool,
 }
 
 impl PlannedRead {

@@ -26,7 +26,14 @@ fn keys(letters: &str) -> impl Iterator<Item = Bytes> {
 
 fn part(letters: &str) -> PlannedRead {
     let keys = keys(letters).collect();
-    PlannedRead { participant: Participant::default(), seen: None, keys, ranges: Vec::new(), reservation: None }
+    PlannedRead {
+        participant: Participant::default(),
+        seen: None,
+        keys,
+        ranges: Vec::new(),
+        reservation: None,
+        may_be_local: false,
+    }
 }
 
 fn written(letters: &str) -> WrittenKeys {
@@ -41,7 +48,13 @@ fn written(letters: &str) -> WrittenKeys {
         fingerprint: Fingerprint::default(),
         home: Participant::default(),
         home_slot: None,
-        parts: vec![PlannedPart { participant: Participant::default(), seen: None, part, is_limited: false }],
+        parts: vec![PlannedPart {
+            participant: Participant::default(),
+            seen: None,
+            part,
+            is_limited: false,
+            may_be_local: false,
+        }],
     })
 }
 

@@ -210,6 +210,7 @@ impl Script {
             seen: None,
             part,
             is_limited: false,
+            may_be_local: false,
         });
         Ok(Plan {
             id,
@@ -452,6 +453,7 @@ fn reads(words: &[&str]) -> Result<Vec<PlannedRead>, String> {
         keys,
         ranges,
         reservation: None,
+        may_be_local: false,
     });
     Ok(planned.collect())
 }

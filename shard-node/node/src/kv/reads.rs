@@ -118,7 +118,7 @@ impl ReadPath<'_> {
         // The unapplied entries must be checked in the same step as the state.
         let position = if permit.basis == StalenessBasis::ReadLease {
             self.reads.add_work(node, self.replica.mark_dirty_keys());
-            self.replica.position_of_local_read(&read, &result)
+            self.replica.position_of_local_read(&node.io.store, &read, &result)
         } else {
             Some(self.replica.position_of(&result.answer))
         };

@@ -143,6 +143,7 @@ impl Workload {
             keys: vec![key.clone()],
             ranges: Vec::new(),
             reservation: None,
+            may_be_local: false,
         }));
         let read = Input::Read { request: RequestId(self.drawn - 1), id, parts, consistent: false, deadline };
         let Reply::Values { parts, .. } = self.world.coordinate(read)? else { bail!("a read has returned no values") };

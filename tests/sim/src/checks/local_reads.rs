@@ -9,8 +9,10 @@
 //! | session | the first position of a session includes all earlier commits |
 //!
 //! A stale value is visible for only a few milliseconds, so clients rarely meet one. [`probes`] read at these moments.
+//! [`transactions`] applies the same checks to the reads and validations of transactions.
 
 mod probes;
+mod transactions;
 
 use crate::environment::host::Caller;
 use crate::plan::features::Feature;
@@ -22,8 +24,8 @@ use fulcrum_node::event::RequestId;
 use fulcrum_replication::Message;
 use fulcrum_routing_policy::local_reads::is_dirty;
 use fulcrum_types::{
-    Answer, Answered, ConfigVersion, GroupId, GroupRequest, Index, Level, NodeId, Operation, Query, ReadRequest,
-    Receipt, RequestError, StalenessBasis, VersionedValue,
+    Answer, Answered, ConfigVersion, GroupId, GroupRequest, Index, Level, NodeId, Operation, Query, ReadCheck,
+    ReadRequest, Receipt, RequestError, StalenessBasis, VersionedValue,
 };
 use std::collections::BTreeMap;
 
@@ -52,11 +54,13 @@ struct ObservedGroup {
     returned: BTreeMap<Bytes, (Index, Option<VersionedValue>)>,
 }
 
-/// A linearizable get, with the state of its group when it arrived.
+/// A linearizable get or a local step of a transaction, with the state of its group when it arrived.
 struct PendingGet {
     caller: Caller,
     keys: Vec<Bytes>,
     is_local: bool,
+    /// Set for a step of a transaction: the reads that it validates, if any.
+    checks: Option<Vec<ReadCheck>>,
     /// The index in the session's token.
     seen: Option<Index>,
     committed: Index,
@@ -98,27 +102,40 @@ impl PendingGet {
 impl World {
     /// Records what a linearizable get must reflect.
     pub(crate) fn note_get(&mut self, node: NodeId, id: RequestId, caller: Caller, request: &GroupRequest) {
-        if self.plan.has(Feature::LocalReads)
-            && let Operation::Read(read) = &request.operation
-            && let ReadRequest { level: Level::Linearizable, query: Query::Get { keys, .. }, .. } = read
-        {
-            let observed = self.local_reads.group(request.group);
-            let get = PendingGet {
-                caller,
-                keys: keys.clone(),
-                is_local: read.is_local,
-                seen: read.seen.map(|seen| seen.index),
-                committed: observed.committed,
-                changed_in: observed.changed_in,
-                returned: keys.iter().map(|key| observed.returned.get(key).cloned()).collect(),
-            };
-            self.local_reads.gets.insert((node, id), get);
+        if !self.plan.has(Feature::LocalReads) {
+            return;
         }
+        let (keys, seen, is_local, checks) = match &request.operation {
+            Operation::Read(read @ ReadRequest { level: Level::Linearizable, query: Query::Get { keys, .. }, .. }) => {
+                (keys.clone(), read.seen, read.is_local, None)
+            }
+            Operation::Transaction(step) if step.is_local() => {
+                let (keys, seen, checks) = transactions::contents_of(step);
+                (keys, seen, true, Some(checks))
+            }
+            _ => return,
+        };
+
+        let observed = self.local_reads.group(request.group);
+        let get = PendingGet {
+            caller,
+            is_local,
+            checks,
+            seen: seen.map(|seen| seen.index),
+            committed: observed.committed,
+            changed_in: observed.changed_in,
+            returned: keys.iter().map(|key| observed.returned.get(key).cloned()).collect(),
+            keys,
+        };
+        self.local_reads.gets.insert((node, id), get);
     }
 
     /// Checks the response to a linearizable get at the moment its node sends it.
     pub(crate) fn check_get(&mut self, node: NodeId, id: RequestId, result: &Result<Answered, RequestError>) {
         let Some(get) = self.local_reads.gets.remove(&(node, id)) else { return };
+        if get.checks.is_some() {
+            return self.check_local_step(node, &get, result);
+        }
         match result {
             Ok(Answered { answer: Answer::Values(values), receipt }) if receipt.basis == StalenessBasis::ReadLease => {
                 self.count_local_read(&get, receipt, values);
@@ -130,7 +147,7 @@ impl World {
             Ok(Answered { answer: Answer::Values(values), receipt }) if !get.is_local => {
                 let returned = values.iter().map(|value| (receipt.index, value.clone()));
                 self.local_reads.group(receipt.group).returned.extend(get.keys.iter().cloned().zip(returned));
-                self.repeat_at_backup(receipt, get.keys);
+                self.repeat_at_backup(receipt, &get);
             }
             Err(RequestError::NotPrimary { .. }) if get.is_local => self.record.count(Situation::LocalReadWithoutLease),
             Err(error) if get.is_local && is_dirty(error) => self.record.count(Situation::LocalReadOfDirtyKey),

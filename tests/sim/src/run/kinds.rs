@@ -65,7 +65,7 @@ impl Kind {
 fn with_local_reads(seed: u64, options: PlanOptions) -> PlanOptions {
     let options = PlanOptions { workload: Workload::SingleKeys, ..options.with(Feature::LocalReads) };
     match seed % 8 {
-        0 => PlanOptions { workload: Workload::Transactions, ..options },
+        0 | 6 => PlanOptions { workload: Workload::Transactions, ..options },
         1 => PlanOptions { workload: Workload::Applications, ..options },
         2 => PlanOptions { workload: Workload::Splits, ..options },
         // A feature that the caller has forced could exclude changes of the mode.

@@ -166,6 +166,12 @@ pub enum Situation {
     LocalReadAfterModeChange,
     /// Its group had at least five replicas.
     LocalReadInGroupOfFive,
+    /// A backup served a coordinator's read of keys.
+    LocalReadOfTransaction,
+    /// A backup validated keys for a coordinator.
+    LocalValidation,
+    /// A backup with a lease rejected such a read or validation.
+    LocalStepOfDirtyKey,
     /// A backup with a lease rejected a get.
     LocalReadOfDirtyKey,
     /// A backup without a lease rejected a get.

@@ -78,6 +78,10 @@ impl fmt::Display for Summary {
         let seeds = self.coverage.seeds(Situation::LocalRead);
         let of_clients = self.coverage.times(Situation::LocalReadOfClient);
         writeln!(f, "local reads: {reads} in {seeds} seeds, {of_clients} of them by clients")?;
+        let reads = self.coverage.times(Situation::LocalReadOfTransaction);
+        let seeds = self.coverage.seeds(Situation::LocalReadOfTransaction);
+        let validations = self.coverage.times(Situation::LocalValidation);
+        writeln!(f, "local reads of transactions: {reads} in {seeds} seeds, and {validations} validations")?;
         write!(f, "acknowledged writes lost in async keyspaces, all certified: {}", self.lost)
     }
 }

@@ -1,4 +1,4 @@
-//! Routes linearizable gets to near backups, in runs with [`Feature::LocalReads`].
+//! Routes linearizable gets and the key reads of transactions to near backups, in runs with [`Feature::LocalReads`].
 //!
 //! The production policy chooses the backup. It gets no reports of health, so clients keep asking a backup that its
 //! primary has lost. Every third session sends no token, and the others sometimes begin with an empty one.
@@ -54,6 +54,18 @@ pub(crate) fn sends_token(session: usize) -> bool {
     session % 3 != 1
 }
 
+/// Makes a local read an ordinary one. Returns whether it was local.
+pub(crate) fn end_local(operation: &mut Operation) -> bool {
+    match operation {
+        Operation::Read(read) => std::mem::take(&mut read.is_local),
+        Operation::Transaction(step) if step.is_local() => {
+            step.set_local(false);
+            true
+        }
+        _ => false,
+    }
+}
+
 impl World {
     /// Turns a linearizable get into a local read if the policy allows that. Returns its backup.
     pub(crate) fn make_local(
@@ -68,7 +80,24 @@ impl World {
         else {
             return None;
         };
-        if !self.plan.has(Feature::LocalReads) || !session_allows(token, group) {
+        if !session_allows(token, group) {
+            return None;
+        }
+        let backup = self.choose_backup(router, group)?;
+        *is_local = true;
+        Some(backup)
+    }
+
+    /// Keeps a coordinator's read or validation local only if its group has a near backup. Returns that backup.
+    pub(crate) fn keep_local(&mut self, router: Endpoint, group: GroupId, operation: &mut Operation) -> Option<NodeId> {
+        let Operation::Transaction(step) = operation else { return None };
+        let backup = if step.is_local() { self.choose_backup(router, group) } else { None };
+        step.set_local(backup.is_some());
+        backup
+    }
+
+    fn choose_backup(&mut self, router: Endpoint, group: GroupId) -> Option<NodeId> {
+        if !self.plan.has(Feature::LocalReads) {
             return None;
         }
         let map = self.map_at(router);
@@ -79,9 +108,7 @@ impl World {
         let stored = self.metadata.read(group);
         let primary = Primary { node: stored.primary?, epoch: stored.epoch };
         let view = ZonedView { map: &map, primary, router, zones: self.plan.zones.unwrap_or(ASSUMED_ZONES) };
-        let backup = near_backup(&view, group, self.rng.next(), |_| true)?;
-        *is_local = true;
-        Some(backup)
+        near_backup(&view, group, self.rng.next(), |_| true)
     }
 
     /// Sends the first attempt of a session's get to a near backup. Later attempts go to the primary.

@@ -10,6 +10,7 @@ use crate::environment::rng::Rng;
 use crate::environment::time::{MS, Time};
 use crate::run::situations::Situation;
 use crate::workloads::cuts;
+use crate::workloads::local_reads::end_local;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_node::event::Event;
 use fulcrum_routing_policy::{Attempts, Next, Primary, RequestKind, StaticView, has_moved, home_slot};
@@ -123,6 +124,7 @@ impl World {
         let is_resolve = matches!(operation, Operation::Transaction(TransactionOperation::Resolve(_)));
         let backup = match owner {
             Owner::Client(..) => self.make_local(owner.endpoint(), to.group, None, &mut operation),
+            Owner::Coordinator(..) => self.keep_local(owner.endpoint(), to.group, &mut operation),
             _ => None,
         };
         let number = self.open_call(owner, to, operation, timeout);
@@ -322,10 +324,8 @@ impl World {
         let Some(call) = self.group_calls.open.get_mut(&number) else { return };
         let next = call.attempts.after(&call.view, node, error, Duration::from_nanos(self.now - call.began));
 
-        // After a failed local read, a router sends an ordinary get.
-        if let (Next::Fail(_), Operation::Read(read)) = (&next, &mut call.operation)
-            && std::mem::take(&mut read.is_local)
-        {
+        // After a failed local read, a router sends an ordinary one.
+        if matches!(next, Next::Fail(_)) && end_local(&mut call.operation) {
             call.attempts = Attempts::for_operation(call.to.group, &call.operation, number);
             return self.select_node(number);
         }

@@ -56,10 +56,15 @@ impl DirtyKeys {
     }
 
     /// Whether an entry after `applied` may write one of the keys. `last` is the end of the log.
-    pub(super) fn contains_any(&self, keys: &[Bytes], applied: Index, last: LogPosition) -> bool {
+    pub(super) fn contains_any<'a>(
+        &self,
+        keys: impl IntoIterator<Item = &'a Bytes>,
+        applied: Index,
+        last: LogPosition,
+    ) -> bool {
         self.decoded != last
             || self.all_dirty_through > applied
-            || keys.iter().any(|key| self.newest_marks.contains_key(&xxh3_64(key)))
+            || keys.into_iter().any(|key| self.newest_marks.contains_key(&xxh3_64(key)))
     }
 
     /// Whether all decoded entries are applied.

@@ -1,4 +1,5 @@
-//! Decides whether a backup with a read lease may answer a linearizable get (rule "dirty keys").
+//! Decides whether a backup with a read lease may answer a get, or a transaction's read or validation of keys (rule
+//! "dirty keys").
 //!
 //! The lease proves that the log holds every committed entry, but not which of its entries are committed. The applied
 //! value of a key is therefore current only if it stays the same through the end of the log. A key is *dirty* if:
@@ -8,9 +9,12 @@
 //! - its value expires by the time of the last entry.
 
 use super::LocalReplica;
-use crate::kv::requests::{Read, ReadKind, ReadResult};
+use crate::kv::requests::{Read, ReadKind, ReadResult, TransactionRead};
 use bytes::Bytes;
-use fulcrum_types::{Answer, LogPosition, Query, ReplicatedTime, Role, VersionedValue};
+use fulcrum_storage::Store;
+use fulcrum_types::{
+    Answer, LogPosition, Query, ReadCheck, ReplicatedTime, Role, TransactionAnswer, Validation, VersionedValue,
+};
 
 impl LocalReplica {
     /// Marks the keys of the unapplied entries. Returns the work.
@@ -30,10 +34,14 @@ impl LocalReplica {
     }
 
     /// The position for the receipt of a local read that was just evaluated. None if the primary must serve the read.
-    pub(crate) fn position_of_local_read(&self, read: &Read, result: &ReadResult) -> Option<LogPosition> {
-        let ReadKind::Query(Query::Get { keys, .. }) = &read.kind else { return None };
-        let Ok(Answer::Values(values)) = &result.answer else { return None };
-        let is_dirty = !result.intents.is_empty() || self.has_pending_change(&keys[..values.len()], values);
+    pub(crate) fn position_of_local_read(
+        &mut self,
+        store: &Store,
+        read: &Read,
+        result: &ReadResult,
+    ) -> Option<LogPosition> {
+        let is_dirty =
+            !result.intents.is_empty() || self.may_be_outdated(store, &read.kind, result.answer.as_ref().ok()?);
         if is_dirty || self.log.last_status().role != Role::Backup {
             return None;
         }
@@ -45,13 +53,53 @@ impl LocalReplica {
         self.log.history().holds(seen).then_some(position)
     }
 
-    /// Whether an unapplied entry can change the values of these keys.
-    fn has_pending_change(&self, keys: &[Bytes], values: &[Option<VersionedValue>]) -> bool {
+    /// Whether the primary could give another answer.
+    fn may_be_outdated(&mut self, store: &Store, kind: &ReadKind, answer: &Answer) -> bool {
+        match (kind, answer) {
+            (ReadKind::Query(Query::Get { keys, .. }), Answer::Values(values)) => {
+                self.has_pending_write(&keys[..values.len()]) || self.has_pending_expiry(values.iter().flatten())
+            }
+            (
+                ReadKind::Transactional(TransactionRead::Observe { keys, .. }),
+                Answer::Transaction(TransactionAnswer::Observations(found)),
+            ) => {
+                let values = found.observed.iter().flat_map(|observed| &observed.value);
+                self.has_pending_write(keys) || self.has_pending_expiry(values)
+            }
+            (
+                ReadKind::Transactional(TransactionRead::Validate { reads, .. }),
+                Answer::Transaction(TransactionAnswer::Validation(validation)),
+            ) => match validation {
+                Validation::Valid => self.has_pending_change(store, reads),
+                // A read can have returned a value that this backup has not applied yet.
+                Validation::Invalidated { .. } => self.has_pending_write(reads.iter().map(|read| &read.key)),
+                Validation::Intents(_) => true,
+            },
+            // The marks cover only keys, and no transaction records.
+            _ => true,
+        }
+    }
+
+    /// Whether an unapplied entry writes one of these keys.
+    fn has_pending_write<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
         let Some(last) = self.log.unapplied().back() else { return false };
         let Some(dirty) = &self.dirty_keys else { return true };
+        dirty.contains_any(keys, self.applied().index, last.position)
+    }
 
-        let may_expire = values.iter().flatten().any(|value| expires_by(value, last.time));
-        may_expire || dirty.contains_any(keys, self.applied().index, last.position)
+    /// Whether an unapplied entry can let one of these values expire.
+    fn has_pending_expiry<'a>(&self, mut values: impl Iterator<Item = &'a VersionedValue>) -> bool {
+        self.log.unapplied().back().is_some_and(|last| values.any(|value| expires_by(value, last.time)))
+    }
+
+    /// Whether an unapplied entry can invalidate one of these valid reads. A validation returns no values, so the
+    /// expiry comes from the records. The evaluation has just loaded them.
+    fn has_pending_change(&mut self, store: &Store, reads: &[ReadCheck]) -> bool {
+        let Some(time) = self.log.unapplied().back().map(|last| last.time) else { return false };
+        self.has_pending_write(reads.iter().map(|read| &read.key))
+            || reads
+                .iter()
+                .any(|read| read.exists && !self.machine.has_value_at(store, &read.key, time).unwrap_or(false))
     }
 }
 

@@ -60,7 +60,7 @@ pub(crate) struct Read {
     pub(crate) deadline: Mono,
     /// The level that the client asked for.
     pub(crate) level: Level,
-    /// Whether a backup may serve this get under a read lease.
+    /// Whether a backup may serve this read of keys under a read lease.
     pub(crate) is_local: bool,
     /// The newest position that the client's session has seen.
     pub(crate) seen: Option<LogPosition>,

@@ -153,11 +153,12 @@ impl TransactionAdmission<'_> {
 /// Converts a request that needs no log entry to a linearizable read.
 fn read_of(arrival: &Arrival, operation: TransactionOperation) -> Result<Read, RequestError> {
     let seen = if let TransactionOperation::Read { seen, .. } = operation { seen } else { None };
+    let is_local = operation.is_local();
     let wanted = match operation {
         TransactionOperation::Read { begun_at_ms, keys, ranges, .. } => {
             TransactionRead::Observe { begun_at_ms, keys, ranges }
         }
-        TransactionOperation::Validate { begun_at_ms, reads, ranges } => {
+        TransactionOperation::Validate { begun_at_ms, reads, ranges, .. } => {
             TransactionRead::Validate { begun_at_ms, reads, ranges }
         }
         TransactionOperation::LookUp(id) => TransactionRead::LookUp(id, None),
@@ -168,6 +169,7 @@ fn read_of(arrival: &Arrival, operation: TransactionOperation) -> Result<Read, R
 
     let mut read = arrival.read(Level::Linearizable, ReadKind::Transactional(wanted));
     read.seen = seen;
+    read.is_local = is_local;
     Ok(read)
 }
 

@@ -43,7 +43,7 @@ impl LocalReplica {
                 self.check_read_set(node, keys.iter(), ranges.iter().map(|query| &query.range))?;
                 Ok(ranges.iter().try_for_each(validate_range_limit)?)
             }
-            TransactionOperation::Validate { begun_at_ms, reads, ranges } => {
+            TransactionOperation::Validate { begun_at_ms, reads, ranges, .. } => {
                 self.check_begin_time(now, *begun_at_ms)?;
                 self.check_read_set(node, reads.iter().map(|read| &read.key), ranges.iter().map(|check| &check.range))
             }

@@ -1,8 +1,10 @@
 //! Probes are gets that reach a node without the network, at the moments when a local read could be stale.
 //!
-//! - After a commit, a probe reads recently written keys at the primary. A backup then gets the same keys.
+//! - After a commit, a probe reads recently written keys at the primary. A backup then gets the same keys, also as
+//!   a transaction would read and validate them.
 //! - After a change of the configuration, an outdated grant or a stall, a probe reads a key that is never dirty.
 
+use super::PendingGet;
 use crate::environment::host::Caller;
 use crate::environment::metadata::Change;
 use crate::environment::network::Endpoint;
@@ -55,18 +57,21 @@ impl World {
         if let Some(primary) = self.metadata.read(group).primary
             && !keys.is_empty()
         {
-            self.send_probe(group, primary, ReadRequest::new(Level::Linearizable, Query::get(keys)));
+            self.send_probe(group, primary, Operation::Read(ReadRequest::new(Level::Linearizable, Query::get(keys))));
         }
     }
 
     /// Repeats a get that the primary has just answered at another replica, in any mode.
-    pub(super) fn repeat_at_backup(&mut self, receipt: &Receipt, keys: Vec<Bytes>) {
+    pub(super) fn repeat_at_backup(&mut self, receipt: &Receipt, get: &PendingGet) {
         let mut others = self.plan.map.replicas(receipt.group).to_vec();
         others.retain(|node| *node != receipt.replica);
         if self.has_load
             && let Some(backup) = self.rng.pick(&others)
         {
-            self.send_probe(receipt.group, backup, local_get(keys));
+            self.send_probe(receipt.group, backup, local_get(get.keys.clone()));
+            for step in get.as_local_steps(self.hosts[&backup].clock.read(self.now).wall_ms) {
+                self.send_probe(receipt.group, backup, Operation::Transaction(step));
+            }
         }
     }
 
@@ -142,7 +147,7 @@ impl World {
         }
     }
 
-    fn send_probe(&mut self, group: GroupId, node: NodeId, read: ReadRequest) {
+    fn send_probe(&mut self, group: GroupId, node: NodeId, operation: Operation) {
         if self.hosts[&node].node.is_some()
             && let Some(keyspace) = self.plan.map.keyspace_of(group)
         {
@@ -151,13 +156,13 @@ impl World {
                 group,
                 map_version: self.map_at(Endpoint::Node(node)).version(),
                 deadline: Duration::from_secs(5),
-                operation: Operation::Read(read),
+                operation,
             };
             self.submit(node, Caller::Probe, request);
         }
     }
 }
 
-fn local_get(keys: Vec<Bytes>) -> ReadRequest {
-    ReadRequest { is_local: true, ..ReadRequest::new(Level::Linearizable, Query::get(keys)) }
+fn local_get(keys: Vec<Bytes>) -> Operation {
+    Operation::Read(ReadRequest { is_local: true, ..ReadRequest::new(Level::Linearizable, Query::get(keys)) })
 }

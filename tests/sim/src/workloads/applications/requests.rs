@@ -103,8 +103,14 @@ impl ActiveJob {
         for (number, span) in self.job.spans.iter().enumerate().skip(self.reads.len()).take(count) {
             let participant = owner_of(map, workload, span.keys.start);
             let start = workload.name_of(span.keys.start);
-            let empty =
-                PlannedRead { participant, seen: None, keys: Vec::new(), ranges: Vec::new(), reservation: None };
+            let empty = PlannedRead {
+                participant,
+                seen: None,
+                keys: Vec::new(),
+                ranges: Vec::new(),
+                reservation: None,
+                may_be_local: true,
+            };
             let (part, numbers) = groups.entry(participant).or_insert((empty, Vec::new()));
             numbers.push(number);
             if span.is_range {

@@ -14,6 +14,7 @@ use crate::run::situations::Situation;
 use crate::world::group_calls::Owner;
 use crate::world::{SimulationEvent, World};
 use fulcrum_cluster::ClusterMap;
+use fulcrum_routing_policy::local_reads::transaction_allows;
 use fulcrum_two_phase::{
     Coordinate, Effect, HashedKey, Input, InternalAttempts, KeyQueues, Observation, Options, Reply, RequestId, Status,
     Ticket, TwoPhase, plan,
@@ -192,10 +193,14 @@ impl World {
     /// Splits a commit by the groups of the coordinator's map, and passes it to the core.
     fn begin_commit(&mut self, number: usize, request: RequestId, commit: CommitRequest, deadline: Mono) {
         let map = self.map_at(Endpoint::Coordinator(number as u64));
+        let session = commit.session.clone();
         let mut plan = match plan(&map, commit) {
             Ok(plan) => plan,
             Err(error) => return self.answer_client(number, request, Err(error)),
         };
+        for planned in plan.parts.iter_mut().filter(|planned| planned.part.writes.is_empty()) {
+            planned.may_be_local = transaction_allows(&session, planned.participant.group);
+        }
         self.limit_some_commits(&mut plan);
         self.begin_queued_commit(number, request, &plan);
 

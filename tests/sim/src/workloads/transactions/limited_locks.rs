@@ -88,7 +88,14 @@ impl World {
         let mut groups = self.plan.groups.iter().filter_map(|plan| {
             let keys = vec![self.unused_key(plan.group, "locked")?];
             let participant = Participant::new(plan.keyspace, plan.group);
-            Some(PlannedRead { participant, seen: None, keys, ranges: Vec::new(), reservation: None })
+            Some(PlannedRead {
+                participant,
+                seen: None,
+                keys,
+                ranges: Vec::new(),
+                reservation: None,
+                may_be_local: false,
+            })
         });
         let (Some(target), Some(other)) = (groups.next(), groups.next()) else { return };
 

@@ -5,6 +5,7 @@ use crate::plan::{GroupPlan, Plan};
 use bytes::Bytes;
 use fulcrum_checker::bank::Account;
 use fulcrum_checker::{Element, TransactionKey};
+use fulcrum_routing_policy::local_reads::transaction_allows;
 use fulcrum_two_phase::PlannedRead;
 use fulcrum_types::{
     AbortCause, CommitRequest, InKeyspace, Observations, Observed, Participant, Priority, SessionToken, Slot,
@@ -129,6 +130,7 @@ pub fn reads_of(items: &[Item], session: &SessionToken) -> (Vec<PlannedRead>, Ve
         keys: places.iter().map(|index| items[*index].key.key.clone()).collect(),
         ranges: Vec::new(),
         reservation: None,
+        may_be_local: transaction_allows(session, participant.group),
     };
     (groups.iter().map(read).collect(), groups.values().cloned().collect())
 }

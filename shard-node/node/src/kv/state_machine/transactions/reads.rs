@@ -98,6 +98,11 @@ impl StateMachine {
         Ok(Observed { version: writer.map_or(applied, |prepared| prepared.version_before()), value: None })
     }
 
+    /// Whether the applied value of a key exists, and lasts beyond the replicated time `time`.
+    pub fn has_value_at(&mut self, store: &Store, key: &[u8], time: ReplicatedTime) -> Result<bool, StorageError> {
+        Ok(self.values.read_header(store, key)?.live_version(time).is_some())
+    }
+
     /// Whether a key has stayed the same at all times since it was read. The caller must check for intents first.
     pub fn is_key_untouched(&mut self, store: &Store, read: &ReadCheck) -> Result<bool, StorageError> {
         self.values.is_untouched(store, read, self.expiry_clock.now())

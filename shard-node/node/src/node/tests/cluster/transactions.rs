@@ -4,6 +4,7 @@
 mod doubt;
 mod failovers;
 mod intent_reads;
+mod local_reads;
 mod lock_waits;
 mod pauses;
 mod quota;
@@ -269,6 +270,7 @@ fn invalid_transaction_requests_are_rejected_and_take_no_locks() {
             keys: vec![],
             ranges: vec![],
             reservation: None,
+            is_local: false,
         }),
     ];
     for operation in invalid {
@@ -282,6 +284,7 @@ fn invalid_transaction_requests_are_rejected_and_take_no_locks() {
             keys: vec!["a".into()],
             ranges: vec![],
             reservation: None,
+            is_local: false,
         })
     };
     assert_eq!(codes(&mut world, transact(old, part(&[], &[("a", "1")]))), "OUTCOME_EXPIRED");

@@ -292,6 +292,7 @@ fn a_transaction_can_read_a_group_that_was_idle_for_90_seconds() {
             keys,
             ranges: vec![],
             reservation: None,
+            is_local: false,
         })
     };
     let now = world.id(1).begun_at_ms;
@@ -314,6 +315,7 @@ fn validation_reports_intents_before_outdated_reads() {
         keys: vec!["a".into(), "none".into()],
         ranges: vec![],
         reservation: None,
+        is_local: false,
     });
     let read = world.begin(primary, observe.clone());
     let (node, call) = looked_up(&mut world, id);
@@ -326,7 +328,7 @@ fn validation_reports_intents_before_outdated_reads() {
     let reads = vec![check("a", &seen.observed[0]), check("none", &seen.observed[1])];
     let validated = |world: &mut World, reads: &[ReadCheck]| {
         let reads = reads.to_vec();
-        let validate = TransactionOperation::Validate { begun_at_ms, reads, ranges: vec![] };
+        let validate = TransactionOperation::Validate { begun_at_ms, reads, ranges: vec![], is_local: false };
         match answer_of(world.ask(primary, Operation::Transaction(validate))) {
             TransactionAnswer::Validation(validation) => validation,
             other => panic!("{other:?}"),

@@ -11,6 +11,7 @@ fn read_range(id: TransactionId, range: KeyRange, limit: u32) -> Operation {
         keys: vec![],
         ranges,
         reservation: None,
+        is_local: false,
     })
 }
 
@@ -60,7 +61,8 @@ fn an_undecided_intent_in_a_range_delays_only_the_validation() {
     let found = observations(world.reply(read).unwrap());
     assert!(found.met_intents && found.ranges[0].rows.is_empty());
     let (begun_at_ms, ranges) = (id.begun_at_ms, vec![found.ranges[0].check.clone()]);
-    let validate = Operation::Transaction(TransactionOperation::Validate { begun_at_ms, reads: vec![], ranges });
+    let validate =
+        Operation::Transaction(TransactionOperation::Validate { begun_at_ms, reads: vec![], ranges, is_local: false });
     let intents = Validation::Intents(vec![IntentSeen { id, home: elsewhere() }]);
     assert_eq!(answer_of(world.ask(primary, validate.clone())), TransactionAnswer::Validation(intents));
     world.ask(primary, abort(id)).unwrap();

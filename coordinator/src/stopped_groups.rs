@@ -1,0 +1,122 @@
+//! Keeps the outage of a group from locking the keys of other groups (rule "stopped groups").
+//!
+//! A commit across groups sends no prepare while one of them is [stopped](RoutingView::is_stopped). It waits without
+//! locks instead. That is only a hint, on which no outcome depends: a commit that has waited in vain still asks its
+//! home group for the abort, because an earlier request may have committed the same id.
+
+use crate::coordinator::Coordinator;
+use crate::timers::STOPPED_GROUP_WAIT_MAX;
+use fulcrum_routing::RoutingView;
+use fulcrum_two_phase::{Ending, InternalAttempts, Observation, Plan, PlannedRead, Reply, Shape};
+use fulcrum_types::{AbortCause, GroupId, Priority, RequestError, TraceContext};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The pause between two looks at the groups doubles from the first value to the second.
+const PAUSE_FIRST: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(16);
+/// Most time before the deadline that is reserved for the abort.
+const ABORT_RESERVE: Duration = Duration::from_millis(500);
+/// Longest wait of a commit whose client may hold read locks. It still lets the probes correct a wrong hint.
+const WAIT_WITH_READ_LOCKS: Duration = Duration::from_millis(250);
+/// Maximum number of [`BlockedTransactions`].
+const BLOCKED_MAX: usize = 4_096;
+
+/// The youngest transactions that have waited in vain, each with its stopped group.
+///
+/// A client takes read locks after two aborts. Its reads need not name the stopped group, which it may only write.
+#[derive(Default)]
+pub(crate) struct BlockedTransactions(Mutex<BTreeMap<Priority, GroupId>>);
+
+impl BlockedTransactions {
+    fn insert(&self, transaction: Priority, group: GroupId) {
+        let mut blocked = self.0.lock();
+        blocked.insert(transaction, group);
+        if blocked.len() > BLOCKED_MAX {
+            blocked.pop_first();
+        }
+    }
+
+    /// Whether a commit is a later attempt with reads, which this coordinator may have granted read locks. Its earlier
+    /// attempts can have met the stopped group at another one.
+    fn may_hold_locks(&self, plan: &Plan) -> bool {
+        let has_reads =
+            plan.parts.iter().any(|planned| !planned.part.reads.is_empty() || !planned.part.ranges.is_empty());
+        let is_retry = plan.priority.0 != plan.id;
+        has_reads && is_retry && !self.0.lock().contains_key(&plan.priority)
+    }
+
+    /// Whether a read may take read locks. They would block writers in vain if its transaction needs a stopped group.
+    pub(crate) fn may_lock(&self, view: &RoutingView, transaction: Priority, parts: &[PlannedRead]) -> bool {
+        let blocked_by = self.0.lock().get(&transaction).copied();
+        !parts.iter().map(|part| part.participant.group).chain(blocked_by).any(|group| view.is_stopped(group))
+    }
+}
+
+impl Coordinator {
+    /// Returns a stopped group of a commit that would hold locks in other groups.
+    pub(crate) fn stopped_group(&self, plan: &Plan) -> Option<GroupId> {
+        if plan.shape() != Shape::Spanning {
+            return None;
+        }
+        // Each look at a stopped group has its nodes probed, so `find` would correct wrong hints one at a time.
+        let view = self.view();
+        plan.parts.iter().map(|planned| planned.participant.group).filter(|group| view.is_stopped(*group)).min()
+    }
+
+    /// Waits until no group of a commit is stopped, and leaves time for an abort before `until`.
+    ///
+    /// # Errors
+    /// The group that is still stopped.
+    pub(crate) async fn await_groups(&self, plan: &Plan, until: Instant) -> Result<(), GroupId> {
+        let began = Instant::now();
+        let time_left = until.saturating_duration_since(began);
+        let longest = if self.blocked().may_hold_locks(plan) { WAIT_WITH_READ_LOCKS } else { STOPPED_GROUP_WAIT_MAX };
+        let limit = longest.min(time_left - ABORT_RESERVE.min(time_left / 2));
+
+        let mut pause = PAUSE_FIRST;
+        while let Some(group) = self.stopped_group(plan) {
+            if began.elapsed() >= limit {
+                self.blocked().insert(plan.priority, group);
+                return Err(group);
+            }
+            sleep(pause).await;
+            pause = PAUSE_MAX.min(pause * 2);
+        }
+        Ok(())
+    }
+
+    /// Ends a commit that has waited in vain for `group`. Its outcome is unknown if the home group does not answer.
+    pub(crate) async fn abort_unprepared(
+        &self,
+        plan: Plan,
+        group: GroupId,
+        until: Instant,
+        trace: Option<TraceContext>,
+    ) -> Result<Reply, RequestError> {
+        let id = plan.id;
+        let participants = plan.parts.len();
+        let attempts = InternalAttempts::new(plan, Duration::ZERO);
+        let reply = self.abort_client_id(attempts, AbortCause::NotPrepared { group }, until, trace).await;
+
+        let how = match reply {
+            Ok(Reply::Committed { .. }) => Ending::Committed,
+            Err(RequestError::Aborted { cause, .. }) => Ending::Aborted(cause),
+            Err(RequestError::Unknown { .. }) => Ending::Unknown,
+            _ => Ending::Refused,
+        };
+        self.metrics().observe(&Observation::Ended { id, how, participants, rounds: 1, took: Duration::ZERO });
+
+        reply.map_err(|error| match error {
+            RequestError::Unknown { reason } => RequestError::Unknown {
+                reason: format!(
+                    "group {group} accepts no writes (see `fulcrum status`); this request has applied nothing, but an \
+                     earlier one with the same id may have committed; {reason}"
+                ),
+            },
+            error => error,
+        })
+    }
+}
