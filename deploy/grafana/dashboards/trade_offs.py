@@ -64,6 +64,11 @@ def linearizable_latency():
     return union(by_mode.where(WEAK_MODES).constant(NOT_OFFERED), by_mode.where(LINEARIZABLE).latency(0.5))
 
 
+def commit_latency(calls):
+    """Omits the modes without commits in the window, whose quantile is not a number."""
+    return f"({calls.quantile(0.5, 'commit_duration_seconds')} >= 0)"
+
+
 def unexpectedly_lowered():
     lowered = total.at_routers("rate", "lowered_reads_total", 'reason!="distance"')
     always = total.at_routers("rate", "lowered_reads_total", WEAK_MODES, LINEARIZABLE, 'reason="lag"')
@@ -118,13 +123,15 @@ FIRST_SCREEN = [
     ).span(5),
     table(
         "Modes: median latency, availability and consistency",
-        "The calls of the time range. Weak reads have the level bounded, session or eventual. They are stale if they "
+        "The calls of the time range. A commit is the last request of a transaction with writes. "
+        "Weak reads have the level bounded, session or eventual. They are stale if they "
         "missed an acknowledged write, or if their freshness is unknown. Available writes include transactions. Lost "
         "writes cover all zones. Leaderless keyspaces have no failovers: the dashboard Cluster shows their conflicts.",
         in_order_of_modes(MODES_IN_USE),
         {"mode": MODE},
         [
             ("write", by_mode.where(WRITE).latency(0.5), LATENCY),
+            ("commit", union(by_mode.where(WEAK_MODES).constant(NOT_OFFERED), commit_latency(by_mode)), LATENCY),
             ("linearizable read", linearizable_latency(), LATENCY),
             ("weak read", by_mode.where(WEAK_READS).latency(0.5), LATENCY),
             ("writes available", by_mode.where(WRITES).available(), AVAILABLE),
@@ -161,7 +168,7 @@ FIRST_SCREEN = [
 DETAILS = [
     table(
         "Modes and levels",
-        "The calls of the time range, by requested level. Local reads are linearizable gets that a near sync backup "
+        "The calls of the time range, by requested level. Local reads are linearizable reads that a near sync backup "
         "served. Visibility is the p99 of the delay in the slowest keyspace and zone. 99 % of the reads proved the "
         "bound of their staleness. Stale reads count at their achieved level.",
         in_order_of_modes(by_level.per_second()),
@@ -180,6 +187,15 @@ DETAILS = [
             ("lowered", by_level.lowered(by_level.rate("lowered_reads_total")), replace(SHARE, decimals=3)),
         ],
     ).height(19),
+    graph(
+        "Latency of commits, median",
+        "Successful commits with writes, without the reads and earlier attempts of their transactions. The level "
+        "transaction in the table above includes those.",
+        {"{{mode}}": commit_latency(over_time)},
+        "s",
+    )
+    .no_value("No commits measured")
+    .span(24),
     graph(
         "Calls",
         "A batch, a scan and a transaction are one call each. The rate falls if clients reach no router.",

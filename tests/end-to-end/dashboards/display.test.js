@@ -137,6 +137,7 @@ test("the first screen has one row for each mode, with sync first", async () => 
   rows.forEach((row) => assert.match(`${row.write}, ${row["writes available"]}`, /^[\d.]+ [mµ]?s, [\d.]+%/));
   assert.equal(rows[0]["lost writes"], "0 (green)");
   assert.equal(rows[3]["linearizable read"], "not offered");
+  assert.match(`${rows[1].commit}, ${rows[3].commit}`, /^[\d.]+ [mµ]?s, not offered$/);
 });
 
 test("the selected zone limits the calls to those of its routers", async () => {
