@@ -10,7 +10,9 @@ mod probation;
 mod round_trips;
 mod routers;
 mod sick_nodes;
+mod stopped_groups;
 mod table;
+mod transfers;
 mod updates;
 
 use crate::site::{Part, Zone, ms};
