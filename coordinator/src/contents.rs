@@ -5,14 +5,13 @@
 //! For example, a read of the keys a, b and c can become the parts `[a, c]` and `[b]`. [`Positions`] then remembers
 //! that c is key 1 of part 0. For a commit, [`Contents`] derives the same from the cluster map.
 
-use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_range_limit};
+use fulcrum_cluster::key::{validate_key, validate_range_count};
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_cluster::{ClusterMap, Keyspace};
-use fulcrum_two_phase::{PlannedRead, session_position};
+use fulcrum_two_phase::{PlannedRead, plan_range, range_rows, session_position};
 use fulcrum_types::{
-    AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyWrite, NamedKey, Observations,
-    Participant, RangeQuery, RangeRead, RangeRows, Receipt, RequestError, Slot, TransactionRead, TransactionValues,
-    Version,
+    AbortCause, CommitOutcome, CommitRequest, CommittedPart, Direction, GroupId, InKeyspace, KeyWrite, NamedKey,
+    Observations, Participant, Receipt, RequestError, Slot, TransactionRead, TransactionValues, Version,
 };
 use std::collections::BTreeMap;
 
@@ -36,18 +35,6 @@ pub(crate) fn place(map: &ClusterMap, key: &NamedKey) -> Result<(Participant, Sl
     Ok((Participant::new(keyspace.id, keyspace.slots.group_of(slot)), slot))
 }
 
-/// Finds the group of a range read, and builds the request to it.
-fn place_range(map: &ClusterMap, read: &InKeyspace<RangeRead>) -> Result<(Participant, RangeQuery), RequestError> {
-    let keyspace = keyspace_of(map, &read.keyspace)?;
-    let partitioning = keyspace.options.partitioning();
-    partitioning.partition_prefix(&read.what.prefix).ok_or(LimitError::RangeWithoutPartitionKey)?;
-    validate_key(&read.what.prefix)?;
-    let query = read.what.query();
-    validate_range_limit(&query)?;
-    let slot = validate_range(&query.range, partitioning)?;
-    Ok((Participant::new(keyspace.id, keyspace.slots.group_of(slot)), query))
-}
-
 /// The place of a key or a range in a read that is split by group.
 #[derive(Debug)]
 struct Position {
@@ -56,21 +43,29 @@ struct Position {
     index: usize,
 }
 
+/// The places of a range in all its groups.
+#[derive(Debug)]
+struct RangePositions<'a> {
+    keyspace: &'a Keyspace,
+    direction: Direction,
+    groups: Vec<(GroupId, Position)>,
+}
+
 /// The position of each key and range, in the order of the request.
 #[derive(Debug, Default)]
-pub(crate) struct Positions {
+pub(crate) struct Positions<'a> {
     keys: Vec<Position>,
-    ranges: Vec<Position>,
+    ranges: Vec<RangePositions<'a>>,
 }
 
 /// Splits a read by group.
 ///
 /// # Errors
 /// A key or a range cannot take part in a transaction, or the read exceeds a limit.
-pub(crate) fn split_read(
-    map: &ClusterMap,
+pub(crate) fn split_read<'a>(
+    map: &'a ClusterMap,
     read: &TransactionRead,
-) -> Result<(Vec<PlannedRead>, Positions), RequestError> {
+) -> Result<(Vec<PlannedRead>, Positions<'a>), RequestError> {
     let count = read.keys.len();
     if count > MAX_TRANSACTION_KEYS || count + read.ranges.len() == 0 {
         return Err(invalid(format!("the read has {count} keys; the allowed range is 1 to {MAX_TRANSACTION_KEYS}")));
@@ -96,16 +91,20 @@ pub(crate) fn split_read(
         positions.keys.push(Position { part, index: parts[part].keys.len() });
         parts[part].keys.push(key.what.clone());
     }
-    for range in &read.ranges {
-        let (participant, query) = place_range(map, range)?;
-        let part = part_of(&mut parts, participant);
-        positions.ranges.push(Position { part, index: parts[part].ranges.len() });
-        parts[part].ranges.push(query);
+    for (number, range) in read.ranges.iter().enumerate() {
+        let keyspace = keyspace_of(map, &range.keyspace)?;
+        let mut groups = Vec::new();
+        for (participant, planned) in plan_range(keyspace, &range.what, number)? {
+            let part = part_of(&mut parts, participant);
+            groups.push((participant.group, Position { part, index: parts[part].ranges.len() }));
+            parts[part].ranges.push(planned);
+        }
+        positions.ranges.push(RangePositions { keyspace, direction: range.what.direction, groups });
     }
     Ok((parts, positions))
 }
 
-impl Positions {
+impl Positions<'_> {
     /// Returns the groups' results in the order of the request.
     ///
     /// # Errors
@@ -122,9 +121,13 @@ impl Positions {
         }
 
         let mut ranges = Vec::with_capacity(self.ranges.len());
-        for position in &self.ranges {
-            let rows = parts.get_mut(position.part).and_then(|part| part.ranges.get_mut(position.index));
-            ranges.push(RangeRows::from(std::mem::take(rows.ok_or_else(missing_result)?)));
+        for RangePositions { keyspace, direction, groups } in &self.ranges {
+            let mut found = Vec::with_capacity(groups.len());
+            for (group, position) in groups {
+                let rows = parts.get_mut(position.part).and_then(|part| part.ranges.get_mut(position.index));
+                found.push((*group, std::mem::take(rows.ok_or_else(missing_result)?)));
+            }
+            ranges.push(range_rows(keyspace, *direction, found));
         }
         Ok(TransactionValues { observed, ranges, receipts })
     }

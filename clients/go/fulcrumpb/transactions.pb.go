@@ -250,7 +250,7 @@ type TransactionReadRequest struct {
 	Session *SessionToken  `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
 	// Requires all values to come from one moment. This is a complete read-only transaction in one call.
 	Consistent bool `protobuf:"varint,4,opt,name=consistent,proto3" json:"consistent,omitempty"`
-	// At most 16 ranges. Their rows and the values of `keys` have at most 8 MiB together.
+	// At most 16 ranges, with 10,000 rows in all. These rows and the values of `keys` have at most 8 MiB together.
 	Ranges []*RangeRead `protobuf:"bytes,5,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// Id of the first attempt. It determines the age of read locks. Absent means `id`.
 	FirstAttempt  *TransactionId                 `protobuf:"bytes,6,opt,name=first_attempt,json=firstAttempt,proto3" json:"first_attempt,omitempty"`
@@ -338,20 +338,23 @@ func (x *TransactionReadRequest) GetLocking() TransactionReadRequest_Locking {
 	return TransactionReadRequest_LOCKING_UNSPECIFIED
 }
 
-// A range of keys within one partition key.
+// A range of keys. To delete it, read it with `keys_only`, and commit its check with a delete of each row.
 type RangeRead struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// It must contain a whole partition key, such as `order/{1001}/`.
+	// Empty means all keys. With a whole partition key, such as `order/{1001}/`, the range needs only one group. Any
+	// other range makes all groups of the keyspace take part in the commit.
 	Prefix []byte `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// First key. Empty means the beginning of the prefix.
 	Start []byte `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
 	// End of the range, exclusive. Empty means the end of the prefix.
 	End []byte `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
-	// Maximum number of rows, at most 1,024. 0 means all rows, and the read is `INVALID` if there are more than 1,024.
+	// Maximum number of rows. 0 means all rows. A result above a limit is `INVALID`, and is never truncated.
 	Limit uint32 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Returns the keys in descending order.
-	Reverse       bool `protobuf:"varint,6,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	Reverse bool `protobuf:"varint,6,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	// Leaves the values of the rows empty.
+	KeysOnly      bool `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -424,6 +427,13 @@ func (x *RangeRead) GetLimit() uint32 {
 func (x *RangeRead) GetReverse() bool {
 	if x != nil {
 		return x.Reverse
+	}
+	return false
+}
+
+func (x *RangeRead) GetKeysOnly() bool {
+	if x != nil {
+		return x.KeysOnly
 	}
 	return false
 }
@@ -612,7 +622,8 @@ type CommitRequest struct {
 	// Each key may occur only once. The group of the first key is the home group, which records the decision.
 	Writes  []*CommitRequest_KeyWrite `protobuf:"bytes,5,rep,name=writes,proto3" json:"writes,omitempty"`
 	Session *SessionToken             `protobuf:"bytes,6,opt,name=session,proto3" json:"session,omitempty"`
-	// The ranges that the transaction has read. At most 16.
+	// The ranges that the transaction has read. At most 16, with 10,000 rows in all. Equal ranges count once, and
+	// adjacent ones count as one range.
 	Ranges        []*CommitRequest_CheckedRange `protobuf:"bytes,7,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2117,14 +2128,15 @@ const file_fulcrum_v1_transactions_proto_rawDesc = "" +
 	"\aLocking\x12\x17\n" +
 	"\x13LOCKING_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLOCKING_ACQUIRE\x10\x01\x12\x13\n" +
-	"\x0fLOCKING_RELEASE\x10\x02\"\x97\x01\n" +
+	"\x0fLOCKING_RELEASE\x10\x02\"\xb4\x01\n" +
 	"\tRangeRead\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05start\x18\x03 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x04 \x01(\fR\x03end\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x12\x18\n" +
-	"\areverse\x18\x06 \x01(\bR\areverse\"\x92\x01\n" +
+	"\areverse\x18\x06 \x01(\bR\areverse\x12\x1b\n" +
+	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\"\x92\x01\n" +
 	"\tRangeRows\x12-\n" +
 	"\x04rows\x18\x01 \x03(\v2\x19.fulcrum.v1.RangeRows.RowR\x04rows\x12\x14\n" +
 	"\x05check\x18\x02 \x01(\fR\x05check\x1a@\n" +

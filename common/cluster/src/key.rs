@@ -2,12 +2,11 @@
 
 use crate::limits::{
     MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_RANGE_ROWS, MAX_TRANSACTION_BYTES,
-    MAX_TRANSACTION_RANGES, MAX_VALUE_BYTES,
+    MAX_TRANSACTION_KEYS, MAX_TRANSACTION_RANGES, MAX_VALUE_BYTES,
 };
-use crate::partitioning::{Partitioning, slot_of_range};
 use crate::{lock_queue, restore_progress};
 use bytes::Bytes;
-use fulcrum_types::{Condition, KeyRange, Mutation, RangeQuery, RequestError, Slot, WriteOp};
+use fulcrum_types::{Condition, KeyRange, Mutation, RequestError, WriteOp};
 use thiserror::Error;
 
 /// A key, value, write, batch or range that violates a limit.
@@ -40,24 +39,30 @@ pub enum LimitError {
     /// The keys and values of the batch are too large together.
     #[error("the batch has {0} bytes, the limit is {MAX_BATCH_BYTES}; split it")]
     BatchTooLarge(usize),
-    /// A range of a transaction does not lie within one partition key.
-    #[error(
-        "a range in a transaction must lie within one partition key; nothing was applied; use a prefix that contains a \
-         whole partition key, such as `order/{{1001}}/`, or scan outside the transaction"
-    )]
-    RangeWithoutPartitionKey,
     /// The transaction has too many ranges.
-    #[error("the transaction has {0} ranges, the limit is {MAX_TRANSACTION_RANGES}; nothing was applied; split it")]
-    TooManyRanges(usize),
-    /// A range of a transaction has too many rows, or asks for too many.
     #[error(
-        "a range in a transaction returns at most {MAX_RANGE_ROWS} rows; nothing was applied; narrow the range, or set \
-         a limit of at most {MAX_RANGE_ROWS}"
+        "the transaction has {0} ranges, the limit is {MAX_TRANSACTION_RANGES}; nothing was applied; split it, or read \
+         the ranges from a snapshot"
+    )]
+    TooManyRanges(usize),
+    /// The ranges of a transaction have too many rows.
+    #[error(
+        "the ranges of the transaction have more than {MAX_RANGE_ROWS} rows; nothing was applied; narrow them, set a \
+         limit, or read them from a snapshot"
     )]
     TooManyRows,
     /// The result of a transaction's read is too large.
-    #[error("the values exceed the limit of {MAX_TRANSACTION_BYTES} bytes; read fewer keys or rows per request")]
+    #[error(
+        "the values exceed the limit of {MAX_TRANSACTION_BYTES} bytes; read fewer keys or rows per request, or read \
+         them from a snapshot"
+    )]
     ReadTooLarge,
+    /// A transaction that deletes a range has too many keys.
+    #[error(
+        "the transaction deletes a range and has more than {MAX_TRANSACTION_KEYS} keys; nothing was applied; narrow \
+         the range, or use the plain range delete, which is not atomic"
+    )]
+    TooManyDeletes,
 }
 
 impl From<LimitError> for RequestError {
@@ -159,15 +164,12 @@ pub fn validate_keys<K: AsRef<[u8]>>(keys: &[K]) -> Result<(), LimitError> {
     keys.iter().try_for_each(|key| validate_key(key.as_ref()))
 }
 
-/// Checks a range of a transaction, and returns its slot. A bound can be the successor of the longest key.
-pub fn validate_range(range: &KeyRange, partitioning: Partitioning) -> Result<Slot, LimitError> {
-    if let Some(bound) = [&range.start, &range.end].into_iter().find(|bound| bound.len() > MAX_KEY_BYTES + 1) {
-        return Err(LimitError::KeyTooLong(bound.len()));
+/// Checks the bounds of a range of a transaction. A bound can be the successor of the longest key.
+pub fn validate_range(range: &KeyRange) -> Result<(), LimitError> {
+    match [&range.start, &range.end].into_iter().find(|bound| bound.len() > MAX_KEY_BYTES + 1) {
+        Some(bound) => Err(LimitError::KeyTooLong(bound.len())),
+        None => Ok(()),
     }
-    if range.start.is_empty() || range.start > range.end {
-        return Err(LimitError::RangeWithoutPartitionKey);
-    }
-    slot_of_range(range, partitioning).ok_or(LimitError::RangeWithoutPartitionKey)
 }
 
 /// Checks the number of ranges in a transaction.
@@ -178,9 +180,9 @@ pub const fn validate_range_count(ranges: usize) -> Result<(), LimitError> {
     Ok(())
 }
 
-/// Checks the limit of a range read.
-pub const fn validate_range_limit(query: &RangeQuery) -> Result<(), LimitError> {
-    if query.limit as usize > MAX_RANGE_ROWS {
+/// Checks the number of rows in all ranges of a transaction.
+pub const fn validate_range_rows(rows: usize) -> Result<(), LimitError> {
+    if rows > MAX_RANGE_ROWS {
         return Err(LimitError::TooManyRows);
     }
     Ok(())

@@ -31,13 +31,15 @@ pub const MAX_TRANSACTION_KEYS: usize = 1024;
 pub const MAX_TRANSACTION_OPS: usize = 4 * MAX_TRANSACTION_KEYS;
 /// Maximum total size of keys and values in a transaction.
 pub const MAX_TRANSACTION_BYTES: usize = 8 * 1024 * 1024;
-/// Maximum number of ranges that a transaction reads.
+/// Maximum number of ranges that a transaction reads. Equal and adjacent ranges count as one.
 pub const MAX_TRANSACTION_RANGES: usize = 16;
-/// Maximum number of rows in one range of a transaction.
-pub const MAX_RANGE_ROWS: usize = 1024;
-/// Maximum number of groups that a transaction touches. It follows from the other limits, so a split cannot make a
+/// Maximum number of rows in all ranges of a transaction.
+pub const MAX_RANGE_ROWS: usize = 10_000;
+/// Maximum number of rows that a group returns for the ranges of one request.
+pub const MAX_RANGE_PAGE_ROWS: usize = 1024;
+/// Maximum number of groups that a transaction touches. Ranges can reach all groups, so a split cannot make a
 /// transaction exceed it.
-pub const MAX_PARTICIPANTS: usize = MAX_TRANSACTION_KEYS + MAX_TRANSACTION_RANGES;
+pub const MAX_PARTICIPANTS: usize = MAX_CLUSTER_GROUPS;
 /// Maximum time from the start of a transaction attempt to its decision. An attempt starts before its first read.
 /// Each group checks this limit against its own replicated time.
 pub const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(30);

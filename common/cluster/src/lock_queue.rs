@@ -50,6 +50,13 @@ pub fn is_hidden(key: &[u8], range: &KeyRange) -> bool {
     is_entry(key) && !(is_entry(&range.start) && is_entry(&range.end))
 }
 
+/// Returns the parts of a range that lie below and above the reserved prefix, in ascending order.
+pub fn outside_reserved(range: &KeyRange) -> impl DoubleEndedIterator<Item = KeyRange> + use<> {
+    let KeyRange { start, end } = KeyRange::prefix(RESERVED);
+    let sides = [KeyRange::new(Bytes::new(), start), KeyRange::new(end, Bytes::new())];
+    sides.map(|side| side.intersect(range.clone())).into_iter().filter(|part| !part.is_empty())
+}
+
 /// Returns the prefix of the queue's keys for the lock `key`. It has at most 32 bytes, whatever the length of `key`.
 ///
 /// The lock's own partition key can be too long, and can contain braces. This function therefore searches for a short

@@ -90,7 +90,7 @@ pub use operation::{
 };
 pub use query::{ChangesQuery, Query, ScanQuery};
 pub use range::{Direction, KeyRange};
-pub use range_read::{ObservedRange, RangeCheck, RangeQuery, RangeRead, RangeRows};
+pub use range_read::{ObservedRange, RangeCheck, RangeQuery, RangeRead, RangeRows, RangeToken, RowDigest};
 pub use receipt::{LoweredBy, QuorumReceipt, Receipt, Role, StalenessBasis};
 pub use release::{ClusterVersion, Release, UnsupportedVersion};
 pub use right::Right;

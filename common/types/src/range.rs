@@ -13,6 +13,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
+use std::ops::Bound;
 
 /// The order in which a scan reads keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,6 +136,13 @@ impl KeyRange {
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         &self.start[..] <= key && (self.end.is_empty() || key < &self.end[..])
+    }
+
+    /// The bounds for `range` of a sorted map. The end never lies below the start, for which that method panics.
+    #[must_use]
+    pub fn bounds(&self) -> (Bound<&Bytes>, Bound<&Bytes>) {
+        let Self { start, end } = self;
+        (Bound::Included(start), if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end.max(start)) })
     }
 
     /// Whether no key is in the range.

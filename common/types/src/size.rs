@@ -69,7 +69,7 @@ fn range_bytes(range: &KeyRange) -> usize {
 /// The size of what a transaction asks of one group.
 fn part_bytes(part: &Part) -> usize {
     list_bytes(&part.reads, |read| read.key.len())
-        + list_bytes(&part.ranges, |check| range_bytes(&check.range))
+        + list_bytes(&part.ranges, |check| range_bytes(&check.range) + check.slots.as_bytes().len())
         + list_bytes(&part.conditions, |check| check.key.len() + condition_bytes(&check.condition))
         + list_bytes(&part.writes, |write| write.key.len() + mutation_bytes(&write.mutation))
 }
@@ -121,7 +121,7 @@ impl Answer {
             Answer::Transaction(TransactionAnswer::Observations(found)) => {
                 list_bytes(&found.observed, |observed| value_bytes(observed.value.as_ref()))
                     + list_bytes(&found.ranges, |range| {
-                        range_bytes(&range.check.range) + list_bytes(&range.rows, row_bytes)
+                        range_bytes(&range.covered) + list_bytes(&range.rows, row_bytes)
                     })
             }
             _ => 0,

@@ -59,7 +59,10 @@ impl<'a> Measurement<'a> {
                 measurement.add(map, &key.keyspace, Some(&key.what));
             }
             for range in &read.ranges {
-                measurement.add(map, &range.keyspace, Some(&range.what.prefix));
+                // Only a range within one partition key counts for a group.
+                let keys = range.what.range();
+                let slot = map.keyspace_by_name(&range.keyspace).and_then(|keyspace| keyspace.slot_of_range(&keys));
+                measurement.add(map, &range.keyspace, slot.map(|_| &keys.start[..]));
             }
         }
         measurement

@@ -10,7 +10,7 @@ pub use effect::{Effect, Ending, Observation, Phase, Reply};
 pub use input::{CallId, Input, RequestId};
 pub use options::Options;
 pub(crate) use plan::TransactionKey;
-pub use plan::{Plan, PlannedPart, PlannedRead, Shape};
+pub use plan::{Plan, PlannedPart, PlannedRange, PlannedRead, Shape};
 pub use status::Status;
 
 use fulcrum_types::Mono;

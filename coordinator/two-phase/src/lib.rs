@@ -46,5 +46,5 @@ pub use contract::*;
 pub use core::TwoPhase;
 pub use internal_attempts::{AfterAttempt, InternalAttempts, unknown_outcome};
 pub use key_queues::{HashedKey, KeyQueues, Ticket, WrittenKeys};
-pub use planning::{plan, session_position};
+pub use planning::{plan, plan_range, range_rows, session_position};
 pub use responses::is_final;

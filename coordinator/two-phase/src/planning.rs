@@ -4,17 +4,25 @@
 //! conditions and writes. Groups use it to tell a retry from another transaction with the same id. Every coordinator
 //! must therefore compute the same hash, whichever groups own the keys.
 
+mod ranges;
+
+pub use ranges::{plan_range, range_rows};
+
 use crate::{Plan, PlannedPart};
 use bytes::Bytes;
-use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_value};
+use fulcrum_cluster::key::{LimitError, validate_key, validate_value};
 use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
 use fulcrum_cluster::{ClusterMap, Keyspace, lock_queue};
 use fulcrum_types::{
     CommitRequest, Condition, Fingerprint, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, LogPosition, Mutation, Part,
-    Participant, RangeCheck, ReadCheck, RequestError, SessionToken, Slot, codec,
+    Participant, ReadCheck, RequestError, SessionToken, Slot, codec,
 };
+use ranges::CheckedRanges;
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::Xxh3;
+
+/// Maximum number of different range reads in a commit. It limits the work of joining pages.
+const MAX_RANGE_READS: usize = 4_096;
 
 /// Splits a transaction by group.
 ///
@@ -22,8 +30,11 @@ use xxhash_rust::xxh3::Xxh3;
 /// A keyspace is unknown or `async`, a key is written twice, or a limit is exceeded. No request has been sent to any
 /// group.
 pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestError> {
-    validate_range_count(request.ranges.len())?;
     let operations = request.reads.len() + request.conditions.len() + request.writes.len();
+    let deletes = request.writes.iter().filter(|write| write.what.mutation == Mutation::Delete).count();
+    if !request.ranges.is_empty() && deletes > MAX_TRANSACTION_KEYS {
+        return Err(LimitError::TooManyDeletes.into());
+    }
     check_limit(operations, MAX_TRANSACTION_OPS, "reads, conditions and writes")?;
 
     // The order of the items is part of the fingerprint.
@@ -31,9 +42,7 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
     for InKeyspace { keyspace, what } in request.reads {
         builder.add_read(&keyspace, what)?;
     }
-    for InKeyspace { keyspace, what } in request.ranges {
-        builder.add_range(&keyspace, &what)?;
-    }
+    builder.add_ranges(request.ranges.into_iter().collect())?;
     for InKeyspace { keyspace, what } in request.conditions {
         builder.add_condition(&keyspace, what)?;
     }
@@ -132,19 +141,18 @@ impl<'a> PlanBuilder<'a> {
         Ok(())
     }
 
-    /// Adds a range check. The client can have forged it, so it must pass the checks of a range read again.
-    fn add_range(&mut self, keyspace: &str, encoded: &[u8]) -> Result<(), RequestError> {
-        let keyspace = self.begin_item(keyspace, tag::RANGE)?;
-        let check: RangeCheck = codec::decode_versioned(encoded).map_err(|error| {
-            invalid(format!(
-                "cannot decode a range check ({error}); nothing was applied; send it as the read returned it"
-            ))
-        })?;
-        let slot = validate_range(&check.range, keyspace.options.partitioning())?;
-
-        self.hash_and_count(encoded);
-        let participant = Participant::new(keyspace.id, keyspace.slots.group_of(slot));
-        self.parts.entry(participant).or_default().ranges.push(check);
+    /// Adds a check of each range to the parts of all its groups.
+    fn add_ranges(&mut self, tokens: BTreeSet<InKeyspace<Bytes>>) -> Result<(), RequestError> {
+        check_limit(tokens.len(), MAX_RANGE_READS, "different range reads")?;
+        let mut ranges = CheckedRanges::default();
+        for InKeyspace { keyspace, what: token } in tokens {
+            ranges.add(self.begin_item(&keyspace, tag::RANGE)?, &token)?;
+            self.hash_number(token.len() as u64);
+            self.hash.update(&token);
+        }
+        for (participant, check) in ranges.into_checks()? {
+            self.parts.entry(participant).or_default().ranges.push(check);
+        }
         Ok(())
     }
 
@@ -259,9 +267,19 @@ impl<'a> PlanBuilder<'a> {
     }
 
     fn check_size(&self) -> Result<(), RequestError> {
-        check_limit(self.parts.values().map(distinct_keys).sum(), MAX_TRANSACTION_KEYS, "keys")?;
+        let keys = self.parts.values().map(distinct_keys).sum();
+        if keys > MAX_TRANSACTION_KEYS && self.parts.values().any(deletes_in_range) {
+            return Err(LimitError::TooManyDeletes.into());
+        }
+        check_limit(keys, MAX_TRANSACTION_KEYS, "keys")?;
         check_limit(self.bytes, MAX_TRANSACTION_BYTES, "bytes of keys and values")
     }
+}
+
+/// Whether a part deletes a key of a range that it has read.
+fn deletes_in_range(part: &Part) -> bool {
+    let mut deletes = part.writes.iter().filter(|write| write.mutation == Mutation::Delete);
+    deletes.any(|write| part.ranges.iter().any(|check| check.range.contains(&write.key)))
 }
 
 /// Counts each key of a part once, even if the transaction reads, tests and writes it.
@@ -291,7 +309,7 @@ mod tests {
     use crate::Shape;
     use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
     use fulcrum_test_support::encodings::Encodings;
-    use fulcrum_types::{ErrorAction, KeyRange, Mode, NodeId, TransactionId, Version};
+    use fulcrum_types::{ErrorAction, GroupId, KeyRange, Mode, NodeId, RangeToken, TransactionId, Version};
 
     fn map() -> ClusterMap {
         let mut map = ClusterMap::new(ClusterId::of_number(1));
@@ -391,10 +409,11 @@ mod tests {
         assert_eq!(BTreeSet::from(fingerprints).len(), 4);
     }
 
-    fn ranges(ranges: &[KeyRange], digest: u128) -> CommitRequest {
-        let check = |range: &KeyRange| RangeCheck { range: range.clone(), since: Version(1), digest };
-        let named = |check| InKeyspace { keyspace: "orders".into(), what: codec::encode_versioned(&check) };
-        CommitRequest { ranges: ranges.iter().map(check).map(named).collect(), ..CommitRequest::default() }
+    fn ranges(ranges: &[KeyRange], since: u64) -> CommitRequest {
+        let since = BTreeMap::from([(GroupId(1), Version(since))]);
+        let token = |range: &KeyRange| RangeToken { range: range.clone(), since: since.clone(), ..Default::default() };
+        let named = |token| InKeyspace { keyspace: "orders".into(), what: codec::encode_versioned(&token) };
+        CommitRequest { ranges: ranges.iter().map(token).map(named).collect(), ..CommitRequest::default() }
     }
 
     /// A client may retry a commit at a coordinator of another release.
@@ -430,7 +449,7 @@ mod tests {
     #[test]
     fn a_range_check_goes_to_the_group_of_its_partition_key_and_changes_the_fingerprint() {
         let map = map();
-        let [one, other] = [1, 2].map(|digest| plan(&map, ranges(&[KeyRange::prefix(b"a/{b}/")], digest)).unwrap());
+        let [one, other] = [1, 2].map(|since| plan(&map, ranges(&[KeyRange::prefix(b"a/{b}/")], since)).unwrap());
         assert_eq!(one.parts[0].participant.group, map.keyspace_by_name("orders").unwrap().group_of(b"{b}"));
         assert_eq!((one.shape(), one.parts[0].part.ranges.len()), (Shape::ReadOnly, 1));
         assert_ne!(one.fingerprint, other.fingerprint);
@@ -440,11 +459,9 @@ mod tests {
     fn forged_range_checks_are_rejected() {
         let map = map();
         let reason = |request| plan(&map, request).unwrap_err().to_string();
-        for (start, end) in [("", ""), ("", "\0"), ("{a}", ""), ("{a}", "{b}"), ("a", "b"), ("{a}2", "{a}1")] {
-            assert!(reason(ranges(&[KeyRange::new(start, end)], 0)).contains("one partition key"), "{start}..{end}");
-        }
         assert!(reason(ranges(&[KeyRange::new("{a}", "{a}".repeat(2000))], 0)).contains("6000 bytes"));
-        assert!(reason(ranges(&vec![KeyRange::prefix(b"{a}"); 17], 0)).contains("17 ranges"));
+        let many = Vec::from_iter((0..17).map(|number| KeyRange::prefix(format!("{number}/").as_bytes())));
+        assert!(reason(ranges(&many, 0)).contains("17 ranges"));
         let mut damaged = ranges(&[KeyRange::prefix(b"{a}")], 0);
         damaged.ranges[0].what.truncate(5);
         assert!(reason(damaged).contains("cannot decode a range check"));

@@ -5,23 +5,28 @@
 //! were current at the moment when the second round began.
 //!
 //! If a value has changed, a read request starts over, and a commit request is aborted. If the validation finds an
-//! intent, [`intents`] resolves it and repeats the validation.
+//! intent, [`intents`] resolves it and repeats the validation. The first round of [`ranges`] can take several pages.
 //!
 //! An *intent* is a prepared write of a transaction. A read has one *part* for each group, and `index` selects a part.
 //! A read *starves* if its validation fails too often. It is then aborted, so that its caller can take read locks.
 
 mod intents;
+mod ranges;
 
 use crate::context::Context;
-use crate::contract::{CallId, Ending, Observation, Phase, Plan, PlannedPart, PlannedRead, Reply, RequestId};
+use crate::contract::{
+    CallId, Ending, Observation, Phase, Plan, PlannedPart, PlannedRange, PlannedRead, Reply, RequestId,
+};
 use crate::outbox::PendingCall;
 use crate::responses::{GroupResponse, is_final, record_retry_reason, unexpected_response};
 use crate::timers::{Timer, Wait};
 use bytes::Bytes;
+use fulcrum_cluster::key::LimitError;
 use fulcrum_types::{
-    AbortCause, GroupId, LogPosition, Mono, Observations, Participant, RangeCheck, RangeQuery, ReadCheck, Receipt,
-    RequestError, Reservation, TransactionAnswer, TransactionId, TransactionOperation, Validation,
+    AbortCause, GroupId, LogPosition, Mono, Observations, Participant, RangeCheck, ReadCheck, Receipt, RequestError,
+    Reservation, TransactionAnswer, TransactionId, TransactionOperation, Validation,
 };
+use ranges::RangeMerge;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A request ends as `Aborted` after this many failed validations, so that its caller can lock the keys.
@@ -33,6 +38,8 @@ pub(crate) struct MultiGroupRead {
     id: TransactionId,
     purpose: Purpose,
     pub(crate) parts: Vec<ReadPart>,
+    /// The ranges whose first round is incomplete, by their numbers.
+    ranges: BTreeMap<usize, RangeMerge>,
     /// How many times the read has restarted.
     restarts: u32,
     began: Mono,
@@ -78,7 +85,11 @@ pub(crate) struct ReadPart {
     participant: Participant,
     seen: Option<LogPosition>,
     keys: Vec<Bytes>,
-    ranges: Vec<RangeQuery>,
+    ranges: Vec<PlannedRange>,
+    /// The pages of `ranges` that the current call asks for.
+    pages: Vec<PlannedRange>,
+    /// How many responses the group has given in the first round. Only the first one has the values of `keys`.
+    responses: u32,
     reservation: Option<Box<Reservation>>,
     /// The versions that the second round checks.
     checks: Vec<ReadCheck>,
@@ -91,7 +102,7 @@ pub(crate) struct ReadPart {
     pub(crate) wait: Wait,
     /// What keeps the group from completing the round. The client receives it if the deadline passes.
     obstacle: Option<RequestError>,
-    /// Size of `values`.
+    /// Size of the values of `keys`.
     bytes: usize,
 
     // The intents that block the validation.
@@ -139,15 +150,31 @@ impl MultiGroupRead {
     }
 
     fn new(id: TransactionId, purpose: Purpose, parts: Vec<ReadPart>, now: Mono) -> Self {
-        Self { id, purpose, parts, restarts: 0, began: now, validation_began: now, refused_by: None }
+        Self {
+            id,
+            purpose,
+            parts,
+            ranges: BTreeMap::new(),
+            restarts: 0,
+            began: now,
+            validation_began: now,
+            refused_by: None,
+        }
     }
 
-    fn begin_round(&mut self, round: Round) {
+    fn begin_round(&mut self, round: Round, bytes_max: usize) {
         for part in &mut self.parts {
-            part.round = round;
-            part.is_done = false;
-            part.obstacle = None;
+            part.begin_round(round);
         }
+        if round == Round::Read {
+            self.begin_ranges();
+            self.plan_pages(bytes_max);
+        }
+    }
+
+    /// The size of the values of all keys that are known so far.
+    fn key_bytes(&self) -> usize {
+        self.parts.iter().map(|part| part.bytes).sum()
     }
 
     /// Returns whether one more failed validation of a part reaches the limit.
@@ -180,11 +207,11 @@ impl MultiGroupRead {
     }
 
     /// Returns whether the read needs no second round. This holds if consistency was not requested, or if a single
-    /// group answered without finding intents.
+    /// group answered in one response, without finding intents.
     fn needs_one_round(&self) -> bool {
         match (&self.purpose, self.parts.as_slice()) {
             (Purpose::Values { consistent: false }, _) => true,
-            (Purpose::Values { .. }, [only]) => !only.values.met_intents,
+            (Purpose::Values { .. }, [only]) => !only.values.met_intents && only.responses == 1,
             _ => false,
         }
     }
@@ -215,32 +242,50 @@ impl ReadPart {
             TransactionOperation::Read {
                 begun_at_ms,
                 seen: self.seen,
-                keys: self.keys.clone(),
-                ranges: self.ranges.clone(),
-                reservation: self.reservation.clone(),
+                keys: self.unread_keys().to_vec(),
+                ranges: self.pages.iter().map(|page| page.query.clone()).collect(),
+                reservation: if self.responses == 0 { self.reservation.clone() } else { None },
             }
         }
+    }
+
+    fn unread_keys(&self) -> &[Bytes] {
+        if self.responses == 0 { &self.keys } else { &[] }
     }
 
     /// Returns whether the part waits for values, and these have one result for each key and range.
     fn expects(&self, values: &Observations) -> bool {
         self.round == Round::Read
-            && values.observed.len() == self.keys.len()
-            && values.ranges.len() == self.ranges.len()
+            && values.observed.len() == self.unread_keys().len()
+            && values.ranges.len() == self.pages.len()
     }
 
-    /// Completes the first round, and derives the checks of the second.
+    /// Records a response of the first round, without its pages.
     fn record_values(&mut self, values: Observations, receipt: Receipt) {
-        self.checks = self.keys.iter().zip(&values.observed).map(|(key, seen)| seen.check(key.clone())).collect();
-        self.range_checks = values.ranges.iter().map(|range| range.check.clone()).collect();
-
-        let found = values.observed.iter().flat_map(|observed| &observed.value).map(|found| found.value.len());
-        let rows = values.ranges.iter().flat_map(|range| &range.rows).map(|(key, row)| key.len() + row.value.len());
-        self.bytes = found.chain(rows).sum();
-
-        self.values = values;
+        if self.responses == 0 {
+            self.bytes =
+                values.observed.iter().flat_map(|observed| &observed.value).map(|found| found.value.len()).sum();
+            self.values = values;
+        }
+        self.responses += 1;
         self.receipt = Some(receipt);
         self.is_done = true;
+    }
+
+    /// The first round forgets earlier values. The second derives its checks from them.
+    fn begin_round(&mut self, round: Round) {
+        self.round = round;
+        self.is_done = false;
+        self.obstacle = None;
+        if round == Round::Read {
+            self.responses = 0;
+            self.bytes = 0;
+            return;
+        }
+
+        let Observations { observed, ranges, .. } = &self.values;
+        self.checks = self.keys.iter().zip(observed).map(|(key, seen)| seen.check(key.clone())).collect();
+        self.range_checks = self.ranges.iter().zip(ranges).map(|(whole, seen)| seen.check(whole.query.slots)).collect();
     }
 }
 
@@ -251,7 +296,10 @@ pub(crate) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    pub(crate) fn begin_read(&mut self, request: RequestId, read: MultiGroupRead) {
+    pub(crate) fn begin_read(&mut self, request: RequestId, mut read: MultiGroupRead) {
+        if matches!(read.purpose, Purpose::Values { .. }) {
+            read.begin_round(Round::Read, self.context.options.read_bytes_max);
+        }
         self.reads.insert(request, read);
         self.call_all_parts(request);
         self.end_round_if_complete(request);
@@ -282,10 +330,11 @@ impl Reader<'_> {
 
         // The answer must fit the round. Anything else is retried, unless its error is final.
         match result {
-            Ok((TransactionAnswer::Observations(values), receipt)) if part.expects(&values) => {
+            Ok((TransactionAnswer::Observations(mut values), receipt)) if part.expects(&values) => {
+                let pages = std::mem::take(&mut values.ranges);
                 part.record_values(values, receipt);
-                self.end_if_too_large(request);
-                self.end_round_if_complete(request);
+                read.add_pages(index, pages, self.context.options.read_bytes_max);
+                self.continue_first_round(request);
             }
             Ok((TransactionAnswer::Validation(validation), receipt)) if part.round == Round::Validate => {
                 match validation {
@@ -335,20 +384,40 @@ impl Reader<'_> {
             self.end_read(request, response, Ending::Committed);
         } else {
             read.validation_began = self.context.now;
-            read.begin_round(Round::Validate);
+            read.begin_round(Round::Validate, self.context.options.read_bytes_max);
             self.call_all_parts(request);
         }
     }
 
-    /// Ends a read whose values exceed the limit. Waiting for all groups could gather 1 GiB.
-    fn end_if_too_large(&mut self, request: RequestId) {
-        let Some(read) = self.reads.get(&request) else { return };
-        let bytes: usize = read.parts.iter().filter(|part| part.is_done).map(|part| part.bytes).sum();
+    /// Asks for the next pages once all groups have answered, or ends the first round. Ends a read that is too large.
+    fn continue_first_round(&mut self, request: RequestId) {
+        let Some(read) = self.reads.get_mut(&request) else { return };
         let limit = self.context.options.read_bytes_max;
-        if bytes > limit {
-            let reason = format!("the values exceed the limit of {limit} bytes; read fewer keys or rows per request");
-            self.end_read(request, Err(RequestError::Invalid { reason }), Ending::Refused);
+
+        // Waiting for all groups could gather 1 GiB. Smaller rows of other groups can still replace the known ones.
+        if read.key_bytes() > limit || read.range_bytes() / 2 > limit {
+            return self.refuse_read(request, LimitError::ReadTooLarge);
         }
+        if !read.parts.iter().all(|part| part.is_done) {
+            return;
+        }
+
+        read.plan_pages(limit);
+        let unfinished = Vec::from_iter((0..read.parts.len()).filter(|index| !read.parts[*index].is_done));
+        if !unfinished.is_empty() {
+            return unfinished.into_iter().for_each(|index| self.call_read(request, index));
+        }
+        if read.key_bytes() + read.range_bytes() > limit {
+            return self.refuse_read(request, LimitError::ReadTooLarge);
+        }
+        match read.finish_ranges() {
+            Ok(()) => self.end_round_if_complete(request),
+            Err(error) => self.refuse_read(request, error),
+        }
+    }
+
+    fn refuse_read(&mut self, request: RequestId, error: LimitError) {
+        self.end_read(request, Err(error.into()), Ending::Refused);
     }
 
     /// Handles a failed validation: a value has changed, so the reads do not form a consistent snapshot.
@@ -363,7 +432,7 @@ impl Reader<'_> {
         read.restarts += 1;
         self.context.outbox.observe(Observation::ReadRestarted { times: read.restarts });
         read.cancel_waits(request, self.context);
-        read.begin_round(Round::Read);
+        read.begin_round(Round::Read, self.context.options.read_bytes_max);
         if read.restarts == 1 {
             return self.call_all_parts(request);
         }

@@ -258,7 +258,7 @@ async fn at_the_router_only(calls: &TokenClients, read: Option<&str>, write: Opt
     let ranges = vec![v1::RangeRead { keyspace: "a".into(), prefix: "{p}".into(), ..Default::default() }];
     let rows = v1::TransactionReadRequest { id: Some(attempt().into()), ranges, ..Default::default() };
     assert_eq!(needs(transactions.read(rows).await).as_deref(), read);
-    let check = fulcrum_types::RangeCheck { range: fulcrum_types::KeyRange::prefix(b"{p}"), ..Default::default() };
+    let check = fulcrum_types::RangeToken { range: fulcrum_types::KeyRange::prefix(b"{p}"), ..Default::default() };
     let check = fulcrum_types::codec::encode_versioned(&check);
     let ranges = vec![v1::commit_request::CheckedRange { keyspace: "a".into(), check }];
     let checks = v1::CommitRequest { ranges, ..commit(attempt(), &[], &[]) };

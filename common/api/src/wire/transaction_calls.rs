@@ -53,17 +53,17 @@ impl From<v1::KeyRef> for NamedKey {
 
 impl From<InKeyspace<RangeRead>> for v1::RangeRead {
     fn from(InKeyspace { keyspace, what }: InKeyspace<RangeRead>) -> Self {
-        let RangeRead { prefix, within: KeyRange { start, end }, direction, limit } = what;
-        Self { keyspace, prefix, start, end, limit, reverse: direction == Direction::Reverse }
+        let RangeRead { prefix, within: KeyRange { start, end }, direction, limit, keys_only } = what;
+        Self { keyspace, prefix, start, end, limit, reverse: direction == Direction::Reverse, keys_only }
     }
 }
 
 impl From<v1::RangeRead> for InKeyspace<RangeRead> {
     fn from(wire: v1::RangeRead) -> Self {
-        let v1::RangeRead { keyspace, prefix, start, end, limit, reverse } = wire;
+        let v1::RangeRead { keyspace, prefix, start, end, limit, reverse, keys_only } = wire;
         let within = KeyRange { start, end };
         let direction = Direction::reverse_if(reverse);
-        Self { keyspace, what: RangeRead { prefix, within, direction, limit } }
+        Self { keyspace, what: RangeRead { prefix, within, direction, limit, keys_only } }
     }
 }
 
@@ -516,6 +516,7 @@ mod tests {
                 within: KeyRange::new("a", "b"),
                 direction: Direction::Reverse,
                 limit: 3,
+                keys_only: true,
             })],
             consistent: true,
             first_attempt: Some(attempt(0)),

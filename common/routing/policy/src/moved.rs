@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
-use fulcrum_types::{GroupId, Operation, Part, Participant, Query, ReadRequest, Slot, TransactionOperation};
+use fulcrum_types::{GroupId, Operation, Part, Participant, Query, ReadRequest, Slot, SlotSet, TransactionOperation};
 
 /// Returns whether `map` assigns a slot of `operation` to another group than `to`. A retry there cannot succeed.
 #[must_use]
@@ -54,11 +54,19 @@ impl Target<'_> {
         self.lacks_slot(self.keyspace.slot_of(key))
     }
 
+    fn lacks_slots(&self, slots: &SlotSet) -> bool {
+        !slots.is_subset(&self.keyspace.slots.set_of(self.group))
+    }
+
+    fn lacks_slot_of_part(&self, part: &Part) -> bool {
+        keys_of(part).any(|key| self.lacks_key(key)) || part.ranges.iter().any(|check| self.lacks_slots(&check.slots))
+    }
+
     fn lacks_slot_of_read(&self, read: &ReadRequest) -> bool {
         let slots = &self.keyspace.slots;
         match (&read.query, read.slots.as_deref()) {
             (Query::Get { keys, .. }, _) => keys.iter().any(|key| self.lacks_key(key)),
-            (Query::Scan(_) | Query::Current(_), Some(expected)) => !expected.is_subset(&slots.set_of(self.group)),
+            (Query::Scan(_) | Query::Current(_), Some(expected)) => self.lacks_slots(expected),
             // Only the start of a watch depends on the map. It must name exactly the slots of the group.
             (Query::Changes(changes), Some(expected)) => {
                 changes.after.is_none() && *expected != slots.set_of(self.group)
@@ -67,18 +75,16 @@ impl Target<'_> {
         }
     }
 
-    /// A range of a transaction lies in one slot, so its first key stands for it.
     fn lacks_key_of_step(&self, step: &TransactionOperation) -> bool {
         match step {
-            TransactionOperation::Transact(transact) => keys_of(&transact.part).any(|key| self.lacks_key(key)),
-            TransactionOperation::Prepare(prepare) => keys_of(&prepare.part).any(|key| self.lacks_key(key)),
+            TransactionOperation::Transact(transact) => self.lacks_slot_of_part(&transact.part),
+            TransactionOperation::Prepare(prepare) => self.lacks_slot_of_part(&prepare.part),
             TransactionOperation::Read { keys, ranges, .. } => {
-                keys.iter().any(|key| self.lacks_key(key))
-                    || ranges.iter().any(|query| self.lacks_key(&query.range.start))
+                keys.iter().any(|key| self.lacks_key(key)) || ranges.iter().any(|query| self.lacks_slots(&query.slots))
             }
             TransactionOperation::Validate { reads, ranges, .. } => {
                 reads.iter().any(|read| self.lacks_key(&read.key))
-                    || ranges.iter().any(|check| self.lacks_key(&check.range.start))
+                    || ranges.iter().any(|check| self.lacks_slots(&check.slots))
             }
             _ => false,
         }
@@ -87,10 +93,9 @@ impl Target<'_> {
 
 fn keys_of(part: &Part) -> impl Iterator<Item = &Bytes> {
     let reads = part.reads.iter().map(|read| &read.key);
-    let ranges = part.ranges.iter().map(|check| &check.range.start);
     let conditions = part.conditions.iter().map(|condition| &condition.key);
     let writes = part.writes.iter().map(|write| &write.key);
-    reads.chain(ranges).chain(conditions).chain(writes)
+    reads.chain(conditions).chain(writes)
 }
 
 #[cfg(test)]

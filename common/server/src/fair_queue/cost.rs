@@ -7,7 +7,8 @@ use bytes::Bytes;
 use fulcrum_cluster::key::bytes_of;
 use fulcrum_types::window::{WINDOW_MIN, page_cost};
 use fulcrum_types::{
-    Answer, CutOperation, Level, Operation, Part, Query, ScanSource, Siblings, TransactionAnswer, TransactionOperation,
+    Answer, CutOperation, Level, Operation, Part, Query, RangeCheck, ScanSource, Siblings, TransactionAnswer,
+    TransactionOperation,
 };
 
 /// The work of any request. One key of a get counts 1.
@@ -116,9 +117,7 @@ impl Work {
             TransactionOperation::Read { keys, ranges, .. } => {
                 (Path::Read, keys.len() as u64 + SCAN * ranges.len() as u64)
             }
-            TransactionOperation::Validate { ranges, .. } if !ranges.is_empty() => {
-                (Path::Read, SCAN * ranges.len() as u64)
-            }
+            TransactionOperation::Validate { ranges, .. } if !ranges.is_empty() => (Path::Read, ranges_cost(ranges)),
             _ => return None,
         };
         Some(Self { class: Class::Requests, path, cost: REQUEST + cost, needs_window: cost > WINDOW_MIN / 2 })
@@ -134,10 +133,15 @@ fn write_cost(bytes: usize) -> u64 {
     WRITE + page_cost(bytes)
 }
 
+/// The work of walking over the rows of these ranges again.
+fn ranges_cost(checks: &[RangeCheck]) -> u64 {
+    checks.iter().map(|check| SCAN + u64::from(check.digest.rows) / 2).sum()
+}
+
 /// The work of a transaction's checks and writes in one group.
 fn part_cost(part: &Part) -> u64 {
     let sizes = part.writes.iter().map(|write| write.key.len() + write.mutation.value().map_or(0, Bytes::len));
-    let checks = (part.reads.len() + part.conditions.len()) as u64 + SCAN * part.ranges.len() as u64;
+    let checks = (part.reads.len() + part.conditions.len()) as u64 + ranges_cost(&part.ranges);
     checks + sizes.map(write_cost).sum::<u64>()
 }
 

@@ -5,7 +5,7 @@
 
 use super::{Account, Awaits, Charge, Pool};
 use bytes::Bytes;
-use fulcrum_cluster::limits::{LARGE_BYTES, MAX_RANGE_ROWS};
+use fulcrum_cluster::limits::{LARGE_BYTES, MAX_RANGE_PAGE_ROWS};
 use fulcrum_types::{CutOperation, Operation, Query, RequestError, TransactionOperation};
 
 /// A response may have this size, and `UNRESERVED_PER_KEY` more for each key, without a reservation.
@@ -76,9 +76,8 @@ impl ResponseShape {
         match operation {
             Operation::Read(read) => Some(Self::of_query(&read.query)),
             Operation::Transaction(TransactionOperation::Read { keys, ranges, .. }) => {
-                let row_limits =
-                    ranges.iter().map(|query| if query.limit == 0 { MAX_RANGE_ROWS } else { query.limit as usize });
-                Some(Self { keys: keys.len() + ranges.len(), page_bytes: 0, page_rows: row_limits.sum() })
+                let rows: usize = ranges.iter().map(|query| query.limit as usize).sum();
+                Some(Self { keys: keys.len() + ranges.len(), page_bytes: 0, page_rows: rows.min(MAX_RANGE_PAGE_ROWS) })
             }
             Operation::Scan(scan) => {
                 Some(Self::of_page(scan.total_limit, scan.query.max_bytes.saturating_mul(scan.groups.len() as u32)))

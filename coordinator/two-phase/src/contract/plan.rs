@@ -49,17 +49,30 @@ pub struct PlannedRead {
     pub seen: Option<LogPosition>,
     /// The keys.
     pub keys: Vec<Bytes>,
-    /// The ranges.
-    pub ranges: Vec<RangeQuery>,
+    /// The ranges, in the order of their numbers.
+    pub ranges: Vec<PlannedRange>,
     /// The contended ones among the keys. [`KeyQueues::add_reservations`](crate::KeyQueues::add_reservations) sets it.
     pub reservation: Option<Box<Reservation>>,
+}
+
+/// The part of one group in a range of a read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlannedRange {
+    /// The position of the range in the request. The parts of one range differ only in their slots.
+    pub number: usize,
+    /// The whole range, with the limit for the rows of all its groups.
+    pub query: RangeQuery,
 }
 
 impl PlannedRead {
     /// Returns the request that takes read locks on the keys and ranges. `id` names the locks.
     #[must_use]
     pub fn lock(&self, id: TransactionId, priority: Priority, is_limited: bool) -> TransactionOperation {
-        let unchecked = |query: &RangeQuery| RangeCheck { range: query.range.clone(), ..RangeCheck::default() };
+        let unchecked = |PlannedRange { query, .. }: &PlannedRange| RangeCheck {
+            range: query.range.clone(),
+            slots: query.slots,
+            ..RangeCheck::default()
+        };
         let part = Part {
             reads: self.keys.iter().map(|key| Observed::default().check(key.clone())).collect(),
             ranges: self.ranges.iter().map(unchecked).collect(),

@@ -5,9 +5,10 @@
 //! transactions, true responses, a serial order that includes reads and cuts, and that no lock remains. The cores also
 //! check their invariants in every step. A failure prints a shortest run as a golden script.
 //!
-//! **Out of scope.** Replication within a group, splits, ranges, lookups by clients, heartbeats, and the primary's
+//! **Out of scope.** Replication within a group, splits, lookups by clients, heartbeats, and the primary's
 //! tasks, such as its queue of lock waits. The simulation of whole nodes covers them.
 
+mod ranges;
 mod scopes;
 mod state;
 

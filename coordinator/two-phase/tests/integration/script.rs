@@ -32,6 +32,9 @@
 //!
 //! With `skip=N`, a command that names a call passes over the N oldest ones.
 //!
+//! In a read, the same prefix in several groups is one range. `limit=N` and `reverse` apply to each range, and `paged`
+//! limits each page to one row.
+//!
 //! With the word `by_slot`, a commit or lookup names its home slot, as it must wherever groups can split.
 //!
 //! An `ITEM` of a commit is one of these:
@@ -46,10 +49,10 @@ use crate::world::{Flight, Request, Source, World, show};
 use bytes::Bytes;
 use fulcrum_node::state_machine::TransactionRecord;
 use fulcrum_test_support::golden;
-use fulcrum_two_phase::{Coordinate, Input, Plan, PlannedPart, PlannedRead, RequestId};
+use fulcrum_two_phase::{Coordinate, Input, Plan, PlannedPart, PlannedRange, PlannedRead, RequestId};
 use fulcrum_types::{
-    AbortCause, Condition, Fingerprint, KeyCondition, KeyRange, KeyWrite, MapVersion, Mutation, Part, Priority,
-    RangeQuery, ReadCheck, RequestError, Slot, TransactionId, Version,
+    AbortCause, Condition, Direction, Fingerprint, KeyCondition, KeyRange, KeyWrite, MapVersion, Mutation, Part,
+    Priority, RangeQuery, ReadCheck, RequestError, Slot, SlotSet, TransactionId, Version,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -434,14 +437,26 @@ fn item(world: &World, word: &str, parts: &mut BTreeMap<u64, Part>) -> Result<u6
     Ok(group)
 }
 
+fn range_query(prefix: &str, words: &[&str]) -> Result<RangeQuery, String> {
+    Ok(RangeQuery {
+        direction: Direction::reverse_if(words.contains(&"reverse")),
+        limit: option(words, "limit").map_or(Ok(u32::MAX.into()), |rows| plain(Some(&rows)))? as u32,
+        max_bytes: if words.contains(&"paged") { 1 } else { u32::MAX },
+        ..RangeQuery::new(KeyRange::prefix(prefix.as_bytes()), SlotSet::ALL)
+    })
+}
+
 fn reads(words: &[&str]) -> Result<Vec<PlannedRead>, String> {
-    let mut parts: BTreeMap<u64, (Vec<Bytes>, Vec<RangeQuery>)> = BTreeMap::new();
+    let mut parts: BTreeMap<u64, (Vec<Bytes>, Vec<PlannedRange>)> = BTreeMap::new();
+    let mut prefixes = Vec::new();
     for word in words.iter().filter(|word| word.starts_with('g')) {
         let (group, key) = word.split_once('.').ok_or("a key must look like g1.x")?;
         let (keys, ranges) = parts.entry(number('g', Some(&group))?).or_default();
         match key.strip_suffix('*') {
             Some(prefix) => {
-                ranges.push(RangeQuery { range: KeyRange::prefix(prefix.as_bytes()), ..RangeQuery::default() })
+                prefixes.push(prefix);
+                let number = prefixes.iter().position(|first| *first == prefix).unwrap_or_default();
+                ranges.push(PlannedRange { number, query: range_query(prefix, words)? });
             }
             None => keys.push(Bytes::copy_from_slice(key.as_bytes())),
         }

@@ -15,7 +15,8 @@ use crate::group_status::HotKey;
 use bytes::Bytes;
 use foldhash::fast::FixedState;
 use fulcrum_types::{
-    Answer, Mono, Mutation, Part, Query, Rate, Slot, Traffic, TransactionAnswer, VersionedValue, WriteRequest,
+    Answer, KeyRange, Mono, Mutation, ObservedRange, Part, Query, Rate, Slot, Traffic, TransactionAnswer,
+    VersionedValue, WriteRequest,
 };
 use keys::HotKeys;
 use std::cell::{Cell, RefCell};
@@ -232,19 +233,22 @@ impl RequestMeter<'_> {
                 for (key, observed) in keys.iter().zip(&found.observed) {
                     self.count_value(key, observed.value.as_ref());
                 }
-                // A range lies in one slot, and counts as one request.
-                for range in &found.ranges {
-                    self.count_key(&range.check.range.start, range.rows.iter().map(|(_, row)| row.value.len()).sum());
+                for ObservedRange { rows, covered, .. } in &found.ranges {
+                    self.count_rows(covered, rows);
                 }
             }
 
             (ReadKind::Query(Query::Scan(scan) | Query::Current(scan)), Answer::Rows { rows, .. }) => {
-                let slot = || self.replica.keyspace().slot_of_range(&scan.range);
-                for (key, row) in rows {
-                    self.hot_slots.count_row(self.now, || (slot(), key.len() + row.value.len()));
-                }
+                self.count_rows(&scan.range, rows);
             }
             _ => {}
+        }
+    }
+
+    fn count_rows(&self, range: &KeyRange, rows: &[(Bytes, VersionedValue)]) {
+        let slot = || self.replica.keyspace().slot_of_range(range);
+        for (key, row) in rows {
+            self.hot_slots.count_row(self.now, || (slot(), key.len() + row.value.len()));
         }
     }
 

@@ -109,6 +109,9 @@ impl ReadPath<'_> {
             // The read has reached its limit of work, or needs the disk.
             Some(Ok(Evaluation::OutOfWork)) | None => {
                 self.reads.add_work(node, store_work);
+                if !read.fetch.is_pending() {
+                    self.reads.end_turn();
+                }
                 self.reads.await_turn(PermittedRead { id, read, permit });
                 return Ok(());
             }

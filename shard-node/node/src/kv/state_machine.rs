@@ -73,8 +73,8 @@ pub use read::Rows;
 pub(crate) use retry::RetryClock;
 pub(crate) use transactions::Rank;
 pub use transactions::{
-    CommitRecord, Intent, LockKeys, PreparedTransaction, TransactionEvent, TransactionReadError, TransactionRecord,
-    Transactions, waits_for_any_holder,
+    CommitRecord, Intent, LockKeys, PreparedTransaction, RangeWalks, ResponseSize, TransactionEvent,
+    TransactionReadError, TransactionRecord, Transactions, waits_for_any_holder,
 };
 pub use versions::VersionBases;
 

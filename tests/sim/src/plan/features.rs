@@ -91,6 +91,8 @@ pub enum Feature {
     FlappingMembers,
     /// The nodes report stalls of changing length, so that timeouts and promises grow and shrink during the faults.
     StarvedNodes,
+    /// Some ranges of applications span partition keys, and thus all groups of their keyspace.
+    WideRanges,
 }
 
 /// A run draws at most one feature of each set. They contradict each other, or the checks of one do not allow for the
@@ -100,6 +102,7 @@ const EXCLUSIVE: &[&[Feature]] = {
     &[
         &[Raft, Paxos, LocalReads],
         &[Counters, Leases, Ranges],
+        &[Counters, Leases, WideRanges],
         &[IdleClients, LastingFaults, ModeChanges, Watches, ClockSteps, Scrubs],
         &[Zones, ModeChanges, Watches, ClockSteps, Scrubs],
         &[Zones, ReadLocks],
@@ -143,6 +146,7 @@ impl Feature {
             Self::Counters => 40,
             Self::Leases => 50,
             Self::Ranges => 100,
+            Self::WideRanges => 50,
             Self::KeyspaceWatches => 40,
             Self::Relocation => 25,
             Self::CommitNotices => 50,
@@ -184,6 +188,7 @@ impl Feature {
             Self::PartialCuts => workload == Workload::Transactions,
             Self::ReadLocks | Self::LimitedLocks | Self::KeyQueues => workload != Workload::SingleKeys,
             Self::FixedSlots | Self::Counters | Self::Leases | Self::Ranges => workload == Workload::Applications,
+            Self::WideRanges => workload == Workload::Applications,
         }
     }
 

@@ -242,6 +242,8 @@ pub enum Situation {
     CommitWithRanges,
     /// An application validated the ranges that it had read.
     ReadOnlyCommitWithRanges,
+    /// An application committed after reading a range from several groups.
+    CommitWithRangeOfSeveralGroups,
     /// An application read several ranges at one moment.
     ConsistentReadOfRanges,
     /// An application transferred between two counters.

@@ -90,7 +90,7 @@ impl Applications {
         Self {
             tally: Tally::default(),
             clients: roles.iter().map(client).collect(),
-            workload: Workload::new(plan.seed, rng.fork()),
+            workload: Workload::new(plan.seed, plan.has(Feature::WideRanges), rng.fork()),
             history: Vec::new(),
             late_call_percent: rng.one_of(&[5, 20, 40]),
             rng,

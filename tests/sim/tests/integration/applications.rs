@@ -19,6 +19,7 @@ fn long_search_applications_commit_ranges_transfer_and_lose_locks_while_groups_s
     use Situation::*;
     let situations = [
         (Feature::Ranges, &[CommitWithRanges, ReadOnlyCommitWithRanges, ConsistentReadOfRanges][..]),
+        (Feature::WideRanges, &[CommitWithRangeOfSeveralGroups]),
         (Feature::Counters, &[TransferByIncrements, KeyInherited]),
         (Feature::Leases, &[LockAcquired, LeaseRenewed, FencedCommit, OldTokenRefused]),
     ];

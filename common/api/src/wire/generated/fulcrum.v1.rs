@@ -6252,7 +6252,7 @@ pub struct TransactionReadRequest {
     /// Requires all values to come from one moment. This is a complete read-only transaction in one call.
     #[prost(bool, tag = "4")]
     pub consistent: bool,
-    /// At most 16 ranges. Their rows and the values of `keys` have at most 8 MiB together.
+    /// At most 16 ranges, with 10,000 rows in all. These rows and the values of `keys` have at most 8 MiB together.
     #[prost(message, repeated, tag = "5")]
     pub ranges: ::prost::alloc::vec::Vec<RangeRead>,
     /// Id of the first attempt. It determines the age of read locks. Absent means `id`.
@@ -6310,12 +6310,13 @@ pub mod transaction_read_request {
         }
     }
 }
-/// A range of keys within one partition key.
+/// A range of keys. To delete it, read it with `keys_only`, and commit its check with a delete of each row.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RangeRead {
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// It must contain a whole partition key, such as `order/{1001}/`.
+    /// Empty means all keys. With a whole partition key, such as `order/{1001}/`, the range needs only one group. Any
+    /// other range makes all groups of the keyspace take part in the commit.
     #[prost(bytes = "bytes", tag = "2")]
     pub prefix: ::prost::bytes::Bytes,
     /// First key. Empty means the beginning of the prefix.
@@ -6324,12 +6325,15 @@ pub struct RangeRead {
     /// End of the range, exclusive. Empty means the end of the prefix.
     #[prost(bytes = "bytes", tag = "4")]
     pub end: ::prost::bytes::Bytes,
-    /// Maximum number of rows, at most 1,024. 0 means all rows, and the read is `INVALID` if there are more than 1,024.
+    /// Maximum number of rows. 0 means all rows. A result above a limit is `INVALID`, and is never truncated.
     #[prost(uint32, tag = "5")]
     pub limit: u32,
     /// Returns the keys in descending order.
     #[prost(bool, tag = "6")]
     pub reverse: bool,
+    /// Leaves the values of the rows empty.
+    #[prost(bool, tag = "7")]
+    pub keys_only: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RangeRows {
@@ -6390,7 +6394,8 @@ pub struct CommitRequest {
     pub writes: ::prost::alloc::vec::Vec<commit_request::KeyWrite>,
     #[prost(message, optional, tag = "6")]
     pub session: ::core::option::Option<SessionToken>,
-    /// The ranges that the transaction has read. At most 16.
+    /// The ranges that the transaction has read. At most 16, with 10,000 rows in all. Equal ranges count once, and
+    /// adjacent ones count as one range.
     #[prost(message, repeated, tag = "7")]
     pub ranges: ::prost::alloc::vec::Vec<commit_request::CheckedRange>,
 }

@@ -38,7 +38,7 @@ const ONE_WINS: &[&str] = &["one commit", "conflict", "read_invalidated", "commi
 const BOTH_WIN: &[&str] = &["two commits", "conflict"];
 const CUTS: &[&str] = &["cut", "cut with a committed intent", "lapsed cut", "failed cut", "commit after doubt"];
 
-const fn scope(
+pub const fn scope(
     name: &'static str,
     requests: &'static [&'static str],
     budget: u8,

@@ -2,6 +2,8 @@
 //!
 //! The checks compare the responses to clients with the histories of the groups. They know nothing about the protocol.
 
+mod ranges;
+
 use super::{ClientResult, Request, World};
 use bytes::Bytes;
 use fulcrum_two_phase::{Coordinate, Input, Plan, Reply, Status};
@@ -25,7 +27,7 @@ struct SerialStep<'a> {
 }
 
 impl World {
-    /// Checks the requests of [`World::request`]. Their writes must be puts, and they must read no ranges.
+    /// Checks the requests of [`World::request`]. Their writes must be puts.
     pub fn check(&self) -> Result<(), String> {
         self.check_idle()?;
         for request in &self.requests {
@@ -168,7 +170,7 @@ impl World {
             (Input::Read { parts: reads, .. }, Some(Reply::Values { parts, .. })) => {
                 let expected = reads.iter().flat_map(|read| read.keys.iter().map(|key| current(read.participant, key)));
                 let seen = parts.iter().flat_map(|part| &part.observed).map(|seen| seen.value.as_ref());
-                return expected.eq(seen).then(|| values.clone());
+                return (expected.eq(seen) && ranges::has_rows(values, reads, parts)).then(|| values.clone());
             }
             _ => return None,
         };
@@ -181,6 +183,9 @@ impl World {
                 if current(at, &read.key).map(|value| value.version) != read.exists.then_some(read.version) {
                     return None;
                 }
+            }
+            if !planned.part.ranges.iter().all(|check| ranges::is_unchanged(values, at, check)) {
+                return None;
             }
             conditions_hold &=
                 planned.part.conditions.iter().all(|test| holds(&test.condition, current(at, &test.key)));

@@ -12,8 +12,8 @@ use fulcrum_node::state_machine::{
 use fulcrum_storage::{Generation, MemoryDisk, Store};
 use fulcrum_types::{
     AbortCause, Answer, CutStep, Decide, Entry, Fingerprint, KeyRange, LogPosition, Observed, Participant, Payload,
-    RangeCheck, RangeQuery, ReplicatedTime, RequestError, Resolution, ScanQuery, TransactionAnswer, TransactionId,
-    TransactionOperation, Verdict, Version, VersionedValue,
+    RangeCheck, RangeQuery, ReplicatedTime, RequestError, Resolution, ScanQuery, SlotSet, TransactionAnswer,
+    TransactionId, TransactionOperation, Verdict, Version, VersionedValue,
 };
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -170,7 +170,8 @@ impl Replica {
     /// Returns the check of a range that was read after the entry `index`.
     pub fn range_at(&self, index: usize, range: KeyRange) -> Option<RangeCheck> {
         let Machine { store, state } = self.replay(self.log.get(..index)?);
-        Some(state.observe_range(&store, &RangeQuery { range, ..RangeQuery::default() }, &mut 0).unwrap().check)
+        let found = state.observe_range(&store, &RangeQuery::new(range, SlotSet::ALL), &mut Default::default());
+        Some(found.unwrap().check(SlotSet::ALL))
     }
 
     /// Executes an operation. A new entry gets the replicated time `now_ms`.
@@ -223,7 +224,8 @@ impl Replica {
                 queries::observe(state, store, keys, ranges)
             }
             TransactionOperation::Validate { reads, ranges, .. } => {
-                queries::validate(state, store, reads, ranges).map(TransactionAnswer::Validation)
+                queries::validate(state, store, reads, ranges, &mut Default::default())
+                    .map(TransactionAnswer::Validation)
             }
             _ => Ok(TransactionAnswer::Done),
         };

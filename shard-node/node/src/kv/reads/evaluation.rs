@@ -1,6 +1,6 @@
 //! Evaluates a read on the applied state.
 //!
-//! An evaluation changes nothing, so the read path can repeat it after it has waited for the disk or for a new permit.
+//! An evaluation changes no state, so the read path can repeat it after it has waited for the disk or for a new permit.
 
 use crate::context::NodeContext;
 use crate::kv::replica::{LocalReplica, invalid};

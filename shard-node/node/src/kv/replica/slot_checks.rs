@@ -92,18 +92,16 @@ impl LocalReplica {
         Some(match &read.kind {
             ReadKind::Query(Query::Get { keys, .. }) => ownership.serves_keys(keys.iter()),
             ReadKind::Transactional(TransactionRead::Observe { keys, ranges, .. }) => {
-                ownership.serves_keys(keys.iter().chain(ranges.iter().map(|query| &query.range.start)))
+                ownership.serves_keys(keys.iter()) && ranges.iter().all(|query| ownership.serves_slots(&query.slots))
             }
             ReadKind::Transactional(TransactionRead::Validate { reads, ranges, .. }) => {
-                let starts = ranges.iter().map(|check| &check.range.start);
-                ownership.serves_keys(reads.iter().map(|read| &read.key).chain(starts))
+                ownership.serves_keys(reads.iter().map(|read| &read.key))
+                    && ranges.iter().all(|check| ownership.serves_slots(&check.slots))
             }
             ReadKind::Outcome(_, slot) | ReadKind::Transactional(TransactionRead::LookUp(_, Some(slot))) => {
                 ownership.serves(*slot)
             }
-            ReadKind::Query(Query::Scan(_) | Query::Current(_)) => {
-                ownership.served_slots().is_none_or(|served| wanted.is_subset(&served))
-            }
+            ReadKind::Query(Query::Scan(_) | Query::Current(_)) => ownership.serves_slots(wanted),
 
             // Only the first poll of a watch depends on the state. Later polls follow the slots through the log.
             ReadKind::Query(Query::Changes(ChangesQuery { after: None, selection: Selection::Key(key), .. }))

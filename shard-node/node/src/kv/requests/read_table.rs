@@ -14,7 +14,7 @@
 
 use crate::context::NodeContext;
 use crate::event::RequestId;
-use crate::kv::state_machine::Intent;
+use crate::kv::state_machine::{Intent, RangeWalks};
 use crate::log::ReplicatedLog;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
@@ -25,6 +25,7 @@ use fulcrum_types::{
     Answer, IdempotencyKey, Index, Level, LogPosition, Mono, Query, RangeCheck, RangeQuery, ReadCheck, RequestError,
     Role, Slot, SlotSet, TransactionId,
 };
+use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 /// A replica stops evaluating reads after this much work in one iteration of the event loop. A small record counts 1,
@@ -47,8 +48,8 @@ pub(crate) enum TransactionRead {
     LookUp(TransactionId, Option<Slot>),
     /// Values with their versions.
     Observe { begun_at_ms: u64, keys: Vec<Bytes>, ranges: Vec<RangeQuery> },
-    /// Checks whether the transaction's earlier reads are still valid.
-    Validate { begun_at_ms: u64, reads: Vec<ReadCheck>, ranges: Vec<RangeCheck> },
+    /// Checks whether the transaction's earlier reads are still valid. `walks` keeps the progress of its evaluations.
+    Validate { begun_at_ms: u64, reads: Vec<ReadCheck>, ranges: Vec<RangeCheck>, walks: RefCell<RangeWalks> },
     /// The pending transactions.
     List { limit: u32 },
 }
@@ -212,6 +213,10 @@ impl Reads {
             Level::Eventual | Level::Snapshot => ReadWanted::Eventual,
         };
 
+        // A new permit proves nothing about the steps that a validation took under the last one.
+        if let ReadKind::Transactional(TransactionRead::Validate { walks, .. }) = &mut read.kind {
+            walks.take();
+        }
         read.permit = None;
         self.waiting.insert(id, read);
         log.ask_read(ReadId(id.0), wanted);
@@ -260,6 +265,11 @@ impl Reads {
     pub(crate) fn add_work(&mut self, node: &mut NodeContext, work: usize) {
         self.work += work;
         node.work += work;
+    }
+
+    /// Leaves the rest of this iteration to the other replicas of the node.
+    pub(crate) fn end_turn(&mut self) {
+        self.work = self.work.max(WORK_PER_ITERATION);
     }
 
     /// Renews the limit of work, and makes the parked reads due whose fetches have ended.

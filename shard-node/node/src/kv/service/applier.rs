@@ -68,6 +68,11 @@ impl Applier {
         let work = 1 + node.io.store.take_work().max(writes);
         self.work += work + if outcome.is_some() { WORK_PER_ENTRY } else { 0 };
         node.work += work;
+
+        // The walk over a long range takes one step per iteration, so that it hardly delays other groups.
+        if outcome.is_none() && !self.awaits_records() {
+            self.work = self.work.max(WORK_PER_ITERATION);
+        }
         Ok(outcome)
     }
 }

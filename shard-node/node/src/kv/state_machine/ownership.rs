@@ -102,10 +102,15 @@ impl Ownership {
         !self.has_split() || keys.all(|key| self.serves(self.slot_of(key)))
     }
 
-    /// Whether a seal waits for the locks on one of these keys' slots. New locks would postpone it forever.
-    pub(super) fn awaits_seal<'a>(&self, now: ReplicatedTime, mut keys: impl Iterator<Item = &'a Bytes>) -> bool {
-        let Some((slots, until)) = &self.record.draining else { return false };
-        now <= *until && keys.any(|key| slots.contains(self.slot_of(key)))
+    /// Like [`Ownership::serves`], for all these slots.
+    pub(crate) fn serves_slots(&self, slots: &SlotSet) -> bool {
+        self.served_slots().is_none_or(|served| slots.is_subset(&served))
+    }
+
+    /// The slots for whose locks a seal waits. New locks would postpone it forever.
+    pub(super) fn draining_slots(&self, now: ReplicatedTime) -> Option<&SlotSet> {
+        let (slots, until) = self.record.draining.as_ref()?;
+        (now <= *until).then_some(slots)
     }
 
     /// The version bases, which turn the index of an applied entry into its version.

@@ -1,6 +1,6 @@
 //! Answers the reads of the transaction protocol from the applied state: lookups, versioned values and validations.
 
-use super::{StateMachine, TransactionReadError};
+use super::{RangeWalks, ResponseSize, StateMachine, TransactionReadError};
 use bytes::Bytes;
 use fulcrum_cluster::key::LimitError;
 use fulcrum_cluster::limits::MAX_TRANSACTION_BYTES;
@@ -36,13 +36,13 @@ pub fn observe(
     ranges: &[RangeQuery],
 ) -> Result<TransactionAnswer, TransactionReadError> {
     let mut observations = Observations::default();
-    let mut bytes = 0;
+    let mut size = ResponseSize::default();
 
     // The values of keys and ranges share one size limit.
     for key in keys {
         let observed = machine.observe(store, key)?;
-        bytes += observed.value.as_ref().map_or(0, |value| value.value.len());
-        if bytes > MAX_TRANSACTION_BYTES {
+        size.bytes += observed.value.as_ref().map_or(0, |value| value.value.len());
+        if size.bytes > MAX_TRANSACTION_BYTES {
             return Err(LimitError::ReadTooLarge.into());
         }
         observations.observed.push(observed);
@@ -50,8 +50,8 @@ pub fn observe(
 
     // `met_intents` tells the read path that it must look for intents, and ask for their decisions.
     for query in ranges {
-        let observed = machine.observe_range(store, query, &mut bytes)?;
-        observations.met_intents |= machine.transactions().writers_in(&observed.check.range).next().is_some();
+        let observed = machine.observe_range(store, query, &mut size)?;
+        observations.met_intents |= machine.transactions().writers_in(&observed.covered).next().is_some();
         observations.ranges.push(observed);
     }
 
@@ -60,33 +60,30 @@ pub fn observe(
 }
 
 /// Checks that the transaction's earlier reads are still valid and that none of their keys has an intent. An intent
-/// prevents validation even if its transaction is already decided.
+/// prevents validation even if its transaction is already decided. After [`TransactionReadError::Unfinished`], another
+/// call continues the `walks` over the ranges.
 pub fn validate(
     machine: &mut StateMachine,
     store: &Store,
     reads: &[ReadCheck],
     ranges: &[RangeCheck],
+    walks: &mut RangeWalks,
 ) -> Result<Validation, TransactionReadError> {
     let intents = intents_seen(machine, store, reads, ranges)?;
     if !intents.is_empty() {
         return Ok(Validation::Intents(intents.into_iter().collect()));
     }
 
-    // The numbers of the ranges follow those of the keys.
-    let mut read = 0;
-    for check in reads {
+    // The keys come last, so that only one step reads them.
+    let touched_range = machine.first_touched_range(store, ranges, walks)?;
+    for (read, check) in (0..).zip(reads) {
         if !machine.is_key_untouched(store, check)? {
             return Ok(Validation::Invalidated { read });
         }
-        read += 1;
     }
-    for check in ranges {
-        if !machine.is_range_untouched(store, check)? {
-            return Ok(Validation::Invalidated { read });
-        }
-        read += 1;
-    }
-    Ok(Validation::Valid)
+
+    // The numbers of the ranges follow those of the keys.
+    Ok(touched_range.map_or(Validation::Valid, |range| Validation::Invalidated { read: (reads.len() + range) as u32 }))
 }
 
 /// Returns the intents on the keys and in the ranges that the transaction has read. Validation must check intents

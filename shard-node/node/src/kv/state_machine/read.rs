@@ -170,7 +170,7 @@ impl StateMachine {
                     if rows.len() == scan.limit as usize || is_too_large {
                         return Ok(Rows { rows, next: Some(direction.before(&key)) });
                     }
-                    row = self.row(store, scan, &key, summary)?;
+                    row = self.row(store, scan.keys_only, &key, summary)?;
                 }
             }
 
@@ -186,17 +186,17 @@ impl StateMachine {
         Ok(Rows { rows, next: None })
     }
 
-    /// Returns the row of a stored record. Its value is empty if the scan wants only keys.
-    fn row(
+    /// Returns the row of a stored record. Its value is empty if the read wants only keys.
+    pub(super) fn row(
         &self,
         store: &Store,
-        scan: &ScanQuery,
+        keys_only: bool,
         key: &[u8],
         summary: Summary,
     ) -> Result<Option<VersionedValue>, StorageError> {
         let Some(version) = summary.live_version(self.expiry_clock.now()) else { return Ok(None) };
         let value = match summary.small_value {
-            _ if scan.keys_only => Bytes::new(),
+            _ if keys_only => Bytes::new(),
             Some(value) => value,
             None => self.place.large_value(store, key, &summary)?,
         };

@@ -36,7 +36,7 @@ mod table;
 
 pub(crate) use conflicts::Rank;
 pub use conflicts::{LockKeys, waits_for_any_holder};
-pub use ranges::TransactionReadError;
+pub use ranges::{RangeWalks, ResponseSize, TransactionReadError};
 pub use reads::Intent;
 pub use record::{CommitRecord, PreparedTransaction, TransactionRecord};
 

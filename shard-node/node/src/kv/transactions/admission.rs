@@ -158,7 +158,7 @@ fn read_of(arrival: &Arrival, operation: TransactionOperation) -> Result<Read, R
             TransactionRead::Observe { begun_at_ms, keys, ranges }
         }
         TransactionOperation::Validate { begun_at_ms, reads, ranges } => {
-            TransactionRead::Validate { begun_at_ms, reads, ranges }
+            TransactionRead::Validate { begun_at_ms, reads, ranges, walks: Default::default() }
         }
         TransactionOperation::LookUp(id) => TransactionRead::LookUp(id, None),
         TransactionOperation::LookUpBySlot { id, home_slot } => TransactionRead::LookUp(id, Some(home_slot)),

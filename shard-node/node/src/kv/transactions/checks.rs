@@ -6,11 +6,11 @@ use crate::context::NodeContext;
 use crate::kv::replica::{LocalReplica, invalid};
 use crate::kv::state_machine::ApplyRejection;
 use bytes::Bytes;
-use fulcrum_cluster::key::{validate_key, validate_range, validate_range_count, validate_range_limit, validate_value};
+use fulcrum_cluster::key::{validate_key, validate_range, validate_range_count, validate_range_rows, validate_value};
 use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
 use fulcrum_types::{
-    Condition, Decide, KeyRange, Mutation, Now, Part, PrepareRequest, ReplicatedTime, RequestError, TransactionId,
-    TransactionOperation,
+    Condition, Decide, KeyRange, Mutation, Now, Part, PrepareRequest, RangeCheck, ReplicatedTime, RequestError,
+    SlotSet, TransactionId, TransactionOperation,
 };
 use std::collections::BTreeSet;
 
@@ -40,12 +40,11 @@ impl LocalReplica {
             // Reads. Their keys must belong to this group.
             TransactionOperation::Read { begun_at_ms, keys, ranges, .. } => {
                 self.check_begin_time(now, *begun_at_ms)?;
-                self.check_read_set(node, keys.iter(), ranges.iter().map(|query| &query.range))?;
-                Ok(ranges.iter().try_for_each(validate_range_limit)?)
+                self.check_read_set(node, keys.iter(), ranges.iter().map(|query| (&query.range, &query.slots)))
             }
             TransactionOperation::Validate { begun_at_ms, reads, ranges } => {
                 self.check_begin_time(now, *begun_at_ms)?;
-                self.check_read_set(node, reads.iter().map(|read| &read.key), ranges.iter().map(|check| &check.range))
+                self.check_read_set(node, reads.iter().map(|read| &read.key), checked_ranges(ranges)?)
             }
             TransactionOperation::LookUpBySlot { home_slot, .. } => self.check_slot(node, *home_slot),
 
@@ -85,7 +84,7 @@ impl LocalReplica {
         &self,
         node: &NodeContext,
         keys: impl ExactSizeIterator<Item = &'a Bytes>,
-        ranges: impl ExactSizeIterator<Item = &'a KeyRange>,
+        ranges: impl ExactSizeIterator<Item = (&'a KeyRange, &'a SlotSet)>,
     ) -> Result<(), RequestError> {
         let count = keys.len();
         for key in keys {
@@ -112,7 +111,7 @@ impl LocalReplica {
                  range is 1 to {MAX_TRANSACTION_OPS}, with at most {MAX_TRANSACTION_KEYS} writes"
             )));
         }
-        self.check_ranges(node, part.ranges.iter().map(|check| &check.range))?;
+        self.check_ranges(node, checked_ranges(&part.ranges)?)?;
 
         // Keys and values share one limit.
         let read_keys = part.reads.iter().map(|read| &read.key);
@@ -139,15 +138,21 @@ impl LocalReplica {
         self.check_room(node, part.writes.iter().map(|write| &write.mutation))
     }
 
-    /// Checks that the ranges are within the limits, and that each lies in one slot of this group.
+    /// Checks that the ranges are within the limits, and that their slots belong to this group.
     fn check_ranges<'a>(
         &self,
         node: &NodeContext,
-        mut ranges: impl ExactSizeIterator<Item = &'a KeyRange>,
+        ranges: impl ExactSizeIterator<Item = (&'a KeyRange, &'a SlotSet)>,
     ) -> Result<(), RequestError> {
         validate_range_count(ranges.len())?;
-        ranges
-            .try_for_each(|range| self.check_slot(node, validate_range(range, self.keyspace().options.partitioning())?))
+        for (range, slots) in ranges {
+            validate_range(range)?;
+            self.check_slots(node, slots)?;
+            if self.log.is_primary() && !self.machine.ownership().serves_slots(slots) {
+                return Err(RequestError::SlotMoving);
+            }
+        }
+        Ok(())
     }
 
     /// Checks the participants, the votes and this group's part.
@@ -193,6 +198,12 @@ impl LocalReplica {
             request.home.group
         )))
     }
+}
+
+/// Returns the keys and slots of range checks, unless their rows exceed the limit.
+fn checked_ranges(checks: &[RangeCheck]) -> Result<impl ExactSizeIterator<Item = (&KeyRange, &SlotSet)>, RequestError> {
+    validate_range_rows(checks.iter().map(|check| check.digest.rows as usize).sum())?;
+    Ok(checks.iter().map(|check| (&check.range, &check.slots)))
 }
 
 /// Checks the values in the conditions and writes of a part. Returns their total size.

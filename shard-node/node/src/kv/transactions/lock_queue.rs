@@ -38,9 +38,9 @@ pub(super) fn keys_of_writer(command: Command) -> LockKeys {
     }
 }
 
-/// Returns the values of the keys in a range of a transaction. Such a range has an end, which is not below its start.
+/// Returns the values of the keys in a range of a transaction.
 fn values_in_range<'a, T>(map: &'a BTreeMap<Bytes, T>, range: &KeyRange) -> impl Iterator<Item = &'a T> + use<'a, T> {
-    map.range::<Bytes, _>(&range.start..&range.end).map(|(_, value)| value)
+    map.range::<Bytes, _>(range.bounds()).map(|(_, value)| value)
 }
 
 /// Whether a range contains one of the keys, which must be sorted.

@@ -33,8 +33,8 @@ impl TransactionRead {
                 Err(TransactionReadError::Rejected(RequestError::OutcomeExpired))
             }
             Self::Observe { keys, ranges, .. } => observe(machine, store, keys, ranges),
-            Self::Validate { reads, ranges, .. } => {
-                validate(machine, store, reads, ranges).map(TransactionAnswer::Validation)
+            Self::Validate { reads, ranges, walks, .. } => {
+                validate(machine, store, reads, ranges, &mut walks.borrow_mut()).map(TransactionAnswer::Validation)
             }
             Self::List { limit } => Ok(TransactionAnswer::List(list(replica, tasks, now, *limit))),
         }

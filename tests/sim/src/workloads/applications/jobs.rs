@@ -8,7 +8,7 @@ use crate::environment::time::{MS, Time};
 use crate::run::situations::Situation;
 use bytes::Bytes;
 use fulcrum_checker::serial_order::{Fact, Key, Test, Write};
-use fulcrum_types::{Condition, KeyspaceId, Version};
+use fulcrum_types::{Condition, Direction, KeyRange, KeyspaceId, RangeRead, Version};
 use std::ops::Range;
 
 /// Number of keys per partition key.
@@ -42,7 +42,7 @@ pub(super) struct Lease {
     pub(super) is_new: bool,
 }
 
-/// A read within one partition key.
+/// A read of those among `keys` that are in the keyspace of the first one.
 #[derive(Clone, Debug)]
 pub(super) struct Span {
     pub(super) keys: Range<Key>,
@@ -50,6 +50,18 @@ pub(super) struct Span {
     pub(super) is_range: bool,
     pub(super) limit: u32,
     pub(super) reverse: bool,
+}
+
+impl Span {
+    /// Whether the span has several partition keys.
+    pub(super) fn is_wide(&self) -> bool {
+        self.keys.len() > KEYS_PER_PARTITION
+    }
+
+    /// Returns the keys in ascending order.
+    pub(super) fn members(&self) -> Vec<Key> {
+        self.keys.clone().filter(|key| keyspace_of(*key) == keyspace_of(self.keys.start)).collect()
+    }
 }
 
 /// The requests of a job.
@@ -116,6 +128,7 @@ pub(super) struct Workload {
     rng: Rng,
     /// Number of items.
     items: usize,
+    has_wide_ranges: bool,
     think_max: Time,
     /// Percentage of a holder's jobs that are renewals.
     renewal_percent: u32,
@@ -126,24 +139,30 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    pub(super) fn new(seed: u64, mut rng: Rng) -> Self {
-        let items = rng.one_of(&[2, 3]) * KEYS_PER_PARTITION;
+    pub(super) fn new(seed: u64, has_wide_ranges: bool, mut rng: Rng) -> Self {
+        // Only the third partition key shares its keyspace with another one of the items.
+        let items = if has_wide_ranges { 3 } else { rng.one_of(&[2, 3]) } * KEYS_PER_PARTITION;
         let think_max = rng.one_of(&[30, 100]) * MS;
         let renewal_percent = rng.one_of(&[10, 70]);
-        Self { seed, items, think_max, renewal_percent, rng, last_value: 0, last_written: 0 }
-    }
-
-    pub(super) fn prefix_of(&self, key: Key) -> Bytes {
-        format!("{{{}.{}}}/", self.seed, key / KEYS_PER_PARTITION).into()
+        Self { seed, items, has_wide_ranges, think_max, renewal_percent, rng, last_value: 0, last_written: 0 }
     }
 
     pub(super) fn name_of(&self, key: Key) -> Bytes {
         format!("{{{}.{}}}/{}", self.seed, key / KEYS_PER_PARTITION, key % KEYS_PER_PARTITION).into()
     }
 
-    /// Returns the exclusive end of a span. It is empty if the span ends with its partition key.
-    pub(super) fn end_of(&self, span: &Span) -> Bytes {
-        if span.keys.end.is_multiple_of(KEYS_PER_PARTITION) { Bytes::new() } else { self.name_of(span.keys.end) }
+    /// Returns the request for a span.
+    pub(super) fn read_of(&self, span: &Span) -> RangeRead {
+        let Range { start, end } = span.keys;
+        let partition = if span.is_wide() { String::new() } else { format!("{}}}/", start / KEYS_PER_PARTITION) };
+        let ends_with_prefix = !span.is_wide() && end.is_multiple_of(KEYS_PER_PARTITION);
+        RangeRead {
+            prefix: format!("{{{}.{partition}", self.seed).into(),
+            within: KeyRange::new(self.name_of(start), if ends_with_prefix { Bytes::new() } else { self.name_of(end) }),
+            direction: Direction::reverse_if(span.reverse),
+            limit: span.limit,
+            keys_only: false,
+        }
     }
 
     /// Draws the next job of a client.
@@ -163,8 +182,19 @@ impl Workload {
         Job { shape: Shape::Get(key), pause: 10 * MS, ..Job::default() }
     }
 
-    /// Draws a read of `key` alone, or of its whole partition key.
+    /// Draws a read of `key` alone, of its whole partition key, or of the items of its keyspace.
     fn span_around(&mut self, key: Key) -> Span {
+        if self.has_wide_ranges && self.rng.percent(60) {
+            let start = key % (2 * KEYS_PER_PARTITION) - self.rng.one_of(&[0, key % KEYS_PER_PARTITION]);
+            let keys = start..start - start % KEYS_PER_PARTITION + 3 * KEYS_PER_PARTITION;
+            return Span {
+                keys,
+                is_range: true,
+                limit: self.rng.one_of(&[0, 0, 1, 2, 3]),
+                reverse: self.rng.percent(50),
+            };
+        }
+
         let first = key - key % KEYS_PER_PARTITION;
         let keys = if self.rng.percent(50) { first..first + KEYS_PER_PARTITION } else { key..key + 1 };
         let is_range = keys.len() > 1 || self.rng.percent(85);

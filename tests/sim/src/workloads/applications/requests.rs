@@ -12,10 +12,10 @@ use crate::world::group_calls::Owner;
 use bytes::Bytes;
 use fulcrum_checker::serial_order::{self, Fact, Key, Read, Write};
 use fulcrum_cluster::ClusterMap;
-use fulcrum_two_phase::{PlannedRead, Reply};
+use fulcrum_two_phase::{PlannedRead, Reply, plan_range, range_rows};
 use fulcrum_types::{
-    AbortCause, Answer, Answered, CommitRequest, Condition, Direction, IdempotencyKey, InKeyspace, KeyCondition,
-    KeyRange, KeyWrite, Level, Mutation, Observations, Operation, Participant, Priority, Query, RangeRead, RangeRows,
+    AbortCause, Answer, Answered, CommitRequest, Condition, Direction, GroupId, IdempotencyKey, InKeyspace,
+    KeyCondition, KeyWrite, Level, Mutation, Observations, Operation, Participant, Priority, Query, RangeRows,
     ReadRequest, RequestError, Sequence, TransactionId, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::BTreeMap;
@@ -34,8 +34,10 @@ pub(super) struct ActiveJob {
     /// The commit, with the checks of the reads so far.
     commit: CommitRequest,
     reads: Vec<Read>,
-    /// For each part of the last read, the numbers of its spans.
-    parts: Vec<Vec<usize>>,
+    /// For each part of the last read, its group and the numbers of its spans.
+    parts: Vec<(GroupId, Vec<usize>)>,
+    /// Whether several groups have answered for one range.
+    has_merged_rows: bool,
     /// When the client sent the last read.
     read_sent: Time,
     /// When the client first sent the commit or the single write.
@@ -82,11 +84,11 @@ fn parse_value(found: &VersionedValue) -> Result<i64, String> {
 fn facts_of(workload: &Workload, span: &Span, rows: &[(Bytes, VersionedValue)]) -> Result<Vec<Fact>, String> {
     let mut values = Vec::new();
     for (name, found) in rows {
-        let key = span.keys.clone().find(|key| workload.name_of(*key) == *name);
+        let key = span.members().into_iter().find(|key| workload.name_of(*key) == *name);
         values.push((key.unwrap_or(KEYS), parse_value(found)?));
     }
 
-    let mut keys: Vec<Key> = span.keys.clone().collect();
+    let mut keys = span.members();
     if span.reverse {
         keys.reverse();
     }
@@ -101,24 +103,33 @@ impl ActiveJob {
         let count = if consistent { self.job.spans.len() } else { 1 };
         let mut groups: BTreeMap<Participant, (PlannedRead, Vec<usize>)> = BTreeMap::new();
         for (number, span) in self.job.spans.iter().enumerate().skip(self.reads.len()).take(count) {
-            let participant = owner_of(map, workload, span.keys.start);
-            let start = workload.name_of(span.keys.start);
-            let empty =
-                PlannedRead { participant, seen: None, keys: Vec::new(), ranges: Vec::new(), reservation: None };
-            let (part, numbers) = groups.entry(participant).or_insert((empty, Vec::new()));
-            numbers.push(number);
-            if span.is_range {
-                let prefix = workload.prefix_of(span.keys.start);
-                let within = KeyRange::new(start, workload.end_of(span));
-                let direction = Direction::reverse_if(span.reverse);
-                part.ranges.push(RangeRead { prefix, within, direction, limit: span.limit }.query());
+            let owners = if span.is_range {
+                let keyspace = &map.keyspaces()[&keyspace_of(span.keys.start)];
+                let planned = plan_range(keyspace, &workload.read_of(span), number).expect("the bounds are short");
+                planned.into_iter().map(|(participant, range)| (participant, Some(range))).collect()
             } else {
-                part.keys.push(start);
+                vec![(owner_of(map, workload, span.keys.start), None)]
+            };
+
+            for (participant, range) in owners {
+                let empty =
+                    PlannedRead { participant, seen: None, keys: Vec::new(), ranges: Vec::new(), reservation: None };
+                let (part, numbers) = groups.entry(participant).or_insert((empty, Vec::new()));
+                numbers.push(number);
+                let Some(mut range) = range else {
+                    part.keys.push(workload.name_of(span.keys.start));
+                    continue;
+                };
+                // Half of the wide ranges need a page for each row.
+                if span.is_wide() && self.commit.id.begun_at_ms.is_multiple_of(2) {
+                    range.query.max_bytes = 1;
+                }
+                part.ranges.push(range);
             }
         }
 
-        let (parts, numbers) = groups.into_values().unzip();
-        self.parts = numbers;
+        self.parts = groups.iter().map(|(participant, (_, numbers))| (participant.group, numbers.clone())).collect();
+        let parts = groups.into_values().map(|(part, _)| part).collect();
         CoordinatorRequest::Read { id: self.commit.id, priority: self.commit.priority, parts, consistent }
     }
 
@@ -130,21 +141,33 @@ impl ActiveJob {
         parts: Vec<Observations>,
     ) -> Result<Vec<Fact>, String> {
         let mut facts = Vec::new();
-        for (numbers, part) in self.parts.iter().zip(parts) {
+        let mut pages: BTreeMap<usize, Vec<_>> = BTreeMap::new();
+        for ((group, numbers), part) in self.parts.iter().zip(parts) {
             let mut keys = part.observed.into_iter();
             let mut ranges = part.ranges.into_iter();
-            for span in numbers.iter().map(|number| &self.job.spans[*number]) {
+            for number in numbers {
+                let span = &self.job.spans[*number];
                 let key = span.keys.start;
                 if span.is_range {
-                    let RangeRows { rows, check } = ranges.next().ok_or("the response lacks a range")?.into();
-                    facts.extend(facts_of(workload, span, &rows)?);
-                    self.commit.ranges.push(in_keyspace(map, key, check));
+                    pages
+                        .entry(*number)
+                        .or_default()
+                        .push((*group, ranges.next().ok_or("the response lacks a range")?));
                 } else {
                     let observed = keys.next().ok_or("the response lacks a key")?;
                     facts.push(Fact::is(key, observed.value.as_ref().map(parse_value).transpose()?));
                     self.commit.reads.push(in_keyspace(map, key, observed.check(workload.name_of(key))));
                 }
             }
+        }
+
+        for (number, pages) in pages {
+            let span = &self.job.spans[number];
+            let keyspace = &map.keyspaces()[&keyspace_of(span.keys.start)];
+            self.has_merged_rows |= pages.len() > 1;
+            let RangeRows { rows, check } = range_rows(keyspace, Direction::reverse_if(span.reverse), pages);
+            facts.extend(facts_of(workload, span, &rows)?);
+            self.commit.ranges.push(in_keyspace(map, span.keys.start, check));
         }
         Ok(facts)
     }
@@ -184,6 +207,7 @@ impl World {
             commit,
             reads: Vec::new(),
             parts: Vec::new(),
+            has_merged_rows: false,
             read_sent: 0,
             sent: None,
             deadline: self.now + READ_TIMEOUT,
@@ -363,7 +387,7 @@ impl World {
     fn end_job(&mut self, number: usize, outcome: JobOutcome) {
         let super::Applications { clients, history, tally, rng, .. } = &mut self.applications;
         let client = &mut clients[number];
-        let Some(ActiveJob { job, reads, read_sent, sent, .. }) = client.active.take() else { return };
+        let Some(ActiveJob { job, reads, read_sent, sent, has_merged_rows, .. }) = client.active.take() else { return };
         client.attempt += 1;
         self.record.event(self.now, &[number as u64], || format!("client {number} ends {job:?}: {outcome:?}"));
 
@@ -376,6 +400,9 @@ impl World {
                 tally.ok += 1;
                 if let Some(situation) = job.situation {
                     self.record.count(situation);
+                }
+                if has_merged_rows && sent.is_some() {
+                    self.record.count(Situation::CommitWithRangeOfSeveralGroups);
                 }
                 operation.facts.extend(facts);
                 history.push(operation);

@@ -11,7 +11,7 @@ use super::locks::LockMode;
 use super::{PreparedTransaction, Transactions};
 use crate::kv::state_machine::writer::EntryWriter;
 use bytes::Bytes;
-use fulcrum_cluster::slot_of;
+use fulcrum_cluster::partitioning::{slot_of, slot_of_range};
 use fulcrum_storage::StorageError;
 use fulcrum_types::{AbortCause, KeyRange, Mutation, Part, PrepareRequest, Priority, SlotSet, TransactionId, WriteOp};
 use std::collections::BTreeSet;
@@ -55,9 +55,9 @@ impl LockKeys {
         }
     }
 
-    /// Returns all keys, and for each range a key in its slot.
+    /// Returns all keys, without the ranges.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Bytes> {
-        self.exclusive.iter().chain(&self.shared).chain(self.ranges.iter().map(|range| &range.start))
+        self.exclusive.iter().chain(&self.shared)
     }
 
     fn with_modes(&self) -> impl Iterator<Item = (&Bytes, LockMode)> {
@@ -150,9 +150,22 @@ impl Transactions {
     /// that waited for them would stop all other transactions in these slots for up to 30 s.
     pub(crate) fn holders_in(&self, slots: &SlotSet) -> impl Iterator<Item = &PreparedTransaction> {
         self.open.prepared().values().map(|prepared| &**prepared).filter(move |prepared| {
-            let starts = prepared.ranges.iter().map(|range| &range.start);
-            let mut keys = prepared.exclusive.iter().chain(&prepared.shared).chain(starts);
-            !prepared.only_locks() && keys.any(|key| slots.contains(slot_of(key, self.limits.partitioning)))
+            !prepared.only_locks()
+                && self.locks_slot(prepared.exclusive.iter().chain(&prepared.shared), &prepared.ranges, slots)
         })
+    }
+
+    /// Whether the locks on these keys and ranges reach one of the slots. The lock of a range that spans partition keys
+    /// covers every slot of its group.
+    pub(super) fn locks_slot<'a>(
+        &self,
+        mut keys: impl Iterator<Item = &'a Bytes>,
+        ranges: &[KeyRange],
+        slots: &SlotSet,
+    ) -> bool {
+        let partitioning = self.limits.partitioning;
+        let mut range_slots = ranges.iter().map(|range| slot_of_range(range, partitioning));
+        range_slots.any(|slot| slot.is_none_or(|slot| slots.contains(slot)))
+            || keys.any(|key| slots.contains(slot_of(key, partitioning)))
     }
 }

@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use fulcrum_cluster::{Partitioning, slot_of};
+use fulcrum_cluster::partitioning::slot_of_range;
+use fulcrum_cluster::{Partitioning, lock_queue, slot_of};
 use fulcrum_types::{KeyRange, Slot, TransactionId};
 use std::collections::{BTreeMap, BTreeSet, HashMap, btree_set};
-use std::ops::Bound;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LockMode {
@@ -29,8 +29,9 @@ pub(crate) struct Locks {
     by_key: HashMap<Bytes, Lock, RandomState>,
     /// The keys with an exclusive lock. Scans find intents here, because the store also holds the deleted ones.
     exclusive: BTreeSet<Bytes>,
-    /// The ranges with a shared lock, by their slot. Such a lock also blocks writes of new keys.
-    ranges: BTreeMap<Slot, Vec<(TransactionId, KeyRange)>>,
+    /// The ranges with a shared lock, by their slot. Those that span partition keys have none. Such a lock also blocks
+    /// writes of new keys.
+    ranges: BTreeMap<Option<Slot>, Vec<(TransactionId, KeyRange)>>,
     partitioning: Partitioning,
 }
 
@@ -56,9 +57,10 @@ impl Locks {
             (Some(Lock::Shared(holders)), LockMode::Exclusive) => holders.iter().copied().collect(),
         };
 
-        // A write also conflicts with the locked ranges that contain its key.
-        if mode == LockMode::Exclusive && !self.ranges.is_empty() {
-            let ranges = self.ranges.get(&slot_of(key, self.partitioning)).into_iter().flatten();
+        // A write also conflicts with the locked ranges that contain its key. No range contains a reserved key.
+        if mode == LockMode::Exclusive && !self.ranges.is_empty() && !lock_queue::is_entry(key) {
+            let slots = [Some(slot_of(key, self.partitioning)), None];
+            let ranges = slots.iter().filter_map(|slot| self.ranges.get(slot)).flatten();
             holders.extend(ranges.filter(|(_, range)| range.contains(key)).map(|(holder, _)| *holder));
             holders.sort_unstable();
         }
@@ -75,10 +77,7 @@ impl Locks {
 
     /// Returns the keys of a range that have an exclusive lock, in order.
     pub(super) fn exclusive_in(&self, range: &KeyRange) -> btree_set::Range<'_, Bytes> {
-        // The end must not lie below the start, or `range` would panic.
-        let KeyRange { start, end } = range;
-        let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end.max(start)) };
-        self.exclusive.range::<Bytes, _>((Bound::Included(start), end))
+        self.exclusive.range::<Bytes, _>(range.bounds())
     }
 
     /// Returns the transactions that hold an exclusive lock on a key of the range.
@@ -86,14 +85,14 @@ impl Locks {
         self.exclusive_in(range).filter_map(|key| self.writer(key)).collect()
     }
 
-    /// Takes a shared lock on a range within one slot. The caller has checked that no key in it has an exclusive lock
-    /// of another transaction.
+    /// Takes a shared lock on a range. The caller has checked that no key in it has an exclusive lock of another
+    /// transaction.
     pub(super) fn take_range(&mut self, range: &KeyRange, id: TransactionId) {
-        self.ranges.entry(slot_of(&range.start, self.partitioning)).or_default().push((id, range.clone()));
+        self.ranges.entry(slot_of_range(range, self.partitioning)).or_default().push((id, range.clone()));
     }
 
     pub(super) fn release_range(&mut self, range: &KeyRange, id: TransactionId) {
-        let slot = slot_of(&range.start, self.partitioning);
+        let slot = slot_of_range(range, self.partitioning);
         let Some(ranges) = self.ranges.get_mut(&slot) else { return };
         ranges.retain(|(holder, locked)| (*holder, locked) != (id, range));
         if ranges.is_empty() {

@@ -49,7 +49,7 @@ impl Transactions {
             return Ok(ApplyOutcome::Rejected(rejection));
         }
         let keys = LockKeys::of(&request.part);
-        if !writer.ownership.serves_keys(keys.iter()) {
+        if !serves_part(writer.ownership, &keys, &request.part) {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
         if let Some(holder) = self.blockers(&keys, Some(request.priority)).next() {
@@ -137,8 +137,10 @@ impl Transactions {
         }
 
         let keys = LockKeys::of(&request.part);
-        let is_served = writer.ownership.serves_keys(keys.iter());
-        let would_delay_seal = takes_locks && writer.ownership.awaits_seal(writer.moment.time, keys.iter());
+        let is_served = serves_part(writer.ownership, &keys, &request.part);
+        let draining = writer.ownership.draining_slots(writer.moment.time);
+        let would_delay_seal =
+            takes_locks && draining.is_some_and(|slots| self.locks_slot(keys.iter(), &keys.ranges, slots));
         if !is_served || would_delay_seal {
             return Err(ApplyRejection::SlotMoving);
         }
@@ -259,6 +261,11 @@ impl Transactions {
         self.events.push(TransactionEvent::Prepared(request.id));
         Ok(())
     }
+}
+
+/// Whether the group serves the `keys` of a part, and the slots of its ranges.
+fn serves_part(ownership: &Ownership, keys: &LockKeys, part: &Part) -> bool {
+    ownership.serves_keys(keys.iter()) && part.ranges.iter().all(|check| ownership.serves_slots(&check.slots))
 }
 
 /// Builds the commit record from the home group's prepare, which carries the votes of all other participants.

@@ -1,7 +1,8 @@
 //! Range reads in transactions, and their checks.
 //!
-//! A read of a range returns a [`RangeCheck`] with a digest of its keys and versions. To check the read later, the
-//! group *walks* over the range again, and compares the digests. This detects changed, deleted and new keys.
+//! A read returns a page of the rows that a range has in some of the group's slots. To check the read later, the group
+//! *walks* over the range again, and compares the digests of the rows. This detects changed, deleted and new keys.
+//! Reserved keys belong to no range.
 //!
 //! **Guarantees.** A prepare or a one-group transaction passes only if each of its ranges has the same keys and
 //! versions as at the read. That is enough, because all its reads are valid together at the commit. A validation takes
@@ -10,23 +11,25 @@
 //!
 //! **Work.** A walk jumps over the runs of removed keys that the store knows. Replicas know different runs, so the work
 //! of a walk and [`Tally::removed`] must never affect replicated state. A replica spreads a long walk over several
-//! steps.
+//! iterations of the event loop.
 
 use crate::kv::state_machine::value::Summary;
 use crate::kv::state_machine::{Command, StateMachine};
 use bytes::Bytes;
 use fulcrum_cluster::key::LimitError;
-use fulcrum_cluster::limits::{MAX_RANGE_ROWS, MAX_TRANSACTION_BYTES};
+use fulcrum_cluster::limits::{MAX_RANGE_PAGE_ROWS, MAX_TRANSACTION_BYTES};
+use fulcrum_cluster::lock_queue;
 use fulcrum_storage::{STATE_PREFIX, StorageError, Store};
 use fulcrum_types::{
     Direction, Entry, KeyRange, LogPosition, ObservedRange, RangeCheck, RangeQuery, ReplicatedTime, RequestError,
-    Version,
+    RowDigest, Version,
 };
-use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-/// Maximum work that a read spends on the removed keys of one range, and that one step spends on the ranges of a log
-/// entry. A small record counts 1.
+/// Maximum work that a read spends on the removed keys of one range, and that one step of a check spends on all its
+/// records. A small record counts 1.
 const WORK_MAX: usize = 8_192;
+/// Maximum number of values that one step of a check passes. The other groups of the node wait for that step.
+const VALUES_PER_STEP: usize = 512;
 /// Maximum work that one removed key counts in a read. One record must not exhaust the limit of every attempt.
 const REMOVED_WORK_MAX: usize = 64;
 
@@ -56,41 +59,41 @@ impl From<LimitError> for TransactionReadError {
 /// A record that a walk has found.
 struct RangeRecord {
     key: Bytes,
-    /// The stored record. `None` if the key is deleted or its value has expired.
-    stored: Option<Bytes>,
+    /// `None` if the key is deleted or its value has expired.
+    summary: Option<Summary>,
     /// For a run of removed keys, this is their highest version.
     version: Version,
     work: usize,
 }
 
 /// The sum of the records of a walk.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Tally {
-    rows: usize,
-    /// The sum of a hash of each row's key and version. It does not depend on the direction of the walk.
-    digest: u128,
+    digest: RowDigest,
     /// No removed key of the range has a higher version. It can come from a key just outside the range.
     removed: Version,
 }
 
 impl Tally {
     fn add(&mut self, record: &RangeRecord) {
-        if record.stored.is_none() {
-            self.removed = self.removed.max(record.version);
-            return;
+        match record.summary {
+            Some(_) => self.digest.add_row(&record.key, record.version),
+            None => self.removed = self.removed.max(record.version),
         }
-        self.rows += 1;
-        self.digest = self.digest.wrapping_add(xxh3_128_with_seed(&record.key, record.version.0));
-    }
-
-    /// Whether the range has more rows than any read returns, so that the walk can end.
-    fn is_overfull(&self) -> bool {
-        self.rows > MAX_RANGE_ROWS
     }
 
     fn has_same_rows(&self, check: &RangeCheck) -> bool {
-        !self.is_overfull() && self.digest == check.digest
+        self.digest == check.digest
     }
+}
+
+/// What the response to a read contains so far. All its keys and ranges share the limits.
+#[derive(Debug, Default)]
+pub struct ResponseSize {
+    /// The size of the keys and values.
+    pub bytes: usize,
+    /// The values that the pages have passed, including those of other slots.
+    pub values: usize,
 }
 
 /// Limits the work that a read spends on removed keys. A read that exceeds the limit is attempted again.
@@ -108,7 +111,7 @@ struct SkipBudget {
 impl SkipBudget {
     fn spend(&mut self, record: &RangeRecord) -> Result<(), TransactionReadError> {
         let was_in_run = self.is_in_run;
-        self.is_in_run = record.stored.is_none();
+        self.is_in_run = record.summary.is_none();
 
         // The first key of a run is free, because every attempt must read it.
         if was_in_run && self.is_in_run {
@@ -118,31 +121,33 @@ impl SkipBudget {
     }
 }
 
-/// The walks over the ranges of the next log entry.
-#[derive(Default)]
-pub(super) struct EntryRanges {
-    entry: LogPosition,
+/// The walks over the ranges that an entry or a validation checks.
+#[derive(Debug, Default)]
+pub struct RangeWalks {
     walks: Vec<RangeWalk>,
     /// Number of complete walks.
     finished: usize,
 }
 
 /// The progress of a walk over one range.
+#[derive(Debug)]
 struct RangeWalk {
     tally: Tally,
     /// The part of the range that the walk has not covered.
     rest: KeyRange,
 }
 
-impl EntryRanges {
-    fn new(entry: LogPosition, checks: &[RangeCheck]) -> Self {
-        let walks = checks.iter().map(|check| RangeWalk { tally: Tally::default(), rest: check.range.clone() });
-        Self { entry, walks: walks.collect(), finished: 0 }
-    }
+/// The walks over the ranges of the next log entry.
+#[derive(Default)]
+pub(super) struct EntryRanges {
+    entry: LogPosition,
+    walks: RangeWalks,
+}
 
+impl EntryRanges {
     /// Returns the position of the first range whose rows have changed since the read.
     pub(super) fn first_changed(&self, checks: &[RangeCheck]) -> Option<usize> {
-        self.walks.iter().zip(checks).position(|(walk, check)| !walk.tally.has_same_rows(check))
+        self.walks.walks.iter().zip(checks).position(|(walk, check)| !walk.tally.has_same_rows(check))
     }
 }
 
@@ -150,91 +155,101 @@ impl StateMachine {
     /// Walks over a range. Values count as removed if they have expired at `now`, which must not precede the expiry
     /// clock.
     fn range_records<'a>(
-        &self,
+        &'a self,
         store: &'a Store,
         range: &KeyRange,
         direction: Direction,
         now: ReplicatedTime,
     ) -> impl Iterator<Item = Result<RangeRecord, StorageError>> + use<'a> {
-        self.values.walk(store, range, direction, self.expiry_clock.now()).map(move |record| {
+        let sides = direction.order(lock_queue::outside_reserved(range));
+        let records = sides.flat_map(move |side| self.values.walk(store, &side, direction, self.expiry_clock.now()));
+        records.map(move |record| {
             let record = record?;
             let key = record.key.slice(STATE_PREFIX..);
             let work = record.work();
             let Some(stored) = record.value else {
-                return Ok(RangeRecord { key, stored: None, version: record.hidden, work });
+                return Ok(RangeRecord { key, summary: None, version: record.hidden, work });
             };
 
-            let summary = Summary::decode(stored.clone())?;
+            let summary = Summary::decode(stored)?;
             let version = summary.version.unwrap_or_default();
-            let stored = if summary.live_version(now).is_some() { Some(stored) } else { None };
-            Ok(RangeRecord { key, stored, version, work })
+            let summary = summary.live_version(now).map(|_| summary);
+            Ok(RangeRecord { key, summary, version, work })
         })
     }
 
-    /// Reads a range as of the applied position, without its intents. Adds the size of the rows to `bytes`, which is
-    /// the size of the whole response.
+    /// Reads the first page of a range as of the applied position, without its intents. Adds the page to `response`.
     pub fn observe_range(
         &self,
         store: &Store,
         query: &RangeQuery,
-        bytes: &mut usize,
+        response: &mut ResponseSize,
     ) -> Result<ObservedRange, TransactionReadError> {
-        let RangeQuery { range, direction, limit } = query;
-        let mut tally = Tally::default();
+        let direction = query.direction;
         let mut budget = SkipBudget::default();
         let mut rows = Vec::new();
+        let mut bytes = 0;
         let mut next = None;
 
-        // Removed keys count for the tally and the budget, but yield no row.
-        for record in self.range_records(store, range, *direction, self.expiry_clock.now()) {
+        for record in self.range_records(store, &query.range, direction, self.expiry_clock.now()) {
             let record = record?;
             budget.spend(&record)?;
-            tally.add(&record);
-            let RangeRecord { key, stored: Some(stored), .. } = record else { continue };
-            if tally.is_overfull() {
-                return Err(LimitError::TooManyRows.into());
+            let RangeRecord { key, summary: Some(summary), .. } = record else { continue };
+
+            // The summary tells whether the row fits, before a large value is read.
+            let row_bytes = key.len() + if query.keys_only { 0 } else { summary.length.unwrap_or(0) };
+            let is_page_full = !rows.is_empty() && bytes + row_bytes > query.max_bytes as usize;
+            let is_response_full =
+                response.values >= MAX_RANGE_PAGE_ROWS || response.bytes + row_bytes > MAX_TRANSACTION_BYTES;
+            if is_page_full || is_response_full {
+                next = Some(direction.before(&key));
+                break;
             }
 
-            // The rows share one size limit with the rest of the response.
-            let row = self.place.record(store, &key, stored)?.visible(self.expiry_clock.now());
-            *bytes += key.len() + row.as_ref().map_or(0, |row| row.value.len());
-            if *bytes > MAX_TRANSACTION_BYTES {
-                return Err(LimitError::ReadTooLarge.into());
+            // A parent has the keys of its child until it has settled the split.
+            response.values += 1;
+            if !query.slots.contains(self.ownership.slot_of(&key)) {
+                continue;
             }
-            rows.extend(row.map(|row| (key.clone(), row)));
-
-            // The check covers only the part of the range up to the last row.
-            if tally.rows == *limit as usize {
+            bytes += row_bytes;
+            response.bytes += row_bytes;
+            rows.extend(self.row(store, query.keys_only, &key, summary)?.map(|row| (key.clone(), row)));
+            if rows.len() >= query.limit as usize {
                 next = Some(direction.after(&key));
                 break;
             }
         }
 
         // An intent commits with the version of its prepare, so a validation must look for changes from there on.
-        let range = range.covered(*direction, next.as_ref());
+        let covered = query.range.covered(direction, next.as_ref());
         let applied = self.version_bases().version_at(self.position.index);
-        let below_intents = self.transactions.writers_in(&range).map(|(_, prepared)| prepared.version_before());
+        let below_intents = self.transactions.writers_in(&covered).map(|(_, prepared)| prepared.version_before());
         let since = below_intents.fold(applied, Version::min);
-        Ok(ObservedRange { rows, check: RangeCheck { range, since, digest: tally.digest } })
+        Ok(ObservedRange { rows, covered, since })
     }
 
-    /// Whether a range has had the same rows at all times since it was read. The caller must check for intents first.
+    /// Continues the walks of a validation. Returns the position of the first range that has not had the same rows at
+    /// all times since it was read. The caller must check for intents before each step.
     ///
-    /// The result can be false for an unchanged range, if a key just outside of it was removed. It can also be false if
-    /// the read found an intent that was aborted later.
-    pub fn is_range_untouched(&self, store: &Store, check: &RangeCheck) -> Result<bool, TransactionReadError> {
-        let mut tally = Tally::default();
-        let mut budget = SkipBudget::default();
-        for record in self.range_records(store, &check.range, Direction::Forward, self.expiry_clock.now()) {
-            let record = record?;
-            budget.spend(&record)?;
-            tally.add(&record);
-            if tally.is_overfull() {
-                break;
-            }
+    /// The state can change between two steps. Each key is then proved up to its own step, and all steps follow the
+    /// start of the validation.
+    ///
+    /// An unchanged range can fail, if a key just outside of it was removed. It can also fail if the read found an
+    /// intent that was aborted later.
+    pub fn first_touched_range(
+        &self,
+        store: &Store,
+        checks: &[RangeCheck],
+        walks: &mut RangeWalks,
+    ) -> Result<Option<usize>, TransactionReadError> {
+        if !self.continue_walks(store, checks, walks, self.expiry_clock.now())? {
+            return Err(TransactionReadError::Unfinished);
         }
-        let is_provable = self.values.keeps_tombstones_above(check.since);
-        Ok(is_provable && tally.has_same_rows(check) && tally.removed <= check.since)
+        let is_untouched = |tally: &Tally, check: &RangeCheck| {
+            let is_provable = self.values.keeps_tombstones_above(check.since);
+            is_provable && tally.has_same_rows(check) && tally.removed <= check.since
+        };
+        Ok(walks.walks.iter().zip(checks).position(|(walk, check)| !is_untouched(&walk.tally, check)))
     }
 
     /// Continues the walks over the ranges that the next entry checks. Returns whether they are complete. The state
@@ -254,36 +269,44 @@ impl StateMachine {
         // Continue the walks of this entry, or begin them. Values count as expired by the time of that entry.
         let mut ranges = std::mem::take(&mut self.transactions.entry_ranges);
         if ranges.entry != entry.position {
-            ranges = EntryRanges::new(entry.position, checks);
+            ranges = EntryRanges { entry: entry.position, walks: RangeWalks::default() };
         }
         let expiry_time = self.expiry_clock.read_at(entry.position.epoch, entry.time);
-        let is_complete = self.continue_walks(store, &mut ranges, expiry_time);
+        let is_complete = self.continue_walks(store, checks, &mut ranges.walks, expiry_time);
         self.transactions.entry_ranges = ranges;
         is_complete
     }
 
-    /// Adds records to the tallies until the work reaches its limit. A failed read keeps the progress before it.
+    /// Adds records to the tallies until the step reaches a limit. A failed read keeps the progress before it.
     fn continue_walks(
         &self,
         store: &Store,
-        ranges: &mut EntryRanges,
+        checks: &[RangeCheck],
+        ranges: &mut RangeWalks,
         now: ReplicatedTime,
     ) -> Result<bool, StorageError> {
+        let unbegun = checks.iter().skip(ranges.walks.len());
+        ranges.walks.extend(unbegun.map(|check| RangeWalk { tally: Tally::default(), rest: check.range.clone() }));
+
         // Each walk keeps its position in `rest`, so the next call continues there.
         let mut work = 0;
-        while let Some(RangeWalk { tally, rest }) = ranges.walks.get_mut(ranges.finished) {
+        let mut values = 0;
+        for (RangeWalk { tally, rest }, check) in ranges.walks.iter_mut().zip(checks).skip(ranges.finished) {
             for record in self.range_records(store, rest, Direction::Forward, now) {
                 let record = record?;
-                tally.add(&record);
+                if work >= WORK_MAX || values >= VALUES_PER_STEP {
+                    return Ok(false);
+                }
                 rest.start = Direction::Forward.after(&record.key);
                 work += record.work;
-
-                // A range with more rows than any read returns has changed, so the rest does not matter.
-                if tally.is_overfull() {
-                    break;
+                values += usize::from(record.summary.is_some());
+                if record.summary.is_none() || check.slots.contains(self.ownership.slot_of(&record.key)) {
+                    tally.add(&record);
                 }
-                if work >= WORK_MAX {
-                    return Ok(false);
+
+                // A range with more rows than the read has changed, so the rest does not matter.
+                if tally.digest.rows > check.digest.rows {
+                    break;
                 }
             }
             ranges.finished += 1;
@@ -295,19 +318,18 @@ impl StateMachine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_cluster::{Partitioning, lock_queue};
+    use fulcrum_cluster::Partitioning;
     use fulcrum_test_support::encodings::Encodings;
 
     /// Replicas with different digests would decide a transaction differently. Routers with different prefixes would
     /// use two queues for one lock.
     #[test]
     fn hashes_match_the_golden_file() {
-        let mut tally = Tally::default();
-        for (key, version) in [("a", Version(1)), ("b", Version(2))] {
-            tally.add(&RangeRecord { key: key.into(), stored: Some(Bytes::new()), version, work: 1 });
-        }
+        let mut digest = RowDigest::default();
+        digest.add_row(b"a", Version(1));
+        digest.add_row(b"b", Version(2));
         Encodings::default()
-            .with_text("range digest", &tally.digest.to_string())
+            .with_text("range digest", &digest.hash.to_string())
             .with_bytes("lock queue", &lock_queue::prefix_of(b"lock", Partitioning::HashTag))
             .with_bytes("lock queue with a delimiter", &lock_queue::prefix_of(b"lock", Partitioning::Delimiter(b'/')))
             .assert_golden(env!("CARGO_MANIFEST_DIR"), "hashes");

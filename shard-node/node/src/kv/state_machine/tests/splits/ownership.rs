@@ -4,7 +4,7 @@ use super::super::changes::Logged;
 use super::super::transactions::elsewhere;
 use super::*;
 use fulcrum_cluster::{Partitioning, slot_of};
-use fulcrum_types::{KeyWrite, Priority, Split, Vote};
+use fulcrum_types::{KeyWrite, Priority, RangeCheck, Split, Vote};
 
 const LATER_CHILD: GroupId = GroupId(6);
 
@@ -53,6 +53,40 @@ fn a_waiting_seal_prevents_locks_only_on_its_slots_and_for_500_ms() {
     assert!(is_prepared(prepare(T, 2, part().put("kept", "2"))));
     assert_eq!(prepare(T + 500, 3, part().put("given", "3").put("other", "3")), MOVING);
     assert!(is_prepared(prepare(T + 501, 4, part().put("given", "4"))));
+}
+
+/// Prepares a transaction that has found no keys in these slots.
+fn prepare_range(parent: &mut Bench, number: u64, slots: SlotSet) -> ApplyOutcome {
+    let mut request = Box::new(prepare_at(id(number), elsewhere(), part()));
+    request.part.ranges.push(RangeCheck { slots, ..RangeCheck::default() });
+    parent.command(T, Command::Prepare { at: here(), request, give_way: None })
+}
+
+#[test]
+fn a_seal_waits_for_the_lock_of_a_wide_range_and_prevents_new_ones() {
+    let mut parent = Bench::new(Limits::default());
+    assert!(is_prepared(prepare_range(&mut parent, 1, SlotSet::ALL)));
+    assert_eq!(parent.step(seal()), ApplyOutcome::Noop, "the seal must wait");
+    assert_eq!(prepare_range(&mut parent, 2, SlotSet::ALL), MOVING, "a new lock must not delay the seal");
+    parent.command(T, Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::Commit(fingerprint(id(1))) }]));
+    assert_eq!(parent.step(seal()), SEALED);
+
+    assert_eq!(prepare_range(&mut parent, 3, SlotSet::ALL), MOVING, "only the child can check its rows");
+    assert!(is_prepared(prepare_range(&mut parent, 3, SlotSet::ALL - given())));
+}
+
+#[cfg(planted)]
+#[test]
+fn planted_bugs_of_wide_ranges_break_the_seal() {
+    for (bug, failure) in [
+        ("SealUnderRangeLock", "the seal must wait"),
+        ("RangeLockDelaysSeal", "a new lock must not delay"),
+        ("ParentChecksSealedSlots", "only the child"),
+    ] {
+        let _active = fulcrum_types::planted::activate(bug);
+        let panic = std::panic::catch_unwind(a_seal_waits_for_the_lock_of_a_wide_range_and_prevents_new_ones);
+        assert!(panic.unwrap_err().downcast::<String>().unwrap().contains(failure), "{bug}");
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Anomalies that serializable isolation forbids, one per test.
 
 use super::*;
-use fulcrum_types::{Direction, KeyRange, RangeCheck, RangeQuery, ScanQuery};
+use fulcrum_types::{KeyRange, RangeCheck, RangeQuery, ScanQuery, SlotSet};
 
 /// Two transactions write the same two keys in two groups. Afterwards, both values must come from the same transaction.
 #[test]
@@ -162,12 +162,11 @@ fn a_validation_notices_a_write_whose_tombstone_is_purged() {
     bench.write(T, None, put("other", "1"));
     let read = |bench: &mut Bench| {
         let key = bench.machine.observe(&bench.store, &"x".into()).unwrap().check("x".into());
-        let query = RangeQuery { range: KeyRange::new("x", "y"), direction: Direction::Forward, limit: 0 };
-        (key, bench.machine.observe_range(&bench.store, &query, &mut 0).unwrap().check)
+        (key, bench.try_range(&RangeQuery::new(KeyRange::new("x", "y"), SlotSet::ALL)).unwrap().check(SlotSet::ALL))
     };
     let validates = |bench: &mut Bench, (key, range): &(ReadCheck, RangeCheck)| {
         let is_key_valid = bench.machine.is_key_untouched(&bench.store, key).unwrap();
-        (is_key_valid, bench.machine.is_range_untouched(&bench.store, range).unwrap())
+        (is_key_valid, bench.validates(range))
     };
 
     let before_insert = read(&mut bench);

@@ -1,11 +1,12 @@
 //! Range reads: their checks, their locks and their limits.
 
 use super::*;
-use crate::kv::state_machine::TransactionReadError;
-use fulcrum_types::{Direction, KeyRange, ObservedRange, RangeCheck, RangeQuery};
+use crate::kv::state_machine::{RangeWalks, ResponseSize, TransactionReadError};
+use fulcrum_cluster::{Partitioning, lock_queue, slot_of};
+use fulcrum_types::{Direction, KeyRange, ObservedRange, RangeCheck, RangeQuery, SlotSet};
 
 fn query(direction: Direction, limit: u32) -> RangeQuery {
-    RangeQuery { range: KeyRange::prefix(b"{r}"), direction, limit }
+    RangeQuery { direction, limit, ..RangeQuery::new(KeyRange::prefix(b"{r}"), SlotSet::ALL) }
 }
 
 fn keys(found: &ObservedRange) -> Vec<Bytes> {
@@ -24,24 +25,31 @@ impl Wanted {
 }
 
 impl Bench {
-    fn try_range(&self, query: &RangeQuery) -> Result<ObservedRange, TransactionReadError> {
-        self.machine.observe_range(&self.store, query, &mut 0)
+    pub(super) fn try_range(&self, query: &RangeQuery) -> Result<ObservedRange, TransactionReadError> {
+        self.machine.observe_range(&self.store, query, &mut ResponseSize::default())
     }
 
-    /// Reads the whole range, and returns its check.
+    /// Reads the keys with the prefix `{r}`, and returns their check.
     fn read_range(&self) -> RangeCheck {
-        self.try_range(&query(Direction::Forward, 0)).unwrap().check
+        self.try_range(&query(Direction::Forward, u32::MAX)).unwrap().check(SlotSet::ALL)
     }
 
-    fn validates(&self, check: &RangeCheck) -> bool {
-        self.machine.is_range_untouched(&self.store, check).unwrap()
+    /// Reads all keys of these slots, and returns their check.
+    fn read_all(&self, slots: SlotSet) -> RangeCheck {
+        self.try_range(&RangeQuery::new(KeyRange::default(), slots)).unwrap().check(slots)
     }
 
-    fn rejection(&self, limit: u32) -> String {
-        match self.try_range(&query(Direction::Forward, limit)) {
-            Err(TransactionReadError::Rejected(error)) => error.to_string(),
-            other => panic!("{:?}", other.map(|found| found.rows.len())),
+    /// Takes one step of a validation. Returns `None` if it is unfinished.
+    fn validation_step(&self, check: &RangeCheck, walks: &mut RangeWalks) -> Option<bool> {
+        match self.machine.first_touched_range(&self.store, std::slice::from_ref(check), walks) {
+            Err(TransactionReadError::Unfinished) => None,
+            touched => Some(touched.unwrap().is_none()),
         }
+    }
+
+    pub(super) fn validates(&self, check: &RangeCheck) -> bool {
+        let mut walks = RangeWalks::default();
+        (0..100).find_map(|_| self.validation_step(check, &mut walks)).expect("each step gets further")
     }
 
     /// Writes the numbered keys of the range in one entry.
@@ -129,9 +137,9 @@ fn a_limit_ends_the_checked_range_at_the_last_row() {
         let found = bench.try_range(&query(direction, 2)).unwrap();
         assert_eq!(keys(&found), rows);
         bench.write(T, None, put(after, "1"));
-        assert!(bench.validates(&found.check), "{direction:?}");
+        assert!(bench.validates(&found.check(SlotSet::ALL)), "{direction:?}");
         bench.write(T, None, put(before, "1"));
-        assert!(!bench.validates(&found.check), "{direction:?}");
+        assert!(!bench.validates(&found.check(SlotSet::ALL)), "{direction:?}");
     }
 }
 
@@ -169,18 +177,82 @@ fn an_intent_in_a_range_is_a_lock_conflict() {
 }
 
 #[test]
-fn a_result_above_a_limit_is_an_error_and_not_truncated() {
+fn a_page_ends_before_the_row_that_exceeds_a_limit() {
     let mut bench = Bench::new(Limits::default());
-    bench.write_numbered(0..1024, &Mutation::put("1"));
-    assert!(bench.validates(&bench.read_range()));
-    bench.write_numbered(1024..1025, &Mutation::put("1"));
-    assert!(bench.rejection(0).contains("at most 1024 rows"));
+    bench.write_numbered(0..1025, &Mutation::put("1"));
+    let all = query(Direction::Forward, u32::MAX);
+    let page = |bench: &Bench, query: &RangeQuery| {
+        let found = bench.try_range(query).unwrap();
+        (found.rows.len(), found.covered.end)
+    };
+    assert_eq!(page(&bench, &all), (1024, "{r}01024".into()));
+    assert_eq!(page(&bench, &RangeQuery { max_bytes: 20, ..all.clone() }), (2, "{r}00002".into()));
+    assert_eq!(page(&bench, &RangeQuery { max_bytes: 1, ..all.clone() }), (1, "{r}00001".into()));
+
     bench.write_numbered(0..8, &Mutation::put(vec![0; 1 << 20]));
-    assert!(bench.rejection(8).contains("exceed the limit of 8388608 bytes"));
-    let check = bench.try_range(&query(Direction::Forward, 7)).unwrap().check;
+    assert_eq!(page(&bench, &all), (7, "{r}00007".into()));
+    assert_eq!(page(&bench, &RangeQuery { keys_only: true, ..all }).0, 1024);
+    let check = bench.try_range(&query(Direction::Forward, 7)).unwrap().check(SlotSet::ALL);
     bench.store.take_work();
     assert!(bench.validates(&check));
     assert!(bench.store.take_work() < 100, "a check must not read large values");
+}
+
+/// Returns the work of the largest step of a validation of 1,024 rows, which a write behind its walk does not fail.
+fn largest_validation_step() -> usize {
+    let mut bench = Bench::new(Limits::default());
+    bench.write_numbered(0..1024, &Mutation::put("1"));
+    let check = bench.read_all(SlotSet::ALL);
+    let mut walks = RangeWalks::default();
+    bench.store.take_work();
+    let first = bench.validation_step(&check, &mut walks);
+    let work = bench.store.take_work();
+    bench.write_numbered(0..1, &Mutation::put("2"));
+    assert_eq!(first.or_else(|| bench.validation_step(&check, &mut walks)), Some(true));
+    assert!(!bench.validates(&check));
+    work
+}
+
+#[test]
+fn a_validation_of_many_rows_takes_short_steps() {
+    assert!((512..600).contains(&largest_validation_step()));
+}
+
+#[cfg(planted)]
+#[test]
+fn planted_validation_in_one_step_does_too_much_work() {
+    let _active = fulcrum_types::planted::activate("ValidationInOneStep");
+    assert!(largest_validation_step() >= 1024);
+}
+
+#[test]
+fn a_range_has_only_the_rows_of_its_slots() {
+    let mut bench = Bench::new(Limits::default());
+    bench.apply(T, writes(None, vec![put("a", "1"), put("b", "1")])).unwrap();
+    let check = bench.read_all(SlotSet::from_iter([slot_of(b"a", Partitioning::HashTag)]));
+    assert_eq!(check.digest.rows, 1);
+    bench.write(T, None, put("b", "2"));
+    assert!(bench.validates(&check));
+    bench.write(T, None, put("{a}new", "1"));
+    assert_eq!(bench.prepare(id(1), part().range(&check)), invalidated(0));
+}
+
+#[test]
+fn a_range_without_bounds_locks_all_slots_and_ignores_reserved_keys() {
+    let mut bench = Bench::new(Limits::default());
+    let reserved = |mutation| WriteOp::new(lock_queue::prefix_of(b"lock", Partitioning::HashTag), mutation);
+    let above = || WriteOp::new(&b"\xff\xff\xff"[..], Mutation::put("1"));
+    bench.apply(T, writes(None, vec![put("a", "1"), reserved(Mutation::put("")), above()])).unwrap();
+    let check = bench.read_all(SlotSet::ALL);
+    assert_eq!(check.digest.rows, 2);
+    bench.write(T, None, reserved(Mutation::Delete));
+    assert!(bench.validates(&check));
+
+    assert_eq!(bench.prepare(id(1), part().range(&check)), prepared(3));
+    assert_eq!(bench.write(T, None, reserved(Mutation::put(""))), applied(4, false));
+    for op in [put("a", "2"), put("{z}new", "1"), above()] {
+        assert_eq!(bench.write(T, None, op), blocked(id(1)));
+    }
 }
 
 #[test]
@@ -191,7 +263,7 @@ fn a_long_run_of_tombstones_is_passed_in_bounded_steps_and_then_skipped() {
         bench.write_numbered(0..20_000, &Mutation::Delete);
         bench.write(T, None, put("{r}z", "1"));
     }
-    let all = query(Direction::Forward, 0);
+    let all = query(Direction::Forward, u32::MAX);
     assert_eq!([(); 2].map(|()| primary.try_range(&all)), [(); 2].map(|()| Err(TransactionReadError::Unfinished)));
     let check = primary.read_range();
     primary.store.take_work();
@@ -222,17 +294,15 @@ fn tombstones_between_the_rows_are_passed_in_bounded_steps() {
     let mut bench = Bench::new(Limits::default());
     bench.write_numbered(0..16_384, &Mutation::Delete);
     bench.write_numbered((0..16_384).step_by(16), &Mutation::put("1"));
-    let all = query(Direction::Reverse, 0);
+    let all = query(Direction::Reverse, u32::MAX);
     assert_eq!(bench.try_range(&all), Err(TransactionReadError::Unfinished));
     let read = (0..4).find_map(|_| bench.try_range(&all).ok()).expect("each attempt gets further");
     assert_eq!(read.rows.len(), 1_024);
 
-    // A forward walk passes its first runs key by key, so it can need further attempts.
-    let validates =
-        |bench: &Bench| (0..4).find_map(|_| bench.machine.is_range_untouched(&bench.store, &read.check).ok());
-    assert_eq!(validates(&bench), Some(true));
+    let check = read.check(SlotSet::ALL);
+    assert!(bench.validates(&check));
     bench.write_numbered(8_007..8_008, &Mutation::put("1"));
-    assert_eq!(validates(&bench), Some(false), "a skipped run must show a new row");
+    assert!(!bench.validates(&check), "a skipped run must show a new row");
     bench.write_numbered(8_007..8_008, &Mutation::Delete);
-    assert_eq!([(); 2].map(|()| validates(&bench)), [Some(false); 2], "a skipped run must show its newest tombstone");
+    assert_eq!([(); 2].map(|()| bench.validates(&check)), [false; 2], "a skipped run must show its newest tombstone");
 }

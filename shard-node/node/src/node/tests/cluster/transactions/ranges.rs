@@ -1,10 +1,15 @@
 //! Range reads that find intents, and range locks in the primary's queue.
 
 use super::*;
-use fulcrum_types::{KeyRange, RangeCheck, RangeQuery};
+use fulcrum_types::{KeyRange, RangeCheck, RangeQuery, SlotSet};
+
+/// The slots of the keys of these tests.
+fn slots() -> SlotSet {
+    SlotSet::from_iter([fulcrum_cluster::slot_of(b"{r}", Default::default())])
+}
 
 fn read_range(id: TransactionId, range: KeyRange, limit: u32) -> Operation {
-    let ranges = vec![RangeQuery { range, limit, ..RangeQuery::default() }];
+    let ranges = vec![RangeQuery { limit, ..RangeQuery::new(range, slots()) }];
     Operation::Transaction(TransactionOperation::Read {
         begun_at_ms: id.begun_at_ms,
         seen: None,
@@ -14,9 +19,10 @@ fn read_range(id: TransactionId, range: KeyRange, limit: u32) -> Operation {
     })
 }
 
-/// A part that has read the range `{r}` and found it empty.
+/// A part that has read all keys from `{r}` on, and found none.
 fn empty_range(writes: &[(&'static str, &'static str)]) -> Part {
-    Part { ranges: vec![RangeCheck { range: KeyRange::prefix(b"{r}"), ..RangeCheck::default() }], ..part(&[], writes) }
+    let check = RangeCheck { range: KeyRange::new("{r}", ""), slots: slots(), ..RangeCheck::default() };
+    Part { ranges: vec![check], ..part(&[], writes) }
 }
 
 fn observations(result: Result<Answered, RequestError>) -> Observations {
@@ -54,12 +60,12 @@ fn an_undecided_intent_in_a_range_delays_only_the_validation() {
     let (mut world, primary) = World::settled();
     let id = world.id(1);
     assert!(is_prepared(world.ask(primary, prepare(id, part(&[], &[("{r}a", "new")])))));
-    let read = world.begin(primary, read_range(id, KeyRange::prefix(b"{r}"), 0));
+    let read = world.begin(primary, read_range(id, KeyRange::prefix(b"{r}"), u32::MAX));
     let (node, call, ..) = world.calls().remove(0);
     world.other_answers(node, call, TransactionAnswer::State(TransactionState::NotSeen));
     let found = observations(world.reply(read).unwrap());
     assert!(found.met_intents && found.ranges[0].rows.is_empty());
-    let (begun_at_ms, ranges) = (id.begun_at_ms, vec![found.ranges[0].check.clone()]);
+    let (begun_at_ms, ranges) = (id.begun_at_ms, vec![found.ranges[0].check(slots())]);
     let validate = Operation::Transaction(TransactionOperation::Validate { begun_at_ms, reads: vec![], ranges });
     let intents = Validation::Intents(vec![IntentSeen { id, home: elsewhere() }]);
     assert_eq!(answer_of(world.ask(primary, validate.clone())), TransactionAnswer::Validation(intents));
@@ -68,13 +74,11 @@ fn an_undecided_intent_in_a_range_delays_only_the_validation() {
 }
 
 #[test]
-fn a_node_rejects_a_range_across_partition_keys() {
+fn a_node_rejects_a_check_of_too_many_rows() {
     let (mut world, primary) = World::settled();
-    let (id, range) = (world.id(1), KeyRange::new("{a}", "{z}"));
-    let part = Part { ranges: vec![RangeCheck { range: range.clone(), ..RangeCheck::default() }], ..Part::default() };
-    for operation in [read_range(id, range, 0), prepare(id, part)] {
-        assert_eq!(world.ask(primary, operation).unwrap_err().code(), "INVALID");
-    }
+    let mut part = empty_range(&[]);
+    part.ranges[0].digest.rows = 10_001;
+    assert_eq!(world.ask(primary, prepare(world.id(1), part)).unwrap_err().code(), "INVALID");
 }
 
 #[test]
@@ -85,14 +89,22 @@ fn every_replica_passes_more_tombstones_than_one_iteration_allows() {
         let ops = (0..1_000).map(|number| WriteOp::new(format!("{{r}}{batch}/{number}"), Mutation::Delete));
         world.ask(primary, write(ops.collect())).unwrap();
     }
-    let found = observations(world.ask(primary, read_range(world.id(1), KeyRange::prefix(b"{r}"), 0)));
-    let part = Part { ranges: vec![found.ranges[0].check.clone()], ..part(&[], &[("{r}z", "1")]) };
+    let found = observations(world.ask(primary, read_range(world.id(1), KeyRange::prefix(b"{r}"), u32::MAX)));
+    let part = Part { ranges: vec![found.ranges[0].check(slots())], ..part(&[], &[("{r}z", "1")]) };
     assert!(is_committed(world.ask(primary, transact(world.id(1), part))));
     world.pass(200);
     for node in (1..=3).map(NodeId) {
         let answer = world.ask(node, get("{r}z", Level::Eventual)).unwrap().answer;
         assert!(matches!(&answer, Answer::Values(values) if values[0].is_some()), "{node}: {answer:?}");
     }
+}
+
+#[cfg(planted)]
+#[test]
+#[should_panic(expected = "Prepared")]
+fn planted_open_range_overtakes_a_waiting_writer() {
+    let _active = fulcrum_types::planted::activate("OpenRangeNeverGivesWay");
+    a_new_range_reader_gives_way_to_a_waiting_writer();
 }
 
 #[test]

@@ -1,0 +1,176 @@
+//! Splits ranges by group. A range belongs to each group that owns one of its slots: to one group if it lies within a
+//! partition key, and otherwise to all groups of its keyspace.
+//!
+//! A commit uses the groups of its own map, which can be newer or older than that of the read.
+
+use super::invalid;
+use crate::PlannedRange;
+use bytes::Bytes;
+use fulcrum_cluster::Keyspace;
+use fulcrum_cluster::key::{LimitError, validate_range, validate_range_count, validate_range_rows};
+use fulcrum_types::{
+    Direction, GroupId, KeyRange, KeyspaceId, ObservedRange, Participant, RangeCheck, RangeQuery, RangeRead, RangeRows,
+    RangeToken, RequestError, RowDigest, SLOTS, SlotSet, Version, codec,
+};
+use std::collections::BTreeMap;
+
+/// Returns the groups of a range, each with its slots in that range.
+fn owners(keyspace: &Keyspace, range: &KeyRange) -> Vec<(GroupId, SlotSet)> {
+    match keyspace.slot_of_range(range) {
+        Some(slot) => vec![(keyspace.slots.group_of(slot), SlotSet::from_iter([slot]))],
+        None => keyspace.slots.sets().iter().map(|(group, slots)| (*group, *slots)).collect(),
+    }
+}
+
+/// Splits the range with the position `number` in a read.
+///
+/// # Errors
+/// A bound of the range is too long.
+pub fn plan_range(
+    keyspace: &Keyspace,
+    read: &RangeRead,
+    number: usize,
+) -> Result<Vec<(Participant, PlannedRange)>, LimitError> {
+    let range = read.range();
+    validate_range(&range)?;
+    let RangeRead { direction, limit, keys_only, .. } = *read;
+    let limit = if limit == 0 { u32::MAX } else { limit };
+
+    let part = |(group, slots)| {
+        let query = RangeQuery { direction, limit, keys_only, ..RangeQuery::new(range.clone(), slots) };
+        (Participant::new(keyspace.id, group), PlannedRange { number, query })
+    };
+    Ok(owners(keyspace, &range).into_iter().map(part).collect())
+}
+
+/// Joins the results of a range in all its groups. They must cover the same keys.
+#[must_use]
+pub fn range_rows(keyspace: &Keyspace, direction: Direction, parts: Vec<(GroupId, ObservedRange)>) -> RangeRows {
+    let mut token = RangeToken::default();
+    let mut rows = Vec::new();
+    for (group, part) in parts {
+        token.range = part.covered;
+        token.since.insert(group, part.since);
+        rows.extend(part.rows);
+    }
+
+    rows.sort_by(|(left, _), (right, _)| direction.compare(left, right));
+    for (key, row) in &rows {
+        token.digests.entry(keyspace.slot_of(key)).or_default().add_row(key, row.version);
+    }
+    RangeRows { rows, check: codec::encode_versioned(&token) }
+}
+
+/// What one group checks of a range.
+#[derive(Clone, Copy)]
+struct GroupRows {
+    since: Version,
+    digest: RowDigest,
+}
+
+/// A range of a commit, divided by the groups of the current map.
+struct CheckedRange<'a> {
+    keyspace: &'a Keyspace,
+    range: KeyRange,
+    groups: BTreeMap<GroupId, GroupRows>,
+}
+
+impl<'a> CheckedRange<'a> {
+    /// The client can have forged the token, so it must pass the checks of a range read again.
+    fn decode(keyspace: &'a Keyspace, encoded: &[u8]) -> Result<Self, RequestError> {
+        let malformed = |why: &dyn std::fmt::Display| {
+            invalid(format!(
+                "cannot decode a range check ({why}); nothing was applied; send it as the read returned it"
+            ))
+        };
+        let RangeToken { range, since, digests } = codec::decode_versioned(encoded).map_err(|why| malformed(&why))?;
+        validate_range(&range)?;
+
+        // A group without rows takes part too. A child continues the versions of the ancestor that was read.
+        let mut groups = BTreeMap::new();
+        for (group, _) in owners(keyspace, &range) {
+            let since = keyspace.scaling.lineage(group).find_map(|owner| since.get(&owner).copied());
+            groups.insert(group, GroupRows { since: since.unwrap_or_default(), digest: RowDigest::default() });
+        }
+        for (slot, digest) in digests {
+            let owner = if slot.0 < SLOTS { groups.get_mut(&keyspace.slots.group_of(slot)) } else { None };
+            owner.ok_or_else(|| malformed(&"a row lies outside the range"))?.digest.add_rows(digest);
+        }
+        Ok(Self { keyspace, range, groups })
+    }
+
+    /// Adds another read of the same range.
+    fn repeat(&mut self, other: &Self) {
+        for (rows, again) in self.groups.values_mut().zip(other.groups.values()) {
+            rows.since = rows.since.min(again.since);
+            // One of two different results is outdated, so the check must fail.
+            if rows.digest != again.digest {
+                rows.digest.hash = rows.digest.hash.wrapping_add(1);
+            }
+        }
+    }
+
+    /// Whether `next` begins at the end of this range, and both together need no further group.
+    fn adjoins(&self, next: &Self) -> bool {
+        let is_wide = |range: &KeyRange| self.keyspace.slot_of_range(range).is_none();
+        let both = KeyRange::new(self.range.start.clone(), next.range.end.clone());
+        let is_next = !self.range.end.is_empty() && self.range.end == next.range.start;
+        is_next
+            && self.keyspace.id == next.keyspace.id
+            && is_wide(&both) == (is_wide(&self.range) || is_wide(&next.range))
+    }
+
+    fn extend(&mut self, next: Self) {
+        self.range.end = next.range.end;
+        for (group, more) in next.groups {
+            let rows =
+                self.groups.entry(group).or_insert(GroupRows { since: more.since, digest: RowDigest::default() });
+            rows.since = rows.since.min(more.since);
+            rows.digest.add_rows(more.digest);
+        }
+    }
+}
+
+/// Collects the ranges of a commit. A range that was read again, or page by page, becomes one check in each group.
+#[derive(Default)]
+pub(super) struct CheckedRanges<'a> {
+    by_bounds: BTreeMap<(KeyspaceId, Bytes, Bytes), CheckedRange<'a>>,
+}
+
+impl<'a> CheckedRanges<'a> {
+    /// Adds the [`RangeRows::check`] of a read.
+    pub(super) fn add(&mut self, keyspace: &'a Keyspace, encoded: &[u8]) -> Result<(), RequestError> {
+        let read = CheckedRange::decode(keyspace, encoded)?;
+        let KeyRange { start, end } = read.range.clone();
+        self.by_bounds.entry((keyspace.id, start, end)).and_modify(|first| first.repeat(&read)).or_insert(read);
+        Ok(())
+    }
+
+    /// Returns the checks with their groups.
+    pub(super) fn into_checks(self) -> Result<Vec<(Participant, RangeCheck)>, LimitError> {
+        let mut ranges: Vec<CheckedRange<'_>> = Vec::new();
+        for next in self.by_bounds.into_values() {
+            match ranges.last_mut() {
+                Some(last) if last.adjoins(&next) => last.extend(next),
+                _ => ranges.push(next),
+            }
+        }
+        validate_range_count(ranges.len())?;
+
+        let mut checks = Vec::new();
+        for CheckedRange { keyspace, range, groups } in ranges {
+            debug_assert!(owners(keyspace, &range).iter().map(|(group, _)| group).eq(groups.keys()));
+            for ((group, slots), GroupRows { since, digest }) in
+                owners(keyspace, &range).into_iter().zip(groups.into_values())
+            {
+                let check = RangeCheck { range: range.clone(), slots, since, digest };
+                checks.push((Participant::new(keyspace.id, group), check));
+            }
+        }
+        validate_range_rows(checks.iter().map(|(_, check)| check.digest.rows as usize).sum())?;
+        Ok(checks)
+    }
+}
+
+#[cfg(test)]
+mod tests;
