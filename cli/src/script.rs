@@ -19,7 +19,7 @@ use crate::args::positive;
 use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_RANGE_ROWS, MAX_VALUE_BYTES};
-use fulcrum_types::{Condition, Version};
+use fulcrum_types::{Condition, KeyRange, Version};
 use std::time::Duration;
 use words::{Word, words};
 
@@ -28,7 +28,7 @@ use words::{Word, words};
 pub struct ScriptCommand {
     /// The keyspace.
     pub keyspace: String,
-    /// The key, or the prefix of a scan.
+    /// The key, or the prefix of a range. Only a prefix can be empty.
     pub key: Bytes,
     /// What to do with the key.
     pub verb: Verb,
@@ -45,6 +45,8 @@ pub enum Verb {
     Put(Bytes),
     /// Delete the key.
     Delete,
+    /// Delete the keys with the prefix that lie within these bounds.
+    DeleteRange(KeyRange),
     /// Add to the counter.
     Increment {
         /// The amount.
@@ -125,7 +127,8 @@ pub fn parse(source: &[u8], encodings: ScriptEncodings) -> Result<Vec<ScriptComm
         return Err(ScriptError {
             line,
             column: 1,
-            reason: "no command: a script needs at least one get, scan, put, delete, increment or if".to_owned(),
+            reason: "no command: a script needs at least one get, scan, put, delete, delete-range, increment or if"
+                .to_owned(),
         });
     }
     Ok(commands)
@@ -149,19 +152,22 @@ fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCo
     let Some(verb) = words.next() else { return Ok(None) };
 
     // Check the verb first, so that a misspelt one is not reported as a missing argument.
-    const VERBS: &str = "use get, scan, put, delete, increment or if";
-    if !matches!(verb.text.as_str(), "get" | "scan" | "put" | "delete" | "increment" | "if") {
+    const VERBS: &str = "use get, scan, put, delete, delete-range, increment or if";
+    if !matches!(verb.text.as_str(), "get" | "scan" | "put" | "delete" | "delete-range" | "increment" | "if") {
         return Err(SyntaxError::at(verb.column, format!("unknown command '{}': {VERBS}", excerpt(&verb.text))));
     }
 
-    // All verbs have a keyspace and a key.
+    // All verbs have a keyspace, and a key or a prefix.
     let keyspace = words.require("the keyspace")?.text;
-    let key = parse_key(&words.require("the key")?, encodings)?;
+    let is_range = matches!(verb.text.as_str(), "scan" | "delete-range");
+    let word = words.require(if is_range { "the prefix, or '' for all keys" } else { "the key" })?;
+    let key = if is_range && word.text.is_empty() { Bytes::new() } else { parse_key(&word, encodings)? };
     let verb = match verb.text.as_str() {
         "get" => Verb::Get,
         "scan" => Verb::Scan(parse_scan_options(&mut words, encodings)?),
         "put" => Verb::Put(parse_value(&words.require("the value")?, encodings)?),
         "delete" => Verb::Delete,
+        "delete-range" => Verb::DeleteRange(parse_deleted_bounds(&word, &mut words, encodings)?),
         "increment" => parse_increment(&mut words)?,
         _ => Verb::If(parse_condition(&mut words, encodings)?),
     };
@@ -197,6 +203,28 @@ fn parse_scan_options(words: &mut LineWords, encodings: ScriptEncodings) -> Resu
         }
     }
     Ok(options)
+}
+
+/// Parses `[start KEY] [end KEY]`. A variable that is empty by mistake must not select all keys.
+fn parse_deleted_bounds(
+    prefix: &Word,
+    words: &mut LineWords,
+    encodings: ScriptEncodings,
+) -> Result<KeyRange, SyntaxError> {
+    let ScanOptions { start, end, limit, reverse } = parse_scan_options(words, encodings)?;
+    if limit.is_some() || reverse {
+        return Err(SyntaxError::at(
+            prefix.column,
+            "delete-range has no limit or direction: use `start KEY` and `end KEY`",
+        ));
+    }
+    if prefix.text.is_empty() && start.is_empty() && end.is_empty() {
+        return Err(SyntaxError::at(
+            prefix.column,
+            "the prefix is empty: add `start KEY` or `end KEY` to limit the range",
+        ));
+    }
+    Ok(KeyRange { start, end })
 }
 
 fn parse_row_limit(word: &Word) -> Result<u32, SyntaxError> {
@@ -403,7 +431,9 @@ mod tests {
             ("put k a two words", 1, 13, "unexpected 'words'"),
             ("increment k a one", 1, 15, "invalid number 'one'"),
             ("increment k a 1 ttl 1s ttl 2s", 1, 24, "each once"),
-            ("scan k {a} limit 0", 1, 18, "use 1 to 1024"),
+            ("scan k {a} limit 0", 1, 18, "use 1 to 10000"),
+            ("delete-range k ''", 1, 16, "the prefix is empty"),
+            ("delete-range k a limit 1", 1, 16, "no limit or direction"),
             ("scan k {a} reverse reverse", 1, 20, "each once"),
             ("if k a", 1, 7, "`exists`, `absent`"),
             ("if k a =", 1, 9, "expected the value"),

@@ -71,6 +71,63 @@ func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx
 	}
 }
 
+// Begin starts a transaction that ends with [Tx.Commit] or [Tx.Rollback], for interfaces that need these calls. Prefer
+// [Client.Transact], which retries after conflicts and cannot starve. The context applies only to this call.
+//
+// The transaction holds no locks, and must commit within 30 s. Its reads can date from different moments until Commit
+// has succeeded. It neither joins another transaction, nor can another one join it.
+func (c *Client) Begin(ctx context.Context) (*Tx, error) {
+	ctx, cancel := c.limit(ctx)
+	defer cancel()
+	h := newHistory()
+	h.transactionAttempt = 1
+	tx, err := c.begin(ctx, h, nil, false)
+	if err != nil {
+		return nil, err
+	}
+	tx.isExplicit = true
+	return tx, nil
+}
+
+// Commit validates the reads of a transaction from [Client.Begin], applies its writes, and ends it.
+//
+// After a conflict it fails with [ErrAborted], and the caller can begin again. Its other errors are those of
+// [Client.Transact]. It fails with [ErrInvalid] if the transaction has ended.
+func (tx *Tx) Commit(ctx context.Context) error {
+	if err := tx.close(); err != nil {
+		return err
+	}
+	lookUpCtx, cancel := tx.client.limit(ctx)
+	defer cancel()
+	ctx, cancel = beforeLookUp(lookUpCtx)
+	defer cancel()
+
+	err := tx.finish(ctx, lookUpCtx, nil)
+	if hasCode(err, "OUTCOME_EXPIRED") {
+		return newError(ErrAborted, "ABORTED", "the transaction took over 30 s; nothing was applied; begin again")
+	}
+	return err
+}
+
+// Rollback ends a transaction from [Client.Begin] without its writes. It sends no request, and validates no read. It
+// fails with [ErrInvalid] if the transaction has ended, so a deferred Rollback after Commit changes nothing.
+func (tx *Tx) Rollback() error { return tx.close() }
+
+// close ends a transaction from [Client.Begin], which only one call can do.
+func (tx *Tx) close() error {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if !tx.isExplicit {
+		tx.failure = cmp.Or[error](tx.failure, invalid("Transact ends its own transaction; return from its function"))
+		return tx.failure
+	}
+	if tx.hasEnded {
+		return invalid("the transaction has already ended with Commit or Rollback; this call changed nothing")
+	}
+	tx.hasEnded = true
+	return nil
+}
+
 // isStarving reports whether a call takes read locks after this number of lost attempts.
 func isStarving(lost int, begunAt time.Time) bool {
 	return lost >= attemptsWithoutLocks && time.Since(begunAt) >= timeWithoutLocks
@@ -98,7 +155,10 @@ func (c *Client) begin(ctx context.Context, h *history, aborted *Tx, takesLocks 
 			reads.prefetch(ctx, aborted.reader, isReadOnly)
 		}
 	}
-	return &Tx{client: c, reader: reads, sessions: map[*session]bool{}, keys: map[keyName]*keyState{}}, nil
+	return &Tx{
+		client: c, reader: reads, sessions: map[*session]bool{}, keys: map[keyName]*keyState{},
+		scanned: map[string]*scannedRows{},
+	}, nil
 }
 
 // canRestart reports whether a new attempt can commit after this error. The abort of an operator is final.
@@ -159,7 +219,11 @@ func (tx *Tx) end() error {
 func (tx *Tx) run(ctx, lookUpCtx context.Context, work func(context.Context, *Tx) error) error {
 	defer tx.reader.releaseLocks()
 	defer tx.end()
-	workErr := tx.enter(ctx, work)
+	return tx.finish(ctx, lookUpCtx, tx.enter(ctx, work))
+}
+
+// finish commits, unless the function or a call has failed.
+func (tx *Tx) finish(ctx, lookUpCtx context.Context, workErr error) error {
 	endErr := tx.end()
 	if canRestart(endErr) {
 		return endErr

@@ -62,6 +62,22 @@ func ExampleClient_Transact() {
 	// Output: sold out
 }
 
+func ExampleClient_Begin() {
+	orders := fulcrum.Typed(db.Keyspace("shop"), fulcrum.JSON[Order]())
+
+	tx, err := db.Begin(ctx)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer tx.Rollback() // changes nothing after Commit
+
+	orders.In(tx).DeleteRange(ctx, fulcrum.Range{Prefix: fulcrum.Key("order", fulcrum.Partition("bob"))})
+	if err := tx.Commit(ctx); err != nil {
+		log.Fatal(err)
+	}
+	// Output:
+}
+
 func ExampleClient_Snapshot() {
 	accounts := fulcrum.Typed(db.Keyspace("shop"), fulcrum.JSON[int]())
 	if err := accounts.PutMany(ctx, map[string]int{"account/alice": 70, "account/bob": 30}); err != nil {

@@ -90,7 +90,7 @@ func (r *reader) send(
 	for _, name := range ranges {
 		request.Ranges = append(request.Ranges, &pb.RangeRead{
 			Keyspace: name.keyspace, Prefix: []byte(name.Prefix), Start: []byte(name.Start), End: []byte(name.End),
-			Limit: uint32(name.Limit), Reverse: name.Reverse,
+			Limit: uint32(name.Limit), Reverse: name.Reverse, KeysOnly: name.KeysOnly,
 		})
 	}
 

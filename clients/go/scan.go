@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"iter"
-	"strings"
 	"time"
 
 	pb "fulcrum.example/fulcrum/fulcrumpb"
@@ -32,10 +31,6 @@ func (r Range) check() error {
 		return invalid("Range.Limit is %d; use a positive number, or 0 for no limit", r.Limit)
 	}
 	return nil
-}
-
-func (r Range) contains(key string) bool {
-	return strings.HasPrefix(key, r.Prefix) && key >= r.Start && (r.End == "" || key < r.End)
 }
 
 func decodeRow[V any](codec Codec[V], keys Range, key string, value *pb.Value) (Entry[V], error) {

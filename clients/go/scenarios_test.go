@@ -302,6 +302,9 @@ func (s scenario) callInTransaction(
 		return nil, keyspace.Put(current.Key, current.Value, current.writeOptions()...)
 	case "delete":
 		return nil, keyspace.Delete(current.Key)
+	case "delete_range":
+		deleted, err := keyspace.DeleteRange(ctx, current.keys())
+		return object{"deleted": deleted}, err
 	case "increment":
 		return nil, keyspace.Increment(current.Key, current.By, current.writeOptions()...)
 	case "fence":

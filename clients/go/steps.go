@@ -21,6 +21,15 @@ type keyState struct {
 
 func isIncrement(step *pb.Write) bool { return step.GetIncrement() != nil }
 
+func (s *keyState) isDeleted() bool {
+	return len(s.steps) > 0 && s.steps[len(s.steps)-1].GetDelete() != nil
+}
+
+func (s *keyState) hasBound() bool {
+	isBounded := func(step *pb.Write) bool { return isIncrement(step) && step.GetIncrement().AtLeast != nil }
+	return slices.ContainsFunc(s.steps, isBounded)
+}
+
 func (s *keyState) onlyIncrements() bool {
 	return !slices.ContainsFunc(s.steps, func(step *pb.Write) bool { return !isIncrement(step) })
 }

@@ -4,14 +4,14 @@ import (
 	"cmp"
 	"context"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 
 	pb "fulcrum.example/fulcrum/fulcrumpb"
-	"google.golang.org/protobuf/proto"
 )
 
-const rangeMaxRows = 1024
+const transactionMaxKeys = 1024
 
 // Tx is one attempt of a transaction. [Keyspace.In] gives access to keys. It is safe for concurrent use.
 //
@@ -28,9 +28,12 @@ type Tx struct {
 	written    []*keyState
 	writeCount int
 	ranges     []*pb.CommitRequest_CheckedRange
+	scanned    map[string]*scannedRows
 	conditions []*pb.CommitRequest_KeyCondition
 
-	failure error
+	// isExplicit is set if [Client.Begin] has started the transaction.
+	isExplicit bool
+	failure    error
 	// incompleteCalls counts inner transactions that are running, or have failed after a write.
 	incompleteCalls        int
 	hasEnded, hasCommitted bool
@@ -70,32 +73,42 @@ func (k TxKeyspace[V]) GetMany(ctx context.Context, keys []string) ([]*Entry[V],
 }
 
 // Scan returns the entries of a range. The commit checks that no key of the range was written, created or deleted. If
-// the limit ends the read, the check ends at the last entry. It fails with [ErrInvalid] unless the prefix contains a
-// whole partition key, and if the result would have more than 1,024 entries.
+// the limit ends the read, the check ends at the last entry. A prefix with a whole partition key needs only one group.
+//
+// This call or the commit fails with [ErrInvalid] above 16 ranges or 10,000 entries in all. Keys that an earlier scan
+// has covered count towards no limit.
 func (k TxKeyspace[V]) Scan(ctx context.Context, keys Range) ([]Entry[V], error) {
-	var visible map[string]*pb.Value
+	var rows []*pb.RangeRows_Row
 	err := k.tx.use(k.keyspace.requests, func() (err error) {
-		visible, err = k.tx.scan(ctx, k.keyspace.name, keys)
+		rows, err = k.tx.scan(ctx, k.keyspace.name, keys)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
 
-	names := slices.Sorted(maps.Keys(visible))
-	if keys.Reverse {
-		slices.Reverse(names)
-	}
-	if keys.Limit > 0 {
-		names = names[:min(keys.Limit, len(names))]
-	}
-	entries := make([]Entry[V], len(names))
-	for index, key := range names {
-		if entries[index], err = decodeRow(k.keyspace.codec, keys, key, visible[key]); err != nil {
+	entries := make([]Entry[V], len(rows))
+	for index, row := range rows {
+		if entries[index], err = decodeRow(k.keyspace.codec, keys, string(row.Key), row.Value); err != nil {
 			return nil, err
 		}
 	}
 	return entries, nil
+}
+
+// DeleteRange deletes the keys of a range at the commit, and returns their number. It reads the keys like
+// [TxKeyspace.Scan], so the range is then empty. The range needs a Prefix, or both Start and End, or all three. It fails
+// with [ErrInvalid] for any other range, and above the transaction's limit of 1,024 keys.
+func (k TxKeyspace[V]) DeleteRange(ctx context.Context, keys Range) (deleted int, _ error) {
+	err := k.tx.use(k.keyspace.requests, func() (err error) {
+		isPlain := keys == Range{Prefix: keys.Prefix, Start: keys.Start, End: keys.End}
+		if !isPlain || keys == (Range{}) || (keys.Start == "") != (keys.End == "") {
+			return invalid("DeleteRange takes only a Prefix, or both Start and End, or all three; nothing was applied")
+		}
+		deleted, err = k.tx.deleteRange(ctx, k.keyspace.name, keys)
+		return err
+	})
+	return deleted, err
 }
 
 // Put sets the value of a key at the commit. Its option is [TTL].
@@ -132,6 +145,9 @@ func (tx *Tx) Fence(lock *Lock) error {
 func (tx *Tx) use(q requests, call func() error) error {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
+	if tx.hasEnded && tx.isExplicit {
+		return invalid("the transaction has ended with Commit or Rollback; begin a new one")
+	}
 	if tx.hasEnded {
 		return invalid("the function of the transaction has returned; wait for its goroutines inside it")
 	}
@@ -164,20 +180,23 @@ func (tx *Tx) require(q requests, key string, condition WriteOption) error {
 
 func (tx *Tx) write(q requests, step *pb.Write, argumentErr error) error {
 	return tx.use(q, func() error {
-		state := tx.state(keyName{q.name, string(step.Key)})
-		if len(state.steps) == 0 {
-			tx.written = append(tx.written, state)
-		}
-
-		// A put or delete replaces the earlier steps, unless a bound must still be checked.
-		hasBound := func(earlier *pb.Write) bool { return isIncrement(earlier) && earlier.GetIncrement().AtLeast != nil }
-		if !isIncrement(step) && !slices.ContainsFunc(state.steps, hasBound) {
-			state.steps = nil
-		}
-		state.steps = append(state.steps, step)
-		tx.writeCount++
+		tx.buffer(q.name, step)
 		return argumentErr
 	})
+}
+
+func (tx *Tx) buffer(keyspace string, step *pb.Write) {
+	state := tx.state(keyName{keyspace, string(step.Key)})
+	if len(state.steps) == 0 {
+		tx.written = append(tx.written, state)
+	}
+
+	// A put or delete replaces the earlier steps, unless a bound must still be checked.
+	if !isIncrement(step) && !state.hasBound() {
+		state.steps = nil
+	}
+	state.steps = append(state.steps, step)
+	tx.writeCount++
 }
 
 // get returns none or one value for each key.
@@ -231,54 +250,102 @@ func (tx *Tx) observe(ctx context.Context, states []*keyState) error {
 }
 
 // scan returns the stored rows of a range with the buffered writes applied.
-func (tx *Tx) scan(ctx context.Context, keyspace string, keys Range) (map[string]*pb.Value, error) {
+func (tx *Tx) scan(ctx context.Context, keyspace string, keys Range) ([]*pb.RangeRows_Row, error) {
 	if err := keys.check(); err != nil {
 		return nil, err
 	}
 
-	// Each buffered delete can remove a row of the response. The limit 0 asks for the whole range.
-	var buffered []*keyState
-	request := rangeName{keyspace, keys}
-	for _, state := range tx.written {
-		if state.keyspace != keyspace || !keys.contains(state.key) {
-			continue
+	// Later scans and increments need the values.
+	keys.KeysOnly = false
+	scan := tx.beginScan(keyspace, keys)
+	for {
+		rows, err := tx.knownRows(scan)
+		if err != nil || scan.isComplete || (keys.Limit > 0 && len(rows) == keys.Limit) {
+			return rows, err
 		}
-		buffered = append(buffered, state)
-		if keys.Limit > 0 && state.steps[len(state.steps)-1].GetDelete() != nil {
-			request.Limit++
+
+		// Each buffered delete can remove a row of the response.
+		needed := 0
+		if keys.Limit > 0 {
+			isKept := func(state *keyState) bool { return !state.isDeleted() }
+			needed = min(keys.Limit, math.MaxInt32/2) - len(rows) + len(slices.DeleteFunc(tx.knownKeys(scan, scan.unread), isKept))
 		}
-	}
-	if request.Limit > rangeMaxRows || keys.Limit > rangeMaxRows {
-		request.Limit = 0
-	}
-
-	results, err := tx.reader.read(ctx, nil, []rangeName{request})
-	if err != nil {
-		return nil, err
-	}
-	tx.addToSessions(results.Receipts)
-	tx.ranges = append(tx.ranges, &pb.CommitRequest_CheckedRange{Keyspace: keyspace, Check: results.Ranges[0].Check})
-
-	visible := map[string]*pb.Value{}
-	for _, row := range results.Ranges[0].Rows {
-		visible[string(row.Key)] = proto.CloneOf(row.Value)
-	}
-
-	// The stored values beyond the last row are unknown, and the caller sees none of these keys.
-	rows := results.Ranges[0].Rows
-	for _, state := range buffered {
-		if request.Limit > 0 && len(rows) == request.Limit {
-			last := string(rows[len(rows)-1].Key)
-			if state.key != last && (state.key < last) == keys.Reverse {
-				continue
-			}
-		}
-		if visible[state.key], err = state.overlay(visible[state.key]); err != nil {
+		if err := tx.readPart(ctx, scan, needed); err != nil {
 			return nil, err
 		}
 	}
-	maps.DeleteFunc(visible, func(_ string, value *pb.Value) bool { return value == nil })
-	return visible, nil
+}
+
+// knownRows returns the first rows of a scan, up to its unread part.
+func (tx *Tx) knownRows(scan *rangeScan) (rows []*pb.RangeRows_Row, _ error) {
+	states := tx.knownKeys(scan, scan.known())
+	if scan.name.Reverse {
+		slices.Reverse(states)
+	}
+	for _, state := range states {
+		if scan.name.Limit > 0 && len(rows) == scan.name.Limit {
+			break
+		}
+		value, err := state.overlay(scan.scanned.rows[state.key])
+		if err != nil {
+			return nil, err
+		}
+		if value != nil {
+			rows = append(rows, &pb.RangeRows_Row{Key: []byte(state.key), Value: value})
+		}
+	}
+	return rows, nil
+}
+
+func (tx *Tx) deleteRange(ctx context.Context, keyspace string, keys Range) (deleted int, _ error) {
+	// Only the bound of an increment needs a value. The deletes hide the rows from later scans.
+	keys.KeysOnly = !slices.ContainsFunc(tx.written, (*keyState).hasBound)
+	scan := tx.beginScan(keyspace, keys)
+	for {
+		for _, state := range slices.DeleteFunc(tx.knownKeys(scan, scan.all), (*keyState).isDeleted) {
+			tx.buffer(keyspace, writeOptions{}.delete(state.key))
+			deleted++
+		}
+		if len(tx.written) > transactionMaxKeys {
+			const advice = "narrow the range, or use the plain range delete, which is not atomic"
+			const format = "the transaction deletes a range and has more than %d keys; nothing was applied; " + advice
+			return 0, invalid(format, transactionMaxKeys)
+		}
+		if scan.isComplete {
+			return deleted, nil
+		}
+		if err := tx.readPart(ctx, scan, transactionMaxKeys+1); err != nil {
+			return 0, err
+		}
+	}
+}
+
+// knownKeys returns the keys of a span that a scan has found, or that the transaction has written, in ascending order.
+func (tx *Tx) knownKeys(scan *rangeScan, keys span) []*keyState {
+	states := map[string]*keyState{}
+	for key := range scan.scanned.rows {
+		if keys.contains(key) {
+			states[key] = &keyState{keyName: keyName{scan.name.keyspace, key}}
+		}
+	}
+	for _, state := range tx.written {
+		if state.keyspace == scan.name.keyspace && keys.contains(state.key) {
+			states[state.key] = state
+		}
+	}
+	return slices.SortedFunc(maps.Values(states), func(a, b *keyState) int { return cmp.Compare(a.key, b.key) })
+}
+
+func (tx *Tx) readPart(ctx context.Context, scan *rangeScan, limit int) error {
+	results, err := tx.reader.read(ctx, nil, []rangeName{scan.request(limit)})
+	if err != nil {
+		return err
+	}
+	found := results.Ranges[0]
+	tx.addToSessions(results.Receipts)
+	tx.ranges = append(tx.ranges, &pb.CommitRequest_CheckedRange{Keyspace: scan.name.keyspace, Check: found.Check})
+	scan.add(limit, found.Rows)
+	return nil
 }
 
 // addToSessions gives the receipts to all sessions, because a receipt does not name its keyspace. Routers ignore the

@@ -9,7 +9,7 @@ use futures::{TryStreamExt, future::try_join_all};
 async fn place(client: &Client, customer: &str, number: u32, item: &str) -> Result<bool, Error> {
     let orders = &client.keyspace("shop").text();
     let done = client.transaction(|t| async move {
-        // A scan in a transaction stays within one partition key.
+        // A scan within one partition key needs only one group.
         if t.keyspace(orders).scan(Range::prefix(("open", Partition(customer)))).await?.len() >= 3 {
             return Ok::<_, Error>(false);
         }

@@ -25,10 +25,11 @@ pub enum TxnCommand {
 const SCRIPT: &str = "\
 Script commands, one per line:
   get KEYSPACE KEY                  print the value
-  scan KEYSPACE PREFIX              print the keys with a prefix that contains a whole partition key;
+  scan KEYSPACE PREFIX              print the keys with the prefix, which is '' for all keys;
                                     `start KEY`, `end KEY`, `limit N` and `reverse` may follow
   put KEYSPACE KEY VALUE            write the value
   delete KEYSPACE KEY               delete the key
+  delete-range KEYSPACE PREFIX      delete the keys with the prefix; `start KEY` and `end KEY` may follow
   increment KEYSPACE KEY N          add to a counter; `at-least N` and `ttl TIME` may follow
   if KEYSPACE KEY exists            require that the key has a value
   if KEYSPACE KEY absent            require that the key has no value

@@ -101,6 +101,8 @@ class Scenario:
             return {}
         arguments = [step[name] for name in ("key", "value") if name in step]
         result = await done(getattr(t, step["do"])(keyspace, *arguments, **options_of(step)))
+        if step["do"] == "delete_range":
+            return {"deleted": result}
         return self.describe(step, result) if step["do"] == "scan" else {"value": text(result)}
 
     async def call(self, step: Step, db: Any, keyspace: Any) -> Step:

@@ -19,11 +19,12 @@ import { Lock } from './lease.js';
 import * as option from './options.js';
 import { Reader } from './reader.js';
 import type { Requests } from './requests.js';
+import { contains, fromBinary, RangeScan, ScannedRows, type Span } from './scanned.js';
 import { encodeValue, type Input, Row, Written } from './values.js';
 import * as wire from './wire.js';
 import { hasCode, v1 } from './wire.js';
 
-const RANGE_MAX_ROWS = 1024;
+const KEYS_MAX = 1024;
 /** Groups reject attempts above this age. */
 const ATTEMPT_MAX_MS = 30_000;
 /** The end of the time limit is reserved for looking up an unknown outcome: a quarter of it, and at most this much. */
@@ -44,9 +45,7 @@ const scopes = new AsyncLocalStorage<Scope[]>();
 const uncommittedScopes = () => scopes.getStore()?.filter(({ transaction }) => !transaction.hasCommitted) ?? [];
 
 export interface RangeOptions extends option.KeyRange {
-  /** It must contain a whole partition key, such as `['order', partition(1001)]`. */
-  prefix: Key;
-  /** Maximum number of rows, at most 1,024. Without it, a range with more rows is an error. */
+  /** Maximum number of rows. */
   limit?: number;
   reverse?: boolean;
 }
@@ -60,6 +59,7 @@ type KeyState = { keyspace: string; key: Buffer; observed?: v1.Observed; steps: 
 
 const isIncrement = (step: Step) => step.by !== undefined;
 const isDelete = (step: Step) => !step.value && !isIncrement(step);
+const isDeleted = ({ steps }: KeyState) => steps.slice(-1).some(isDelete);
 const dependsOnStored = ({ steps }: KeyState) => !steps[0] || isIncrement(steps[0]);
 
 /** Applies the writes of a key to its stored value, like a group does. */
@@ -91,25 +91,6 @@ function overlay(state: KeyState, stored: v1.Value | undefined): v1.Value | unde
   if (state.steps.length === 0) return stored ?? undefined;
   const { value } = applySteps(state, stored);
   return value && new v1.Value({ value });
-}
-
-/** Applies the buffered writes of a range to its stored rows. The result is not sorted. */
-function overlayRows(keyspace: string, rows: v1.RangeRows['rows'], buffered: KeyState[]) {
-  const stored = new Map(rows.map(({ key, value }) => [toBinary(key), value]));
-  const unwritten = rows.map(({ key }) => ({ keyspace, key: wire.bufferOf(key), steps: [] }));
-  const states = new Map([...unwritten, ...buffered].map((state) => [toBinary(state.key), state]));
-
-  const visible: { key: Buffer; value: v1.Value }[] = [];
-  for (const [binaryKey, state] of states) {
-    const value = overlay(state, stored.get(binaryKey));
-    if (value) visible.push({ key: state.key, value });
-  }
-  return visible;
-}
-
-function contains({ prefix, start, end }: ReturnType<typeof option.rangeToWire>, key: Buffer): boolean {
-  const isBeforeEnd = end.length === 0 || key.compare(end) < 0;
-  return key.indexOf(prefix) === 0 && key.compare(start) >= 0 && isBeforeEnd;
 }
 
 /** Combines the writes of a key, because a commit has one write per key. */
@@ -160,6 +141,7 @@ export class Transaction {
   /** The written keys, in the order of their first writes. */
   private readonly written = new Set<KeyState>();
   private readonly ranges: v1.CommitRequest.ICheckedRange[] = [];
+  private readonly scanned = new Map<string, ScannedRows>();
   private readonly conditions: v1.CommitRequest.IKeyCondition[] = [];
 
   /** The first error of a read. The function may have ignored it, but the attempt must not commit. */
@@ -205,35 +187,67 @@ export class Transaction {
   }
 
   /**
-   * Returns the rows of a range within one partition key. The commit checks that no key of the range was written,
-   * created or deleted. If `limit` ends the read, the check ends at the last row.
-   * @throws The errors of {@link get}, and an {@link InvalidError} if the range is too large or lacks a partition key.
+   * Returns the rows of a range. The commit checks that no key of the range was written, created or deleted. If `limit`
+   * ends the read, the check ends at the last row. A prefix with a whole partition key needs only one group.
+   * @throws The errors of {@link get}. This call or the commit throws an {@link InvalidError} above 16 ranges or 10,000
+   * rows in all. Keys that an earlier scan has covered count towards no limit.
    * @example const open = await t.scan(shop, { prefix: ['open', partition(customer)], limit: 3 });
    */
-  async scan<V>(keyspace: Keyspace<V>, options: RangeOptions): Promise<Row<V>[]> {
+  async scan<V>(keyspace: Keyspace<V>, options: RangeOptions = NO_OPTIONS): Promise<Row<V>[]> {
     const name = this.use(keyspace);
     checkOptions('scan of a transaction', options, RANGE);
     const { limit = Infinity, reverse } = options;
-    const range = option.rangeToWire(options);
-    if (limit === 0) return [];
+    const scan = new RangeScan(this.scannedRows(name), { keyspace: name, ...option.rangeToWire(options), reverse });
 
-    // Copies, because a write during the read would invalidate the number of rows to request.
-    const buffered = [...this.written]
-      .filter((state) => state.keyspace === name && contains(range, state.key))
-      .map((state) => ({ ...state }));
+    for (;;) {
+      const rows: Row<V>[] = [];
+      const states = this.knownKeys(name, scan.known);
+      for (const state of reverse ? states.reverse() : states) {
+        const value = rows.length < limit && overlay(state, scan.scanned.rows.get(toBinary(state.key)));
+        if (value) rows.push(new Row(keyspace.codec, state.key, value));
+      }
+      if (!scan.unread || rows.length === limit) return rows;
 
-    // Each buffered delete can remove a row of the response. The limit 0 asks for the whole range.
-    const neededRows = limit + buffered.filter(({ steps }) => steps.some(isDelete)).length;
-    const readLimit = neededRows > RANGE_MAX_ROWS ? 0 : neededRows;
-    const results = await this.read([], [{ keyspace: name, ...range, reverse, limit: readLimit }]);
-    const found = results.ranges[0]!;
-    this.ranges.push({ keyspace: name, check: found.check });
+      // Each buffered delete can remove a row of the response.
+      const part = scan.unread;
+      const needed = limit - rows.length + this.knownKeys(name, part).filter(isDeleted).length;
+      scan.add(part, needed, await this.readPart(scan, part, needed));
+    }
+  }
 
-    // If the limit ended the read, at least `limit` rows lie before any buffered write beyond the checked range.
-    const visible = overlayRows(name, found.rows, buffered);
-    const direction = reverse ? -1 : 1;
-    visible.sort((a, b) => direction * a.key.compare(b.key));
-    return visible.slice(0, limit).map(({ key, value }) => new Row(keyspace.codec, key, value));
+  /**
+   * Deletes the keys of a range at the commit, and returns their number. It reads the keys like {@link scan}, so the
+   * range is then empty.
+   * @throws The errors of {@link scan}. An {@link InvalidError} without a prefix or bound, for an empty one, and above
+   * the transaction's limit of 1,024 keys.
+   */
+  async deleteRange<V>(keyspace: Keyspace<V>, range: option.KeyRange): Promise<number> {
+    const name = this.use(keyspace);
+    checkOptions('deleteRange of a transaction', range, check.RANGE);
+    const bounds = Object.values<Key | undefined>({ ...range });
+    if (bounds.length === 0 || bounds.some((bound) => copyKey(bound ?? '').length === 0)) {
+      throw wire.invalid('the range has no prefix or bound, or an empty one; nothing was deleted; limit the range');
+    }
+
+    // Only the bound of an increment needs a value. Each delete must hide its row before another scan can see it.
+    const keysOnly = ![...this.written].some(({ steps }) => steps.some(({ atLeast }) => atLeast !== undefined));
+    const scan = new RangeScan(this.scannedRows(name), { keyspace: name, ...option.rangeToWire(range), keysOnly });
+    for (let deleted = 0; ;) {
+      const remaining = this.knownKeys(name, scan.span).filter((state) => !isDeleted(state));
+      for (const { key } of remaining) this.write(keyspace, key, {});
+      deleted += remaining.length;
+
+      if (this.written.size > KEYS_MAX) {
+        const reason = `the transaction deletes a range and has more than ${KEYS_MAX} keys; nothing was applied`;
+        this.failure ??= wire.invalid(
+          `${reason}; narrow the range, or use the plain range delete, which is not atomic`,
+        );
+        throw this.failure;
+      }
+      const part = scan.unread;
+      if (!part) return deleted;
+      scan.add(part, KEYS_MAX + 1, await this.readPart(scan, part, KEYS_MAX + 1));
+    }
   }
 
   /**
@@ -395,6 +409,29 @@ export class Transaction {
     state.steps = needsEarlier ? [...state.steps, step] : [step];
     this.written.add(state);
     this.writeCount++;
+  }
+
+  private scannedRows(keyspace: string): ScannedRows {
+    if (!this.scanned.has(keyspace)) this.scanned.set(keyspace, new ScannedRows());
+    return this.scanned.get(keyspace)!;
+  }
+
+  /** The keys of a range that a scan has found, or that the transaction has written, in ascending order. */
+  private knownKeys(keyspace: string, span: Span): KeyState[] {
+    const written = [...this.written].filter((state) => state.keyspace === keyspace).map(({ key }) => toBinary(key));
+    const keys = [...new Set([...this.scannedRows(keyspace).rows.keys(), ...written])];
+    const stateOf = (key: string) =>
+      this.keys.get(`${keyspace}\0${key}`) ?? { keyspace, key: fromBinary(key), steps: [] };
+    return keys
+      .filter((key) => contains(span, key))
+      .sort()
+      .map(stateOf);
+  }
+
+  private async readPart(scan: RangeScan, part: Span, limit: number): Promise<v1.RangeRows> {
+    const found = (await this.read([], [scan.request(part, limit)])).ranges[0]!;
+    this.ranges.push({ keyspace: scan.read.keyspace, check: found.check });
+    return found;
   }
 
   /** Reads the keys that were not read yet. Of two concurrent reads of a key, the first response counts. */

@@ -93,6 +93,7 @@ class Scenario {
     const options = optionsOf(step);
     if (step.do === 'get') return { value: text(await t.get(keyspace, step.key)) };
     if (step.do === 'scan') return rowsOf(await t.scan(keyspace, options));
+    if (step.do === 'delete_range') return { deleted: await t.deleteRange(keyspace, options) };
     if (step.do === 'put') t.put(keyspace, step.key, step.value, options);
     else if (step.do === 'delete') t.delete(keyspace, step.key);
     else if (step.do === 'increment') t.increment(keyspace, step.key, step.by, options);

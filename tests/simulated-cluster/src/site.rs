@@ -113,6 +113,20 @@ impl Site {
         Self { cluster, observer, routers: routers.into(), round_trip, max_age, faults: Vec::new() }
     }
 
+    /// Starts a cluster with the round trips of `docs/guides/zones.md`. The first fault resets them all to 80 ms.
+    pub async fn start_in_regions() -> Self {
+        let site = Self::start(ms(80)).await;
+        for (from, to) in pairs() {
+            let round_trip = match (from.zone().min(to.zone()), from.zone().max(to.zone())) {
+                (Zone::A, Zone::B) => ms(30),
+                (Zone::B, Zone::C) => ms(60),
+                _ => ms(80),
+            };
+            from.host().set_link_to(to.host(), healthy_link(from, to, round_trip));
+        }
+        site
+    }
+
     /// Puts the routers of these zones behind the address [`SERVICE`].
     pub fn start_service(&self, zones: &[Zone]) {
         routers::start_service(zones);

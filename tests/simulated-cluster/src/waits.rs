@@ -7,6 +7,7 @@ mod hot_keys;
 mod limits;
 mod planned_changes;
 mod probation;
+mod ranges;
 mod round_trips;
 mod routers;
 mod sick_nodes;

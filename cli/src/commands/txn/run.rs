@@ -13,6 +13,7 @@ use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_client::{ConditionFailed, Error, Range, Transaction, TransactionResult};
 use fulcrum_cluster::limits::MAX_TRANSACTION_BYTES;
+use fulcrum_types::KeyRange;
 use serde_json::{Value, json};
 use std::io::Read;
 
@@ -102,6 +103,7 @@ async fn perform(txn: &Transaction, commands: &[ScriptCommand]) -> Result<ReadVa
                 }
                 Verb::Put(value) => drop(txn.put(keyspace, key, value)),
                 Verb::Delete => txn.delete(keyspace, key),
+                Verb::DeleteRange(bounds) => drop(txn.delete_range(keyspace, range_of(key, bounds)).await?),
                 Verb::Increment { by, ttl, at_least } => {
                     let mut increment = txn.increment(keyspace, key, *by);
                     if let Some(ttl) = ttl {
@@ -116,6 +118,18 @@ async fn perform(txn: &Transaction, commands: &[ScriptCommand]) -> Result<ReadVa
         }
     }
     Ok(reads)
+}
+
+/// Returns the range of a `delete-range` command, without its empty parts.
+fn range_of(prefix: &Bytes, bounds: &KeyRange) -> Range {
+    let mut range = if prefix.is_empty() { Range::all() } else { Range::prefix(prefix) };
+    if !bounds.start.is_empty() {
+        range = range.starting_at(&bounds.start);
+    }
+    if !bounds.end.is_empty() {
+        range = range.ending_before(&bounds.end);
+    }
+    range
 }
 
 /// Reads the keys and values of a `scan` command within the transaction.

@@ -8,6 +8,9 @@ from typing import Any
 
 from fulcrum.errors import InvalidError
 
+# The default of a parameter for which `None` is a mistake or a value.
+OMITTED: Any = ...
+
 
 @dataclass(frozen=True, repr=False)
 class Partition:

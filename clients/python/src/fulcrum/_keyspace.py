@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, Unpack, overload
 from fulcrum import _wire as wire, errors
 from fulcrum._access import Access, until_unchanged
 from fulcrum._codecs import Codec, M, V, codec_of
-from fulcrum._keys import Key, encode_key, encode_keys
+from fulcrum._keys import OMITTED, Key, encode_key, encode_keys
 from fulcrum._lease import DEFAULT_TTL, Lease, Lock, acquire, try_acquire
 from fulcrum._results import Batch, Counter, Deleted, Entry, Row, Written, receipt_of, values_of
 from fulcrum._runtime import Opening, now
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
 K = TypeVar("K", bound=Key)
 W = TypeVar("W")
-# The default of a parameter for which `None` is a mistake or a value.
-OMITTED: Any = ...
 # An update continues as a transaction after this many lost attempts of compare-and-set.
 COMPARE_AND_SET_ATTEMPTS = 2
 

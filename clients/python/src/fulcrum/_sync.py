@@ -12,8 +12,8 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, 
 from fulcrum import aio
 from fulcrum._client import wrap_transactional
 from fulcrum._codecs import BYTES, Codec, M, V
-from fulcrum._keys import Key, encode_keys
-from fulcrum._keyspace import OMITTED, DeleteKey, K
+from fulcrum._keys import OMITTED, Key, encode_keys
+from fulcrum._keyspace import DeleteKey, K
 from fulcrum._results import Batch, Change, Entry, Row, Written
 from fulcrum._runtime import Pending
 from fulcrum._threads import in_caller, run
@@ -244,8 +244,13 @@ class Transaction(_Wrapper):
     def get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> list[Row[V] | None]:
         return run(self._inner.get_many(keyspace, encode_keys(keys)))
 
-    def scan(self, keyspace: Handle[V] | str, prefix: Key, **options: Unpack[Range]) -> list[Row[V]]:
+    def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[Range]) -> list[Row[V]]:
         return run(self._inner.scan(keyspace, prefix, **options))
+
+    def delete_range(
+        self, keyspace: Handle[Any] | str, prefix: Key = OMITTED, *, start: Key = OMITTED, end: Key = OMITTED
+    ) -> int:
+        return run(self._inner.delete_range(keyspace, prefix, start=start, end=end))
 
     @overload
     def put(self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None) -> None: ...

@@ -5,6 +5,7 @@ import contextlib
 import contextvars
 import itertools
 import threading
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, Protocol, TypeVar, Unpack, overload
 
@@ -13,18 +14,20 @@ from fulcrum._access import Access
 from fulcrum._codecs import BYTES, Codec, V
 from fulcrum._core import Core, Retries, backoff
 from fulcrum._history import History
-from fulcrum._keys import Key, encode_key, encode_keys, shown
+from fulcrum._keys import OMITTED, Key, encode_key, encode_keys, shown
 from fulcrum._reader import Place, Reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
 from fulcrum._runtime import now
+from fulcrum._scanned import RangeScan, ScannedRows, Span, contains
 from fulcrum._session import Session
-from fulcrum._wire import BATCH_MAX, Condition, Data, Seconds, ttl_ms
+from fulcrum._wire import Condition, Data, Seconds, ttl_ms
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, TransactionAbortedError, UnknownOutcomeError
 from fulcrum.v1 import transactions_pb2 as txn, types_pb2 as pb
 
 T = TypeVar("T")
 # Groups reject attempts that are older than this many seconds.
 AGE_MAX = 30.0
+KEYS_MAX = 1024
 # Seconds before the deadline that are reserved for looking up a commit whose response was lost.
 LOOKUP_RESERVE = 1.0
 # A transaction takes read locks after this many attempts and seconds. Writers thus keep most of the time.
@@ -69,6 +72,7 @@ class Transaction:
 
         self._reads: dict[Place, txn.Observed] = {}
         self._writes: dict[Place, pb.Write] = {}
+        self._scanned: defaultdict[str, ScannedRows] = defaultdict(ScannedRows)
         self._fences: set[Place] = set()
 
         # The function may have continued without the result of a failed read, so the attempt must not commit.
@@ -97,38 +101,74 @@ class Transaction:
             self._reads = dict(zip(missing, observed, strict=True)) | self._reads
         return [self._overlay(place, self._reads.get(place), _codec_of(keyspace)) for place in places]
 
-    async def scan(self, keyspace: Handle[V] | str, prefix: Key, **options: Unpack[wire.Range]) -> list[Row[V]]:
-        """Reads up to 1,024 rows. The prefix must contain a partition key, such as `("order", partition(7))`.
+    async def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[wire.Range]) -> list[Row[V]]:
+        """Reads a range. A prefix with a partition key, such as `("order", partition(7))`, needs only one group.
 
         The commit checks that no key of the range was written, created or deleted. If `limit` ends the read, the range
-        ends at the last row. Raises the errors of `get`, and `InvalidError` for too many rows or no partition key.
+        ends at the last row. Raises the errors of `get`. This call or the commit raises `InvalidError` above 16 ranges
+        or 10,000 rows in all. Keys that an earlier scan has covered count towards no limit.
         """
         wire.check_names(options, wire.Range.__optional_keys__)
         name, prefix = self._place(keyspace, prefix)
         start, end, reverse, limit = wire.bounds(options)
-        if limit == 0:
-            return []
+        read = txn.RangeRead(keyspace=name, prefix=prefix, start=start, end=end, reverse=reverse)
+        scan = RangeScan(self._scanned[name], read)
 
-        def is_in_range(key: bytes) -> bool:
-            return key.startswith(prefix) and key >= start and (not end or key < end)
+        while True:
+            keys = sorted(self._known_keys(name, scan.known()), reverse=reverse)
+            visible = (self._overlay((name, key), scan.scanned.rows.get(key), _codec_of(keyspace)) for key in keys)
+            rows = list(itertools.islice(filter(None, visible), limit))
+            if not scan.unread or len(rows) == limit:
+                return rows
 
-        written = [key for written_in, key in self._writes if written_in == name and is_in_range(key)]
+            # The transaction's deletes can remove rows of the response. The limit 0 asks for all rows.
+            deletes = sum(self._is_deleted((name, key)) for key in self._known_keys(name, scan.unread))
+            await self._read_part(scan, scan.unread, limit - len(rows) + deletes if limit else 0)
 
-        # The transaction's deletes can remove rows of the response. The limit 0 asks for the whole range.
-        asked = 0
-        if limit:
-            asked = limit + sum(self._writes[name, key].HasField("delete") for key in written)
-            if limit <= BATCH_MAX < asked:
-                asked = 0
+    async def delete_range(
+        self, keyspace: Handle[Any] | str, prefix: Key = OMITTED, *, start: Key = OMITTED, end: Key = OMITTED
+    ) -> int:
+        """Deletes the keys of a range at the commit, and returns their number. The range is then empty.
 
-        read = txn.RangeRead(keyspace=name, prefix=prefix, start=start, end=end, reverse=reverse, limit=asked)
-        found = await self._read(self._reader.scan(read))
-        self._request.ranges.add(keyspace=name, check=found.check)
+        It reads the keys like `scan`, and raises its errors. It also raises `InvalidError` without a prefix or bound,
+        for an empty one, and above the transaction's limit of 1,024 keys.
+        """
+        name, _ = self._place(keyspace, b"")
+        given = {"prefix": prefix, "start": start, "end": end}
+        bounds: dict[str, Any] = {field: encode_key(key) for field, key in given.items() if key is not OMITTED}
+        if not (bounds and all(bounds.values())):
+            raise InvalidError(
+                "the range has no prefix or bound, or an empty one; nothing was deleted; limit the range"
+            )
+        scan = RangeScan(self._scanned[name], txn.RangeRead(keyspace=name, keys_only=True, **bounds))
+        return await self._read(self._delete_rows(name, scan))
 
-        stored = {row.key: row for row in found.rows}
-        keys = sorted({*stored, *written}, reverse=reverse)
-        rows = (self._overlay((name, key), stored.get(key), _codec_of(keyspace)) for key in keys)
-        return list(itertools.islice(filter(None, rows), limit))
+    async def _delete_rows(self, name: str, scan: RangeScan) -> int:
+        """The rows have no values, so each delete must hide its row before another scan can see it."""
+        deleted = 0
+        while True:
+            for key in sorted(self._known_keys(name, scan.span)):
+                deleted += not self._is_deleted((name, key))
+                self._overwrite((name, key), pb.Write(delete={}))
+            if len(self._writes) > KEYS_MAX:
+                reason = f"the transaction deletes a range and has more than {KEYS_MAX} keys; nothing was applied"
+                raise InvalidError(f"{reason}; narrow the range, or use the plain range delete, which is not atomic")
+            if not scan.unread:
+                return deleted
+            await self._read_part(scan, scan.unread, KEYS_MAX + 1)
+
+    async def _read_part(self, scan: RangeScan, part: Span, limit: int) -> None:
+        found = await self._read(self._reader.scan(scan.request(part, limit)))
+        self._request.ranges.add(keyspace=scan.read.keyspace, check=found.check)
+        scan.add(part, limit, found)
+
+    def _known_keys(self, name: str, span: Span) -> set[bytes]:
+        """The keys of a range that a scan has found, or that the transaction has written."""
+        written = (key for keyspace, key in self._writes if keyspace == name)
+        return {key for key in (*self._scanned[name].rows, *written) if contains(span, key)}
+
+    def _is_deleted(self, place: Place) -> bool:
+        return place in self._writes and self._writes[place].HasField("delete")
 
     @overload
     def put(self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None) -> None: ...

@@ -29,6 +29,7 @@ mod one_shot;
 mod reader;
 mod rewrite;
 mod scan;
+mod scanned;
 mod typed;
 
 pub use answer::{ConditionFailed, PhaseTimes, TransactionResult, TransactionSnapshot};
@@ -228,7 +229,7 @@ impl Transactions {
         self.snapshot_with_ranges(keys, Vec::<(String, RangeRead)>::new()).await
     }
 
-    /// Like [`Transactions::snapshot`], and also reads up to 16 ranges. Each needs a prefix with a whole partition key.
+    /// Like [`Transactions::snapshot`], and also reads up to 16 ranges, with 10,000 rows in all.
     /// Pass a [`Range`](crate::Range), or a [`RangeRead`] to set a limit and a direction.
     ///
     /// ```no_run

@@ -202,6 +202,7 @@ impl Runner<'_> {
                 }
             }
             "delete" => t.delete(keyspace, key),
+            "delete_range" => return Ok(json!({"deleted": t.delete_range(keyspace, range(step)).await?})),
             "increment" => {
                 let mut increment = t.increment(keyspace, key, step["by"].as_i64().unwrap());
                 if let Some(bound) = step["at_least"].as_i64() {

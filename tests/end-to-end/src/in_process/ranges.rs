@@ -4,7 +4,7 @@ use crate::in_process::scale_load::{NAME, Scene};
 use crate::in_process::support::create;
 use bytes::Bytes;
 use fulcrum_api::task;
-use fulcrum_client::{Client, Error, Mode, Mutation, Range, RangeRead, WriteOp};
+use fulcrum_client::{Client, Error, Mode, Mutation, Range, RangeRead, Transaction, WriteOp};
 use fulcrum_test_support::eventually;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -73,7 +73,6 @@ async fn concurrent_clients_cannot_exceed_three_open_orders_even_during_a_scale(
     assert_eq!(snapshot.receipts.len(), 3, "the customers must be in both groups");
 
     scans_show_the_writes_of_their_transaction(client).await;
-    invalid_ranges_are_rejected(client).await;
 }
 
 fn shown(rows: &[(Bytes, Bytes)]) -> String {
@@ -104,7 +103,7 @@ async fn scans_show_the_writes_of_their_transaction(client: &Client) {
     let snapshot = client.transactions().snapshot_with_ranges([(NAME, "{a}d")], [(NAME, newest)]).await.unwrap();
     assert_eq!(snapshot.ranges[0][0].0, "{a}z");
 
-    // The limit and the deletes together exceed the rows of one response.
+    // The limit and the deletes together exceed the rows of one page.
     let key = |number: usize| format!("{{m}}{number:04}");
     for numbers in [0..1_000, 1_000..1_100] {
         let puts: Vec<_> = numbers.map(|number| WriteOp::new(key(number), Mutation::put(""))).collect();
@@ -119,18 +118,89 @@ async fn scans_show_the_writes_of_their_transaction(client: &Client) {
     assert!(rows.into_iter().map(|(key, _)| key).eq((100..1_050).map(key)));
 }
 
-async fn invalid_ranges_are_rejected(client: &Client) {
-    for (range, limit, says) in [
-        (Range::prefix("open/"), 1, "one partition key"),
-        (Range::between("{a}1", "{a}2"), 1, "one partition key"),
-        (Range::prefix("{a}"), 1_025, "at most 1024 rows"),
-    ] {
-        let ignores_the_error = client.transaction(async |t| -> Result<_, Error> {
-            let _ = t.scan(NAME, range.clone()).limit(limit).await;
-            t.put(NAME, "unchecked", "");
-            Ok(())
-        });
-        let error = ignores_the_error.await.unwrap_err().to_string();
-        assert!(error.contains(says), "{error}");
+/// Runs a transaction that ignores the error of a call, and returns the error of the transaction.
+async fn error_of<T>(client: &Client, call: impl AsyncFn(&Transaction) -> Result<T, Error>) -> String {
+    let done = client.transaction(async |t| -> Result<_, Error> {
+        let _ = call(&t).await;
+        t.put(NAME, "unchecked", "");
+        Ok(())
+    });
+    done.await.unwrap_err().to_string()
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn ranges_have_10_000_rows_in_all_however_often_they_are_read() {
+    let Scene { cluster: _cluster, client, orders, .. } = &Scene::new(1, Mode::Sync, 4).await;
+    let key = |number: usize| format!("row/{number:05}");
+    for numbers in Vec::from_iter(0..10_001).chunks(1_000) {
+        let puts = numbers.iter().map(|number| WriteOp::new(key(*number), Mutation::put("")));
+        orders.batch_write(Vec::from_iter(puts)).await.unwrap();
     }
+    let rows = || Range::prefix("row/");
+
+    let done = client.transaction(async |t| -> Result<_, Error> {
+        let last = t.scan(NAME, rows()).reverse().limit(10_000).await?;
+        assert!(last.into_iter().map(|(key, _)| key).eq((1..10_001).rev().map(key)));
+        for number in 1..20 {
+            assert_eq!(t.scan(NAME, rows().starting_at(key(number * 500))).limit(600).await?[0].0, key(number * 500));
+        }
+        t.delete_range(NAME, rows().starting_at(key(1)).ending_before(key(1_025))).await
+    });
+    assert_eq!(done.await.unwrap().outcome, Ok(1_024));
+    let puts = (1..1_025).map(|number| WriteOp::new(key(number), Mutation::put("")));
+    orders.batch_write(Vec::from_iter(puts)).await.unwrap();
+
+    let halves = async |t: &Transaction| {
+        t.scan(NAME, rows()).limit(5_000).await?;
+        t.scan(NAME, rows()).limit(5_001).reverse().await
+    };
+    for error in [error_of(client, async |t| t.scan(NAME, rows()).await).await, error_of(client, halves).await] {
+        assert!(error.contains("more than 10000 rows") && error.contains("snapshot"), "{error}");
+    }
+    let error = error_of(client, async |t| t.delete_range(NAME, rows().ending_before(key(1_025))).await).await;
+    assert!(error.contains("plain range delete"), "{error}");
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn only_the_values_of_a_result_count_towards_its_size() {
+    let Scene { cluster: _cluster, client, orders, .. } = &Scene::new(1, Mode::Sync, 4).await;
+    for number in 0..24 {
+        orders.put(format!("large/{number:02}"), vec![0; 1_000_000]).await.unwrap();
+    }
+    let large = || Range::prefix("large/");
+    let error = error_of(client, async |t| t.scan(NAME, large()).limit(9).await).await;
+    assert!(error.contains("8388608 bytes") && error.contains("snapshot"), "{error}");
+
+    let done = client.transaction(async |t| -> Result<_, Error> {
+        Ok((t.scan(NAME, large()).limit(8).await?.len(), t.delete_range(NAME, large()).await?))
+    });
+    assert_eq!(done.await.unwrap().outcome, Ok((8, 24)));
+}
+
+/// Each transaction adds the key with the number of rows that it has found, so a phantom would lose a key.
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn groups_split_beside_transactions_that_lock_all_of_them() {
+    let scene = Scene::new(3, Mode::Sync, 2).await;
+    let (commits, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let worker = async |number: usize| {
+        let prefix = format!("worker{}/", number / 2);
+        while !is_done.load(Relaxed) {
+            let done = scene.client.transaction(async |t| -> Result<_, Error> {
+                let rows = t.scan(NAME, Range::prefix(&prefix)).await?.len();
+                t.put(NAME, format!("{prefix}{rows}"), "");
+                Ok(())
+            });
+            done.await.unwrap();
+            commits.fetch_add(1, Relaxed);
+        }
+    };
+    let scale = async {
+        scene.scale(4).await;
+        is_done.store(true, Relaxed);
+    };
+    tokio::join!(task::join_all((0..WORKERS).map(worker)), scale);
+    assert_eq!(scene.orders.scan(Range::prefix("worker")).count().await.unwrap(), commits.load(Relaxed));
 }

@@ -15,6 +15,7 @@
 
 use super::increment;
 use super::reader::ReadSet;
+use super::scanned::ScannedRows;
 use crate::values::error::Error;
 use crate::values::ttl::{check_ttl, check_ttl_of};
 use bytes::Bytes;
@@ -36,6 +37,8 @@ pub(super) struct AttemptContents {
     range_checks: Vec<InKeyspace<Bytes>>,
     /// The request of each range read, which the next attempt can prefetch.
     range_reads: Vec<InKeyspace<RangeRead>>,
+    /// The results of the range reads, by keyspace.
+    scanned: BTreeMap<String, ScannedRows>,
     receipts: Vec<Receipt>,
     conditions: Vec<InKeyspace<KeyCondition>>,
     writes: WriteBuffer,
@@ -84,6 +87,10 @@ impl AttemptContents {
         self.receipts.extend(receipts);
     }
 
+    pub(super) fn scanned(&mut self, keyspace: &str) -> &mut ScannedRows {
+        self.scanned.entry(keyspace.to_owned()).or_default()
+    }
+
     /// Returns the value that the transaction sees for a key. Fails the attempt if a buffered increment of the key is
     /// impossible.
     pub(super) fn value_or_fail(&mut self, key: &NamedKey) -> Result<Option<Bytes>, Error> {
@@ -96,10 +103,10 @@ impl AttemptContents {
         self.overlay_or_fail(key, stored)
     }
 
-    /// Returns the rows that the transaction sees in a range: `stored`, changed by the buffered writes. Fails the
-    /// attempt as [`Self::value_or_fail`] does.
-    pub(super) fn rows_or_fail(&mut self, keyspace: &str, range: &KeyRange, stored: Rows) -> Result<Rows, Error> {
-        let mut rows: BTreeMap<Bytes, VersionedValue> = stored.into_iter().collect();
+    /// Returns the rows that the transaction sees in a range that its scans have covered. Fails the attempt as
+    /// [`Self::value_or_fail`] does.
+    pub(super) fn rows_or_fail(&mut self, keyspace: &str, range: &KeyRange) -> Result<Rows, Error> {
+        let mut rows = self.scanned(keyspace).rows_in(range);
         for key in self.writes.keys_in(keyspace, range) {
             let stored = rows.remove(&key.what);
             if let Some(value) = self.overlay_or_fail(&key, stored)? {
@@ -174,6 +181,23 @@ impl AttemptContents {
         if let Some(Mutation::Put { ttl, .. }) = self.writes.get_mut(key) {
             *ttl = Some(after);
         }
+    }
+
+    /// Deletes the keys that the scans have found in a range, and those that the attempt has written there. Returns
+    /// how many of them had a value.
+    pub(super) fn delete_known(&mut self, keyspace: &str, range: &KeyRange) -> u64 {
+        let stored = self.scanned(keyspace).rows_in(range).into_keys();
+        let mut keys = BTreeSet::from_iter(stored.map(|what| InKeyspace { keyspace: keyspace.to_owned(), what }));
+        keys.extend(self.writes.keys_in(keyspace, range));
+        keys.retain(|key| self.writes.get(key) != Some(&Mutation::Delete));
+
+        let count = keys.len() as u64;
+        keys.into_iter().for_each(|key| self.write(key, Mutation::Delete));
+        count
+    }
+
+    pub(super) fn written_keys(&self) -> usize {
+        self.writes.in_order.len()
     }
 
     /// Counts the buffered deletes in a range.

@@ -1,16 +1,18 @@
-//! Scans in transactions. The client adds the transaction's buffered writes to the rows that the servers return.
+//! Scans and range deletes in transactions. The client adds the transaction's buffered writes to the rows that the servers return.
 
 use super::answer::TransactionSnapshot;
 use super::attempt::Attempt;
-use super::contents::Rows;
+use super::contents::{AttemptContents, Rows};
 use super::handle::Transaction;
 use super::reader::ReadSet;
 use crate::requests::scan::Range;
 use crate::values::error::Error;
 use bytes::Bytes;
-use fulcrum_cluster::limits::MAX_RANGE_ROWS;
+use fulcrum_cluster::key::LimitError;
+use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_types::{Direction, InKeyspace, KeyRange, RangeRead};
 use futures::future::BoxFuture;
+use parking_lot::MutexGuard;
 
 /// A scan in a transaction. Await it to receive the keys with their values. See [`Transaction::scan`].
 #[must_use = "a request is sent when awaited"]
@@ -30,8 +32,8 @@ impl From<Range> for RangeRead {
 impl Transaction {
     /// Returns the keys of a range with their values, in key order. The rows include this transaction's writes.
     ///
-    /// The range needs a prefix with a whole partition key. The transaction commits only if the range still has the
-    /// same rows, so a key that another client adds makes it run again.
+    /// The transaction commits only if the range still has the same rows, so a key that another client adds makes it
+    /// run again. A prefix with a whole partition key needs one group, and any other range all groups of its keyspace.
     ///
     /// ```no_run
     /// use fulcrum_client::{Client, Error, Range};
@@ -48,13 +50,30 @@ impl Transaction {
     /// # Ok(()) }
     /// ```
     ///
-    /// A transaction has at most 16 scans. Each returns at most 1,024 rows and 8 MiB. A larger result is an error, and
-    /// is never truncated.
+    /// A transaction has at most 16 ranges with 10,000 rows in all, and a scan reads at most 8 MiB. A larger result is
+    /// an error, and is never truncated. Keys that an earlier scan has covered count towards no limit.
     ///
     /// # Errors
     /// [`Error::Request`] if the range or the result is too large. See [`Transaction::get`] for the other errors.
     pub fn scan(&self, keyspace: &str, range: Range) -> TransactionScan<'_> {
         TransactionScan { attempt: &self.attempt, keyspace: keyspace.to_owned(), read: range.into(), limit: None }
+    }
+
+    /// Deletes the keys of a range when the transaction commits, and returns their number. It reads the keys like a
+    /// scan, so the range is empty after the commit. They count towards the transaction's limit of 1,024 keys.
+    ///
+    /// # Errors
+    /// [`Error::Request`] if there are more keys, or if the range has no prefix or bound, or an empty one. See
+    /// [`Transaction::get`] for the other errors.
+    pub async fn delete_range(&self, keyspace: &str, range: Range) -> Result<u64, Error> {
+        let result = if range.has_empty_bound || range == Range::all() {
+            Err(Error::invalid(
+                "the range has no prefix or bound, or an empty one; nothing was applied; limit the range",
+            ))
+        } else {
+            self.scan(keyspace, range).delete_rows().await
+        };
+        result.inspect_err(|error| self.attempt.contents().fail(error))
     }
 
     /// Reads a snapshot as a part of this transaction, whose commit validates it.
@@ -68,6 +87,8 @@ impl Transaction {
 
         for InKeyspace { keyspace, what: read } in wanted.ranges {
             let limit = if read.limit == 0 { None } else { Some(read.limit) };
+            // Later scans need the values of these rows.
+            let read = RangeRead { keys_only: false, ..read };
             let scan = TransactionScan { attempt: &self.attempt, keyspace, read, limit };
             snapshot.ranges.push(scan.run().await?);
         }
@@ -98,51 +119,95 @@ impl TransactionScan<'_> {
         result
     }
 
-    /// Reads until it has enough rows. One read is enough, unless the limit and the buffered deletes together exceed
-    /// the rows of one response.
-    async fn read_rows(mut self) -> Result<Rows, Error> {
+    /// Reads the unread parts of the range in its direction, until it has enough rows before the next one.
+    async fn read_rows(self) -> Result<Rows, Error> {
         let wanted = self.limit.map_or(usize::MAX, |limit| limit as usize);
-        let mut rows = Vec::new();
+        let range = self.read.range();
+        let direction = self.read.direction;
+        let mut unread = self.first_part();
 
-        while rows.len() < wanted {
-            let range = self.read.query().range;
-            if self.limit.is_some() {
-                // Each buffered delete can hide one row. The servers reject a limit that is too high.
-                let deletes = self.attempt.contents().deletes_in(&self.keyspace, &range);
-                let needed = (wanted - rows.len()).saturating_add(deletes);
-                self.read.limit = needed.min(MAX_RANGE_ROWS.max(wanted)) as u32;
-            }
+        loop {
+            let rows = match &unread {
+                Some(unread) if direction == Direction::Forward => self.rows_in(&range.start, &unread.start)?,
+                Some(unread) => self.rows_in(&unread.end, &range.end)?,
+                None => self.attempt.contents().rows_or_fail(&self.keyspace, &range)?,
+            };
+            let part = match unread {
+                Some(part) if rows.len() < wanted => part,
+                _ => return Ok(direction.order(rows.into_iter()).take(wanted).collect()),
+            };
 
-            let Some(next_key) = self.read_page(&range, &mut rows).await? else { break };
-            self.read.within = range.rest(self.read.direction, next_key);
+            // Each buffered delete can hide one row.
+            let needed =
+                (wanted - rows.len()).saturating_add(self.attempt.contents().deletes_in(&self.keyspace, &part));
+            let limit = u32::try_from(needed).unwrap_or(0);
+            unread = self.read_part(&part, limit).await?.scanned(&self.keyspace).first_unread(&range, direction);
         }
-
-        rows.truncate(wanted);
-        Ok(rows)
     }
 
-    /// Appends the first rows of `range` to `rows`. Returns where the range continues, if the page was full.
-    async fn read_page(&self, range: &KeyRange, rows: &mut Rows) -> Result<Option<Bytes>, Error> {
-        let request = InKeyspace { keyspace: self.keyspace.clone(), what: self.read.clone() };
+    /// Deletes the rows. It reads no values, so each delete must hide its row before another scan can see it.
+    async fn delete_rows(mut self) -> Result<u64, Error> {
+        self.read.keys_only = true;
+        let range = self.read.range();
+        let mut unread = self.first_part();
+        let mut deleted = self.attempt.contents().delete_known(&self.keyspace, &range);
+
+        while self.attempt.contents().written_keys() <= MAX_TRANSACTION_KEYS {
+            let Some(part) = unread else { return Ok(deleted) };
+            let mut contents = self.read_part(&part, MAX_TRANSACTION_KEYS as u32 + 1).await?;
+            deleted += contents.delete_known(&self.keyspace, &range);
+            unread = contents.scanned(&self.keyspace).first_unread(&range, Direction::Forward);
+        }
+        Err(Error::Request(LimitError::TooManyDeletes.into()))
+    }
+
+    /// Returns the first part of the range to read. Unusual bounds always reach the servers, which can reject them.
+    fn first_part(&self) -> Option<KeyRange> {
+        let RangeRead { prefix, within, direction, .. } = &self.read;
+        let range = self.read.range();
+        let is_usual = |bound: &Bytes| bound.is_empty() || bound.starts_with(prefix);
+        if range.is_empty() || !is_usual(&within.start) || !is_usual(&within.end) {
+            return Some(range);
+        }
+        self.attempt.contents().scanned(&self.keyspace).first_unread(&range, *direction)
+    }
+
+    /// Returns the rows from `start` to `end`, which have all been read. Equal bounds have none.
+    fn rows_in(&self, start: &Bytes, end: &Bytes) -> Result<Rows, Error> {
+        if start == end {
+            return Ok(Vec::new());
+        }
+        self.attempt.contents().rows_or_fail(&self.keyspace, &KeyRange::new(start.clone(), end.clone()))
+    }
+
+    /// Reads the first rows of a part of the range, and records them for the commit's check and for later scans.
+    async fn read_part(&self, part: &KeyRange, limit: u32) -> Result<MutexGuard<'_, AttemptContents>, Error> {
+        let range = self.read.range();
+        let mut read = RangeRead { limit, ..self.read.clone() };
+        if part.start != range.start {
+            read.within.start = part.start.clone();
+        }
+        if part.end != range.end {
+            read.within.end = part.end.clone();
+        }
+
+        let request = InKeyspace { keyspace: self.keyspace.clone(), what: read };
         let mut values =
             self.attempt.reader().read(ReadSet { keys: Vec::new(), ranges: vec![request.clone()] }).await?;
         let found = values.ranges.pop().unwrap_or_default();
 
         // A full page covers the range only up to its last key.
         let direction = self.read.direction;
-        let is_full = found.rows.len() == self.read.limit as usize;
+        let is_full = found.rows.len() == limit as usize;
         let next_key = match found.rows.last() {
             Some((last_key, _)) if is_full => Some(direction.after(last_key)),
             _ => None,
         };
-        let covered = range.covered(direction, next_key.as_ref());
 
-        // Record the read for the commit's check, and merge the buffered writes into the rows.
         let mut contents = self.attempt.contents();
         contents.add_range_read(request, found.check, values.receipts);
-        let page = contents.rows_or_fail(&self.keyspace, &covered, found.rows)?;
-        rows.extend(direction.order(page.into_iter()));
-        Ok(next_key)
+        contents.scanned(&self.keyspace).add(&part.covered(direction, next_key.as_ref()), found.rows);
+        Ok(contents)
     }
 }
 

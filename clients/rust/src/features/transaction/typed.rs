@@ -87,6 +87,14 @@ impl<'a, C: Codec> TypedTransaction<'a, C> {
         self.transaction.delete(self.name, key);
     }
 
+    /// See [`Transaction::delete_range`].
+    ///
+    /// # Errors
+    /// As for [`Transaction::delete_range`].
+    pub async fn delete_range(&self, range: Range) -> Result<u64, Error> {
+        self.transaction.delete_range(self.name, range).await
+    }
+
     /// See [`Transaction::increment`].
     pub fn increment(&self, key: impl IntoBytes, by: i64) -> Increment<'a> {
         self.transaction.increment(self.name, key, by)
