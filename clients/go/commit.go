@@ -91,8 +91,8 @@ func (c *Client) Begin(ctx context.Context) (*Tx, error) {
 
 // Commit validates the reads of a transaction from [Client.Begin], applies its writes, and ends it.
 //
-// After a conflict it fails with [ErrAborted], and the caller can begin again. Its other errors are those of
-// [Client.Transact]. It fails with [ErrInvalid] if the transaction has ended.
+// It fails with [ErrAborted] if a read has changed, and the caller can begin again. After other conflicts, it repeats the
+// commit until the time limit. Its other errors are those of [Client.Transact], and [ErrInvalid] after the end.
 func (tx *Tx) Commit(ctx context.Context) error {
 	if err := tx.close(); err != nil {
 		return err
@@ -102,11 +102,29 @@ func (tx *Tx) Commit(ctx context.Context) error {
 	ctx, cancel = beforeLookUp(lookUpCtx)
 	defer cancel()
 
-	err := tx.finish(ctx, lookUpCtx, nil)
-	if hasCode(err, "OUTCOME_EXPIRED") {
-		return newError(ErrAborted, "ABORTED", "the transaction took over 30 s; nothing was applied; begin again")
+	// The locks of a committed transaction outlast its response, so even the caller's last commit can abort this one.
+	for count := 1; ; count++ {
+		err := tx.finish(ctx, lookUpCtx, nil)
+		if hasCode(err, "OUTCOME_EXPIRED") {
+			return newError(ErrAborted, "ABORTED", "the transaction took over 30 s; nothing was applied; begin again")
+		}
+		if !tx.mayRepeatCommit(err) || !backOff(ctx, count) {
+			return err
+		}
+
+		id, idErr := tx.client.newTransactionID(ctx)
+		if idErr != nil {
+			return err
+		}
+		tx.reader.id, tx.reader.firstAttempt = id, cmp.Or(tx.reader.firstAttempt, tx.reader.id)
+		tx.reader.history.transactionAttempt++
 	}
-	return err
+}
+
+// mayRepeatCommit reports whether the same reads and writes can commit under a new id after this error.
+func (tx *Tx) mayRepeatCommit(err error) bool {
+	isYoung := time.Since(tx.reader.begunAt) <= attemptMaxAge
+	return canRestart(err) && tx.failure == nil && isYoung && abortKind(err) != pb.AbortCause_KIND_READ_INVALIDATED
 }
 
 // Rollback ends a transaction from [Client.Begin] without its writes. It sends no request, and validates no read. It

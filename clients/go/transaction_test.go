@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync"
 	"testing"
 
 	"fulcrum.example/fulcrum"
@@ -43,6 +44,23 @@ func TestCommitReportsAPhantomAsAnAbort(t *testing.T) {
 	if err := tx.Commit(ctx); !errors.Is(err, fulcrum.ErrAborted) {
 		t.Errorf("Commit returned %v", err)
 	}
+}
+
+func TestCommitOutlastsTheLocksOfOtherCommits(t *testing.T) {
+	t.Parallel()
+	var writers sync.WaitGroup
+	for range 4 {
+		writers.Go(func() {
+			tx := must(db.Begin(ctx))
+			for number := range 20 {
+				check(plain(db).In(tx).Put(fmt.Sprint("blind/", number), ""))
+			}
+			if err := tx.Commit(ctx); err != nil {
+				t.Errorf("a commit without reads returned %v", err)
+			}
+		})
+	}
+	writers.Wait()
 }
 
 func TestTheFunctionOfTransactCannotCommit(t *testing.T) {
