@@ -79,8 +79,7 @@ First steps, after `fulcrum dev` in another terminal:
     name = "fulcrum",
     version,
     after_help = FIRST_STEPS,
-    after_long_help = [FIRST_STEPS, EXIT_CODES].join("\n\n"),
-    propagate_version = true
+    after_long_help = [FIRST_STEPS, EXIT_CODES].join("\n\n")
 )]
 pub struct Cli {
     /// Options common to all commands.
@@ -254,10 +253,15 @@ pub enum Command {
     ///
     /// A key of a leaderless keyspace can have siblings: several values that were written concurrently. The command
     /// then prints all of them, shows how to replace them, and exits with code 10.
-    #[command(after_help = "Example:\n  fulcrum get users alice --level bounded:500ms")]
+    #[command(
+        after_help = "Examples:\n  fulcrum get users alice --level bounded:500ms\n  fulcrum get files logo --raw"
+    )]
     Get(GetArgs),
     /// Write a key
-    #[command(after_help = "Examples:\n  fulcrum put users alice 1 --ttl 30m\n  fulcrum put carts alice pears --blind")]
+    #[command(
+        after_help = "Examples:\n  fulcrum put users alice 1 --ttl 30m\n  fulcrum put users alice 2 --keep-expiry\n  \
+                      fulcrum put carts alice pears --blind"
+    )]
     Put(PutArgs),
     /// Delete a key
     #[command(after_help = "Example:\n  fulcrum delete users alice")]
@@ -308,9 +312,10 @@ pub enum Command {
     /// Look up a write whose response was lost
     #[command(after_help = "Example:\n  fulcrum outcome users alice --client 7 --sequence 1 --issued-at 1764073860123")]
     Outcome(OutcomeArgs),
-    /// Import records from a CSV, TSV or JSON Lines file
+    /// Import records from CSV, TSV, JSON or a dump of PostgreSQL
     #[command(after_help = "Examples:\n  fulcrum import users users.tsv.gz\n  \
-                            fulcrum import users users.csv --key-column id")]
+                            fulcrum import users users.csv --key 'user/<id>'\n  \
+                            fulcrum import shop dump.sql --table items --key '(\"item\", <order_id>, \"<sku>\")'")]
     Import(ImportArgs),
     /// Export all records to a file that `import` can read
     #[command(after_help = "Example:\n  fulcrum export users users.tsv.gz")]
@@ -401,7 +406,7 @@ mod tests {
         assert!(place("Global options:") < place("--router"), "{help}");
         assert!(place("--router") < place("Global options for security:"), "{help}");
         assert!(place("Global options for security:") < place("--tls-ca"), "{help}");
-        assert!(place("--tls-ca") < place("Example:"), "{help}");
+        assert!(place("--tls-ca") < place("Examples:"), "{help}");
     }
 
     #[test]
@@ -447,10 +452,14 @@ mod tests {
             "fulcrum get k x --level strong",
             "fulcrum cas k x new",
             "fulcrum cas k x new --expect a --expect-absent",
+            "fulcrum cas k x new --expect-exists --version 3",
             "fulcrum watch k key --prefix a",
             "fulcrum watch k --from EgoIARIGCgQIARAF --include-current",
             "fulcrum watch k --from nonsense",
             "fulcrum put k x v --ttl 0s",
+            "fulcrum put k x v --ttl 1s --keep-expiry",
+            "fulcrum cas k x v --expect-exists --ttl 1s --keep-expiry",
+            "fulcrum get k x --raw --hex",
             "fulcrum touch k x --ttl 0s",
             "fulcrum touch k x",
             "fulcrum put k x v --context 0a --blind",

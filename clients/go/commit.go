@@ -58,6 +58,9 @@ func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx
 		if err = tx.run(ctx, lookUpCtx, work); !canRestart(err) {
 			return err
 		}
+		if err := tx.reader.checkMayRetry(); err != nil {
+			return err
+		}
 
 		aborted = tx
 		if backOff(ctx, count) {
@@ -268,7 +271,7 @@ func (tx *Tx) finish(ctx, lookUpCtx context.Context, workErr error) error {
 }
 
 func (tx *Tx) combineWrites(ctx context.Context) ([]*pb.CommitRequest_KeyWrite, error) {
-	// The client checks the bounds of increments that a put or delete has replaced.
+	// The client checks the bounds and expiries of increments that a put or delete has replaced.
 	replaced := slices.DeleteFunc(slices.Clone(tx.written), (*keyState).onlyIncrements)
 	if err := tx.observe(ctx, replaced); err != nil {
 		return nil, err

@@ -111,11 +111,12 @@ func (k TxKeyspace[V]) DeleteRange(ctx context.Context, keys Range) (deleted int
 	return deleted, err
 }
 
-// Put sets the value of a key at the commit. Its option is [TTL].
+// Put sets the value of a key at the commit. Its option is [TTL] or [KeepExpiry], which follows the transaction's
+// earlier writes. By default, the value never expires, even if the key had an expiry.
 func (k TxKeyspace[V]) Put(key string, value V, options ...WriteOption) error {
-	parsed, optionErr := parseOptions("Put in a transaction", options, ttlOption)
+	parsed, optionErr := parseOptions("Put in a transaction", options, ttlOption, keepOption)
 	encoded, codecErr := k.keyspace.codec.encode(key, value)
-	return k.tx.write(k.keyspace.requests, parsed.put(key, slices.Clone(encoded)), cmp.Or(optionErr, codecErr))
+	return k.tx.write(k.keyspace.requests, parsed.put(key, encoded), cmp.Or(optionErr, codecErr))
 }
 
 // Delete deletes a key at the commit.
@@ -138,6 +139,9 @@ func (k TxKeyspace[V]) Require(key string, condition WriteOption) error {
 // Fence makes the transaction commit only while the lock is held. The commit then precedes every action of the next
 // holder. It fails with [ErrInvalid] if the lock belongs to another client.
 func (tx *Tx) Fence(lock *Lock) error {
+	if lock == nil {
+		panic("fulcrum: the lock of Fence is nil; check the error of Lock or TryLock")
+	}
 	return tx.require(lock.requests, lock.key, IfVersion(lock.token))
 }
 
@@ -191,8 +195,8 @@ func (tx *Tx) buffer(keyspace string, step *pb.Write) {
 		tx.written = append(tx.written, state)
 	}
 
-	// A put or delete replaces the earlier steps, unless a bound must still be checked.
-	if !isIncrement(step) && !state.hasBound() {
+	// A put or delete replaces the earlier steps, unless it keeps their expiry or a bound must still be checked.
+	if !isIncrement(step) && !step.GetPut().GetKeepExpiry() && !state.hasBound() {
 		state.steps = nil
 	}
 	state.steps = append(state.steps, step)
@@ -251,7 +255,7 @@ func (tx *Tx) observe(ctx context.Context, states []*keyState) error {
 
 // scan returns the stored rows of a range with the buffered writes applied.
 func (tx *Tx) scan(ctx context.Context, keyspace string, keys Range) ([]*pb.RangeRows_Row, error) {
-	if err := keys.check(); err != nil {
+	if err := keys.resolve(); err != nil {
 		return nil, err
 	}
 

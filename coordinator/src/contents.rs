@@ -8,6 +8,7 @@
 use fulcrum_cluster::key::{validate_key, validate_range_count};
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_keys::validate_bounds;
 use fulcrum_two_phase::{PlannedRead, plan_range, range_rows, session_position};
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, CommittedPart, Direction, GroupId, InKeyspace, KeyWrite, NamedKey,
@@ -93,6 +94,7 @@ pub(crate) fn split_read<'a>(
     }
     for (number, range) in read.ranges.iter().enumerate() {
         let keyspace = keyspace_of(map, &range.keyspace)?;
+        validate_bounds(&range.what.prefix, &range.what.within.start, &range.what.within.end)?;
         let mut groups = Vec::new();
         for (participant, planned) in plan_range(keyspace, &range.what, number)? {
             let part = part_of(&mut parts, participant);

@@ -42,10 +42,12 @@ export type {
   Deleted,
   DeleteOptions,
   DeleteRangeOptions,
+  ExpiryOptions,
   IncrementOptions,
   KeyRange,
   PutOptions,
   ReadOptions,
+  ReadRange,
   ScanOptions,
   WriteOptions,
 } from './options.js';

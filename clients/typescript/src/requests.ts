@@ -7,6 +7,7 @@ import { BatchError, type FulcrumError, UnavailableError, UnknownOutcomeError } 
 import { History } from './history.js';
 import { toBinary } from './keys.js';
 import { levelToWire, type ReadOptions } from './options.js';
+import { lockingReader } from './reader.js';
 import { Session } from './session.js';
 import { Written } from './values.js';
 import * as wire from './wire.js';
@@ -215,6 +216,7 @@ export class Requests {
   /** Sends writes in one request. Each item of the result has an outcome or an error. */
   async batch(writes: Write[], deadline: Deadline, options?: CallOptions, history = new History()) {
     const { answer, retries } = await this.send((fields) => ({ batchWrite: { writes, ...fields } }), deadline, history);
+    lockingReader.getStore()?.observePlainWrites(this, writes);
     for (const receipt of answer.batchWrite!.receipts) this.session.observe(receipt, options);
     return { items: answer.batchWrite!.items, retries };
   }
@@ -255,10 +257,13 @@ export class Requests {
     const operation: Operation = ({ keyspace, idempotency, session }) => {
       if (increment) return { increment: { keyspace, key, idempotency, session, ...increment } };
       if (!put) return { delete: { keyspace, key, condition, context, idempotency, session } };
-      const { value, ttlMs, expiresAtMs } = put;
-      return { put: { keyspace, key, value, ttlMs, expiresAtMs, condition, context, idempotency, session } };
+      const { value, ttlMs, expiresAtMs, keepExpiry } = put;
+      return {
+        put: { keyspace, key, value, ttlMs, expiresAtMs, keepExpiry, condition, context, idempotency, session },
+      };
     };
     const { answer } = await this.send(operation, deadline, history);
+    lockingReader.getStore()?.observePlainWrites(this, [{ key }]);
 
     const { outcome, receipt: message } = answer.write!;
     const receipt = this.session.observe(message, options);

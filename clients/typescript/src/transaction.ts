@@ -3,6 +3,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import * as check from './arguments.js';
 import { checkOptions, NO_OPTIONS } from './arguments.js';
+import { AwaitedReads } from './awaited-reads.js';
 import { type CallOptions, type Core, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
 import {
@@ -17,7 +18,7 @@ import { copyKey, type Key, showKey, toBinary } from './keys.js';
 import type { Keyspace } from './keyspace.js';
 import { Lock } from './lease.js';
 import * as option from './options.js';
-import { Reader } from './reader.js';
+import { lockingReader, Reader } from './reader.js';
 import type { Requests } from './requests.js';
 import { contains, fromBinary, RangeScan, ScannedRows, type Span } from './scanned.js';
 import { encodeValue, type Input, Row, Written } from './values.js';
@@ -44,16 +45,16 @@ const scopes = new AsyncLocalStorage<Scope[]>();
 /** Innermost first. A timer inherits the scopes of its creator. After a failed attempt, it must not commit alone. */
 const uncommittedScopes = () => scopes.getStore()?.filter(({ transaction }) => !transaction.hasCommitted) ?? [];
 
-export interface RangeOptions extends option.KeyRange {
+export interface RangeOptions extends option.ReadRange {
   /** Maximum number of rows. */
   limit?: number;
   reverse?: boolean;
 }
 
-const RANGE = { ...check.RANGE, limit: check.count, reverse: check.flag };
+const RANGE = { ...check.READ_RANGE, limit: check.count, reverse: check.flag };
 
 /** A buffered write. An increment has `by`, a put has `value`, and a delete has neither. */
-type Step = { by?: bigint; atLeast?: bigint; value?: Buffer; ttlMs?: number };
+type Step = { by?: bigint; atLeast?: bigint; value?: Buffer; ttlMs?: number; keepExpiry?: boolean };
 /** What a transaction knows about one key. */
 type KeyState = { keyspace: string; key: Buffer; observed?: v1.Observed; steps: Step[] };
 
@@ -64,10 +65,10 @@ const dependsOnStored = ({ steps }: KeyState) => !steps[0] || isIncrement(steps[
 
 /** Applies the writes of a key to its stored value, like a group does. */
 function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undefined): Step {
-  let current: Step = stored ? { value: wire.bufferOf(stored.value) } : {};
+  let current: Step = { value: stored ? wire.bufferOf(stored.value) : undefined, keepExpiry: true };
   for (const step of steps) {
     if (step.by === undefined) {
-      current = step;
+      current = step.keepExpiry ? { ...current, value: step.value } : step;
       continue;
     }
 
@@ -81,7 +82,8 @@ function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undef
     }
     if (step.atLeast !== undefined && sum < step.atLeast) throw new ConditionFailedError(keyspace, key);
 
-    current = { value: Buffer.from(`${sum}`), ttlMs: current.value ? current.ttlMs : step.ttlMs };
+    const value = Buffer.from(`${sum}`);
+    current = current.value ? { ...current, value } : { value, ttlMs: step.ttlMs };
   }
   return current;
 }
@@ -93,12 +95,17 @@ function overlay(state: KeyState, stored: v1.Value | undefined): v1.Value | unde
   return value && new v1.Value({ value });
 }
 
+/** The function can change the bytes of a row. That must affect neither its later reads nor the commit. */
+function copiedRow<V>({ codec }: Keyspace<V>, key: Buffer, stored: v1.Value): Row<V> {
+  return new Row(codec, Buffer.from(key), new v1.Value({ ...stored, value: Buffer.from(stored.value) }));
+}
+
 /** Combines the writes of a key, because a commit has one write per key. */
 function combineSteps(state: KeyState): v1.IWrite {
   const { key, steps, observed } = state;
   if (!steps.every(isIncrement)) {
-    const put = applySteps(state, observed?.value);
-    return put.value ? { key, put: { value: put.value, ttlMs: put.ttlMs } } : { key, delete: {} };
+    const { value, ttlMs, keepExpiry } = applySteps(state, observed?.value);
+    return value ? { key, put: { value, ttlMs, keepExpiry } } : { key, delete: {} };
   }
 
   // Later increments shift each bound. The highest one then implies all others.
@@ -149,6 +156,7 @@ export class Transaction {
   private writeCount = 0;
   /** Inner calls that are running, or have failed after a write. A commit would apply a part of them. */
   private incompleteCalls = 0;
+  private readonly reads = new AwaitedReads();
   private hasEnded = false;
   /** The result of a commit on one group. */
   private result?: { version?: v1.Value['version']; receipt?: v1.Receipt };
@@ -166,15 +174,19 @@ export class Transaction {
    * Returns the row of a key, or undefined if it has no value. The commit checks that the key is unchanged.
    * @throws {@link DecodeError} if the codec rejects the value, and the errors of {@link Client.transact}.
    */
-  async get<V>(keyspace: Keyspace<V>, key: Key): Promise<Row<V> | undefined> {
-    return (await this.getMany(keyspace, [key]))[0];
+  get<V>(keyspace: Keyspace<V>, key: Key): Promise<Row<V> | undefined> {
+    return this.reads.track(this.readKeys(keyspace, [key]).then(([row]) => row));
   }
 
   /**
    * Reads several keys in one request.
    * @throws The errors of {@link get}.
    */
-  async getMany<V>(keyspace: Keyspace<V>, keys: readonly Key[]): Promise<(Row<V> | undefined)[]> {
+  getMany<V>(keyspace: Keyspace<V>, keys: readonly Key[]): Promise<(Row<V> | undefined)[]> {
+    return this.reads.track(this.readKeys(keyspace, keys));
+  }
+
+  private async readKeys<V>(keyspace: Keyspace<V>, keys: readonly Key[]): Promise<(Row<V> | undefined)[]> {
     this.use(keyspace);
     check.list(keys, 'the keys of getMany');
     const states = [...keys].map((key) => this.state(keyspace, key));
@@ -182,7 +194,7 @@ export class Transaction {
     await this.observe(states.filter(dependsOnStored));
     return states.map((state) => {
       const value = overlay(state, state.observed?.value);
-      return value && new Row(keyspace.codec, state.key, value);
+      return value && copiedRow(keyspace, state.key, value);
     });
   }
 
@@ -193,7 +205,11 @@ export class Transaction {
    * rows in all. Keys that an earlier scan has covered count towards no limit.
    * @example const open = await t.scan(shop, { prefix: ['open', partition(customer)], limit: 3 });
    */
-  async scan<V>(keyspace: Keyspace<V>, options: RangeOptions = NO_OPTIONS): Promise<Row<V>[]> {
+  scan<V>(keyspace: Keyspace<V>, options: RangeOptions = NO_OPTIONS): Promise<Row<V>[]> {
+    return this.reads.track(this.readRange(keyspace, options));
+  }
+
+  private async readRange<V>(keyspace: Keyspace<V>, options: RangeOptions): Promise<Row<V>[]> {
     const name = this.use(keyspace);
     checkOptions('scan of a transaction', options, RANGE);
     const { limit = Infinity, reverse } = options;
@@ -204,7 +220,7 @@ export class Transaction {
       const states = this.knownKeys(name, scan.known);
       for (const state of reverse ? states.reverse() : states) {
         const value = rows.length < limit && overlay(state, scan.scanned.rows.get(toBinary(state.key)));
-        if (value) rows.push(new Row(keyspace.codec, state.key, value));
+        if (value) rows.push(copiedRow(keyspace, state.key, value));
       }
       if (!scan.unread || rows.length === limit) return rows;
 
@@ -221,7 +237,11 @@ export class Transaction {
    * @throws The errors of {@link scan}. An {@link InvalidError} without a prefix or bound, for an empty one, and above
    * the transaction's limit of 1,024 keys.
    */
-  async deleteRange<V>(keyspace: Keyspace<V>, range: option.KeyRange): Promise<number> {
+  deleteRange<V>(keyspace: Keyspace<V>, range: option.KeyRange): Promise<number> {
+    return this.reads.track(this.deleteRows(keyspace, range));
+  }
+
+  private async deleteRows<V>(keyspace: Keyspace<V>, range: option.KeyRange): Promise<number> {
     const name = this.use(keyspace);
     checkOptions('deleteRange of a transaction', range, check.RANGE);
     const bounds = Object.values<Key | undefined>({ ...range });
@@ -251,14 +271,15 @@ export class Transaction {
   }
 
   /**
-   * Sets the value of a key at the commit. `ttlMs` is its time to live in milliseconds. For a condition, use `require`.
+   * Sets the value of a key at the commit. Without `ttlMs` or `keepExpiry`, the value never expires, even if the key had
+   * an expiry. `keepExpiry` follows the transaction's earlier writes. For a condition, use `require`.
    * @throws The error of the codec's `encode`.
    */
-  put<V>(keyspace: Keyspace<V>, key: Key, value: Input<NoInfer<V>>, options: { ttlMs?: number } = NO_OPTIONS): void {
+  put<V>(keyspace: Keyspace<V>, key: Key, value: Input<NoInfer<V>>, options: option.ExpiryOptions = NO_OPTIONS): void {
     this.use(keyspace);
-    checkOptions('put of a transaction', options, { ttlMs: check.duration });
+    checkOptions('put of a transaction', options, option.EXPIRY);
     const encoded = Buffer.from(encodeValue<V>(keyspace.codec, value));
-    this.write(keyspace, key, { value: encoded, ttlMs: option.ttlToWire(options.ttlMs) });
+    this.write(keyspace, key, { value: encoded, ...option.expiryToWire(options) });
   }
 
   /**
@@ -339,8 +360,9 @@ export class Transaction {
       if (this.incompleteCalls > 0) {
         throw wire.invalid('an inner transaction is still running, or failed after a write; await it without a catch');
       }
+      if (this.written.size > 0) this.reads.checkAwaited();
 
-      // The client checks the bounds of increments that a put or delete has replaced.
+      // The client checks the bounds and expiries of increments that a put or delete has replaced.
       await this.observe(
         [...this.written].filter((state) => dependsOnStored(state) && !state.steps.every(isIncrement)),
       );
@@ -382,7 +404,8 @@ export class Transaction {
   }
 
   private async enter<T>(work: Work<T>): Promise<T> {
-    return scopes.run([{ transaction: this, core: this.core }, ...uncommittedScopes()], work, this);
+    const run = () => scopes.run([{ transaction: this, core: this.core }, ...uncommittedScopes()], work, this);
+    return this.reader.takesLocks ? lockingReader.run(this.reader, run) : run();
   }
 
   /** Adds a keyspace to those whose sessions receive the receipts, and returns its name. */
@@ -405,7 +428,8 @@ export class Transaction {
 
   private write(keyspace: { requests: Requests }, key: Key, step: Step): void {
     const state = this.state(keyspace, key);
-    const needsEarlier = isIncrement(step) || state.steps.some(({ atLeast }) => atLeast !== undefined);
+    const needsEarlier =
+      isIncrement(step) || step.keepExpiry || state.steps.some(({ atLeast }) => atLeast !== undefined);
     state.steps = needsEarlier ? [...state.steps, step] : [step];
     this.written.add(state);
     this.writeCount++;
@@ -549,6 +573,7 @@ export async function transact<T>(core: Core, work: Work<T>, options: CallOption
       return await transaction.run(work).finally(() => reader.release());
     } catch (cause) {
       if (!canRestart(cause)) throw cause;
+      reader.checkMayRetry();
 
       // Older transactions win conflicts, so every attempt keeps the age of the first one.
       firstAttempt ??= id;

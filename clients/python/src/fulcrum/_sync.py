@@ -12,7 +12,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, 
 from fulcrum import aio
 from fulcrum._client import wrap_transactional
 from fulcrum._codecs import BYTES, Codec, M, V
-from fulcrum._keys import OMITTED, Key, encode_keys
+from fulcrum._keys import OMITTED, Key
 from fulcrum._keyspace import DeleteKey, K
 from fulcrum._results import Batch, Change, Entry, Row, Written
 from fulcrum._runtime import Pending
@@ -125,11 +125,15 @@ class Lease(_Wrapper):
 
 class Lock(Lease):
     def __init__(self, inner: aio.Lock) -> None:
-        self._inner = inner
+        self._inner: aio.Lock = inner
         self.keyspace = inner.keyspace
         self.key = inner.key
         self.token = inner.token
         """The fencing token. Each holder of the key has a higher one than the holder before."""
+
+    def __enter__(self) -> Self:
+        self._inner._enter_block()
+        return self
 
 
 async def _release(lock: aio.Lock | None) -> None:
@@ -162,12 +166,22 @@ class Keyspace(_Wrapper, Generic[V]):
 
     @overload
     def put(
-        self: "Keyspace[bytes]", key: Key, value: Data, *, ttl: Seconds = None, **options: Unpack[WriteOptions]
+        self: "Keyspace[bytes]",
+        key: Key,
+        value: Data,
+        *,
+        ttl: Seconds = None,
+        keep_expiry: bool = False,
+        **options: Unpack[WriteOptions],
     ) -> Written: ...
     @overload
-    def put(self, key: Key, value: V, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written: ...
-    def put(self, key: Key, value: Any, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written:
-        request = self._inner._put_request(key, value, ttl)
+    def put(
+        self, key: Key, value: V, *, ttl: Seconds = None, keep_expiry: bool = False, **options: Unpack[WriteOptions]
+    ) -> Written: ...
+    def put(
+        self, key: Key, value: Any, *, ttl: Seconds = None, keep_expiry: bool = False, **options: Unpack[WriteOptions]
+    ) -> Written:
+        request = self._inner._put_request(key, value, ttl, keep_expiry)
         return run(self._access.replace(request, options, self._access.core.deadline(options.get("timeout"))))
 
     def update(
@@ -179,19 +193,29 @@ class Keyspace(_Wrapper, Generic[V]):
         return run(self._inner._update(key, lambda entry: in_caller(change, entry), ttl, timeout))
 
     def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> Batch[Row[V] | None]:
-        return run(self._inner._get_many(encode_keys(keys), options))
+        return run(self._inner.get_many(keys, **options))
 
     @overload
     def put_many(
-        self: "Keyspace[bytes]", values: Mapping[K, Data], *, ttl: Seconds = None, timeout: Seconds = None
+        self: "Keyspace[bytes]",
+        values: Mapping[K, Data],
+        *,
+        ttl: Seconds = None,
+        keep_expiry: bool = False,
+        timeout: Seconds = None,
     ) -> Batch[int]: ...
     @overload
-    def put_many(self, values: Mapping[K, V], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]: ...
-    def put_many(self, values: Mapping[K, Any], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]:
-        return run(self._access.write_many(self._inner._puts_request(values, ttl), self._access.core.deadline(timeout)))
+    def put_many(
+        self, values: Mapping[K, V], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
+    ) -> Batch[int]: ...
+    def put_many(
+        self, values: Mapping[K, Any], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
+    ) -> Batch[int]:
+        request = self._inner._puts_request(values, ttl, keep_expiry)
+        return run(self._access.write_many(request, self._access.core.deadline(timeout)))
 
     def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Batch[int]:
-        return run(self._inner.delete_many(encode_keys(keys), timeout=timeout))
+        return run(self._inner.delete_many(keys, timeout=timeout))
 
     def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> Scan[V]:
         return Scan(self._inner.scan(prefix, **options))
@@ -242,7 +266,7 @@ class Transaction(_Wrapper):
         return run(self._inner.get(keyspace, key))
 
     def get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> list[Row[V] | None]:
-        return run(self._inner.get_many(keyspace, encode_keys(keys)))
+        return run(self._inner.get_many(keyspace, keys))
 
     def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[Range]) -> list[Row[V]]:
         return run(self._inner.scan(keyspace, prefix, **options))
@@ -253,11 +277,17 @@ class Transaction(_Wrapper):
         return run(self._inner.delete_range(keyspace, prefix, start=start, end=end))
 
     @overload
-    def put(self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None) -> None: ...
+    def put(
+        self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None: ...
     @overload
-    def put(self, keyspace: Handle[V], key: Key, value: V, *, ttl: Seconds = None) -> None: ...
-    def put(self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None) -> None:
-        self._inner.put(keyspace, key, value, ttl=ttl)
+    def put(
+        self, keyspace: Handle[V], key: Key, value: V, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None: ...
+    def put(
+        self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None:
+        self._inner.put(keyspace, key, value, ttl=ttl, keep_expiry=keep_expiry)
 
     delete = _plain(aio.Transaction.delete)
     increment = _plain(aio.Transaction.increment)
@@ -276,7 +306,7 @@ class Snapshot(_Wrapper):
     def get_many(
         self, keyspace: Handle[V] | str, keys: Iterable[Key], *, timeout: Seconds = None
     ) -> Batch[Row[V] | None]:
-        return run(self._inner.get_many(keyspace, encode_keys(keys), timeout=timeout))
+        return run(self._inner.get_many(keyspace, keys, timeout=timeout))
 
     def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]) -> Scan[V]:
         return Scan(self._inner.scan(keyspace, prefix, **options))

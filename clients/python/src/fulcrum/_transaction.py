@@ -3,11 +3,13 @@
 import asyncio
 import contextlib
 import contextvars
+import functools
+import inspect
 import itertools
 import threading
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Any, Protocol, TypeVar, Unpack, overload
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire
 from fulcrum._access import Access
@@ -15,15 +17,16 @@ from fulcrum._codecs import BYTES, Codec, V
 from fulcrum._core import Core, Retries, backoff
 from fulcrum._history import History
 from fulcrum._keys import OMITTED, Key, encode_key, encode_keys, shown
-from fulcrum._reader import Place, Reader
+from fulcrum._reader import Place, Reader, running_reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
-from fulcrum._runtime import now
+from fulcrum._runtime import Pending, now
 from fulcrum._scanned import RangeScan, ScannedRows, Span, contains
 from fulcrum._session import Session
-from fulcrum._wire import Condition, Data, Seconds, ttl_ms
+from fulcrum._wire import Condition, Data, Seconds
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, TransactionAbortedError, UnknownOutcomeError
 from fulcrum.v1 import transactions_pb2 as txn, types_pb2 as pb
 
+P = ParamSpec("P")
 T = TypeVar("T")
 # Groups reject attempts that are older than this many seconds.
 AGE_MAX = 30.0
@@ -51,6 +54,18 @@ class Fence(Protocol):
     keyspace: str
     key: bytes
     token: int
+
+
+def _tracked(read: Callable[Concatenate[Any, P], Pending[T]]) -> Callable[Concatenate[Any, P], Pending[T]]:
+    """Records the coroutine of a read, so that the commit notices a forgotten `await`."""
+
+    @functools.wraps(read)
+    def call(transaction: "Transaction", /, *args: P.args, **kwargs: P.kwargs) -> Pending[T]:
+        pending = read(transaction, *args, **kwargs)
+        transaction._begun_reads.append(pending)
+        return pending
+
+    return call
 
 
 class Transaction:
@@ -83,17 +98,23 @@ class Transaction:
         self._write_count = 0
         # Inner calls that are running, or have failed after a write. A commit would apply a part of them.
         self._incomplete_calls = 0
+        self._begun_reads: list[Pending[Any]] = []
 
+    @_tracked
     async def get(self, keyspace: Handle[V] | str, key: Key) -> Row[V] | None:
         """Reads a key. The commit checks that it has not changed.
 
         Raises `TransactionAbortedError`, or `UnavailableError` after the timeout. The attempt cannot commit then.
         """
-        return (await self.get_many(keyspace, [key]))[0]
+        return (await self._get_many(keyspace, [key]))[0]
 
-    async def get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> list[Row[V] | None]:
+    @_tracked
+    def get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> Pending[list[Row[V] | None]]:
         """Reads a list of keys in one round. Raises the errors of `get`."""
-        places = [self._place(keyspace, key) for key in encode_keys(keys)]
+        return self._get_many(keyspace, encode_keys(keys))
+
+    async def _get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> list[Row[V] | None]:
+        places = [self._place(keyspace, key) for key in keys]
         missing = [place for place in dict.fromkeys(places) if self._needs_read(place)]
         if missing:
             observed = await self._read(self._reader.get(missing))
@@ -101,6 +122,7 @@ class Transaction:
             self._reads = dict(zip(missing, observed, strict=True)) | self._reads
         return [self._overlay(place, self._reads.get(place), _codec_of(keyspace)) for place in places]
 
+    @_tracked
     async def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[wire.Range]) -> list[Row[V]]:
         """Reads a range. A prefix with a partition key, such as `("order", partition(7))`, needs only one group.
 
@@ -110,7 +132,7 @@ class Transaction:
         """
         wire.check_names(options, wire.Range.__optional_keys__)
         name, prefix = self._place(keyspace, prefix)
-        start, end, reverse, limit = wire.bounds(options)
+        start, end, reverse, limit = wire.bounds(prefix, options)
         read = txn.RangeRead(keyspace=name, prefix=prefix, start=start, end=end, reverse=reverse)
         scan = RangeScan(self._scanned[name], read)
 
@@ -125,6 +147,7 @@ class Transaction:
             deletes = sum(self._is_deleted((name, key)) for key in self._known_keys(name, scan.unread))
             await self._read_part(scan, scan.unread, limit - len(rows) + deletes if limit else 0)
 
+    @_tracked
     async def delete_range(
         self, keyspace: Handle[Any] | str, prefix: Key = OMITTED, *, start: Key = OMITTED, end: Key = OMITTED
     ) -> int:
@@ -171,16 +194,29 @@ class Transaction:
         return place in self._writes and self._writes[place].HasField("delete")
 
     @overload
-    def put(self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None) -> None: ...
+    def put(
+        self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None: ...
     @overload
-    def put(self, keyspace: Handle[V], key: Key, value: V, *, ttl: Seconds = None) -> None: ...
-    def put(self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None) -> None:
-        """Sets the value of a key at the commit.
+    def put(
+        self, keyspace: Handle[V], key: Key, value: V, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None: ...
+    def put(
+        self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None:
+        """Sets the value of a key at the commit. By default, the value never expires, even if the key had an expiry.
+
+        `keep_expiry` keeps the expiry that the key has after the transaction's earlier writes. If the key has no value,
+        the new one never expires.
 
         Raises `InvalidError` if it replaces an increment with `at_least` of a key that the transaction has not read.
+        With `keep_expiry`, that also holds for an increment with `ttl`.
         """
         place = self._place(keyspace, key)
-        self._overwrite(place, pb.Write(put={"value": _codec_of(keyspace).encode(value), "ttl_ms": ttl_ms(ttl)}))
+        expiry = wire.expiry(ttl, keep_expiry)
+        if keep_expiry:
+            expiry = self._kept_expiry(place)
+        self._overwrite(place, pb.Write(put={"value": _codec_of(keyspace).encode(value), **expiry}))
 
     def delete(self, keyspace: Handle[Any] | str, key: Key) -> None:
         """Deletes a key at the commit. Raises the errors of `put`."""
@@ -205,8 +241,9 @@ class Transaction:
             self._writes[place] = pb.Write(increment=_combine_increments(earlier.increment, step))
         else:
             base = earlier.put if earlier.HasField("put") else pb.Write.Put(value=b"0", ttl_ms=step.ttl_ms)
+            counter = _apply_increment(place, base.value, step)
             self._writes[place] = pb.Write(
-                put={"value": _apply_increment(place, base.value, step), "ttl_ms": base.ttl_ms}
+                put={"value": counter, "ttl_ms": base.ttl_ms, "keep_expiry": base.keep_expiry}
             )
         self._write_count += 1
 
@@ -266,6 +303,22 @@ class Transaction:
             return None
         return Row(key, (pb.Value(value=value),), codec)
 
+    def _kept_expiry(self, place: Place) -> dict[str, Any]:
+        """Returns the fields of a put that keeps the expiry that a key has after the earlier write."""
+        earlier = self._writes.get(place)
+        if earlier and not earlier.HasField("increment"):
+            return {"ttl_ms": earlier.put.ttl_ms, "keep_expiry": earlier.put.keep_expiry}
+
+        # The time to live of an increment applies only if the increment creates the key.
+        if earlier and earlier.increment.ttl_ms:
+            if place not in self._reads:
+                _, key = place
+                reason = "the expiry after an increment with `ttl` depends on whether the key exists"
+                raise InvalidError(f"{reason}; read {shown(key)} before a put with `keep_expiry`")
+            if not self._reads[place].HasField("value"):
+                return {"ttl_ms": earlier.increment.ttl_ms}
+        return {"keep_expiry": True}
+
     def _overwrite(self, place: Place, write: pb.Write) -> None:
         earlier = self._writes.get(place)
         if earlier and earlier.increment.HasField("at_least"):
@@ -295,6 +348,8 @@ class Transaction:
             if self._incomplete_calls:
                 reason = "an inner transaction is still running, or failed after a write; nothing was applied"
                 raise InvalidError(f"{reason}; wait for it, and do not catch its exception")
+            if self._writes and any(inspect.getcoroutinestate(read) != "CORO_CLOSED" for read in self._begun_reads):
+                raise InvalidError("a read of the transaction was not awaited; nothing was applied; await every read")
         except Exception:
             # Reads from different moments may have caused the exception. The function then runs again.
             self._writes.clear()
@@ -387,12 +442,14 @@ class Scope:
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
         token = _scopes.set((self, *(scope for scope in _scopes.get() if not scope.transaction._has_committed)))
+        reader_token = running_reader.set(self.transaction._reader)
         try:
             yield
         finally:
             # The garbage collector closes an abandoned coroutine in another context.
             with contextlib.suppress(ValueError):
                 _scopes.reset(token)
+                running_reader.reset(reader_token)
 
     @contextlib.contextmanager
     def joined(self) -> Iterator[Transaction]:
@@ -498,6 +555,7 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
         except FulcrumError as error:
             if not _may_run_again(error):
                 raise
+            reader.check_may_retry()
             pause = backoff(attempt)
             if now() + 2 * pause >= deadline:
                 reason = f"gave up at attempt {attempt} ({error}); nothing was applied; retry with a longer timeout"

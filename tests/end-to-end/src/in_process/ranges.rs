@@ -95,7 +95,7 @@ async fn scans_show_the_writes_of_their_transaction(client: &Client) {
         assert_eq!(shown(&t.scan(NAME, all()).limit(1).await?), "d=6");
         assert_eq!(shown(&t.scan(NAME, all()).limit(3).reverse().await?), "z=new h=1 g=7");
         assert_eq!(shown(&t.scan(NAME, all().starting_at("{a}e").ending_before("{a}h")).await?), "e=new f=1 g=7");
-        assert_eq!(shown(&t.scan(NAME, all().starting_at("{b}")).await?), "");
+        assert_eq!(shown(&t.scan(NAME, all().starting_at("{a}zz")).await?), "");
         Ok(())
     });
     assert!(done.await.unwrap().committed());
@@ -131,7 +131,7 @@ async fn error_of<T>(client: &Client, call: impl AsyncFn(&Transaction) -> Result
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn ranges_have_10_000_rows_in_all_however_often_they_are_read() {
-    let Scene { cluster: _cluster, client, orders, .. } = &Scene::new(1, Mode::Sync, 4).await;
+    let Scene { cluster: _cluster, client, orders, .. } = &Scene::new(3, Mode::Sync, 4).await;
     let key = |number: usize| format!("row/{number:05}");
     for numbers in Vec::from_iter(0..10_001).chunks(1_000) {
         let puts = numbers.iter().map(|number| WriteOp::new(key(*number), Mutation::put("")));
@@ -165,7 +165,7 @@ async fn ranges_have_10_000_rows_in_all_however_often_they_are_read() {
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn only_the_values_of_a_result_count_towards_its_size() {
-    let Scene { cluster: _cluster, client, orders, .. } = &Scene::new(1, Mode::Sync, 4).await;
+    let Scene { cluster: _cluster, client, orders, .. } = &Scene::new(3, Mode::Sync, 4).await;
     for number in 0..24 {
         orders.put(format!("large/{number:02}"), vec![0; 1_000_000]).await.unwrap();
     }
