@@ -92,7 +92,7 @@ func (r *reader) send(
 	for _, name := range ranges {
 		request.Ranges = append(request.Ranges, &pb.RangeRead{
 			Keyspace: name.keyspace, Prefix: []byte(name.Prefix), Start: []byte(name.Start), End: []byte(name.End),
-			Limit: uint32(name.Limit), Reverse: name.Reverse,
+			Limit: uint32(name.Limit), Reverse: name.Reverse, KeysOnly: name.KeysOnly,
 		})
 	}
 
@@ -154,7 +154,7 @@ func (r *reader) hasLocked(keyspace, key string) bool {
 	isKey := func(read *pb.KeyRef) bool { return read.Keyspace == keyspace && string(read.Key) == key }
 	covers := func(read *pb.RangeRead) bool {
 		keys := Range{Prefix: string(read.Prefix), Start: string(read.Start), End: string(read.End)}
-		return read.Keyspace == keyspace && keys.contains(key)
+		return read.Keyspace == keyspace && spanOf(keys).contains(key)
 	}
 	return slices.ContainsFunc(r.releases, func(locked *pb.TransactionReadRequest) bool {
 		return slices.ContainsFunc(locked.Keys, isKey) || slices.ContainsFunc(locked.Ranges, covers)

@@ -53,10 +53,6 @@ func (r *Range) resolve() error {
 	return nil
 }
 
-func (r Range) contains(key string) bool {
-	return strings.HasPrefix(key, r.Prefix) && key >= r.Start && (r.End == "" || key < r.End)
-}
-
 func decodeRow[V any](codec Codec[V], keys Range, key string, value *pb.Value) (Entry[V], error) {
 	if keys.KeysOnly {
 		return entryWithoutValue[V](key, value), nil

@@ -71,6 +71,13 @@ pub fn is_hidden(key: &[u8], range: &KeyRange) -> bool {
     is_reserved(key) && !(is_lock_key(&range.start) && is_lock_key(&range.end))
 }
 
+/// Returns the parts of a range that lie below and above the reserved prefix, in ascending order.
+pub fn outside_reserved(range: &KeyRange) -> impl DoubleEndedIterator<Item = KeyRange> + use<> {
+    let KeyRange { start, end } = KeyRange::prefix(RESERVED);
+    let sides = [KeyRange::new(Bytes::new(), start), KeyRange::new(end, Bytes::new())];
+    sides.map(|side| side.intersect(range.clone())).into_iter().filter(|part| !part.is_empty())
+}
+
 /// Whether a write begins or extends an exclusive right, which a failover must not lose.
 #[must_use]
 pub fn needs_strict_mode(op: &WriteOp) -> bool {

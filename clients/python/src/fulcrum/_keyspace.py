@@ -10,7 +10,7 @@ from fulcrum import _wire as wire, errors
 from fulcrum._access import Access, until_unchanged
 from fulcrum._codecs import Codec, M, V, codec_of
 from fulcrum._core import Retries
-from fulcrum._keys import Key, encode_key, encode_keys
+from fulcrum._keys import OMITTED, Key, encode_key, encode_keys
 from fulcrum._lease import DEFAULT_TTL, Claim, Lease, Lock, acquire, holder_name, limit_if_nested, try_acquire
 from fulcrum._results import Batch, Counter, Deleted, Entry, HeldLock, Row, Written, held_lock_of, receipt_of, values_of
 from fulcrum._runtime import Opening, Pending, deferred, now
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 
 K = TypeVar("K", bound=Key)
 W = TypeVar("W")
-# The default of a parameter for which `None` is a mistake or a value.
-OMITTED: Any = ...
 # An update continues as a transaction after this many lost attempts of compare-and-set.
 COMPARE_AND_SET_ATTEMPTS = 2
 
