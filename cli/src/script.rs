@@ -19,7 +19,7 @@ use crate::args::positive;
 use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_RANGE_ROWS, MAX_VALUE_BYTES};
-use fulcrum_types::{Condition, Version};
+use fulcrum_types::{Condition, KeyRange, Version};
 use std::time::Duration;
 use words::{Word, words};
 
@@ -28,7 +28,7 @@ use words::{Word, words};
 pub struct ScriptCommand {
     /// The keyspace.
     pub keyspace: String,
-    /// The key, or the prefix of a scan.
+    /// The key, the prefix of a range, or the name of a lock. Only a prefix can be empty.
     pub key: Bytes,
     /// What to do with the key.
     pub verb: Verb,
@@ -41,10 +41,14 @@ pub enum Verb {
     Get,
     /// Read and print the keys with the prefix, and their values.
     Scan(ScanOptions),
-    /// Write this value.
+    /// Write this value, which never expires.
     Put(Bytes),
+    /// Write this value, and keep the expiry of the key.
+    PutKeepingExpiry(Bytes),
     /// Delete the key.
     Delete,
+    /// Delete the keys with the prefix that lie within these bounds.
+    DeleteRange(KeyRange),
     /// Add to the counter.
     Increment {
         /// The amount.
@@ -56,6 +60,8 @@ pub enum Verb {
     },
     /// Commit the transaction only if this condition holds.
     If(Condition),
+    /// Commit the transaction only if the lock with this name has this fencing token.
+    Fence(Version),
 }
 
 /// The options of a scan.
@@ -125,7 +131,9 @@ pub fn parse(source: &[u8], encodings: ScriptEncodings) -> Result<Vec<ScriptComm
         return Err(ScriptError {
             line,
             column: 1,
-            reason: "no command: a script needs at least one get, scan, put, delete, increment or if".to_owned(),
+            reason:
+                "no command: a script needs at least one get, scan, put, delete, delete-range, increment, if or fence"
+                    .to_owned(),
         });
     }
     Ok(commands)
@@ -149,25 +157,43 @@ fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCo
     let Some(verb) = words.next() else { return Ok(None) };
 
     // Check the verb first, so that a misspelt one is not reported as a missing argument.
-    const VERBS: &str = "use get, scan, put, delete, increment or if";
-    if !matches!(verb.text.as_str(), "get" | "scan" | "put" | "delete" | "increment" | "if") {
+    const VERBS: &str = "use get, scan, put, delete, delete-range, increment, if or fence";
+    if !matches!(verb.text.as_str(), "get" | "scan" | "put" | "delete" | "delete-range" | "increment" | "if" | "fence")
+    {
         return Err(SyntaxError::at(verb.column, format!("unknown command '{}': {VERBS}", excerpt(&verb.text))));
     }
 
-    // All verbs have a keyspace and a key.
+    // All verbs have a keyspace, and a key or a prefix.
     let keyspace = words.require("the keyspace")?.text;
-    let key = parse_key(&words.require("the key")?, encodings)?;
+    let is_range = matches!(verb.text.as_str(), "scan" | "delete-range");
+    let word = words.require(if is_range { "the prefix, or '' for all keys" } else { "the key" })?;
+    let key = if is_range && word.text.is_empty() { Bytes::new() } else { parse_key(&word, encodings)? };
     let verb = match verb.text.as_str() {
         "get" => Verb::Get,
         "scan" => Verb::Scan(parse_scan_options(&mut words, encodings)?),
-        "put" => Verb::Put(parse_value(&words.require("the value")?, encodings)?),
+        "put" => parse_put(&mut words, encodings)?,
         "delete" => Verb::Delete,
+        "delete-range" => Verb::DeleteRange(parse_deleted_bounds(&word, &mut words, encodings)?),
         "increment" => parse_increment(&mut words)?,
+        "fence" => Verb::Fence(parse_token(&words.require("the fencing token")?)?),
         _ => Verb::If(parse_condition(&mut words, encodings)?),
     };
 
     words.require_end()?;
     Ok(Some(ScriptCommand { keyspace, key, verb }))
+}
+
+/// Parses `VALUE [keep-expiry]`.
+fn parse_put(words: &mut LineWords, encodings: ScriptEncodings) -> Result<Verb, SyntaxError> {
+    let value = parse_value(&words.require("the value")?, encodings)?;
+    match words.next() {
+        None => Ok(Verb::Put(value)),
+        Some(option) if option.text == "keep-expiry" => Ok(Verb::PutKeepingExpiry(value)),
+        Some(other) => {
+            let advice = "only `keep-expiry` may follow; quote a value that contains spaces";
+            Err(SyntaxError::at(other.column, format!("unexpected '{}': {advice}", excerpt(&other.text))))
+        }
+    }
 }
 
 /// Parses `[start KEY] [end KEY] [limit N] [reverse]`.
@@ -197,6 +223,28 @@ fn parse_scan_options(words: &mut LineWords, encodings: ScriptEncodings) -> Resu
         }
     }
     Ok(options)
+}
+
+/// Parses `[start KEY] [end KEY]`. A variable that is empty by mistake must not select all keys.
+fn parse_deleted_bounds(
+    prefix: &Word,
+    words: &mut LineWords,
+    encodings: ScriptEncodings,
+) -> Result<KeyRange, SyntaxError> {
+    let ScanOptions { start, end, limit, reverse } = parse_scan_options(words, encodings)?;
+    if limit.is_some() || reverse {
+        return Err(SyntaxError::at(
+            prefix.column,
+            "delete-range has no limit or direction: use `start KEY` and `end KEY`",
+        ));
+    }
+    if prefix.text.is_empty() && start.is_empty() && end.is_empty() {
+        return Err(SyntaxError::at(
+            prefix.column,
+            "the prefix is empty: add `start KEY` or `end KEY` to limit the range",
+        ));
+    }
+    Ok(KeyRange { start, end })
 }
 
 fn parse_row_limit(word: &Word) -> Result<u32, SyntaxError> {
@@ -234,6 +282,13 @@ fn parse_increment(words: &mut LineWords) -> Result<Verb, SyntaxError> {
 fn parse_integer(word: &Word) -> Result<i64, SyntaxError> {
     word.text.parse().map_err(|_| {
         SyntaxError::at(word.column, format!("invalid number '{}': use a signed 64-bit integer", excerpt(&word.text)))
+    })
+}
+
+fn parse_token(word: &Word) -> Result<Version, SyntaxError> {
+    word.text.parse().map(Version).map_err(|_| {
+        let reason = format!("invalid fencing token '{}': use the number in FULCRUM_LOCK_TOKEN", excerpt(&word.text));
+        SyntaxError::at(word.column, reason)
     })
 }
 
@@ -358,6 +413,7 @@ mod tests {
             put orders 'order 7' \"2\\tapples \\\"red\\\"\\\\\"\n\
             increment stock pears -2 ttl 1s at-least -5\n\
             scan orders {a}/ reverse limit 2 end {a}/9 start {a}/1\n\
+            put carts 7 keep-expiry keep-expiry\n\
             put orders a#1 ''";
         let scan = ScanOptions { start: "{a}/1".into(), end: "{a}/9".into(), limit: Some(2), reverse: true };
         assert_eq!(
@@ -376,6 +432,7 @@ mod tests {
                     Verb::Increment { by: -2, ttl: Some(Duration::from_secs(1)), at_least: Some(-5) }
                 ),
                 one("orders", "{a}/", Verb::Scan(scan)),
+                one("carts", "7", Verb::PutKeepingExpiry("keep-expiry".into())),
                 one("orders", "a#1", Verb::Put("".into())),
             ]
         );
@@ -403,7 +460,9 @@ mod tests {
             ("put k a two words", 1, 13, "unexpected 'words'"),
             ("increment k a one", 1, 15, "invalid number 'one'"),
             ("increment k a 1 ttl 1s ttl 2s", 1, 24, "each once"),
-            ("scan k {a} limit 0", 1, 18, "use 1 to 1024"),
+            ("scan k {a} limit 0", 1, 18, "use 1 to 10000"),
+            ("delete-range k ''", 1, 16, "the prefix is empty"),
+            ("delete-range k a limit 1", 1, 16, "no limit or direction"),
             ("scan k {a} reverse reverse", 1, 20, "each once"),
             ("if k a", 1, 7, "`exists`, `absent`"),
             ("if k a =", 1, 9, "expected the value"),

@@ -58,6 +58,9 @@ func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx
 		if err = tx.run(ctx, lookUpCtx, work); !canRestart(err) {
 			return err
 		}
+		if err := tx.reader.checkMayRetry(); err != nil {
+			return err
+		}
 
 		aborted = tx
 		if backOff(ctx, count) {
@@ -69,6 +72,81 @@ func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx
 		const format = "gave up after %d attempts (%s); the transaction was not applied; retry with a longer timeout"
 		return newError(ErrAborted, "ABORTED", format, count, summary(asError(err))).causedBy(ctx.Err())
 	}
+}
+
+// Begin starts a transaction that ends with [Tx.Commit] or [Tx.Rollback], for interfaces that need these calls. Prefer
+// [Client.Transact], which retries after conflicts and cannot starve. The context applies only to this call.
+//
+// The transaction holds no locks, and must commit within 30 s. Its reads can date from different moments until Commit
+// has succeeded. It neither joins another transaction, nor can another one join it.
+func (c *Client) Begin(ctx context.Context) (*Tx, error) {
+	ctx, cancel := c.limit(ctx)
+	defer cancel()
+	h := newHistory()
+	h.transactionAttempt = 1
+	tx, err := c.begin(ctx, h, nil, false)
+	if err != nil {
+		return nil, err
+	}
+	tx.isExplicit = true
+	return tx, nil
+}
+
+// Commit validates the reads of a transaction from [Client.Begin], applies its writes, and ends it.
+//
+// It fails with [ErrAborted] if a read has changed, and the caller can begin again. After other conflicts, it repeats the
+// commit until the time limit. Its other errors are those of [Client.Transact], and [ErrInvalid] after the end.
+func (tx *Tx) Commit(ctx context.Context) error {
+	if err := tx.close(); err != nil {
+		return err
+	}
+	lookUpCtx, cancel := tx.client.limit(ctx)
+	defer cancel()
+	ctx, cancel = beforeLookUp(lookUpCtx)
+	defer cancel()
+
+	// The locks of a committed transaction outlast its response, so even the caller's last commit can abort this one.
+	for count := 1; ; count++ {
+		err := tx.finish(ctx, lookUpCtx, nil)
+		if hasCode(err, "OUTCOME_EXPIRED") {
+			return newError(ErrAborted, "ABORTED", "the transaction took over 30 s; nothing was applied; begin again")
+		}
+		if !tx.mayRepeatCommit(err) || !backOff(ctx, count) {
+			return err
+		}
+
+		id, idErr := tx.client.newTransactionID(ctx)
+		if idErr != nil {
+			return err
+		}
+		tx.reader.id, tx.reader.firstAttempt = id, cmp.Or(tx.reader.firstAttempt, tx.reader.id)
+		tx.reader.history.transactionAttempt++
+	}
+}
+
+// mayRepeatCommit reports whether the same reads and writes can commit under a new id after this error.
+func (tx *Tx) mayRepeatCommit(err error) bool {
+	isYoung := time.Since(tx.reader.begunAt) <= attemptMaxAge
+	return canRestart(err) && tx.failure == nil && isYoung && abortKind(err) != pb.AbortCause_KIND_READ_INVALIDATED
+}
+
+// Rollback ends a transaction from [Client.Begin] without its writes. It sends no request, and validates no read. It
+// fails with [ErrInvalid] if the transaction has ended, so a deferred Rollback after Commit changes nothing.
+func (tx *Tx) Rollback() error { return tx.close() }
+
+// close ends a transaction from [Client.Begin], which only one call can do.
+func (tx *Tx) close() error {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if !tx.isExplicit {
+		tx.failure = cmp.Or[error](tx.failure, invalid("Transact ends its own transaction; return from its function"))
+		return tx.failure
+	}
+	if tx.hasEnded {
+		return invalid("the transaction has already ended with Commit or Rollback; this call changed nothing")
+	}
+	tx.hasEnded = true
+	return nil
 }
 
 // isStarving reports whether a call takes read locks after this number of lost attempts.
@@ -93,12 +171,15 @@ func (c *Client) begin(ctx context.Context, h *history, aborted *Tx, takesLocks 
 	if aborted != nil {
 		// Older transactions win conflicts, so every attempt keeps the age of the first one.
 		reads.firstAttempt = cmp.Or(aborted.reader.firstAttempt, aborted.reader.id)
-		isReadOnly := len(aborted.written)+len(aborted.conditions) == 0
+		isReadOnly := len(aborted.written)+len(aborted.conditions)+len(aborted.fences) == 0
 		if takesLocks || isReadOnly {
 			reads.prefetch(ctx, aborted.reader, isReadOnly)
 		}
 	}
-	return &Tx{client: c, reader: reads, sessions: map[*session]bool{}, keys: map[keyName]*keyState{}}, nil
+	return &Tx{
+		client: c, reader: reads, sessions: map[*session]bool{}, keys: map[keyName]*keyState{},
+		scanned: map[string]*scannedRows{},
+	}, nil
 }
 
 // canRestart reports whether a new attempt can commit after this error. The abort of an operator is final.
@@ -159,7 +240,11 @@ func (tx *Tx) end() error {
 func (tx *Tx) run(ctx, lookUpCtx context.Context, work func(context.Context, *Tx) error) error {
 	defer tx.reader.releaseLocks()
 	defer tx.end()
-	workErr := tx.enter(ctx, work)
+	return tx.finish(ctx, lookUpCtx, tx.enter(ctx, work))
+}
+
+// finish commits, unless the function or a call has failed.
+func (tx *Tx) finish(ctx, lookUpCtx context.Context, workErr error) error {
 	endErr := tx.end()
 	if canRestart(endErr) {
 		return endErr
@@ -172,13 +257,13 @@ func (tx *Tx) run(ctx, lookUpCtx context.Context, work func(context.Context, *Tx
 	}
 	if err != nil {
 		// Reads from different moments can have caused the error. It counts only if they were consistent.
-		if failure := tx.commit(ctx, lookUpCtx, nil, nil); canRestart(failure) {
+		if failure := tx.commit(ctx, lookUpCtx, &pb.CommitRequest{}); canRestart(failure) {
 			return failure
 		}
 		return err
 	}
 
-	err = tx.commit(ctx, lookUpCtx, writes, tx.conditions)
+	err = tx.commit(ctx, lookUpCtx, &pb.CommitRequest{Writes: writes, Conditions: tx.conditions, Fences: tx.fences})
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	tx.hasCommitted = err == nil
@@ -186,7 +271,7 @@ func (tx *Tx) run(ctx, lookUpCtx context.Context, work func(context.Context, *Tx
 }
 
 func (tx *Tx) combineWrites(ctx context.Context) ([]*pb.CommitRequest_KeyWrite, error) {
-	// The client checks the bounds of increments that a put or delete has replaced.
+	// The client checks the bounds and expiries of increments that a put or delete has replaced.
 	replaced := slices.DeleteFunc(slices.Clone(tx.written), (*keyState).onlyIncrements)
 	if err := tx.observe(ctx, replaced); err != nil {
 		return nil, err
@@ -203,12 +288,9 @@ func (tx *Tx) combineWrites(ctx context.Context) ([]*pb.CommitRequest_KeyWrite, 
 	return writes, nil
 }
 
-func (tx *Tx) commit(
-	ctx, lookUpCtx context.Context, writes []*pb.CommitRequest_KeyWrite, conditions []*pb.CommitRequest_KeyCondition,
-) error {
-	request := &pb.CommitRequest{
-		Id: tx.reader.id, FirstAttempt: tx.reader.firstAttempt, Ranges: tx.ranges, Conditions: conditions, Writes: writes,
-	}
+// commit adds the ids and the reads to request, and sends it.
+func (tx *Tx) commit(ctx, lookUpCtx context.Context, request *pb.CommitRequest) error {
+	request.Id, request.FirstAttempt, request.Ranges = tx.reader.id, tx.reader.firstAttempt, tx.ranges
 	for name, state := range tx.keys {
 		if seen := state.observed; seen != nil {
 			request.Reads = append(request.Reads, &pb.CommitRequest_CheckedRead{
@@ -219,7 +301,7 @@ func (tx *Tx) commit(
 
 	// A single read is consistent by itself.
 	isConsistent := tx.reader.isSnapshot || (len(request.Ranges) == 0 && len(request.Reads) <= 1)
-	if len(writes)+len(conditions) == 0 && isConsistent {
+	if len(request.Writes)+len(request.Conditions)+len(request.Fences) == 0 && isConsistent {
 		return nil
 	}
 	if time.Since(tx.reader.begunAt) > attemptMaxAge {
@@ -228,7 +310,7 @@ func (tx *Tx) commit(
 
 	// OUTCOME_EXPIRED can also mean that the transaction has committed, and that its record has expired since.
 	response, err := tx.send(ctx, request)
-	if len(writes) > 0 && hasCode(err, "UNKNOWN", "OUTCOME_EXPIRED") {
+	if len(request.Writes) > 0 && hasCode(err, "UNKNOWN", "OUTCOME_EXPIRED") {
 		return tx.settle(lookUpCtx, request, asError(err))
 	}
 	if err != nil {

@@ -1,6 +1,7 @@
 //! Tests of the coordinator with stubbed groups.
 
 mod key_queues;
+mod local_reads;
 mod read_locks;
 mod splits;
 
@@ -33,6 +34,8 @@ pub(crate) struct FakeGroups {
     locks: Mutex<Vec<(bool, u64)>>,
     /// The groups of the other prepares that are limited.
     limited_prepares: Mutex<Vec<Participant>>,
+    /// Whether the last read or validation could have gone to a backup.
+    was_local: Mutex<bool>,
     /// Whether validations fail until a read has taken locks.
     starves_reads: bool,
     open: watch::Sender<bool>,
@@ -150,6 +153,9 @@ impl GroupClient for FakeGroups {
         let Operation::Transaction(step) = operation else { panic!("not a transaction operation: {operation:?}") };
         let name = step.name();
         self.asked.lock().push((to, name));
+        if step.is_read() {
+            *self.was_local.lock() = step.is_local();
+        }
         match &step {
             TransactionOperation::Prepare(request) if request.only_locks() => {
                 self.locks.lock().push((request.is_limited, request.id.begun_at_ms - request.priority.0.begun_at_ms));
@@ -231,7 +237,8 @@ async fn a_failed_condition_is_reported_with_its_key() {
     let condition = |name: &str| named(KeyCondition { key: key(name), condition: Condition::Exists });
     let request = CommitRequest { conditions: vec![condition("{a}1"), condition("{a}2")], ..write_of(&["{a}3"]) };
     let failed = coordinator.commit(request, ANYONE, until(), None).await.unwrap();
-    let outcome = CommitOutcome::ConditionFailed { key: named(key("{a}2")), current: Some(Version(7)) };
+    let outcome =
+        CommitOutcome::ConditionFailed { key: named(key("{a}2")), current: Some(Version(7)), is_fence: false };
     assert_eq!(failed.outcome, outcome);
 }
 

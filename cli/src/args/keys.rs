@@ -22,6 +22,9 @@ pub struct GetArgs {
     /// Encoding of the printed value
     #[command(flatten)]
     pub encoding: EncodingArgs,
+    /// Print exactly the bytes of the value, without a line break, also on a terminal. Siblings print nothing
+    #[arg(long, conflicts_with_all = ["hex", "base64"])]
+    pub raw: bool,
 }
 
 /// Arguments of `fulcrum put`.
@@ -36,9 +39,13 @@ pub struct PutArgs {
     /// Encoding of the given value
     #[command(flatten)]
     pub encoding: EncodingArgs,
-    /// Time to live: the value expires after this time
+    /// Time to live: the value expires after this time [default: it never expires, even if the key had an expiry]
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub ttl: Option<Duration>,
+    /// Keep the expiry of the value that this one replaces. If the key has no value, the new one never expires. Not in
+    /// leaderless keyspaces
+    #[arg(long, conflicts_with = "ttl")]
+    pub keep_expiry: bool,
     /// Which values the write replaces
     #[command(flatten)]
     pub causal: CausalArgs,
@@ -135,9 +142,12 @@ pub struct CasArgs {
     /// Write only if the key has a value
     #[arg(long, group = "expected")]
     pub expect_exists: bool,
-    /// Time to live: the value expires after this time
+    /// Time to live: the value expires after this time [default: it never expires, even if the key had an expiry]
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub ttl: Option<Duration>,
+    /// Keep the expiry of the value that this one replaces. If the key has no value, the new one never expires
+    #[arg(long, conflicts_with = "ttl")]
+    pub keep_expiry: bool,
 }
 
 /// Options that select a range of keys.
@@ -146,10 +156,10 @@ pub struct RangeArgs {
     /// Only keys with this prefix. With a whole partition key in it, as in `order/{7}/`, one group is enough
     #[arg(long, allow_negative_numbers = true)]
     pub prefix: Option<String>,
-    /// First key of the range
+    /// First key of the range, as a whole key with its prefix
     #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
     pub start: Option<String>,
-    /// End of the range (exclusive)
+    /// End of the range (exclusive), as a whole key with its prefix
     #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
     pub end: Option<String>,
 }
@@ -251,13 +261,16 @@ pub struct WatchArgs {
 /// Arguments of `fulcrum lock`.
 #[derive(Debug, Args)]
 pub struct LockArgs {
-    /// Key of the lock
+    /// Name of the lock
     #[command(flatten)]
     pub key: KeyArgs,
     /// Time to live, from 5s to 10m: how long the lock outlives a crash of this process
     #[arg(long, default_value = "10s", value_parser = positive, value_name = "TIME")]
     pub ttl: Duration,
-    /// Value of the key. In an election, it names the leader for `fulcrum get` and `fulcrum watch`
+    /// Names this process in `fulcrum locks`. It must contain no secret [default: HOST:PID]
+    #[arg(long, value_name = "TEXT")]
+    pub holder: Option<String>,
+    /// Value of the lock. In an election, it names the leader for `fulcrum locks`
     #[arg(long, allow_negative_numbers = true)]
     pub value: Option<String>,
     /// Give up after this time. 0s tries once [default: no limit]
@@ -269,6 +282,16 @@ pub struct LockArgs {
     /// Internal: take no lock, and end the command if this parent process dies
     #[arg(long, hide = true)]
     pub guard_for: Option<i32>,
+}
+
+/// Arguments of `fulcrum locks`.
+#[derive(Debug, Args)]
+pub struct LocksArgs {
+    /// Name of the keyspace
+    pub keyspace: String,
+    /// Encoding of the printed values
+    #[command(flatten)]
+    pub encoding: EncodingArgs,
 }
 
 /// Arguments of `fulcrum outcome`.

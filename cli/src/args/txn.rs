@@ -25,15 +25,18 @@ pub enum TxnCommand {
 const SCRIPT: &str = "\
 Script commands, one per line:
   get KEYSPACE KEY                  print the value
-  scan KEYSPACE PREFIX              print the keys with a prefix that contains a whole partition key;
+  scan KEYSPACE PREFIX              print the keys with the prefix, which is '' for all keys;
                                     `start KEY`, `end KEY`, `limit N` and `reverse` may follow
-  put KEYSPACE KEY VALUE            write the value
+  put KEYSPACE KEY VALUE            write the value, which never expires; if `keep-expiry` follows, the key
+                                    keeps its expiry
   delete KEYSPACE KEY               delete the key
+  delete-range KEYSPACE PREFIX      delete the keys with the prefix; `start KEY` and `end KEY` may follow
   increment KEYSPACE KEY N          add to a counter; `at-least N` and `ttl TIME` may follow
   if KEYSPACE KEY exists            require that the key has a value
   if KEYSPACE KEY absent            require that the key has no value
   if KEYSPACE KEY = VALUE           require this value
-  if KEYSPACE KEY version = N       require this version, for example the fencing token of a lock
+  if KEYSPACE KEY version = N       require this version
+  fence KEYSPACE LOCK TOKEN         require that the lock still has this fencing token
 
 Quote words that contain spaces. 'Single quotes' have no escapes. \"Double quotes\" support
 \\\\, \\\", \\t, \\n and \\r. A # at the start of a word begins a comment.

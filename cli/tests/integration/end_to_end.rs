@@ -222,6 +222,10 @@ fn transactions(dev: &DevProcess) {
         serde_json::json!([{"keyspace": "orders", "key": "{a}2", "found": true, "value": "y"}])
     );
 
+    let lines = ["put orders z 1", "delete-range orders '' start {a}2", "scan orders '' start y"];
+    let scanned = dev.json(&["txn", "run", "-e", lines[0], "-e", lines[1], "-e", lines[2]]);
+    assert_eq!(Vec::from_iter(scanned["reads"].as_array().unwrap().iter().map(|row| &row["key"])), ["z", "{a}1"]);
+
     let wrong = dev.run(&["txn", "run", "-e", "get stock apples", "-e", "put stock apples"]);
     assert_eq!(wrong.status.code(), Some(2));
     assert!(text(&wrong.stderr).contains("line 2, column 17: "), "{wrong:?}");
@@ -305,6 +309,7 @@ fn files(dev: &DevProcess, folder: &Path) -> Vec<u8> {
     let last = dev.json(&["scan", "copy", "--prefix", "key/", "--end", "key/0100", "--reverse", "--keys-only"]);
     assert!(last["rows"][0]["key"] == "key/0099" && last["rows"][0]["value"].is_null(), "{last}");
     assert_eq!(dev.exit(&["delete-range", "copy"]), Some(2));
+    assert_eq!(dev.exit(&["delete-range", "copy", "--prefix", "key/", "--start", "0100"]), Some(1));
     assert_eq!(dev.exit(&["delete-range", "copy", "--start", "key/", "--end", ""]), Some(2));
     assert_eq!(dev.ok(&["delete-range", "copy", "--prefix", "key/", "--dry-run"]), "would delete 500 keys\n");
     let of_users = scanned["resume"].as_str().unwrap();
@@ -354,6 +359,17 @@ fn tuple_keys_and_touch(dev: &DevProcess) {
 
     let before = dev.json(&["get", "copy", key]);
     assert_eq!(before["key_tuple"], key);
+    let script = format!("put copy '{key}' jam keep-expiry");
+    for command in [
+        &["put", "copy", key, "rice", "--keep-expiry"][..],
+        &["cas", "copy", key, "milk", "--expect", "rice", "--keep-expiry"],
+        &["txn", "run", "-e", &script],
+    ] {
+        dev.ok(command);
+        assert_eq!(dev.json(&["get", "copy", key])["expires_at_ms"], before["expires_at_ms"], "{command:?}");
+    }
+    assert_eq!(dev.ok(&["get", "copy", key, "--raw"]), "jam");
+    assert_eq!(dev.exit(&["get", "copy", key, "--raw", "-o", "json"]), Some(2));
     assert!(dev.ok(&["touch", "copy", key, "--ttl", "90m"]).starts_with("ok, kept for at least 1 h 30 min;"));
     assert!(text(&dev.run(&["get", "copy", key, "-v"]).stderr).contains(", expires in 1 h "));
     assert!(dev.json(&["get", "copy", key])["expires_at_ms"].as_u64() > before["expires_at_ms"].as_u64());

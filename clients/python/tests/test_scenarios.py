@@ -2,12 +2,13 @@
 
 import asyncio
 import json
+import os
 import time
 from pathlib import Path
 from typing import Any
 
 import pytest
-from support import done, transact
+from support import break_lock, done, transact
 
 import fulcrum
 
@@ -38,8 +39,10 @@ def event_text(change: Any) -> str:
 
 
 def options_of(step: Step) -> dict[str, Any]:
-    names = ("prefix", "start", "end", "limit", "reverse", "keys_only", "blind", "at_least", "by", "accept")
+    names = ("prefix", "start", "end", "after", "limit", "reverse", "keys_only", "blind", "at_least", "by", "accept")
     options = {name: step[name] for name in names if name in step}
+    if "keep_expiry" in step:
+        options["keep_expiry"] = step["keep_expiry"]
     if "ttl_ms" in step:
         options["ttl"] = step["ttl_ms"] / 1000
     if "within_ms" in step:
@@ -101,6 +104,8 @@ class Scenario:
             return {}
         arguments = [step[name] for name in ("key", "value") if name in step]
         result = await done(getattr(t, step["do"])(keyspace, *arguments, **options_of(step)))
+        if step["do"] == "delete_range":
+            return {"deleted": result}
         return self.describe(step, result) if step["do"] == "scan" else {"value": text(result)}
 
     async def call(self, step: Step, db: Any, keyspace: Any) -> Step:
@@ -121,6 +126,11 @@ class Scenario:
             case "unlock":
                 await done(self.named[step["name"]].release())
                 return {}
+            case "break_lock":
+                await break_lock(keyspace.name, step["key"])
+                return {}
+            case "lock" if "holder" in step:
+                return self.describe(step, await done(keyspace.lock(step["key"], holder=step["holder"])))
             case "watch":
                 watch = keyspace.watch(step["prefix"], include_current=True)
                 self.named[step["name"]] = watch if self.flavour == "sync" else await watch.__aenter__()
@@ -139,6 +149,7 @@ class Scenario:
             case "get" if result:
                 asked = result.receipt.message.asked.bounded_ms or result.receipt.asked
                 found = {"value": text(result), "version": result.version, "expires": bool(result.expires_at_ms)}
+                found["expires_at_ms"] = result.expires_at_ms
                 return {**found, "mode": result.receipt.mode, "asked": asked, "lowered": result.receipt.lowered}
             case "get":
                 return {"value": None}
@@ -160,6 +171,11 @@ class Scenario:
             case "siblings":
                 values = sorted(value.decode() for value in result.values)
                 return {"values": values, "written_at_ms": result.siblings[0].written_at_ms}
+            case "held_lock":
+                is_default = result and result.holder.endswith(f":{os.getpid()}")
+                return {"token": result and result.token, "has_default_holder": is_default}
+            case "locks":
+                return {"keys": [lock.key.decode() for lock in result], "holders": [lock.holder for lock in result]}
             case "lock" | "try_lock":
                 self.named[step["name"]] = result
                 return {"acquired": result is not None, "token": result and result.token}

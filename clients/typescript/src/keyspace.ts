@@ -2,20 +2,34 @@
 
 import * as check from './arguments.js';
 import { checkOptions, NO_OPTIONS } from './arguments.js';
-import type { CallOptions } from './core.js';
-import { backoffMs, type Deadline, now } from './deadline.js';
+import { type CallOptions, Retries } from './core.js';
+import { backoffMs, Deadline, now } from './deadline.js';
 import * as errors from './errors.js';
-import { copyKey, encodeKey, type Key, showKey } from './keys.js';
-import { acquire, LEASE, Lease, type LeaseOptions, LOCK, type Lock, type LockOptions, tryOnce } from './lease.js';
+import { copyKey, type Key, showKey } from './keys.js';
+import { LEASE, Lease, type LeaseOptions, LOCK, type Lock, type LockOptions, tryOnce } from './lease.js';
+import { acquireUnlessNested, runUnder } from './nested-locks.js';
 import * as option from './options.js';
 import type { Deleted, DeleteOptions, DeleteRangeOptions, IncrementOptions, KeyRange } from './options.js';
-import type { PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
+import type { ExpiryOptions, PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
 import type { Found, Requests, Write } from './requests.js';
 import { rewriteInTransaction } from './transaction.js';
-import { checkCodec, type Codec, decodeValue, encodeValue, Entry, type Input, Row, type Written } from './values.js';
+import {
+  checkCodec,
+  type Codec,
+  decodeValue,
+  encodeValue,
+  Entry,
+  HeldLock,
+  type Input,
+  Row,
+  type Written,
+} from './values.js';
 import { Watch, type WatchOptions } from './watch.js';
 import * as wire from './wire.js';
 import { bufferOf, numberOf, type Receipt, type v1 } from './wire.js';
+
+/** An observer of a lock fails after this time without a response. Routers respond within 10 s. */
+const OBSERVE_TIMEOUT_MS = 60_000;
 
 /** All values of a key, oldest first. Only a leaderless key can have more than one. */
 export interface Siblings<V = Buffer> {
@@ -58,8 +72,8 @@ function lastExpiry(values: v1.Value[]): number {
 }
 
 /**
- * A handle of a keyspace, whose values have the type `V`. Its methods can run concurrently. Do not modify the bytes of
- * a key or value that a call uses or has returned.
+ * A handle of a keyspace, whose values have the type `V`. Its methods can run concurrently. A call copies its keys,
+ * values and options, so the caller can reuse them at once.
  *
  * Beside the errors that its own description names, each call can throw these:
  * - `TypeError` or `RangeError` for a wrong argument, and the error of the codec's `encode`. Nothing was sent.
@@ -110,8 +124,8 @@ export class Keyspace<V = Buffer> {
    * @example const entry = await shop.get(['order', 1], { level: { boundedMs: 500 } });
    */
   async get(key: Key, options: ReadOptions = NO_OPTIONS): Promise<Entry<V> | undefined> {
-    checkOptions('get', options, option.READ);
-    const encoded = encodeKey(key);
+    options = checkOptions('get', options, option.READ);
+    const encoded = copyKey(key);
     const { values, receipt } = await this.requests.get(encoded, this.deadline(options), options);
     const found = onlyValue(encoded, values);
     return found && new Entry(this.codec, encoded, found, receipt);
@@ -122,19 +136,19 @@ export class Keyspace<V = Buffer> {
    * @throws {@link DecodeError} if the codec rejects one.
    */
   async siblings(key: Key, options: ReadOptions = NO_OPTIONS): Promise<Siblings<V>> {
-    checkOptions('siblings', options, option.READ);
-    const encoded = encodeKey(key);
+    options = checkOptions('siblings', options, option.READ);
+    const encoded = copyKey(key);
     const { values, context, receipt } = await this.requests.get(encoded, this.deadline(options), options);
     return { values: values.map((value) => new Row(this.codec, encoded, value)), context: bufferOf(context), receipt };
   }
 
   /**
-   * Sets the value of a key.
+   * Sets the value of a key. Without `ttlMs` or `keepExpiry`, the value never expires, even if the key had an expiry.
    * @throws {@link ConditionFailedError} if `if` does not hold, and {@link UnknownOutcomeError} without a response.
    * @example await shop.put(['order', 1], order, { if: 'absent', ttlMs: 60_000 });
    */
   async put(key: Key, value: Input<V>, options: PutOptions<V> = NO_OPTIONS): Promise<Written> {
-    checkOptions('put', options, option.PUT);
+    options = checkOptions('put', options, option.PUT);
     const write = Object.assign(this.writeFields(key, options), { put: this.putToWire(value, options) });
     return (await this.requests.write(write, this.deadline(options), options)).written;
   }
@@ -144,7 +158,7 @@ export class Keyspace<V = Buffer> {
    * @throws {@link ConditionFailedError} if `if` does not hold, and {@link UnknownOutcomeError} without a response.
    */
   async delete(key: Key, options: DeleteOptions<V> = NO_OPTIONS): Promise<Written> {
-    checkOptions('delete', options, option.DELETE);
+    options = checkOptions('delete', options, option.DELETE);
     const write = Object.assign(this.writeFields(key, options), { delete: {} });
     return (await this.requests.write(write, this.deadline(options), options)).written;
   }
@@ -161,8 +175,8 @@ export class Keyspace<V = Buffer> {
     options: IncrementOptions & CallOptions = NO_OPTIONS,
   ): Promise<bigint> {
     check.integer(by, 'the amount in increment(key, by, options)');
-    checkOptions('increment', options, option.INCREMENT);
-    const write = { key: encodeKey(key), increment: option.incrementToWire(by, options.ttlMs, options.atLeast) };
+    options = checkOptions('increment', options, option.INCREMENT);
+    const write = { key: copyKey(key), increment: option.incrementToWire(by, options.ttlMs, options.atLeast) };
     const { outcome } = await this.requests.write(write, this.deadline(options), options);
     return wire.bigintOf(outcome.incremented!.value);
   }
@@ -178,7 +192,7 @@ export class Keyspace<V = Buffer> {
    */
   async update(key: Key, merge: Merge<V>, options: WriteOptions = NO_OPTIONS): Promise<Written> {
     check.callback(merge, 'the second argument of update');
-    checkOptions('update', options, option.WRITE);
+    options = checkOptions('update', options, option.WRITE);
     const encoded = copyKey(key);
     const deadline = this.deadline(options);
     const begunAt = now();
@@ -190,9 +204,8 @@ export class Keyspace<V = Buffer> {
         throw new TypeError(`the function of update returned undefined; nothing was written; ${advice}`);
       }
 
-      const expiresAtMs = options.ttlMs ? 0 : lastExpiry(values);
-      const mutation =
-        merged === DELETE_KEY ? { delete: {} } : { put: { ...this.putToWire(merged, options), expiresAtMs } };
+      const expiry = { ttlMs: options.ttlMs, keepExpiry: !options.ttlMs };
+      const mutation = merged === DELETE_KEY ? { delete: {} } : { put: this.putToWire(merged, expiry) };
       return { key: encoded, ...mutation };
     };
 
@@ -215,7 +228,7 @@ export class Keyspace<V = Buffer> {
    */
   async touch(key: Key, ttlMs: number, options: CallOptions = NO_OPTIONS): Promise<boolean> {
     check.duration(ttlMs, 'the time to live in touch(key, ttlMs)');
-    checkOptions('touch', options, check.CALL);
+    options = checkOptions('touch', options, check.CALL);
     const encoded = copyKey(key);
     const deadline = this.deadline(options);
 
@@ -241,8 +254,8 @@ export class Keyspace<V = Buffer> {
    */
   async getMany(keys: readonly Key[], options: ReadOptions = NO_OPTIONS): Promise<(Row<V> | undefined)[]> {
     check.list(keys, 'the keys of getMany');
-    checkOptions('getMany', options, option.READ);
-    const encoded = [...keys].map(encodeKey);
+    options = checkOptions('getMany', options, option.READ);
+    const encoded = [...keys].map(copyKey);
 
     const items = await this.requests.getMany(encoded, this.deadline(options), options);
     return encoded.map((key, index) => {
@@ -252,16 +265,20 @@ export class Keyspace<V = Buffer> {
   }
 
   /**
-   * Sets any number of keys, in as many requests as they need. It is not atomic.
+   * Sets any number of keys, in as many requests as they need. It is not atomic. Without `ttlMs` or `keepExpiry`, the
+   * values never expire.
    * @throws {@link BatchError} if some writes fail, and {@link UnknownOutcomeError} without a response.
    * @example await stock.putMany(Object.entries({ tea: 10, milk: 4 }));
    */
-  async putMany(pairs: Iterable<readonly [Key, Input<V>]>, options: WriteOptions = NO_OPTIONS): Promise<void> {
+  async putMany(
+    pairs: Iterable<readonly [Key, Input<V>]>,
+    options: ExpiryOptions & CallOptions = NO_OPTIONS,
+  ): Promise<void> {
     entries(pairs, 'the first argument of putMany');
-    checkOptions('putMany', options, option.WRITE);
+    options = checkOptions('putMany', options, option.PUT_MANY);
     const writes = [...pairs].map((each) => {
       pair(each, 'each item of putMany');
-      return { key: encodeKey(each[0]), put: this.putToWire(each[1], options) };
+      return { key: copyKey(each[0]), put: this.putToWire(each[1], options) };
     });
     await this.requests.writeMany(writes, this.deadline(options), options);
   }
@@ -272,8 +289,8 @@ export class Keyspace<V = Buffer> {
    */
   async deleteMany(keys: readonly Key[], options: CallOptions = NO_OPTIONS): Promise<void> {
     check.list(keys, 'the keys of deleteMany');
-    checkOptions('deleteMany', options, check.CALL);
-    const writes = [...keys].map((key) => ({ key: encodeKey(key), delete: {} }));
+    options = checkOptions('deleteMany', options, check.CALL);
+    const writes = [...keys].map((key) => ({ key: copyKey(key), delete: {} }));
     await this.requests.writeMany(writes, this.deadline(options), options);
   }
 
@@ -290,16 +307,18 @@ export class Keyspace<V = Buffer> {
    */
   scan(options?: ScanOptions): AsyncGenerator<Row<V>, void>;
   scan(options: ScanOptions = NO_OPTIONS): AsyncGenerator<Row<V | undefined>, void> {
-    checkOptions('scan', options, option.SCAN);
-    return this.rows<V | undefined>(options.keysOnly ? NO_VALUES : this.codec, options);
+    options = checkOptions('scan', options, option.SCAN);
+    // The generator reads its arguments only in the loop.
+    const copy = { ...options, ...option.rangeToWire(options), after: null };
+    return this.rows<V | undefined>(options.keysOnly ? NO_VALUES : this.codec, copy);
   }
 
   /**
    * Counts the keys of a range. Like a scan, it is not a snapshot.
    * @throws Only the errors of every call.
    */
-  async count(options: KeyRange & ReadOptions = NO_OPTIONS): Promise<number> {
-    checkOptions('count', options, option.COUNT);
+  async count(options: option.ReadRange & ReadOptions = NO_OPTIONS): Promise<number> {
+    options = checkOptions('count', options, option.COUNT);
     let count = 0;
     for await (const page of this.pages(options, { countOnly: true })) count += numberOf(page.count);
     return count;
@@ -308,12 +327,12 @@ export class Keyspace<V = Buffer> {
   /**
    * Deletes the keys of a range page by page, not atomically. `timeoutMs` applies to each page. The counts lack a page
    * whose response was lost.
-   * @throws {@link InvalidError} if a bound is empty or undefined, or there is neither a bound nor `all`.
+   * @throws {@link InvalidError} if a bound is empty, undefined or outside the prefix, or without a bound or `all`.
    * @throws {@link UnknownOutcomeError} if some keys may remain. Repeat the call then.
    */
   async deleteRange(options: DeleteRangeOptions): Promise<Deleted> {
     if (check.isObject(options)) option.checkBounds(options);
-    checkOptions('deleteRange', options, option.DELETE_RANGE);
+    options = checkOptions('deleteRange', options, option.DELETE_RANGE);
     const session = this.requests.session.token();
     const request = { keyspace: this.name, ...option.rangeToWire(options), all: options.all, session };
     const total = { deleted: 0, skipped: 0 };
@@ -368,12 +387,13 @@ export class Keyspace<V = Buffer> {
   /**
    * Waits in the queue of a lock and acquires it. The caller must release it. Without `timeoutMs`, the wait has no
    * limit. With 0, the call makes one attempt. A call that fails or is cancelled does not keep the lock.
+   * `key` names the lock, which never touches the record with that key.
    * @throws {@link UnavailableError} with the code `LOCK_TIMEOUT` after `timeoutMs`.
    * @throws {@link InvalidError} with the code `NOT_IN_MODE` in `async` and leaderless keyspaces.
    */
   async lock(key: Key, options: LockOptions<V> = NO_OPTIONS): Promise<Lock<V>> {
-    checkOptions('lock', options, LOCK);
-    return acquire(this, copyKey(key), options);
+    options = checkOptions('lock', options, LOCK);
+    return acquireUnlessNested(this, copyKey(key), options);
   }
 
   /**
@@ -382,7 +402,7 @@ export class Keyspace<V = Buffer> {
    * @throws {@link UnknownOutcomeError} without a response. The lock then expires by itself.
    */
   async tryLock(key: Key, options: LockOptions<V> = NO_OPTIONS): Promise<Lock<V> | undefined> {
-    checkOptions('tryLock', options, LOCK);
+    options = checkOptions('tryLock', options, LOCK);
     return tryOnce(this, copyKey(key), options);
   }
 
@@ -401,7 +421,7 @@ export class Keyspace<V = Buffer> {
 
     let result: T;
     try {
-      result = await work(lock);
+      result = await runUnder(lock, work);
     } finally {
       await lock.release();
     }
@@ -410,24 +430,73 @@ export class Keyspace<V = Buffer> {
     return result;
   }
 
+  /**
+   * Reads a lock, for example to find the leader of an election. Returns undefined if it is free.
+   * @throws {@link InvalidError} with the code `NOT_IN_MODE` in `async` and leaderless keyspaces.
+   */
+  async heldLock(key: Key, options: CallOptions = NO_OPTIONS): Promise<HeldLock<V> | undefined> {
+    checkOptions('heldLock', options, check.CALL);
+    const held = await this.requests.getLock(copyKey(key), this.requests.core.deadline(options));
+    return held && new HeldLock(this.codec, held);
+  }
+
+  /**
+   * Yields the result of {@link heldLock} now, and after each change of the holder. A slow reader skips holders.
+   * @throws The errors of {@link heldLock}, and {@link UnavailableError} after 60 s without a response.
+   */
+  observeLock(key: Key, options: Pick<CallOptions, 'signal'> = NO_OPTIONS): AsyncGenerator<HeldLock<V> | undefined> {
+    checkOptions('observeLock', options, { signal: check.signal });
+    const { requests, codec } = this;
+    const name = copyKey(key);
+    return (async function* () {
+      for (let known: bigint | undefined; ;) {
+        const held = await requests.getLock(name, new Deadline(OBSERVE_TIMEOUT_MS, options.signal), known);
+        const token = wire.bigintOf(held?.token ?? 0);
+        if (token !== known) yield held && new HeldLock(codec, held);
+        known = token;
+      }
+    })();
+  }
+
+  /**
+   * Lists the locks that are held, ordered by name. `timeoutMs` applies to each page of 1,000 locks.
+   * @throws The errors of {@link heldLock}.
+   */
+  async locks(options: CallOptions = NO_OPTIONS): Promise<HeldLock<V>[]> {
+    checkOptions('locks', options, check.CALL);
+    const { core } = this.requests;
+    const request: v1.IListLocksRequest = { keyspace: this.name };
+    const locks = [];
+    do {
+      const page = await core.unary(wire.rpc.listLocks, request, new Retries(core.deadline(options)));
+      locks.push(...page.locks.map((held) => new HeldLock(this.codec, held)));
+      request.resumeToken = page.resumeToken;
+    } while (request.resumeToken.length > 0);
+    return locks.sort((left, right) => left.key.compare(right.key));
+  }
+
   /** Returns the fields that puts and deletes share. */
   private writeFields(key: Key, options: DeleteOptions<V>) {
     if (options.blind && options.context) throw new TypeError('set either blind or context');
     return {
-      key: encodeKey(key),
+      key: copyKey(key),
       condition: options.if === undefined ? undefined : option.conditionToWire(this.codec, options.if),
-      context: options.context ?? (options.blind ? Buffer.alloc(0) : undefined),
+      context: options.context || options.blind ? Buffer.from(options.context ?? []) : undefined,
     };
   }
 
-  private putToWire(value: Input<V>, options: WriteOptions) {
-    return { value: encodeValue(this.codec, value), ttlMs: option.ttlToWire(options.ttlMs) };
+  private putToWire(value: Input<V>, options: ExpiryOptions) {
+    const { ttlMs, keepExpiry } = option.expiryToWire(options);
+    return { value: encodeValue(this.codec, value), ttlMs, keepExpiry };
   }
 
   /** Replaces only the values that a read has found. Returns undefined if the key has changed since. */
   private async replace({ values, context, receipt }: Found, write: Write, deadline: Deadline, options: CallOptions) {
     const unchanged = values[0] ? { version: values[0].version } : { absent: {} };
     const replacing = receipt.mode === 'leaderless' ? { context } : { condition: unchanged };
+    if (receipt.mode === 'leaderless' && write.put?.keepExpiry) {
+      write.put = { value: write.put.value, expiresAtMs: lastExpiry(values) };
+    }
 
     try {
       return (await this.requests.write({ ...write, ...replacing }, deadline, options)).written;

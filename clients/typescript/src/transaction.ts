@@ -3,6 +3,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import * as check from './arguments.js';
 import { checkOptions, NO_OPTIONS } from './arguments.js';
+import { AwaitedReads } from './awaited-reads.js';
 import { type CallOptions, type Core, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
 import {
@@ -17,13 +18,14 @@ import { copyKey, type Key, showKey, toBinary } from './keys.js';
 import type { Keyspace } from './keyspace.js';
 import { Lock } from './lease.js';
 import * as option from './options.js';
-import { Reader } from './reader.js';
+import { lockingReader, Reader } from './reader.js';
 import type { Requests } from './requests.js';
+import { contains, fromBinary, RangeScan, ScannedRows, type Span } from './scanned.js';
 import { encodeValue, type Input, Row, Written } from './values.js';
 import * as wire from './wire.js';
 import { hasCode, v1 } from './wire.js';
 
-const RANGE_MAX_ROWS = 1024;
+const KEYS_MAX = 1024;
 /** Groups reject attempts above this age. */
 const ATTEMPT_MAX_MS = 30_000;
 /** The end of the time limit is reserved for looking up an unknown outcome: a quarter of it, and at most this much. */
@@ -43,31 +45,30 @@ const scopes = new AsyncLocalStorage<Scope[]>();
 /** Innermost first. A timer inherits the scopes of its creator. After a failed attempt, it must not commit alone. */
 const uncommittedScopes = () => scopes.getStore()?.filter(({ transaction }) => !transaction.hasCommitted) ?? [];
 
-export interface RangeOptions extends option.KeyRange {
-  /** It must contain a whole partition key, such as `['order', partition(1001)]`. */
-  prefix: Key;
-  /** Maximum number of rows, at most 1,024. Without it, a range with more rows is an error. */
+export interface RangeOptions extends option.ReadRange {
+  /** Maximum number of rows. */
   limit?: number;
   reverse?: boolean;
 }
 
-const RANGE = { ...check.RANGE, limit: check.count, reverse: check.flag };
+const RANGE = { ...check.READ_RANGE, limit: check.count, reverse: check.flag };
 
 /** A buffered write. An increment has `by`, a put has `value`, and a delete has neither. */
-type Step = { by?: bigint; atLeast?: bigint; value?: Buffer; ttlMs?: number };
+type Step = { by?: bigint; atLeast?: bigint; value?: Buffer; ttlMs?: number; keepExpiry?: boolean };
 /** What a transaction knows about one key. */
 type KeyState = { keyspace: string; key: Buffer; observed?: v1.Observed; steps: Step[] };
 
 const isIncrement = (step: Step) => step.by !== undefined;
 const isDelete = (step: Step) => !step.value && !isIncrement(step);
+const isDeleted = ({ steps }: KeyState) => steps.slice(-1).some(isDelete);
 const dependsOnStored = ({ steps }: KeyState) => !steps[0] || isIncrement(steps[0]);
 
 /** Applies the writes of a key to its stored value, like a group does. */
 function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undefined): Step {
-  let current: Step = stored ? { value: wire.bufferOf(stored.value) } : {};
+  let current: Step = { value: stored ? wire.bufferOf(stored.value) : undefined, keepExpiry: true };
   for (const step of steps) {
     if (step.by === undefined) {
-      current = step;
+      current = step.keepExpiry ? { ...current, value: step.value } : step;
       continue;
     }
 
@@ -81,7 +82,8 @@ function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undef
     }
     if (step.atLeast !== undefined && sum < step.atLeast) throw new ConditionFailedError(keyspace, key);
 
-    current = { value: Buffer.from(`${sum}`), ttlMs: current.value ? current.ttlMs : step.ttlMs };
+    const value = Buffer.from(`${sum}`);
+    current = current.value ? { ...current, value } : { value, ttlMs: step.ttlMs };
   }
   return current;
 }
@@ -93,31 +95,17 @@ function overlay(state: KeyState, stored: v1.Value | undefined): v1.Value | unde
   return value && new v1.Value({ value });
 }
 
-/** Applies the buffered writes of a range to its stored rows. The result is not sorted. */
-function overlayRows(keyspace: string, rows: v1.RangeRows['rows'], buffered: KeyState[]) {
-  const stored = new Map(rows.map(({ key, value }) => [toBinary(key), value]));
-  const unwritten = rows.map(({ key }) => ({ keyspace, key: wire.bufferOf(key), steps: [] }));
-  const states = new Map([...unwritten, ...buffered].map((state) => [toBinary(state.key), state]));
-
-  const visible: { key: Buffer; value: v1.Value }[] = [];
-  for (const [binaryKey, state] of states) {
-    const value = overlay(state, stored.get(binaryKey));
-    if (value) visible.push({ key: state.key, value });
-  }
-  return visible;
-}
-
-function contains({ prefix, start, end }: ReturnType<typeof option.rangeToWire>, key: Buffer): boolean {
-  const isBeforeEnd = end.length === 0 || key.compare(end) < 0;
-  return key.indexOf(prefix) === 0 && key.compare(start) >= 0 && isBeforeEnd;
+/** The function can change the bytes of a row. That must affect neither its later reads nor the commit. */
+function copiedRow<V>({ codec }: Keyspace<V>, key: Buffer, stored: v1.Value): Row<V> {
+  return new Row(codec, Buffer.from(key), new v1.Value({ ...stored, value: Buffer.from(stored.value) }));
 }
 
 /** Combines the writes of a key, because a commit has one write per key. */
 function combineSteps(state: KeyState): v1.IWrite {
   const { key, steps, observed } = state;
   if (!steps.every(isIncrement)) {
-    const put = applySteps(state, observed?.value);
-    return put.value ? { key, put: { value: put.value, ttlMs: put.ttlMs } } : { key, delete: {} };
+    const { value, ttlMs, keepExpiry } = applySteps(state, observed?.value);
+    return value ? { key, put: { value, ttlMs, keepExpiry } } : { key, delete: {} };
   }
 
   // Later increments shift each bound. The highest one then implies all others.
@@ -160,13 +148,16 @@ export class Transaction {
   /** The written keys, in the order of their first writes. */
   private readonly written = new Set<KeyState>();
   private readonly ranges: v1.CommitRequest.ICheckedRange[] = [];
+  private readonly scanned = new Map<string, ScannedRows>();
   private readonly conditions: v1.CommitRequest.IKeyCondition[] = [];
+  private readonly fences: v1.CommitRequest.IFence[] = [];
 
   /** The first error of a read. The function may have ignored it, but the attempt must not commit. */
   private failure?: unknown;
   private writeCount = 0;
   /** Inner calls that are running, or have failed after a write. A commit would apply a part of them. */
   private incompleteCalls = 0;
+  private readonly reads = new AwaitedReads();
   private hasEnded = false;
   /** The result of a commit on one group. */
   private result?: { version?: v1.Value['version']; receipt?: v1.Receipt };
@@ -184,15 +175,19 @@ export class Transaction {
    * Returns the row of a key, or undefined if it has no value. The commit checks that the key is unchanged.
    * @throws {@link DecodeError} if the codec rejects the value, and the errors of {@link Client.transact}.
    */
-  async get<V>(keyspace: Keyspace<V>, key: Key): Promise<Row<V> | undefined> {
-    return (await this.getMany(keyspace, [key]))[0];
+  get<V>(keyspace: Keyspace<V>, key: Key): Promise<Row<V> | undefined> {
+    return this.reads.track(this.readKeys(keyspace, [key]).then(([row]) => row));
   }
 
   /**
    * Reads several keys in one request.
    * @throws The errors of {@link get}.
    */
-  async getMany<V>(keyspace: Keyspace<V>, keys: readonly Key[]): Promise<(Row<V> | undefined)[]> {
+  getMany<V>(keyspace: Keyspace<V>, keys: readonly Key[]): Promise<(Row<V> | undefined)[]> {
+    return this.reads.track(this.readKeys(keyspace, keys));
+  }
+
+  private async readKeys<V>(keyspace: Keyspace<V>, keys: readonly Key[]): Promise<(Row<V> | undefined)[]> {
     this.use(keyspace);
     check.list(keys, 'the keys of getMany');
     const states = [...keys].map((key) => this.state(keyspace, key));
@@ -200,51 +195,92 @@ export class Transaction {
     await this.observe(states.filter(dependsOnStored));
     return states.map((state) => {
       const value = overlay(state, state.observed?.value);
-      return value && new Row(keyspace.codec, state.key, value);
+      return value && copiedRow(keyspace, state.key, value);
     });
   }
 
   /**
-   * Returns the rows of a range within one partition key. The commit checks that no key of the range was written,
-   * created or deleted. If `limit` ends the read, the check ends at the last row.
-   * @throws The errors of {@link get}, and an {@link InvalidError} if the range is too large or lacks a partition key.
+   * Returns the rows of a range. The commit checks that no key of the range was written, created or deleted. If `limit`
+   * ends the read, the check ends at the last row. A prefix with a whole partition key needs only one group.
+   * @throws The errors of {@link get}. This call or the commit throws an {@link InvalidError} above 16 ranges or 10,000
+   * rows in all. Keys that an earlier scan has covered count towards no limit.
    * @example const open = await t.scan(shop, { prefix: ['open', partition(customer)], limit: 3 });
    */
-  async scan<V>(keyspace: Keyspace<V>, options: RangeOptions): Promise<Row<V>[]> {
+  scan<V>(keyspace: Keyspace<V>, options: RangeOptions = NO_OPTIONS): Promise<Row<V>[]> {
+    return this.reads.track(this.readRange(keyspace, options));
+  }
+
+  private async readRange<V>(keyspace: Keyspace<V>, options: RangeOptions): Promise<Row<V>[]> {
     const name = this.use(keyspace);
     checkOptions('scan of a transaction', options, RANGE);
     const { limit = Infinity, reverse } = options;
-    const range = option.rangeToWire(options);
-    if (limit === 0) return [];
+    const scan = new RangeScan(this.scannedRows(name), { keyspace: name, ...option.rangeToWire(options), reverse });
 
-    // Copies, because a write during the read would invalidate the number of rows to request.
-    const buffered = [...this.written]
-      .filter((state) => state.keyspace === name && contains(range, state.key))
-      .map((state) => ({ ...state }));
+    for (;;) {
+      const rows: Row<V>[] = [];
+      const states = this.knownKeys(name, scan.known);
+      for (const state of reverse ? states.reverse() : states) {
+        const value = rows.length < limit && overlay(state, scan.scanned.rows.get(toBinary(state.key)));
+        if (value) rows.push(copiedRow(keyspace, state.key, value));
+      }
+      if (!scan.unread || rows.length === limit) return rows;
 
-    // Each buffered delete can remove a row of the response. The limit 0 asks for the whole range.
-    const neededRows = limit + buffered.filter(({ steps }) => steps.some(isDelete)).length;
-    const readLimit = neededRows > RANGE_MAX_ROWS ? 0 : neededRows;
-    const results = await this.read([], [{ keyspace: name, ...range, reverse, limit: readLimit }]);
-    const found = results.ranges[0]!;
-    this.ranges.push({ keyspace: name, check: found.check });
-
-    // If the limit ended the read, at least `limit` rows lie before any buffered write beyond the checked range.
-    const visible = overlayRows(name, found.rows, buffered);
-    const direction = reverse ? -1 : 1;
-    visible.sort((a, b) => direction * a.key.compare(b.key));
-    return visible.slice(0, limit).map(({ key, value }) => new Row(keyspace.codec, key, value));
+      // Each buffered delete can remove a row of the response.
+      const part = scan.unread;
+      const needed = limit - rows.length + this.knownKeys(name, part).filter(isDeleted).length;
+      scan.add(part, needed, await this.readPart(scan, part, needed));
+    }
   }
 
   /**
-   * Sets the value of a key at the commit. `ttlMs` is its time to live in milliseconds. For a condition, use `require`.
+   * Deletes the keys of a range at the commit, and returns their number. It reads the keys like {@link scan}, so the
+   * range is then empty.
+   * @throws The errors of {@link scan}. An {@link InvalidError} without a prefix or bound, for an empty one, and above
+   * the transaction's limit of 1,024 keys.
+   */
+  deleteRange<V>(keyspace: Keyspace<V>, range: option.KeyRange): Promise<number> {
+    return this.reads.track(this.deleteRows(keyspace, range));
+  }
+
+  private async deleteRows<V>(keyspace: Keyspace<V>, range: option.KeyRange): Promise<number> {
+    const name = this.use(keyspace);
+    checkOptions('deleteRange of a transaction', range, check.RANGE);
+    const bounds = Object.values<Key | undefined>({ ...range });
+    if (bounds.length === 0 || bounds.some((bound) => copyKey(bound ?? '').length === 0)) {
+      throw wire.invalid('the range has no prefix or bound, or an empty one; nothing was deleted; limit the range');
+    }
+
+    // Only the bound of an increment needs a value. Each delete must hide its row before another scan can see it.
+    const keysOnly = ![...this.written].some(({ steps }) => steps.some(({ atLeast }) => atLeast !== undefined));
+    const scan = new RangeScan(this.scannedRows(name), { keyspace: name, ...option.rangeToWire(range), keysOnly });
+    for (let deleted = 0; ;) {
+      const remaining = this.knownKeys(name, scan.span).filter((state) => !isDeleted(state));
+      for (const { key } of remaining) this.write(keyspace, key, {});
+      deleted += remaining.length;
+
+      if (this.written.size > KEYS_MAX) {
+        const reason = `the transaction deletes a range and has more than ${KEYS_MAX} keys; nothing was applied`;
+        this.failure ??= wire.invalid(
+          `${reason}; narrow the range, or use the plain range delete, which is not atomic`,
+        );
+        throw this.failure;
+      }
+      const part = scan.unread;
+      if (!part) return deleted;
+      scan.add(part, KEYS_MAX + 1, await this.readPart(scan, part, KEYS_MAX + 1));
+    }
+  }
+
+  /**
+   * Sets the value of a key at the commit. Without `ttlMs` or `keepExpiry`, the value never expires, even if the key had
+   * an expiry. `keepExpiry` follows the transaction's earlier writes. For a condition, use `require`.
    * @throws The error of the codec's `encode`.
    */
-  put<V>(keyspace: Keyspace<V>, key: Key, value: Input<NoInfer<V>>, options: { ttlMs?: number } = NO_OPTIONS): void {
+  put<V>(keyspace: Keyspace<V>, key: Key, value: Input<NoInfer<V>>, options: option.ExpiryOptions = NO_OPTIONS): void {
     this.use(keyspace);
-    checkOptions('put of a transaction', options, { ttlMs: check.duration });
+    checkOptions('put of a transaction', options, option.EXPIRY);
     const encoded = Buffer.from(encodeValue<V>(keyspace.codec, value));
-    this.write(keyspace, key, { value: encoded, ttlMs: option.ttlToWire(options.ttlMs) });
+    this.write(keyspace, key, { value: encoded, ...option.expiryToWire(options) });
   }
 
   /**
@@ -278,7 +314,7 @@ export class Transaction {
    * Commits only if the condition holds before the transaction's writes.
    * @throws Only the errors of every method. The commit checks the condition.
    */
-  require<V>(keyspace: Keyspace<V> | Lock<V>, key: Key, must: option.Condition<NoInfer<V>>): void {
+  require<V>(keyspace: Keyspace<V>, key: Key, must: option.Condition<NoInfer<V>>): void {
     const name = this.use(keyspace);
     const condition = option.conditionToWire<V>(keyspace.codec, must);
     this.conditions.push({ keyspace: name, key: copyKey(key), condition });
@@ -290,12 +326,12 @@ export class Transaction {
    */
   fence<V>(lock: Lock<V>): void {
     if (!(lock instanceof Lock)) throw check.wrongType('the argument of fence', 'an acquired lock', lock);
-    this.require(lock, lock.key, { version: lock.token });
+    this.fences.push({ keyspace: this.use(lock), name: lock.key, token: wire.toLong(lock.token) });
   }
 
   /** @internal */
   get isReadOnly(): boolean {
-    return this.written.size + this.conditions.length === 0;
+    return this.written.size + this.conditions.length + this.fences.length === 0;
   }
 
   /** @internal Runs inner calls one at a time. Two that read and write one key would otherwise lose an update. */
@@ -325,8 +361,9 @@ export class Transaction {
       if (this.incompleteCalls > 0) {
         throw wire.invalid('an inner transaction is still running, or failed after a write; await it without a catch');
       }
+      if (this.written.size > 0) this.reads.checkAwaited();
 
-      // The client checks the bounds of increments that a put or delete has replaced.
+      // The client checks the bounds and expiries of increments that a put or delete has replaced.
       await this.observe(
         [...this.written].filter((state) => dependsOnStored(state) && !state.steps.every(isIncrement)),
       );
@@ -337,7 +374,7 @@ export class Transaction {
       throw canRestart(failure) ? failure : error;
     }
 
-    await this.commit(writes, this.conditions);
+    await this.commit(writes, this.conditions, this.fences);
     this.hasCommitted = true;
     return result;
   }
@@ -368,7 +405,8 @@ export class Transaction {
   }
 
   private async enter<T>(work: Work<T>): Promise<T> {
-    return scopes.run([{ transaction: this, core: this.core }, ...uncommittedScopes()], work, this);
+    const run = () => scopes.run([{ transaction: this, core: this.core }, ...uncommittedScopes()], work, this);
+    return this.reader.takesLocks ? lockingReader.run(this.reader, run) : run();
   }
 
   /** Adds a keyspace to those whose sessions receive the receipts, and returns its name. */
@@ -391,10 +429,34 @@ export class Transaction {
 
   private write(keyspace: { requests: Requests }, key: Key, step: Step): void {
     const state = this.state(keyspace, key);
-    const needsEarlier = isIncrement(step) || state.steps.some(({ atLeast }) => atLeast !== undefined);
+    const needsEarlier =
+      isIncrement(step) || step.keepExpiry || state.steps.some(({ atLeast }) => atLeast !== undefined);
     state.steps = needsEarlier ? [...state.steps, step] : [step];
     this.written.add(state);
     this.writeCount++;
+  }
+
+  private scannedRows(keyspace: string): ScannedRows {
+    if (!this.scanned.has(keyspace)) this.scanned.set(keyspace, new ScannedRows());
+    return this.scanned.get(keyspace)!;
+  }
+
+  /** The keys of a range that a scan has found, or that the transaction has written, in ascending order. */
+  private knownKeys(keyspace: string, span: Span): KeyState[] {
+    const written = [...this.written].filter((state) => state.keyspace === keyspace).map(({ key }) => toBinary(key));
+    const keys = [...new Set([...this.scannedRows(keyspace).rows.keys(), ...written])];
+    const stateOf = (key: string) =>
+      this.keys.get(`${keyspace}\0${key}`) ?? { keyspace, key: fromBinary(key), steps: [] };
+    return keys
+      .filter((key) => contains(span, key))
+      .sort()
+      .map(stateOf);
+  }
+
+  private async readPart(scan: RangeScan, part: Span, limit: number): Promise<v1.RangeRows> {
+    const found = (await this.read([], [scan.request(part, limit)])).ranges[0]!;
+    this.ranges.push({ keyspace: scan.read.keyspace, check: found.check });
+    return found;
   }
 
   /** Reads the keys that were not read yet. Of two concurrent reads of a key, the first response counts. */
@@ -419,7 +481,7 @@ export class Transaction {
 
   private async send(commit: v1.ICommitRequest): Promise<v1.TransactionAnswer> {
     const { history } = this.reader;
-    history.keyspace ??= (commit.writes?.[0] ?? commit.conditions?.[0])?.keyspace;
+    history.keyspace ??= (commit.writes?.[0] ?? commit.conditions?.[0] ?? commit.fences?.[0])?.keyspace;
     const mayRepeat = commit.writes?.length ? () => true : undefined;
     const retries = new Retries(this.limits.deadline, { mayRepeat }, history);
     const answer = await this.core.call(
@@ -440,7 +502,11 @@ export class Transaction {
     }
   }
 
-  private async commit(writes: v1.CommitRequest.IKeyWrite[], conditions: v1.CommitRequest.IKeyCondition[]) {
+  private async commit(
+    writes: v1.CommitRequest.IKeyWrite[],
+    conditions: v1.CommitRequest.IKeyCondition[],
+    fences: v1.CommitRequest.IFence[] = [],
+  ) {
     if (this.failure) throw this.failure;
     const reads = [...this.keys.values()].flatMap(({ keyspace, key, observed }) =>
       observed ? { keyspace, key, version: observed.version, exists: Boolean(observed.value) } : [],
@@ -448,10 +514,10 @@ export class Transaction {
 
     // A single read is consistent by itself.
     const isConsistent = this.reader.isSnapshot || (this.ranges.length === 0 && reads.length <= 1);
-    if (writes.length + conditions.length === 0 && isConsistent) return;
+    if (writes.length + conditions.length + fences.length === 0 && isConsistent) return;
     if (now() - this.begunAt > ATTEMPT_MAX_MS) throw new TransactionAbortedError('ABORTED', 'it took over 30 s');
 
-    const commit = { ...this.reader.ids, reads, ranges: this.ranges, conditions, writes };
+    const commit = { ...this.reader.ids, reads, ranges: this.ranges, conditions, fences, writes };
     const answer = await this.send(commit).catch((error) => {
       // `OUTCOME_EXPIRED` can also mean that the transaction has committed, and that its record has expired since.
       if (!writes[0] || !hasCode(error, 'UNKNOWN', 'OUTCOME_EXPIRED')) throw error;
@@ -512,6 +578,7 @@ export async function transact<T>(core: Core, work: Work<T>, options: CallOption
       return await transaction.run(work).finally(() => reader.release());
     } catch (cause) {
       if (!canRestart(cause)) throw cause;
+      reader.checkMayRetry();
 
       // Older transactions win conflicts, so every attempt keeps the age of the first one.
       firstAttempt ??= id;

@@ -51,9 +51,11 @@ export const checkCodec = is(
   (codec) => typeof codec?.encode === 'function' && typeof codec.decode === 'function',
 );
 
+/** Returns bytes of their own, because the caller or the codec can reuse its buffer while a call waits. */
 export function encodeValue<V>(codec: Codec<V>, value: Input<V>): Uint8Array {
   const encoded = codec.encode(value as V);
-  if (typeof encoded === 'string' || isUint8Array(encoded)) return toBytes(encoded);
+  if (typeof encoded === 'string') return toBytes(encoded);
+  if (isUint8Array(encoded)) return Buffer.from(encoded);
   throw wrongType("the result of the codec's encode", 'a string or bytes', encoded);
 }
 
@@ -119,6 +121,41 @@ export class Entry<V = Buffer> extends Row<V> {
   constructor(codec: Codec<V>, key: Buffer, stored: v1.Value, receipt: Receipt) {
     super(codec, key, stored);
     this.receipt = receipt;
+  }
+}
+
+/** A lock that a client holds. */
+export class HeldLock<V = Buffer> {
+  /** The name of the lock. */
+  readonly key: Buffer;
+  /** Names the client, by default as `HOST:PID`. */
+  readonly holder: string;
+  /** The fencing token. */
+  readonly token: bigint;
+  /** Milliseconds since the client has acquired the lock. */
+  readonly ageMs: number;
+  readonly #decode: () => V | undefined;
+
+  /** @internal */
+  constructor(codec: Codec<V>, { name, holder, token, ageMs, value }: v1.HeldLock) {
+    this.key = bufferOf(name);
+    this.holder = holder;
+    this.token = bigintOf(token);
+    this.ageMs = numberOf(ageMs);
+    this.#decode = () => (value.length === 0 ? undefined : decodeValue(codec, this.key, value));
+  }
+
+  /**
+   * The value, or undefined if it has no bytes.
+   * @throws {@link DecodeError} if the codec rejects it.
+   */
+  get value(): V | undefined {
+    return this.#decode();
+  }
+
+  /** Returns the fields for `JSON.stringify`. The token is a decimal string. */
+  toJSON(): object {
+    return { ...this, token: `${this.token}`, value: this.value };
   }
 }
 

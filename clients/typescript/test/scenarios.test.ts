@@ -6,7 +6,7 @@ import { before, describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ConditionFailedError, connect, type Entry, FulcrumError, type Snapshot } from 'fulcrum-client';
 import type { Keyspace, Lock, Row, ScanOptions, Transaction, Watch, WatchEvent, Written } from 'fulcrum-client';
-import { cluster, db, PACKAGE, PATIENT } from './support.js';
+import { breakLock, cluster, db, PACKAGE, PATIENT } from './support.js';
 
 type Json = Record<string, any>;
 
@@ -27,7 +27,8 @@ function entryOf(entry: Entry | undefined): Json {
   if (!entry) return { value: null };
   const { mode, asked, lowered = null } = entry.receipt;
   const level = typeof asked === 'object' ? asked.boundedMs : asked;
-  return { value: text(entry), version: entry.version, expires: entry.expiresAtMs > 0, mode, asked: level, lowered };
+  const expiry = { expires: entry.expiresAtMs > 0, expires_at_ms: entry.expiresAtMs };
+  return { value: text(entry), version: entry.version, ...expiry, mode, asked: level, lowered };
 }
 
 function writtenOf({ receipt, ...written }: Written): Json {
@@ -43,9 +44,10 @@ function eventText(event: WatchEvent): string {
 /** The options of a step, under the names of this package. */
 function optionsOf({ prefix, start, end, limit, reverse, blind, level, ...step }: Json): any {
   const options = {
-    ...{ prefix, start, end, limit, reverse, blind, keysOnly: step.keys_only },
+    ...{ prefix, start, end, limit, reverse, blind, keysOnly: step.keys_only, keepExpiry: step.keep_expiry },
     ...{ ttlMs: step.ttl_ms, atLeast: step.at_least, accept: step.accept, withinMs: step.within_ms },
     level: typeof level === 'number' ? { boundedMs: level } : level,
+    after: step.after,
     if: typeof step.if === 'bigint' ? { version: step.if } : step.if,
   };
   return Object.fromEntries(Object.entries(options).filter(([, value]) => value !== undefined));
@@ -93,6 +95,7 @@ class Scenario {
     const options = optionsOf(step);
     if (step.do === 'get') return { value: text(await t.get(keyspace, step.key)) };
     if (step.do === 'scan') return rowsOf(await t.scan(keyspace, options));
+    if (step.do === 'delete_range') return { deleted: await t.deleteRange(keyspace, options) };
     if (step.do === 'put') t.put(keyspace, step.key, step.value, options);
     else if (step.do === 'delete') t.delete(keyspace, step.key);
     else if (step.do === 'increment') t.increment(keyspace, step.key, step.by, options);
@@ -119,7 +122,7 @@ class Scenario {
       delete: () => keyspace.delete(key, options).then(writtenOf),
       increment: async () => ({ applied: true, counter: await keyspace.increment(key, step.by, options) }),
       get_many: async () => ({ values: (await keyspace.getMany(step.keys)).map(text) }),
-      put_many: () => keyspace.putMany(Object.entries(step.values)),
+      put_many: () => keyspace.putMany(Object.entries(step.values), options),
       delete_many: () => keyspace.deleteMany(step.keys),
       count: async () => ({ count: await keyspace.count(options) }),
       delete_range: () => keyspace.deleteRange(options),
@@ -129,8 +132,18 @@ class Scenario {
       },
       update: () => keyspace.update(key, merge, options),
       touch: async () => ({ exists: await keyspace.touch(key, step.ttl_ms) }),
-      lock: async () => lockOf(this.locks.set(name, await keyspace.lock(key, PATIENT)).get(name)),
+      lock: async () =>
+        lockOf(this.locks.set(name, await keyspace.lock(key, { ...PATIENT, holder: step.holder })).get(name)),
       try_lock: async () => lockOf(this.locks.set(name, await keyspace.tryLock(key)).get(name)),
+      held_lock: async () => {
+        const held = await keyspace.heldLock(key);
+        return { token: held?.token ?? null, has_default_holder: held?.holder.endsWith(`:${process.pid}`) };
+      },
+      locks: async () => {
+        const locks = await keyspace.locks();
+        return { keys: locks.map(({ key }) => `${key}`), holders: locks.map(({ holder }) => holder) };
+      },
+      break_lock: () => breakLock(keyspace, key),
       unlock: () => this.locks.get(name)!.release(),
       watch: async () =>
         void this.watches.set(name, await keyspace.watch({ ...options, includeCurrent: true }).start()),

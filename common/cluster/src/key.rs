@@ -2,12 +2,11 @@
 
 use crate::limits::{
     MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_RANGE_ROWS, MAX_TRANSACTION_BYTES,
-    MAX_TRANSACTION_RANGES, MAX_VALUE_BYTES,
+    MAX_TRANSACTION_KEYS, MAX_TRANSACTION_RANGES, MAX_VALUE_BYTES,
 };
-use crate::partitioning::{Partitioning, slot_of_range};
-use crate::{lock_queue, restore_progress};
+use crate::{locks, restore_progress};
 use bytes::Bytes;
-use fulcrum_types::{Condition, KeyRange, Mutation, RangeQuery, RequestError, Slot, WriteOp};
+use fulcrum_types::{Condition, KeyRange, Mutation, RequestError, WriteOp};
 use thiserror::Error;
 
 /// A key, value, write, batch or range that violates a limit.
@@ -19,7 +18,7 @@ pub enum LimitError {
     /// The key is too long.
     #[error("the key has {0} bytes, the limit is {MAX_KEY_BYTES}")]
     KeyTooLong(usize),
-    /// The key belongs to the [`lock_queue`].
+    /// The key has the prefix that is reserved for [`locks`].
     #[error("the key begins with the prefix that is reserved for locks; nothing was applied; use another key")]
     ReservedKey,
     /// The value is too large.
@@ -40,24 +39,30 @@ pub enum LimitError {
     /// The keys and values of the batch are too large together.
     #[error("the batch has {0} bytes, the limit is {MAX_BATCH_BYTES}; split it")]
     BatchTooLarge(usize),
-    /// A range of a transaction does not lie within one partition key.
-    #[error(
-        "a range in a transaction must lie within one partition key; nothing was applied; use a prefix that contains a \
-         whole partition key, such as `order/{{1001}}/`, or scan outside the transaction"
-    )]
-    RangeWithoutPartitionKey,
     /// The transaction has too many ranges.
-    #[error("the transaction has {0} ranges, the limit is {MAX_TRANSACTION_RANGES}; nothing was applied; split it")]
-    TooManyRanges(usize),
-    /// A range of a transaction has too many rows, or asks for too many.
     #[error(
-        "a range in a transaction returns at most {MAX_RANGE_ROWS} rows; nothing was applied; narrow the range, or set \
-         a limit of at most {MAX_RANGE_ROWS}"
+        "the transaction has {0} ranges, the limit is {MAX_TRANSACTION_RANGES}; nothing was applied; split it, or read \
+         the ranges from a snapshot"
+    )]
+    TooManyRanges(usize),
+    /// The ranges of a transaction have too many rows.
+    #[error(
+        "the ranges of the transaction have more than {MAX_RANGE_ROWS} rows; nothing was applied; narrow them, set a \
+         limit, or read them from a snapshot"
     )]
     TooManyRows,
     /// The result of a transaction's read is too large.
-    #[error("the values exceed the limit of {MAX_TRANSACTION_BYTES} bytes; read fewer keys or rows per request")]
+    #[error(
+        "the values exceed the limit of {MAX_TRANSACTION_BYTES} bytes; read fewer keys or rows per request, or read \
+         them from a snapshot"
+    )]
     ReadTooLarge,
+    /// A transaction that deletes a range has too many keys.
+    #[error(
+        "the transaction deletes a range and has more than {MAX_TRANSACTION_KEYS} keys; nothing was applied; narrow \
+         the range, or use the plain range delete, which is not atomic"
+    )]
+    TooManyDeletes,
 }
 
 impl From<LimitError> for RequestError {
@@ -132,9 +137,18 @@ pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
     Ok(())
 }
 
-/// Whether a write changes a reserved key in another way than a lock queue or a restore does.
+/// Whether a write changes a reserved key in another way than a lock or a restore does.
 fn misuses_reserved_key(op: &WriteOp) -> bool {
-    lock_queue::is_entry(&op.key) && !lock_queue::is_entry_mutation(&op.mutation) && !restore_progress::is_update(op)
+    locks::is_reserved(&op.key)
+        && !locks::is_lock_key(&op.key)
+        && op.mutation != Mutation::Delete
+        && !restore_progress::is_update(op)
+}
+
+/// Checks that a client's key, prefix or bound does not name the storage of a lock. Groups cannot tell routers from
+/// clients, so each public service must call this.
+pub fn reject_lock_key(key: &[u8]) -> Result<(), LimitError> {
+    if locks::is_lock_key(key) { Err(LimitError::ReservedKey) } else { Ok(()) }
 }
 
 /// Checks each write of a batch, and the limits of the batch as a whole.
@@ -159,15 +173,13 @@ pub fn validate_keys<K: AsRef<[u8]>>(keys: &[K]) -> Result<(), LimitError> {
     keys.iter().try_for_each(|key| validate_key(key.as_ref()))
 }
 
-/// Checks a range of a transaction, and returns its slot. A bound can be the successor of the longest key.
-pub fn validate_range(range: &KeyRange, partitioning: Partitioning) -> Result<Slot, LimitError> {
-    if let Some(bound) = [&range.start, &range.end].into_iter().find(|bound| bound.len() > MAX_KEY_BYTES + 1) {
-        return Err(LimitError::KeyTooLong(bound.len()));
+/// Checks the bounds of a range of a transaction. A bound can be the successor of the longest key.
+pub fn validate_range(range: &KeyRange) -> Result<(), LimitError> {
+    reject_lock_key(&range.start)?;
+    match [&range.start, &range.end].into_iter().find(|bound| bound.len() > MAX_KEY_BYTES + 1) {
+        Some(bound) => Err(LimitError::KeyTooLong(bound.len())),
+        None => Ok(()),
     }
-    if range.start.is_empty() || range.start > range.end {
-        return Err(LimitError::RangeWithoutPartitionKey);
-    }
-    slot_of_range(range, partitioning).ok_or(LimitError::RangeWithoutPartitionKey)
 }
 
 /// Checks the number of ranges in a transaction.
@@ -178,9 +190,9 @@ pub const fn validate_range_count(ranges: usize) -> Result<(), LimitError> {
     Ok(())
 }
 
-/// Checks the limit of a range read.
-pub const fn validate_range_limit(query: &RangeQuery) -> Result<(), LimitError> {
-    if query.limit as usize > MAX_RANGE_ROWS {
+/// Checks the number of rows in all ranges of a transaction.
+pub const fn validate_range_rows(rows: usize) -> Result<(), LimitError> {
+    if rows > MAX_RANGE_ROWS {
         return Err(LimitError::TooManyRows);
     }
     Ok(())

@@ -31,13 +31,15 @@ pub const MAX_TRANSACTION_KEYS: usize = 1024;
 pub const MAX_TRANSACTION_OPS: usize = 4 * MAX_TRANSACTION_KEYS;
 /// Maximum total size of keys and values in a transaction.
 pub const MAX_TRANSACTION_BYTES: usize = 8 * 1024 * 1024;
-/// Maximum number of ranges that a transaction reads.
+/// Maximum number of ranges that a transaction reads. Equal and adjacent ranges count as one.
 pub const MAX_TRANSACTION_RANGES: usize = 16;
-/// Maximum number of rows in one range of a transaction.
-pub const MAX_RANGE_ROWS: usize = 1024;
-/// Maximum number of groups that a transaction touches. It follows from the other limits, so a split cannot make a
+/// Maximum number of rows in all ranges of a transaction.
+pub const MAX_RANGE_ROWS: usize = 10_000;
+/// Maximum number of rows that a group returns for the ranges of one request.
+pub const MAX_RANGE_PAGE_ROWS: usize = 1024;
+/// Maximum number of groups that a transaction touches. Ranges can reach all groups, so a split cannot make a
 /// transaction exceed it.
-pub const MAX_PARTICIPANTS: usize = MAX_TRANSACTION_KEYS + MAX_TRANSACTION_RANGES;
+pub const MAX_PARTICIPANTS: usize = MAX_CLUSTER_GROUPS;
 /// Maximum time from the start of a transaction attempt to its decision. An attempt starts before its first read.
 /// Each group checks this limit against its own replicated time.
 pub const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(30);
@@ -48,6 +50,10 @@ pub const MAX_GROUP_TIME_SPREAD: Duration = Duration::from_secs(10 * 365 * 24 * 
 /// The time to live of a lease or lock. A shorter one would not survive a failover. The upper limit bounds how long a
 /// jump of time can delay the expiry of other values.
 pub const LEASE_TTL: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(600);
+/// Maximum size of the text that names the holder of a lock.
+pub const MAX_HOLDER_BYTES: usize = 512;
+/// Maximum size of the value of a lock. It shares one stored value with the name and the holder.
+pub const MAX_LOCK_VALUE_BYTES: usize = 1_000_000;
 /// Maximum number of rows that one scan of one group returns.
 pub const MAX_SCAN_ROWS: u32 = 10_000;
 /// Default row limit for a scan that specifies none.
@@ -75,6 +81,7 @@ pub const MAX_LOCATION_BYTES: usize = 300;
 /// Maximum length of the name of a keyspace or cluster, in bytes.
 pub const MAX_NAME_BYTES: usize = 63;
 
+const _: () = assert!(MAX_LOCK_VALUE_BYTES + MAX_KEY_BYTES + 2 * MAX_HOLDER_BYTES < MAX_VALUE_BYTES);
 const _: () = assert!(MAX_TRANSACTION_BYTES <= MAX_BATCH_BYTES);
 const _: () = assert!(MAX_BATCH_BYTES > MAX_VALUE_BYTES + MAX_KEY_BYTES);
 const _: () = assert!(MAX_MESSAGE_BYTES >= 2 * MAX_BATCH_BYTES);

@@ -90,7 +90,7 @@ pub use operation::{
 };
 pub use query::{ChangesQuery, Query, ScanQuery};
 pub use range::{Direction, KeyRange};
-pub use range_read::{ObservedRange, RangeCheck, RangeQuery, RangeRead, RangeRows};
+pub use range_read::{ObservedRange, RangeCheck, RangeQuery, RangeRead, RangeRows, RangeToken, RowDigest};
 pub use receipt::{LoweredBy, QuorumReceipt, Receipt, Role, StalenessBasis};
 pub use release::{ClusterVersion, Release, UnsupportedVersion};
 pub use right::Right;
@@ -107,8 +107,8 @@ pub use transaction::{
     TransactionState, Validation, Verdict, Vote,
 };
 pub use transaction_request::{
-    CommitOutcome, CommitRequest, Committed, InDoubt, InKeyspace, KeyspaceReadCheck, ListInDoubt, Locking, NamedKey,
-    OutcomeRequest, OutcomeResponse, ResolveRequest, TransactionOutcome, TransactionRead, TransactionValues,
+    CommitOutcome, CommitRequest, Committed, Fence, InDoubt, InKeyspace, KeyspaceReadCheck, ListInDoubt, Locking,
+    NamedKey, OutcomeRequest, OutcomeResponse, ResolveRequest, TransactionOutcome, TransactionRead, TransactionValues,
 };
 pub use watch::{Change, ChangeKind, Cursor, KeyFilter, Selection, SelectionHash, SelectionIndex, WatchPosition};
 pub use watch_state::WatchState;

@@ -9,6 +9,7 @@
 //! coordinator, a [`Tally`] finds the decision. `docs/design/transactions.md` lists the effects of each command.
 
 mod internal_attempt;
+mod local_read;
 mod reservation;
 mod tally;
 
@@ -593,6 +594,8 @@ pub enum TransactionOperation {
         ranges: Vec<RangeQuery>,
         /// The contended ones among the keys.
         reservation: Option<Box<Reservation>>,
+        /// See [`Self::is_local`].
+        is_local: bool,
     },
     /// Validates earlier reads, linearizably. This is the second round of a read-only transaction. The response is
     /// [`TransactionAnswer::Validation`].
@@ -603,6 +606,8 @@ pub enum TransactionOperation {
         reads: Vec<ReadCheck>,
         /// Ranges that must not have changed at any time since they were read.
         ranges: Vec<RangeCheck>,
+        /// See [`Self::is_local`].
+        is_local: bool,
     },
     /// Lists the pending transactions of the group, linearizably. Transactions in doubt come before unresolved ones,
     /// and each kind is sorted oldest first. The response is [`TransactionAnswer::List`].

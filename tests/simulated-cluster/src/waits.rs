@@ -7,10 +7,13 @@ mod hot_keys;
 mod limits;
 mod planned_changes;
 mod probation;
+mod ranges;
 mod round_trips;
 mod routers;
 mod sick_nodes;
+mod stopped_groups;
 mod table;
+mod transfers;
 mod updates;
 
 use crate::site::{Part, Zone, ms};

@@ -13,6 +13,7 @@ use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_client::{ConditionFailed, Error, Range, Transaction, TransactionResult};
 use fulcrum_cluster::limits::MAX_TRANSACTION_BYTES;
+use fulcrum_types::KeyRange;
 use serde_json::{Value, json};
 use std::io::Read;
 
@@ -101,7 +102,9 @@ async fn perform(txn: &Transaction, commands: &[ScriptCommand]) -> Result<ReadVa
                     reads.extend(rows.into_iter().map(|(key, value)| read(key, Some(value))));
                 }
                 Verb::Put(value) => drop(txn.put(keyspace, key, value)),
+                Verb::PutKeepingExpiry(value) => txn.put(keyspace, key, value).keep_expiry(),
                 Verb::Delete => txn.delete(keyspace, key),
+                Verb::DeleteRange(bounds) => drop(txn.delete_range(keyspace, range_of(key, bounds)).await?),
                 Verb::Increment { by, ttl, at_least } => {
                     let mut increment = txn.increment(keyspace, key, *by);
                     if let Some(ttl) = ttl {
@@ -112,10 +115,23 @@ async fn perform(txn: &Transaction, commands: &[ScriptCommand]) -> Result<ReadVa
                     }
                 }
                 Verb::If(condition) => txn.only_if(keyspace, key, condition.clone()),
+                Verb::Fence(token) => txn.fence_with_token(keyspace, key, *token),
             }
         }
     }
     Ok(reads)
+}
+
+/// Returns the range of a `delete-range` command, without its empty parts.
+fn range_of(prefix: &Bytes, bounds: &KeyRange) -> Range {
+    let mut range = if prefix.is_empty() { Range::all() } else { Range::prefix(prefix) };
+    if !bounds.start.is_empty() {
+        range = range.starting_at(&bounds.start);
+    }
+    if !bounds.end.is_empty() {
+        range = range.ending_before(&bounds.end);
+    }
+    range
 }
 
 /// Reads the keys and values of a `scan` command within the transaction.
@@ -140,7 +156,7 @@ fn print_script_summary(context: &Context, commands: &[ScriptCommand]) -> Comman
     let count_of =
         |predicate: fn(&Verb) -> bool| commands.iter().filter(|command| predicate(&command.verb)).count() as u64;
     let reads = count_of(|verb| matches!(verb, Verb::Get | Verb::Scan(_)));
-    let conditions = count_of(|verb| matches!(verb, Verb::If(_)));
+    let conditions = count_of(|verb| matches!(verb, Verb::If(_) | Verb::Fence(_)));
     let writes = commands.len() as u64 - reads - conditions;
 
     context.show(
@@ -194,6 +210,8 @@ fn show(context: &Context, result: &TransactionResult<ReadValues>, values: Encod
 fn failed_condition(failed: &ConditionFailed) -> String {
     let key = format!("'{}' in '{}'", show_key(&failed.key), failed.keyspace);
     match failed.current {
+        Some(token) if failed.is_fence => format!("the lock {key} has the token {}; nothing was changed", token.0),
+        None if failed.is_fence => format!("the lock {key} is not held; nothing was changed"),
         Some(version) => format!("a condition does not hold: {key} has version {}; nothing was changed", version.0),
         None => format!("a condition does not hold: {key} has no value; nothing was changed"),
     }
@@ -226,6 +244,9 @@ fn read_json(read: &ReadValue, encoding: Encoding) -> Value {
 fn failed_condition_json(failed: &ConditionFailed) -> Value {
     let mut object = key_json(&failed.keyspace, &failed.key);
     object["version"] = json!(failed.current);
+    if failed.is_fence {
+        object["fence"] = true.into();
+    }
     object
 }
 

@@ -10,7 +10,8 @@ from fulcrum._codecs import BYTES, Codec
 from fulcrum._core import NEW_ID_CODES, Core, Retries, backoff
 from fulcrum._history import History
 from fulcrum._keys import shown
-from fulcrum._results import Batch, Entry, Row, Written, values_of
+from fulcrum._reader import running_reader
+from fulcrum._results import Batch, Entry, HeldLock, Row, Written, held_lock_of, values_of
 from fulcrum._runtime import Closing, now
 from fulcrum._session import Session
 from fulcrum._wire import Method, R, ReadOptions, ScanOptions, WriteOptions
@@ -186,6 +187,10 @@ class Access:
         options: WriteOptions = {"context": entry.context}
         if entry._receipt.mode != pb.MODE_LEADERLESS:
             options = {"if_version": entry.version} if entry._values else {"if_absent": True}
+        elif "keep_expiry" in expiry:
+            # Merged siblings live as long as the last of them. 0 means forever.
+            expiries = [stored.expires_at_ms for stored in entry._values]
+            expiry = {"expires_at_ms": max(expiries, default=0) if all(expiries) else 0}
 
         if value is None:
             return await self.replace(kv.DeleteRequest(keyspace=self.name, key=entry.key), options, deadline)
@@ -216,6 +221,18 @@ class Access:
         if response.outcome.HasField("condition_failed"):
             raise wire.condition_failed(self.name, request.key, response.outcome.condition_failed.current_version)
         return response
+
+    async def write_lock(self, name: bytes, action: dict[str, Any], deadline: float) -> int:
+        """Acquires, renews or releases a lock. Returns the version of the write, or 0 if it was not applied."""
+        request = kv.WriteLockRequest(keyspace=self.name, name=name, **action)
+        response, _ = await self.send(wire.WRITE_LOCK, request, deadline)
+        self.session.observe((response.receipt,))
+        return response.outcome.applied.version
+
+    async def get_lock(self, name: bytes, deadline: float, wait_while_token: int | None = None) -> HeldLock[Any] | None:
+        request = kv.GetLockRequest(keyspace=self.name, name=name, wait_while_token=wait_while_token)
+        response = await self.core.call(wire.GET_LOCK, request, Retries(deadline))
+        return held_lock_of(response.lock, self.codec) if response.HasField("lock") else None
 
     async def write_entry(self, writes: list[pb.Write], deadline: float) -> list[pb.WriteOutcome]:
         """Sends writes of one partition key, which form one log entry. Unlike `write_many`, it never separates them."""
@@ -312,13 +329,16 @@ class Access:
 
     def _single_request(self, write: pb.Write) -> kv.PutRequest | kv.DeleteRequest:
         if write.HasField("put"):
-            return kv.PutRequest(keyspace=self.name, key=write.key, value=write.put.value, ttl_ms=write.put.ttl_ms)
+            put = write.put
+            return kv.PutRequest(
+                keyspace=self.name, key=write.key, value=put.value, ttl_ms=put.ttl_ms, keep_expiry=put.keep_expiry
+            )
         return kv.DeleteRequest(keyspace=self.name, key=write.key)
 
     async def send(
         self,
         method: Method[R],
-        request: OneWrite | kv.BatchWriteRequest,
+        request: OneWrite | kv.BatchWriteRequest | kv.WriteLockRequest,
         deadline: float,
         history: History | None = None,
         *,
@@ -341,7 +361,11 @@ class Access:
         client_id = await self.core.client_id(deadline)
         sequence = client_id.begin_write(request.idempotency)
         try:
-            return await self.core.call(method, request, retries), retries
+            response = await self.core.call(method, request, retries)
+            if reader := running_reader.get():
+                for write in request.writes if isinstance(request, kv.BatchWriteRequest) else [request]:
+                    reader.observe_plain_write(self.core, self.name, write.key)
+            return response, retries
         except InvalidError as error:
             # No attempt was in doubt, so the write can take a new id.
             if error.code not in NEW_ID_CODES or is_new_id:
@@ -358,7 +382,7 @@ class Access:
     def scan_request(self, prefix: bytes, options: ScanOptions) -> kv.ScanRequest:
         """Checks the options of a scan."""
         read = self.read_options(options, ScanOptions.__optional_keys__)
-        start, end, reverse, limit = wire.bounds(options)
+        start, end, reverse, limit = wire.bounds(prefix, options)
         request = kv.ScanRequest(keyspace=self.name, prefix=prefix, start=start, end=end, limit=limit, options=read)
         request.reverse = reverse
         request.keys_only = wire.flag("keys_only", options.get("keys_only", False))

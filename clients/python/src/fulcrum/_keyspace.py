@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, Unpack, overload
 from fulcrum import _wire as wire, errors
 from fulcrum._access import Access, until_unchanged
 from fulcrum._codecs import Codec, M, V, codec_of
-from fulcrum._keys import Key, encode_key, encode_keys
-from fulcrum._lease import DEFAULT_TTL, Lease, Lock, acquire, try_acquire
-from fulcrum._results import Batch, Counter, Deleted, Entry, Row, Written, receipt_of, values_of
-from fulcrum._runtime import Opening, now
+from fulcrum._core import Retries
+from fulcrum._keys import OMITTED, Key, encode_key, encode_keys
+from fulcrum._lease import DEFAULT_TTL, Claim, Lease, Lock, acquire, holder_name, limit_if_nested, try_acquire
+from fulcrum._results import Batch, Counter, Deleted, Entry, HeldLock, Row, Written, held_lock_of, receipt_of, values_of
+from fulcrum._runtime import Opening, Pending, deferred, now
 from fulcrum._session import Session
 from fulcrum._transaction import rewrite_in_transaction
-from fulcrum._watch import Watch
+from fulcrum._watch import STALL_TIMEOUT, Watch
 from fulcrum._wire import Data, ReadOptions, ScanOptions, Seconds, WriteOptions, ttl_ms
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
 
 K = TypeVar("K", bound=Key)
 W = TypeVar("W")
-# The default of a parameter for which `None` is a mistake or a value.
-OMITTED: Any = ...
 # An update continues as a transaction after this many lost attempts of compare-and-set.
 COMPARE_AND_SET_ATTEMPTS = 2
 
@@ -96,33 +95,52 @@ class Keyspace(Generic[V]):
         return await self._access.get(encode_key(key), options, self._core.deadline(options.get("timeout")))
 
     @overload
-    async def put(
-        self: "Keyspace[bytes]", key: Key, value: Data, *, ttl: Seconds = None, **options: Unpack[WriteOptions]
-    ) -> Written: ...
+    def put(
+        self: "Keyspace[bytes]",
+        key: Key,
+        value: Data,
+        *,
+        ttl: Seconds = None,
+        keep_expiry: bool = False,
+        **options: Unpack[WriteOptions],
+    ) -> Pending[Written]: ...
     @overload
-    async def put(self, key: Key, value: V, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written: ...
-    async def put(self, key: Key, value: Any, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written:
-        """Sets the value of a key. With `ttl`, the value expires.
+    def put(
+        self, key: Key, value: V, *, ttl: Seconds = None, keep_expiry: bool = False, **options: Unpack[WriteOptions]
+    ) -> Pending[Written]: ...
+    def put(
+        self, key: Key, value: Any, *, ttl: Seconds = None, keep_expiry: bool = False, **options: Unpack[WriteOptions]
+    ) -> Pending[Written]:
+        """Sets the value of a key. By default, the value never expires, even if the key had an expiry.
+
+        With `ttl`, the value expires. With `keep_expiry`, it takes over the expiry of the value that it replaces. If
+        the key has no value, the new one then never expires, which `if_exists` prevents. A `leaderless` keyspace
+        rejects `keep_expiry`, so use `update` there.
 
         In a `leaderless` keyspace, the put replaces what this client has read. It reads first if it has read nothing.
 
         Raises `ConditionFailedError` if the condition does not hold. After the timeout, raises `UnavailableError`, or
         `UnknownOutcomeError` if the write may have been applied.
         """
-        request = self._put_request(key, value, ttl)
-        return await self._access.replace(request, options, self._core.deadline(options.get("timeout")))
+        request = self._put_request(key, value, ttl, keep_expiry)
+        return self._replace("Keyspace.put", request, options)
 
-    def _put_request(self, key: Key, value: V, ttl: Seconds) -> kv.PutRequest:
+    def _put_request(self, key: Key, value: V, ttl: Seconds, keep_expiry: bool) -> kv.PutRequest:
         data = self.codec.encode(value)
-        return kv.PutRequest(keyspace=self.name, key=encode_key(key), value=data, ttl_ms=ttl_ms(ttl))
+        return kv.PutRequest(keyspace=self.name, key=encode_key(key), value=data, **wire.expiry(ttl, keep_expiry))
 
-    async def delete(self, key: Key, **options: Unpack[WriteOptions]) -> Written:
+    def delete(self, key: Key, **options: Unpack[WriteOptions]) -> Pending[Written]:
         """Deletes a key. In a `leaderless` keyspace, it removes the values that `put` would replace.
 
         Raises the errors of `put`.
         """
         request = kv.DeleteRequest(keyspace=self.name, key=encode_key(key))
-        return await self._access.replace(request, options, self._core.deadline(options.get("timeout")))
+        return self._replace("Keyspace.delete", request, options)
+
+    def _replace(self, name: str, request: kv.PutRequest | kv.DeleteRequest, options: WriteOptions) -> Pending[Written]:
+        wire.encode_expected(options, self.codec.encode)
+        timeout = options.get("timeout")
+        return deferred(name, lambda: self._access.replace(request, options, self._core.deadline(timeout)))
 
     async def increment(
         self, key: Key, by: int = 1, *, ttl: Seconds = None, at_least: int | None = None, timeout: Seconds = None
@@ -186,27 +204,21 @@ class Keyspace(Generic[V]):
         self, key: Key, change: Callable[[Row[V]], Awaitable[bytes | None]], ttl: Seconds, timeout: Seconds
     ) -> Written:
         encoded = encode_key(key)
-        new_ttl_ms = ttl_ms(ttl)
+        expiry = wire.expiry(ttl, keep_expiry=ttl is None)
         deadline = self._core.deadline(timeout)
         begun = now()
         lost = 0
 
-        def expiry(row: Row[V]) -> dict[str, int]:
-            # Merged siblings live as long as the last of them. 0 means forever.
-            expiries = [stored.expires_at_ms for stored in row._values]
-            kept = {"expires_at_ms": max(expiries, default=0) if all(expiries) else 0}
-            return {"ttl_ms": new_ttl_ms} if new_ttl_ms else kept
-
         async def write_of(row: Row[V]) -> pb.Write:
             value = await change(row)
-            return pb.Write(delete={}) if value is None else pb.Write(put={"value": value, **expiry(row)})
+            return pb.Write(delete={}) if value is None else pb.Write(put={"value": value, **expiry})
 
         async def attempt() -> Written:
             nonlocal lost
             entry = await self._access.get(encoded, {}, deadline)
             value = await change(entry)
             try:
-                return await self._access.rewrite(entry, value, expiry(entry), deadline)
+                return await self._access.rewrite(entry, value, expiry, deadline)
             except errors.ConditionFailedError:
                 lost += 1
                 escalates = entry._receipt.mode != pb.MODE_ASYNC and lost >= COMPARE_AND_SET_ATTEMPTS
@@ -216,57 +228,71 @@ class Keyspace(Generic[V]):
 
         return await until_unchanged(encoded, attempt, deadline)
 
-    async def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> Batch[Row[V] | None]:
+    def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> Pending[Batch[Row[V] | None]]:
         """Reads a list of keys, and returns a row or `None` for each. The rows are not from one moment.
 
         Raises `TypeError` for a string or tuple, which is one key. Raises `UnavailableError` after the timeout.
         """
-        return await self._get_many(encode_keys(keys), options)
+        encoded = encode_keys(keys)
+        return deferred("Keyspace.get_many", lambda: self._get_many(encoded, options))
 
     async def _get_many(self, keys: list[bytes], options: ReadOptions) -> Batch[Row[V] | None]:
         rows = await self._access.get_many(keys, options, self._core.deadline(options.get("timeout")))
         return Batch([row if row._values else None for row in rows], rows._receipts)
 
     @overload
-    async def put_many(
-        self: "Keyspace[bytes]", values: Mapping[K, Data], *, ttl: Seconds = None, timeout: Seconds = None
-    ) -> Batch[int]: ...
+    def put_many(
+        self: "Keyspace[bytes]",
+        values: Mapping[K, Data],
+        *,
+        ttl: Seconds = None,
+        keep_expiry: bool = False,
+        timeout: Seconds = None,
+    ) -> Pending[Batch[int]]: ...
     @overload
-    async def put_many(self, values: Mapping[K, V], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]: ...
-    async def put_many(self, values: Mapping[K, Any], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]:
+    def put_many(
+        self, values: Mapping[K, V], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
+    ) -> Pending[Batch[int]]: ...
+    def put_many(
+        self, values: Mapping[K, Any], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
+    ) -> Pending[Batch[int]]:
         """Puts any number of keys, and returns their versions. It is not atomic.
+
+        Without `ttl` or `keep_expiry`, the values never expire, as for `put`.
 
         Raises `BatchError` if some writes fail, and the errors of `put`.
         """
-        return await self._access.write_many(self._puts_request(values, ttl), self._core.deadline(timeout))
+        request = self._puts_request(values, ttl, keep_expiry)
+        return deferred("Keyspace.put_many", lambda: self._access.write_many(request, self._core.deadline(timeout)))
 
-    def _puts_request(self, values: Mapping[K, V], ttl: Seconds) -> kv.BatchWriteRequest:
+    def _puts_request(self, values: Mapping[K, V], ttl: Seconds, keep_expiry: bool) -> kv.BatchWriteRequest:
         if not isinstance(values, Mapping):
             raise TypeError(f"`values` must be a dict of keys and values, not {type(values).__name__}")
 
         request = kv.BatchWriteRequest(keyspace=self.name)
         add = request.writes.add
         encode = self.codec.encode
-        expiry = ttl_ms(ttl)
+        expiry = pb.Write.Put(**wire.expiry(ttl, keep_expiry))
+        has_expiry = expiry.ByteSize() > 0
         for key, value in values.items():
             write = add()
             write.key = key if isinstance(key, bytes) else encode_key(key)
             write.put.value = encode(value)
-            if expiry:
-                write.put.ttl_ms = expiry
+            if has_expiry:
+                write.put.MergeFrom(expiry)
         return request
 
-    async def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Batch[int]:
+    def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Pending[Batch[int]]:
         """Deletes a list of keys. Raises `TypeError` for a string or tuple, and the errors of `put_many`."""
         writes = [pb.Write(key=key, delete={}) for key in encode_keys(keys)]
         request = kv.BatchWriteRequest(keyspace=self.name, writes=writes)
-        return await self._access.write_many(request, self._core.deadline(timeout))
+        return deferred("Keyspace.delete_many", lambda: self._access.write_many(request, self._core.deadline(timeout)))
 
     def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> "Scan[V]":
         """Yields the keys with a prefix, in order. A scan is not a snapshot. `start` and `end` are whole keys.
 
         A prefix with a partition key, such as `("order", partition(7))`, needs only one group. The iteration raises
-        `UnavailableError` if a page does not arrive in time.
+        `UnavailableError` if a page does not arrive in time, and `InvalidError` for a bound outside the prefix.
         """
         encoded = encode_key(prefix)
         self._access.scan_request(encoded, options)
@@ -293,8 +319,8 @@ class Keyspace(Generic[V]):
 
         The call is not atomic, and is safe to repeat. The whole keyspace needs `all`. `timeout` applies to each page.
 
-        Raises `InvalidError` for an empty prefix or bound. After the timeout, raises `UnavailableError`, or
-        `UnknownOutcomeError` if some keys may have been deleted.
+        Raises `InvalidError` for an empty prefix or bound, and for a bound outside the prefix. After the timeout,
+        raises `UnavailableError`, or `UnknownOutcomeError` if some keys may have been deleted.
         """
         request = kv.DeleteRangeRequest(keyspace=self.name, session=self._access.session.token())
         request.all = wire.flag("all", all)
@@ -365,30 +391,78 @@ class Keyspace(Generic[V]):
         return Lease(self._access, ttl)
 
     def lock(
-        self, key: Key, *, value: Any = OMITTED, ttl: float = DEFAULT_TTL, timeout: Seconds = None
+        self,
+        key: Key,
+        *,
+        value: Any = OMITTED,
+        ttl: float = DEFAULT_TTL,
+        timeout: Seconds = None,
+        holder: str | None = None,
     ) -> Opening[Lock]:
         """Waits for a lock, and renews it until its release. A `timeout` of 0 makes one attempt.
 
-        An election is a lock whose `value` names the leader. Other clients `get` or `watch` the key. The codec encodes
-        `value`. Without it, the key has no bytes.
+        `key` names the lock, which never touches the record with that key. An election is a lock whose `value` names
+        the leader. The codec encodes `value`. `holder` names this client in `locks`, by default as `HOST:PID`. It must
+        contain no secret.
 
         Raises `UnavailableError` with `LOCK_TIMEOUT` after `timeout`, and the errors of `try_lock`.
         """
         limit = math.inf if timeout is None else wire.seconds("timeout", timeout, may_be_zero=True)
-        encoded = encode_key(key)
-        data = self._lock_value(value)
-        return Opening(lambda: acquire(self._access, encoded, data, ttl, limit))
+        claim = self._claim(key, value, holder)
 
-    async def try_lock(self, key: Key, *, value: Any = OMITTED, ttl: float = DEFAULT_TTL) -> Lock | None:
+        def wait(limit: float) -> Pending[Lock]:
+            return acquire(self._access, claim, ttl, limit)
+
+        return Opening(lambda: limit_if_nested(self._access, claim.key, wait) if timeout is None else wait(limit))
+
+    def try_lock(
+        self, key: Key, *, value: Any = OMITTED, ttl: float = DEFAULT_TTL, holder: str | None = None
+    ) -> Pending[Lock | None]:
         """Takes a lock if it is free, ahead of any waiting clients. Otherwise returns `None`.
 
         Raises `InvalidError` in the modes `async` and `leaderless`, and the errors of `lease` and `put`. After
         `UnknownOutcomeError`, the lock may be taken until `ttl` has passed.
         """
-        return await try_acquire(Lock(self._access, ttl), encode_key(key), self._lock_value(value))
+        claim = self._claim(key, value, holder)
+        return deferred("Keyspace.try_lock", lambda: try_acquire(Lock(self._access, ttl), claim))
 
-    def _lock_value(self, value: Any) -> bytes:
-        return b"" if value is OMITTED else self.codec.encode(value)
+    def _claim(self, key: Key, value: Any, holder: str | None) -> Claim:
+        return Claim(encode_key(key), b"" if value is OMITTED else self.codec.encode(value), holder_name(holder))
+
+    async def held_lock(self, key: Key, *, timeout: Seconds = None) -> HeldLock[V] | None:
+        """Reads a lock, for example to find the leader of an election. Returns `None` if it is free.
+
+        Raises `InvalidError` in the modes `async` and `leaderless`.
+        """
+        return await self._access.get_lock(encode_key(key), self._core.deadline(timeout))
+
+    async def observe_lock(self, key: Key) -> AsyncGenerator[HeldLock[V] | None]:
+        """Yields the result of `held_lock` now, and after each change of the holder. A slow reader skips holders.
+
+        Raises the errors of `held_lock`, and `UnavailableError` after 60 s without a response.
+        """
+        name = encode_key(key)
+        last_token = None
+        while True:
+            held = await self._access.get_lock(name, now() + STALL_TIMEOUT, last_token)
+            token = held.token if held else 0
+            if token != last_token:
+                yield held
+            last_token = token
+
+    async def locks(self, *, timeout: Seconds = None) -> list[HeldLock[V]]:
+        """Lists the locks that are held, ordered by name. `timeout` applies to each page of 1,000 locks.
+
+        Raises the errors of `held_lock`.
+        """
+        request = kv.ListLocksRequest(keyspace=self.name)
+        locks: list[HeldLock[V]] = []
+        while True:
+            page = await self._core.call(wire.LIST_LOCKS, request, Retries(self._core.deadline(timeout)))
+            locks += (held_lock_of(lock, self.codec) for lock in page.locks)
+            if not page.resume_token:
+                return sorted(locks, key=lambda lock: lock.key)
+            request.resume_token = page.resume_token
 
 
 class Scan(Generic[V]):

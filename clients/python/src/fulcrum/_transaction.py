@@ -3,28 +3,34 @@
 import asyncio
 import contextlib
 import contextvars
+import functools
+import inspect
 import itertools
 import threading
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Any, Protocol, TypeVar, Unpack, overload
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire
 from fulcrum._access import Access
 from fulcrum._codecs import BYTES, Codec, V
 from fulcrum._core import Core, Retries, backoff
 from fulcrum._history import History
-from fulcrum._keys import Key, encode_key, encode_keys, shown
-from fulcrum._reader import Place, Reader
+from fulcrum._keys import OMITTED, Key, encode_key, encode_keys, shown
+from fulcrum._reader import Place, Reader, running_reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
-from fulcrum._runtime import now
+from fulcrum._runtime import Pending, now
+from fulcrum._scanned import RangeScan, ScannedRows, Span, contains
 from fulcrum._session import Session
-from fulcrum._wire import BATCH_MAX, Condition, Data, Seconds, ttl_ms
+from fulcrum._wire import Condition, Data, Seconds
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, TransactionAbortedError, UnknownOutcomeError
 from fulcrum.v1 import transactions_pb2 as txn, types_pb2 as pb
 
+P = ParamSpec("P")
 T = TypeVar("T")
 # Groups reject attempts that are older than this many seconds.
 AGE_MAX = 30.0
+KEYS_MAX = 1024
 # Seconds before the deadline that are reserved for looking up a commit whose response was lost.
 LOOKUP_RESERVE = 1.0
 # A transaction takes read locks after this many attempts and seconds. Writers thus keep most of the time.
@@ -50,6 +56,18 @@ class Fence(Protocol):
     token: int
 
 
+def _tracked(read: Callable[Concatenate[Any, P], Pending[T]]) -> Callable[Concatenate[Any, P], Pending[T]]:
+    """Records the coroutine of a read, so that the commit notices a forgotten `await`."""
+
+    @functools.wraps(read)
+    def call(transaction: "Transaction", /, *args: P.args, **kwargs: P.kwargs) -> Pending[T]:
+        pending = read(transaction, *args, **kwargs)
+        transaction._begun_reads.append(pending)
+        return pending
+
+    return call
+
+
 class Transaction:
     """One attempt of a transaction. Its reads include its own writes. A keyspace is a handle or a name.
 
@@ -69,7 +87,7 @@ class Transaction:
 
         self._reads: dict[Place, txn.Observed] = {}
         self._writes: dict[Place, pb.Write] = {}
-        self._fences: set[Place] = set()
+        self._scanned: defaultdict[str, ScannedRows] = defaultdict(ScannedRows)
 
         # The function may have continued without the result of a failed read, so the attempt must not commit.
         self._failure: FulcrumError | None = None
@@ -79,17 +97,23 @@ class Transaction:
         self._write_count = 0
         # Inner calls that are running, or have failed after a write. A commit would apply a part of them.
         self._incomplete_calls = 0
+        self._begun_reads: list[Pending[Any]] = []
 
+    @_tracked
     async def get(self, keyspace: Handle[V] | str, key: Key) -> Row[V] | None:
         """Reads a key. The commit checks that it has not changed.
 
         Raises `TransactionAbortedError`, or `UnavailableError` after the timeout. The attempt cannot commit then.
         """
-        return (await self.get_many(keyspace, [key]))[0]
+        return (await self._get_many(keyspace, [key]))[0]
 
-    async def get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> list[Row[V] | None]:
+    @_tracked
+    def get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> Pending[list[Row[V] | None]]:
         """Reads a list of keys in one round. Raises the errors of `get`."""
-        places = [self._place(keyspace, key) for key in encode_keys(keys)]
+        return self._get_many(keyspace, encode_keys(keys))
+
+    async def _get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> list[Row[V] | None]:
+        places = [self._place(keyspace, key) for key in keys]
         missing = [place for place in dict.fromkeys(places) if self._needs_read(place)]
         if missing:
             observed = await self._read(self._reader.get(missing))
@@ -97,50 +121,101 @@ class Transaction:
             self._reads = dict(zip(missing, observed, strict=True)) | self._reads
         return [self._overlay(place, self._reads.get(place), _codec_of(keyspace)) for place in places]
 
-    async def scan(self, keyspace: Handle[V] | str, prefix: Key, **options: Unpack[wire.Range]) -> list[Row[V]]:
-        """Reads up to 1,024 rows. The prefix must contain a partition key, such as `("order", partition(7))`.
+    @_tracked
+    async def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[wire.Range]) -> list[Row[V]]:
+        """Reads a range. A prefix with a partition key, such as `("order", partition(7))`, needs only one group.
 
         The commit checks that no key of the range was written, created or deleted. If `limit` ends the read, the range
-        ends at the last row. Raises the errors of `get`, and `InvalidError` for too many rows or no partition key.
+        ends at the last row. Raises the errors of `get`. This call or the commit raises `InvalidError` above 16 ranges
+        or 10,000 rows in all. Keys that an earlier scan has covered count towards no limit.
         """
         wire.check_names(options, wire.Range.__optional_keys__)
         name, prefix = self._place(keyspace, prefix)
-        start, end, reverse, limit = wire.bounds(options)
-        if limit == 0:
-            return []
+        start, end, reverse, limit = wire.bounds(prefix, options)
+        read = txn.RangeRead(keyspace=name, prefix=prefix, start=start, end=end, reverse=reverse)
+        scan = RangeScan(self._scanned[name], read)
 
-        def is_in_range(key: bytes) -> bool:
-            return key.startswith(prefix) and key >= start and (not end or key < end)
+        while True:
+            keys = sorted(self._known_keys(name, scan.known()), reverse=reverse)
+            visible = (self._overlay((name, key), scan.scanned.rows.get(key), _codec_of(keyspace)) for key in keys)
+            rows = list(itertools.islice(filter(None, visible), limit))
+            if not scan.unread or len(rows) == limit:
+                return rows
 
-        written = [key for written_in, key in self._writes if written_in == name and is_in_range(key)]
+            # The transaction's deletes can remove rows of the response. The limit 0 asks for all rows.
+            deletes = sum(self._is_deleted((name, key)) for key in self._known_keys(name, scan.unread))
+            await self._read_part(scan, scan.unread, limit - len(rows) + deletes if limit else 0)
 
-        # The transaction's deletes can remove rows of the response. The limit 0 asks for the whole range.
-        asked = 0
-        if limit:
-            asked = limit + sum(self._writes[name, key].HasField("delete") for key in written)
-            if limit <= BATCH_MAX < asked:
-                asked = 0
+    @_tracked
+    async def delete_range(
+        self, keyspace: Handle[Any] | str, prefix: Key = OMITTED, *, start: Key = OMITTED, end: Key = OMITTED
+    ) -> int:
+        """Deletes the keys of a range at the commit, and returns their number. The range is then empty.
 
-        read = txn.RangeRead(keyspace=name, prefix=prefix, start=start, end=end, reverse=reverse, limit=asked)
-        found = await self._read(self._reader.scan(read))
-        self._request.ranges.add(keyspace=name, check=found.check)
+        It reads the keys like `scan`, and raises its errors. It also raises `InvalidError` without a prefix or bound,
+        for an empty one, and above the transaction's limit of 1,024 keys.
+        """
+        name, _ = self._place(keyspace, b"")
+        given = {"prefix": prefix, "start": start, "end": end}
+        bounds: dict[str, Any] = {field: encode_key(key) for field, key in given.items() if key is not OMITTED}
+        if not (bounds and all(bounds.values())):
+            raise InvalidError(
+                "the range has no prefix or bound, or an empty one; nothing was deleted; limit the range"
+            )
+        scan = RangeScan(self._scanned[name], txn.RangeRead(keyspace=name, keys_only=True, **bounds))
+        return await self._read(self._delete_rows(name, scan))
 
-        stored = {row.key: row for row in found.rows}
-        keys = sorted({*stored, *written}, reverse=reverse)
-        rows = (self._overlay((name, key), stored.get(key), _codec_of(keyspace)) for key in keys)
-        return list(itertools.islice(filter(None, rows), limit))
+    async def _delete_rows(self, name: str, scan: RangeScan) -> int:
+        """The rows have no values, so each delete must hide its row before another scan can see it."""
+        deleted = 0
+        while True:
+            for key in sorted(self._known_keys(name, scan.span)):
+                deleted += not self._is_deleted((name, key))
+                self._overwrite((name, key), pb.Write(delete={}))
+            if len(self._writes) > KEYS_MAX:
+                reason = f"the transaction deletes a range and has more than {KEYS_MAX} keys; nothing was applied"
+                raise InvalidError(f"{reason}; narrow the range, or use the plain range delete, which is not atomic")
+            if not scan.unread:
+                return deleted
+            await self._read_part(scan, scan.unread, KEYS_MAX + 1)
+
+    async def _read_part(self, scan: RangeScan, part: Span, limit: int) -> None:
+        found = await self._read(self._reader.scan(scan.request(part, limit)))
+        self._request.ranges.add(keyspace=scan.read.keyspace, check=found.check)
+        scan.add(part, limit, found)
+
+    def _known_keys(self, name: str, span: Span) -> set[bytes]:
+        """The keys of a range that a scan has found, or that the transaction has written."""
+        written = (key for keyspace, key in self._writes if keyspace == name)
+        return {key for key in (*self._scanned[name].rows, *written) if contains(span, key)}
+
+    def _is_deleted(self, place: Place) -> bool:
+        return place in self._writes and self._writes[place].HasField("delete")
 
     @overload
-    def put(self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None) -> None: ...
+    def put(
+        self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None: ...
     @overload
-    def put(self, keyspace: Handle[V], key: Key, value: V, *, ttl: Seconds = None) -> None: ...
-    def put(self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None) -> None:
-        """Sets the value of a key at the commit.
+    def put(
+        self, keyspace: Handle[V], key: Key, value: V, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None: ...
+    def put(
+        self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None, keep_expiry: bool = False
+    ) -> None:
+        """Sets the value of a key at the commit. By default, the value never expires, even if the key had an expiry.
+
+        `keep_expiry` keeps the expiry that the key has after the transaction's earlier writes. If the key has no value,
+        the new one never expires.
 
         Raises `InvalidError` if it replaces an increment with `at_least` of a key that the transaction has not read.
+        With `keep_expiry`, that also holds for an increment with `ttl`.
         """
         place = self._place(keyspace, key)
-        self._overwrite(place, pb.Write(put={"value": _codec_of(keyspace).encode(value), "ttl_ms": ttl_ms(ttl)}))
+        expiry = wire.expiry(ttl, keep_expiry)
+        if keep_expiry:
+            expiry = self._kept_expiry(place)
+        self._overwrite(place, pb.Write(put={"value": _codec_of(keyspace).encode(value), **expiry}))
 
     def delete(self, keyspace: Handle[Any] | str, key: Key) -> None:
         """Deletes a key at the commit. Raises the errors of `put`."""
@@ -165,8 +240,9 @@ class Transaction:
             self._writes[place] = pb.Write(increment=_combine_increments(earlier.increment, step))
         else:
             base = earlier.put if earlier.HasField("put") else pb.Write.Put(value=b"0", ttl_ms=step.ttl_ms)
+            counter = _apply_increment(place, base.value, step)
             self._writes[place] = pb.Write(
-                put={"value": _apply_increment(place, base.value, step), "ttl_ms": base.ttl_ms}
+                put={"value": counter, "ttl_ms": base.ttl_ms, "keep_expiry": base.keep_expiry}
             )
         self._write_count += 1
 
@@ -183,8 +259,8 @@ class Transaction:
         """Commits only before the next holder gets the lock. Otherwise the commit raises `LeaseLostError`."""
         if not hasattr(lock, "token"):
             raise TypeError(f"`fence` needs an acquired lock, not {type(lock).__name__}")
-        self.require(lock.keyspace, lock.key, if_version=lock.token)
-        self._fences.add((lock.keyspace, lock.key))
+        keyspace, name = self._place(lock.keyspace, lock.key)
+        self._request.fences.add(keyspace=keyspace, name=name, token=lock.token)
 
     def _place(self, keyspace: Handle[Any] | str, key: Key) -> Place:
         if self._has_ended:
@@ -226,6 +302,22 @@ class Transaction:
             return None
         return Row(key, (pb.Value(value=value),), codec)
 
+    def _kept_expiry(self, place: Place) -> dict[str, Any]:
+        """Returns the fields of a put that keeps the expiry that a key has after the earlier write."""
+        earlier = self._writes.get(place)
+        if earlier and not earlier.HasField("increment"):
+            return {"ttl_ms": earlier.put.ttl_ms, "keep_expiry": earlier.put.keep_expiry}
+
+        # The time to live of an increment applies only if the increment creates the key.
+        if earlier and earlier.increment.ttl_ms:
+            if place not in self._reads:
+                _, key = place
+                reason = "the expiry after an increment with `ttl` depends on whether the key exists"
+                raise InvalidError(f"{reason}; read {shown(key)} before a put with `keep_expiry`")
+            if not self._reads[place].HasField("value"):
+                return {"ttl_ms": earlier.increment.ttl_ms}
+        return {"keep_expiry": True}
+
     def _overwrite(self, place: Place, write: pb.Write) -> None:
         earlier = self._writes.get(place)
         if earlier and earlier.increment.HasField("at_least"):
@@ -246,7 +338,7 @@ class Transaction:
             raise
 
     def _is_read_only(self) -> bool:
-        return not (self._writes or self._request.conditions)
+        return not (self._writes or self._request.conditions or self._request.fences)
 
     async def _run(self, function: Callable[["Transaction"], Awaitable[T]], lookup_deadline: float) -> T:
         try:
@@ -255,10 +347,13 @@ class Transaction:
             if self._incomplete_calls:
                 reason = "an inner transaction is still running, or failed after a write; nothing was applied"
                 raise InvalidError(f"{reason}; wait for it, and do not catch its exception")
+            if self._writes and any(inspect.getcoroutinestate(read) != "CORO_CLOSED" for read in self._begun_reads):
+                raise InvalidError("a read of the transaction was not awaited; nothing was applied; await every read")
         except Exception:
             # Reads from different moments may have caused the exception. The function then runs again.
             self._writes.clear()
             del self._request.conditions[:]
+            del self._request.fences[:]
             try:
                 await self._commit(lookup_deadline)
             except FulcrumError as error:
@@ -289,7 +384,7 @@ class Transaction:
             request.writes.add(keyspace=name, write=write).write.key = key
 
         history = self._reader.history
-        history.keyspace = history.keyspace or (request.writes or request.conditions)[0].keyspace
+        history.keyspace = history.keyspace or (request.writes or request.conditions or request.fences)[0].keyspace
         retries = Retries(self._deadline, bool(self._writes) or None, history=history)
         try:
             response = await self._core.call(wire.COMMIT, request, retries)
@@ -305,7 +400,7 @@ class Transaction:
 
         if response.HasField("condition_failed"):
             failed = response.condition_failed.key
-            if (failed.keyspace, failed.key) in self._fences:
+            if response.condition_failed.fence:
                 raise LeaseLostError(f"the lock {shown(failed.key)} was lost; the transaction was not applied")
             raise wire.condition_failed(failed.keyspace, failed.key, response.condition_failed.current_version)
         return response
@@ -347,12 +442,14 @@ class Scope:
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
         token = _scopes.set((self, *(scope for scope in _scopes.get() if not scope.transaction._has_committed)))
+        reader_token = running_reader.set(self.transaction._reader)
         try:
             yield
         finally:
             # The garbage collector closes an abandoned coroutine in another context.
             with contextlib.suppress(ValueError):
                 _scopes.reset(token)
+                running_reader.reset(reader_token)
 
     @contextlib.contextmanager
     def joined(self) -> Iterator[Transaction]:
@@ -458,6 +555,7 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
         except FulcrumError as error:
             if not _may_run_again(error):
                 raise
+            reader.check_may_retry()
             pause = backoff(attempt)
             if now() + 2 * pause >= deadline:
                 reason = f"gave up at attempt {attempt} ({error}); nothing was applied; retry with a longer timeout"

@@ -5,6 +5,7 @@ use super::{types, v1};
 use bytes::Bytes;
 use fulcrum_cluster::key::validate_write;
 use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_cluster::locks;
 use fulcrum_types::{
     Answer, Answered, GroupId, IdempotencyKey, Mutation, Operation, RecordedOutcome, RequestError, SessionToken,
     Siblings, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
@@ -39,20 +40,31 @@ impl SingleKeyWrite {
     #[must_use]
     pub fn into_operation(self, keyspace: &Keyspace, group: GroupId) -> (Operation, Option<SessionToken>) {
         let seen = keyspace.session_position(group, self.session.as_ref());
-        let request = WriteRequest { seen, quorum: self.quorum, ..WriteRequest::new(self.idempotency, vec![self.op]) };
+        let request = WriteRequest { seen, quorum: self.quorum, ..request_of(self.idempotency, self.op) };
         (Operation::Write(vec![request]), self.session)
     }
+}
+
+/// Returns the request for one write. All attempts of a call get the same fingerprint, at any router.
+#[must_use]
+#[inline]
+pub fn request_of(idempotency: Option<IdempotencyKey>, op: WriteOp) -> WriteRequest {
+    let of_lock = locks::fingerprint_of(&op);
+    let request = WriteRequest::new(idempotency, vec![op]);
+    WriteRequest { fingerprint: of_lock.unwrap_or(request.fingerprint), ..request }
 }
 
 impl TryFrom<v1::PutRequest> for SingleKeyWrite {
     type Error = RequestError;
     fn try_from(wire: v1::PutRequest) -> Result<Self, RequestError> {
+        let v1::PutRequest { value, ttl_ms, expires_at_ms, keep_expiry, .. } = wire;
+        let put = v1::write::Put { value, ttl_ms, expires_at_ms, keep_expiry };
         Ok(Self {
             keyspace: wire.keyspace,
             op: WriteOp {
                 key: wire.key,
                 condition: types::condition(wire.condition),
-                mutation: types::mutation(wire.value, wire.ttl_ms, wire.expires_at_ms)?,
+                mutation: types::mutation(put)?,
                 context: wire.context,
             },
             idempotency: wire.idempotency.map(TryInto::try_into).transpose()?,

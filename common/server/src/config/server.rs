@@ -42,6 +42,9 @@ macro_rules! declare_server_config {
                 /// the home group votes last, which saves a log entry.
                 #[serde(with = "fulcrum_api::config::duration")]
                 pub parallel_votes_from: std::time::Duration,
+                /// Whether a backup serves linearizable gets and the key reads of transactions in `sync` keyspaces,
+                /// under a read lease, if it is much nearer than the primary.
+                pub local_reads: bool,
                 /// Memory for the calls, requests and responses of all clients, at least 64 MiB. Default: half of the
                 /// memory of the machine or container, from 64 MiB to 256 MiB.
                 pub memory: Option<$crate::memory::ByteSize>,
@@ -80,6 +83,7 @@ macro_rules! declare_server_config {
                     latency_goal: $crate::metrics::DEFAULT_LATENCY_GOAL,
                     transactions_max: 4_000,
                     parallel_votes_from: $crate::timers::PARALLEL_VOTES_FROM,
+                    local_reads: true,
                     memory: None,
                     threads: None,
                     max_connection_age: std::time::Duration::from_secs(300),
@@ -105,6 +109,7 @@ macro_rules! declare_server_config {
                     latency_goal: self.latency_goal,
                     transactions_max: self.transactions_max,
                     parallel_votes_from: self.parallel_votes_from,
+                    local_reads: self.local_reads,
                     memory: self.memory,
                     threads: self.threads,
                     max_connection_age: self.max_connection_age,

@@ -109,6 +109,9 @@ impl ReadPath<'_> {
             // The read has reached its limit of work, or needs the disk.
             Some(Ok(Evaluation::OutOfWork)) | None => {
                 self.reads.add_work(node, store_work);
+                if !read.fetch.is_pending() {
+                    self.reads.end_turn();
+                }
                 self.reads.await_turn(PermittedRead { id, read, permit });
                 return Ok(());
             }
@@ -118,7 +121,7 @@ impl ReadPath<'_> {
         // The unapplied entries must be checked in the same step as the state.
         let position = if permit.basis == StalenessBasis::ReadLease {
             self.reads.add_work(node, self.replica.mark_dirty_keys());
-            self.replica.position_of_local_read(&read, &result)
+            self.replica.position_of_local_read(&node.io.store, &read, &result)
         } else {
             Some(self.replica.position_of(&result.answer))
         };

@@ -143,6 +143,7 @@ impl Workload {
             keys: vec![key.clone()],
             ranges: Vec::new(),
             reservation: None,
+            may_be_local: false,
         }));
         let read = Input::Read { request: RequestId(self.drawn - 1), id, parts, consistent: false, deadline };
         let Reply::Values { parts, .. } = self.world.coordinate(read)? else { bail!("a read has returned no values") };
@@ -154,6 +155,7 @@ impl Workload {
             reads: checks.map(|check| self.in_keyspace(check)).collect(),
             ranges: Vec::new(),
             conditions: Vec::new(),
+            fences: Vec::new(),
             writes: accounts.into_values().map(|key| self.in_keyspace(KeyWrite::new(key, mutation()))).collect(),
             session: SessionToken::default(),
         };

@@ -166,6 +166,12 @@ pub enum Situation {
     LocalReadAfterModeChange,
     /// Its group had at least five replicas.
     LocalReadInGroupOfFive,
+    /// A backup served a coordinator's read of keys.
+    LocalReadOfTransaction,
+    /// A backup validated keys for a coordinator.
+    LocalValidation,
+    /// A backup with a lease rejected such a read or validation.
+    LocalStepOfDirtyKey,
     /// A backup with a lease rejected a get.
     LocalReadOfDirtyKey,
     /// A backup without a lease rejected a get.
@@ -246,6 +252,8 @@ pub enum Situation {
     CommitWithRanges,
     /// An application validated the ranges that it had read.
     ReadOnlyCommitWithRanges,
+    /// An application committed after reading a range from several groups.
+    CommitWithRangeOfSeveralGroups,
     /// An application read several ranges at one moment.
     ConsistentReadOfRanges,
     /// An application transferred between two counters.

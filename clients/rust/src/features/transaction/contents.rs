@@ -15,12 +15,13 @@
 
 use super::increment;
 use super::reader::ReadSet;
+use super::scanned::ScannedRows;
 use crate::values::error::Error;
 use crate::values::ttl::{check_ttl, check_ttl_of};
 use bytes::Bytes;
 use fulcrum_types::{
-    CommitRequest, Condition, InKeyspace, KeyCondition, KeyRange, KeyWrite, Mutation, NamedKey, Observed, Priority,
-    RangeRead, Receipt, SessionToken, TransactionId, TransactionValues, Version, VersionedValue,
+    CommitRequest, Condition, Fence, InKeyspace, KeyCondition, KeyRange, KeyWrite, Mutation, NamedKey, Observed,
+    Priority, RangeRead, Receipt, SessionToken, TransactionId, TransactionValues, Version, VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,8 +37,11 @@ pub(super) struct AttemptContents {
     range_checks: Vec<InKeyspace<Bytes>>,
     /// The request of each range read, which the next attempt can prefetch.
     range_reads: Vec<InKeyspace<RangeRead>>,
+    /// The results of the range reads, by keyspace.
+    scanned: BTreeMap<String, ScannedRows>,
     receipts: Vec<Receipt>,
     conditions: Vec<InKeyspace<KeyCondition>>,
+    fences: Vec<InKeyspace<Fence>>,
     writes: WriteBuffer,
     /// The error of the first read or increment that failed. The closure may have made decisions without that result,
     /// so the attempt must not commit.
@@ -84,6 +88,10 @@ impl AttemptContents {
         self.receipts.extend(receipts);
     }
 
+    pub(super) fn scanned(&mut self, keyspace: &str) -> &mut ScannedRows {
+        self.scanned.entry(keyspace.to_owned()).or_default()
+    }
+
     /// Returns the value that the transaction sees for a key. Fails the attempt if a buffered increment of the key is
     /// impossible.
     pub(super) fn value_or_fail(&mut self, key: &NamedKey) -> Result<Option<Bytes>, Error> {
@@ -96,10 +104,10 @@ impl AttemptContents {
         self.overlay_or_fail(key, stored)
     }
 
-    /// Returns the rows that the transaction sees in a range: `stored`, changed by the buffered writes. Fails the
-    /// attempt as [`Self::value_or_fail`] does.
-    pub(super) fn rows_or_fail(&mut self, keyspace: &str, range: &KeyRange, stored: Rows) -> Result<Rows, Error> {
-        let mut rows: BTreeMap<Bytes, VersionedValue> = stored.into_iter().collect();
+    /// Returns the rows that the transaction sees in a range that its scans have covered. Fails the attempt as
+    /// [`Self::value_or_fail`] does.
+    pub(super) fn rows_or_fail(&mut self, keyspace: &str, range: &KeyRange) -> Result<Rows, Error> {
+        let mut rows = self.scanned(keyspace).rows_in(range);
         for key in self.writes.keys_in(keyspace, range) {
             let stored = rows.remove(&key.what);
             if let Some(value) = self.overlay_or_fail(&key, stored)? {
@@ -134,6 +142,10 @@ impl AttemptContents {
 impl AttemptContents {
     pub(super) fn add_condition(&mut self, key: NamedKey, condition: Condition) {
         self.conditions.push(InKeyspace { keyspace: key.keyspace, what: KeyCondition { key: key.what, condition } });
+    }
+
+    pub(super) fn add_fence(&mut self, name: NamedKey, token: Version) {
+        self.fences.push(InKeyspace { keyspace: name.keyspace, what: Fence { name: name.what, token } });
     }
 
     /// Buffers a write. A commit has one write per key, so a second write is combined with the first. Fails the attempt
@@ -174,6 +186,37 @@ impl AttemptContents {
         if let Some(Mutation::Put { ttl, .. }) = self.writes.get_mut(key) {
             *ttl = Some(after);
         }
+    }
+
+    pub(super) fn buffered_write(&self, key: &NamedKey) -> Option<&Mutation> {
+        self.writes.get(key)
+    }
+
+    /// Makes a buffered put keep the expiry that the key had after the `earlier` write, which the put has replaced.
+    pub(super) fn keep_expiry(&mut self, key: &NamedKey, earlier: Option<&Mutation>) {
+        let Some(put) = self.writes.get_mut(key) else { return };
+        let Some(value) = put.value().cloned() else { return };
+        match increment::put_keeping_expiry(earlier, value, self.reads.get(key)) {
+            Ok(keeping) => *put = keeping,
+            Err(error) => self.fail(&error),
+        }
+    }
+
+    /// Deletes the keys that the scans have found in a range, and those that the attempt has written there. Returns
+    /// how many of them had a value.
+    pub(super) fn delete_known(&mut self, keyspace: &str, range: &KeyRange) -> u64 {
+        let stored = self.scanned(keyspace).rows_in(range).into_keys();
+        let mut keys = BTreeSet::from_iter(stored.map(|what| InKeyspace { keyspace: keyspace.to_owned(), what }));
+        keys.extend(self.writes.keys_in(keyspace, range));
+        keys.retain(|key| self.writes.get(key) != Some(&Mutation::Delete));
+
+        let count = keys.len() as u64;
+        keys.into_iter().for_each(|key| self.write(key, Mutation::Delete));
+        count
+    }
+
+    pub(super) fn written_keys(&self) -> usize {
+        self.writes.in_order.len()
     }
 
     /// Counts the buffered deletes in a range.
@@ -223,7 +266,7 @@ impl AttemptContents {
 /// The end of the attempt.
 impl AttemptContents {
     pub(super) fn is_read_only(&self) -> bool {
-        self.writes.in_order.is_empty() && self.conditions.is_empty()
+        self.writes.in_order.is_empty() && self.conditions.is_empty() && self.fences.is_empty()
     }
 
     /// Whether a single read makes up the attempt. Such a read is consistent by itself.
@@ -247,6 +290,7 @@ impl AttemptContents {
             reads: read_checks.collect(),
             ranges: self.range_checks.clone(),
             conditions: self.conditions.clone(),
+            fences: self.fences.clone(),
             writes: self.writes.in_order.clone(),
             session,
         }

@@ -9,7 +9,7 @@ use super::retry::RetryStatus;
 use super::value::Summary;
 use super::versions::VersionBases;
 use bytes::{Buf, Bytes};
-use fulcrum_cluster::lock_queue;
+use fulcrum_cluster::locks;
 use fulcrum_storage::{
     BYTES_PER_WORK, Reader, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
 };
@@ -138,7 +138,7 @@ impl StateMachine {
             match record.value {
                 // The key is deleted, or its value has expired.
                 None => {}
-                Some(_) if lock_queue::is_hidden(&key, &scan.range) => skipped_work += 1,
+                Some(_) if locks::is_hidden(&key, &scan.range) => skipped_work += 1,
 
                 // The key belongs to another slot. After many of those, jump over the rest of their partition.
                 Some(_) if slots.is_some_and(|slots| !slots.contains(self.ownership.slot_of(&key))) => {
@@ -170,7 +170,7 @@ impl StateMachine {
                     if rows.len() == scan.limit as usize || is_too_large {
                         return Ok(Rows { rows, next: Some(direction.before(&key)) });
                     }
-                    row = self.row(store, scan, &key, summary)?;
+                    row = self.row(store, scan.keys_only, &key, summary)?;
                 }
             }
 
@@ -186,17 +186,17 @@ impl StateMachine {
         Ok(Rows { rows, next: None })
     }
 
-    /// Returns the row of a stored record. Its value is empty if the scan wants only keys.
-    fn row(
+    /// Returns the row of a stored record. Its value is empty if the read wants only keys.
+    pub(super) fn row(
         &self,
         store: &Store,
-        scan: &ScanQuery,
+        keys_only: bool,
         key: &[u8],
         summary: Summary,
     ) -> Result<Option<VersionedValue>, StorageError> {
         let Some(version) = summary.live_version(self.expiry_clock.now()) else { return Ok(None) };
         let value = match summary.small_value {
-            _ if scan.keys_only => Bytes::new(),
+            _ if keys_only => Bytes::new(),
             Some(value) => value,
             None => self.place.large_value(store, key, &summary)?,
         };
