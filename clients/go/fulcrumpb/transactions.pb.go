@@ -83,8 +83,7 @@ const (
 	TransactionOutcomeResponse_STATE_UNSPECIFIED TransactionOutcomeResponse_State = 0
 	TransactionOutcomeResponse_STATE_COMMITTED   TransactionOutcomeResponse_State = 1
 	TransactionOutcomeResponse_STATE_ABORTED     TransactionOutcomeResponse_State = 2
-	// A group has prepared the transaction, and no decision was recorded at the time of the response. Returned only if
-	// all groups were asked, because the home group receives the transaction last.
+	// A group has prepared the transaction, and another had not voted when it was asked.
 	TransactionOutcomeResponse_STATE_UNDECIDED TransactionOutcomeResponse_State = 3
 	// The home group had no record of the transaction at the time of the response. The commit can still be in flight.
 	TransactionOutcomeResponse_STATE_NOT_SEEN TransactionOutcomeResponse_State = 4
@@ -250,7 +249,7 @@ type TransactionReadRequest struct {
 	Session *SessionToken  `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
 	// Requires all values to come from one moment. This is a complete read-only transaction in one call.
 	Consistent bool `protobuf:"varint,4,opt,name=consistent,proto3" json:"consistent,omitempty"`
-	// At most 16 ranges. Their rows and the values of `keys` have at most 8 MiB together.
+	// At most 16 ranges, with 10,000 rows in all. These rows and the values of `keys` have at most 8 MiB together.
 	Ranges []*RangeRead `protobuf:"bytes,5,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// Id of the first attempt. It determines the age of read locks. Absent means `id`.
 	FirstAttempt  *TransactionId                 `protobuf:"bytes,6,opt,name=first_attempt,json=firstAttempt,proto3" json:"first_attempt,omitempty"`
@@ -338,20 +337,23 @@ func (x *TransactionReadRequest) GetLocking() TransactionReadRequest_Locking {
 	return TransactionReadRequest_LOCKING_UNSPECIFIED
 }
 
-// A range of keys within one partition key.
+// A range of keys. To delete it, read it with `keys_only`, and commit its check with a delete of each row.
 type RangeRead struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// It must contain a whole partition key, such as `order/{1001}/`.
+	// Empty means all keys. With a whole partition key, such as `order/{1001}/`, the range needs only one group. Any
+	// other range makes all groups of the keyspace take part in the commit.
 	Prefix []byte `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// First key. Empty means the beginning of the prefix.
 	Start []byte `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
 	// End of the range, exclusive. Empty means the end of the prefix.
 	End []byte `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
-	// Maximum number of rows, at most 1,024. 0 means all rows, and the read is `INVALID` if there are more than 1,024.
+	// Maximum number of rows. 0 means all rows. A result above a limit is `INVALID`, and is never truncated.
 	Limit uint32 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Returns the keys in descending order.
-	Reverse       bool `protobuf:"varint,6,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	Reverse bool `protobuf:"varint,6,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	// Leaves the values of the rows empty.
+	KeysOnly      bool `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -424,6 +426,13 @@ func (x *RangeRead) GetLimit() uint32 {
 func (x *RangeRead) GetReverse() bool {
 	if x != nil {
 		return x.Reverse
+	}
+	return false
+}
+
+func (x *RangeRead) GetKeysOnly() bool {
+	if x != nil {
+		return x.KeysOnly
 	}
 	return false
 }
@@ -609,10 +618,11 @@ type CommitRequest struct {
 	FirstAttempt *TransactionId                `protobuf:"bytes,2,opt,name=first_attempt,json=firstAttempt,proto3" json:"first_attempt,omitempty"`
 	Reads        []*CommitRequest_CheckedRead  `protobuf:"bytes,3,rep,name=reads,proto3" json:"reads,omitempty"`
 	Conditions   []*CommitRequest_KeyCondition `protobuf:"bytes,4,rep,name=conditions,proto3" json:"conditions,omitempty"`
-	// Each key may occur only once. The group of the first key is the home group, which records the decision.
+	// Each key may occur only once. The group of the first key is the home group, which keeps the outcome.
 	Writes  []*CommitRequest_KeyWrite `protobuf:"bytes,5,rep,name=writes,proto3" json:"writes,omitempty"`
 	Session *SessionToken             `protobuf:"bytes,6,opt,name=session,proto3" json:"session,omitempty"`
-	// The ranges that the transaction has read. At most 16.
+	// The ranges that the transaction has read. At most 16, with 10,000 rows in all. Equal ranges count once, and
+	// adjacent ones count as one range.
 	Ranges []*CommitRequest_CheckedRange `protobuf:"bytes,7,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// The locks that must still be held. Each counts as a condition.
 	Fences        []*CommitRequest_Fence `protobuf:"bytes,8,rep,name=fences,proto3" json:"fences,omitempty"`
@@ -1379,7 +1389,7 @@ type PendingTransaction struct {
 	// The group that reports the transaction.
 	Group   uint64                     `protobuf:"varint,2,opt,name=group,proto3" json:"group,omitempty"`
 	Pending PendingTransaction_Pending `protobuf:"varint,3,opt,name=pending,proto3,enum=fulcrum.v1.PendingTransaction_Pending" json:"pending,omitempty"`
-	// The home group, which records the decision.
+	// The home group, which keeps the outcome.
 	Home         *PendingTransaction_Participant   `protobuf:"bytes,4,opt,name=home,proto3" json:"home,omitempty"`
 	Participants []*PendingTransaction_Participant `protobuf:"bytes,5,rep,name=participants,proto3" json:"participants,omitempty"`
 	// Milliseconds since the group prepared or decided the transaction.
@@ -1491,8 +1501,8 @@ type ResolveRequest struct {
 	Id    *TransactionId         `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Id of the home group, as reported by ListInDoubt.
 	HomeGroup uint64 `protobuf:"varint,2,opt,name=home_group,json=homeGroup,proto3" json:"home_group,omitempty"`
-	// Commits the transaction instead of aborting it. Allowed only if the decision was lost because the keyspace of the
-	// home group was dropped by force.
+	// Commits the transaction instead of aborting it. Allowed only if a vote was lost because the keyspace of a
+	// participant was dropped by force.
 	Commit        bool `protobuf:"varint,3,opt,name=commit,proto3" json:"commit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1949,8 +1959,8 @@ type CommitResponse_Committed struct {
 	// Version of each write, in the order of the request. Empty if this request repeated a commit in several groups,
 	// and groups may have split since the transaction began.
 	Versions []uint64 `protobuf:"varint,1,rep,packed,name=versions,proto3" json:"versions,omitempty"`
-	// Number of replication rounds that the response waited for: 1 for one group, 2 for several groups, 0 without
-	// writes.
+	// Number of replication rounds that the response waited for: 0 without writes, 1 for one group or for groups
+	// that voted at once, and 2 if the home group voted last.
 	Rounds        uint32 `protobuf:"varint,2,opt,name=rounds,proto3" json:"rounds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2197,14 +2207,15 @@ const file_fulcrum_v1_transactions_proto_rawDesc = "" +
 	"\aLocking\x12\x17\n" +
 	"\x13LOCKING_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLOCKING_ACQUIRE\x10\x01\x12\x13\n" +
-	"\x0fLOCKING_RELEASE\x10\x02\"\x97\x01\n" +
+	"\x0fLOCKING_RELEASE\x10\x02\"\xb4\x01\n" +
 	"\tRangeRead\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05start\x18\x03 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x04 \x01(\fR\x03end\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x12\x18\n" +
-	"\areverse\x18\x06 \x01(\bR\areverse\"\x92\x01\n" +
+	"\areverse\x18\x06 \x01(\bR\areverse\x12\x1b\n" +
+	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\"\x92\x01\n" +
 	"\tRangeRows\x12-\n" +
 	"\x04rows\x18\x01 \x03(\v2\x19.fulcrum.v1.RangeRows.RowR\x04rows\x12\x14\n" +
 	"\x05check\x18\x02 \x01(\fR\x05check\x1a@\n" +

@@ -40,7 +40,8 @@ async fn a_committed_transaction_is_visible_in_all_groups_and_keyspaces() {
     assert!(seen.iter().all(|one| text(one).as_deref() == Some("1")));
 
     let again = world.transactions.commit(request.clone()).await.unwrap();
-    assert_eq!(again.outcome, first.outcome, "a repeated commit returns the same outcome");
+    let CommitOutcome::Committed { versions: repeated, .. } = again.outcome else { panic!("{again:?}") };
+    assert_eq!(repeated, versions, "a repeated commit returns the same versions");
     let other = CommitRequest { writes: vec![put("accounts", "a", "2")], ..request };
     let refused = world.transactions.commit(other).await.unwrap_err();
     assert_eq!(refused, RequestError::TransactionIdReused { id });

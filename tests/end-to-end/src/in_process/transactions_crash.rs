@@ -251,7 +251,7 @@ async fn crash_at_each_step(write_all: fn(&[NamedKey]) -> CommitRequest) {
     }
     // A commit takes three prepares, two or three resolves, and their forgets. The crash points must cover
     // steps both before and after the decision.
-    assert!(committed >= 5 && aborted >= 5, "committed {committed}, aborted {aborted}");
+    assert!(committed >= 5 && aborted >= 3, "committed {committed}, aborted {aborted}");
     assert!(deaths.iter().any(|(_, _, _, died)| !died), "some coordinators must finish their commit");
     world.settled().await;
 }

@@ -6715,7 +6715,7 @@ pub struct CommitRequest {
     pub reads: ::prost::alloc::vec::Vec<commit_request::CheckedRead>,
     #[prost(message, repeated, tag = "4")]
     pub conditions: ::prost::alloc::vec::Vec<commit_request::KeyCondition>,
-    /// Each key may occur only once. The group of the first key is the home group, which records the decision.
+    /// Each key may occur only once. The group of the first key is the home group, which keeps the outcome.
     #[prost(message, repeated, tag = "5")]
     pub writes: ::prost::alloc::vec::Vec<commit_request::KeyWrite>,
     #[prost(message, optional, tag = "6")]
@@ -6799,8 +6799,8 @@ pub mod commit_response {
         /// and groups may have split since the transaction began.
         #[prost(uint64, repeated, tag = "1")]
         pub versions: ::prost::alloc::vec::Vec<u64>,
-        /// Number of replication rounds that the response waited for: 1 for one group, 2 for several groups, 0 without
-        /// writes.
+        /// Number of replication rounds that the response waited for: 0 without writes, 1 for one group or for groups
+        /// that voted at once, and 2 if the home group voted last.
         #[prost(uint32, tag = "2")]
         pub rounds: u32,
     }
@@ -6927,8 +6927,7 @@ pub mod transaction_outcome_response {
         Unspecified = 0,
         Committed = 1,
         Aborted = 2,
-        /// A group has prepared the transaction, and no decision was recorded at the time of the response. Returned only if
-        /// all groups were asked, because the home group receives the transaction last.
+        /// A group has prepared the transaction, and another had not voted when it was asked.
         Undecided = 3,
         /// The home group had no record of the transaction at the time of the response. The commit can still be in flight.
         NotSeen = 4,
@@ -6994,7 +6993,7 @@ pub struct PendingTransaction {
     pub group: u64,
     #[prost(enumeration = "pending_transaction::Pending", tag = "3")]
     pub pending: i32,
-    /// The home group, which records the decision.
+    /// The home group, which keeps the outcome.
     #[prost(message, optional, tag = "4")]
     pub home: ::core::option::Option<pending_transaction::Participant>,
     #[prost(message, repeated, tag = "5")]
@@ -7069,8 +7068,8 @@ pub struct ResolveRequest {
     /// Id of the home group, as reported by ListInDoubt.
     #[prost(uint64, tag = "2")]
     pub home_group: u64,
-    /// Commits the transaction instead of aborting it. Allowed only if the decision was lost because the keyspace of the
-    /// home group was dropped by force.
+    /// Commits the transaction instead of aborting it. Allowed only if a vote was lost because the keyspace of a
+    /// participant was dropped by force.
     #[prost(bool, tag = "3")]
     pub commit: bool,
 }
