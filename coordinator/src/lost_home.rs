@@ -22,7 +22,8 @@ fn invalid(reason: String) -> RequestError {
 }
 
 impl Coordinator {
-    /// Returns whether the home group has the transaction in doubt, and needs the vote of a group that was removed by force.
+    /// Returns whether the home group has the transaction in doubt, and needs the vote of a group that was removed by
+    /// force.
     pub(crate) async fn lacks_participant(&self, request: ResolveRequest) -> Result<bool, RequestError> {
         let (_, pending) = pending_in(self.groups(), self.participant(request.home)?, ANSWER_TIMEOUT).await;
         let map = self.map();

@@ -161,7 +161,8 @@ impl CutAttempt {
         }
     }
 
-    /// Records a group's pause, and pauses the groups that decide its transactions. After the last one, resumes all groups.
+    /// Records a group's pause, and pauses the groups that decide its transactions. After the last one, resumes all
+    /// groups.
     fn on_paused(&mut self, at: Participant, group: PausedGroup) -> CutStepResult {
         debug_assert!(self.paused.contains_key(&at), "only a group of the attempt can pause");
         let mut pauses = self.add(group.prepared.iter().map(|transaction| transaction.home));

@@ -167,7 +167,8 @@ impl PendingLookUp {
         self.candidates.extend(self.tally.iter_mut().flat_map(Tally::take_unasked).map(Candidate::new));
     }
 
-    /// Rejects the answer of a candidate that would lead an abort to another keyspace. The caller's rights may not cover it.
+    /// Rejects the answer of a candidate that would lead an abort to another keyspace. The caller's rights may not
+    /// cover it.
     fn check_keyspace(&self, state: TransactionState) -> Result<TransactionState, RequestError> {
         match state {
             TransactionState::Promised { plan, .. }

@@ -222,8 +222,8 @@ impl Transaction {
         tally.unwrap_or_else(|| Tally::new(home, Some(fingerprint)))
     }
 
-    /// Returns the slot whose owner must be closed first. Returns `None` once a participant has prepared this plan. That
-    /// participant rejects every other plan, so only this plan's groups can decide, even after a split.
+    /// Returns the slot whose owner must be closed first. Returns `None` once a participant has prepared this plan.
+    /// That participant rejects every other plan, so only this plan's groups can decide, even after a split.
     pub(crate) fn home_slot(&self) -> Option<Slot> {
         if self.holds_locks() { None } else { self.plan.home_slot }
     }

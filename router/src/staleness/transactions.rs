@@ -1,7 +1,7 @@
 //! Samples the writes of transactions, between the router's coordinator and the groups.
 //!
-//! A home group that votes last applies its writes at once. All other participants apply theirs with the resolution, which
-//! the coordinator sends when it answers its client.
+//! A home group that votes last applies its writes at once. All other participants apply theirs with the resolution,
+//! which the coordinator sends when it answers its client.
 
 use super::Sampler;
 use async_trait::async_trait;

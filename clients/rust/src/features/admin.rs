@@ -363,9 +363,9 @@ impl Admin {
         self.resolve(ResolveRequest { id, home, commit: false }).await
     }
 
-    /// Ends a transaction whose decision was lost when [`Self::force_drop_keyspace`] removed one of its groups. `commit`
-    /// selects the outcome. For any other transaction, this method acts like [`Self::abort_transaction`] if `commit` is
-    /// false, and fails if `commit` is true.
+    /// Ends a transaction whose decision was lost when [`Self::force_drop_keyspace`] removed one of its groups.
+    /// `commit` selects the outcome. For any other transaction, this method acts like [`Self::abort_transaction`] if
+    /// `commit` is false, and fails if `commit` is true.
     ///
     /// # Errors
     /// A group cannot be reached, or a group has already recorded the opposite of the requested outcome.

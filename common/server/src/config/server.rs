@@ -38,8 +38,8 @@ macro_rules! declare_server_config {
                 pub latency_goal: std::time::Duration,
                 /// Maximum number of transactions in flight. Further transactions are rejected as overload.
                 pub transactions_max: u32,
-                /// Duration of a round of replication from which a transaction prepares all its groups at once. Below it,
-                /// the home group votes last, which saves a log entry.
+                /// Duration of a round of replication from which a transaction prepares all its groups at once. Below
+                /// it, the home group votes last, which saves a log entry.
                 #[serde(with = "fulcrum_api::config::duration")]
                 pub parallel_votes_from: std::time::Duration,
                 /// Whether a backup serves linearizable gets and the key reads of transactions in `sync` keyspaces,

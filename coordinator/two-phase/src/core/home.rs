@@ -101,7 +101,8 @@ impl TwoPhase {
         self.decide(key, |core| {
             let Some(transaction) = core.transactions.get_mut(&key) else { return };
 
-            // A commit counts only if it is of this very request. Every other decision ends this attempt without a commit.
+            // A commit counts only if it is of this very request. Every other decision ends this attempt without a
+            // commit.
             match state {
                 TransactionState::Decided(Decision::Committed { fingerprint, parts })
                     if fingerprint == transaction.fingerprint() =>

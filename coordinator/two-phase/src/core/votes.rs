@@ -304,8 +304,8 @@ impl TwoPhase {
         self.remove_caller(key, request, Ending::Unknown);
     }
 
-    /// Handles a caller that stopped waiting. When no caller is left, the coordinator closes the missing votes, unless it
-    /// already asked the home group for the last one. In both cases, it keeps tracking the transaction for at most
+    /// Handles a caller that stopped waiting. When no caller is left, the coordinator closes the missing votes, unless
+    /// it already asked the home group for the last one. In both cases, it keeps tracking the transaction for at most
     /// [`Options::linger`](crate::Options::linger).
     pub(super) fn remove_caller(&mut self, key: TransactionKey, request: RequestId, how: Ending) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };

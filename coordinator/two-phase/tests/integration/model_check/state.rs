@@ -3,8 +3,8 @@
 //! The clock stands still, and coordinators are *eager*: they retry and forget without a pause. A delay of the call has
 //! the same effect as that pause. Timeouts are faults that can occur at any time.
 //!
-//! A call that would be rejected for a lock, a pause, another plan or a missing vote *waits* instead, unless the rejection counts
-//! as a fault. Otherwise its retries would never end.
+//! A call that would be rejected for a lock, a pause, another plan or a missing vote *waits* instead, unless the
+//! rejection counts as a fault. Otherwise its retries would never end.
 
 use crate::script::{Script, flight_name, group_and_key};
 use crate::world::cut::PAUSE_MS;

@@ -148,7 +148,10 @@ impl World {
             let step = SerialStep { input, reply, requests: 1 << request.id.0, predecessors: request.predecessors };
             match input {
                 Input::Commit { plan, .. } if self.applied_plan(plan).is_some() => {
-                    let is_same = |input: &Input| matches!(input, Input::Commit { plan: first, .. } if self.applied_plan(first) == self.applied_plan(plan));
+                    let is_same = |input: &Input| match input {
+                        Input::Commit { plan: first, .. } => self.applied_plan(first) == self.applied_plan(plan),
+                        _ => false,
+                    };
                     match steps.iter_mut().find(|first| is_same(first.input)) {
                         Some(first) => first.requests |= step.requests,
                         None => steps.push(SerialStep { reply: None, ..step }),

@@ -3,8 +3,8 @@
 //!
 //! **Guarantees.** No transaction stays in doubt because its coordinator has died. The primary acts after
 //! `in_doubt_timeout` without a coordinator heartbeat, or after `in_doubt_max` despite heartbeats. It closes the
-//! other participants, and retries until their votes show the decision. It never aborts for a timeout alone, because the
-//! last yes vote may have arrived. A new primary restarts both timeouts.
+//! other participants, and retries until their votes show the decision. It never aborts for a timeout alone, because
+//! the last yes vote may have arrived. A new primary restarts both timeouts.
 //!
 //! **Protocol.** Each transaction has one scheduled timeout check. A coordinator heartbeat is cheap, because the
 //! primary only records its arrival time. If the check finds a new heartbeat, it schedules the next check.

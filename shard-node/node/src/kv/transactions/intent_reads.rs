@@ -82,7 +82,8 @@ impl IntentReads<'_> {
             return;
         }
 
-        // Without a verdict, the transaction is undecided. A primary also resolves it, so that later reads need no lookup.
+        // Without a verdict, the transaction is undecided. A primary also resolves it, so that later reads need no
+        // lookup.
         let verdict = tally.verdict();
         if let Some(verdict) = &verdict {
             self.transactions.in_doubt.queue_verdict(self.replica, transaction, verdict.clone());
@@ -113,7 +114,8 @@ impl IntentReads<'_> {
         let saw_all_intents = evaluated.intents.len() < INTENTS_PER_SCAN;
         let mut committed = std::mem::take(&mut evaluated.intents);
         committed.retain(|FoundIntent { intent, .. }| {
-            matches!(verdicts.get(&intent.id), Some(Verdict::Commit { fingerprint, .. }) if *fingerprint == intent.fingerprint)
+            let verdict = verdicts.get(&intent.id);
+            matches!(verdict, Some(Verdict::Commit { fingerprint, .. }) if *fingerprint == intent.fingerprint)
         });
 
         if needs_one_index(&evaluated.read.kind) && !committed.is_empty() {

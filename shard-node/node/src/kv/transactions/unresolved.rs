@@ -39,7 +39,8 @@ fn children_of(node: &NodeContext, parent: Participant) -> impl Iterator<Item = 
     splits.filter(move |(_, group)| **group == parent.group).map(move |(&group, _)| Participant { group, ..parent })
 }
 
-/// Whether the group has voted for the writes with `version` before its last forced start. It also returns true if it cannot tell.
+/// Whether the group has voted for the writes with `version` before its last forced start. It also returns true if it
+/// cannot tell.
 fn precedes_forced_start(replica: &LocalReplica, version: Version) -> bool {
     let Some(forced) = replica.log.forced_epoch() else { return false };
     let forced_start = replica.log.history().starts().iter().find(|(epoch, _)| *epoch >= forced);
