@@ -125,6 +125,7 @@ mod tests {
             seen: None,
             part: Part { writes: vec![KeyWrite::new(key, Mutation::Delete)], ..Part::default() },
             is_limited: false,
+            may_be_local: false,
         };
         Plan {
             id: TransactionId::default(),

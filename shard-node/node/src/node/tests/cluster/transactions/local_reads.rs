@@ -58,7 +58,10 @@ fn the_reads_of_transactions_alone_get_a_lease_and_then_need_no_message() {
 #[test]
 fn a_backup_serves_neither_a_range_nor_a_key_with_an_intent() {
     let (mut world, primary, backup) = World::with_read_lease();
-    let range = RangeQuery { range: KeyRange::new("{a}1", "{a}2"), ..RangeQuery::default() };
+    let range = RangeQuery::new(
+        KeyRange::new("{a}1", "{a}2"),
+        fulcrum_types::SlotSet::from_iter([fulcrum_cluster::slot_of(b"{a}", Default::default())]),
+    );
     assert_eq!(world.local_answer(backup, &world.local_read("k", vec![range])), None);
 
     let validation = world.local_validation(backup, "k");
