@@ -34,6 +34,7 @@ use bytes::Bytes;
 use clap::builder::{StringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES, MIN_EXPIRES_AT_MS};
+use fulcrum_cluster::locks;
 use fulcrum_keys::text::unescape;
 use serde::Serialize;
 use std::io::BufRead;
@@ -80,6 +81,9 @@ impl KeyValueRecord {
         }
         if key.len() > MAX_KEY_BYTES {
             bail!("the key has {} bytes; at most {MAX_KEY_BYTES} are allowed", key.len());
+        }
+        if locks::is_reserved(&key) {
+            bail!("the key begins with the prefix that Fulcrum reserves for locks and restores");
         }
         if value.len() > MAX_VALUE_BYTES {
             bail!("the value has {} bytes; at most {MAX_VALUE_BYTES} are allowed", value.len());
@@ -282,5 +286,12 @@ mod tests {
         assert_eq!(error(0, 1), "the key is empty");
         assert!(error(MAX_KEY_BYTES + 1, 0).contains("at most 4096"));
         assert!(error(1, MAX_VALUE_BYTES + 1).contains("at most 1048576"));
+    }
+
+    /// A dry run has no cluster that would reject the key.
+    #[test]
+    fn a_reserved_key_is_malformed() {
+        let key = locks::whole_range().start.to_vec();
+        assert!(KeyValueRecord::checked(key, Vec::new(), 0).unwrap_err().to_string().contains("reserves"));
     }
 }
