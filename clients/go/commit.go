@@ -94,8 +94,8 @@ func (c *Client) Begin(ctx context.Context) (*Tx, error) {
 
 // Commit validates the reads of a transaction from [Client.Begin], applies its writes, and ends it.
 //
-// It fails with [ErrAborted] if a read has changed, and the caller can begin again. After other conflicts, it repeats the
-// commit until the time limit. Its other errors are those of [Client.Transact], and [ErrInvalid] after the end.
+// It fails with [ErrAborted] if a read has changed, and the caller can begin again. After other conflicts, it repeats
+// the commit until the time limit. Its other errors are those of [Client.Transact], and [ErrInvalid] after the end.
 func (tx *Tx) Commit(ctx context.Context) error {
 	if err := tx.close(); err != nil {
 		return err

@@ -276,7 +276,8 @@ func (tx *Tx) scan(ctx context.Context, keyspace string, keys Range) ([]*pb.Rang
 		needed := 0
 		if keys.Limit > 0 {
 			isKept := func(state *keyState) bool { return !state.isDeleted() }
-			needed = min(keys.Limit, math.MaxInt32/2) - len(rows) + len(slices.DeleteFunc(tx.knownKeys(scan, scan.unread), isKept))
+			deletes := slices.DeleteFunc(tx.knownKeys(scan, scan.unread), isKept)
+			needed = min(keys.Limit, math.MaxInt32/2) - len(rows) + len(deletes)
 		}
 		if err := tx.readPart(ctx, scan, needed); err != nil {
 			return nil, err

@@ -6,21 +6,16 @@ import { checkOptions, NO_OPTIONS } from './arguments.js';
 import { AwaitedReads } from './awaited-reads.js';
 import { type CallOptions, type Core, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
-import {
-  ConditionFailedError,
-  InvalidError,
-  reasonOf,
-  TransactionAbortedError,
-  UnknownOutcomeError,
-} from './errors.js';
+import { InvalidError, reasonOf, TransactionAbortedError, UnknownOutcomeError } from './errors.js';
 import { History } from './history.js';
-import { copyKey, type Key, showKey, toBinary } from './keys.js';
+import { copyKey, type Key, toBinary } from './keys.js';
 import type { Keyspace } from './keyspace.js';
 import { Lock } from './lease.js';
 import * as option from './options.js';
 import { lockingReader, Reader } from './reader.js';
 import type { Requests } from './requests.js';
 import { contains, fromBinary, RangeScan, ScannedRows, type Span } from './scanned.js';
+import { combineSteps, dependsOnStored, isDeleted, isIncrement, type KeyState, overlay, type Step } from './steps.js';
 import { encodeValue, type Input, Row, Written } from './values.js';
 import * as wire from './wire.js';
 import { hasCode, v1 } from './wire.js';
@@ -53,70 +48,9 @@ export interface RangeOptions extends option.ReadRange {
 
 const RANGE = { ...check.READ_RANGE, limit: check.count, reverse: check.flag };
 
-/** A buffered write. An increment has `by`, a put has `value`, and a delete has neither. */
-type Step = { by?: bigint; atLeast?: bigint; value?: Buffer; ttlMs?: number; keepExpiry?: boolean };
-/** What a transaction knows about one key. */
-type KeyState = { keyspace: string; key: Buffer; observed?: v1.Observed; steps: Step[] };
-
-const isIncrement = (step: Step) => step.by !== undefined;
-const isDelete = (step: Step) => !step.value && !isIncrement(step);
-const isDeleted = ({ steps }: KeyState) => steps.slice(-1).some(isDelete);
-const dependsOnStored = ({ steps }: KeyState) => !steps[0] || isIncrement(steps[0]);
-
-/** Applies the writes of a key to its stored value, like a group does. */
-function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undefined): Step {
-  let current: Step = { value: stored ? wire.bufferOf(stored.value) : undefined, keepExpiry: true };
-  for (const step of steps) {
-    if (step.by === undefined) {
-      current = step.keepExpiry ? { ...current, value: step.value } : step;
-      continue;
-    }
-
-    const text = `${current.value ?? 0}`;
-    const sum = /^-?\d{1,19}$/.test(text) ? BigInt(text) + step.by : undefined;
-    if (sum === undefined || BigInt.asIntN(64, sum) !== sum) {
-      throw new InvalidError(
-        'NOT_INCREMENTED',
-        `${showKey(key)} is not a counter, or would overflow; nothing was applied`,
-      );
-    }
-    if (step.atLeast !== undefined && sum < step.atLeast) throw new ConditionFailedError(keyspace, key);
-
-    const value = Buffer.from(`${sum}`);
-    current = current.value ? { ...current, value } : { value, ttlMs: step.ttlMs };
-  }
-  return current;
-}
-
-/** The value that the transaction sees. A value that it has written has no version and no expiry yet. */
-function overlay(state: KeyState, stored: v1.Value | undefined): v1.Value | undefined {
-  if (state.steps.length === 0) return stored ?? undefined;
-  const { value } = applySteps(state, stored);
-  return value && new v1.Value({ value });
-}
-
 /** The function can change the bytes of a row. That must affect neither its later reads nor the commit. */
 function copiedRow<V>({ codec }: Keyspace<V>, key: Buffer, stored: v1.Value): Row<V> {
   return new Row(codec, Buffer.from(key), new v1.Value({ ...stored, value: Buffer.from(stored.value) }));
-}
-
-/** Combines the writes of a key, because a commit has one write per key. */
-function combineSteps(state: KeyState): v1.IWrite {
-  const { key, steps, observed } = state;
-  if (!steps.every(isIncrement)) {
-    const { value, ttlMs, keepExpiry } = applySteps(state, observed?.value);
-    return value ? { key, put: { value, ttlMs, keepExpiry } } : { key, delete: {} };
-  }
-
-  // Later increments shift each bound. The highest one then implies all others.
-  let sum = 0n;
-  let bound: bigint | undefined;
-  for (const { by = 0n, atLeast } of steps) {
-    sum += by;
-    if (bound !== undefined) bound += by;
-    if (atLeast !== undefined && atLeast >= (bound ?? atLeast)) bound = atLeast;
-  }
-  return { key, increment: option.incrementToWire(sum, steps[0]!.ttlMs, bound) };
 }
 
 /** Whether a new attempt can commit after this error. The abort of an operator is final. */

@@ -16,6 +16,7 @@ from fulcrum._access import Access
 from fulcrum._codecs import BYTES, Codec, V
 from fulcrum._core import Core, Retries, backoff
 from fulcrum._history import History
+from fulcrum._increments import apply_increment, combine_increments
 from fulcrum._keys import OMITTED, Key, encode_key, encode_keys, shown
 from fulcrum._reader import Place, Reader, running_reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
@@ -237,10 +238,10 @@ class Transaction:
         if earlier is None:
             self._writes[place] = pb.Write(increment=step)
         elif earlier.HasField("increment"):
-            self._writes[place] = pb.Write(increment=_combine_increments(earlier.increment, step))
+            self._writes[place] = pb.Write(increment=combine_increments(earlier.increment, step))
         else:
             base = earlier.put if earlier.HasField("put") else pb.Write.Put(value=b"0", ttl_ms=step.ttl_ms)
-            counter = _apply_increment(place, base.value, step)
+            counter = apply_increment(place, base.value, step)
             self._writes[place] = pb.Write(
                 put={"value": counter, "ttl_ms": base.ttl_ms, "keep_expiry": base.keep_expiry}
             )
@@ -295,7 +296,7 @@ class Transaction:
             return Row(key, (stored,), codec) if stored else None
 
         if write.HasField("increment"):
-            value = _apply_increment(place, stored.value if stored else b"0", write.increment)
+            value = apply_increment(place, stored.value if stored else b"0", write.increment)
         elif write.HasField("put"):
             value = write.put.value
         else:
@@ -468,26 +469,6 @@ class Scope:
 
 def _codec_of(keyspace: Handle[Any] | str) -> Codec[Any]:
     return BYTES if isinstance(keyspace, str) else keyspace.codec
-
-
-def _combine_increments(first: pb.Write.Increment, second: pb.Write.Increment) -> pb.Write.Increment:
-    """Returns one increment with the effect of both. Its bound holds only if both bounds would."""
-    bounds = []
-    if first.HasField("at_least"):
-        bounds.append(first.at_least + second.by)
-    if second.HasField("at_least"):
-        bounds.append(second.at_least)
-    return pb.Write.Increment(by=first.by + second.by, ttl_ms=first.ttl_ms, at_least=max(bounds, default=None))
-
-
-def _apply_increment(place: Place, counter: bytes, increment: pb.Write.Increment) -> bytes:
-    """Applies an increment like a group does."""
-    keyspace, key = place
-    if not counter.removeprefix(b"-").isdigit():
-        raise InvalidError(f"the value of {shown(key)} is not a counter; nothing was applied", code="NOT_INCREMENTED")
-    if increment.HasField("at_least") and int(counter) + increment.by < increment.at_least:
-        raise wire.condition_failed(keyspace, key, 0)
-    return b"%d" % (int(counter) + increment.by)
 
 
 def _may_run_again(error: FulcrumError) -> bool:

@@ -1,4 +1,5 @@
-//! Scans and range deletes in transactions. The client adds the transaction's buffered writes to the rows that the servers return.
+//! Scans and range deletes in transactions. The client adds the transaction's buffered writes to the rows that the
+//! servers return.
 
 use super::answer::TransactionSnapshot;
 use super::attempt::Attempt;
