@@ -115,9 +115,14 @@ impl<'a> CheckedRange<'a> {
         let is_wide = |range: &KeyRange| self.keyspace.slot_of_range(range).is_none();
         let both = KeyRange::new(self.range.start.clone(), next.range.end.clone());
         let is_next = !self.range.end.is_empty() && self.range.end == next.range.start;
-        is_next
-            && self.keyspace.id == next.keyspace.id
-            && is_wide(&both) == (is_wide(&self.range) || is_wide(&next.range))
+        if !is_next || self.keyspace.id != next.keyspace.id {
+            return false;
+        }
+        if is_wide(&both) {
+            return is_wide(&self.range) || is_wide(&next.range);
+        }
+        // An empty range at the end of a partition key can belong to another group.
+        self.groups.keys().eq(next.groups.keys())
     }
 
     fn extend(&mut self, next: Self) {

@@ -121,6 +121,19 @@ fn adjacent_partition_keys_keep_their_own_groups() {
 }
 
 #[test]
+fn an_empty_range_after_a_partition_key_leaves_its_check_unchanged() {
+    let map = map(8);
+    let keys = keys(20);
+    for key in &keys {
+        let range = KeyRange::key(key.as_bytes());
+        let empty = KeyRange::new(range.end.clone(), range.end.clone());
+        let reads = [&range, &empty].map(|range| read(keyspace(&map), range, 1, &keys));
+        let checks = checks_of(plan(&map, request(reads)).unwrap());
+        assert!(checks.iter().any(|check| check.range == range && check.digest.rows == 1), "{key}");
+    }
+}
+
+#[test]
 fn an_error_above_a_limit_names_a_snapshot_or_the_plain_range_delete() {
     let map = map(2);
     let keys = keys(10_001);
