@@ -41,8 +41,8 @@ pub enum LimitError {
     BatchTooLarge(usize),
     /// The transaction has too many ranges.
     #[error(
-        "the transaction has {0} ranges, the limit is {MAX_TRANSACTION_RANGES}; nothing was applied; split it, or read \
-         the ranges from a snapshot"
+        "the transaction has at least {0} ranges, the limit is {MAX_TRANSACTION_RANGES}; nothing was applied; \
+         split it, or read the ranges from a snapshot"
     )]
     TooManyRanges(usize),
     /// The ranges of a transaction have too many rows.

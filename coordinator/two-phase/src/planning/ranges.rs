@@ -75,16 +75,13 @@ struct CheckedRange<'a> {
     groups: BTreeMap<GroupId, GroupRows>,
 }
 
+fn malformed(why: &dyn std::fmt::Display) -> RequestError {
+    invalid(format!("cannot decode a range check ({why}); nothing was applied; send it as the read returned it"))
+}
+
 impl<'a> CheckedRange<'a> {
-    /// The client can have forged the token, so it must pass the checks of a range read again.
-    fn decode(keyspace: &'a Keyspace, encoded: &[u8]) -> Result<Self, RequestError> {
-        let malformed = |why: &dyn std::fmt::Display| {
-            invalid(format!(
-                "cannot decode a range check ({why}); nothing was applied; send it as the read returned it"
-            ))
-        };
-        let RangeToken { range, since, digests } = codec::decode_versioned(encoded).map_err(|why| malformed(&why))?;
-        validate_range(&range)?;
+    fn new(keyspace: &'a Keyspace, token: RangeToken) -> Result<Self, RequestError> {
+        let RangeToken { range, since, digests } = token;
 
         // A group without rows takes part too. A child continues the versions of the ancestor that was read.
         let mut groups = BTreeMap::new();
@@ -139,28 +136,38 @@ impl<'a> CheckedRange<'a> {
 /// Collects the ranges of a commit. A range that was read again, or page by page, becomes one check in each group.
 #[derive(Default)]
 pub(super) struct CheckedRanges<'a> {
-    by_bounds: BTreeMap<(KeyspaceId, Bytes, Bytes), CheckedRange<'a>>,
+    /// The tokens wait undivided. A forged one of a few bytes would otherwise take memory for every group.
+    by_bounds: BTreeMap<(KeyspaceId, Bytes, Bytes), (&'a Keyspace, Vec<RangeToken>)>,
 }
 
 impl<'a> CheckedRanges<'a> {
-    /// Adds the [`RangeRows::check`] of a read.
+    /// Adds the [`RangeRows::check`] of a read. The client can have forged it, so it must pass the checks of a range
+    /// read again.
     pub(super) fn add(&mut self, keyspace: &'a Keyspace, encoded: &[u8]) -> Result<(), RequestError> {
-        let read = CheckedRange::decode(keyspace, encoded)?;
-        let KeyRange { start, end } = read.range.clone();
-        self.by_bounds.entry((keyspace.id, start, end)).and_modify(|first| first.repeat(&read)).or_insert(read);
+        let token: RangeToken = codec::decode_versioned(encoded).map_err(|why| malformed(&why))?;
+        validate_range(&token.range)?;
+        let KeyRange { start, end } = token.range.clone();
+        let (_, tokens) = self.by_bounds.entry((keyspace.id, start, end)).or_insert((keyspace, Vec::new()));
+        tokens.push(token);
         Ok(())
     }
 
     /// Returns the checks with their groups.
-    pub(super) fn into_checks(self) -> Result<Vec<(Participant, RangeCheck)>, LimitError> {
+    pub(super) fn into_checks(self) -> Result<Vec<(Participant, RangeCheck)>, RequestError> {
         let mut ranges: Vec<CheckedRange<'_>> = Vec::new();
-        for next in self.by_bounds.into_values() {
+        for (keyspace, mut tokens) in self.by_bounds.into_values() {
+            let Some(token) = tokens.pop() else { continue };
+            let mut next = CheckedRange::new(keyspace, token)?;
+            for again in tokens {
+                next.repeat(&CheckedRange::new(keyspace, again)?);
+            }
+
             match ranges.last_mut() {
                 Some(last) if last.adjoins(&next) => last.extend(next),
                 _ => ranges.push(next),
             }
+            validate_range_count(ranges.len())?;
         }
-        validate_range_count(ranges.len())?;
 
         let mut checks = Vec::new();
         for CheckedRange { keyspace, range, groups } in ranges {

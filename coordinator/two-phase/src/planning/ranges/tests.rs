@@ -159,3 +159,14 @@ fn a_forged_slot_is_rejected() {
     let token = codec::encode_versioned(&RangeToken { digests, ..RangeToken::default() });
     assert!(plan(&map, request([token])).unwrap_err().to_string().contains("cannot decode a range check"));
 }
+
+#[test]
+fn a_commit_divides_no_range_after_the_first_one_above_the_limit() {
+    let map = map(2);
+    let token = |key: &String| {
+        let range = KeyRange::prefix(format!("{key}/").as_bytes());
+        codec::encode_versioned(&RangeToken { range, ..RangeToken::default() })
+    };
+    let error = plan(&map, request(keys(4_096).iter().map(token))).unwrap_err().to_string();
+    assert!(error.contains("at least 17 ranges"), "{error}");
+}
