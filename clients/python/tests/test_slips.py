@@ -88,6 +88,15 @@ def test_a_plain_write_that_invalidates_its_transaction_is_named(fulcrum_db: Any
         fulcrum_db.transact(edit)
 
 
+def test_the_function_of_a_transaction_can_take_a_lock(fulcrum_db: Any, fulcrum_keyspace: Any) -> None:
+    def edit(t: Any) -> None:
+        with fulcrum_keyspace.lock("key"):
+            t.put(fulcrum_keyspace, "key", "")
+
+    fulcrum_db.transact(edit)
+    assert fulcrum_keyspace.locks() == []
+
+
 def test_a_lock_has_no_keys_that_its_release_would_delete(fulcrum_keyspace: Any) -> None:
     with fulcrum_keyspace.lock("job") as lock, pytest.raises(TypeError, match="`put` of the keyspace"):
         lock.put("report", "")

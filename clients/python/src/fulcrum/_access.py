@@ -362,7 +362,8 @@ class Access:
         sequence = client_id.begin_write(request.idempotency)
         try:
             response = await self.core.call(method, request, retries)
-            if reader := running_reader.get():
+            reader = running_reader.get()
+            if reader and not isinstance(request, kv.WriteLockRequest):
                 for write in request.writes if isinstance(request, kv.BatchWriteRequest) else [request]:
                     reader.observe_plain_write(self.core, self.name, write.key)
             return response, retries
