@@ -168,7 +168,7 @@ mod tests {
                 let entry = [&key[..], b"{x}:y"].concat();
                 let queue = queue_range(&key);
                 assert!(queue.contains(&entry) && !queue.contains(&key) && !is_hidden(&entry, &queue));
-                assert_eq!(validate_range(&queue, partitioning), Err(LimitError::ReservedKey));
+                assert_eq!(validate_range(&queue), Err(LimitError::ReservedKey));
                 assert!(!is_hidden(name, &KeyRange::default()));
 
                 for stored in [&key[..], &entry] {
