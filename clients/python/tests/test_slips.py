@@ -68,10 +68,14 @@ async def test_a_forgotten_await_is_noticed(runner: Any, fulcrum_router: str, fu
                 t.delete(keys, "kept")
                 unawaited.append(read)
 
+        async def clear(t: Any) -> None:
+            unawaited.append(t.delete_range(keys, "kept"))
+
         unawaited: list[Any] = []
-        with pytest.raises(InvalidError, match="was not awaited"):
-            await db.transact(clean)
-        unawaited[0].close()
+        for slip in clean, clear:
+            with pytest.raises(InvalidError, match="was not awaited"):
+                await db.transact(slip)
+            unawaited.pop().close()
         assert await keys.get("kept")
 
         with pytest.warns(RuntimeWarning, match="never taken"):

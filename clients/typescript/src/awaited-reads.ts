@@ -33,6 +33,6 @@ export class AwaitedReads {
   /** Throws if a read is still running, or was never awaited. */
   checkAwaited(): void {
     if (this.outstanding.size === 0) return;
-    throw invalid('a read of the transaction was not awaited; nothing was applied; await every read, also in loops');
+    throw invalid('a read or range delete was not awaited; nothing was applied; await each of them, also in loops');
   }
 }

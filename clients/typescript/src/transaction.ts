@@ -158,6 +158,7 @@ export class Transaction {
   /** Inner calls that are running, or have failed after a write. A commit would apply a part of them. */
   private incompleteCalls = 0;
   private readonly reads = new AwaitedReads();
+  private deletesRange = false;
   private hasEnded = false;
   /** The result of a commit on one group. */
   private result?: { version?: v1.Value['version']; receipt?: v1.Receipt };
@@ -239,6 +240,7 @@ export class Transaction {
    * the transaction's limit of 1,024 keys.
    */
   deleteRange<V>(keyspace: Keyspace<V>, range: option.KeyRange): Promise<number> {
+    this.deletesRange = true;
     return this.reads.track(this.deleteRows(keyspace, range));
   }
 
@@ -268,6 +270,8 @@ export class Transaction {
       const part = scan.unread;
       if (!part) return deleted;
       scan.add(part, KEYS_MAX + 1, await this.readPart(scan, part, KEYS_MAX + 1));
+      // The attempt has failed for a forgotten `await`. A rejection without a handler would also end the process.
+      if (this.hasEnded) return deleted;
     }
   }
 
@@ -361,7 +365,7 @@ export class Transaction {
       if (this.incompleteCalls > 0) {
         throw wire.invalid('an inner transaction is still running, or failed after a write; await it without a catch');
       }
-      if (this.written.size > 0) this.reads.checkAwaited();
+      if (this.written.size > 0 || this.deletesRange) this.reads.checkAwaited();
 
       // The client checks the bounds and expiries of increments that a put or delete has replaced.
       await this.observe(

@@ -89,6 +89,8 @@ describe('a transaction', () => {
       });
       await assert.rejects(call, /was not awaited/);
     }
+    const clear = db.transact((t) => void t.deleteRange(plain, { prefix: 'unawaited' }));
+    await assert.rejects(clear, /was not awaited/);
     assert.deepEqual(await stored('unawaited'), ['kept']);
   });
 

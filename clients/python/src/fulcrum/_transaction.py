@@ -19,7 +19,7 @@ from fulcrum._history import History
 from fulcrum._keys import OMITTED, Key, encode_key, encode_keys, shown
 from fulcrum._reader import Place, Reader, running_reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
-from fulcrum._runtime import Pending, now
+from fulcrum._runtime import Pending, deferred, now
 from fulcrum._scanned import RangeScan, ScannedRows, Span, contains
 from fulcrum._session import Session
 from fulcrum._wire import Condition, Data, Seconds
@@ -98,6 +98,7 @@ class Transaction:
         # Inner calls that are running, or have failed after a write. A commit would apply a part of them.
         self._incomplete_calls = 0
         self._begun_reads: list[Pending[Any]] = []
+        self._deletes_range = False
 
     @_tracked
     async def get(self, keyspace: Handle[V] | str, key: Key) -> Row[V] | None:
@@ -147,9 +148,9 @@ class Transaction:
             await self._read_part(scan, scan.unread, limit - len(rows) + deletes if limit else 0)
 
     @_tracked
-    async def delete_range(
+    def delete_range(
         self, keyspace: Handle[Any] | str, prefix: Key = OMITTED, *, start: Key = OMITTED, end: Key = OMITTED
-    ) -> int:
+    ) -> Pending[int]:
         """Deletes the keys of a range at the commit, and returns their number. The range is then empty.
 
         It reads the keys like `scan`, and raises its errors. It also raises `InvalidError` without a prefix or bound,
@@ -162,11 +163,14 @@ class Transaction:
             raise InvalidError(
                 "the range has no prefix or bound, or an empty one; nothing was deleted; limit the range"
             )
-        scan = RangeScan(self._scanned[name], txn.RangeRead(keyspace=name, keys_only=True, **bounds))
-        return await self._read(self._delete_rows(name, scan))
+        read = txn.RangeRead(keyspace=name, keys_only=True, **bounds)
+        self._deletes_range = True
+        return deferred("Transaction.delete_range", lambda: self._read(self._delete_rows(read)))
 
-    async def _delete_rows(self, name: str, scan: RangeScan) -> int:
+    async def _delete_rows(self, read: txn.RangeRead) -> int:
         """The rows have no values, so each delete must hide its row before another scan can see it."""
+        name, _ = self._place(read.keyspace, b"")
+        scan = RangeScan(self._scanned[name], read)
         deleted = 0
         while True:
             for key in sorted(self._known_keys(name, scan.span)):
@@ -347,8 +351,9 @@ class Transaction:
             if self._incomplete_calls:
                 reason = "an inner transaction is still running, or failed after a write; nothing was applied"
                 raise InvalidError(f"{reason}; wait for it, and do not catch its exception")
-            if self._writes and any(inspect.getcoroutinestate(read) != "CORO_CLOSED" for read in self._begun_reads):
-                raise InvalidError("a read of the transaction was not awaited; nothing was applied; await every read")
+            has_writes = self._writes or self._deletes_range
+            if has_writes and any(inspect.getcoroutinestate(read) != "CORO_CLOSED" for read in self._begun_reads):
+                raise InvalidError("a read or range delete was not awaited; nothing was applied; await each of them")
         except Exception:
             # Reads from different moments may have caused the exception. The function then runs again.
             self._writes.clear()
