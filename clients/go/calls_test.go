@@ -40,6 +40,7 @@ func TestMisuseFailsBeforeAnythingIsSent(t *testing.T) {
 		"Range.Limit":        errOf(keys.Count(ctx, fulcrum.Range{Limit: -1})),
 		"either":             errOf(keys.Watch(ctx, fulcrum.WatchOptions{Key: "k", Prefix: "k"})),
 		"no resume token":    errOf(keys.Watch(ctx, fulcrum.WatchOptions{All: true, ResumeToken: "!"})),
+		"Watch.ResumeToken":  errOf(keys.Watch(ctx, fulcrum.WatchOptions{All: true, ResumeToken: "EggIARIECAEQBQ"})),
 		"no session token":   errOf(keys.WithSession("eAE")),
 		"use 5s to":          errOf(keys.Lock(ctx, "k", fulcrum.TTL(time.Second))),
 		"HOST:PORT":          errOf(fulcrum.New(fulcrum.Config{Routers: []string{"localhost"}})),

@@ -103,7 +103,7 @@ func (k *Keyspace[V]) Watch(ctx context.Context, options WatchOptions) (*Watch[V
 	}
 	if options.ResumeToken != "" {
 		request.From = &pb.WatchToken{}
-		if !parseToken(options.ResumeToken, proto.UnmarshalOptions{}, request.From) {
+		if !parseToken(options.ResumeToken, proto.UnmarshalOptions{}, request.From) || !hasPositions(request.From) {
 			return nil, invalid("the text is no resume token; pass the result of Watch.ResumeToken")
 		}
 	} else if options.After != nil {
@@ -138,6 +138,16 @@ func (w *Watch[V]) Close() { w.cancel(errWatchClosed) }
 // ResumeToken returns the position after the events so far. A watch that resumes during the current values can repeat
 // some of them.
 func (w *Watch[V]) ResumeToken() string { return formatToken(w.request.From) }
+
+// hasPositions tells a watch token from a session token, which can be parsed as one.
+func hasPositions(token *pb.WatchToken) bool {
+	for _, group := range token.Groups {
+		if group.GetPosition() == nil {
+			return false
+		}
+	}
+	return true
+}
 
 // Events yields the events. After a break, another loop continues with the next event.
 //

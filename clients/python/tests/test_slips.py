@@ -30,6 +30,12 @@ def test_a_transaction_continues_after_a_key(fulcrum_db: Any, fulcrum_keyspace: 
     assert [row.parts[2] for row in rows] == [1, 0]
 
 
+def test_a_session_token_does_not_resume_a_watch(fulcrum_keyspace: Any) -> None:
+    fulcrum_keyspace.put("key", "")
+    with pytest.raises(InvalidError, match="`resume_token` of a watch"):
+        fulcrum_keyspace.watch(resume_token=fulcrum_keyspace.session_token())
+
+
 def test_buffers_that_can_change_are_rejected(fulcrum_keyspace: Any) -> None:
     for buffer in bytearray(b"k"), memoryview(b"k"):
         for key, value in (buffer, b""), ((buffer,), b""), (b"k", buffer):

@@ -114,6 +114,10 @@ export class Watch<V = Buffer, Progress extends boolean = false>
     const prefix = options.prefix === undefined ? undefined : copyKey(options.prefix);
     const { includeCurrent, resumeToken, timeoutMs = 60_000, signal } = options;
     const from = resumeToken ? decodeToken('watch token', resumeToken, v1.WatchToken) : undefined;
+    // A session token can be decoded too, but its groups then have no position.
+    if (from && Object.values(from.groups).some(({ position }) => !position)) {
+      throw invalid('the text is not a watch token; nothing was sent; use the resumeToken of a watch');
+    }
     const start = from ? { from } : { includeCurrent, afterSnapshot: options.after?.token };
     this.request = { keyspace, key, prefix, untilSnapshot: options.until?.token, ...start };
 

@@ -30,6 +30,13 @@ describe('a range', () => {
   });
 });
 
+describe('a watch', () => {
+  it('rejects a session token', async () => {
+    await plain.put('session-token', '');
+    assert.throws(() => plain.watch({ resumeToken: plain.sessionToken() }), /not a watch token/);
+  });
+});
+
 describe('a caller can reuse', () => {
   it('the buffers of keys and values', async () => {
     const key = Buffer.from('reuse/x');

@@ -38,7 +38,10 @@ class Watch(Generic[V]):
         if resume_token:
             if not isinstance(resume_token, str):
                 raise TypeError(f"`resume_token` must be a str, not {type(resume_token).__name__}")
-            if not parse_token(resume_token, self._token) or not self._token.groups:
+            is_parsed = parse_token(resume_token, self._token)
+            # A session token can be parsed too, but its groups then have no position.
+            has_positions = [group.HasField("position") for group in self._token.groups.values()]
+            if not (is_parsed and has_positions and all(has_positions)):
                 raise InvalidError("the resume token is malformed; use the `resume_token` of a watch")
             request.after_snapshot = b""
             request.include_current = False
