@@ -23,6 +23,22 @@ use tokio::time::Instant;
 /// A scan of at most this many rows asks for its first page on the shared stream. That page is usually the only one.
 const SHORT_ROWS: u64 = 256;
 
+/// Removes the keys up to `last_key` from the bounds of a scan. An empty key removes none.
+pub(crate) fn bounds_after(
+    prefix: &[u8],
+    bounds: KeyRange,
+    last_key: &[u8],
+    direction: Direction,
+) -> Result<KeyRange, Error> {
+    if last_key.is_empty() {
+        return Ok(bounds);
+    }
+
+    validate_bounds(prefix, &bounds.start, &bounds.end).map_err(Error::Request)?;
+    validate_within_prefix("last key", last_key, prefix).map_err(Error::Request)?;
+    Ok(bounds.rest(direction, direction.after(last_key)))
+}
+
 /// A range of keys. A prefix with a whole partition key, such as `order/{1001}/`, needs only one group.
 ///
 /// The bounds are whole keys. A request with a bound outside its prefix is `INVALID`.
@@ -237,14 +253,7 @@ impl Scan {
     /// Returns the bounds of the range, without the keys up to `after_key`.
     fn bounds(&self) -> Result<KeyRange, Error> {
         let bounds = KeyRange::new(self.range.start.clone(), self.range.end.clone());
-        if self.after_key.is_empty() {
-            return Ok(bounds);
-        }
-
-        validate_bounds(&self.range.prefix, &bounds.start, &bounds.end).map_err(Error::Request)?;
-        validate_within_prefix("last key", &self.after_key, &self.range.prefix).map_err(Error::Request)?;
-        let direction = Direction::reverse_if(self.reverse);
-        Ok(bounds.rest(direction, direction.after(&self.after_key)))
+        bounds_after(&self.range.prefix, bounds, &self.after_key, Direction::reverse_if(self.reverse))
     }
 
     /// Counts the keys, up to the [`limit`](Scan::limit). The count is not a snapshot. The deadline applies to each

@@ -220,6 +220,9 @@ impl Runner<'_> {
                 if let Some(limit) = step["limit"].as_u64() {
                     scan = scan.limit(limit.try_into().unwrap());
                 }
+                if let Some(last_key) = step["after"].as_str() {
+                    scan = scan.after_key(last_key);
+                }
                 return Ok(rows(&if step["reverse"] == true { scan.reverse() } else { scan }.await?));
             }
             "put" => {

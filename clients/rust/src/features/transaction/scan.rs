@@ -5,11 +5,12 @@ use super::attempt::Attempt;
 use super::contents::{AttemptContents, Rows};
 use super::handle::Transaction;
 use super::reader::ReadSet;
-use crate::requests::scan::Range;
+use crate::requests::scan::{Range, bounds_after};
 use crate::values::error::Error;
 use bytes::Bytes;
 use fulcrum_cluster::key::LimitError;
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
+use fulcrum_keys::IntoBytes;
 use fulcrum_types::{Direction, InKeyspace, KeyRange, RangeRead};
 use futures::future::BoxFuture;
 use parking_lot::MutexGuard;
@@ -21,6 +22,8 @@ pub struct TransactionScan<'a> {
     keyspace: String,
     read: RangeRead,
     limit: Option<u32>,
+    /// The key after which the scan begins, or empty.
+    after_key: Bytes,
 }
 
 impl From<Range> for RangeRead {
@@ -56,7 +59,8 @@ impl Transaction {
     /// # Errors
     /// [`Error::Request`] if the range or the result is too large. See [`Transaction::get`] for the other errors.
     pub fn scan(&self, keyspace: &str, range: Range) -> TransactionScan<'_> {
-        TransactionScan { attempt: &self.attempt, keyspace: keyspace.to_owned(), read: range.into(), limit: None }
+        let keyspace = keyspace.to_owned();
+        TransactionScan { attempt: &self.attempt, keyspace, read: range.into(), limit: None, after_key: Bytes::new() }
     }
 
     /// Deletes the keys of a range when the transaction commits, and returns their number. It reads the keys like a
@@ -89,7 +93,7 @@ impl Transaction {
             let limit = if read.limit == 0 { None } else { Some(read.limit) };
             // Later scans need the values of these rows.
             let read = RangeRead { keys_only: false, ..read };
-            let scan = TransactionScan { attempt: &self.attempt, keyspace, read, limit };
+            let scan = TransactionScan { attempt: &self.attempt, keyspace, read, limit, after_key: Bytes::new() };
             snapshot.ranges.push(scan.run().await?);
         }
         Ok(snapshot)
@@ -109,6 +113,12 @@ impl TransactionScan<'_> {
         self
     }
 
+    /// Continues after the last key of an earlier page. See [`Scan::after_key`](crate::Scan::after_key).
+    pub fn after_key(mut self, key: impl IntoBytes) -> Self {
+        self.after_key = key.into_bytes();
+        self
+    }
+
     /// Returns the rows. After an error, the attempt cannot commit.
     async fn run(self) -> Result<Rows, Error> {
         let attempt = self.attempt;
@@ -120,7 +130,10 @@ impl TransactionScan<'_> {
     }
 
     /// Reads the unread parts of the range in its direction, until it has enough rows before the next one.
-    async fn read_rows(self) -> Result<Rows, Error> {
+    async fn read_rows(mut self) -> Result<Rows, Error> {
+        let within = self.read.within.clone();
+        self.read.within = bounds_after(&self.read.prefix, within, &self.after_key, self.read.direction)?;
+
         let wanted = self.limit.map_or(usize::MAX, |limit| limit as usize);
         let range = self.read.range();
         let direction = self.read.direction;

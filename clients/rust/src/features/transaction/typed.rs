@@ -107,7 +107,7 @@ impl<'a, C: Codec> TypedTransaction<'a, C> {
 }
 
 impl<C: Codec> Typed<TransactionScan<'_>, C> {
-    forward!(request: TransactionScan, limit(rows: u32), reverse());
+    forward!(request: TransactionScan, limit(rows: u32), reverse(), after_key(key: impl IntoBytes));
 }
 
 impl<'a, C: Codec> IntoFuture for Typed<TransactionScan<'a>, C> {
