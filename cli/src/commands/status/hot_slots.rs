@@ -4,6 +4,7 @@ use crate::key::{key_fields, show_key};
 use crate::render::{Paint, Table, bytes, count};
 use fulcrum_client::v1::status_response::HotKey;
 use fulcrum_client::{ClusterStatus, v1};
+use fulcrum_cluster::locks::is_lock_key;
 use fulcrum_console::{HOT_REQUESTS, HOT_SHARE};
 use fulcrum_types::{GroupId, Rate, Slot, Traffic};
 use serde_json::{Value, json};
@@ -49,7 +50,7 @@ pub(super) fn key_table(status: &ClusterStatus) -> Table {
         let mut cells =
             vec![format!("{} in {group}", slot.0), name.to_owned(), count(rate.requests), bytes(rate.bytes)];
         if let Some(hot) = hottest_key(status, name, slot) {
-            cells.push(show_key(&hot.key) + if hot.is_truncated { "…" } else { "" });
+            cells.push(show_hot_key(hot));
             cells.push(rough_share(hot.requests_per_second, rate.requests));
         }
         table.row(cells);
@@ -64,6 +65,14 @@ pub(super) fn rough_share(part: u64, whole: u64) -> String {
 
 fn hottest_key<'a>(status: &'a ClusterStatus, keyspace: &str, slot: Slot) -> Option<&'a HotKey> {
     status.hot_keys.iter().find(|hot| hot.keyspace == keyspace && hot.slot == u32::from(slot.0))
+}
+
+/// The key of a lock has only a hash of its name, and no command accepts it.
+fn show_hot_key(hot: &HotKey) -> String {
+    if is_lock_key(&hot.key) {
+        return "a lock".to_owned();
+    }
+    show_key(&hot.key) + if hot.is_truncated { "…" } else { "" }
 }
 
 fn key_json(hot: &HotKey) -> Value {
@@ -100,4 +109,16 @@ fn traffic_of(status: &ClusterStatus, keyspace: &str) -> (Traffic, Vec<GroupId>)
     let busiest = |slot| by_group.iter().max_by_key(|(_, traffic)| traffic.of_slot(slot).bytes);
     let owners = traffic.hot_slots.iter().filter_map(|(slot, _)| Some(busiest(*slot)?.0)).collect();
     (traffic, owners)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_cluster::locks::key_of;
+
+    #[test]
+    fn a_hot_lock_is_not_shown_as_a_key() {
+        let hot = HotKey { key: key_of(b"billing", Default::default()), ..HotKey::default() };
+        assert_eq!(show_hot_key(&hot), "a lock");
+    }
 }
