@@ -88,6 +88,18 @@ async def test_a_forgotten_await_is_noticed(runner: Any, fulcrum_router: str, fu
             keys.lock("job")
 
 
+async def test_a_running_range_delete_loses_no_put(runner: Any, fulcrum_router: str, fulcrum_keyspace: Any) -> None:
+    async def fill(t: Any) -> None:
+        t.put(fulcrum_keyspace.name, "post/new", "")
+
+    async def replace(t: Any) -> None:
+        await asyncio.gather(t.delete_range(fulcrum_keyspace.name, "post/"), fill(t))
+
+    async with fulcrum.aio.connect(fulcrum_router) as db:
+        with pytest.raises(InvalidError, match="await the range delete first"):
+            await db.transact(replace)
+
+
 def test_a_plain_write_that_invalidates_its_transaction_is_named(fulcrum_db: Any, fulcrum_keyspace: Any) -> None:
     def edit(t: Any) -> None:
         t.get(fulcrum_keyspace, "key")

@@ -272,6 +272,12 @@ export class Transaction {
       scan.add(part, KEYS_MAX + 1, await this.readPart(scan, part, KEYS_MAX + 1));
       // The attempt has failed for a forgotten `await`. A rejection without a handler would also end the process.
       if (this.hasEnded) return deleted;
+
+      const put = this.knownKeys(name, scan.span).find((state) => state.steps.length > 0 && !isDeleted(state));
+      if (put) {
+        const reason = `the transaction wrote ${showKey(put.key)} during a range delete that covers it`;
+        throw (this.failure ??= wire.invalid(`${reason}; nothing was applied; await the range delete first`));
+      }
     }
   }
 

@@ -101,6 +101,13 @@ describe('a transaction', () => {
     assert.deepEqual(await stored('unawaited'), ['kept']);
   });
 
+  it('does not lose a put to a range delete that is still running', async () => {
+    const call = db.transact((t) =>
+      Promise.all([t.deleteRange(plain, { prefix: 'replaced/' }), t.put(plain, 'replaced/new', '')]),
+    );
+    await assert.rejects(call, /await the range delete first/);
+  });
+
   it('names a plain write that invalidates its own read', async () => {
     const call = db.transact(async (t) => {
       await t.get(plain, 'self-conflict');

@@ -183,6 +183,11 @@ class Transaction:
                 return deleted
             await self._read_part(scan, scan.unread, KEYS_MAX + 1)
 
+            for key in self._known_keys(name, scan.span):
+                if (name, key) in self._writes and not self._is_deleted((name, key)):
+                    reason = f"the transaction wrote {shown(key)} during a range delete that covers it"
+                    raise InvalidError(f"{reason}; nothing was applied; await the range delete first")
+
     async def _read_part(self, scan: RangeScan, part: Span, limit: int) -> None:
         found = await self._read(self._reader.scan(scan.request(part, limit)))
         self._request.ranges.add(keyspace=scan.read.keyspace, check=found.check)
