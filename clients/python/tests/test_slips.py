@@ -30,6 +30,12 @@ def test_a_transaction_continues_after_a_key(fulcrum_db: Any, fulcrum_keyspace: 
     assert [row.parts[2] for row in rows] == [1, 0]
 
 
+def test_a_session_token_does_not_resume_a_watch(fulcrum_keyspace: Any) -> None:
+    fulcrum_keyspace.put("key", "")
+    with pytest.raises(InvalidError, match="`resume_token` of a watch"):
+        fulcrum_keyspace.watch(resume_token=fulcrum_keyspace.session_token())
+
+
 def test_buffers_that_can_change_are_rejected(fulcrum_keyspace: Any) -> None:
     for buffer in bytearray(b"k"), memoryview(b"k"):
         for key, value in (buffer, b""), ((buffer,), b""), (b"k", buffer):
@@ -68,14 +74,30 @@ async def test_a_forgotten_await_is_noticed(runner: Any, fulcrum_router: str, fu
                 t.delete(keys, "kept")
                 unawaited.append(read)
 
+        async def clear(t: Any) -> None:
+            unawaited.append(t.delete_range(keys, "kept"))
+
         unawaited: list[Any] = []
-        with pytest.raises(InvalidError, match="was not awaited"):
-            await db.transact(clean)
-        unawaited[0].close()
+        for slip in clean, clear:
+            with pytest.raises(InvalidError, match="was not awaited"):
+                await db.transact(slip)
+            unawaited.pop().close()
         assert await keys.get("kept")
 
         with pytest.warns(RuntimeWarning, match="never taken"):
             keys.lock("job")
+
+
+async def test_a_running_range_delete_loses_no_put(runner: Any, fulcrum_router: str, fulcrum_keyspace: Any) -> None:
+    async def fill(t: Any) -> None:
+        t.put(fulcrum_keyspace.name, "post/new", "")
+
+    async def replace(t: Any) -> None:
+        await asyncio.gather(t.delete_range(fulcrum_keyspace.name, "post/"), fill(t))
+
+    async with fulcrum.aio.connect(fulcrum_router) as db:
+        with pytest.raises(InvalidError, match="await the range delete first"):
+            await db.transact(replace)
 
 
 def test_a_plain_write_that_invalidates_its_transaction_is_named(fulcrum_db: Any, fulcrum_keyspace: Any) -> None:
@@ -86,6 +108,15 @@ def test_a_plain_write_that_invalidates_its_transaction_is_named(fulcrum_db: Any
 
     with pytest.raises(InvalidError, match="write through the transaction"):
         fulcrum_db.transact(edit)
+
+
+def test_the_function_of_a_transaction_can_take_a_lock(fulcrum_db: Any, fulcrum_keyspace: Any) -> None:
+    def edit(t: Any) -> None:
+        with fulcrum_keyspace.lock("key"):
+            t.put(fulcrum_keyspace, "key", "")
+
+    fulcrum_db.transact(edit)
+    assert fulcrum_keyspace.locks() == []
 
 
 def test_a_lock_has_no_keys_that_its_release_would_delete(fulcrum_keyspace: Any) -> None:

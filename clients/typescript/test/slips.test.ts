@@ -30,6 +30,13 @@ describe('a range', () => {
   });
 });
 
+describe('a watch', () => {
+  it('rejects a session token', async () => {
+    await plain.put('session-token', '');
+    assert.throws(() => plain.watch({ resumeToken: plain.sessionToken() }), /not a watch token/);
+  });
+});
+
 describe('a caller can reuse', () => {
   it('the buffers of keys and values', async () => {
     const key = Buffer.from('reuse/x');
@@ -89,7 +96,16 @@ describe('a transaction', () => {
       });
       await assert.rejects(call, /was not awaited/);
     }
+    const clear = db.transact((t) => void t.deleteRange(plain, { prefix: 'unawaited' }));
+    await assert.rejects(clear, /was not awaited/);
     assert.deepEqual(await stored('unawaited'), ['kept']);
+  });
+
+  it('does not lose a put to a range delete that is still running', async () => {
+    const call = db.transact((t) =>
+      Promise.all([t.deleteRange(plain, { prefix: 'replaced/' }), t.put(plain, 'replaced/new', '')]),
+    );
+    await assert.rejects(call, /await the range delete first/);
   });
 
   it('names a plain write that invalidates its own read', async () => {
