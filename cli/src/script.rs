@@ -225,7 +225,7 @@ fn parse_scan_options(words: &mut LineWords, encodings: ScriptEncodings) -> Resu
     Ok(options)
 }
 
-/// Parses `[start KEY] [end KEY]`. A variable that is empty by mistake must not select all keys.
+/// Parses `[start KEY] [end KEY]`. A variable that is empty by mistake must not select further keys.
 fn parse_deleted_bounds(
     prefix: &Word,
     words: &mut LineWords,
@@ -238,10 +238,10 @@ fn parse_deleted_bounds(
             "delete-range has no limit or direction: use `start KEY` and `end KEY`",
         ));
     }
-    if prefix.text.is_empty() && start.is_empty() && end.is_empty() {
+    if prefix.text.is_empty() && (start.is_empty() || end.is_empty()) {
         return Err(SyntaxError::at(
             prefix.column,
-            "the prefix is empty: add `start KEY` or `end KEY` to limit the range",
+            "the prefix is empty: add `start KEY` and `end KEY` to limit the range",
         ));
     }
     Ok(KeyRange { start, end })
@@ -462,6 +462,7 @@ mod tests {
             ("increment k a 1 ttl 1s ttl 2s", 1, 24, "each once"),
             ("scan k {a} limit 0", 1, 18, "use 1 to 10000"),
             ("delete-range k ''", 1, 16, "the prefix is empty"),
+            ("delete-range k '' start a", 1, 16, "the prefix is empty"),
             ("delete-range k a limit 1", 1, 16, "no limit or direction"),
             ("scan k {a} reverse reverse", 1, 20, "each once"),
             ("if k a", 1, 7, "`exists`, `absent`"),

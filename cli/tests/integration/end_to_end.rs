@@ -222,7 +222,7 @@ fn transactions(dev: &DevProcess) {
         serde_json::json!([{"keyspace": "orders", "key": "{a}2", "found": true, "value": "y"}])
     );
 
-    let lines = ["put orders z 1", "delete-range orders '' start {a}2", "scan orders '' start y"];
+    let lines = ["put orders z 1", "delete-range orders '' start {a}2 end ~", "scan orders '' start y"];
     let scanned = dev.json(&["txn", "run", "-e", lines[0], "-e", lines[1], "-e", lines[2]]);
     assert_eq!(Vec::from_iter(scanned["reads"].as_array().unwrap().iter().map(|row| &row["key"])), ["z", "{a}1"]);
 

@@ -103,6 +103,13 @@ async fn scans_show_the_writes_of_their_transaction(client: &Client) {
     let snapshot = client.transactions().snapshot_with_ranges([(NAME, "{a}d")], [(NAME, newest)]).await.unwrap();
     assert_eq!(snapshot.ranges[0][0].0, "{a}z");
 
+    // The range delete would remove the put after its read.
+    let error = error_of(client, async |t| {
+        let put = async { t.put(NAME, "{a}y", "new") };
+        tokio::join!(biased; t.delete_range(NAME, all()), put).0
+    });
+    assert!(error.await.contains("wrote into a running range delete"));
+
     // The limit and the deletes together exceed the rows of one page.
     let key = |number: usize| format!("{{m}}{number:04}");
     for numbers in [0..1_000, 1_000..1_100] {

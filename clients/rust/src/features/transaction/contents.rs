@@ -219,6 +219,11 @@ impl AttemptContents {
         self.writes.in_order.len()
     }
 
+    /// Whether a range has a buffered write other than a delete.
+    pub(super) fn has_values_in(&self, keyspace: &str, range: &KeyRange) -> bool {
+        self.writes.keys_in(keyspace, range).iter().any(|key| self.writes.get(key) != Some(&Mutation::Delete))
+    }
+
     /// Counts the buffered deletes in a range.
     pub(super) fn deletes_in(&self, keyspace: &str, range: &KeyRange) -> usize {
         self.writes

@@ -169,6 +169,10 @@ impl TransactionScan<'_> {
         while self.attempt.contents().written_keys() <= MAX_TRANSACTION_KEYS {
             let Some(part) = unread else { return Ok(deleted) };
             let mut contents = self.read_part(&part, MAX_TRANSACTION_KEYS as u32 + 1).await?;
+            if contents.has_values_in(&self.keyspace, &range) {
+                let reason = "the transaction wrote into a running range delete; nothing was applied; await it first";
+                return Err(Error::invalid(reason));
+            }
             deleted += contents.delete_known(&self.keyspace, &range);
             unread = contents.scanned(&self.keyspace).first_unread(&range, Direction::Forward);
         }
