@@ -17,11 +17,11 @@ use crate::render::span;
 use crate::stop_signals::StopSignals;
 use crate::value::Encoding;
 use child::Child;
-use fulcrum_client::{Keyspace, Lock};
+use fulcrum_client::{Error, Keyspace, Lock};
 use std::env;
 use std::future::pending;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// The environment variable with the fencing token.
 const TOKEN_VARIABLE: &str = "FULCRUM_LOCK_TOKEN";
@@ -29,8 +29,6 @@ const TOKEN_VARIABLE: &str = "FULCRUM_LOCK_TOKEN";
 const ENCLOSING_VARIABLE: &str = "FULCRUM_ENCLOSING_LOCKS";
 /// How long the command has to end after this process was signalled. The lock is renewed meanwhile.
 const GRACE: Duration = Duration::from_secs(10);
-/// Time limit for reading the holder after a timeout.
-const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Acquires the lock, runs the command, and releases the lock. Returns the command's exit code.
 pub(crate) async fn run(context: &Context, args: &LockArgs) -> CommandResult {
@@ -68,18 +66,17 @@ async fn acquire(keyspace: &Keyspace, args: &LockArgs) -> Result<Lock, CliError>
         request = request.holder(holder);
     }
     let acquired = match args.wait {
-        None => request.await.map(Some),
+        None => request.await,
         Some(limit) => request.wait_at_most(limit).await,
     };
 
     let what = format!("cannot lock {}", args.key.describe());
-    if let Some(lock) = acquired.or_fail(&what)? {
-        return Ok(lock);
-    }
-
-    let cause = match timeout(HOLDER_TIMEOUT, keyspace.held_lock(name)).await {
-        Ok(Ok(Some(lock))) => format!("{} has held it for {}", lock.holder, span(lock.age)),
-        _ => "it did not become free in time".to_owned(),
+    let cause = match acquired {
+        Err(Error::LockTimeout { holder: Some((holder, age)), .. }) => {
+            format!("{holder} has held it for {}", span(age))
+        }
+        Err(Error::LockTimeout { .. }) => "it did not become free in time".to_owned(),
+        other => return other.or_fail(&what),
     };
     let why = format!("{cause}; the command was not run");
     Err(CliError::new(Exit::LockBusy, "LOCK_BUSY", what, why).remedy("use a longer --wait, or omit it"))

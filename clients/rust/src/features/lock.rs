@@ -27,6 +27,8 @@ use tonic::{Request, Streaming};
 
 /// A shorter wait may end before the router has given the client its turn, although the lock is free.
 const QUEUE_TIME_MIN: Duration = Duration::from_secs(1);
+/// Time limit for reading the holder after a timeout.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An acquired lock. It renews itself like a [`Lease`], and dropping it releases it in the background.
 ///
@@ -86,7 +88,7 @@ impl Lock {
 /// use std::time::Duration;
 ///
 /// let request = shop.lock("billing").ttl(Duration::from_secs(30));
-/// let Some(lock) = request.wait_at_most(Duration::from_secs(2)).await? else { return Ok(()) };
+/// let lock = request.wait_at_most(Duration::from_secs(2)).await?;
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
@@ -124,20 +126,28 @@ impl LockRequest<'_> {
         self.try_acquire(None).await
     }
 
-    /// Waits for the lock. Returns `None` if it was not free within `limit`. [`Keyspace::held_lock`] then names the
-    /// holder. A limit below 1 s begins with [`LockRequest::try_lock`], so even a limit of 0 acquires a free lock. A
-    /// write in flight may outlast the limit.
+    /// Waits for the lock for at most `limit`. A limit below 1 s begins with [`LockRequest::try_lock`], so even a limit
+    /// of 0 acquires a free lock. A write in flight may outlast the limit.
     ///
     /// # Errors
-    /// As for [`LockRequest::send`]. If the limit ends during an outage, the first error of that outage.
-    pub async fn wait_at_most(self, limit: Duration) -> Result<Option<Lock>, Error> {
+    /// [`Error::LockTimeout`] names the holder, whose lookup takes up to 1 s more. If the limit ends during an outage,
+    /// the first error of that outage. Otherwise as for [`LockRequest::send`].
+    pub async fn wait_at_most(self, limit: Duration) -> Result<Lock, Error> {
         let until = self.keyspace.client.inner.until(Some(limit));
         if limit < QUEUE_TIME_MIN
             && let Some(lock) = self.clone().try_lock().await?
         {
-            return Ok(Some(lock));
+            return Ok(lock);
         }
-        self.acquire(Some(until)).await
+        if let Some(lock) = self.acquire(Some(until)).await? {
+            return Ok(lock);
+        }
+
+        let holder = match tokio::time::timeout(HOLDER_TIMEOUT, self.keyspace.held_lock(self.name.clone())).await {
+            Ok(Ok(Some(held))) => Some((held.holder, held.age)),
+            _ => None,
+        };
+        Err(Error::LockTimeout { name: self.name, holder })
     }
 
     /// Waits for the lock. Same as awaiting the request, but without boxing the future.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use fulcrum_api::wire::Malformed;
 use fulcrum_keys::{InvalidTuple, TupleKey};
 use fulcrum_types::{ErrorAction, RequestError};
+use std::time::Duration;
 use thiserror::Error;
 
 /// Why a request failed. [`Error::action`] says what to do.
@@ -69,6 +70,14 @@ pub enum Error {
         /// The routers that were tried, and why they failed.
         reason: String,
     },
+    /// A lock was not free within the limit of [`LockRequest::wait_at_most`](crate::LockRequest::wait_at_most).
+    #[error("the lock {} was not free in time{}; it was not taken; wait longer", show_key(.name), show_holder(.holder.as_ref()))]
+    LockTimeout {
+        /// The name of the lock.
+        name: Bytes,
+        /// The holder, and for how long it has held the lock. `None` if the client has found none.
+        holder: Option<(String, Duration)>,
+    },
     /// The client is configured or used incorrectly.
     #[error("{reason}")]
     Config {
@@ -92,6 +101,10 @@ fn show_key(key: &[u8]) -> String {
     TupleKey::decode(key).map_or_else(|| format!("'{}'", key.escape_ascii()), |tuple| tuple.to_string())
 }
 
+fn show_holder(holder: Option<&(String, Duration)>) -> String {
+    holder.map_or_else(String::new, |(holder, age)| format!(" ({holder} has held it for {age:.1?})"))
+}
+
 impl From<InvalidTuple> for Error {
     fn from(error: InvalidTuple) -> Self {
         Self::invalid(&error.to_string())
@@ -111,7 +124,7 @@ impl Error {
             Error::Request(error) => error.action(),
             Error::Unknown { .. } | Error::UnknownTransaction { .. } => ErrorAction::CheckOutcome,
             Error::GaveUp { .. } => ErrorAction::RestartTransaction,
-            Error::Unreachable { .. } => ErrorAction::Retry,
+            Error::Unreachable { .. } | Error::LockTimeout { .. } => ErrorAction::Retry,
             Error::Config { .. } | Error::Codec { .. } | Error::Conflict(_) => ErrorAction::FixRequest,
             Error::Answer(_) => ErrorAction::Operator,
         }
@@ -124,6 +137,7 @@ impl Error {
             Error::Request(error) | Error::GaveUp { last: error, .. } => error.code(),
             Error::Unknown { .. } | Error::UnknownTransaction { .. } => "UNKNOWN",
             Error::Unreachable { .. } => "UNREACHABLE",
+            Error::LockTimeout { .. } => "LOCK_TIMEOUT",
             Error::Conflict(_) => "CONFLICT",
             Error::Config { .. } => "CONFIG",
             Error::Codec { .. } => "CODEC",
@@ -148,6 +162,7 @@ impl Error {
             Error::Unknown { .. } | Error::UnknownTransaction { .. } | Error::Answer(_) => false,
             Error::GaveUp { .. }
             | Error::Unreachable { .. }
+            | Error::LockTimeout { .. }
             | Error::Config { .. }
             | Error::Codec { .. }
             | Error::Conflict(_) => true,

@@ -25,8 +25,10 @@ async fn the_rust_package_has_types_sessions_and_expiries_and_rejects_misuse() {
     a_session_with_an_unknown_position_reads_from_primaries(&shop).await;
     misuse_writes_nothing(&client, &shop).await;
 
-    let lock = shop.lock("lock").wait_at_most(Duration::ZERO).await.unwrap().expect("a limit of 0 makes one attempt");
-    assert!(shop.lock("lock").wait_at_most(Duration::ZERO).await.unwrap().is_none());
+    let lock =
+        shop.lock("lock").holder("first").wait_at_most(Duration::ZERO).await.expect("a limit of 0 makes one attempt");
+    let timeout = shop.lock("lock").wait_at_most(Duration::ZERO).await.err().unwrap();
+    assert!(timeout.to_string().contains("first has held it for"), "{timeout}");
     assert!(lock.release().await.unwrap());
     batches_split_themselves(&shop).await;
     a_scan_waits_for_a_slow_reader(&shop).await;

@@ -60,7 +60,8 @@ async fn a_free_lock_needs_no_queue(keyspace: &Keyspace, metrics: SocketAddr) {
     assert!(second.token() > token);
     assert_eq!(queue_writes(metrics).await, 0);
 
-    assert!(keyspace.lock("free").wait_at_most(Duration::from_millis(100)).await.unwrap().is_none());
+    let timeout = keyspace.lock("free").wait_at_most(Duration::from_millis(100)).await.err().unwrap();
+    assert_eq!(timeout.code(), "LOCK_TIMEOUT");
     eventually!("the cancelled client has left", metric(metrics, &["fulcrum_router_lock_waiters"]).await == 0);
     drop(second);
     eventually!("a dropped lock is released", keyspace.held_lock("free").await.unwrap().is_none());

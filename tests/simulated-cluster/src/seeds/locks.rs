@@ -42,7 +42,7 @@ async fn take_turns(workload: &Workload, zone: Zone, holders: &Mutex<Holders>) {
         sleep(ms(100)).await;
         // The default holder has the process id, whose length would change the run.
         let request = keyspace.lock("lock").holder("contender").ttl(ms(5_000));
-        let Ok(Some(lock)) = request.wait_at_most(ms(2_000)).await else { continue };
+        let Ok(lock) = request.wait_at_most(ms(2_000)).await else { continue };
         workload.record(format_args!("lock with {:?}", lock.token()));
         holders.lock().add(zone, lock);
 
