@@ -119,7 +119,7 @@ impl<'a> CheckedRange<'a> {
             return is_wide(&self.range) || is_wide(&next.range);
         }
         // An empty range at the end of a partition key can belong to another group.
-        self.groups.keys().eq(next.groups.keys())
+        !is_wide(&self.range) && self.groups.keys().eq(next.groups.keys())
     }
 
     fn extend(&mut self, next: Self) {
