@@ -20,7 +20,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
            its own node is healthy. Replicating each group makes this rare.",
     steps: &[
         "Open the accounts A and B in two groups with 1 replica each",
-        "Kill the node of A, begin a transfer, and kill its coordinator",
+        "Freeze the node of A, begin a transfer, and kill that node and the coordinator",
         "Try to read B for 3 s",
         "Restart the node, and read the balances",
     ],
@@ -45,9 +45,10 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     stage.open_diagram_here();
-    lab.begin(Fault::Kill, home).await;
+    // The coordinator would notice a killed node at once, and send no prepare.
+    lab.begin(Fault::Pause, home).await;
 
-    // Run the transfer until B has voted. It cannot commit, because the home group, which decides, is down.
+    // Run the transfer until B has voted. It cannot commit, because the vote of A is missing.
     let is_vote = |message: &Message| message.kind == Kind::Reply && message.text == "yes";
     tokio::select! {
         arrived = stage.arrival("the vote of the participant", is_vote) => drop(arrived?),
@@ -58,6 +59,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     }
     let prepared = Instant::now();
     lab.kill_coordinator().await;
+    lab.begin(Fault::Kill, home).await;
     stage.mark(participant, "in doubt: B stays locked");
 
     stage.next_step();
