@@ -8,7 +8,7 @@ import { type CallOptions, type Core, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
 import { InvalidError, reasonOf, TransactionAbortedError, UnknownOutcomeError } from './errors.js';
 import { History } from './history.js';
-import { copyKey, type Key, toBinary } from './keys.js';
+import { copyKey, type Key, showKey, toBinary } from './keys.js';
 import type { Keyspace } from './keyspace.js';
 import { Lock } from './lease.js';
 import * as option from './options.js';
