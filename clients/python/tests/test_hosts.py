@@ -32,6 +32,7 @@ def test_calls_work_while_the_process_ends(shared: fulcrum.Keyspace, prefix: str
 
 def test_a_finalizer_on_the_thread_of_the_client_can_call_it(shared: fulcrum.Keyspace, prefix: str) -> None:
     lock = shared.lock(prefix + "lock", ttl=600)
+    shared.put(prefix, b"")
 
     class Garbage:
         def __del__(self) -> None:
