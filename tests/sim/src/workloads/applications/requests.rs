@@ -206,7 +206,9 @@ impl World {
         if let (Some(Fact { key: NAMED_LOCK, .. }), &Condition::VersionIs(token)) = (job.guard, &job.condition) {
             let fence = Fence { name: workload.client_name_of(NAMED_LOCK), token };
             commit.fences.push(in_keyspace(map, NAMED_LOCK, fence));
-        } else if let Some(guard) = job.guard.filter(|_| job.condition != Condition::None) {
+        } else if let Some(guard) = job.guard
+            && job.condition != Condition::None
+        {
             let condition = KeyCondition { key: workload.name_of(guard.key), condition: job.condition.clone() };
             commit.conditions.push(in_keyspace(map, guard.key, condition));
         }
