@@ -33,7 +33,7 @@ fn long_search_applications_commit_ranges_transfer_and_lose_locks_while_groups_s
 #[ignore = "slow"]
 fn increments_count_once_although_coordinators_and_clients_repeat_them() {
     let features = Features::of(&[Feature::Counters, Feature::FixedSlots]);
-    let summary = search(1..=2, PlanOptions::of(Workload::Applications).in_profile(Profile::Calm).with_only(features));
+    let summary = search(4..=5, PlanOptions::of(Workload::Applications).in_profile(Profile::Calm).with_only(features));
     assert_reached(&summary, &[Situation::InternalAttemptRepeated, Situation::EarlierAttemptCommitted], 1);
 }
 

@@ -1,13 +1,15 @@
 //! Checks the history that replicas keep for watches, at the end of a run with [`Feature::History`].
 //!
-//! Each replica serves its whole history, which must equal the changes of the replayed log. Without a limit in bytes,
-//! rebuilt replicas must have copied all that their peers have, and the others must have dropped nothing.
+//! Each replica serves its whole history, which must equal the changes of the replayed log, except those of locks.
+//! Without a limit in bytes, rebuilt replicas must have copied all that their peers have, and the others must have
+//! dropped nothing.
 
 use super::logs::Replay;
 use crate::environment::time::{MS, SEC, Time};
 use crate::plan::features::Feature;
 use crate::run::situations::Situation;
 use crate::world::World;
+use fulcrum_cluster::locks;
 use fulcrum_types::{
     Answer, Change, ChangesQuery, Cursor, GroupId, Index, Level, LogPosition, NodeId, Operation, Query, ReadRequest,
     RequestError, Selection,
@@ -84,7 +86,8 @@ impl World {
 
         let is_replayed = |change: &&Change| change.position.index <= replay.log.last;
         let mut served = served.iter().filter(is_replayed);
-        let logged = replay.changes.iter().filter(is_replayed).filter(|change| change.position.index > kept_after);
+        let is_expected = |change: &&Change| change.position.index > kept_after && !locks::is_lock_key(&change.key);
+        let logged = replay.changes.iter().filter(is_replayed).filter(is_expected);
         for expected in logged.map(Some).chain([None]) {
             let found = served.next();
             if found != expected {
