@@ -221,7 +221,8 @@ async fn a_read(client: &Client, collector: &Collector) -> u128 {
     id
 }
 
-/// Checks the trace of a transaction over two groups. The home group prepares last, and its prepare is the commit.
+/// Checks the trace of a transaction over two groups. The coordinator has measured no round yet, so both prepare at
+/// once.
 async fn a_transaction(client: &Client, collector: &Collector) -> u128 {
     let commit = client.commit().put("orders", "t", "1").put("stock", "t", "1");
     let (id, done) = in_a_trace(commit.into_future()).await;
@@ -229,40 +230,32 @@ async fn a_transaction(client: &Client, collector: &Collector) -> u128 {
     let call = "fulcrum.v1.Transactions/Commit";
     eventually!("every process has exported its spans", {
         let spans = collector.trace(id);
-        // The trace may also contain the replication of the home group's `Forget` command. Therefore look only at the
-        // `prepare`, `commit` and `resolve` steps.
-        let on_backups = |step| {
-            let steps = all(&spans, NODE, step);
-            steps.iter().any(|write| appends(&spans, write).len() == 2)
+        // The trace may also contain the replication of a `Forget` command. Therefore look only at these steps.
+        let has_ended = |step| {
+            let on_backups = all(&spans, NODE, step).into_iter().filter(|write| appends(&spans, write).len() == 2);
+            on_backups.count() == 2 && all(&spans, ROUTER, step).len() == 2
         };
-        let last_spans = [("test", "test"), (ROUTER, call), (ROUTER, "resolve")];
-        ["prepare", "commit", "resolve"].into_iter().all(on_backups)
+        let last_spans = [("test", "test"), (ROUTER, call), (ROUTER, "commit")];
+        ["prepare", "resolve"].into_iter().all(has_ended)
             && last_spans.into_iter().all(|(service, name)| !all(&spans, service, name).is_empty())
     });
+
     let spans = collector.trace(id);
-    let commits = all(&spans, ROUTER, "commit");
-    let served = one(&spans, ROUTER, call);
-    // The router has two spans named `commit`: the coordinator's own span, and its child for the call to the home
-    // group. Find the coordinator's span.
-    let commit = commits.iter().find(|span| span.is_child_of(served)).unwrap();
-    chain(&[one(&spans, "test", "test"), one(&spans, "test", call), served, commit]);
+    let commit = one(&spans, ROUTER, "commit");
+    chain(&[one(&spans, "test", "test"), one(&spans, "test", call), one(&spans, ROUTER, call), commit]);
     assert_eq!(commit.attribute("fulcrum.participants").as_deref(), Some("2"));
-    let mut groups = Vec::new();
-    for step in ["prepare", "commit"] {
-        let asked = all(&spans, ROUTER, step).into_iter();
-        let asked = asked.filter(|span| span.is_child_of(commit)).collect::<Vec<_>>();
-        assert_eq!(asked.len(), 1, "{step}");
-        chain(&[commit, asked[0]]);
-        let served = one(&spans, NODE, step);
-        written(&spans, asked[0], served);
-        groups.push(served.attribute("fulcrum.group"));
+    for step in ["prepare", "resolve"] {
+        let mut groups = Vec::new();
+        for asked in all(&spans, ROUTER, step) {
+            assert!(asked.is_child_of(commit), "{step}");
+            // The coordinator resolves the transaction after it responds.
+            assert!(step == "resolve" || asked.is_within(commit));
+            let served = all(&spans, NODE, step).into_iter().find(|span| span.is_child_of(asked)).unwrap();
+            written(&spans, asked, served);
+            groups.push(served.attribute("fulcrum.group"));
+        }
+        assert_ne!(groups[0], groups[1], "{step}");
     }
-    assert_ne!(groups[0], groups[1]);
-    // The coordinator resolves the transaction after it responds. The `resolve` span is therefore a child of the
-    // `commit` span, but ends later.
-    let resolve = one(&spans, ROUTER, "resolve");
-    assert!(resolve.is_child_of(commit));
-    written(&spans, resolve, one(&spans, NODE, "resolve"));
     id
 }
 

@@ -262,7 +262,9 @@ fn is_the_same_answer(first: &ApplyOutcome, again: &ApplyOutcome) -> bool {
             *error == ApplyRejection::OutcomeExpired
         }
         (
-            O::Transaction(A::State(TransactionState::Decided(Decision::Aborted(_)))),
+            O::Transaction(A::State(
+                TransactionState::Decided(Decision::Aborted(_)) | TransactionState::Resolved { .. },
+            )),
             O::Transaction(A::State(TransactionState::Expired)),
         ) => true,
         (O::Blocked { .. }, O::Blocked { .. }) => true,
