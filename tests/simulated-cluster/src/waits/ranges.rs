@@ -12,6 +12,8 @@ const NAME: &str = "shop";
 const ROWS: usize = 100;
 /// The bound for a scan of 100 rows in 8 groups and one put, from zone a in `sync`.
 const SCAN_AND_PUT_FROM_A: Duration = ms(180);
+/// A coordinator sends each group at most one batch of `Forget`s in this time.
+const FORGET_EVERY: Duration = ms(250);
 
 /// Starts a cluster across regions, and returns a client in zone a. The keyspace has 100 rows.
 async fn start(groups: u32) -> (Site, Client) {
@@ -69,12 +71,16 @@ async fn a_range_costs_two_entries_per_group_and_none_without_writes() {
     }
     assert_eq!(entries(&site).await, before);
 
+    let began = elapsed();
     for number in 0..COMMITS {
         scan(&client, Some(&format!("{{total}}{number}"))).await.unwrap();
     }
+    let forgets = (elapsed() - began).div_duration_f64(FORGET_EVERY).ceil() as u64;
+    assert!(forgets < COMMITS, "the bound must tell two entries from three");
+
     let added = Vec::from_iter(entries(&site).await.iter().zip(before).map(|(now, before)| now - before));
     println!("entries of each group for {COMMITS} commits: {added:?}");
-    assert!(added.iter().all(|entries| (COMMITS..=2 * COMMITS).contains(entries)), "{added:?}");
+    assert!(added.iter().all(|entries| (COMMITS..=2 * COMMITS + forgets).contains(entries)), "{added:?}");
 }
 
 /// The shared locks of the scanners overlap, so a writer gets its turn only if new ones give way.
