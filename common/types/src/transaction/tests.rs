@@ -1,3 +1,5 @@
+//! Tests of the types of transactions.
+
 use super::*;
 
 #[test]

@@ -1,3 +1,5 @@
+//! Tests of the division of ranges by group.
+
 use super::*;
 use crate::{Plan, plan};
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
