@@ -100,9 +100,23 @@ impl World {
 
     /// Waits until the disks have all writes, because the checkers examine them.
     pub(crate) fn await_syncs(&mut self) {
-        if self.plan.fsync != Fsync::Always {
-            self.run_until(self.now + 3 * SEC);
+        if self.plan.fsync == Fsync::Always {
+            return;
         }
+
+        // A sweep can add an entry at the end of a wait, so the next wait must cover it.
+        for _ in 0..3 {
+            self.run_until(self.now + 2 * SEC);
+            let ends = self.log_ends();
+            self.run_until(self.now + SEC);
+            if self.log_ends() == ends {
+                return;
+            }
+        }
+    }
+
+    fn log_ends(&self) -> Vec<Option<LogPosition>> {
+        self.all_replicas().into_iter().map(|(group, node)| Some(self.status(group, node)?.last)).collect()
     }
 
     fn are_clients_done(&self) -> bool {
