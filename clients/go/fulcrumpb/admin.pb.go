@@ -143,7 +143,10 @@ type KeyspaceOptions struct {
 	// If both limits are 0, only watched groups keep a history, of 36 MiB each.
 	HistoryBytes uint64 `protobuf:"varint,23,opt,name=history_bytes,json=historyBytes,proto3" json:"history_bytes,omitempty"`
 	// Above this size of its keys and values, the keyspace rejects writes that add data. 0 means no limit.
-	MaxBytes      uint64 `protobuf:"varint,24,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	MaxBytes uint64 `protobuf:"varint,24,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	// The zones in which the replicas are kept, separated by commas. `eu-*` stands for all zones with that prefix.
+	// Empty means all zones.
+	Zones         string `protobuf:"bytes,25,opt,name=zones,proto3" json:"zones,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -325,6 +328,13 @@ func (x *KeyspaceOptions) GetMaxBytes() uint64 {
 	return 0
 }
 
+func (x *KeyspaceOptions) GetZones() string {
+	if x != nil {
+		return x.Zones
+	}
+	return ""
+}
+
 // Settings of a new keyspace. Absent fields get their default values.
 type KeyspaceSpec struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -370,7 +380,9 @@ type KeyspaceSpec struct {
 	HistoryMs    *uint64 `protobuf:"varint,22,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
 	HistoryBytes *uint64 `protobuf:"varint,23,opt,name=history_bytes,json=historyBytes,proto3,oneof" json:"history_bytes,omitempty"`
 	// Default: 0, which means no limit. Only a token with `*:admin` can raise or clear it.
-	MaxBytes      *uint64 `protobuf:"varint,24,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
+	MaxBytes *uint64 `protobuf:"varint,24,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
+	// Default: empty, which means all zones. Only a token with `*:admin` can set it.
+	Zones         *string `protobuf:"bytes,25,opt,name=zones,proto3,oneof" json:"zones,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -550,6 +562,13 @@ func (x *KeyspaceSpec) GetMaxBytes() uint64 {
 		return *x.MaxBytes
 	}
 	return 0
+}
+
+func (x *KeyspaceSpec) GetZones() string {
+	if x != nil && x.Zones != nil {
+		return *x.Zones
+	}
+	return ""
 }
 
 type Keyspace struct {
@@ -777,7 +796,7 @@ type AlterKeyspaceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Only `mode`, `replication_factor`, `default_level`, `min_in_sync`, `wait_after_restart`, `primary_zone`,
-	// `max_groups`, `max_bytes`, `history_ms` and `history_bytes` can be set.
+	// `zones`, `max_groups`, `max_bytes`, `history_ms` and `history_bytes` can be set.
 	// If `default_level` or `min_in_sync` is absent and
 	// currently has its default value, it gets the default of the new mode and replication factor. The mode cannot change
 	// to or from `leaderless`.
@@ -5509,7 +5528,7 @@ var File_fulcrum_v1_admin_proto protoreflect.FileDescriptor
 const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16fulcrum/v1/admin.proto\x12\n" +
-	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\"\xb6\x06\n" +
+	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\"\xcc\x06\n" +
 	"\x0fKeyspaceOptions\x12$\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x10.fulcrum.v1.ModeR\x04mode\x12-\n" +
 	"\x12replication_factor\x18\x02 \x01(\rR\x11replicationFactor\x12\x16\n" +
@@ -5535,7 +5554,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"history_ms\x18\x16 \x01(\x04R\thistoryMs\x12#\n" +
 	"\rhistory_bytes\x18\x17 \x01(\x04R\fhistoryBytes\x12\x1b\n" +
-	"\tmax_bytes\x18\x18 \x01(\x04R\bmaxBytes\"\xa4\t\n" +
+	"\tmax_bytes\x18\x18 \x01(\x04R\bmaxBytes\x12\x14\n" +
+	"\x05zones\x18\x19 \x01(\tR\x05zones\"\xc9\t\n" +
 	"\fKeyspaceSpec\x12\x17\n" +
 	"\x04mode\x18\x01 \x01(\tH\x00R\x04mode\x88\x01\x01\x122\n" +
 	"\x12replication_factor\x18\x02 \x01(\rH\x01R\x11replicationFactor\x88\x01\x01\x12\x1b\n" +
@@ -5562,7 +5582,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"history_ms\x18\x16 \x01(\x04H\x12R\thistoryMs\x88\x01\x01\x12(\n" +
 	"\rhistory_bytes\x18\x17 \x01(\x04H\x13R\fhistoryBytes\x88\x01\x01\x12 \n" +
-	"\tmax_bytes\x18\x18 \x01(\x04H\x14R\bmaxBytes\x88\x01\x01B\a\n" +
+	"\tmax_bytes\x18\x18 \x01(\x04H\x14R\bmaxBytes\x88\x01\x01\x12\x19\n" +
+	"\x05zones\x18\x19 \x01(\tH\x15R\x05zones\x88\x01\x01B\a\n" +
 	"\x05_modeB\x15\n" +
 	"\x13_replication_factorB\t\n" +
 	"\a_groupsB\x10\n" +
@@ -5586,7 +5607,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\v_history_msB\x10\n" +
 	"\x0e_history_bytesB\f\n" +
 	"\n" +
-	"_max_bytes\"\xf6\x02\n" +
+	"_max_bytesB\b\n" +
+	"\x06_zones\"\xf6\x02\n" +
 	"\bKeyspace\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x125\n" +

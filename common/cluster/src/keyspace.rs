@@ -16,6 +16,7 @@ mod leaderless;
 mod option_list;
 mod options;
 mod scale;
+mod zones;
 
 pub use alter::Alteration;
 pub(crate) use alter::COPY_INSTEAD;
@@ -23,6 +24,7 @@ pub use options::{
     KeyspaceOption, KeyspaceOptions, KeyspaceSpec, OPTIONS, OptionChange, OptionModes, SpecField, Timing,
 };
 pub use scale::Scaling;
+pub use zones::ZoneList;
 
 use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE, MAX_TXN_OPS};
 use crate::partitioning::{Partitioning, slot_of, slot_of_range};

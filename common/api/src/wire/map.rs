@@ -6,7 +6,7 @@
 use super::leaderless::conflicts;
 use super::types::{fsync, millis, mode};
 use super::{Malformed, v1};
-use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec};
+use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec, ZoneList};
 use fulcrum_types::{Conflicts, Fsync, Level, Mode};
 use std::time::Duration;
 
@@ -50,6 +50,7 @@ wire_values! {
     Conflicts => i32, |conflicts| v1::Conflicts::from(conflicts).into(), conflicts;
     Option<char> => String, String::from_iter, |text| Ok(text.chars().next());
     Option<String> => String, Option::unwrap_or_default, |text| Ok((!text.is_empty()).then_some(text));
+    ZoneList => String, |zones| zones.to_string(), |text| text.parse().map_err(|_| Malformed("zones is invalid".into()));
     Level => Option<v1::Consistency>,
         |level| Some(level.into()),
         |level| level.ok_or_else(|| Malformed::missing("default_level"))?.try_into();

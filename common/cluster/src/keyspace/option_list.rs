@@ -99,6 +99,12 @@ macro_rules! with_keyspace_options {
             wait_after_restart: bool = false, wire wait_after_restart,
             { spec bool, help("BOOL", "false"), modes All, change AtOnce }
 
+            /// Zones in which the replicas are kept, for example eu-a,eu-b,eu-c or 'eu-*'. '' means all zones. A change
+            /// moves the data. Only an administrator of the cluster can set it.
+            zones: ZoneList = ZoneList::default(), wire zones,
+            { spec String, help("ZONES", "all"), modes All, change AtOnce,
+              serde(default, skip_serializing_if = "ZoneList::is_any") }
+
             /// Zone in which the primaries are kept, and to which they return after a failure. '' means any zone.
             primary_zone: Option<String> = None, wire primary_zone,
             { spec String, help("ZONE", "any"), modes Ordered, change AtOnce,

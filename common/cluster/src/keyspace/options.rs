@@ -1,6 +1,6 @@
 //! The types that follow from the list of options in `option_list.rs`.
 
-use super::{MAX_GROUPS, OptionsError, invalid_value, majority};
+use super::{MAX_GROUPS, OptionsError, ZoneList, invalid_value, majority};
 use fulcrum_types::codec::millis;
 use fulcrum_types::{Conflicts, Fsync, InvalidInput, Level, Mode};
 use serde::{Deserialize, Serialize};
@@ -103,6 +103,7 @@ option_values! {
     bool => Flag(bool), |flag| Ok(*flag), |flag| Some(*flag);
     Mode, Level, Fsync, Conflicts => Text(String), |text| text.parse(), |value| Some(value.to_string());
     Option<String> => Text(String), |text| Ok((!text.is_empty()).then(|| text.clone())), Clone::clone;
+    ZoneList => Text(String), |text| text.parse(), |zones| (!zones.is_any()).then(|| zones.to_string());
     Option<char> => Text(String),
         |text| text.parse().map(Some).map_err(|_| InvalidInput::new("use one visible ASCII character")),
         |letter| letter.map(String::from);

@@ -3436,6 +3436,10 @@ pub struct KeyspaceOptions {
     /// Above this size of its keys and values, the keyspace rejects writes that add data. 0 means no limit.
     #[prost(uint64, tag = "24")]
     pub max_bytes: u64,
+    /// The zones in which the replicas are kept, separated by commas. `eu-*` stands for all zones with that prefix.
+    /// Empty means all zones.
+    #[prost(string, tag = "25")]
+    pub zones: ::prost::alloc::string::String,
 }
 /// Settings of a new keyspace. Absent fields get their default values.
 #[derive(serde::Serialize)]
@@ -3527,6 +3531,10 @@ pub struct KeyspaceSpec {
     #[prost(uint64, optional, tag = "24")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: ::core::option::Option<u64>,
+    /// Default: empty, which means all zones. Only a token with `*:admin` can set it.
+    #[prost(string, optional, tag = "25")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zones: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Keyspace {
@@ -3580,7 +3588,7 @@ pub struct AlterKeyspaceRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// Only `mode`, `replication_factor`, `default_level`, `min_in_sync`, `wait_after_restart`, `primary_zone`,
-    /// `max_groups`, `max_bytes`, `history_ms` and `history_bytes` can be set.
+    /// `zones`, `max_groups`, `max_bytes`, `history_ms` and `history_bytes` can be set.
     /// If `default_level` or `min_in_sync` is absent and
     /// currently has its default value, it gets the default of the new mode and replication factor. The mode cannot change
     /// to or from `leaderless`.
