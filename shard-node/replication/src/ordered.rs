@@ -31,7 +31,7 @@
 //!    (rule "new epoch").
 //! 4. *The primary loses contact.* It releases the backups from their promises, so that members that can still
 //!    reach each other can take over. If no member takes over in time, the primary removes the silent members from the
-//!    in-sync set and continues alone.
+//!    in-sync set, as far as `min_in_sync` allows.
 //! 5. *Logs diverge.* Replicas compare epoch and index to find the last common entry, not a high-water mark (Kafka
 //!    KIP-101). If an old primary's last entries conflict with the new primary's log, the old primary removes them. A
 //!    replica that may have lost acknowledged entries returns with a new data id, which no in-sync set lists (rule

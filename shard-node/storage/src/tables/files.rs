@@ -4,8 +4,8 @@
 //! should not wait for the disk (see [`Access`]).
 //!
 //! Reads also record [`Damage`]. A block with a wrong checksum is restored from the parity of its file, and maintenance
-//! later rewrites the file. If parity cannot restore the block, its table is *unreadable*, and the replica must be
-//! rebuilt.
+//! later rewrites the file. If parity cannot restore the block, its table is *unreadable*, and the replica needs
+//! the data of a peer.
 
 use super::block::{Block, Handle};
 use super::cache::{BlockCache, BlockKind};
