@@ -228,7 +228,7 @@ impl Feature {
             Feature::CausalContexts => "causal contexts",
             Feature::Quorums => "quorums",
             Feature::ExpiringCounters => "increments with a time to live",
-            Feature::Renewals => "leases",
+            Feature::Renewals => "leases or locks",
             Feature::Snapshots => "snapshots",
             Feature::KeptExpiries => "puts that keep the expiry",
         }
