@@ -85,7 +85,8 @@ fn compare(recorded: &Sizes, measured: &Sizes) -> Vec<String> {
 /// Measures the library of each crate. A crate without one has only tests, and counts with its test program.
 fn measure() -> Result<Sizes> {
     let mut build = cargo(&["test", "--locked", "--no-run", "--message-format=json-render-diagnostics"]);
-    let messages = process::output_of(&mut build)?;
+    // An incremental build has other codegen units, and thus other sizes.
+    let messages = process::output_of(build.env_remove("CARGO_INCREMENTAL"))?;
 
     let mut libraries = BTreeMap::new();
     let mut programs = BTreeMap::new();
