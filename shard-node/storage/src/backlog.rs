@@ -40,6 +40,8 @@ pub(super) struct Segment {
     pub(super) after: Index,
     pub(super) last: Index,
     pub(super) oldest: ReplicatedTime,
+    /// No entry was appended later. It can be the time of a later entry: a new primary that does not know the time yet
+    /// gives its no-op that of the previous entry. That no-op would expire early, and watches could not resume before it.
     pub(super) newest: ReplicatedTime,
     /// Size of the entries and their annotations.
     pub(super) bytes: u64,

@@ -13,7 +13,7 @@ use super::record::encode_record;
 use super::space::Space;
 use super::store::Store;
 use bytes::Bytes;
-use fulcrum_types::{Direction, Entry, Index, ReplicatedTime};
+use fulcrum_types::{Direction, Entry, Index, Payload, ReplicatedTime};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 
@@ -111,11 +111,12 @@ impl GroupStore {
             return None;
         }
 
+        let next_time = if newest.payload == Payload::Noop { self.oldest_time() } else { None };
         Some(Segment {
             after: oldest.position.index.prev(),
             last: newest.position.index,
             oldest: oldest.time,
-            newest: newest.time,
+            newest: next_time.unwrap_or(newest.time),
             bytes: page.entries.iter().map(|annotated| annotated.size() as u64).sum(),
             keyspace_bytes: page.keyspace_bytes,
         })
@@ -128,7 +129,8 @@ impl GroupStore {
             let after = run.first.prev();
             let bytes = run.bytes as u64 + std::mem::take(&mut self.annotation_bytes);
             let keyspace_bytes = self.retention.scale(bytes);
-            self.backlog.insert(Segment { after, last, oldest: run.time, newest: base.time, bytes, keyspace_bytes });
+            let newest = self.log.time_after(base.time).unwrap_or(base.time);
+            self.backlog.insert(Segment { after, last, oldest: run.time, newest, bytes, keyspace_bytes });
         }
         self.backlog.trim(&self.retention);
         self.stage_backlog(store);
@@ -293,4 +295,40 @@ fn annotate(
         let found = annotations.next_if(|next| !matches!(next, Ok((index, _)) if *index != entry.position.index));
         Ok(AnnotatedEntry { entry, annotation: found.transpose()?.map(|(_, annotation)| annotation) })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemoryDisk;
+    use fulcrum_replication::contract::LogChange;
+    use fulcrum_types::{GroupId, LogPosition};
+    use std::sync::Arc;
+
+    #[test]
+    fn a_no_op_with_an_old_time_expires_with_the_next_entry() {
+        let mut store = Store::new(Box::new(MemoryDisk::new().open(Arc::new(|_| {})).0));
+        let mut group = GroupStore::open(&store, GroupId(1)).unwrap().storage;
+        let since = |ms| Retention {
+            group_bytes: u64::MAX,
+            keyspace_bytes: u64::MAX,
+            since: ReplicatedTime(ms),
+            ..Retention::default()
+        };
+        group.retain(&mut store, since(100));
+        for (index, ms) in [(1, 0), (2, 100)] {
+            let entry =
+                Entry { position: LogPosition::new(1, index), time: ReplicatedTime(ms), payload: Payload::Noop };
+            group.change(&mut store, &LogChange::Append(vec![entry])).unwrap();
+        }
+        let compaction = LogChange::Compact { through: LogPosition::new(1, 1), time: ReplicatedTime(0) };
+        group.change(&mut store, &compaction).unwrap();
+        assert_eq!(group.kept_after(), Index(0));
+
+        let page = group.read_page(&store, Index(0), Index(1), 1).unwrap();
+        group.discard_entries(&mut store, &(Index(1)..=Index(1)));
+        assert!(group.backfill(&mut store, page));
+        group.retain(&mut store, since(101));
+        assert_eq!(group.kept_after(), Index(1));
+    }
 }

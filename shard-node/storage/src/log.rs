@@ -152,6 +152,11 @@ impl Log {
         Some((taken, last?))
     }
 
+    /// Returns the time of the first run that begins later than `time`.
+    pub(super) fn time_after(&self, time: ReplicatedTime) -> Option<ReplicatedTime> {
+        self.runs.iter().map(|run| run.time).find(|later| *later > time)
+    }
+
     /// Returns the entries from `first` through `last`, in order and without gaps. Records are read as the iterator
     /// advances. It ends after an error.
     pub(super) fn entries<'a>(
