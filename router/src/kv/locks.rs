@@ -78,17 +78,16 @@ impl Locks {
         charge_call(WAITER_BYTES)?;
 
         // From here on, dropping the waiter removes it from the queue.
-        let prefix = locks::key_of(&request.name, keyspace.options.partitioning());
+        let key = locks::key_of(&request.name, keyspace.options.partitioning());
         let (responses, stream) = mpsc::channel(1);
-        let entry_key = [&prefix[..], &self.queues.router_id.to_be_bytes()].concat().into();
-        let queue = QueueId { keyspace: keyspace.id, prefix };
+        let entry_key = [&key[..], &self.queues.router_id.to_be_bytes()].concat().into();
+        let queue = QueueId { keyspace: keyspace.id, key };
         let head = self.queues.join(&queue, peer);
         self.dispatch.metrics.lock_waiters.inc();
         self.dispatch.metrics.usage().feature(&keyspace, UsedFeature::Locks);
         let waiter = Waiter {
             locks: self.clone(),
             keyspace,
-            key: queue.prefix.clone(),
             queue,
             peer,
             entry_key,
@@ -128,8 +127,6 @@ struct Waiter {
     locks: Arc<Locks>,
     /// The lock's keyspace, as of the last read of the queue.
     keyspace: Arc<Keyspace>,
-    /// The key of the lock.
-    key: Bytes,
     queue: QueueId,
     /// The address of the client's connection.
     peer: Option<SocketAddr>,
@@ -226,12 +223,12 @@ impl Waiter {
         }
 
         // Only the first router of the queue watches the lock itself.
-        let (entries, queue_receipt) = self.read(locks::queue_range(&self.key), ROWS_MAX).await?;
+        let (entries, queue_receipt) = self.read(locks::queue_range(&self.queue.key), ROWS_MAX).await?;
         let (key, receipt) = match self.predecessor(entries) {
             Some(predecessor) => (predecessor, queue_receipt),
-            None => match self.read(KeyRange::key(&self.key), 1).await? {
+            None => match self.read(KeyRange::key(&self.queue.key), 1).await? {
                 (holder, receipt) if holder.is_empty() => return Ok(Some(receipt)),
-                (_, receipt) => (self.key.clone(), receipt),
+                (_, receipt) => (self.queue.key.clone(), receipt),
             },
         };
 
@@ -326,7 +323,7 @@ impl Waiter {
     async fn read(&self, range: KeyRange, limit: u32) -> Result<(Vec<(Bytes, VersionedValue)>, Receipt), RequestError> {
         let scan = ScanQuery { keys_only: true, ..ScanQuery::new(range, limit, limit * ROW_BYTES) };
         let mut read = ReadRequest::new(Level::Linearizable, Query::Scan(scan));
-        read.slots = Some(Box::new(std::iter::once(self.keyspace.slot_of(&self.key)).collect()));
+        read.slots = Some(Box::new(std::iter::once(self.keyspace.slot_of(&self.queue.key)).collect()));
 
         let answered = self.locks.dispatch.ask(self.read_request(read), None).await?;
         match answered.answer {
@@ -354,7 +351,7 @@ impl Waiter {
     }
 
     fn request_to_owner(&self, operation: Operation) -> RoutedRequest {
-        let group = self.keyspace.group_of(&self.key);
+        let group = self.keyspace.group_of(&self.queue.key);
         let until = Instant::now() + self.locks.default_deadline;
         RoutedRequest {
             purpose: Purpose::AwaitLock,

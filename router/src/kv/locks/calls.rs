@@ -82,7 +82,8 @@ fn put_of(
 fn ttl_of(ttl_ms: u64) -> Result<Duration, RequestError> {
     let ttl = Duration::from_millis(ttl_ms);
     if !LEASE_TTL.contains(&ttl) {
-        return Err(invalid(&format!("`ttl_ms` of the lock is {ttl_ms}"), "use 5000 to 600000"));
+        let remedy = format!("use {} to {}", LEASE_TTL.start().as_millis(), LEASE_TTL.end().as_millis());
+        return Err(invalid(&format!("`ttl_ms` of the lock is {ttl_ms}"), &remedy));
     }
     Ok(ttl)
 }

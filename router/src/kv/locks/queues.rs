@@ -16,8 +16,8 @@ const WAITERS_MAX: usize = 2_048;
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct QueueId {
     pub(super) keyspace: KeyspaceId,
-    /// The common prefix of the keys of the queue's entries.
-    pub(super) prefix: Bytes,
+    /// The key of the lock. The keys of the queue's entries begin with it.
+    pub(super) key: Bytes,
 }
 
 /// What has a limit of waiting clients. A connection is known by the address of its peer.
@@ -102,7 +102,7 @@ mod tests {
         let queues = LockQueues::new();
         let client = |keyspace, port| {
             (
-                QueueId { keyspace: KeyspaceId(keyspace), prefix: Bytes::new() },
+                QueueId { keyspace: KeyspaceId(keyspace), key: Bytes::new() },
                 Some(SocketAddr::from(([127, 0, 0, 1], port))),
             )
         };
