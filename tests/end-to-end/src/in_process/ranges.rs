@@ -50,7 +50,8 @@ async fn concurrent_clients_cannot_exceed_three_open_orders_even_during_a_scale(
     assert_eq!(placed.into_iter().filter(|placed| *placed).count(), MOST_OPEN);
 
     let customers: Vec<String> = (0..6).map(|number| format!("customer {number}")).collect();
-    let (orders, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let orders = AtomicU64::new(0);
+    let is_done = AtomicBool::new(false);
     let worker = async || {
         while !is_done.load(Relaxed) {
             // Consecutive orders belong to one customer, so that the workers conflict.
@@ -191,7 +192,8 @@ async fn only_the_values_of_a_result_count_towards_its_size() {
 #[ignore = "slow"]
 async fn groups_split_beside_transactions_that_lock_all_of_them() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
-    let (commits, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let commits = AtomicU64::new(0);
+    let is_done = AtomicBool::new(false);
     let worker = async |number: usize| {
         let prefix = format!("worker{}/", number / 2);
         while !is_done.load(Relaxed) {

@@ -66,7 +66,8 @@ fn an_undecided_intent_in_a_range_delays_only_the_validation() {
     world.other_answers(node, call, TransactionAnswer::State(TransactionState::NotSeen));
     let found = observations(world.reply(read).unwrap());
     assert!(found.met_intents && found.ranges[0].rows.is_empty());
-    let (begun_at_ms, ranges) = (id.begun_at_ms, vec![found.ranges[0].check(slots())]);
+    let begun_at_ms = id.begun_at_ms;
+    let ranges = vec![found.ranges[0].check(slots())];
     let validate =
         Operation::Transaction(TransactionOperation::Validate { begun_at_ms, reads: vec![], ranges, is_local: false });
     let intents = Validation::Intents(vec![IntentSeen { id, home: elsewhere() }]);
