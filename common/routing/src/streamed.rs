@@ -18,7 +18,7 @@ use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::Keyspace;
 use fulcrum_server::metrics::RequestMetrics;
 use fulcrum_server::pools::Account;
-use fulcrum_types::{Answered, GroupId, KeyspaceId, Operation, Participant, RequestError};
+use fulcrum_types::{Answered, GroupId, Operation, Participant, RequestError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -70,8 +70,8 @@ impl StreamedGroupClient {
     /// Runs a call. A call that asks for a decision by slot follows that slot to its new owner.
     async fn call(&self, call: GroupCall) -> Result<Answered, RequestError> {
         let started = Instant::now();
-        let keyspace = tokio::time::timeout(call.deadline, self.await_keyspace(call.to.keyspace)).await;
-        let keyspace = keyspace.map_err(|_| RequestError::DeadlineExceeded)?;
+        let keyspace = tokio::time::timeout(call.deadline, self.await_keyspace(call.to)).await;
+        let keyspace = keyspace.map_err(|_| RequestError::DeadlineExceeded)??;
         let mut request = route(keyspace, call, started);
 
         loop {
@@ -88,12 +88,17 @@ impl StreamedGroupClient {
         }
     }
 
-    /// Waits until the cluster map has a keyspace. A transaction can name one that this process does not know yet.
-    async fn await_keyspace(&self, id: KeyspaceId) -> Arc<Keyspace> {
+    /// Waits until the cluster map has the keyspace of a group. A transaction can name one that this process does not
+    /// know yet. Fails if the group was removed.
+    async fn await_keyspace(&self, of: Participant) -> Result<Arc<Keyspace>, RequestError> {
         let mut changes = self.table.changes();
         loop {
-            if let Some(keyspace) = self.table.view().map.keyspace(id) {
-                return keyspace.clone();
+            let map = self.table.view().map.clone();
+            if let Some(keyspace) = map.keyspace(of.keyspace) {
+                return Ok(keyspace.clone());
+            }
+            if map.is_removed(of.group) {
+                return Err(RequestError::UnknownKeyspace { keyspace: of.keyspace.to_string() });
             }
             changes.changed().await.expect("the table holds the sender");
         }
@@ -197,7 +202,7 @@ impl RequestOwner for Caller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{AbortCause, Close, Level, TransactionId, TransactionOperation};
+    use fulcrum_types::{AbortCause, Close, KeyspaceId, Level, TransactionId, TransactionOperation};
 
     #[tokio::test(start_paused = true)]
     async fn a_call_waits_for_its_keyspace_until_the_deadline() {

@@ -56,6 +56,11 @@ impl TwoPhase {
         let Stage::Closing { cause, .. } = transaction.stage else { return };
         let home_slot = if transaction.tally.is_none() { transaction.home_slot() } else { None };
         let operation = TransactionOperation::Close(Close { id: key.id, cause, home_slot });
+
+        // The response to an earlier call must not count. The tally can need an answer that follows another one.
+        if let Some(wait) = transaction.closes.get_mut(&group) {
+            self.context.cancel(wait, Timer::Close(key, group));
+        }
         let call = self.context.outbox.call(group, operation, deadline, PendingCall::Close(key, group));
         transaction.closes.insert(group, Wait::Answer(call));
     }
@@ -72,8 +77,14 @@ impl TwoPhase {
     pub(super) fn on_close_response(&mut self, key: TransactionKey, group: Participant, result: GroupResponse) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let Ok((TransactionAnswer::State(state), receipt)) = result else {
-            transaction.close_error = result.err().filter(is_final).or(transaction.close_error.take());
             transaction.closes.insert(group, self.context.retry_later(Timer::Close(key, group)));
+
+            // A removed group never answers. The home group decides without it if it was drained.
+            if let (Err(RequestError::UnknownKeyspace { .. }), Some(tally)) = (&result, &transaction.tally) {
+                let home = tally.home();
+                transaction.closes.entry(home).or_insert_with(|| self.context.retry_later(Timer::Close(key, home)));
+            }
+            transaction.close_error = result.err().filter(is_final).or(transaction.close_error.take());
             return;
         };
         transaction.closes.remove(&group);

@@ -307,6 +307,7 @@ impl Script {
             "OUTCOME_EXPIRED" => RequestError::OutcomeExpired,
             "UNKNOWN" => RequestError::Unknown { reason: "the in-sync set shrank".into() },
             "INVALID" => RequestError::Invalid { reason: "a limit is exceeded".into() },
+            "UNKNOWN_KEYSPACE" => RequestError::UnknownKeyspace { keyspace: "2".into() },
             "WRONG_GROUP" => RequestError::WrongGroup { map_version: MapVersion(2) },
             other => return Err(format!("unknown error code '{other}'")),
         })
