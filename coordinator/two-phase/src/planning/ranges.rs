@@ -10,7 +10,7 @@ use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_range, validate_range_count, validate_range_rows};
 use fulcrum_types::{
     Direction, GroupId, KeyRange, KeyspaceId, ObservedRange, Participant, RangeCheck, RangeQuery, RangeRead, RangeRows,
-    RangeToken, RequestError, RowDigest, SLOTS, SlotSet, Version, codec,
+    RangeToken, RequestError, RowDigest, SLOTS, Slot, SlotSet, Version, codec,
 };
 use std::collections::BTreeMap;
 
@@ -61,18 +61,15 @@ pub fn range_rows(keyspace: &Keyspace, direction: Direction, parts: Vec<(GroupId
     RangeRows { rows, check: codec::encode_versioned(&token) }
 }
 
-/// What one group checks of a range.
-#[derive(Clone, Copy)]
-struct GroupRows {
-    since: Version,
-    digest: RowDigest,
-}
-
-/// A range of a commit, divided by the groups of the current map.
+/// A range of a commit. Joining one costs only as much work as its token is long, however many groups there are.
 struct CheckedRange<'a> {
     keyspace: &'a Keyspace,
     range: KeyRange,
-    groups: BTreeMap<GroupId, GroupRows>,
+    digests: BTreeMap<Slot, RowDigest>,
+    /// The version at which each group of the current map was read.
+    since: BTreeMap<GroupId, Version>,
+    /// A version that counts for all groups, unless theirs is lower.
+    all_since: Option<Version>,
 }
 
 fn malformed(why: &dyn std::fmt::Display) -> RequestError {
@@ -82,28 +79,42 @@ fn malformed(why: &dyn std::fmt::Display) -> RequestError {
 impl<'a> CheckedRange<'a> {
     fn new(keyspace: &'a Keyspace, token: RangeToken) -> Result<Self, RequestError> {
         let RangeToken { range, since, digests } = token;
+        let only_slot = keyspace.slot_of_range(&range);
+        if digests.keys().any(|slot| slot.0 >= SLOTS || only_slot.is_some_and(|only| only != *slot)) {
+            return Err(malformed(&"a row lies outside the range"));
+        }
 
-        // A group without rows takes part too. A child continues the versions of the ancestor that was read.
-        let mut groups = BTreeMap::new();
-        for (group, _) in owners(keyspace, &range) {
-            let since = keyspace.scaling.lineage(group).find_map(|owner| since.get(&owner).copied());
-            groups.insert(group, GroupRows { since: since.unwrap_or_default(), digest: RowDigest::default() });
+        // A token with less than half of the groups is forged, or older than many splits. Its lowest version is safe
+        // for every group, because a lower one only fails more checks.
+        if only_slot.is_none() && 2 * since.len() < keyspace.slots.sets().len() {
+            let all_since = Some(since.into_values().min().unwrap_or_default());
+            return Ok(Self { keyspace, range, digests, since: BTreeMap::new(), all_since });
         }
-        for (slot, digest) in digests {
-            let owner = if slot.0 < SLOTS { groups.get_mut(&keyspace.slots.group_of(slot)) } else { None };
-            owner.ok_or_else(|| malformed(&"a row lies outside the range"))?.digest.add_rows(digest);
-        }
-        Ok(Self { keyspace, range, groups })
+
+        // A child continues the versions of the ancestor that was read.
+        let version_of = |group| keyspace.scaling.lineage(group).find_map(|owner| since.get(&owner).copied());
+        let groups = owners(keyspace, &range).into_iter();
+        let since = groups.map(|(group, _)| (group, version_of(group).unwrap_or_default())).collect();
+        Ok(Self { keyspace, range, digests, since, all_since: None })
     }
 
     /// Adds another read of the same range.
     fn repeat(&mut self, other: &Self) {
-        for (rows, again) in self.groups.values_mut().zip(other.groups.values()) {
-            rows.since = rows.since.min(again.since);
-            // One of two different results is outdated, so the check must fail.
-            if rows.digest != again.digest {
-                rows.digest.hash = rows.digest.hash.wrapping_add(1);
-            }
+        self.keep_lower_versions(other);
+
+        // One of two different results is outdated, so the check must fail.
+        if self.digests != other.digests
+            && let Some(&slot) = self.digests.keys().chain(other.digests.keys()).next()
+        {
+            self.digests.entry(slot).or_default().add_rows(RowDigest { rows: 0, hash: 1 });
+        }
+    }
+
+    fn keep_lower_versions(&mut self, other: &Self) {
+        self.all_since = self.all_since.into_iter().chain(other.all_since).min();
+        for (&group, &version) in &other.since {
+            let since = self.since.entry(group).or_insert(version);
+            *since = version.min(*since);
         }
     }
 
@@ -119,24 +130,36 @@ impl<'a> CheckedRange<'a> {
             return is_wide(&self.range) || is_wide(&next.range);
         }
         // An empty range at the end of a partition key can belong to another group.
-        !is_wide(&self.range) && self.groups.keys().eq(next.groups.keys())
+        !is_wide(&self.range) && self.since.keys().eq(next.since.keys())
     }
 
     fn extend(&mut self, next: Self) {
+        self.keep_lower_versions(&next);
         self.range.end = next.range.end;
-        for (group, more) in next.groups {
-            let rows =
-                self.groups.entry(group).or_insert(GroupRows { since: more.since, digest: RowDigest::default() });
-            rows.since = rows.since.min(more.since);
-            rows.digest.add_rows(more.digest);
+        for (slot, digest) in next.digests {
+            self.digests.entry(slot).or_default().add_rows(digest);
         }
+    }
+
+    /// Returns the check of each group. A group without rows takes part too.
+    fn divide(self) -> impl Iterator<Item = (Participant, RangeCheck)> {
+        let Self { keyspace, range, digests, since, all_since } = self;
+        let mut by_group: BTreeMap<GroupId, RowDigest> = BTreeMap::new();
+        for (slot, digest) in digests {
+            by_group.entry(keyspace.slots.group_of(slot)).or_default().add_rows(digest);
+        }
+
+        owners(keyspace, &range).into_iter().map(move |(group, slots)| {
+            let since = since.get(&group).copied().into_iter().chain(all_since).min().unwrap_or_default();
+            let digest = by_group.remove(&group).unwrap_or_default();
+            (Participant::new(keyspace.id, group), RangeCheck { range: range.clone(), slots, since, digest })
+        })
     }
 }
 
 /// Collects the ranges of a commit. A range that was read again, or page by page, becomes one check in each group.
 #[derive(Default)]
 pub(super) struct CheckedRanges<'a> {
-    /// The tokens wait undivided. A forged one of a few bytes would otherwise take memory for every group.
     by_bounds: BTreeMap<(KeyspaceId, Bytes, Bytes), (&'a Keyspace, Vec<RangeToken>)>,
 }
 
@@ -169,16 +192,7 @@ impl<'a> CheckedRanges<'a> {
             validate_range_count(ranges.len())?;
         }
 
-        let mut checks = Vec::new();
-        for CheckedRange { keyspace, range, groups } in ranges {
-            debug_assert!(owners(keyspace, &range).iter().map(|(group, _)| group).eq(groups.keys()));
-            for ((group, slots), GroupRows { since, digest }) in
-                owners(keyspace, &range).into_iter().zip(groups.into_values())
-            {
-                let check = RangeCheck { range: range.clone(), slots, since, digest };
-                checks.push((Participant::new(keyspace.id, group), check));
-            }
-        }
+        let checks = Vec::from_iter(ranges.into_iter().flat_map(CheckedRange::divide));
         validate_range_rows(checks.iter().map(|(_, check)| check.digest.rows as usize).sum())?;
         Ok(checks)
     }

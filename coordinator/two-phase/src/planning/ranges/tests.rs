@@ -65,7 +65,7 @@ fn checks_across_a_split() -> [Vec<RangeCheck>; 2] {
     let parent = keyspace(&map);
     let mut split = parent.clone();
     let child = GroupId(99);
-    split.slots = parent.slots.assigned((0..512).map(fulcrum_types::Slot).collect(), child);
+    split.slots = parent.slots.assigned((0..512).map(Slot).collect(), child);
     split.scaling.parents.insert(child, parent.group_of(b"a"));
 
     [parent, &split].map(|reader| {
@@ -157,7 +157,7 @@ fn an_error_above_a_limit_names_a_snapshot_or_the_plain_range_delete() {
 #[test]
 fn a_forged_slot_is_rejected() {
     let map = map(2);
-    let digests = BTreeMap::from([(fulcrum_types::Slot(SLOTS), RowDigest::default())]);
+    let digests = BTreeMap::from([(Slot(SLOTS), RowDigest::default())]);
     let token = codec::encode_versioned(&RangeToken { digests, ..RangeToken::default() });
     assert!(plan(&map, request([token])).unwrap_err().to_string().contains("cannot decode a range check"));
 }
@@ -171,4 +171,20 @@ fn a_commit_divides_no_range_after_the_first_one_above_the_limit() {
     };
     let error = plan(&map, request(keys(4_096).iter().map(token))).unwrap_err().to_string();
     assert!(error.contains("at least 17 ranges"), "{error}");
+}
+
+#[test]
+fn a_token_that_names_few_groups_is_not_divided_and_its_version_counts_for_all() {
+    let map = map(128);
+    let since = BTreeMap::from([(GroupId(1), Version(3))]);
+    let token = |ends: &[String]| RangeToken {
+        range: KeyRange::new(ends[0].clone(), ends[1].clone()),
+        since: since.clone(),
+        ..Default::default()
+    };
+    let tokens = Vec::from_iter(keys(4_097).windows(2).map(token));
+    assert!(CheckedRange::new(keyspace(&map), tokens[0].clone()).unwrap().since.is_empty());
+
+    let checks = checks_of(plan(&map, request(tokens.iter().map(codec::encode_versioned))).unwrap());
+    assert_eq!(Vec::from_iter(checks.iter().map(|check| check.since)), [Version(3); 128]);
 }
