@@ -14,12 +14,14 @@ use crate::event_loop::EventLoop;
 use crate::key_queues::{QueuedRequest, SharedKeyQueues};
 use crate::load::Load;
 use crate::lock_rights::{LockRights, is_limited, limited_priority};
+use crate::memory::CallMemory;
 use crate::metrics::Metrics;
 use crate::read_locks::ReadLocks;
+use crate::rejections::{depends_on_map, precedes_lookup};
 use crate::stopped_groups::BlockedTransactions;
 use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;
-use fulcrum_cluster::limits::{LARGE_BYTES, MAX_PARTICIPANTS, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
+use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
 use fulcrum_os::Clock;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_routing::local_reads::transaction_allows;
@@ -41,7 +43,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Capacity of the event loop's queue, in events.
@@ -202,9 +204,11 @@ impl Coordinator {
         let priority = Priority(read.first_attempt.unwrap_or(read.id));
         // Why the validation has failed too often, if it has. The read then takes locks of its own.
         let mut starvation = None;
+        let mut memory = CallMemory::default();
 
         loop {
             let (mut parts, positions) = split_read(&map, &read)?;
+            memory.reserve_read(&parts, until).await?;
             let _queued = self.reserve_keys(&map, &read, &mut parts, rights, until).await;
 
             // Lock the keys if the client asks for that, or if the read starves.
@@ -307,9 +311,15 @@ impl Coordinator {
     ) -> Result<Committed, RequestError> {
         self.check_start_time(request.id)?;
         let mut map = self.map_for_session(&request.session, until).await?;
+        let mut memory = CallMemory::default();
 
         let reply = loop {
-            let mut plan = plan(&map, request.clone())?;
+            let mut plan = match plan(&map, request.clone()) {
+                Err(error) if depends_on_map(&map, &error) => {
+                    break Box::pin(self.earlier_commit_or(error, &map, &request, until)).await?;
+                }
+                plan => plan?,
+            };
             for planned in plan.parts.iter_mut().filter(|planned| planned.part.writes.is_empty()) {
                 planned.is_limited = is_limited(rights, &map, planned.participant);
                 planned.may_be_local = transaction_allows(&request.session, planned.participant.group);
@@ -322,7 +332,7 @@ impl Coordinator {
                 continue;
             }
 
-            reserve_prepares(&plan, until).await?;
+            memory.reserve_commit(&plan, until).await?;
             let written = WrittenKeys::of(&plan);
             let queued =
                 self.0.key_queues.begin_commit(Ticket { priority: plan.priority, request: self.next_request() });
@@ -340,6 +350,9 @@ impl Coordinator {
             queued.end_commit(&written, &reply);
             match reply {
                 Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
+                Err(error) if precedes_lookup(&error) => {
+                    break Box::pin(self.earlier_commit_or(error, &map, &request, until)).await?;
+                }
                 reply => break reply?,
             }
         };
@@ -541,19 +554,6 @@ async fn await_turn_to_lock(id: TransactionId, began: Instant, until: Instant) -
     sleep_until(began + TIME_WITHOUT_LOCKS.min(until.saturating_duration_since(began) / 4)).await;
     let now_ms = id.begun_at_ms.saturating_add(began.elapsed().as_millis() as u64);
     TransactionId::new(now_ms, random_u64(), 0_u64)
-}
-
-/// Reserves memory for the prepares of a transaction in many groups. Each of them lists all participants.
-async fn reserve_prepares(plan: &Plan, until: Instant) -> Result<(), RequestError> {
-    let bytes = plan.parts.len().pow(2) * size_of::<Participant>();
-    if bytes < LARGE_BYTES || plan.is_read_only() {
-        return Ok(());
-    }
-    let account = Account::current();
-    let is_received = true;
-    let charge = timeout_at(until, account.reserve_request(bytes, is_received)).await;
-    account.keep(charge.map_err(|_| RequestError::Overloaded)??);
-    Ok(())
 }
 
 /// Adds the transaction id and the CLI lookup command to the message of an `Unknown` error. Returns other errors

@@ -51,9 +51,9 @@ impl Coordinator {
         Ok(reply)
     }
 
-    /// Completes the receipt of the home group, so that `receipts` cover the writes of an earlier request. The other
-    /// participants have no record of the client's id, so each answers the lookup with a linearizable read.
-    async fn add_current_receipts(
+    /// Completes the receipt of the home group, so that `receipts` cover the writes of an earlier request. Each
+    /// other participant answers the lookup from its record, or with a linearizable read.
+    pub(crate) async fn add_current_receipts(
         &self,
         plan: &Plan,
         receipts: &mut Vec<Receipt>,

@@ -2,7 +2,9 @@
 
 mod key_queues;
 mod local_reads;
+mod ranges;
 mod read_locks;
+mod rejections;
 mod splits;
 
 use crate::{Coordinator, Metrics};
@@ -119,8 +121,12 @@ fn answer(to: Participant, step: &TransactionOperation) -> TransactionAnswer {
             TransactionAnswer::State(TransactionState::Decided(Decision::Aborted(close.cause)))
         }
         TransactionOperation::Resolve(all) => TransactionAnswer::Resolved(vec![Resolved::Now; all.len()]),
-        TransactionOperation::Read { keys, .. } => TransactionAnswer::Observations(Observations {
+        TransactionOperation::Read { keys, ranges, .. } => TransactionAnswer::Observations(Observations {
             observed: keys.iter().map(|key| Observed { version: Version(key.len() as u64), value: None }).collect(),
+            ranges: ranges
+                .iter()
+                .map(|query| ObservedRange { covered: query.range.clone(), ..Default::default() })
+                .collect(),
             ..Observations::default()
         }),
         TransactionOperation::List { .. } => {
@@ -192,6 +198,11 @@ fn coordinator(groups: Arc<FakeGroups>, transactions_max: usize) -> (Coordinator
     let table = Arc::new(RoutingTable::new(Arc::new(map())));
     let coordinator = Coordinator::start(groups, table, Arc::new(SystemClock), transactions_max, metrics);
     (coordinator, registry)
+}
+
+fn coordinator_with(groups: Arc<dyn GroupClient>, map: ClusterMap) -> Coordinator {
+    let table = Arc::new(RoutingTable::new(Arc::new(map)));
+    Coordinator::start(groups, table, Arc::new(SystemClock), TRANSACTIONS_MAX, Metrics::new(&Registry::new()))
 }
 
 fn attempt(sequence: u64) -> TransactionId {

@@ -47,6 +47,6 @@ pub use contract::*;
 pub use core::TwoPhase;
 pub use internal_attempts::{AfterAttempt, InternalAttempts, unknown_outcome};
 pub use key_queues::{HashedKey, KeyQueues, Ticket, WrittenKeys};
-pub use planning::{plan, plan_range, range_rows, session_position};
+pub use planning::{plan, plan_of_earlier_commit, plan_range, range_rows, session_position};
 pub use responses::is_final;
 pub use schedules::{ScheduledCommit, Schedules};

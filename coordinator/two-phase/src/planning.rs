@@ -30,6 +30,19 @@ const MAX_RANGE_READS: usize = 4_096;
 /// A keyspace is unknown or `async`, a key is written twice, or a limit is exceeded. No request has been sent to any
 /// group.
 pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestError> {
+    build_plan(PlanBuilder::new(map, |keyspace| keyspace.options.mode.is_strict()), request)
+}
+
+/// Like [`plan`], but accepts a keyspace that has changed to `async`. The plan serves only to recognize a recorded
+/// commit, and must not be run.
+///
+/// # Errors
+/// Those of [`plan`].
+pub fn plan_of_earlier_commit(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestError> {
+    build_plan(PlanBuilder::new(map, Keyspace::may_hold_transactions), request)
+}
+
+fn build_plan(mut builder: PlanBuilder<'_>, request: CommitRequest) -> Result<Plan, RequestError> {
     let operations = request.reads.len() + request.conditions.len() + request.fences.len() + request.writes.len();
     let deletes = request.writes.iter().filter(|write| write.what.mutation == Mutation::Delete).count();
     if !request.ranges.is_empty() && deletes > MAX_TRANSACTION_KEYS {
@@ -38,7 +51,6 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
     check_limit(operations, MAX_TRANSACTION_OPS, "reads, conditions and writes")?;
 
     // The order of the items is part of the fingerprint.
-    let mut builder = PlanBuilder::new(map);
     for InKeyspace { keyspace, what } in request.reads {
         builder.add_read(&keyspace, what)?;
     }
@@ -66,7 +78,7 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
     // The parts are sorted by group, so that every coordinator sends the same list of participants.
     let parts = builder.parts.into_iter().map(|(participant, part)| PlannedPart {
         participant,
-        seen: session_position(map, &request.session, participant),
+        seen: session_position(builder.map, &request.session, participant),
         part,
         is_limited: false,
         may_be_local: false,
@@ -115,6 +127,8 @@ mod condition_tag {
 /// Collects the items of a transaction by group, and computes its size and its fingerprint.
 struct PlanBuilder<'a> {
     map: &'a ClusterMap,
+    /// Whether a keyspace may take part.
+    accepts: fn(&Keyspace) -> bool,
     parts: BTreeMap<Participant, Part>,
     /// Detects a key that is written twice.
     written: BTreeSet<(KeyspaceId, Bytes)>,
@@ -127,9 +141,10 @@ struct PlanBuilder<'a> {
 }
 
 impl<'a> PlanBuilder<'a> {
-    fn new(map: &'a ClusterMap) -> Self {
+    fn new(map: &'a ClusterMap, accepts: fn(&Keyspace) -> bool) -> Self {
         Self {
             map,
+            accepts,
             parts: BTreeMap::new(),
             written: BTreeSet::new(),
             first_written: None,
@@ -259,7 +274,7 @@ impl<'a> PlanBuilder<'a> {
         let Some(keyspace) = self.map.keyspace_by_name(keyspace) else {
             return Err(self.map.missing_keyspace(keyspace));
         };
-        if !keyspace.options.mode.is_strict() {
+        if !(self.accepts)(keyspace) {
             return Err(RequestError::NoTransactions { keyspace: keyspace.name.clone(), mode: keyspace.options.mode });
         }
         self.hash.update(&[tag]);

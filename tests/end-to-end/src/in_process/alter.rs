@@ -60,6 +60,7 @@ async fn transactions_finish_and_keep_their_outcomes_after_a_change_to_async() {
     let (committed, ()) = tokio::join!(until_rejected, alter(&world.client, "accounts", to_mode(Mode::Async)));
     world.settled().await;
     assert_eq!(world.transactions.settle(&first).await.unwrap().outcome, outcome);
+    world.transactions.commit(first.clone()).await.expect("a repeated commit must return its outcome");
     let by_id = OutcomeRequest { id: first.id, first_written: None, settle: false };
     assert_eq!(world.transactions.outcome(by_id).await.unwrap().outcome, outcome);
 

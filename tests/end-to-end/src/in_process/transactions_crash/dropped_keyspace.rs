@@ -55,6 +55,21 @@ async fn dropping_a_keyspace_first_finishes_its_transactions() {
     assert!(matches!(dropped.request_error(), Some(RequestError::UnknownKeyspace { .. })), "{dropped}");
 }
 
+#[fulcrum_simulator::test]
+async fn a_commit_that_is_repeated_after_a_drop_is_not_reported_as_unapplied() {
+    let world = World::new().await;
+    let orders = [["accounts", "stock"], ["stock", "accounts"]];
+    let requests = orders.map(|names| writes(names.map(|name| put(name, names[0], "1")).into()));
+    for request in &requests {
+        world.transactions.commit(request.clone()).await.unwrap();
+    }
+    world.client.admin().drop_keyspace("accounts").await.unwrap();
+    for request in requests {
+        let error = world.transactions.commit(request).await.unwrap_err();
+        assert!(error.code() == "UNKNOWN" && error.to_string().contains("has committed"), "{error}");
+    }
+}
+
 /// A coordinator with an old map prepares transactions after their home group was removed.
 #[fulcrum_simulator::test]
 async fn a_transaction_without_its_home_group_is_aborted() {
@@ -116,6 +131,30 @@ async fn a_drop_waits_until_the_votes_of_its_groups_are_counted() {
     die(&cluster_view, &late, 3, LastCall::Unsent).await;
     assert_eq!(present(&world, &late_others).await, 0, "a drained group counts as a no");
     world.settled().await;
+}
+
+#[fulcrum_simulator::test]
+async fn a_commit_fails_for_certain_if_a_participant_is_dropped_before_its_vote() {
+    let world = World::new().await;
+    let cluster_view = ClusterView::of(&world).await;
+    let (request, others) = with_home_in_stock(&world, &*world.map().await, "late");
+    let gate = Arc::new(CallGate {
+        groups: cluster_view.groups(),
+        holds: |step| matches!(step, TransactionOperation::Prepare(prepare) if prepare.part.writes[0].key == "late"),
+        reached: Notify::new(),
+        open: tokio::sync::watch::Sender::new(false),
+    });
+    let coordinator = cluster_view.coordinator(gate.clone());
+    let drop_accounts = async {
+        gate.reached.notified().await;
+        world.client.admin().drop_keyspace("accounts").await.unwrap();
+        eventually!("the map lacks the group", cluster_view.table.view().map.is_drained(GroupId(1)));
+        gate.open.send_replace(true);
+    };
+    let anyone = Caller::anyone();
+    let (result, ()) = tokio::join!(coordinator.commit(request, &anyone, Instant::now() + DOUBT, None), drop_accounts);
+    assert_eq!(result.unwrap_err().code(), "UNKNOWN_KEYSPACE");
+    assert_eq!(present(&world, &others).await, 0);
 }
 
 #[fulcrum_simulator::test]
