@@ -1,6 +1,7 @@
 //! Requests that wait for locks: their order, their timeouts, and no lost wake-ups.
 
 use super::*;
+use fulcrum_types::{RangeCheck, SLOTS, Slot};
 
 #[test]
 fn writes_wait_for_a_lock_and_continue_in_the_order_of_arrival() {
@@ -335,8 +336,12 @@ fn limited_read_locks_cover_a_slow_attempt_and_leave_half_of_the_time_to_writers
 /// Sends the prepare of a caller that may only read here, and that claims to be older than all before it. Returns its
 /// id if it gets its lock on the key `a`.
 fn limited_commit(world: &mut World, primary: NodeId, number: u64) -> Option<TransactionId> {
+    limited_commit_of(world, primary, number, part(&["a"], &[]))
+}
+
+fn limited_commit_of(world: &mut World, primary: NodeId, number: u64, reads: Part) -> Option<TransactionId> {
     let id = world.id(number);
-    let request = changed(prepare(id, part(&["a"], &[])), |request| {
+    let request = changed(prepare(id, reads), |request| {
         request.priority = Priority(TransactionId::new(0, 1, u64::MAX - number));
         request.is_limited = true;
     });
@@ -346,15 +351,25 @@ fn limited_commit(world: &mut World, primary: NodeId, number: u64) -> Option<Tra
 /// Keeps the key `a` locked with overlapping limited commits, as far as the primary admits them.
 struct GreedyReader {
     primary: NodeId,
+    reads: Part,
     number: u64,
     held: Option<TransactionId>,
 }
 
 impl GreedyReader {
+    /// Returns a reader of the key, and a reader of a range in all slots, each in a group of its own.
+    fn of_key_and_range() -> [(World, Self); 2] {
+        let range = RangeCheck { slots: (0..SLOTS).map(Slot).collect(), ..RangeCheck::default() };
+        [part(&["a"], &[]), Part { ranges: vec![range], ..Part::default() }].map(|reads| {
+            let (world, primary) = World::settled();
+            (world, Self { primary, reads, number: 100, held: None })
+        })
+    }
+
     /// Takes a new lock, releases the previous one, and lets 20 ms pass.
     fn step(&mut self, world: &mut World) {
         self.number += 1;
-        let next = limited_commit(world, self.primary, self.number);
+        let next = limited_commit_of(world, self.primary, self.number, self.reads.clone());
         if let Some(previous) = std::mem::replace(&mut self.held, next) {
             world.ask(self.primary, abort(previous)).unwrap();
         }
@@ -364,29 +379,31 @@ impl GreedyReader {
 
 #[test]
 fn limited_commits_of_any_age_delay_a_plain_write_only_briefly() {
-    let (mut world, primary) = World::settled();
-    let mut reader = GreedyReader { primary, number: 100, held: None };
-    for _ in 0..50 {
-        reader.step(&mut world);
-        assert!(reader.held.is_some(), "a commit that blocks no writer must be admitted");
-    }
+    for (mut world, mut reader) in GreedyReader::of_key_and_range() {
+        for _ in 0..50 {
+            reader.step(&mut world);
+            assert!(reader.held.is_some(), "a commit that blocks no writer must be admitted");
+        }
 
-    let writer = world.begin(primary, write(vec![put("a", "1")]));
-    (0..15).for_each(|_| reader.step(&mut world));
-    assert!(matches!(world.reply(writer), Some(Ok(_))), "the write was starved by the reader");
+        let writer = world.begin(reader.primary, write(vec![put("a", "1")]));
+        (0..15).for_each(|_| reader.step(&mut world));
+        assert!(matches!(world.reply(writer), Some(Ok(_))), "the write was starved by the reader");
+    }
 }
 
 #[test]
 fn limited_commits_of_any_age_do_not_abort_a_writer_forever() {
-    let (mut world, primary) = World::settled();
-    let mut reader = GreedyReader { primary, number: 100, held: None };
-    let first_attempt = world.id(0);
-    let committed_at = (1..10).find(|attempt| {
-        (0..5).for_each(|_| reader.step(&mut world));
-        let request = commit_here(world.id(*attempt), part(&[], &[("a", "1")]));
-        is_committed(world.ask(primary, changed(request, |request| request.priority = Priority(first_attempt))))
-    });
-    assert!(committed_at.is_some_and(|attempt| attempt > 1), "{committed_at:?}");
+    for (mut world, mut reader) in GreedyReader::of_key_and_range() {
+        let first_attempt = world.id(0);
+        let committed_at = (1..10).find(|attempt| {
+            (0..5).for_each(|_| reader.step(&mut world));
+            let request = commit_here(world.id(*attempt), part(&[], &[("a", "1")]));
+            is_committed(
+                world.ask(reader.primary, changed(request, |request| request.priority = Priority(first_attempt))),
+            )
+        });
+        assert!(committed_at.is_some_and(|attempt| attempt > 1), "{committed_at:?}");
+    }
 }
 
 #[test]
