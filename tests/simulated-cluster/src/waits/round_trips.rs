@@ -89,8 +89,9 @@ async fn assert_round_trips(groups: u32) {
     misses.count("consistent read", 2, client.transactions().snapshot((0..100).map(|row| ("k", key(row))))).await;
     misses.count("snapshot", 6, client.snapshot(["k"])).await.end().await;
 
-    // Shortly after the writes, the large scan takes up to two more round trips.
-    sleep(4 * ROUND_TRIP).await;
+    // The scheduler paces a large scan while a lighter lane is in use, which costs up to two round trips. A lane stays
+    // in use for 1 s after its last request, and the report of a node for another second.
+    sleep(ms(2_000)).await;
     assert_eq!(misses.count("scan of 100 rows", 2, scan(far, Range::prefix("k000"))).await, 100);
     assert_eq!(misses.count("scan of 4 MB", 9, scan(far, Range::all())).await, ROWS);
     assert_eq!(misses.count("count of 20,000 keys", 9, far.scan(Range::all()).count()).await, ROWS as u64);
