@@ -18,7 +18,7 @@ use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::Keyspace;
 use fulcrum_server::metrics::RequestMetrics;
 use fulcrum_server::pools::Account;
-use fulcrum_types::{Answered, GroupId, Operation, Participant, RequestError};
+use fulcrum_types::{Answered, GroupId, Operation, Participant, RequestError, TransactionOperation};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -70,7 +70,7 @@ impl StreamedGroupClient {
     /// Runs a call. A call that asks for a decision by slot follows that slot to its new owner.
     async fn call(&self, call: GroupCall) -> Result<Answered, RequestError> {
         let started = Instant::now();
-        let keyspace = tokio::time::timeout(call.deadline, self.await_keyspace(call.to)).await;
+        let keyspace = tokio::time::timeout(call.deadline, self.await_keyspace(&call)).await;
         let keyspace = keyspace.map_err(|_| RequestError::DeadlineExceeded)??;
         let mut request = route(keyspace, call, started);
 
@@ -88,17 +88,21 @@ impl StreamedGroupClient {
         }
     }
 
-    /// Waits until the cluster map has the keyspace of a group. A transaction can name one that this process does not
-    /// know yet. Fails if the group was removed.
-    async fn await_keyspace(&self, of: Participant) -> Result<Arc<Keyspace>, RequestError> {
+    /// Waits until the cluster map has the keyspace of a call. A transaction can name one that this process does not
+    /// know yet.
+    ///
+    /// A call for the vote of a removed group fails at once. Others wait, because a node repeats a lookup without a pause.
+    async fn await_keyspace(&self, call: &GroupCall) -> Result<Arc<Keyspace>, RequestError> {
+        use TransactionOperation::{Close, Prepare};
+        let asks_for_vote = matches!(call.operation, Operation::Transaction(Prepare(_) | Close(_)));
         let mut changes = self.table.changes();
         loop {
             let map = self.table.view().map.clone();
-            if let Some(keyspace) = map.keyspace(of.keyspace) {
+            if let Some(keyspace) = map.keyspace(call.to.keyspace) {
                 return Ok(keyspace.clone());
             }
-            if map.is_removed(of.group) {
-                return Err(RequestError::UnknownKeyspace { keyspace: of.keyspace.to_string() });
+            if asks_for_vote && map.is_removed(call.to.group) {
+                return Err(RequestError::UnknownKeyspace { keyspace: call.to.keyspace.to_string() });
             }
             changes.changed().await.expect("the table holds the sender");
         }
@@ -202,7 +206,7 @@ impl RequestOwner for Caller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{AbortCause, Close, KeyspaceId, Level, TransactionId, TransactionOperation};
+    use fulcrum_types::{AbortCause, Close, KeyspaceId, Level, TransactionId};
 
     #[tokio::test(start_paused = true)]
     async fn a_call_waits_for_its_keyspace_until_the_deadline() {
