@@ -16,6 +16,8 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 const SEGMENTS_MAX: usize = 128;
+/// The [`Segment::newest`] of a last segment whose time is unknown. It takes that of the next segment.
+pub(super) const UNDATED: ReplicatedTime = ReplicatedTime(u64::MAX);
 
 /// How much backlog a group keeps for watches. Each limit applies by itself. The default keeps nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -180,6 +182,9 @@ impl Backlog {
     /// Adds a segment at the end or within a gap.
     pub(super) fn insert(&mut self, segment: Segment) {
         let position = self.segments.partition_point(|older| older.after < segment.after);
+        if let Some(older) = self.segments.range_mut(..position).next_back().filter(|older| older.newest == UNDATED) {
+            older.newest = segment.newest;
+        }
         self.segments.insert(position, segment);
         self.end = self.end.max(segment.last);
         if self.segments.len() > SEGMENTS_MAX {

@@ -292,8 +292,9 @@ impl GroupStore {
         if base.position.index <= self.base.position.index {
             return;
         }
+        let has_old_time = base.time == self.base.time && base.position.epoch > self.base.position.epoch;
         store.deferring(|store| self.set_base(store, base));
-        self.extend_backlog(store);
+        self.extend_backlog(store, has_old_time);
     }
 
     /// Whether the history of a snapshot has all compacted entries. Otherwise a failover has lost some of them.

@@ -4,7 +4,7 @@
 //! and its records. Records that the index does not list are never read.
 
 use super::annotations::{self, put_annotation};
-use super::backlog::{Backlog, Retention, Segment};
+use super::backlog::{Backlog, Retention, Segment, UNDATED};
 use super::error::StorageError;
 use super::group::GroupStore;
 use super::keys::{MetaField, group_range, log_key, log_range, meta_key};
@@ -122,14 +122,14 @@ impl GroupStore {
         })
     }
 
-    /// Moves the compacted runs to the backlog.
-    pub(super) fn extend_backlog(&mut self, store: &mut Store) {
+    /// Moves the compacted runs to the backlog. `has_old_time` tells that they begin an epoch without advancing the time.
+    pub(super) fn extend_backlog(&mut self, store: &mut Store, has_old_time: bool) {
         let base = self.base();
         if let Some((run, last)) = self.log.take_through(base.position.index) {
             let after = run.first.prev();
             let bytes = run.bytes as u64 + std::mem::take(&mut self.annotation_bytes);
             let keyspace_bytes = self.retention.scale(bytes);
-            let newest = self.log.time_after(base.time).unwrap_or(base.time);
+            let newest = self.log.time_after(base.time).unwrap_or(if has_old_time { UNDATED } else { base.time });
             self.backlog.insert(Segment { after, last, oldest: run.time, newest, bytes, keyspace_bytes });
         }
         self.backlog.trim(&self.retention);
@@ -307,28 +307,29 @@ mod tests {
 
     #[test]
     fn a_no_op_with_an_old_time_expires_with_the_next_entry() {
-        let mut store = Store::new(Box::new(MemoryDisk::new().open(Arc::new(|_| {})).0));
-        let mut group = GroupStore::open(&store, GroupId(1)).unwrap().storage;
-        let since = |ms| Retention {
-            group_bytes: u64::MAX,
-            keyspace_bytes: u64::MAX,
-            since: ReplicatedTime(ms),
-            ..Retention::default()
+        let append = |index, ms| {
+            let position = LogPosition::new(1, index);
+            LogChange::Append(vec![Entry { position, time: ReplicatedTime(ms), payload: Payload::Noop }])
         };
-        group.retain(&mut store, since(100));
-        for (index, ms) in [(1, 0), (2, 100)] {
-            let entry =
-                Entry { position: LogPosition::new(1, index), time: ReplicatedTime(ms), payload: Payload::Noop };
-            group.change(&mut store, &LogChange::Append(vec![entry])).unwrap();
-        }
-        let compaction = LogChange::Compact { through: LogPosition::new(1, 1), time: ReplicatedTime(0) };
-        group.change(&mut store, &compaction).unwrap();
-        assert_eq!(group.kept_after(), Index(0));
+        let compact = |index, ms| LogChange::Compact { through: LogPosition::new(1, index), time: ReplicatedTime(ms) };
+        let unlimited = Retention { group_bytes: u64::MAX, keyspace_bytes: u64::MAX, ..Retention::default() };
+        let since = |ms| Retention { since: ReplicatedTime(ms), ..unlimited };
 
-        let page = group.read_page(&store, Index(0), Index(1), 1).unwrap();
-        group.discard_entries(&mut store, &(Index(1)..=Index(1)));
-        assert!(group.backfill(&mut store, page));
-        group.retain(&mut store, since(101));
-        assert_eq!(group.kept_after(), Index(1));
+        for middle in [[append(2, 100), compact(1, 0)], [compact(1, 0), append(2, 100)]] {
+            let mut store = Store::new(Box::new(MemoryDisk::new().open(Arc::new(|_| {})).0));
+            let mut group = GroupStore::open(&store, GroupId(1)).unwrap().storage;
+            group.retain(&mut store, since(100));
+            for change in [append(1, 0)].into_iter().chain(middle).chain([compact(2, 100)]) {
+                group.change(&mut store, &change).unwrap();
+                assert_eq!(group.kept_after(), Index(0));
+            }
+            assert_eq!(group.backlog.surplus_bytes(&since(101)), group.backlog_bytes());
+
+            let page = group.read_page(&store, Index(0), Index(1), 1).unwrap();
+            group.discard_entries(&mut store, &(Index(1)..=Index(1)));
+            assert!(group.backfill(&mut store, page));
+            group.retain(&mut store, since(101));
+            assert_eq!(group.kept_after(), Index(2));
+        }
     }
 }
