@@ -4,7 +4,7 @@
 //! and its records. Records that the index does not list are never read.
 
 use super::annotations::{self, put_annotation};
-use super::backlog::{Backlog, Retention, Segment};
+use super::backlog::{Backlog, Retention, Segment, UNDATED};
 use super::error::StorageError;
 use super::group::GroupStore;
 use super::keys::{MetaField, group_range, log_key, log_range, meta_key};
@@ -13,7 +13,7 @@ use super::record::encode_record;
 use super::space::Space;
 use super::store::Store;
 use bytes::Bytes;
-use fulcrum_types::{Direction, Entry, Index, ReplicatedTime};
+use fulcrum_types::{Direction, Entry, Index, Payload, ReplicatedTime};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 
@@ -111,24 +111,26 @@ impl GroupStore {
             return None;
         }
 
+        let next_time = if newest.payload == Payload::Noop { self.oldest_time() } else { None };
         Some(Segment {
             after: oldest.position.index.prev(),
             last: newest.position.index,
             oldest: oldest.time,
-            newest: newest.time,
+            newest: next_time.unwrap_or(newest.time),
             bytes: page.entries.iter().map(|annotated| annotated.size() as u64).sum(),
             keyspace_bytes: page.keyspace_bytes,
         })
     }
 
-    /// Moves the compacted runs to the backlog.
-    pub(super) fn extend_backlog(&mut self, store: &mut Store) {
+    /// Moves the compacted runs to the backlog. `has_old_time` tells that they begin an epoch without advancing the time.
+    pub(super) fn extend_backlog(&mut self, store: &mut Store, has_old_time: bool) {
         let base = self.base();
         if let Some((run, last)) = self.log.take_through(base.position.index) {
             let after = run.first.prev();
             let bytes = run.bytes as u64 + std::mem::take(&mut self.annotation_bytes);
             let keyspace_bytes = self.retention.scale(bytes);
-            self.backlog.insert(Segment { after, last, oldest: run.time, newest: base.time, bytes, keyspace_bytes });
+            let newest = self.log.time_after(base.time).unwrap_or(if has_old_time { UNDATED } else { base.time });
+            self.backlog.insert(Segment { after, last, oldest: run.time, newest, bytes, keyspace_bytes });
         }
         self.backlog.trim(&self.retention);
         self.stage_backlog(store);
@@ -293,4 +295,41 @@ fn annotate(
         let found = annotations.next_if(|next| !matches!(next, Ok((index, _)) if *index != entry.position.index));
         Ok(AnnotatedEntry { entry, annotation: found.transpose()?.map(|(_, annotation)| annotation) })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemoryDisk;
+    use fulcrum_replication::contract::LogChange;
+    use fulcrum_types::{GroupId, LogPosition};
+    use std::sync::Arc;
+
+    #[test]
+    fn a_no_op_with_an_old_time_expires_with_the_next_entry() {
+        let append = |index, ms| {
+            let position = LogPosition::new(1, index);
+            LogChange::Append(vec![Entry { position, time: ReplicatedTime(ms), payload: Payload::Noop }])
+        };
+        let compact = |index, ms| LogChange::Compact { through: LogPosition::new(1, index), time: ReplicatedTime(ms) };
+        let unlimited = Retention { group_bytes: u64::MAX, keyspace_bytes: u64::MAX, ..Retention::default() };
+        let since = |ms| Retention { since: ReplicatedTime(ms), ..unlimited };
+
+        for middle in [[append(2, 100), compact(1, 0)], [compact(1, 0), append(2, 100)]] {
+            let mut store = Store::new(Box::new(MemoryDisk::new().open(Arc::new(|_| {})).0));
+            let mut group = GroupStore::open(&store, GroupId(1)).unwrap().storage;
+            group.retain(&mut store, since(100));
+            for change in [append(1, 0)].into_iter().chain(middle).chain([compact(2, 100)]) {
+                group.change(&mut store, &change).unwrap();
+                assert_eq!(group.kept_after(), Index(0));
+            }
+            assert_eq!(group.backlog.surplus_bytes(&since(101)), group.backlog_bytes());
+
+            let page = group.read_page(&store, Index(0), Index(1), 1).unwrap();
+            group.discard_entries(&mut store, &(Index(1)..=Index(1)));
+            assert!(group.backfill(&mut store, page));
+            group.retain(&mut store, since(101));
+            assert_eq!(group.kept_after(), Index(2));
+        }
+    }
 }
