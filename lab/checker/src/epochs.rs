@@ -12,28 +12,12 @@
 //!   Acknowledgements from two nodes are legal by themselves: a new primary answers a retry with the position that its
 //!   predecessor assigned.
 //!
-//! [`check_observations`] verifies the status that nodes report: their epoch never decreases, and each epoch has one
-//! primary.
-//!
 //! A `place` is the index of an operation in the history.
 
 use crate::history::{History, Operation};
 use crate::violation::Violation;
-use fulcrum_types::{Epoch, GroupId, Index, LogPosition, NodeId, Role};
+use fulcrum_types::{Epoch, GroupId, Index, LogPosition, NodeId};
 use std::collections::BTreeMap;
-
-/// The status that a node reported at some moment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Observation {
-    /// The node.
-    pub node: NodeId,
-    /// The group to which the status applies.
-    pub group: GroupId,
-    /// Epoch that the node reported.
-    pub epoch: Epoch,
-    /// Role that the node reported.
-    pub role: Role,
-}
 
 /// An acknowledged write: the times of its request and response, and the node that answered.
 #[derive(Clone, Copy)]
@@ -172,38 +156,6 @@ fn sorted_by_end(acks: &[Ack]) -> Vec<Ack> {
     sorted
 }
 
-/// Checks the reported status of nodes, in the order of the reports. A restarted node counts as the same node.
-#[must_use]
-pub fn check_observations(observations: &[Observation]) -> Vec<Violation> {
-    let mut epochs: BTreeMap<(NodeId, GroupId), Epoch> = BTreeMap::new();
-    let mut primaries: BTreeMap<(GroupId, Epoch), NodeId> = BTreeMap::new();
-    let mut violations = Vec::new();
-    for observation in observations {
-        // A node's epoch in a group never decreases.
-        let known = epochs.entry((observation.node, observation.group)).or_default();
-        if observation.epoch < *known {
-            let why =
-                format!("{} of {} reported {} after {known}", observation.node, observation.group, observation.epoch);
-            violations.push(Violation::new("monotonic epochs", Vec::new(), why));
-        }
-        *known = (*known).max(observation.epoch);
-
-        // The first node that reports itself as primary of an epoch must remain the only one.
-        if observation.role != Role::Primary {
-            continue;
-        }
-        let primary = *primaries.entry((observation.group, observation.epoch)).or_insert(observation.node);
-        if primary != observation.node {
-            let why = format!(
-                "{primary} and {} were both primary of {} in {}",
-                observation.node, observation.group, observation.epoch
-            );
-            violations.push(Violation::new("one primary per epoch", Vec::new(), why));
-        }
-    }
-    violations
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -255,22 +207,5 @@ mod tests {
         let used_again = put((20, 30), 2, 4).on("other").receipt(2, 4);
         let after_a_loss = used_again.with(|r| r.replica = NodeId(2));
         assert!(broken([first, after_a_loss]).is_empty(), "an async keyspace can lose the end of its log");
-    }
-
-    #[test]
-    fn contradictory_reports_of_nodes_are_found() {
-        let reported =
-            |node, epoch, role| Observation { node: NodeId(node), group: GroupId(1), epoch: Epoch(epoch), role };
-        let one_after_the_other = [
-            reported(1, 1, Role::Primary),
-            reported(2, 1, Role::Backup),
-            reported(2, 2, Role::Primary),
-            reported(1, 1, Role::Primary),
-        ];
-        assert_eq!(check_observations(&one_after_the_other), []);
-        let back = [reported(1, 2, Role::Backup), reported(1, 1, Role::Backup)];
-        assert_eq!(check_observations(&back)[0].property, "monotonic epochs");
-        let two = [reported(1, 2, Role::Primary), reported(2, 2, Role::Primary)];
-        assert_eq!(check_observations(&two)[0].property, "one primary per epoch");
     }
 }
