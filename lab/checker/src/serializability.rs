@@ -92,14 +92,6 @@ pub struct Report {
     /// Number of unknown-outcome transactions that count as committed, because a checked transaction has read their
     /// appends.
     pub observed_unknown: usize,
-    /// Number of checked transactions that used several keys.
-    pub several_keys: usize,
-    /// Number of keys.
-    pub keys: usize,
-    /// Number of lists read. Each list counts once per transaction.
-    pub reads: usize,
-    /// Number of elements that checked transactions appended.
-    pub appends: usize,
     /// Number of dependencies between transactions.
     pub edges: usize,
     /// The violations: the simplest cycle of each strongly connected component, and a limited number of each anomaly.
@@ -145,7 +137,6 @@ pub fn check(history: &TransactionHistory) -> Report {
     }
 
     let mut report = Report {
-        keys: views.keys.len(),
         edges: graph.edges.len(),
         violations: findings.violations,
         counts: findings.counts,
@@ -154,17 +145,12 @@ pub fn check(history: &TransactionHistory) -> Report {
     };
 
     // Count what was checked, so that callers can reject a run that has proved too little.
-    let judged = transactions.iter().zip(&views.touches).zip(&views.committed);
-    for ((transaction, touches), _) in judged.filter(|(_, committed)| **committed) {
+    let judged = transactions.iter().zip(&views.committed);
+    for (transaction, _) in judged.filter(|(_, committed)| **committed) {
         report.transactions += 1;
         if transaction.outcome == TransactionOutcome::Unknown {
             report.observed_unknown += 1;
         }
-        if touches.len() > 1 {
-            report.several_keys += 1;
-        }
-        report.reads += touches.iter().filter(|t| t.read.is_some()).count();
-        report.appends += touches.iter().map(|t| t.appended.len()).sum::<usize>();
     }
     report
 }

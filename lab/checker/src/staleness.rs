@@ -3,9 +3,6 @@
 //! If a read started at `t` and its receipt states the bound `b`, it must reflect every write to its key that was
 //! acknowledged before `t - b`. A read at level `bounded:t` must state a bound of at most `t`.
 //!
-//! The checker also measures the actual staleness: the time from the acknowledgement of the first missed write to the
-//! start of the read.
-//!
 //! A read without a value has only a log position. After a restore, versions exceed indices. Such a read
 //! therefore reflects the versions below that of the key's next write in the same group.
 //!
@@ -23,32 +20,11 @@ use fulcrum_types::{GroupId, Index, Level};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Statistics of the reads at one consistency level.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LevelStatistics {
-    /// Number of checked reads.
-    pub reads: usize,
-    /// Number of reads that missed a write which was acknowledged before they started.
-    pub stale: usize,
-    /// Number of reads whose receipt states a bound.
-    pub bounded: usize,
-    /// Median staleness of all reads. A read that missed nothing counts as zero.
-    pub p50: Duration,
-    /// 99th percentile of the staleness of all reads.
-    pub p99: Duration,
-    /// Maximum staleness.
-    pub max: Duration,
-    /// Median of the staleness bounds that the receipts state.
-    pub bound_p50: Duration,
-    /// Maximum of the staleness bounds that the receipts state.
-    pub bound_max: Duration,
-}
-
 /// The result of the check.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Statistics by name of the achieved consistency level.
-    pub levels: BTreeMap<&'static str, LevelStatistics>,
+    /// Number of checked reads whose receipt states a bound.
+    pub bounded: usize,
     /// Violations: stated bounds that are below the actual staleness, exceed the requested limit, or are missing.
     pub violations: Vec<Violation>,
 }
@@ -69,7 +45,6 @@ pub fn check_with(
     first_unseen: &dyn Fn(&Operation) -> Option<Index>,
 ) -> Report {
     let mut report = Report::default();
-    let mut samples: BTreeMap<&'static str, Samples> = BTreeMap::new();
     let removals = Removals::of(history);
     for (_, places) in history.by_key() {
         let checker = KeyChecker::new(history.operations(), &places, logs, &removals, first_unseen);
@@ -78,12 +53,9 @@ pub fn check_with(
             let Some(level) = operation.read_level() else {
                 continue;
             };
-            let samples = samples.entry(level.name()).or_default();
-            checker.check_read(place, operation, level, samples, &mut report.violations);
+            checker.check_read(place, operation, level, &mut report);
         }
     }
-
-    report.levels = samples.into_iter().map(|(level, s)| (level, s.summary())).collect();
     report
 }
 
@@ -95,26 +67,14 @@ struct SurvivingWrite {
     place: usize,
 }
 
-/// The surviving writes of one key, indexed by version and by the time of their acknowledgement.
+/// The surviving writes of one key, indexed by the time of their acknowledgement.
 struct WriteIndex {
     /// The writes whose version was the greatest so far when they were acknowledged, in that order.
     newest_by_end: Vec<SurvivingWrite>,
-    /// The versions in increasing order. Each version is paired with the earliest time at which it or a greater version
-    /// was acknowledged.
-    by_version: Vec<(Index, u64)>,
 }
 
 impl WriteIndex {
     fn new(mut writes: Vec<SurvivingWrite>) -> Self {
-        // Walk down from the highest version, and carry the earliest acknowledgement along.
-        let mut by_version: Vec<(Index, u64)> = writes.iter().map(|write| (write.version, write.end)).collect();
-        by_version.sort_unstable();
-        let mut earliest = u64::MAX;
-        for (_, end) in by_version.iter_mut().rev() {
-            earliest = earliest.min(*end);
-            *end = earliest;
-        }
-
         // Omit the writes that were acknowledged after a newer one.
         writes.sort_unstable_by_key(|write| (write.end, write.version));
         let mut newest_by_end: Vec<SurvivingWrite> = Vec::with_capacity(writes.len());
@@ -123,13 +83,7 @@ impl WriteIndex {
                 newest_by_end.push(write);
             }
         }
-        Self { newest_by_end, by_version }
-    }
-
-    /// Returns the earliest time at which a write with a greater version than `version` was acknowledged.
-    fn superseded_at(&self, version: Index) -> Option<u64> {
-        let next = self.by_version.partition_point(|(other, _)| *other <= version);
-        self.by_version.get(next).map(|(_, end)| *end)
+        Self { newest_by_end }
     }
 
     /// Returns the write with the greatest version among those that were acknowledged before `time`.
@@ -187,22 +141,11 @@ impl<'a> KeyChecker<'a> {
         KeyChecker { surviving: WriteIndex::new(surviving), lost, by_position, removals, first_unseen }
     }
 
-    /// Measures the staleness of one read, and checks the bound in its receipt.
-    fn check_read(
-        &self,
-        place: usize,
-        read: &Operation,
-        level: Level,
-        samples: &mut Samples,
-        violations: &mut Vec<Violation>,
-    ) {
+    /// Checks the bound in the receipt of one read.
+    fn check_read(&self, place: usize, read: &Operation, level: Level, report: &mut Report) {
         let Some(reflected) = self.reflected_version(read) else {
             return;
         };
-
-        // Measure the actual staleness.
-        let stale_since = self.surviving.superseded_at(reflected).filter(|end| *end < read.invoked);
-        samples.actual.push(stale_since.map_or(0, |end| read.invoked - end));
 
         // The receipt of a bounded read must state a bound within the requested limit.
         let bound = read.receipt.as_ref().and_then(|r| r.staleness);
@@ -213,14 +156,14 @@ impl<'a> KeyChecker<'a> {
                 Some(bound) => format!("the read at level {level} states a staleness bound above its limit: {bound:?}"),
                 None => format!("the read at level {level} states no staleness bound"),
             };
-            violations.push(Violation::new("staleness", vec![place], why).on_key(&read.key));
+            report.violations.push(Violation::new("staleness", vec![place], why).on_key(&read.key));
         }
 
         // A stated bound must be true, at every level.
         let Some(bound) = bound.map(nanos) else {
             return;
         };
-        samples.bounds.push(bound);
+        report.bounded += 1;
         let cutoff = read.invoked.saturating_sub(bound);
         let Some(missed) = self.surviving.newest_before(cutoff).filter(|ack| ack.version > reflected) else {
             return;
@@ -232,7 +175,7 @@ impl<'a> KeyChecker<'a> {
             missed.version,
             Duration::from_nanos(read.invoked - missed.end),
         );
-        violations.push(Violation::new("staleness", vec![place, missed.place], why).on_key(&read.key));
+        report.violations.push(Violation::new("staleness", vec![place, missed.place], why).on_key(&read.key));
     }
 
     /// Returns the newest version whose effect the read may have seen. Returns `None` if the response does not reveal
@@ -282,38 +225,6 @@ fn last_shared_index(operation: &Operation, logs: &BTreeMap<GroupId, SurvivingLo
     Some(later_epochs.map(|(_, start)| start.prev()).min().unwrap_or(log.last))
 }
 
-/// The measurements of one consistency level.
-#[derive(Default)]
-struct Samples {
-    /// The actual staleness of each read.
-    actual: Vec<u64>,
-    /// The bounds that the receipts state.
-    bounds: Vec<u64>,
-}
-
-impl Samples {
-    fn summary(mut self) -> LevelStatistics {
-        self.actual.sort_unstable();
-        self.bounds.sort_unstable();
-        LevelStatistics {
-            reads: self.actual.len(),
-            stale: self.actual.iter().filter(|s| **s > 0).count(),
-            bounded: self.bounds.len(),
-            p50: percentile(&self.actual, 50),
-            p99: percentile(&self.actual, 99),
-            max: percentile(&self.actual, 100),
-            bound_p50: percentile(&self.bounds, 50),
-            bound_max: percentile(&self.bounds, 100),
-        }
-    }
-}
-
-/// Returns the nearest-rank percentile: the smallest sample that is at least as large as `percent` % of the samples.
-fn percentile(sorted: &[u64], percent: usize) -> Duration {
-    let rank = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
-    Duration::from_nanos(sorted.get(rank).copied().unwrap_or(0))
-}
-
 fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -350,15 +261,11 @@ mod tests {
     }
 
     #[test]
-    fn staleness_is_measured_from_the_first_missed_acknowledgement() {
+    fn only_reads_with_a_bound_are_counted() {
         let third = put((50, 90), 3, 7);
         let fresh = get_at(Level::Eventual, (100, 110), present(3, 7));
         let report = judge(two_writes().into_iter().chain([third, old_read(70), fresh]));
-        let served = &report.levels["eventual"];
-        assert_eq!((served.reads, served.stale, served.bounded), (2, 1, 1));
-        assert_eq!(served.max, Duration::from_nanos(60));
-        assert_eq!(served.p50, Duration::ZERO);
-        assert_eq!(served.bound_max, Duration::from_nanos(70));
+        assert_eq!((report.bounded, report.violations), (1, Vec::new()));
     }
 
     #[test]
@@ -366,7 +273,6 @@ mod tests {
         let open = [put((0, 10), 1, 5), put((20, 200), 2, 6), put_unknown(20, 3)];
         let report = judge(open.into_iter().chain([old_read(0)]));
         assert!(report.violations.is_empty());
-        assert_eq!(report.levels["eventual"].stale, 0);
     }
 
     #[test]

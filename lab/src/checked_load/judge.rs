@@ -180,8 +180,8 @@ fn check_sessions(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> 
 
 fn check_staleness(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Check {
     let report = staleness::check(history, logs);
-    let reads = report.levels.values().map(|level| level.bounded).sum();
-    Check::new("staleness bounds", reads, "reads with a proved bound").with_violations_in(history, &report.violations)
+    Check::new("staleness bounds", report.bounded, "reads with a proved bound")
+        .with_violations_in(history, &report.violations)
 }
 
 /// `lost` holds the indexes of the lost writes in the history. An `async` keyspace may lose writes, so this check
