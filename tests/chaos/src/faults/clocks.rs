@@ -9,6 +9,6 @@ impl FaultInjector<'_> {
     pub(super) async fn jump_clock(&mut self, node: NodeId, seconds: i64) -> Result<()> {
         let line = format!("clock {seconds}");
         self.backend.set_failpoints(node, &line).await?;
-        self.until_set(node, &line).await
+        self.until_reported(node, &format!("set {line}")).await
     }
 }

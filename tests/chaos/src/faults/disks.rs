@@ -31,21 +31,12 @@ impl FaultInjector<'_> {
 
     pub(super) async fn stall_sync(&mut self, node: NodeId) -> Result<()> {
         self.backend.set_failpoints(node, STALL).await?;
-        self.until_struck(node, STALL).await
+        self.until_reported(node, &format!("met {STALL}")).await
     }
 
     pub(super) async fn fail_sync(&mut self, node: NodeId) -> Result<()> {
         self.backend.set_failpoints(node, FAIL).await?;
-        self.until_struck(node, FAIL).await
-    }
-
-    /// Waits until the node reports that an fsync has hit the failpoint.
-    async fn until_struck(&mut self, node: NodeId, what: &str) -> Result<()> {
-        let line = format!("met {what}");
-        self.until(&line, SEEN_WITHIN, async |backend| {
-            Ok(backend.failpoints(node).await?.lines().any(|said| said == line))
-        })
-        .await
+        self.until_reported(node, &format!("met {FAIL}")).await
     }
 
     /// Removes all failpoints of a node, and starts the node again if it has ended.
@@ -58,10 +49,9 @@ impl FaultInjector<'_> {
         .await
     }
 
-    /// Waits until the node reports that the failpoint is active.
-    pub(super) async fn until_set(&mut self, node: NodeId, what: &str) -> Result<()> {
-        let line = format!("set {what}");
-        self.until(&line, SEEN_WITHIN, async |backend| {
+    /// Waits until the node reports `line`. It reports `set` for an active failpoint, and `met` once an fsync hits it.
+    pub(super) async fn until_reported(&mut self, node: NodeId, line: &str) -> Result<()> {
+        self.until(line, SEEN_WITHIN, async |backend| {
             Ok(backend.failpoints(node).await?.lines().any(|said| said == line))
         })
         .await
