@@ -34,7 +34,7 @@
 //! 5. *Balance the replicas.* If the cluster has been unbalanced for `rebalance_after`, placement **relocates**
 //!    replicas of healthy groups by steps 1 to 3. A relocation widens the spread of a group over zones, relieves a
 //!    disk, or evens out the nodes. A group stays while it splits. On a disk that is at most half full, it also stays
-//!    until it has dropped its foreign keys. The relief of a disk does not wait for `rebalance_after`.
+//!    until it has dropped its orphaned keys. The relief of a disk does not wait for `rebalance_after`.
 //! 6. *Keep the primary zone.* Rebuilds and relocations give a group a replica in its keyspace's `primary_zone`. The
 //!    primary moves there when that replica has been in sync, and the group without a failover, for
 //!    `failover_cooldown`. Up to 8 such transfers run at a time. Balancing moves neither out of the zone.

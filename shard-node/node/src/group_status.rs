@@ -33,7 +33,7 @@ pub struct GroupStatus {
     /// The part of `size` in the largest slot.
     pub largest_slot: DataSize,
     /// Whether the replica's tables still hold keys that a split has given to another group.
-    pub has_foreign_keys: bool,
+    pub has_orphaned_keys: bool,
     /// For how long a split has sealed slots of this replica. A child is sealed until its first entry.
     pub sealed_for: Option<Duration>,
     /// The oldest cut that the replica keeps on its disk, for a snapshot or a backup.

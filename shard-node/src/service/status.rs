@@ -149,7 +149,7 @@ fn group_to_wire(status: &GroupStatus, node: NodeId, is_damaged: bool) -> Group 
         staleness_us: core.staleness.map(micros),
         keys: status.size.keys,
         data_bytes: status.size.bytes,
-        has_foreign_keys: status.has_foreign_keys,
+        has_foreign_keys: status.has_orphaned_keys,
         history: history_to_wire(status.history),
         cluster_version: status.cluster_version.map(|version| version.0),
         traffic: if status.traffic == Traffic::default() { None } else { Some((&status.traffic).into()) },

@@ -385,7 +385,7 @@ mod tests {
             hears_primary: group == 9,
             size: DataSize { keys: 10 * group, bytes: 1000 * group },
             largest_slot: DataSize::default(),
-            has_foreign_keys: false,
+            has_orphaned_keys: false,
             sealed_for: None,
             oldest_cut: None,
             history: Default::default(),

@@ -119,7 +119,7 @@ pub trait Backend: Reader + Send {
     /// Releases one pin of a group, or all of them if `label` is `None`.
     fn unpin(&mut self, _: GroupId, _label: Option<&[u8]>) {}
 
-    /// Returns the pins of a group. Unlike the other reads of a backend, they hide their foreign keys.
+    /// Returns the pins of a group. Unlike the other reads of a backend, they hide their orphaned keys.
     fn pins(&self, _: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
         Vec::new()
     }

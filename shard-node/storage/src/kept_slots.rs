@@ -1,7 +1,7 @@
 //! The slots that a state keeps after a split, and how reads hide the keys of the other slots.
 //!
 //! [`KeptSlots`] is one record of the state, so it travels with checkpoints, snapshots, pins and forks. A record whose
-//! [user key](StateKind::user_key) lies in another slot is *foreign*. It counts as deleted, even if a table has it.
+//! [user key](StateKind::user_key) lies in another slot is *orphaned*. It counts as deleted, even if a table has it.
 
 use super::batch::Batch;
 use super::keys::{GENERATION_END, STATE_PREFIX, StateKind, TreeId};
@@ -35,7 +35,7 @@ impl KeptSlots {
         StateKind::user_key(key).map(|user_key| slot_of(user_key, self.partitioning))
     }
 
-    pub(super) fn is_foreign(&self, key: &[u8]) -> bool {
+    pub(super) fn is_orphaned(&self, key: &[u8]) -> bool {
         self.slot_of(key).is_some_and(|slot| !self.slots.contains(slot))
     }
 }
@@ -107,10 +107,11 @@ impl SlotFilters {
     }
 
     pub(super) fn hides(&self, space: Space, key: &[u8]) -> bool {
-        !self.by_state.is_empty() && self.by_state.get(&TreeId::of(space, key)).is_some_and(|kept| kept.is_foreign(key))
+        !self.by_state.is_empty()
+            && self.by_state.get(&TreeId::of(space, key)).is_some_and(|kept| kept.is_orphaned(key))
     }
 
-    /// Turns the foreign records of a walk from `start` to `end` into deleted ones.
+    /// Turns the orphaned records of a walk from `start` to `end` into deleted ones.
     pub(super) fn hide<'a>(
         &'a self,
         records: RecordIter<'a>,

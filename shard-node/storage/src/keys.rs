@@ -38,7 +38,7 @@ impl Generation {
 #[repr(u8)]
 pub enum StateKind {
     /// See [`KeptSlots`](crate::KeptSlots). Absent until the first split. It sorts first, so the receiver of a snapshot
-    /// knows that its new tables have no foreign keys.
+    /// knows that its new tables have no orphaned keys.
     KeptSlots = 0,
     /// Progress of the state machine.
     Applied = 1,

@@ -239,14 +239,14 @@ impl Maintenance {
         Ok(false)
     }
 
-    /// Rewrites sparse files, and tables with foreign keys. Returns whether it has made progress.
+    /// Rewrites sparse files, and tables with orphaned keys. Returns whether it has made progress.
     fn rewrite_step(&mut self, now: Mono) -> Result<bool, StorageError> {
-        // Dropping foreign keys makes more files sparse, so a short disk frees those first.
+        // Dropping orphaned keys makes more files sparse, so a short disk frees those first.
         let has_rewritten = unless_full(self.rewrite_sparse_files(now))?;
         if has_rewritten && self.engine.reserve.is_short() {
             return Ok(true);
         }
-        Ok(unless_full(self.drop_foreign_keys())? || has_rewritten)
+        Ok(unless_full(self.drop_orphaned_keys())? || has_rewritten)
     }
 
     /// Deletes the files that have lost their last reader, restores the ballast, and measures the disk and the pins.

@@ -77,7 +77,7 @@ struct Disk {
     /// The forks since the disk was opened, by child.
     forks: BTreeMap<GroupId, MemoryFork>,
     pins: MemoryPins,
-    keeps_foreign_keys: bool,
+    keeps_orphaned_keys: bool,
     unreadable: Vec<UnreadableKey>,
 }
 
@@ -151,7 +151,7 @@ impl MemoryDisk {
             unreadable.is_reported = false;
         }
         let incarnation = disk.incarnation;
-        (MemoryBackend { disk: self.clone(), incarnation, notifier, batches: 0, expects_foreign_keys: false }, clean)
+        (MemoryBackend { disk: self.clone(), incarnation, notifier, batches: 0, expects_orphaned_keys: false }, clean)
     }
 
     /// Returns the oldest batch that waits to be completed, and whether it needs a sync.
@@ -341,7 +341,7 @@ impl Disk {
                 undo.push(Undo { space, key, old });
             }
             for (key, kept) in narrowed {
-                undo.extend(self.drop_foreign_keys(&key, &kept));
+                undo.extend(self.drop_orphaned_keys(&key, &kept));
             }
         }
         self.undo_log.push(undo);
@@ -429,7 +429,7 @@ pub struct MemoryBackend {
     /// Number of submitted batches.
     batches: u64,
     /// Whether a state has lost slots since the last checkpoint.
-    expects_foreign_keys: bool,
+    expects_orphaned_keys: bool,
 }
 
 impl Reader for MemoryBackend {
@@ -472,11 +472,11 @@ impl Backend for MemoryBackend {
 
     fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
         let is_due = self.disk.lock().volume.as_ref().is_some_and(|volume| volume.wants_checkpoint(deferred));
-        is_due || self.expects_foreign_keys || (self.batches.is_multiple_of(CHECKPOINT_EVERY) && deferred.has_clears())
+        is_due || self.expects_orphaned_keys || (self.batches.is_multiple_of(CHECKPOINT_EVERY) && deferred.has_clears())
     }
 
     fn checkpoint(&mut self, deferred: Arc<Batch>) {
-        self.expects_foreign_keys = false;
+        self.expects_orphaned_keys = false;
         let mut disk = self.disk.lock();
         if disk.incarnation != self.incarnation || disk.failure.is_some() {
             return;

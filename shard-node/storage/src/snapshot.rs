@@ -12,7 +12,7 @@
 //! | the marker | lists the tables in its manifest, and only then confirms the part |
 //! | the kept slots and the applied position again | stages them in the batch that installs the snapshot |
 //!
-//! If the tables have much garbage or foreign keys, the sender sends the live records instead of its runs.
+//! If the tables have much garbage or orphaned keys, the sender sends the live records instead of its runs.
 
 mod source;
 mod staging;

@@ -34,11 +34,11 @@ pub trait Splits {
     /// Returns the kept slots of all states. It reads nothing from the disk.
     fn slot_filters(&self) -> SlotFilters;
 
-    /// Tells the backend that a state keeps fewer slots. It can drop the foreign keys after the next checkpoint.
-    fn expect_foreign_keys(&mut self);
+    /// Tells the backend that a state keeps fewer slots. It can drop the orphaned keys after the next checkpoint.
+    fn expect_orphaned_keys(&mut self);
 
-    /// Estimates the size of the foreign keys of a state, in bytes. It is 0 only if none are left to drop.
-    fn foreign_bytes(&self, group: GroupId, generation: Generation, kept: &KeptSlots) -> u64;
+    /// Estimates the size of the orphaned keys of a state, in bytes. It is 0 only if none are left to drop.
+    fn orphaned_bytes(&self, group: GroupId, generation: Generation, kept: &KeptSlots) -> u64;
 
     /// The backend's part of [`Store::bookkeeping_bytes`](super::Store::bookkeeping_bytes).
     fn bookkeeping_bytes(&self, group: GroupId) -> u64;

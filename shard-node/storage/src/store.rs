@@ -427,10 +427,10 @@ impl Store {
         self.backend.want_space();
     }
 
-    /// Like [`Backend::state_bytes`], with the changes that the backend does not have yet, and without foreign keys.
+    /// Like [`Backend::state_bytes`], with the changes that the backend does not have yet, and without orphaned keys.
     #[must_use]
     pub fn state_bytes(&self, group: GroupId) -> u64 {
-        self.backend.state_bytes(group).saturating_sub(self.foreign_bytes(group)) + self.unsubmitted_bytes(group)
+        self.backend.state_bytes(group).saturating_sub(self.orphaned_bytes(group)) + self.unsubmitted_bytes(group)
     }
 
     fn unsubmitted_bytes(&self, group: GroupId) -> u64 {

@@ -80,7 +80,7 @@ fn add_contents(contents: &mut Contents, group: &Group, report: &NodeStatusRespo
     let bookkeeping_bytes = report.bookkeeping_bytes.get(&group.id).copied().unwrap_or(0);
     contents.bookkeeping_bytes = contents.bookkeeping_bytes.max(bookkeeping_bytes);
     contents.traffic = Traffic::sum([&contents.traffic, &group.traffic()]);
-    contents.has_foreign_keys |= group.replicas.iter().any(|replica| replica.has_foreign_keys);
+    contents.has_orphaned_keys |= group.replicas.iter().any(|replica| replica.has_foreign_keys);
 }
 
 #[cfg(test)]

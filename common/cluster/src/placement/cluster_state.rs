@@ -133,7 +133,7 @@ pub struct Contents {
     /// The requests that the members serve together.
     pub traffic: Traffic,
     /// Whether a member is still dropping the keys that a split has given to another group.
-    pub has_foreign_keys: bool,
+    pub has_orphaned_keys: bool,
 }
 
 impl Measurements {

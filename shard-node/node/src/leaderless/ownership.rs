@@ -130,12 +130,12 @@ impl Ownership {
     }
 
     /// Whether the store keeps slots that the map assigns to another group.
-    pub(super) fn keeps_foreign_slots(&self) -> bool {
+    pub(super) fn keeps_orphaned_slots(&self) -> bool {
         !self.record.kept.is_subset(&self.mapped)
     }
 
     /// Gives up those slots, and returns the remaining ones.
-    pub(super) fn drop_foreign_slots(&mut self) -> SlotSet {
+    pub(super) fn drop_orphaned_slots(&mut self) -> SlotSet {
         self.record.kept = self.record.kept & self.mapped;
         debug_assert!(self.served.is_subset(&self.record.kept), "a served slot must keep its keys");
         self.record.kept
@@ -235,7 +235,7 @@ mod tests {
     fn dropped_slots_allow_no_late_fork() {
         let mut ownership = Ownership { mapped: SlotSet::ALL - half(), ..Ownership::default() };
         assert!(ownership.allows_late_fork(CHILD, &half()));
-        ownership.drop_foreign_slots();
+        ownership.drop_orphaned_slots();
         assert!(!ownership.allows_late_fork(CHILD, &half()));
     }
 

@@ -153,14 +153,14 @@ impl LeaderlessService {
             return;
         }
 
-        if self.ownership.keeps_foreign_slots() && self.keyspace.scaling.has_split(self.id) {
-            self.drop_foreign_keys(node);
+        if self.ownership.keeps_orphaned_slots() && self.keyspace.scaling.has_split(self.id) {
+            self.drop_orphaned_keys(node);
         }
         self.update_slots(node);
     }
 
-    fn drop_foreign_keys(&mut self, node: &mut NodeContext) {
-        let slots = self.ownership.drop_foreign_slots();
+    fn drop_orphaned_keys(&mut self, node: &mut NodeContext) {
+        let slots = self.ownership.drop_orphaned_slots();
         let partitioning = self.keyspace.options.partitioning();
         self.records.retain_slots(&mut node.io.store, KeptSlots { partitioning, slots });
         self.ownership.note_dropped(newest_child(&self.keyspace, self.id).unwrap_or_default());

@@ -48,7 +48,7 @@ impl LeaderlessService {
 
     /// The size of the replica, if it is in sync and has dropped the keys of other groups.
     pub(crate) fn size(&self, now: Now) -> Option<DataSize> {
-        let is_settled = !(self.ownership.keeps_foreign_slots() && self.keyspace.scaling.has_split(self.id));
+        let is_settled = !(self.ownership.keeps_orphaned_slots() && self.keyspace.scaling.has_split(self.id));
         (is_settled && self.core.is_ready()).then(|| self.core.status(now.mono).totals.size())
     }
 
@@ -74,7 +74,7 @@ impl LeaderlessService {
             core: self.common_status(&status),
             size: status.totals.size(),
             largest_slot: self.core.largest_slot(),
-            has_foreign_keys: false,
+            has_orphaned_keys: false,
             sealed_for: None,
             oldest_cut: None,
             history: Default::default(),

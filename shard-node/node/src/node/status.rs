@@ -164,7 +164,7 @@ impl Node {
         let replicas = self.replicas.running().iter();
         replicas.map(move |(id, replica)| {
             let mut status = replica.status(now);
-            status.has_foreign_keys = store.has_foreign_keys(*id);
+            status.has_orphaned_keys = store.has_orphaned_keys(*id);
             status.sealed_for = replica.is_sealed().then(|| self.splits.sealed_for(*id, now.mono));
             // The core of a quiescent replica sees no heartbeats. A silent member would have resumed it.
             if self.replicas.quiescence().contains(*id) {

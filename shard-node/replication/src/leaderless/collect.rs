@@ -11,7 +11,7 @@
 //! | index entries, tombstones | [`Table::Dots`] | the floor covers their writes |
 //! | *hidden* data, which has lost a conflict | [`Table::Dots`] | the floor covers the winning write |
 //! | expired values | [`Table::Tasks`] | the wall clocks of all replicas have passed the expiry |
-//! | tasks of foreign keys | a pass over all timed tasks | a split has given their keys to another group |
+//! | tasks of orphaned keys | a pass over all timed tasks | a split has given their keys to another group |
 //! | marks | a pass over all marks | they are older than `remember_for` |
 
 use super::actor::last_dot_below;
@@ -59,7 +59,7 @@ impl Collector {
     pub fn has_work(&self, replica: &Replica) -> bool {
         let state = &replica.state;
         let has_due_task = replica.schedule.first_due_ms() <= lowest_peer_wall_ms(replica).unwrap_or(0);
-        let has_garbage = state.swept != state.floor || has_due_task || self.may_have_foreign_tasks(replica);
+        let has_garbage = state.swept != state.floor || has_due_task || self.may_have_orphaned_tasks(replica);
         (state.ready && has_garbage) || self.marks.is_running() || state.discarding
     }
 
@@ -68,17 +68,17 @@ impl Collector {
         self.marks.advance(replica, step, limit)?;
         sweep_index(replica, step, limit)?;
         run_due_tasks(replica, step, limit)?;
-        self.remove_foreign_tasks(replica, step, limit)
+        self.remove_orphaned_tasks(replica, step, limit)
     }
 
-    fn may_have_foreign_tasks(&self, replica: &Replica) -> bool {
+    fn may_have_orphaned_tasks(&self, replica: &Replica) -> bool {
         let has_tasks = replica.schedule.first_due_ms() != u64::MAX;
         has_tasks && (self.task_slots != replica.slots.kept || self.next_task.is_some())
     }
 
-    /// Removes the next timed tasks of foreign keys. No delete reaches them, so they would stay until they are due.
-    fn remove_foreign_tasks(&mut self, replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
-        if !replica.state.ready || !self.may_have_foreign_tasks(replica) {
+    /// Removes the next timed tasks of orphaned keys. No delete reaches them, so they would stay until they are due.
+    fn remove_orphaned_tasks(&mut self, replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
+        if !replica.state.ready || !self.may_have_orphaned_tasks(replica) {
             return Ok(());
         }
         if self.task_slots != replica.slots.kept {
@@ -87,13 +87,13 @@ impl Collector {
         }
 
         let start = self.next_task.as_deref().unwrap_or_default();
-        let page = step.try_read(BackgroundRead::ForeignTasks, |step| {
+        let page = step.try_read(BackgroundRead::OrphanedTasks, |step| {
             step.read_forward(Table::Tasks, (start, &[UNLISTED]), limit, STEP_BYTES)
         })?;
         let Some(page) = page else { return Ok(()) };
         for (task, _) in &page.records {
             let (_, key) = split_timed(task)?;
-            if replica.is_foreign(step, &key) {
+            if replica.is_orphaned(step, &key) {
                 replica.state.stage(step, Table::Tasks, task, None);
             }
         }

@@ -134,8 +134,8 @@ pub enum BackgroundRead {
     Garbage(Table),
     /// Finds the old records of one actor in [`Table::Dots`].
     DotsOf(DataId),
-    /// Finds the tasks of foreign keys after a split.
-    ForeignTasks,
+    /// Finds the tasks of orphaned keys after a split.
+    OrphanedTasks,
     /// Reads objects to compare them with those of a peer.
     Scrub,
 }
@@ -217,7 +217,7 @@ pub trait Store {
 /// How splits restrict the slots of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slots {
-    /// The keys of all other slots are *foreign*. The [`Store`] must hide their objects. A slot never returns.
+    /// The keys of all other slots are *orphaned*. The [`Store`] must hide their objects. A slot never returns.
     pub kept: SlotSet,
     /// The replica applies the writes of clients only to these slots.
     pub served: SlotSet,

@@ -173,7 +173,7 @@ pub(super) fn restore_lost(
     }
 
     for entry in &page.objects.entries {
-        if !replica.is_foreign(step, &entry.key) && is_suspect(&step.object_record(&entry.key)?) {
+        if !replica.is_orphaned(step, &entry.key) && is_suspect(&step.object_record(&entry.key)?) {
             restore_lost_versions(replica, step, page, entry)?;
         }
     }

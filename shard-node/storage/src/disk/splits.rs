@@ -94,15 +94,15 @@ impl Splits for DiskBackend {
         slot_filters(&self.tables.trees, self.layers())
     }
 
-    fn expect_foreign_keys(&mut self) {
+    fn expect_orphaned_keys(&mut self) {
         self.schedule.has_cleared = true;
     }
 
-    fn foreign_bytes(&self, group: GroupId, generation: Generation, kept: &KeptSlots) -> u64 {
+    fn orphaned_bytes(&self, group: GroupId, generation: Generation, kept: &KeptSlots) -> u64 {
         let tree = self.tables.trees.get(&TreeId::of_generation(group, generation));
-        // The checkpoint that writes the kept slots drops the foreign keys in memory.
+        // The checkpoint that writes the kept slots drops the orphaned keys in memory.
         let awaits_checkpoint = tree.is_none_or(|tree| tree.kept != Some(*kept));
-        tree.map_or(0, |tree| tree.foreign_bytes(kept)).max(u64::from(awaits_checkpoint))
+        tree.map_or(0, |tree| tree.orphaned_bytes(kept)).max(u64::from(awaits_checkpoint))
     }
 
     fn bookkeeping_bytes(&self, group: GroupId) -> u64 {

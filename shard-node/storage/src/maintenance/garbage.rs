@@ -215,8 +215,8 @@ impl Maintenance {
                 while offset < table.bytes() {
                     let record = table.sample(files, offset)?;
                     let is_live = record.value.is_some() && table.keys.contains(&record.key);
-                    let is_foreign = tree.kept.is_some_and(|kept| kept.is_foreign(&record.key));
-                    if !is_foreign && (!is_live || tree.has_newer_record(position, files, &record.key)?) {
+                    let is_orphaned = tree.kept.is_some_and(|kept| kept.is_orphaned(&record.key));
+                    if !is_orphaned && (!is_live || tree.has_newer_record(position, files, &record.key)?) {
                         garbage += stride;
                     }
                     offset += stride;

@@ -167,12 +167,12 @@ impl Maintenance {
             *garbage.entry(merge.file).or_default() += merge.garbage_bytes;
         }
 
-        // Foreign keys are garbage once no other group of the node shares their table.
+        // Orphaned keys are garbage once no other group of the node shares their table.
         for tree in self.manifest.trees.values() {
             let Some(kept) = tree.kept else { continue };
             let unshared = tree.tables().filter(|table| !self.shared_tables.contains(&table.id()));
             for table in unshared.filter(|table| self.pinned.is_protected(table.file)) {
-                *garbage.entry(table.file).or_default() += table.foreign_bytes(kept.slots.len());
+                *garbage.entry(table.file).or_default() += table.orphaned_bytes(kept.slots.len());
             }
         }
         garbage

@@ -1,4 +1,4 @@
-//! Rewrites single tables: to empty a file, or to drop foreign keys after a split.
+//! Rewrites single tables: to empty a file, or to drop orphaned keys after a split.
 //!
 //! A table is *shared* if several trees list it. Its space is free only when all of them have replaced it, so merges
 //! leave it alone. A rewrite reads it once, and replaces it in all trees with one edit.
@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// On a short disk, foreign keys stay while snapshots hold the obsolete files of this many steps.
+/// On a short disk, orphaned keys stay while snapshots hold the obsolete files of this many steps.
 const OBSOLETE_STEPS_MAX: u64 = 2;
 
 /// The plan for one table.
@@ -95,8 +95,8 @@ impl Rewrite {
         self.parts.push(part);
     }
 
-    fn drops_foreign_keys(&self) -> bool {
-        self.parts.iter().filter_map(|part| part.kept).any(|kept| self.table.foreign_bytes(kept.slots.len()) > 0)
+    fn drops_orphaned_keys(&self) -> bool {
+        self.parts.iter().filter_map(|part| part.kept).any(|kept| self.table.orphaned_bytes(kept.slots.len()) > 0)
     }
 }
 
@@ -124,17 +124,17 @@ impl BufferedRecord {
 }
 
 impl Maintenance {
-    /// Takes one step of dropping foreign keys. Returns whether it has made progress.
-    pub(super) fn drop_foreign_keys(&mut self) -> Result<bool, StorageError> {
+    /// Takes one step of dropping orphaned keys. Returns whether it has made progress.
+    pub(super) fn drop_orphaned_keys(&mut self) -> Result<bool, StorageError> {
         let room = self.engine.reserve.room_for(Claim::Merge);
         let mut step = Vec::new();
         let mut bytes = 0;
 
         // The newest files come first, because merges need the newest runs soonest.
-        for file in self.files_with_foreign_keys().into_iter().rev() {
+        for file in self.files_with_orphaned_keys().into_iter().rev() {
             let mut rewrites = Rewrite::plan(&self.manifest.trees, |table| table.file == file);
             let damage = self.engine.files.damage.lock();
-            rewrites.retain(|rewrite| rewrite.drops_foreign_keys() && !damage.tables.contains(&rewrite.table.id()));
+            rewrites.retain(|rewrite| rewrite.drops_orphaned_keys() && !damage.tables.contains(&rewrite.table.id()));
 
             bytes += rewrites.iter().map(|rewrite| rewrite.table.bytes()).sum::<u64>();
             if bytes > room || (bytes > self.step_bytes() && !step.is_empty()) {
@@ -145,8 +145,8 @@ impl Maintenance {
         self.rewrite_tables(Claim::Merge, &step)
     }
 
-    /// Returns the files with foreign keys whose rewrite need not wait.
-    fn files_with_foreign_keys(&self) -> BTreeSet<u64> {
+    /// Returns the files with orphaned keys whose rewrite need not wait.
+    fn files_with_orphaned_keys(&self) -> BTreeSet<u64> {
         let mut files = BTreeSet::new();
         let obsolete_bytes: u64 = self.obsolete.iter().map(|(_, summary)| summary.bytes).sum();
         if obsolete_bytes > OBSOLETE_STEPS_MAX * self.step_bytes() && self.engine.reserve.is_short() {
@@ -156,7 +156,7 @@ impl Maintenance {
         for tree in self.manifest.trees.values() {
             // Checkpoints wait for a merge of such a tree, and only a rewrite makes one possible.
             let blocks_writes = tree.depth() >= RUNS_MAX && self.has_shared_tables(&tree.runs()[RUNS_MAX - 2..]);
-            let own = tree.tables_with_foreign_keys().map(|table| table.file);
+            let own = tree.tables_with_orphaned_keys().map(|table| table.file);
             files.extend(own.filter(|file| blocks_writes || !self.pinned.is_protected(*file)));
         }
         files

@@ -1,5 +1,5 @@
 //! Splits on the simulated disk. A fork copies the records when the next batch completes, and fails on an exhausted
-//! disk. By default, foreign keys vanish when the disk writes the kept slots.
+//! disk. By default, orphaned keys vanish when the disk writes the kept slots.
 
 use super::{Disk, MemoryBackend, MemoryDisk, MemorySnapshot, Undo, UnreadableKey, bounds};
 use crate::backend::BatchId;
@@ -25,9 +25,9 @@ pub(super) struct MemoryFork {
 }
 
 impl MemoryDisk {
-    /// Keeps the foreign keys of later splits, like a disk whose merges have not reached them.
-    pub fn keep_foreign_keys(&self) {
-        self.lock().keeps_foreign_keys = true;
+    /// Keeps the orphaned keys of later splits, like a disk whose merges have not reached them.
+    pub fn keep_orphaned_keys(&self) {
+        self.lock().keeps_orphaned_keys = true;
     }
 }
 
@@ -64,9 +64,9 @@ impl Disk {
         self.forks = forks;
     }
 
-    /// Removes the foreign keys of the state to which `key` belongs.
-    pub(super) fn drop_foreign_keys(&mut self, key: &[u8], kept: &KeptSlots) -> Vec<Undo> {
-        if self.keeps_foreign_keys {
+    /// Removes the orphaned keys of the state to which `key` belongs.
+    pub(super) fn drop_orphaned_keys(&mut self, key: &[u8], kept: &KeptSlots) -> Vec<Undo> {
+        if self.keeps_orphaned_keys {
             return Vec::new();
         }
         self.pins.note_split(GroupId(group_of(key)));
@@ -76,8 +76,8 @@ impl Disk {
         for (_, value) in map.range_mut(bounds(&state)).filter(|(key, _)| StateKind::user_key(key).is_none()) {
             *value = Bytes::copy_from_slice(value);
         }
-        let foreign = map.extract_if(bounds(&state), |key, _| kept.is_foreign(key));
-        foreign.map(|(key, old)| Undo { space: Space::State, key, old: Some(old) }).collect()
+        let orphaned = map.extract_if(bounds(&state), |key, _| kept.is_orphaned(key));
+        orphaned.map(|(key, old)| Undo { space: Space::State, key, old: Some(old) }).collect()
     }
 }
 
@@ -90,21 +90,21 @@ impl Splits for MemoryBackend {
         filters
     }
 
-    fn expect_foreign_keys(&mut self) {
-        self.expects_foreign_keys = true;
+    fn expect_orphaned_keys(&mut self) {
+        self.expects_orphaned_keys = true;
     }
 
-    fn foreign_bytes(&self, group: GroupId, generation: Generation, kept: &KeptSlots) -> u64 {
+    fn orphaned_bytes(&self, group: GroupId, generation: Generation, kept: &KeptSlots) -> u64 {
         let disk = self.disk.lock();
         let map = &disk.spaces[Space::State as usize];
         let key = TreeId::of_generation(group, generation).kept_slots_key();
         let is_stored = map.get(&key[..]).and_then(|value| KeptSlots::from_record(&key, value)) == Some(*kept);
-        if is_stored && !disk.keeps_foreign_keys {
+        if is_stored && !disk.keeps_orphaned_keys {
             return 0;
         }
 
-        let foreign = map.range(bounds(&generation_range(group, generation))).filter(|(key, _)| kept.is_foreign(key));
-        foreign.map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>().max(u64::from(!is_stored))
+        let orphaned = map.range(bounds(&generation_range(group, generation))).filter(|(key, _)| kept.is_orphaned(key));
+        orphaned.map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>().max(u64::from(!is_stored))
     }
 
     fn bookkeeping_bytes(&self, group: GroupId) -> u64 {

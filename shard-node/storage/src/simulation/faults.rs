@@ -256,13 +256,14 @@ impl Scenario<'_> {
         for _ in 0..SETTLING_IDLE_PERIODS {
             self.driver.idle(IDLE_AFTER)?;
             let has_damage = files_in("tables").iter().any(|file| file.lock().is_damaged);
-            let has_foreign_keys = (1..=self.groups).any(|group| self.driver.store().has_foreign_keys(GroupId(group)));
-            if !has_damage && !has_foreign_keys && table_bytes() <= limit {
+            let has_orphaned_keys =
+                (1..=self.groups).any(|group| self.driver.store().has_orphaned_keys(GroupId(group)));
+            if !has_damage && !has_orphaned_keys && table_bytes() <= limit {
                 return self.driver.check_all();
             }
         }
         assert!(table_bytes() <= limit, "idle tables take {} bytes, and the limit is {limit}", table_bytes());
-        panic!("a file with damage or foreign keys was not rewritten");
+        panic!("a file with damage or orphaned keys was not rewritten");
     }
 
     fn damage_any_file(&mut self) {

@@ -36,12 +36,12 @@ impl Change {
 
     fn apply(self, records: &mut Records) {
         match self {
-            Self::Put(key, _) if kept_slots(records, group_of(&key)).is_some_and(|kept| is_foreign(&key, &kept)) => {}
+            Self::Put(key, _) if kept_slots(records, group_of(&key)).is_some_and(|kept| is_orphaned(&key, &kept)) => {}
             Self::Put(key, value) => drop(records.insert(key, value)),
             Self::Delete(key) => drop(records.remove(&key)),
             Self::Clear(range) => records.retain(|key, _| !range.contains(key)),
             Self::Retain(group, kept) => {
-                records.retain(|key, _| group_of(key) != group.0 || !is_foreign(key, &kept));
+                records.retain(|key, _| group_of(key) != group.0 || !is_orphaned(key, &kept));
                 records.insert(kept_slots_key(group), codec::encode(&*kept));
             }
             Self::Remove(group) => Self::Clear(group_range(group)).apply(records),
@@ -57,7 +57,7 @@ pub(super) fn kept_slots(state: &Records, group: u64) -> Option<KeptSlots> {
     state.get(&kept_slots_key(GroupId(group))).map(|value| codec::decode(value).unwrap())
 }
 
-fn is_foreign(key: &[u8], kept: &KeptSlots) -> bool {
+fn is_orphaned(key: &[u8], kept: &KeptSlots) -> bool {
     let slot = fulcrum_cluster::slot_of(&key[STATE_PREFIX..], kept.partitioning);
     key[STATE_PREFIX - 1] == StateKind::Value as u8 && !kept.slots.contains(slot)
 }

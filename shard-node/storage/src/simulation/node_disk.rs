@@ -297,12 +297,12 @@ impl Splits for MirroredBackend {
         self.process.enter().slot_filters()
     }
 
-    fn expect_foreign_keys(&mut self) {
-        self.process.enter_mut().expect_foreign_keys();
+    fn expect_orphaned_keys(&mut self) {
+        self.process.enter_mut().expect_orphaned_keys();
     }
 
-    fn foreign_bytes(&self, group: GroupId, generation: Generation, kept: &KeptSlots) -> u64 {
-        self.process.enter().foreign_bytes(group, generation, kept)
+    fn orphaned_bytes(&self, group: GroupId, generation: Generation, kept: &KeptSlots) -> u64 {
+        self.process.enter().orphaned_bytes(group, generation, kept)
     }
 
     fn bookkeeping_bytes(&self, group: GroupId) -> u64 {

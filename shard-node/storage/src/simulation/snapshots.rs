@@ -174,7 +174,7 @@ fn check_receiver(driver: &mut Driver, allowed: &[State]) -> Outcome {
     Ok(())
 }
 
-/// Leaves overwritten and deleted records, narrowed tables and foreign keys, on disk or in memory.
+/// Leaves overwritten and deleted records, narrowed tables and orphaned keys, on disk or in memory.
 fn change_sender(driver: &mut Driver) -> Outcome {
     for _ in 0..40 {
         let [written, deleted] = [300, 1_000].map(|keys| driver.random.u32(..keys));
@@ -243,11 +243,11 @@ fn compressed_blocks_travel_as_they_are_stored_and_keep_their_slots() {
     let mut transfer = Transfer::begin(&mut driver).unwrap();
     transfer.complete(&mut driver);
     assert!(transfer.sent_bytes < 200 * transfer.state.len() as u64, "{}", transfer.sent_bytes);
-    assert!(!driver.store().has_foreign_keys(RECEIVER));
+    assert!(!driver.store().has_orphaned_keys(RECEIVER));
 }
 
 #[test]
-fn garbage_and_foreign_keys_stay_at_the_sender() {
+fn garbage_and_orphaned_keys_stay_at_the_sender() {
     let delete = |driver: &mut Driver| (0..300).for_each(|number| driver.store().delete(Space::State, key(1, number)));
     let split = |driver: &mut Driver| retain(driver, SlotSet::ALL.iter().step_by(4).collect());
     for remove_most in [delete, split] {

@@ -63,8 +63,8 @@ fn split_all(driver: &mut Driver, count: u64) {
     driver.end_step(Durability::Synced).unwrap();
 }
 
-fn has_foreign_keys(driver: &mut Driver, groups: u64) -> bool {
-    (1..=groups).any(|group| driver.store().has_foreign_keys(GroupId(group)))
+fn has_orphaned_keys(driver: &mut Driver, groups: u64) -> bool {
+    (1..=groups).any(|group| driver.store().has_orphaned_keys(GroupId(group)))
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn a_group_with_three_quarters_of_the_disk_splits_without_filling_it() {
     split_all(&mut driver, 2);
     driver.close().unwrap();
     driver.open().unwrap();
-    assert!(has_foreign_keys(&mut driver, 4));
+    assert!(has_orphaned_keys(&mut driver, 4));
     let share = driver.store().state_bytes(GroupId(3));
     assert!((before / 5..before / 3).contains(&share), "{share} of {before}");
 
@@ -93,7 +93,7 @@ fn a_group_with_three_quarters_of_the_disk_splits_without_filling_it() {
     run_until(&mut driver, 30 * IDLE_AFTER, |driver| {
         peak = peak.max(file_bytes());
         assert_eq!(driver.store().fullness(), Fullness::Normal);
-        !has_foreign_keys(driver, 4)
+        !has_orphaned_keys(driver, 4)
     });
     println!("the tables took {before} bytes before the split, and at most {peak} afterwards");
     driver.check_all().unwrap();
@@ -124,11 +124,11 @@ fn a_split_copies_pinned_data_only_with_room_for_all_of_it() {
 
     // Writes continue, and the driver checks the number of runs.
     (0..40).for_each(|_| write(&mut driver, 1, 64));
-    assert!(has_foreign_keys(&mut driver, 2));
+    assert!(has_orphaned_keys(&mut driver, 2));
 
     driver.store().allow_pinned_copies(before);
     run_until(&mut driver, 10 * IDLE_AFTER, |driver| {
-        !has_foreign_keys(driver, 2) && pinned_percent(driver, before) > 80
+        !has_orphaned_keys(driver, 2) && pinned_percent(driver, before) > 80
     });
     driver.store().unpin(GroupId(1), None);
     run_until(&mut driver, IDLE_AFTER, |driver| pinned_percent(driver, before) == 0);
@@ -168,7 +168,7 @@ fn quick_splits_into_64_groups_read_the_data_only_a_few_times() {
     let before = read_bytes(&mut driver);
 
     (0..6).for_each(|round| split_all(&mut driver, 1 << round));
-    run_until(&mut driver, 30 * IDLE_AFTER, |driver| !has_foreign_keys(driver, 64));
+    run_until(&mut driver, 30 * IDLE_AFTER, |driver| !has_orphaned_keys(driver, 64));
 
     let read = read_bytes(&mut driver) - before;
     println!("read {read} bytes for {} of data", driver.model.live_bytes());
@@ -213,7 +213,7 @@ fn a_fork_becomes_ready_in_a_flood_and_merges_resume() {
 
     // The driver checks the number of runs.
     (0..200).for_each(|_| write(&mut driver, 1, 8));
-    assert!(!has_foreign_keys(&mut driver, 2));
+    assert!(!has_orphaned_keys(&mut driver, 2));
     driver.check_all().unwrap();
 }
 
@@ -267,7 +267,7 @@ fn damage_of_a_shared_table_is_reported_for_each_group() {
 }
 
 #[test]
-fn a_created_child_opens_and_its_snapshot_has_no_foreign_keys() {
+fn a_created_child_opens_and_its_snapshot_has_no_orphaned_keys() {
     let mut driver = start(16 * 1024, 1024 * MIB);
     write(&mut driver, 1, 100);
     let position = LogPosition::new(1, 7);
@@ -294,7 +294,7 @@ fn a_created_child_opens_and_its_snapshot_has_no_foreign_keys() {
         Vec::from_iter(driver.store().range(Space::State, &range.start, &range.end).map(|record| record.unwrap().1))
     });
     assert!(sent == received && (30..70).contains(&sent.len()));
-    assert!(!driver.store().has_foreign_keys(GroupId(3)));
+    assert!(!driver.store().has_orphaned_keys(GroupId(3)));
 }
 
 #[test]
@@ -316,7 +316,7 @@ fn both_halves_report_the_bookkeeping_until_its_space_is_free() {
 
     write(&mut driver, 1, 20);
     split_all(&mut driver, 1);
-    run_until(&mut driver, 30 * IDLE_AFTER, |driver| !has_foreign_keys(driver, 2));
+    run_until(&mut driver, 30 * IDLE_AFTER, |driver| !has_orphaned_keys(driver, 2));
     for group in [1, 2] {
         assert_reported(&mut driver, group);
         keys(group).for_each(|key| driver.stage(Space::State, Change::Delete(key)));

@@ -65,7 +65,7 @@ impl SnapshotSource {
     pub fn new(store: &Store, group: GroupId, generation: Generation) -> Self {
         let state = TreeId::of_generation(group, generation);
         if store.state_bytes(group) >= scaled(LARGE_BYTES)
-            && !store.has_foreign_keys(group)
+            && !store.has_orphaned_keys(group)
             && let Some((blocks, snapshot)) = store.stored_state(group).and_then(|stored| stored.into_readers(state))
         {
             return Self::of(store, state, snapshot, Some(blocks));

@@ -8,7 +8,7 @@ use crate::splits::{Fork, ForkProgress};
 use fulcrum_types::{GroupId, KeyRange, codec};
 
 impl Store {
-    /// Deletes the keys of all other slots from a state, at the cost of one put. All later reads treat these *foreign*
+    /// Deletes the keys of all other slots from a state, at the cost of one put. All later reads treat these *orphaned*
     /// keys as deleted, and the backend drops them in the background. A slot never returns to a state.
     ///
     /// Call it for a parent only once its fork is durable. A crash could otherwise keep this change and lose the fork.
@@ -23,22 +23,22 @@ impl Store {
         }
 
         self.put_encoded(state.kept_slots_key(), &[], |value| codec::put(value, &kept));
-        self.backend.splits_mut().expect_foreign_keys();
+        self.backend.splits_mut().expect_orphaned_keys();
 
-        // The gaps would otherwise report the versions of foreign records.
+        // The gaps would otherwise report the versions of orphaned records.
         let range = generation_range(group, generation);
         self.hidden_gaps.get_mut().invalidate_range(&range.start, &range.end);
     }
 
-    /// Whether the backend must still drop foreign keys of a group. It reads nothing from the disk.
+    /// Whether the backend must still drop orphaned keys of a group. It reads nothing from the disk.
     #[must_use]
-    pub fn has_foreign_keys(&self, group: GroupId) -> bool {
-        self.foreign_bytes(group) > 0
+    pub fn has_orphaned_keys(&self, group: GroupId) -> bool {
+        self.orphaned_bytes(group) > 0
     }
 
-    pub(super) fn foreign_bytes(&self, group: GroupId) -> u64 {
+    pub(super) fn orphaned_bytes(&self, group: GroupId) -> u64 {
         let splits = self.backend.splits();
-        self.filters.of_group(group).map(|(state, kept)| splits.foreign_bytes(group, state.generation(), &kept)).sum()
+        self.filters.of_group(group).map(|(state, kept)| splits.orphaned_bytes(group, state.generation(), &kept)).sum()
     }
 
     /// Estimates the size of the records that a split of the group would store twice, such as those of retries and

@@ -74,7 +74,7 @@ pub(crate) struct Table {
     depth: usize,
     /// The blocks omit this many bytes at the start of each key. Both bounds of `keys` begin with these bytes.
     prefix_bytes: usize,
-    /// Number of slots that the writer has kept. States only lose slots, so one with fewer has foreign keys here.
+    /// Number of slots that the writer has kept. States only lose slots, so one with fewer has orphaned keys here.
     slots: u16,
     /// Size of the [bookkeeping](StateKind::is_bookkeeping) records, without compression.
     bookkeeping_bytes: u64,
@@ -104,8 +104,8 @@ impl Table {
         self
     }
 
-    /// Estimates the size of the records that are foreign to a state with this many slots. It is 0 only without any.
-    pub(crate) fn foreign_bytes(&self, kept_slots: usize) -> u64 {
+    /// Estimates the size of the records that are orphaned in a state with this many slots. It is 0 only without any.
+    pub(crate) fn orphaned_bytes(&self, kept_slots: usize) -> u64 {
         let slots = u64::from(self.slots);
         (self.bytes() * slots.saturating_sub(kept_slots as u64)).div_ceil(slots.max(1))
     }
@@ -329,7 +329,7 @@ pub(crate) struct TableWriter<F> {
 }
 
 impl<F: BorrowMut<FileWriter>> TableWriter<F> {
-    /// Begins a table for a tree of `space`. It leaves out the keys that are foreign to `kept`.
+    /// Begins a table for a tree of `space`. It leaves out the orphaned keys, which lie outside `kept`.
     pub(crate) fn new(file: F, compression: Compression, space: Space, kept: Option<KeptSlots>) -> Self {
         let start = file.borrow().length();
         let levels = vec![BlockBuilder::default()];
@@ -350,7 +350,7 @@ impl<F: BorrowMut<FileWriter>> TableWriter<F> {
 
     /// Adds a record. Its key must be above all earlier keys.
     pub(crate) fn add(&mut self, record: &Record) -> io::Result<()> {
-        if self.kept.as_ref().is_some_and(|kept| kept.is_foreign(&record.key)) {
+        if self.kept.as_ref().is_some_and(|kept| kept.is_orphaned(&record.key)) {
             return Ok(());
         }
         if self.first_key.is_none() {

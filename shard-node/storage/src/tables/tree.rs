@@ -207,16 +207,16 @@ impl Tree {
         fork
     }
 
-    /// Estimates the size of the records that are foreign to `kept`. It is 0 only without any.
-    pub(crate) fn foreign_bytes(&self, kept: &KeptSlots) -> u64 {
+    /// Estimates the size of the orphaned records, which lie outside `kept`. It is 0 only without any.
+    pub(crate) fn orphaned_bytes(&self, kept: &KeptSlots) -> u64 {
         let kept_slots = kept.slots.len();
-        self.tables().map(|table| table.foreign_bytes(kept_slots)).sum()
+        self.tables().map(|table| table.orphaned_bytes(kept_slots)).sum()
     }
 
-    /// The tables that can have foreign keys.
-    pub(crate) fn tables_with_foreign_keys(&self) -> impl Iterator<Item = &Table> {
+    /// The tables that can have orphaned keys.
+    pub(crate) fn tables_with_orphaned_keys(&self) -> impl Iterator<Item = &Table> {
         let kept_slots = self.kept.iter().map(|kept| kept.slots.len());
-        kept_slots.flat_map(|slots| self.tables().filter(move |table| table.foreign_bytes(slots) > 0))
+        kept_slots.flat_map(|slots| self.tables().filter(move |table| table.orphaned_bytes(slots) > 0))
     }
 
     /// Returns the position from which no run takes part in a merge or has an excluded table.

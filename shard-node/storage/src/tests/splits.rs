@@ -32,7 +32,7 @@ fn count(reader: &impl Reader, group: GroupId, generation: Generation) -> [usize
 }
 
 #[test]
-fn only_later_reads_hide_foreign_keys() {
+fn only_later_reads_hide_orphaned_keys() {
     let disk = MemoryDisk::new();
     let mut store = open(&disk);
     store.deferring(load);
@@ -44,13 +44,13 @@ fn only_later_reads_hide_foreign_keys() {
     assert_eq!(count(&earlier, PARENT, GENERATION), [5, 5]);
     assert_eq!(count(&store, PARENT, GENERATION), [5, 1]);
     assert_eq!(count(&store.snapshot_of(PARENT), PARENT, GENERATION), [5, 1]);
-    assert!(store.has_foreign_keys(PARENT));
+    assert!(store.has_orphaned_keys(PARENT));
 
     store.fork(PARENT, GENERATION, CHILD);
     store.close_iteration();
     store.persisted(disk.complete().unwrap().id);
     assert_eq!(store.fork_progress(CHILD), ForkProgress::Durable);
-    assert!(!store.has_foreign_keys(PARENT));
+    assert!(!store.has_orphaned_keys(PARENT));
 
     disk.crash(0);
     assert_eq!(count(&open(&disk), CHILD, Generation(0)), [5, 1]);

@@ -25,7 +25,7 @@ pub struct StoredState {
 
 impl StoredState {
     /// Returns readers of the tables and of all records, unless the state has no tables or too many runs. It must have
-    /// no foreign keys.
+    /// no orphaned keys.
     pub(crate) fn into_readers(self, state: TreeId) -> Option<(BlockSource, StoreSnapshot)> {
         let Self { layers, mut tables } = self;
         apply_clears(&mut tables.trees, &layers);

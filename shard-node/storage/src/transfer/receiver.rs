@@ -191,7 +191,7 @@ impl<'a> TreeWriter<'a> {
 
         let mut tree = std::mem::take(&mut self.tree);
         if let Some(kept) = tree.kept {
-            tree.replace_tables(|table| Some(table.without_foreign_keys(&kept)));
+            tree.replace_tables(|table| Some(table.without_orphaned_keys(&kept)));
         }
         *self.arrival.tree.lock() = Some(tree);
         Ok(())

@@ -286,8 +286,8 @@ pub enum Situation {
     RelocationDuringSplit,
     /// A replica of a child was relocated.
     ChildRelocated,
-    /// A learner joined an ordered group whose primary still stored foreign keys.
-    RelocatedWithForeignKeys,
+    /// A learner joined an ordered group whose primary still stored orphaned keys.
+    RelocatedWithOrphanedKeys,
     /// A node gave up a split.
     SplitAbandoned,
     /// The store aborted a split that had no fork yet.

@@ -40,7 +40,7 @@ fn long_search_replicas_are_relocated_before_during_and_after_splits() {
         Situation::SplitAfterRelocation,
         Situation::RelocationDuringSplit,
         Situation::ChildRelocated,
-        Situation::RelocatedWithForeignKeys,
+        Situation::RelocatedWithOrphanedKeys,
     ] {
         assert!(summary.coverage.times(situation) > 0, "{situation} never occurred");
     }

@@ -83,12 +83,12 @@ impl<'a> Search<'a> {
 
     /// Considers every relocation of a healthy group whose replicas have this weight.
     pub(super) fn consider(&mut self, id: GroupId, group: &GroupEntry, weight: Weight) {
-        // With foreign keys, the sender must read out single records. That is worth its cost only if space is short.
+        // With orphaned keys, the sender must read out single records. That is worth its cost only if space is short.
         let contents = self.turn.cluster_state.measured.contents.get(&id);
-        let has_foreign_keys = contents.is_some_and(|contents| contents.has_foreign_keys);
+        let has_orphaned_keys = contents.is_some_and(|contents| contents.has_orphaned_keys);
         for node in &group.configuration.replicas {
             let from = Candidate::new(self.turn, self.totals, *node);
-            if !has_foreign_keys || from.disk.is_over_half_full() {
+            if !has_orphaned_keys || from.disk.is_over_half_full() {
                 self.consider_replica(id, group, weight, &from);
             }
         }

@@ -36,8 +36,8 @@ struct Model {
     bookkeeping_bytes: u64,
     disk_bytes: fn(NodeId) -> u64,
     replicas: Replicas,
-    /// For how many seconds both halves have foreign keys.
-    foreign_for: u64,
+    /// For how many seconds both halves have orphaned keys.
+    orphaned_for: u64,
     split_at: BTreeMap<GroupId, u64>,
     /// The slots of each planned child, by parent.
     plans: BTreeMap<GroupId, SlotSet>,
@@ -64,7 +64,7 @@ impl Model {
             bookkeeping_bytes: 0,
             disk_bytes: |_| 1000 * GIB,
             replicas: Replicas::Decide,
-            foreign_for: 40,
+            orphaned_for: 40,
             split_at: BTreeMap::new(),
             plans: BTreeMap::new(),
             attempts: 0,
@@ -80,8 +80,8 @@ impl Model {
         self.world.cluster_state.groups.values().map(|group| group.slots.len()).collect()
     }
 
-    fn has_foreign_keys(&self, group: GroupId) -> bool {
-        self.split_at.get(&group).is_some_and(|second| self.world.second < second + self.foreign_for)
+    fn has_orphaned_keys(&self, group: GroupId) -> bool {
+        self.split_at.get(&group).is_some_and(|second| self.world.second < second + self.orphaned_for)
     }
 
     fn contents(&self, id: GroupId, slots: SlotSet) -> Contents {
@@ -98,7 +98,7 @@ impl Model {
             largest_slot_bytes: sizes.max().unwrap(),
             bookkeeping_bytes: self.bookkeeping_bytes,
             traffic: Traffic { wide_scans, ..Traffic::new(total, slots.iter().map(|slot| (*slot, rate(slot)))) },
-            has_foreign_keys: self.has_foreign_keys(id),
+            has_orphaned_keys: self.has_orphaned_keys(id),
         }
     }
 
@@ -165,7 +165,10 @@ impl Model {
                 let is_short =
                     |disk: &DiskReport| disk.replicas.contains_key(group) && disk.stored_bytes() > disk.spare_bytes;
                 let is_urgent = state.measured.disks.values().any(is_short);
-                assert!((is_urgent || !self.has_foreign_keys(*group)) && !self.plans.contains_key(group), "{effect:?}");
+                assert!(
+                    (is_urgent || !self.has_orphaned_keys(*group)) && !self.plans.contains_key(group),
+                    "{effect:?}"
+                );
             }
             Effect::Place { .. } | Effect::HandOver { .. } => {}
         }
@@ -290,9 +293,9 @@ fn aborts_delay_the_next_attempt_and_a_forgotten_plan_ends_after_a_minute() {
 }
 
 #[test]
-fn foreign_keys_delay_relocations_but_no_repair() {
+fn orphaned_keys_delay_relocations_but_no_repair() {
     let world = World::new(Layout { nodes: 3, zones: 0, groups: 1, replicas: 3 });
-    let mut model = Model { foreign_for: 100_000, ..Model::new(world) };
+    let mut model = Model { orphaned_for: 100_000, ..Model::new(world) };
     model.keyspace().target_groups = Some(4);
     let new = model.world.add_node(None);
     model.settle();
@@ -304,10 +307,10 @@ fn foreign_keys_delay_relocations_but_no_repair() {
 
 #[test]
 #[ignore = "slow"]
-fn new_nodes_relieve_short_disks_before_the_foreign_keys_are_gone() {
+fn new_nodes_relieve_short_disks_before_the_orphaned_keys_are_gone() {
     for (mib_per_slot, starts_within) in [(9, 2), (7, 120)] {
         let world = World::new(Layout { nodes: 3, zones: 0, groups: 8, replicas: 3 });
-        let mut model = Model { foreign_for: 100_000, ..Model::new(world) };
+        let mut model = Model { orphaned_for: 100_000, ..Model::new(world) };
         model.disk_bytes = |_| 10 * GIB;
         model.slot_bytes.fill(mib_per_slot * MIB);
         assert_eq!(model.settle(), 8);

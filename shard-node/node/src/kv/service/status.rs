@@ -35,7 +35,7 @@ impl KeyValueService {
             core,
             size: replica.machine.applied().size,
             largest_slot: replica.machine.largest_slot(),
-            has_foreign_keys: false,
+            has_orphaned_keys: false,
             sealed_for: None,
             oldest_cut: self.cuts.oldest_written(),
             history: self.watch_demand.history_status(replica, &self.backfill, now.mono),

@@ -12,7 +12,7 @@ use fulcrum_storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Stor
 /// Sentinel due time for when no record is scheduled.
 pub(super) const NEVER: u64 = u64::MAX;
 
-/// Opening an index passes at most this many deleted entries. After a split, all entries can be foreign keys.
+/// Opening an index passes at most this many deleted entries. After a split, all entries can be orphaned keys.
 const SKIPPED_MAX: usize = 4_096;
 
 /// An index in the store whose keys consist of a time and a subject.
@@ -111,8 +111,8 @@ impl DueIndex {
             let record = record?;
             let entry = DueEntry::decode(record.key)?;
 
-            // A foreign key in the future ends the walk too. Replicas drop those at different times, which is harmless
-            // because the index of values does not store its earliest time.
+            // An orphaned key in the future ends the walk too. Replicas drop those at different times, which is
+            // harmless because the index of values does not store its earliest time.
             if record.value.is_none() && (self.kind != StateKind::Due || entry.at_ms <= now_ms) {
                 continue;
             }

@@ -122,10 +122,10 @@ impl StateMachine {
         let mut rows = Vec::new();
         let mut bytes = 0;
 
-        // `skipped_work` is the work that has added nothing to the page. `foreign_keys` counts the keys of other slots
+        // `skipped_work` is the work that has added nothing to the page. `orphaned_keys` counts the keys of other slots
         // since the last row or jump.
         let mut skipped_work = 0;
-        let mut foreign_keys = 0;
+        let mut orphaned_keys = 0;
 
         while let Some(record) = records.next().transpose()? {
             skipped_work += record.wasted();
@@ -143,20 +143,20 @@ impl StateMachine {
                 // The key belongs to another slot. After many of those, jump over the rest of their partition.
                 Some(_) if slots.is_some_and(|slots| !slots.contains(self.ownership.slot_of(&key))) => {
                     skipped_work += value_work;
-                    foreign_keys += 1;
-                    if foreign_keys >= SEEK_AFTER
+                    orphaned_keys += 1;
+                    if orphaned_keys >= SEEK_AFTER
                         && let Some(next) = self.after_partition(&key, direction)
                     {
                         let rest = scan.range.rest(direction, next);
                         records = self.values.walk(store, &rest, direction, self.expiry_clock.now());
                         skipped_work += SEEK_WORK;
-                        foreign_keys = 0;
+                        orphaned_keys = 0;
                     }
                 }
 
                 // The key is a row. Its summary tells whether it fits, before a large value is read.
                 Some(stored) => {
-                    foreign_keys = 0;
+                    orphaned_keys = 0;
                     let stored_bytes = stored.len();
                     let summary = Summary::decode(stored)?;
                     bytes += key.len();

@@ -6,7 +6,7 @@
 //! - Each fork has all writes that any replica had at its seal. These include all acknowledged writes of the child.
 //! - No replica raises its floor or retires actors after its seal. An earlier fork could lack those writes.
 //!
-//! Both halves still list the writes of foreign keys in their clocks, but store no objects for them.
+//! Both halves still list the writes of orphaned keys in their clocks, but store no objects for them.
 
 use super::Core;
 use crate::leaderless::contract::Slots;
@@ -18,7 +18,7 @@ use fulcrum_types::{ConfigVersion, DataSize, Mono, NodeId};
 pub struct PeerTimes(Vec<(NodeId, Reading)>);
 
 impl Core {
-    /// Follows a step of a split. The store must hide foreign objects from the same flush on.
+    /// Follows a step of a split. The store must hide orphaned objects from the same flush on.
     pub fn set_slots(&mut self, slots: Slots) {
         if slots.kept != self.replica.slots.kept {
             self.replica.state.retain_totals(&slots.kept);

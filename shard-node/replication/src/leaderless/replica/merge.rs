@@ -75,8 +75,8 @@ impl Replica {
         sender: &Sender<'_>,
         entry: &Entry,
     ) -> Result<Option<MergeOutcome>, Fault> {
-        if self.is_foreign(step, &entry.key) {
-            return self.merge_foreign(step, sender, entry);
+        if self.is_orphaned(step, &entry.key) {
+            return self.merge_orphaned(step, sender, entry);
         }
         let Some(theirs) = decode(&entry.object) else {
             return Ok(None);
@@ -127,8 +127,8 @@ impl Replica {
         Ok(Some(MergeOutcome { changed, sender_differs, record: stored.record }))
     }
 
-    /// Lists the writes of a foreign key without storing its object. The clock would otherwise keep a gap.
-    fn merge_foreign(
+    /// Lists the writes of an orphaned key without storing its object. The clock would otherwise keep a gap.
+    fn merge_orphaned(
         &mut self,
         step: &mut Step<'_>,
         sender: &Sender<'_>,

@@ -56,7 +56,7 @@ impl Footprint {
 
 impl Replica {
     /// Whether a split has given the key to another group.
-    pub fn is_foreign(&self, step: &Step<'_>, key: &[u8]) -> bool {
+    pub fn is_orphaned(&self, step: &Step<'_>, key: &[u8]) -> bool {
         self.slots.kept != SlotSet::ALL && !self.slots.kept.contains(step.store.slot_of(key))
     }
 

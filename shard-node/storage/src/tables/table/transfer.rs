@@ -135,8 +135,8 @@ impl TableWriter<FileWriter> {
 }
 
 impl Table {
-    /// Records that the table has no values that are foreign to `kept`.
-    pub(crate) fn without_foreign_keys(self, kept: &KeptSlots) -> Self {
+    /// Records that the table has no orphaned values, which lie outside `kept`.
+    pub(crate) fn without_orphaned_keys(self, kept: &KeptSlots) -> Self {
         Self { slots: kept.slots.len() as u16, ..self }
     }
 }

@@ -1,7 +1,7 @@
 //! Relocates replicas of ordered groups in the steps of placement: add a learner, transfer the role of the old replica,
 //! remove that replica, and release its data.
 //!
-//! Like a drain or a rebuild, a relocation waits neither for a split nor for the removal of foreign keys.
+//! Like a drain or a rebuild, a relocation waits neither for a split nor for the removal of orphaned keys.
 
 use super::SplitEvent;
 use super::stages::Stage;
@@ -55,14 +55,14 @@ impl World {
         })
     }
 
-    /// Starts the turns of placement, and lets most disks keep their foreign keys.
+    /// Starts the turns of placement, and lets most disks keep their orphaned keys.
     pub(super) fn prepare_relocations(&mut self) {
         if !self.plan.has(Feature::Relocation) {
             return;
         }
         for host in self.hosts.values() {
             if self.splits.relocations.rng.percent(75) && !self.plan.has(Feature::LimitedDisks) {
-                host.disk.keep_foreign_keys();
+                host.disk.keep_orphaned_keys();
             }
         }
         self.schedule_relocations();
@@ -147,8 +147,8 @@ impl World {
             return;
         }
 
-        if stored.primary.is_some_and(|primary| self.has_foreign_keys(group, primary)) {
-            self.record.count(Situation::RelocatedWithForeignKeys);
+        if stored.primary.is_some_and(|primary| self.has_orphaned_keys(group, primary)) {
+            self.record.count(Situation::RelocatedWithOrphanedKeys);
         }
         self.splits.relocations.removed.entry(group).or_default().push(old);
         self.change_replicas(group, |configuration| configuration.replicas.retain(|node| *node != old));
@@ -167,9 +167,9 @@ impl World {
         }
     }
 
-    fn has_foreign_keys(&self, group: GroupId, node: NodeId) -> bool {
+    fn has_orphaned_keys(&self, group: GroupId, node: NodeId) -> bool {
         let host = &self.hosts[&node];
         let mut statuses = host.node.iter().flat_map(|running| running.group_statuses(host.now(self.now)));
-        statuses.any(|status| status.group == group && status.has_foreign_keys)
+        statuses.any(|status| status.group == group && status.has_orphaned_keys)
     }
 }

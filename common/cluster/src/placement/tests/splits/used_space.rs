@@ -34,7 +34,7 @@ impl Growth {
     fn new(seed: u64, data_bytes: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
         let mut model = Model::new(KINDS[rng.usize(..2)](Layout { nodes: 3, zones: 0, groups: 8, replicas: 3 }));
-        model.foreign_for = rng.u64(5..40);
+        model.orphaned_for = rng.u64(5..40);
         model.world.catch_up = rng.u64(1..5);
         model.slot_requests.fill(rng.u64(..3));
         let settings = &mut model.world.cluster_state.settings;

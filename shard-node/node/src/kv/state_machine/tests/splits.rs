@@ -196,8 +196,8 @@ fn a_sealed_value_expires_in_the_child_or_after_an_abort() {
 #[test]
 fn a_scan_jumps_over_partitions_of_other_slots_and_misses_no_key() {
     let mut bench = Bench::new(Limits::default());
-    let foreign = (0..100).map(|number| format!("{{given}}{number}"));
-    for key in foreign.chain(["{given|}", "{given~}", "{x}1"].map(String::from)) {
+    let orphaned = (0..100).map(|number| format!("{{given}}{number}"));
+    for key in orphaned.chain(["{given|}", "{given~}", "{x}1"].map(String::from)) {
         bench.write(T, None, WriteOp::new(key, Mutation::put("v")));
     }
     let scan = |end: &[u8]| {
@@ -244,8 +244,8 @@ fn only_the_owner_of_the_home_slot_records_an_abort() {
 #[test]
 fn a_sweep_does_not_walk_the_future_expiries_of_the_other_half() {
     let mut parent = Bench::new(Limits::default());
-    let foreign = |number| WriteOp { key: format!("{{given}}{number}").into(), ..put_for("", "1", 60_000) };
-    parent.apply(T, writes(None, (0..1_000).map(foreign).chain([put_for("given", "1", 100)]).collect())).unwrap();
+    let orphaned = |number| WriteOp { key: format!("{{given}}{number}").into(), ..put_for("", "1", 60_000) };
+    parent.apply(T, writes(None, (0..1_000).map(orphaned).chain([put_for("given", "1", 100)]).collect())).unwrap();
     parent.step(seal());
     parent.step(decided());
 
