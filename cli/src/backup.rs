@@ -10,8 +10,8 @@
 //! with the number of records. Keys ascend within a group, across all its files. In a leaderless
 //! keyspace, the siblings of a key are consecutive records.
 //!
-//! **Recovery to a time.** A follower adds [`increment`]s to a backup. Together they form a [`chain`], which a restore
-//! [`merge`]s into the files of one full backup. The [`timeline`] finds the moment for a time.
+//! **Recovery to a time.** A continuous backup adds [`increment`]s to a full backup. Together they form a [`chain`],
+//! which a restore [`merge`]s into the files of one full backup. The [`timeline`] finds the moment for a time.
 //!
 //! **Not included.** Versions of values are not saved: a restored value gets a new version. Backups are not encrypted.
 //! Checksums detect accidental damage, not deliberate changes.

@@ -41,10 +41,10 @@ fulcrum_server::declare_metrics! {
         pub(crate) lock_turns_expired_total: IntCounter = "Woken clients that did not finish their put within 1 s.",
         pub(crate) requests_in_flight: IntGauge = "In-flight requests from this router to shard groups.",
         pub(crate) restorable_timestamp_seconds: IntGauge =
-            "Newest restorable moment that a backup follower has reported to this router, in Unix time. 0 before that.",
+            "Newest restorable moment that a continuous backup reported to this router, in Unix time. 0 before that.",
         pub(crate) keyspace_restorable_timestamp_seconds: IntGaugeVec[keyspace, mode] =
             "Time of each keyspace's data in that moment, in Unix time. It is older for an unavailable async keyspace, \
-             and for a leaderless one. 0 if the follower's chain lacks the keyspace.",
+             and for a leaderless one. 0 if the continuous backup lacks the keyspace.",
         pub(crate) last_verified_backup_timestamp_seconds: IntGauge =
             "Start of the last verified backup of all keyspaces, in Unix time. 0 before the first one.",
         map_version: IntGauge = "Version of the cluster map that this router uses.",
@@ -146,7 +146,7 @@ impl Metrics {
         self.usage.follow(map);
         // Removes the series of removed nodes. The next refresh restores the others.
         self.round_trip_seconds.reset();
-        // The same for dropped keyspaces, and the next report of the backup follower.
+        // The same for dropped keyspaces, and the next report of the continuous backup.
         self.keyspace_restorable_timestamp_seconds.reset();
     }
 

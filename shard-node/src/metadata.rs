@@ -72,7 +72,7 @@ pub(crate) struct PlacementContext {
 }
 
 /// Components, other than the event loop, that receive updates of the cluster map, configurations and tokens.
-pub(crate) struct Followers {
+pub(crate) struct Subscribers {
     pub(crate) map: watch::Sender<Arc<ClusterMap>>,
     /// Finds the replicas of other groups.
     pub(crate) table: Arc<RoutingTable>,
@@ -97,13 +97,13 @@ pub(crate) struct MetadataConnection {
 }
 
 impl MetadataConnection {
-    /// Connects in the background and publishes cluster map updates to `followers`. Call it within a tokio runtime.
+    /// Connects in the background and publishes cluster map updates to `subscribers`. Call it within a tokio runtime.
     pub(crate) fn start(
         metadata: Arc<dyn Metadata>,
         cluster: ClusterId,
         membership: Membership,
         inbox: Arc<Inbox>,
-        followers: Followers,
+        subscribers: Subscribers,
         metrics: Arc<NodeMetrics>,
         placement: PlacementContext,
     ) -> Self {
@@ -118,14 +118,14 @@ impl MetadataConnection {
             node,
             address: membership.info.address.clone(),
             inbox: inbox.clone(),
-            signals: followers.signals.clone(),
+            signals: subscribers.signals.clone(),
         };
 
         // The node also compares its copy of the metadata with those of its peers.
         let peers =
-            Peers { dial: placement.dialer.to_function(), secret: followers.guard.to_show(), seeds: Vec::new() };
+            Peers { dial: placement.dialer.to_function(), secret: subscribers.guard.to_show(), seeds: Vec::new() };
         let peer_exchange = metadata.guarded().map(|guarded| guarded.follow_peers(peers, |_| {}));
-        let token_admission = metadata.guarded().map(|guarded| followers.guard.clone().withhold_tokens(guarded));
+        let token_admission = metadata.guarded().map(|guarded| subscribers.guard.clone().withhold_tokens(guarded));
         let watched_store = ClusterStore::new(metadata, cluster);
 
         // Placement acts only while the registration holds a lease.
@@ -135,7 +135,7 @@ impl MetadataConnection {
             store: store.clone(),
             lease,
             lease_duration: membership.lease,
-            table: followers.table.clone(),
+            table: subscribers.table.clone(),
             clock: placement.clock,
             backends: placement.backends,
             metrics: placement.metrics,
@@ -149,7 +149,7 @@ impl MetadataConnection {
         let (disk_version, disk_versions) = watch::channel(0);
         let recorder = record_disk_versions(store.clone(), node, disk_versions, metrics.clone());
         let (split_ends, queued_ends) = mpsc::channel(SPLIT_ENDS_MAX);
-        let splits = end_splits(store.clone(), followers.map.subscribe(), queued_ends, metrics.clone());
+        let splits = end_splits(store.clone(), subscribers.map.subscribe(), queued_ends, metrics.clone());
         let (calls, queued_calls) = mpsc::channel(CALLS_MAX);
         let caller = CallRunner { store: store.clone(), inbox: inbox.clone(), metrics };
 
@@ -157,7 +157,7 @@ impl MetadataConnection {
             task::spawn(placer.run()),
             task::spawn(registration.run(store, left.clone())),
             task::spawn(opener.run(store_sender, may_start_sender)),
-            task::spawn(follow(watched_store, may_start, inbox.clone(), followers)),
+            task::spawn(follow(watched_store, may_start, inbox.clone(), subscribers)),
             task::spawn(recorder),
             task::spawn(splits),
             task::spawn(OptionFuture::from(peer_exchange).map(drop)),
@@ -218,7 +218,7 @@ async fn follow(
     store: ClusterStore,
     mut may_start: watch::Receiver<bool>,
     inbox: Arc<Inbox>,
-    mut followers: Followers,
+    mut subscribers: Subscribers,
 ) {
     if may_start.wait_for(|may| *may).await.is_err() {
         return;
@@ -227,25 +227,25 @@ async fn follow(
     let mut changes = store.watch();
     while let Some(change) = changes.next().await {
         match change {
-            ClusterEvent::Unsupported(error) => return followers.signals.fail(error.to_string()),
+            ClusterEvent::Unsupported(error) => return subscribers.signals.fail(error.to_string()),
             ClusterEvent::Map(map) => {
-                if let Err(reason) = followers.version_file.raise(map.cluster_version).await {
-                    return followers.signals.fail(reason.to_string());
+                if let Err(reason) = subscribers.version_file.raise(map.cluster_version).await {
+                    return subscribers.signals.fail(reason.to_string());
                 }
 
                 // A cluster without tokens has no table. This call has no effect after the first table.
-                followers.guard.learn(&TokenTable::default());
-                followers.map.send_replace(map.clone());
-                followers.table.set_map(map.clone());
+                subscribers.guard.learn(&TokenTable::default());
+                subscribers.map.send_replace(map.clone());
+                subscribers.table.set_map(map.clone());
                 inbox.event(Event::Map(map));
             }
             ClusterEvent::Configuration(group, configuration) => {
-                followers.table.set_configuration(group, &configuration);
+                subscribers.table.set_configuration(group, &configuration);
                 inbox.event(Event::Configuration { group, configuration });
             }
-            ClusterEvent::Tokens { table, asked } => followers.guard.hear(&table, asked),
+            ClusterEvent::Tokens { table, asked } => subscribers.guard.hear(&table, asked),
             ClusterEvent::TokensUnreadable { error, revision, asked } => {
-                followers.guard.cannot_read(&error, revision, asked);
+                subscribers.guard.cannot_read(&error, revision, asked);
             }
         }
     }

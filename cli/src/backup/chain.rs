@@ -1,7 +1,7 @@
 //! A chain: a full backup and its increments.
 //!
-//! A moment can be restored if its *path* is intact: the increments that lead from the full backup to it. Two followers
-//! make the chain branch, and each branch is valid by itself.
+//! A moment can be restored if its *path* is intact: the increments that lead from the full backup to it. Two
+//! continuous backups make the chain branch, and each branch is valid by itself.
 
 mod rolling_check;
 
@@ -149,7 +149,7 @@ impl Chain {
     /// A longer time without a moment is a gap.
     #[must_use]
     pub fn step_max_ms(&self) -> u64 {
-        let every_ms = self.backup.manifest.follower.as_ref().map_or(0, |follower| follower.every_ms);
+        let every_ms = self.backup.manifest.continuous.as_ref().map_or(0, |continuous| continuous.every_ms);
         every_ms.saturating_mul(3).max(SPAN_STEP_MS)
     }
 
@@ -342,7 +342,7 @@ impl Chain {
             match link {
                 Ok(_) if !self.has(name.parent) => drop(problems.insert(name.parent, missing(name.parent))),
                 Ok(link) => links.push(link),
-                // The follower has replaced it since the listing.
+                // The continuous backup has replaced it since the listing.
                 Err(problem) if name.is_idle && problem.reason == Damage::Missing.to_string() => {}
                 Err(problem) => drop(problems.insert(name.moment, problem)),
             }

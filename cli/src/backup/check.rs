@@ -96,7 +96,7 @@ impl Backup {
             _ => Problem::unreadable(MANIFEST, error),
         })?;
 
-        // A second follower can add an increment while `--keep` removes the backup.
+        // A second continuous backup can add an increment while `--keep` removes the chain.
         if listing.keys().eq([INCREMENTS]) {
             return Err(Problem {
                 kind: ProblemKind::Absent,

@@ -2,7 +2,7 @@
 //!
 //! An increment consists of data files, and a description that is written last. Its name has its own moment and that of
 //! its *parent*, and the size of its data files. A listing thus shows a whole chain, and whether a file is missing.
-//! Names have a random part, so two followers never write the same file.
+//! Names have a random part, so two continuous backups never write the same file.
 //!
 //! An *idle* increment has no changes, and is never a parent. The next idle one replaces it.
 

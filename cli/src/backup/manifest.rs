@@ -33,8 +33,9 @@ pub struct Manifest {
     pub moment_ms: u64,
     /// The place of the cut in its series. See [`Moment::sequence`].
     pub sequence: u64,
-    /// Set if a follower has made the backup.
-    pub follower: Option<FollowerEntry>,
+    /// Set if this full backup belongs to a continuous backup.
+    #[serde(rename = "follower")]
+    pub continuous: Option<ContinuousEntry>,
     /// When all data had been read, in milliseconds since the Unix epoch.
     pub ended_at_ms: u64,
     /// Whether the backup was made without `--keyspace`.
@@ -43,7 +44,7 @@ pub struct Manifest {
     pub metadata: v1::BackupMetadata,
     /// The keyspaces in the backup.
     pub keyspaces: Vec<KeyspaceEntry>,
-    /// Those of them that were unavailable. Only the backup of a follower continues without their data.
+    /// Those of them that were unavailable. Only a continuous backup goes on without their data.
     pub older: Vec<OlderKeyspace>,
 }
 
@@ -51,7 +52,7 @@ pub struct Manifest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Moment {
-    /// Exceeds that of every moment which its writer has seen in the series. A follower raises it by 1 per millisecond.
+    /// Exceeds that of every moment which its writer has seen in the series. `--follow` raises it by 1 per millisecond.
     pub sequence: u64,
     /// The cut lacks all writes that began after this time, in milliseconds since the Unix epoch. It is only a label:
     /// after a wrong clock, a later moment can have an earlier time.
@@ -72,10 +73,10 @@ pub struct OlderKeyspace {
     pub moment: Option<Moment>,
 }
 
-/// What a follower adds to its full backups.
+/// What a continuous backup adds to its full backups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct FollowerEntry {
+pub struct ContinuousEntry {
     /// The token of the cut, in base64.
     pub token: String,
     /// The planned time between two increments, in milliseconds.
@@ -206,8 +207,8 @@ impl Manifest {
         if self.all_keyspaces {
             return None;
         }
-        if let Some(follower) = &self.follower {
-            return Some(follower.selection.iter().map(String::as_str).collect());
+        if let Some(continuous) = &self.continuous {
+            return Some(continuous.selection.iter().map(String::as_str).collect());
         }
         Some(self.keyspaces.iter().map(|keyspace| keyspace.name.as_str()).collect())
     }

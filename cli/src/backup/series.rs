@@ -84,8 +84,8 @@ pub fn highest_sequence(chains: &[OpenedChain]) -> Result<u64, Problem> {
     Ok(opened.map(|chain| chain.last_moment().sequence).max().unwrap_or(0))
 }
 
-/// The source of a follower's sequences: a Lamport clock that also advances with the monotonic clock. The moments of
-/// two followers are thus in order even if their intervals differ.
+/// The source of a continuous backup's sequences: a Lamport clock that also advances with the monotonic clock. The
+/// moments of two continuous backups are thus in order even if their intervals differ.
 pub struct SeriesClock(Cell<(u64, Mono)>);
 
 impl SeriesClock {

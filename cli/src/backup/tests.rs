@@ -79,7 +79,7 @@ fn manifest(groups: Vec<GroupEntry>) -> Manifest {
         begun_at_ms: 1,
         moment_ms: 1_000,
         sequence: 1,
-        follower: None,
+        continuous: None,
         ended_at_ms: 2,
         all_keyspaces: true,
         metadata: Default::default(),

@@ -69,7 +69,7 @@ impl Timeline {
             return Ok(*exact);
         }
 
-        // The moments of two followers can be out of order by one interval.
+        // The moments of two continuous backups can be out of order by one interval.
         let runs = self.points.chunk_by(|a, b| a.moment.time_ms <= b.moment.time_ms.saturating_add(self.step_max_ms));
         let mut found = runs.filter(|run| self.surrounds(run, at_ms)).filter_map(|run| nearest(run, at_ms));
         match (found.next(), found.next(), self.newest()) {

@@ -401,8 +401,8 @@ fn is_cut_off(replica: &ReplicaStatus, group: &GroupStatus) -> bool {
 
 /// Names the replica that is furthest behind, with its lag. A leaderless replica lags by writes, not by log entries.
 fn worst_lag(group: &GroupStatus) -> String {
-    let followers = group.replicas.iter().filter(|replica| replica.role() != Role::Primary);
-    match followers.max_by_key(|replica| (replica.lag_entries, replica.lag_ms)) {
+    let others = group.replicas.iter().filter(|replica| replica.role() != Role::Primary);
+    match others.max_by_key(|replica| (replica.lag_entries, replica.lag_ms)) {
         Some(worst) if worst.lag_entries > 0 && group.is_leaderless() => {
             format!("n{}: {}", worst.node, number_of(worst.lag_entries, "write"))
         }

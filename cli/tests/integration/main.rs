@@ -4,10 +4,10 @@ mod advise;
 mod apply;
 mod backup;
 mod backup_trouble;
+#[cfg(target_os = "linux")]
+mod continuous_backup;
 mod encryption;
 mod end_to_end;
-#[cfg(target_os = "linux")]
-mod follower;
 mod lock;
 mod records;
 mod replay;

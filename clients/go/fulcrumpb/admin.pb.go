@@ -3423,7 +3423,7 @@ type StatusResponse_Router struct {
 	RequestsPerSecond *uint64 `protobuf:"varint,5,opt,name=requests_per_second,json=requestsPerSecond,proto3,oneof" json:"requests_per_second,omitempty"`
 	// Its starts without a preceding shutdown in the last 30 minutes.
 	Crashes uint32 `protobuf:"varint,6,opt,name=crashes,proto3" json:"crashes,omitempty"`
-	// The newest restorable moment that a backup follower has reported to it, in Unix time. 0 before the first one.
+	// The newest restorable moment that a continuous backup has reported to it, in Unix time. 0 before the first one.
 	RestorableSeconds uint64 `protobuf:"varint,7,opt,name=restorable_seconds,json=restorableSeconds,proto3" json:"restorable_seconds,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache

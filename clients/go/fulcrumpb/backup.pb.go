@@ -997,7 +997,7 @@ func (x *CutPage_Row) GetValue() *Value {
 type RecordVerifiedRequest_OlderKeyspace struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The age of its data. Absent if the follower's chain has none.
+	// The age of its data. Absent if the continuous backup's chain has none.
 	AgeMs         *uint64 `protobuf:"varint,2,opt,name=age_ms,json=ageMs,proto3,oneof" json:"age_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

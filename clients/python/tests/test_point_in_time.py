@@ -1,6 +1,6 @@
 """Restores moments of a run with kills, splits, a mode change, expiry and a drop. Each must equal a read of its cut.
 
-A proxy makes the follower's cuts readable, and reads them. `FULCRUM_MOMENTS=50` makes a longer run, with 10 MB.
+A proxy reads the cuts of the continuous backup. `FULCRUM_MOMENTS=50` makes a longer run, with 10 MB.
 """
 
 import base64
@@ -73,7 +73,7 @@ class CutReader(grpc.GenericRpcHandler):  # type: ignore[misc]
                     state[names[group.keyspace]][row.key] = (hash(row.value.value), row.value.expires_at_ms)
         self.states[cut.snapshot] = state
 
-        # The pins of killed followers would soon reach their limit.
+        # The pins of killed continuous backups would soon reach their limit.
         if needs_no_pin:
             list(self.call("/fulcrum.v1.Backup/End", backup_pb2.EndCutRequest(cut=cut).SerializeToString(), metadata))
         return bytes(encoded)
@@ -105,7 +105,7 @@ def cause_faults(cluster: Any, db: fulcrum.Client) -> None:
             cluster.run("keyspace drop brief --yes")
             cluster.run(f"keyspace alter right --mode {'raft' if number % 2 else 'sync'}")
         else:
-            for victim in ("follower", random.choice(["n1", "n2", "n3", "r1", "r2", "etcd"])):
+            for victim in ("backup", random.choice(["n1", "n2", "n3", "r1", "r2", "etcd"])):
                 time.sleep(random.uniform(0, 0.8))
                 cluster.kill(victim)
                 cluster.start(victim)
@@ -149,12 +149,12 @@ def test_each_restored_moment_equals_a_read_of_its_cut(cluster: Any) -> None:
         (cluster.folder / "series").mkdir()
         writers = [pool.submit(write, db, stop) for _ in range(3)]
         try:
-            cluster.start("follower", f"fulcrum backup create series/ --follow --every 1s --router {reader.address}")
+            cluster.start("backup", f"fulcrum backup create series/ --follow --every 1s --router {reader.address}")
             await_increments(cluster, 1)
             cause_faults(cluster, db)
         finally:
             stop.set()
-            cluster.kill("follower")
+            cluster.kill("backup")
             reader.server.stop(0)
         for writer in writers:
             writer.result()

@@ -265,7 +265,7 @@ impl Metadata for EmbeddedMetadata {
         // A new watch fails during an outage.
         drop(self.inner.lock_if_running()?);
 
-        let follower = Watch {
+        let watch = Watch {
             store: Arc::downgrade(&self.inner),
             changed: self.inner.changed.subscribe(),
             prefix: prefix.to_owned(),
@@ -273,7 +273,7 @@ impl Metadata for EmbeddedMetadata {
             ready: Vec::new().into_iter(),
             ended: false,
         };
-        Ok(stream::unfold(follower, Watch::next).boxed())
+        Ok(stream::unfold(watch, Watch::next).boxed())
     }
 
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {

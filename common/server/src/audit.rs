@@ -14,8 +14,8 @@
 //! `audit.required = false`, the action runs anyway. If only the second entry fails, the caller still gets the
 //! response, because the action has happened. The normal log still has that entry.
 //!
-//! A backup follower repeats its calls every few seconds, so these have fewer entries ([`Logging`]). A range delete is
-//! no operator action, but has one entry too, because its undo needs its time ([`RangeDeleteEntry`]).
+//! A continuous backup repeats its calls every few seconds, so these have fewer entries ([`Logging`]). A range delete
+//! is no operator action, but has one entry too, because its undo needs its time ([`RangeDeleteEntry`]).
 //!
 //! Entries contain no keys, no values and no secrets. Calls without a valid token are not logged here, so that
 //! unauthenticated clients cannot fill the file. The authentication layer logs them.

@@ -179,7 +179,7 @@ DETAILS = [
     ).span(12),
     graph(
         "Age of the newest restorable moment",
-        'A loss of the cluster would lose the writes of this time. "none" means that no backup follower has reported.',
+        'A loss of the cluster would lose the writes of this time. "none" means that no continuous backup reports.',
         {"{{cluster}}": or_none(f"time() - {RESTORABLE}", "cluster", ROUTERS)},
         "s",
         limit=300,

@@ -53,10 +53,10 @@ tests:
               summary: d has scheduled backups, but no verified backup
               runbook_url: docs/runbooks/backup-too-old.md
 
-  - name: fires while no router has a moment of the last 5 minutes, but not in a cluster without a follower
+  - name: fires while no router has a moment of the last 5 minutes, but not in a cluster without a continuous backup
     interval: 5m
     input_series:
-      # The follower reports to r1 until 10 min, and to r2 from 30 min on.
+      # The continuous backup reports to r1 until 10 min, and to r2 from 30 min on.
       - series: fulcrum_router_restorable_timestamp_seconds{cluster="c",instance="r1"}
         values: 0 300 600x6
       - series: fulcrum_router_restorable_timestamp_seconds{cluster="c",instance="r2"}

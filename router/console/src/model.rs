@@ -214,7 +214,7 @@ pub(crate) struct Traffic {
     pub(crate) tokens_unreadable: bool,
     /// Expiry of the router's TLS certificate, in seconds since the Unix epoch.
     pub(crate) tls_expires: Option<u64>,
-    /// The newest moment that a backup follower has reported, in seconds since the Unix epoch. 0 if there is none.
+    /// The newest moment that a continuous backup has reported, in seconds since the Unix epoch. 0 if there is none.
     pub(crate) restorable_seconds: u64,
 }
 

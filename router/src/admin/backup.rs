@@ -16,7 +16,7 @@
 //! The cut of a caller that cannot read all keyspaces is *restricted*: routers make few such cuts per second, and
 //! replicas pin few of them.
 //!
-//! The audit log records the calls that give access to data or tokens. A moment of a follower thus has one entry.
+//! The audit log records the calls that give access to data or tokens. A continuous backup has one per moment.
 //!
 //! Leaderless keyspaces have no log that a cut could pause. The response lists them, and the client scans them.
 

@@ -7,7 +7,7 @@ use super::{NodeTasks, run_until_stopped};
 use crate::config::ShardNodeConfig;
 use crate::config::memory::MemoryShares;
 use crate::metadata::version_file::VersionFile;
-use crate::metadata::{Followers, Membership, MetadataConnection, PlacementContext};
+use crate::metadata::{Membership, MetadataConnection, PlacementContext, Subscribers};
 use crate::runtime::disk_watch::{DiskWatch, WatchedBackend, notifier};
 use crate::runtime::effects::{Effects, GroupCaller};
 use crate::runtime::event_loop::EventLoop;
@@ -102,14 +102,14 @@ pub(crate) async fn start(
 
     // Outgoing connections: to the metadata store, to other groups and to peers.
     let guarded = metadata.guarded();
-    let followers = Followers {
+    let subscribers = Subscribers {
         map: map_sender,
         table: parts.table.clone(),
         guard: parts.guard.clone(),
         version_file,
         signals: signals.clone(),
     };
-    let connection = Arc::new(parts.connect_metadata(metadata, advertised, followers));
+    let connection = Arc::new(parts.connect_metadata(metadata, advertised, subscribers));
     let groups = groups.unwrap_or_else(|| parts.group_client());
     let effects = parts.effects(connection.clone(), groups);
 
@@ -270,7 +270,7 @@ impl SharedParts {
         &self,
         metadata: Arc<dyn Metadata>,
         address: String,
-        followers: Followers,
+        subscribers: Subscribers,
     ) -> MetadataConnection {
         register_metadata(metadata.clone(), self.metrics.served());
         self.table.register_release(self.metrics.served());
@@ -289,7 +289,7 @@ impl SharedParts {
             self.local.cluster.clone(),
             membership,
             self.inbox.clone(),
-            followers,
+            subscribers,
             self.metrics.clone(),
             placement,
         )

@@ -3,7 +3,7 @@
 #
 #   tests/end-to-end/backup/run.sh target/debug           follows the guides on recovery; tries other servers
 #   tests/end-to-end/backup/run.sh target/debug Faults    kills processes during backups, and damages objects
-#   tests/end-to-end/backup/run.sh target/debug FollowerFaults    long outages and gaps beside a follower; 6 minutes
+#   tests/end-to-end/backup/run.sh target/debug ContinuousFaults  outages and gaps of a continuous backup; 6 minutes
 #   tests/end-to-end/backup/run.sh target/release Rates   measures backup and restore; SCALE=10 uses ten times the data
 #
 # The first argument is the folder with the programs. The others select tests of test_backup.py.

@@ -65,7 +65,7 @@ class WithCluster(unittest.TestCase):
     def data_files(self, name):
         return [file for file in self.storage.names(f"{self.prefix}/{name}") if file.endswith(".data")]
 
-    def follow(self, flags="--every 500ms", name="follower"):
+    def follow(self, flags="--every 500ms", name="continuous"):
         self.cluster.start(name, f"fulcrum backup create {self.series} --follow {flags}")
         self.addCleanup(lambda cluster=self.cluster: name in cluster.running and cluster.kill(name))
         return self.await_moment()
@@ -198,7 +198,7 @@ class PointInTime(WithCluster):
         run("keyspace drop users --yes")
         self.cluster.load("users", "--groups 1", noise(2, 10))
         self.await_moment()
-        self.cluster.kill("follower")
+        self.cluster.kill("continuous")
 
         self.assertEqual(self.restored("users"), self.cluster.records("users"))
         self.assertEqual(self.restored("carts"), self.cluster.records("carts"))
@@ -228,7 +228,7 @@ class PointInTime(WithCluster):
             self.assertEqual([change["key"] for change in changes], [key])
             token = last["token"]
 
-    def test_two_followers_and_keep_leave_whole_chains(self):
+    def test_two_continuous_backups_and_keep_leave_whole_chains(self):
         self.cluster.load("counts", "--groups 1", [{"key": "n", "value": "0"}])
         self.follow()
         [first] = self.states()
@@ -238,12 +238,12 @@ class PointInTime(WithCluster):
         self.assertEqual(self.cluster.running["second"].wait(), 0)
         self.cluster.run("increment counts n 1")
         self.await_moment()
-        self.cluster.kill("follower")
+        self.cluster.kill("continuous")
         self.cluster.run(f"backup verify {self.series}")
         self.assertEqual(self.restored("counts"), self.cluster.records("counts"))
 
 
-class FollowerFaults(WithCluster):
+class ContinuousFaults(WithCluster):
     def test_outages_keep_the_chain_and_a_lost_history_or_cluster_begins_a_new_one(self):
         run = self.cluster.run
         self.cluster.load("orders", "--groups 1 --history-bytes 1", noise(10, 10))
@@ -262,7 +262,7 @@ class FollowerFaults(WithCluster):
             self.await_moment()
             self.assertEqual(len(self.states()), 1)
 
-        self.cluster.kill("follower")
+        self.cluster.kill("continuous")
         flood()
         self.follow()
         self.assertEqual(len(self.states()), 2)
@@ -507,8 +507,8 @@ class Rates(WithCluster):
             for name in (keyspace, "copy"):
                 self.cluster.run(f"keyspace drop {name} --yes")
 
-    def test_rates_of_a_follower(self):
-        """Overwrites 100 MB beside a follower, and destroys the cluster. Prints the costs and the loss."""
+    def test_rates_of_a_continuous_backup(self):
+        """Overwrites 100 MB beside a continuous backup, and destroys the cluster. Prints the costs and the loss."""
         keys = int(100_000 * float(os.environ.get("SCALE", "1")))
         self.cluster.load("data", "--groups 8 --max-groups 8", noise(keys, 1000))
         folder = self.folder / "series"

@@ -3,7 +3,8 @@
 
 start_s3
 install() {
-    install_release --values deploy/helm/ci/backup-follower.yaml --set shardNode.nodesPerPod=2,coordinator.enabled=false \
+    install_release --values deploy/helm/ci/continuous-backup.yaml \
+        --set shardNode.nodesPerPod=2,coordinator.enabled=false \
         --set "router.service.type=NodePort,backup.resources.requests.cpu=50m,backup.env.AWS_ENDPOINT=$S3_FOR_PODS" \
         --set backup.env.AWS_ALLOW_HTTP=true "$@"
     equal 6 "$(client status -o json | jq '.nodes | length')"
@@ -15,11 +16,11 @@ write() {
 }
 # Omits the versions, which a restore changes.
 records() { for keyspace in sync raft; do client scan $keyspace 2>/dev/null | awk 'NF == 3 {print $1, $3}' | sort; done; }
-# Waits until the follower has stored a moment after now.
+# Waits until the continuous backup has stored a moment after now.
 await_moment() { eventually 120 has_moment_after "$(date +%s%3N)"; }
 has_moment_after() { client backup list s3://backups/fulcrum/ -o json | jq -e "any(.[].spans[]; .to_ms > $1)"; }
 
-step "install with two nodes per pod, and a follower"
+step "install with two nodes per pod, and a continuous backup"
 install --set-json 'keyspaces={"sync": {"groups": 4}, "raft": {"mode": "raft", "groups": 4}}'
 write first
 await_moment

@@ -43,7 +43,7 @@ helm template fulcrum $CHART --values deploy/helm/ci/unattended.yaml --show-only
 start_prometheus "$K8S_RUN/chart.yml"
 eventually 120 alert_fires FulcrumBackupTooOld
 
-step "a follower replaces the CronJob, and reports a restorable moment"
+step "a continuous backup replaces the CronJob, and reports a restorable moment"
 upgrade_release --set backup.follow=true
 eventually 30 refused NotFound kubectl get cronjob fulcrum-backup
 has_restorable_moment() {

@@ -2,7 +2,7 @@
 //!
 //! A **wait** lasts from the start of a call to the next success. It thus includes failed calls.
 
-mod follower;
+mod continuous_backup;
 mod hot_keys;
 mod limits;
 mod planned_changes;

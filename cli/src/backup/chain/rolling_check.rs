@@ -1,7 +1,7 @@
-//! The check that a follower makes of its own chain, a little after each moment.
+//! The check that a continuous backup makes of its own chain, a little after each moment.
 //!
-//! A *round* reads every file on the path to the newest moment once. Its order is random, so that a follower which
-//! restarts often still reaches all files. A listing finds missing and truncated files earlier.
+//! A *round* reads every file on the path to the newest moment once. Its order is random, so that a continuous backup
+//! which restarts often still reaches all files. A listing finds missing and truncated files earlier.
 
 use super::{Chain, READ_AHEAD_BYTES};
 use crate::backup::check::{ANOTHER_COPY, Problem, ProblemKind};
@@ -42,7 +42,7 @@ pub struct RollingCheck {
 }
 
 impl RollingCheck {
-    /// Checks the next files on the path to `last`. Returns the newest listed moment, which can be another follower's.
+    /// Checks the next files on the path to `last`. Returns the newest listed moment, which another writer may own.
     ///
     /// # Errors
     /// The chain is damaged. After [`ProblemKind::Unreadable`], the next step tries again.

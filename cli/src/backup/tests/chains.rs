@@ -102,7 +102,7 @@ fn each_moment_of_a_branching_chain_merges_to_the_state_of_a_model() {
     let mut states = vec![(chain.first(), BTreeMap::from_iter((0..20).map(|number| (number, record(number)))))];
 
     for second in 2..14 {
-        // Two followers take turns.
+        // Two continuous backups take turns.
         let (parent, mut state) = states[states.len().saturating_sub(2)].clone();
         let mut changes = Vec::new();
         for _ in 0..30 {
@@ -319,7 +319,7 @@ fn an_increment_of_another_backup_is_named_as_such() {
 }
 
 #[test]
-fn an_idle_time_belongs_to_a_span_and_an_absence_of_the_follower_does_not() {
+fn an_idle_time_belongs_to_a_span_and_an_absence_of_the_continuous_backup_does_not() {
     let chain = TestChain::new();
     let change = [(1, KeyChange::Delete)];
     let before = chain.append(chain.first(), 11_000, &change);

@@ -70,7 +70,7 @@ fn the_sequence_orders_backups_whatever_their_names() {
 }
 
 #[test]
-fn a_follower_continues_above_every_sequence_that_it_has_seen() {
+fn a_continuous_backup_continues_above_every_sequence_that_it_has_seen() {
     let clock = SeriesClock::start();
     clock.observe(HOUR);
     clock.observe(5);
@@ -79,7 +79,7 @@ fn a_follower_continues_above_every_sequence_that_it_has_seen() {
 }
 
 #[test]
-fn further_backups_do_not_shorten_the_period_of_a_follower() {
+fn further_backups_do_not_shorten_the_period_of_a_continuous_backup() {
     let parent = tempfile::tempdir().unwrap();
     let [.., (_, newest)] = [1, 2, 7, 8, 9].map(|hour| backup_at(parent.path(), hour, |_| {}));
     let keep = Retention { backups: 2, period_ms: 5 * HOUR };

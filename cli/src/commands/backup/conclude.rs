@@ -48,7 +48,7 @@ pub(super) async fn prune(
     let newest = newest.clone();
     let announce = |name: &str| show_plan(format!("remove the old backup {name}"));
 
-    // The full backups after gaps must not shorten the time that a follower's series covers.
+    // The full backups after gaps must not shorten the time that a continuous backup's series covers.
     let period_ms = if args.follow { (args.full_every.as_millis() as u64).saturating_mul(keep - 1) } else { 0 };
     let keep = series::Retention { backups: keep, period_ms };
     let report = blocking(move || series::prune(&directory, &newest, keep, announce)).await;

@@ -10,15 +10,15 @@
 //! Leaderless keyspaces are not part of the cut. The command scans each of them with its read quorum.
 
 mod changes;
+mod continuous;
 mod copier;
 mod cut_guard;
-mod follower;
 mod increments;
 
 use super::{blocking, conclude, open, page_deadline, rejection, summary};
 use crate::args::BackupCreateArgs;
 use crate::backup::chain::open_all;
-use crate::backup::manifest::{FORMAT, FollowerEntry, GroupEntry, KeyspaceEntry, OlderKeyspace};
+use crate::backup::manifest::{ContinuousEntry, FORMAT, GroupEntry, KeyspaceEntry, OlderKeyspace};
 use crate::backup::storage::Directory;
 use crate::backup::writer::BackupWriter;
 use crate::backup::{Manifest, series};
@@ -71,7 +71,7 @@ pub(crate) async fn run(context: &Context, args: &BackupCreateArgs) -> CommandRe
     let location = open(&args.directory)?;
     let _size_limit_handler = handle_file_size_limit()?;
     if args.follow {
-        return follower::run(context, args, location).await;
+        return continuous::run(context, args, location).await;
     }
 
     let began = SystemClock.now();
@@ -157,7 +157,7 @@ struct BackupStart<'a> {
 struct WrittenBackup {
     client: Client,
     manifest: Manifest,
-    /// A follower holds the cut, so that the groups keep the changes after it.
+    /// A continuous backup holds the cut, so that the groups keep the changes after it.
     cut_guard: Option<CutGuard>,
 }
 
@@ -383,7 +383,7 @@ async fn copy_new_cut(
         return Err(dropped_error("all keyspaces were dropped before they were saved"));
     }
 
-    let follower = FollowerEntry {
+    let continuous = ContinuousEntry {
         token: BASE64_STANDARD.encode(cut.token()),
         every_ms: args.every.as_millis() as u64,
         selection: args.keyspace.iter().cloned().collect(),
@@ -397,7 +397,7 @@ async fn copy_new_cut(
         begun_at_ms: start.wall_ms,
         moment_ms,
         sequence,
-        follower: args.follow.then_some(follower),
+        continuous: args.follow.then_some(continuous),
         ended_at_ms: SystemClock.now().wall_ms,
         all_keyspaces,
         metadata,
@@ -407,7 +407,7 @@ async fn copy_new_cut(
     Ok((manifest, cut_guard))
 }
 
-/// Returns the names of `--keyspace`. For a follower, a dropped keyspace must not stop the backups of the others.
+/// Returns the names of `--keyspace`. For a continuous backup, a dropped keyspace must not prevent saving the others.
 async fn selected_names(client: &Client, args: &BackupCreateArgs) -> Result<Vec<String>, CliError> {
     let mut names = args.keyspace.clone();
     if args.follow && names.len() > 1 {

@@ -145,7 +145,7 @@ impl ListedBackup {
             spans: chain.spans(),
             older: older.unwrap_or_default(),
             last: Some(chain.last_moment()),
-            is_followed: manifest.follower.is_some(),
+            is_followed: manifest.continuous.is_some(),
         }
     }
 

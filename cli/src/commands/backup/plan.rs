@@ -222,7 +222,7 @@ pub(super) fn select_keyspaces<'a>(
     for name in args.keyspace.iter().chain(args.renamed.iter().map(|(old, _)| old)) {
         if !saved.contains(&name.as_str()) {
             let mut why = format!("the backup contains {}", saved.join(", "));
-            if manifest.follower.is_some() {
+            if manifest.continuous.is_some() {
                 why += "; a dropped keyspace needs --at with a time before its drop";
             }
             return Err(CliError::usage(format!("keyspace '{name}' is not in the backup"), why));

@@ -59,7 +59,7 @@ async fn verify_chain(chain: Chain) -> Result<(Value, String), CliError> {
         span(took)
     );
     let mut result = summary(&directory, &manifest, took);
-    if let (Some(_), Some(last)) = (&manifest.follower, moments.last()) {
+    if let (Some(_), Some(last)) = (&manifest.continuous, moments.last()) {
         warn_of_modes(&manifest.keyspaces);
         for keyspace in older.unwrap_or_default() {
             note(format!("warning: {directory}: {}", describe_older(&keyspace, last.time_ms)));

@@ -93,7 +93,7 @@ impl Client {
     /// the response can release the cut with this id ([`Client::end_cut`]). An id can be used only once. If
     /// the router cuts again, it uses another id. If that response is lost, the cut expires.
     ///
-    /// A cut that keeps the history belongs to a backup follower. It has no groups of an unavailable `async` keyspace.
+    /// A cut that keeps the history belongs to a continuous backup. It omits an unavailable `async` keyspace.
     ///
     /// # Errors
     /// See [`Client::cut`].

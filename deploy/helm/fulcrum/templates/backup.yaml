@@ -49,7 +49,7 @@ kind: Deployment
 metadata:
   {{- include "fulcrum.metadata" $own | nindent 2 }}
 spec:
-  # Two followers are safe, but store everything twice.
+  # Two continuous backups are safe, but store everything twice.
   replicas: 1
   strategy: {type: Recreate}
   selector:

@@ -14,7 +14,7 @@ const UNKNOWN_SHOWN_MS: u64 = 15 * 60 * 1000;
 pub const IN_DOUBT_WARNING_MS: u64 = 1_000;
 /// Age from which it is critical.
 const IN_DOUBT_CRITICAL_MS: u64 = 10_000;
-/// Ages at which the newest restorable moment is a problem. After a day, the follower counts as switched off.
+/// Ages at which the newest restorable moment is a problem. After a day, the continuous backup counts as switched off.
 const OLD_MOMENT_SECONDS: Range<u64> = 300..86_400;
 
 /// For each keyspace: the lost writes that no operator has closed, and the failovers whose loss is unknown.
@@ -90,7 +90,7 @@ pub(super) fn in_doubt(view: &View<'_>) -> Option<Problem> {
     Some(problem.command("fulcrum txn list").about_groups(&groups))
 }
 
-/// A backup follower that has stopped storing moments. It reports to one router at a time.
+/// A continuous backup that has stopped storing moments. It reports to one router at a time.
 pub(super) fn old_moment(view: &View<'_>) -> Option<Problem> {
     let newest =
         view.snapshot.routers.iter().map(|router| router.restorable_seconds).filter(|seconds| *seconds > 0).max()?;

@@ -289,7 +289,7 @@ fn the_findings_of_nodes_routers_and_placement_are_problems() {
                     certificate-expires replicas-share-machine";
     assert_eq!(ids(&snapshot).join(" "), expected);
 
-    // The follower has moved to another router.
+    // The continuous backup has moved to another router.
     snapshot.routers.push(wire::Router { restorable_seconds: now_seconds - 299, ..Default::default() });
     assert!(!ids(&snapshot).contains(&"restorable-moment-too-old"));
 }

@@ -276,21 +276,21 @@ async fn an_unavailable_async_keyspace_is_omitted_on_request_unless_it_has_an_un
     let (service, groups) = service(None).await;
     service.store.create_keyspace("cache", KeyspaceOptions::of(Mode::Async, 1)).await.unwrap();
     service.table.set_map(service.store.load_map().await.unwrap());
-    let follower = || service.begin_cut(v1::BeginCutRequest { omit_unavailable: true, ..of(&[]) });
+    let continuous_cut = || service.begin_cut(v1::BeginCutRequest { omit_unavailable: true, ..of(&[]) });
 
     for failed in [&groups.silent, &groups.unpausable] {
         *failed.lock().unwrap() = vec![GroupId(3)];
-        let cut = follower().await.unwrap().into_inner();
+        let cut = continuous_cut().await.unwrap().into_inner();
         assert_eq!((cut.keyspaces.len(), Vec::from_iter(cut.groups.iter().map(|group| group.id))), (2, vec![1, 2]));
         assert!(cut.router_time_ms > 0);
         service.begin_cut(of(&[])).await.unwrap_err();
 
         groups.has_intent.store(true, Ordering::Relaxed);
-        assert!(follower().await.unwrap_err().message().contains("group g3 was not paused"));
+        assert!(continuous_cut().await.unwrap_err().message().contains("group g3 was not paused"));
         groups.has_intent.store(false, Ordering::Relaxed);
 
         *failed.lock().unwrap() = vec![GroupId(1)];
-        assert!(follower().await.unwrap_err().message().contains("group g1"), "a sync keyspace is never omitted");
+        assert!(continuous_cut().await.unwrap_err().message().contains("group g1"), "a sync keyspace is never omitted");
         failed.lock().unwrap().clear();
     }
 }

@@ -67,10 +67,10 @@ async fn weak_reads_stay_in_their_zone_and_primaries_return_to_theirs() {
     far.admin().alter_keyspace("orders", to_c).await.unwrap();
     leads_in("c").await;
 
-    // The far follower of an idle group must prove the bound with the heartbeats that the nodes share.
-    let follower = cluster.node_metrics_address(NodeId(1)).unwrap();
-    eventually!("an idle follower serves a bounded read", {
-        sum(follower, "fulcrum_shard_node_quiescent_replicas", &[]).await > 0.0
+    // The far backup of an idle group must prove the bound with the heartbeats that the nodes share.
+    let backup = cluster.node_metrics_address(NodeId(1)).unwrap();
+    eventually!("an idle backup serves a bounded read", {
+        sum(backup, "fulcrum_shard_node_quiescent_replicas", &[]).await > 0.0
             && zone_of_read(&orders, BOUNDED).await == "a"
     });
     assert_eq!(zone_of_read(&orders, Level::Bounded(Duration::from_millis(10))).await, "c");

@@ -87,7 +87,7 @@ impl<'a> CutCopier<'a> {
         self.progress.finish();
     }
 
-    /// Saves a keyspace. For a follower, an unavailable `async` or leaderless keyspace is no error.
+    /// Saves a keyspace. For a continuous backup, an unavailable `async` or leaderless keyspace is no error.
     pub(super) async fn save_keyspace(
         &mut self,
         client: &Client,

@@ -66,7 +66,7 @@ pub(super) struct ChainWriter {
     keyspaces: Vec<KeyspaceEntry>,
     older: Vec<OlderKeyspace>,
     metadata: v1::BackupMetadata,
-    /// A restarted follower has none.
+    /// A restarted continuous backup has none.
     cut_guard: Option<CutGuard>,
     /// Until when the increments omit a keyspace whose read has failed, by its id.
     resting: BTreeMap<u64, Instant>,
@@ -74,7 +74,7 @@ pub(super) struct ChainWriter {
 }
 
 impl ChainWriter {
-    /// Continues after `path`. Returns `None` unless a follower has made the backup.
+    /// Continues after `path`. Returns `None` unless its full backup belongs to a continuous backup.
     pub(super) fn new(
         directory: Directory,
         manifest: Manifest,
@@ -82,7 +82,7 @@ impl ChainWriter {
         cut_guard: Option<CutGuard>,
     ) -> Option<Self> {
         let newest_first = || path.iter().rev().map(|(_, increment)| increment);
-        let token = newest_first().next().map_or(&manifest.follower.as_ref()?.token, |last| &last.token);
+        let token = newest_first().next().map_or(&manifest.continuous.as_ref()?.token, |last| &last.token);
         let keyspaces = newest_first().find_map(|increment| increment.keyspaces.as_ref());
         let metadata = newest_first().find_map(|increment| increment.metadata.as_ref());
         let without_data = |entry: &KeyspaceEntry| KeyspaceEntry { keys: 0, bytes: 0, groups: vec![], ..entry.clone() };
@@ -289,7 +289,7 @@ impl ChainWriter {
 }
 
 /// Whether a wall clock has jumped between two moments. An idle increment would then claim times that it has not seen.
-/// The sequences do not count the time in which no follower ran, so a jump ahead shows only `without_restart`.
+/// The sequences do not count the time in which no continuous backup ran, so a jump ahead shows only `without_restart`.
 fn has_clock_jumped(last: Moment, next: Moment, without_restart: bool) -> bool {
     let Some(passed_ms) = next.time_ms.checked_sub(last.time_ms) else { return true };
     without_restart && passed_ms > next.sequence.saturating_sub(last.sequence).saturating_add(CLOCK_JUMP_MS)

@@ -56,7 +56,7 @@ async fn open_moment(
 ) -> Result<RestoreInput, SourceError> {
     let shared = series.clone();
     let mut source = blocking(move || shared.open()).await?;
-    let is_followed = source.manifest.follower.is_some();
+    let is_followed = source.manifest.continuous.is_some();
     let selected = plan::select_keyspaces(&source.manifest, args)?;
     let ids = BTreeSet::from_iter(selected.iter().map(|(entry, _)| entry.id));
     if is_followed || args.at != RestoreTime::Newest {

@@ -177,7 +177,7 @@ impl Series {
         }
     }
 
-    /// The selected moment, and the earliest one with the same state. A follower never replaces the latter.
+    /// The selected moment, and the earliest one with the same state. A continuous backup never replaces the latter.
     pub(super) fn selected(&self) -> Point {
         self.selected
     }

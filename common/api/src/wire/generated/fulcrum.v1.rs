@@ -3750,7 +3750,7 @@ pub mod status_response {
         /// Its starts without a preceding shutdown in the last 30 minutes.
         #[prost(uint32, tag = "6")]
         pub crashes: u32,
-        /// The newest restorable moment that a backup follower has reported to it, in Unix time. 0 before the first one.
+        /// The newest restorable moment that a continuous backup has reported to it, in Unix time. 0 before the first one.
         #[prost(uint64, tag = "7")]
         pub restorable_seconds: u64,
     }
@@ -7974,7 +7974,7 @@ pub mod record_verified_request {
     pub struct OlderKeyspace {
         #[prost(uint64, tag = "1")]
         pub id: u64,
-        /// The age of its data. Absent if the follower's chain has none.
+        /// The age of its data. Absent if the continuous backup's chain has none.
         #[prost(uint64, optional, tag = "2")]
         pub age_ms: ::core::option::Option<u64>,
     }

@@ -518,8 +518,8 @@ groups:
           summary: "{{ $labels.cluster }} has scheduled backups, but no verified backup"
           runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/backup-too-old.md'
 
-      # The follower reports to one router, whose gauge is 0 after a restart. The range keeps the moment for a day,
-      # unless the router's clock was ahead. The second part finds a keyspace that the moments omit.
+      # The continuous backup reports to one router, whose gauge is 0 after a restart. The range keeps the moment for a
+      # day, unless the router's clock was ahead. The second part finds a keyspace that the moments omit.
       - alert: FulcrumRestorableMomentTooOld
         expr: >-
           time() - max by (cluster) (

@@ -109,7 +109,7 @@ pub(super) struct ProbeRound {
 
 impl ProbeRound {
     /// The peers that have answered, and reported a working disk.
-    pub(super) fn followers(&self) -> BTreeSet<NodeId> {
+    pub(super) fn healthy_peers(&self) -> BTreeSet<NodeId> {
         self.answers.iter().filter(|(_, answer)| answer.healthy).map(|(node, _)| *node).collect()
     }
 }

@@ -37,7 +37,7 @@ impl Campaigner<'_> {
     fn evaluate_founders(&self, local: &LocalState, now: Mono, probe: &ProbeRound) -> CampaignStep {
         let options = local.options();
         let replicas = local.configuration().replicas.len();
-        let reached = probe.followers();
+        let reached = probe.healthy_peers();
         let founders = 1 + reached.len();
         if founders >= replicas {
             return CampaignStep::ProposeAfterProbe { reached: Some(reached) };

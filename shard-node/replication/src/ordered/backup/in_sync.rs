@@ -139,14 +139,14 @@ impl Campaigner<'_> {
     ) -> CampaignStep {
         // A restarted primary may campaign even if few peers or none answered. It does not know yet which peers are
         // reachable, and its proposal keeps all members in the in-sync set.
-        let followers = probe.followers();
+        let healthy_peers = probe.healthy_peers();
         let is_restarted_primary = reason == CampaignReason::Restarted;
-        let reaches_enough = is_restarted_primary || 1 + followers.len() >= local.options().enough_members();
+        let reaches_enough = is_restarted_primary || 1 + healthy_peers.len() >= local.options().enough_members();
         let has_enough_answers = reaches_enough && rivals.iter().all(|rival| probe.answers.contains_key(rival));
         if !has_enough_answers && now.mono.since(probe.since) < self.answer_timeout(local) {
             return CampaignStep::RepeatProbe;
         }
-        let reached = if reaches_enough { None } else { Some(followers) };
+        let reached = if reaches_enough { None } else { Some(healthy_peers) };
 
         if self.may_lack_acknowledged(local, probe) || local.verification().must_wait(local.log().last()) {
             // Reset `deferrals`, so that the next probe waits the longest time for answers. The member with the longer

@@ -1,4 +1,4 @@
-//! What the cuts of a backup follower cost the application.
+//! What the cuts of a continuous backup cost the application.
 
 use crate::site::{Part, Site, Zone, listing_routers, ms};
 use fulcrum_api::task;
@@ -27,13 +27,13 @@ async fn transfers(client: &Client) -> Vec<Duration> {
 
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
-async fn across_80_ms_few_transactions_wait_for_the_cuts_of_a_follower() {
+async fn across_80_ms_few_transactions_wait_for_the_cuts_of_a_continuous_backup() {
     let site = Site::start(ms(80)).await;
     site.create(&[("k".to_owned(), spec(Mode::Sync, 8, 3))]).await;
     let client = Client::new(listing_routers(Zone::A)).unwrap();
     let alone = transfers(&client).await;
 
-    let follower = Part::Clients(Zone::B).host().spawn(async {
+    let cuts = Part::Clients(Zone::B).host().spawn(async {
         let client = Client::new(listing_routers(Zone::B)).unwrap();
         for (id, pause) in [(1, ms(4_000)), (2, ms(10_000))] {
             sleep(pause).await;
@@ -41,7 +41,7 @@ async fn across_80_ms_few_transactions_wait_for_the_cuts_of_a_follower() {
         }
     });
     let beside = transfers(&client).await;
-    follower.await.unwrap();
+    cuts.await.unwrap();
 
     let delayed = alone.iter().zip(&beside).filter(|(alone, beside)| **beside > **alone + ms(10)).count();
     println!("{delayed} of {} transactions have waited", alone.len());

@@ -1,4 +1,4 @@
-//! Runs a backup follower with the real binary, and restores its moments.
+//! Runs a continuous backup with the real binary, and restores its moments.
 
 use crate::backup_trouble::until;
 use crate::support::{FULCRUM, fulcrum, text};
@@ -22,7 +22,7 @@ use tempfile::TempDir;
 struct Followed {
     cluster: LocalCluster,
     folder: TempDir,
-    follower: Option<Child>,
+    process: Option<Child>,
 }
 
 impl Drop for Followed {
@@ -39,7 +39,7 @@ impl Followed {
             ..LocalClusterOptions::default()
         })
         .await;
-        Self { cluster: cluster.unwrap(), folder: tempfile::tempdir().unwrap(), follower: None }
+        Self { cluster: cluster.unwrap(), folder: tempfile::tempdir().unwrap(), process: None }
     }
 
     fn series(&self) -> String {
@@ -91,15 +91,14 @@ impl Followed {
         let mut command = Command::new(FULCRUM);
         command.args(["backup", "create", &self.series(), "--follow", "--every", "100ms", "-v"]).args(flags);
         command.env("FULCRUM_ROUTER", self.cluster.router_address().to_string());
-        self.follower =
-            Some(command.stderr(fs::File::create(self.folder.path().join("log")).unwrap()).spawn().unwrap());
+        self.process = Some(command.stderr(fs::File::create(self.folder.path().join("log")).unwrap()).spawn().unwrap());
         self.await_moment();
     }
 
     fn stop(&mut self) {
-        if let Some(mut follower) = self.follower.take() {
-            follower.kill().unwrap();
-            follower.wait().unwrap();
+        if let Some(mut process) = self.process.take() {
+            process.kill().unwrap();
+            process.wait().unwrap();
         }
     }
 
@@ -176,7 +175,7 @@ async fn a_moment_has_the_keyspaces_options_tokens_and_versions_of_its_time() {
     client.keyspace("orders").batch_write([renewal]).await.unwrap().items.remove(0).unwrap();
     let version = world.json("put orders new 1 --ttl 1h")["version"].as_u64().unwrap();
 
-    // The restarted follower copies the keyspaces that were created meanwhile.
+    // The restarted continuous backup copies the keyspaces that were created meanwhile.
     world.stop();
     world.create("users");
     world.run("put users alice 1");
@@ -349,7 +348,7 @@ async fn a_prefix_returns_into_a_live_keyspace_and_replaces_nothing() {
 #[ignore = "slow"]
 async fn a_chain_continues_only_with_its_history_its_keyspaces_and_its_cluster() {
     let lose_history = |manifest: &mut Manifest| {
-        let encoded = &mut manifest.follower.as_mut().unwrap().token;
+        let encoded = &mut manifest.continuous.as_mut().unwrap().token;
         let mut token = SnapshotToken::decode(&BASE64_STANDARD.decode(&encoded).unwrap()).unwrap();
         token.groups.values_mut().for_each(|cut| cut.position.index.0 += 1_000_000);
         *encoded = BASE64_STANDARD.encode(token.encode());
@@ -361,7 +360,7 @@ async fn a_chain_continues_only_with_its_history_its_keyspaces_and_its_cluster()
     let metrics = http::metrics(world.cluster.router_metrics_address().unwrap()).unwrap();
     assert!(
         metrics.contains("fulcrum_router_restorable_timestamp_seconds 0\n"),
-        "only a follower of all keyspaces counts"
+        "only a continuous backup of all keyspaces counts"
     );
 
     // An `async` keyspace is copied again within its chain.

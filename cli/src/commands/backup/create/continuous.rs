@@ -1,7 +1,8 @@
 //! `fulcrum backup create --follow`: keeps a series of chains current, until a signal arrives.
 //!
-//! The follower has no state outside the series. It continues the newest chain, and begins a new one when that is due,
-//! damaged or has a gap. The old chain goes on until the new one has caught up, so a full backup costs no moments.
+//! The continuous backup has no state outside the series. It continues the newest chain, and begins a new one when that
+//! is due, damaged or has a gap. The old chain goes on until the new one has caught up, so a full backup costs no
+//! moments.
 
 use super::increments::{ChainWriter, IncrementError};
 use super::{BackupStart, WrittenBackup, selected_names, write_backup};
@@ -29,13 +30,13 @@ use tokio_util::task::TaskTracker;
 /// The pause after a failure. It doubles up to `--every` for increments, and up to the limit for everything else.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// The follower warns of a history below these limits.
+/// The continuous backup warns of a history below these limits.
 const SHORT_HISTORY: Duration = Duration::from_secs(3_600);
 const SHORT_HISTORY_BYTES: u64 = 1_000_000_000;
 
 pub(super) async fn run(context: &Context, args: &BackupCreateArgs, series: Directory) -> CommandResult {
     let mut signals = StopSignals::listen()?;
-    let follower = Follower {
+    let continuous = ContinuousBackup {
         context,
         args,
         series,
@@ -49,16 +50,16 @@ pub(super) async fn run(context: &Context, args: &BackupCreateArgs, series: Dire
     // An unfinished full backup gets the signal too, and removes its files.
     let stopped = async {
         signals.received().await;
-        follower.full_backups.close();
-        follower.full_backups.wait().await;
+        continuous.full_backups.close();
+        continuous.full_backups.wait().await;
     };
     tokio::select! {
-        ended = follower.follow_series() => ended,
+        ended = continuous.follow_series() => ended,
         () = stopped => Ok(Exit::Ok),
     }
 }
 
-struct Follower<'a> {
+struct ContinuousBackup<'a> {
     context: &'a Context,
     args: &'a BackupCreateArgs,
     series: Directory,
@@ -71,7 +72,7 @@ struct Follower<'a> {
     warnings: RefCell<BTreeSet<String>>,
 }
 
-impl Follower<'_> {
+impl ContinuousBackup<'_> {
     /// Returns only for a mistake in the arguments.
     async fn follow_series(&self) -> CommandResult {
         let client = &self.persist(|| self.context.client()).await?;
@@ -127,7 +128,7 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Continues a chain that began after a sequence, or begins one. Two followers thus share their full backups.
+    /// Continues a chain that began after a sequence, or begins one. Two commands thus share their full backups.
     async fn next_chain(&self, client: &Client, after: u64) -> Result<ChainWriter, CliError> {
         let newest = self.open_newest(after).await?;
         match self.follow_until(client, newest, Duration::ZERO, Duration::ZERO).await? {
@@ -262,8 +263,8 @@ impl Follower<'_> {
     }
 }
 
-/// The time that a chain covers. Its sequences omit the time without a follower, and its times can be wrong. The longer
-/// one counts, because an early full backup is harmless.
+/// The time that a chain covers. Its sequences omit the time without a continuous backup, and its times can be wrong.
+/// The longer one counts, because an early full backup is harmless.
 fn length_of(chain: &ChainWriter) -> Duration {
     let first = Moment::of(&chain.manifest);
     let last = chain.last_moment();
@@ -277,7 +278,8 @@ fn newest_chain(
     after: u64,
 ) -> Result<Option<ChainWriter>, Problem> {
     let is_usable = |manifest: &Manifest| {
-        manifest.sequence > after && manifest.follower.as_ref().is_some_and(|follower| follower.selection == *names)
+        manifest.sequence > after
+            && manifest.continuous.as_ref().is_some_and(|continuous| continuous.selection == *names)
     };
     // A restore does not pass a last backup that it cannot open, so an older chain must not continue.
     if let Some((_, Err(problem @ Problem { kind: ProblemKind::Damaged, .. }))) = opened.last() {
@@ -289,7 +291,7 @@ fn newest_chain(
     let Some(chain) = usable.max_by_key(|chain| chain.first()) else { return Ok(None) };
     let last = chain.last_moment();
 
-    // Another follower may have replaced an idle increment since the listing.
+    // Another continuous backup may have replaced an idle increment since the listing.
     let path = chain.path(last).or_else(|_| chain.path(chain.last_change(last)))?;
     if let Some(problem) = chain.first_problem_of_listing(last) {
         return Err(problem);
@@ -299,7 +301,7 @@ fn newest_chain(
     Ok(ChainWriter::new(chain.backup.directory, chain.backup.manifest, &path, None))
 }
 
-/// Says how long the follower may be absent, if that is short.
+/// Says how long the continuous backup may be absent, if that is short.
 fn short_history(keyspace: &KeyspaceEntry) -> Option<String> {
     let settings = &keyspace.settings;
     let age = settings.history_ms.map(Duration::from_millis);
@@ -314,7 +316,7 @@ fn short_history(keyspace: &KeyspaceEntry) -> Option<String> {
 
     let name = &keyspace.name;
     Some(format!(
-        "keyspace '{name}' keeps at most {limit} of changes if the follower stops for over 1 minute; more cause a gap; \
-         see its options history, history_bytes and max_bytes"
+        "keyspace '{name}' keeps at most {limit} of changes if the continuous backup stops for over 1 minute; \
+         more cause a gap; see its options history, history_bytes and max_bytes"
     ))
 }
