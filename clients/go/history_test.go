@@ -50,9 +50,9 @@ type scriptedRouters struct {
 
 	addresses []string
 	arrivals  []arrival
-	// idRequests has the router of each OpenSession, and session has further fields of its response.
+	// idRequests has the router of each OpenSession, and idFields has further fields of its response.
 	idRequests []int
-	session    string
+	idFields   string
 }
 
 // arrival is an operation of Kv.Pipeline. A put has an idempotency key.
@@ -124,7 +124,7 @@ func (s *scriptedRouters) serve(_ any, stream grpc.ServerStream) error {
 	case "Kv/OpenSession":
 		s.locked(func() {
 			s.idRequests = append(s.idRequests, s.arrivalOf(stream, nil).router)
-			reply(stream, &pb.OpenSessionResponse{}, fmt.Sprintf("client: %d %s", len(s.idRequests), s.session))
+			reply(stream, &pb.OpenSessionResponse{}, fmt.Sprintf("client: %d %s", len(s.idRequests), s.idFields))
 		})
 	case "Admin/GetKeyspace":
 		reply(stream, &pb.Keyspace{}, "options {mode: MODE_SYNC} may_repeat_puts: true")

@@ -134,9 +134,9 @@ func TestTheClientChangesItsConnectionBeforeItRetires(t *testing.T) {
 	t.Parallel()
 	client, routers := scriptedAt(t, "A", replyWritten, replyWritten)
 	first := client.ConnectionLifetime()
-	routers.locked(func() { routers.session = "retires_in_ms: 1000" })
+	routers.locked(func() { routers.idFields = "retires_in_ms: 1000" })
 	equal(t, putCode(client), "")
-	routers.locked(func() { routers.session = "" })
+	routers.locked(func() { routers.idFields = "" })
 
 	until(t, func() bool { return first.Err() != nil })
 	equal(t, client.HasClientID(), true)
@@ -148,7 +148,7 @@ func TestTheClientChangesItsConnectionBeforeItRetires(t *testing.T) {
 func TestTheClientReturnsToItsFirstRouterWhenThatIsReady(t *testing.T) {
 	t.Parallel()
 	client, routers := scripted(t, replyStopped, replyGot, replyGot, replyGot)
-	routers.locked(func() { routers.session = "not_ready: true" })
+	routers.locked(func() { routers.idFields = "not_ready: true" })
 	must(plain(client).Get(ctx, "key"))
 	until(t, func() bool {
 		client.MakeReturnDue()
@@ -158,7 +158,7 @@ func TestTheClientReturnsToItsFirstRouterWhenThatIsReady(t *testing.T) {
 	equal(t, routers.seen()[2].router, 1)
 
 	spare := client.ConnectionLifetime()
-	routers.locked(func() { routers.session = "" })
+	routers.locked(func() { routers.idFields = "" })
 	client.MakeReturnDue()
 	until(t, func() bool { return spare.Err() != nil })
 	must(plain(client).Get(ctx, "key"))

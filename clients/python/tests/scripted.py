@@ -57,7 +57,7 @@ class Routers:
         self.ports: list[int] = []
         self.arrivals: list[Arrival] = []
         self.id_requests: list[Arrival] = []
-        self.session: dict[str, Any] = {}
+        self.id_fields: dict[str, Any] = {}
         """Further fields of each `OpenSessionResponse`."""
 
     def _arrival(self, stream: Any, key: pb.IdempotencyKey) -> Arrival:
@@ -118,7 +118,7 @@ class Routers:
     async def _unscripted(self, stream: Any) -> None:
         if isinstance(await stream.recv_message(), kv.OpenSessionRequest):
             self.id_requests.append(self._arrival(stream, pb.IdempotencyKey()))
-            await stream.send_message(kv.OpenSessionResponse(client=len(self.id_requests), **self.session))
+            await stream.send_message(kv.OpenSessionResponse(client=len(self.id_requests), **self.id_fields))
         else:
             await stream.send_message(admin.Keyspace(options={"mode": pb.MODE_SYNC}, may_repeat_puts=True))
 

@@ -17,7 +17,7 @@ from grpclib.client import Channel
 from support import Proxy, concurrently, done, fails_with, transact
 
 import fulcrum
-from fulcrum._session import ClientId
+from fulcrum._client_id import ClientId
 from fulcrum.testing import dev_cluster
 from fulcrum.v1 import kv_pb2, types_pb2
 

@@ -9,7 +9,7 @@ import pytest
 from support import Proxy, break_lock, done, fails_with, transact
 
 import fulcrum
-from fulcrum import _access, _pipeline, _session
+from fulcrum import _access, _client_id, _pipeline
 from fulcrum.v1 import kv_pb2, types_pb2
 
 
@@ -270,7 +270,7 @@ def test_an_observer_sees_each_leader(shared: fulcrum.Keyspace, prefix: str) -> 
 async def test_the_client_id_is_renewed_and_an_expired_one_is_replaced(
     connect: Any, shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr(_session, "RENEW_ID_AFTER", 0.0)
+    monkeypatch.setattr(_client_id, "RENEW_ID_AFTER", 0.0)
     db = await connect()
     keyspace, core, ids = db.keyspace(shared.name), getattr(db, "_inner", db)._core, set()
     for count in (1, 2, 3):

@@ -106,9 +106,9 @@ async def test_a_balancer_without_routers_gets_one_connection_per_second() -> No
 
 async def test_the_client_changes_its_connection_before_it_retires() -> None:
     async with scripted(WRITTEN, WRITTEN) as (db, routers):
-        routers.session = {"retires_in_ms": 1000}
+        routers.id_fields = {"retires_in_ms": 1000}
         await db.keyspace("a").put("key", "")
-        routers.session = {}
+        routers.id_fields = {}
         await until(routers.arrivals[0].connection.is_closing)
         prepared = len(routers.id_requests)
         await db.keyspace("a").put("key", "")
@@ -119,11 +119,11 @@ async def test_the_client_returns_to_its_first_router_when_that_is_ready(monkeyp
     monkeypatch.setattr(_routers, "RETURN_AFTER", 0)
     monkeypatch.setattr(_routers, "RETURN_EVERY", 0)
     async with scripted(STOPPED, GOT, GOT, GOT) as (db, routers):
-        routers.session = {"not_ready": True}
+        routers.id_fields = {"not_ready": True}
         await db.keyspace("a").get("key")
         await until(lambda: routers.id_requests and routers.id_requests[-1].connection.is_closing())
         await db.keyspace("a").get("key")
-        routers.session = {}
+        routers.id_fields = {}
         await until(routers.arrivals[-1].connection.is_closing)
         await db.keyspace("a").get("key")
     assert [arrival.router for arrival in routers.arrivals] == [0, 1, 1, 0]

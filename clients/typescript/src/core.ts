@@ -1,10 +1,11 @@
 // Retries and client ids. Every request goes through this module.
 
+import type { ClientId } from './client-id.js';
 import { backoffMs, Deadline } from './deadline.js';
 import * as errors from './errors.js';
 import { type History, stateAfter, stateAfterBatch } from './history.js';
 import { type Router, type Routers, TIMEOUT_MARGIN_MS } from './routers.js';
-import type { ClientId, Session } from './session.js';
+import type { Session } from './session.js';
 import { hasCode, type Method, notSent, numberOf, type Receipt, retired, rpc, type v1 } from './wire.js';
 
 /** The routers have already waited for replicas before they return these errors. */

@@ -2,12 +2,12 @@
 
 import { AsyncResource } from 'node:async_hooks';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { ClientId } from './client-id.js';
 import { CONNECT_EVERY_MS, Connection } from './connection.js';
 import type { Credentials } from './credentials.js';
 import { Deadline, now } from './deadline.js';
 import type { Link } from './link.js';
 import { Pipeline } from './pipeline.js';
-import { ClientId } from './session.js';
 import { rpc, type v1 } from './wire.js';
 
 /** The router is silent, is stopping, or gets no response from the nodes. */

@@ -6,7 +6,7 @@ import { AbortError, connect, LeaseLostError, UnknownOutcomeError } from 'fulcru
 import { Core, Retries } from '#dist/core.js';
 import { Credentials } from '#dist/credentials.js';
 import { Router, Routers } from '#dist/routers.js';
-import { ClientId } from '#dist/session.js';
+import { ClientId } from '#dist/client-id.js';
 import { v1 } from '#dist/wire.js';
 import { cluster, db, PATIENT, plain, proxied, Proxy, range, skipTime, until } from './support.js';
 

@@ -97,9 +97,9 @@ describe('a change of the connection', { concurrency: true }, () => {
 
   it('precedes the retirement, and fetches the id', async (t) => {
     const { keyspace, routers } = await scripted(t, WRITTEN, WRITTEN);
-    routers.session = { retiresInMs: 1000 };
+    routers.idFields = { retiresInMs: 1000 };
     await keyspace.put('key', '');
-    routers.session = {};
+    routers.idFields = {};
     await until(() => routers.arrivals[0]!.connection.destroyed);
     const prepared = routers.idRequests.length;
     await keyspace.put('key', '');
@@ -110,13 +110,13 @@ describe('a change of the connection', { concurrency: true }, () => {
 describe('the first router', () => {
   it('gets the calls again when it is ready', async (t) => {
     const { keyspace, routers } = await scripted(t, STOPPED, GOT, GOT, GOT);
-    routers.session = { notReady: true };
+    routers.idFields = { notReady: true };
     await keyspace.get('key');
     skipTime(30_000);
     await until(() => routers.idRequests.some(({ connection }) => connection.destroyed));
     await keyspace.get('key');
 
-    routers.session = {};
+    routers.idFields = {};
     skipTime(10_000);
     await until(() => routers.arrivals[2]!.connection.destroyed);
     await keyspace.get('key');

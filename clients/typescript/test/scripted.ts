@@ -46,7 +46,7 @@ class Routers {
   readonly arrivals: Arrival[] = [];
   readonly idRequests: Arrival[] = [];
   /** Further fields of each `OpenSessionResponse`. */
-  session: v1.IOpenSessionResponse = {};
+  idFields: v1.IOpenSessionResponse = {};
 
   constructor(private readonly script: object[]) {}
 
@@ -72,7 +72,7 @@ class Routers {
     const path = headers[':path']!;
     if (path.endsWith('/OpenSession')) {
       this.idRequests.push(this.arrival(stream));
-      return send(stream, v1.OpenSessionResponse.encode({ client: this.idRequests.length, ...this.session }));
+      return send(stream, v1.OpenSessionResponse.encode({ client: this.idRequests.length, ...this.idFields }));
     }
     if (path.endsWith('/GetKeyspace'))
       return send(stream, v1.Keyspace.encode({ options: { mode: v1.Mode.MODE_SYNC }, mayRepeatPuts: true }));

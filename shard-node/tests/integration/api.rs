@@ -38,8 +38,8 @@ async fn errors_keep_their_details_over_the_network() {
     ] {
         assert!(matches!(error_from_status(&rejected), RequestError::Invalid { reason } if reason.contains("router")));
     }
-    let session = kv.open_session(v1::OpenSessionRequest {}).await.unwrap().into_inner();
-    assert!(session.client != 0 && session.issued_at_ms > 1_700_000_000_000);
+    let id = kv.open_session(v1::OpenSessionRequest {}).await.unwrap().into_inner();
+    assert!(id.client != 0 && id.issued_at_ms > 1_700_000_000_000);
 }
 
 /// With `min_in_sync` of 2, a partitioned primary cannot acknowledge writes. The client must still get a response (an

@@ -9,11 +9,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from google.protobuf.message import Message
 
+from fulcrum._client_id import ClientId
 from fulcrum._history import ANSWERED, NO_RESPONSE, History, State, state_after
 from fulcrum._pipeline import Router
 from fulcrum._routers import Choice, Routers
 from fulcrum._runtime import Closing, forget_closed_loops, now, spawn
-from fulcrum._session import ClientId, Session
+from fulcrum._session import Session
 from fulcrum._settings import Address, Credentials
 from fulcrum._threads import background_loop
 from fulcrum._wire import AWAIT_LOCK, SCAN, WATCH, Method, R, Seconds, seconds

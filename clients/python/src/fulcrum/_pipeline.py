@@ -7,10 +7,10 @@ from typing import Any, Self, cast
 
 from google.protobuf.message import Message
 
+from fulcrum._client_id import ClientId
 from fulcrum._connection import Connection
 from fulcrum._endpoint import Call, Endpoint
 from fulcrum._runtime import cancel, current_trace, detach, now, spawn
-from fulcrum._session import ClientId
 from fulcrum._settings import Address, Credentials
 from fulcrum._wire import BATCH_MAX, CALL_BYTES_MAX, KV_PIPELINE, OPEN_SESSION, Method, R, error_of
 from fulcrum.errors import FulcrumError, UnavailableError, UnknownOutcomeError

@@ -57,15 +57,15 @@ fn last_batch(reader: &dyn Reader) -> u64 {
 
 /// A backend whose checkpoints begin on request. With `checkpoint_bytes` 0, the next batch waits until the checkpoint is
 /// finished.
-struct Session {
+struct OpenDisk {
     backend: DiskBackend,
     done: Receiver<BatchDone>,
 }
 
-impl Session {
+impl OpenDisk {
     fn open(path: &Path) -> Result<Self, StorageError> {
         let (backend, _, done) = open_with(path, 0)?;
-        Ok(Session { backend, done })
+        Ok(OpenDisk { backend, done })
     }
 
     fn write(&mut self, batches: RangeInclusive<u64>, sync: bool) {
@@ -83,7 +83,7 @@ impl Session {
 
 /// Opens a store and returns the number of its last batch.
 fn recovered(path: &Path) -> Result<u64, StorageError> {
-    Session::open(path).map(|session| last_batch(&session.backend))
+    OpenDisk::open(path).map(|opened| last_batch(&opened.backend))
 }
 
 /// Asserts that a store does not open. Returns the file that the error names.
@@ -109,17 +109,17 @@ impl Checkpoint {
     /// The tables already hold `base` batches. The checkpoint's batches go to the journal file with the index `older`.
     fn run(base: u64, older: usize, sync: bool) -> Self {
         let after = files::temporary();
-        Session::open(after.path()).unwrap().write(1..=base, true);
-        drop(Session::open(after.path()).unwrap());
+        OpenDisk::open(after.path()).unwrap().write(1..=base, true);
+        drop(OpenDisk::open(after.path()).unwrap());
         let before = files::copy(after.path());
-        let mut session = Session::open(after.path()).unwrap();
+        let mut opened = OpenDisk::open(after.path()).unwrap();
         if older == 1 {
-            session.begin_checkpoint();
+            opened.begin_checkpoint();
         }
-        session.write(base + 1..=base + 3, sync);
-        session.begin_checkpoint();
-        session.write(base + 4..=base + 5, sync);
-        drop(session);
+        opened.write(base + 1..=base + 3, sync);
+        opened.begin_checkpoint();
+        opened.write(base + 4..=base + 5, sync);
+        drop(opened);
         Checkpoint { before, after }
     }
 
@@ -176,14 +176,14 @@ fn stale_frames_in_a_reused_journal_file_are_never_replayed() {
     for sync in [false, true] {
         let directory = files::temporary();
         let journal = directory.path().join(JOURNALS[0]);
-        let mut session = Session::open(directory.path()).unwrap();
-        session.write(1..=6, true);
+        let mut opened = OpenDisk::open(directory.path()).unwrap();
+        opened.write(1..=6, true);
         let stale = fs::read(&journal).unwrap();
-        session.begin_checkpoint();
-        session.write(7..=7, true);
-        session.begin_checkpoint();
-        session.write(8..=9, sync);
-        drop(session);
+        opened.begin_checkpoint();
+        opened.write(7..=7, true);
+        opened.begin_checkpoint();
+        opened.write(8..=9, sync);
+        drop(opened);
         let (reused, frame) = (fs::read(&journal).unwrap(), frame_bytes(&stale));
         assert!(reused != stale && reused[3 * frame..] == stale[3 * frame..]);
         // The end marker after batch 9 does not reach the disk, so the stale batch 3 stays intact.
@@ -210,16 +210,16 @@ fn stale_frames_in_a_reused_journal_file_are_never_replayed() {
 fn a_store_with_an_older_or_missing_checkpoint_file_does_not_open() {
     let directory = files::temporary();
     let (path, file) = (directory.path(), directory.path().join(CHECKPOINT));
-    let mut session = Session::open(path).unwrap();
+    let mut opened = OpenDisk::open(path).unwrap();
     let mut copies = Vec::new();
     for n in 1..=4 {
-        session.write(2 * n - 1..=2 * n, true);
+        opened.write(2 * n - 1..=2 * n, true);
         copies.push(fs::read(&file).unwrap());
         if n < 4 {
-            session.begin_checkpoint();
+            opened.begin_checkpoint();
         }
     }
-    drop(session);
+    drop(opened);
     // The four copies of the checkpoint file cover the batches up to 0, 2, 4 and 6. The journal holds only batches 5
     // to 8, so the first two copies are too old.
     for older in &copies[..2] {
@@ -246,16 +246,16 @@ fn a_store_with_an_older_or_missing_checkpoint_file_does_not_open() {
 #[test]
 fn frames_of_another_store_in_a_value_do_not_prevent_a_start() {
     let (other, directory) = (files::temporary(), files::temporary());
-    Session::open(other.path()).unwrap().write(1..=9, true);
+    OpenDisk::open(other.path()).unwrap().write(1..=9, true);
     let mut forged = batch(1);
     let frames = fs::read(other.path().join(JOURNALS[0])).unwrap();
     forged.set(Space::State, number(1), Some(frames.into()));
-    let mut session = Session::open(directory.path()).unwrap();
-    session.backend.submit(BatchId(1), Arc::new(forged), true);
-    assert_eq!(session.done.recv().unwrap().result, Ok(()));
-    session.begin_checkpoint();
-    session.write(2..=3, true);
-    drop(session);
+    let mut opened = OpenDisk::open(directory.path()).unwrap();
+    opened.backend.submit(BatchId(1), Arc::new(forged), true);
+    assert_eq!(opened.done.recv().unwrap().result, Ok(()));
+    opened.begin_checkpoint();
+    opened.write(2..=3, true);
+    drop(opened);
     assert_eq!(recovered(directory.path()), Ok(3));
 }
 
@@ -263,20 +263,20 @@ fn frames_of_another_store_in_a_value_do_not_prevent_a_start() {
 #[test]
 fn snapshots_do_not_change_during_checkpoints_and_merges() {
     let directory = files::temporary();
-    let mut session = Session::open(directory.path()).unwrap();
+    let mut opened = OpenDisk::open(directory.path()).unwrap();
     let mut snapshots = VecDeque::new();
     for n in 1..=30 {
-        session.write(2 * n - 1..=2 * n, false);
-        let before = session.backend.snapshot(None);
-        session.begin_checkpoint();
-        let during = session.backend.snapshot(None);
-        assert_eq!(last_batch(&session.backend), 2 * n);
+        opened.write(2 * n - 1..=2 * n, false);
+        let before = opened.backend.snapshot(None);
+        opened.begin_checkpoint();
+        let during = opened.backend.snapshot(None);
+        assert_eq!(last_batch(&opened.backend), 2 * n);
         snapshots.push_back((2 * n, [before, during]));
         if snapshots.len() > 19 {
             assert_unchanged(snapshots.pop_front().unwrap());
         }
     }
-    drop(session);
+    drop(opened);
     snapshots.into_iter().for_each(assert_unchanged);
 }
 

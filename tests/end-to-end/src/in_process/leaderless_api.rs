@@ -239,12 +239,12 @@ async fn errors_name_the_modes_and_limits_that_apply() {
 async fn an_ordered_increment_is_exact_and_its_failure_affects_no_other_write() {
     let mut world = World::new(Mode::Raft, |_| {}).await;
     let kv = &mut world.kv;
-    let session = ok(kv.open_session(v1::OpenSessionRequest {}).await);
+    let id = ok(kv.open_session(v1::OpenSessionRequest {}).await);
     let repeated = v1::IncrementRequest {
         idempotency: Some(v1::IdempotencyKey {
-            client: session.client,
+            client: id.client,
             sequence: 1,
-            issued_at_ms: session.issued_at_ms,
+            issued_at_ms: id.issued_at_ms,
             ..Default::default()
         }),
         ..increment("n", -5)

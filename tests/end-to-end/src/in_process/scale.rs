@@ -96,21 +96,21 @@ async fn groups_split_for_their_size_without_a_command() {
 /// Sends writes with fixed idempotency keys. The client library would choose a new key for each call.
 struct RepeatedWrites {
     kv: KvClient<Channel>,
-    session: v1::OpenSessionResponse,
+    id: v1::OpenSessionResponse,
 }
 
 impl RepeatedWrites {
     async fn new(scene: &Scene) -> Self {
         let mut kv = KvClient::new(channel(scene.cluster.router_address()));
-        let session = kv.open_session(v1::OpenSessionRequest {}).await.unwrap().into_inner();
-        Self { kv, session }
+        let id = kv.open_session(v1::OpenSessionRequest {}).await.unwrap().into_inner();
+        Self { kv, id }
     }
 
     fn idempotency(&self, sequence: u64) -> IdempotencyKey {
         IdempotencyKey {
-            client: ClientId(self.session.client),
+            client: ClientId(self.id.client),
             sequence: Sequence(sequence),
-            issued_at_ms: self.session.issued_at_ms,
+            issued_at_ms: self.id.issued_at_ms,
             low_water: Sequence(1),
         }
     }

@@ -109,11 +109,11 @@ async fn hold_memory(world: &World, coordinator: &str) -> Vec<TcpStream> {
     let (router, node) = (&world.router_address, world.node_address(world.primary().unwrap()));
     let large = get("attacked", "large");
     let batch = v1::BatchGetRequest { keyspace: "attacked".into(), keys: vec!["large".into(); 7], options: None };
-    let session = connect(router).open_session(v1::OpenSessionRequest {}).await;
-    let session = session.unwrap().into_inner();
+    let issued = connect(router).open_session(v1::OpenSessionRequest {}).await;
+    let issued = issued.unwrap().into_inner();
     let key = v1::KeyRef { keyspace: "attacked".into(), key: "large".into() };
     let read = v1::TransactionReadRequest {
-        id: Some(v1::TransactionId { begun_at_ms: session.issued_at_ms, client: session.client, sequence: 1 }),
+        id: Some(v1::TransactionId { begun_at_ms: issued.issued_at_ms, client: issued.client, sequence: 1 }),
         keys: vec![key],
         ..Default::default()
     };

@@ -56,15 +56,15 @@ impl ClientInner {
         }
     }
 
-    /// Makes the id in `session` the current one. It belongs to the present connection of the router in use.
-    pub(super) fn adopt_id(&self, session: v1::OpenSessionResponse) -> Arc<IssuedId> {
+    /// Makes the id in `response` the current one. It belongs to the present connection of the router in use.
+    pub(super) fn adopt_id(&self, response: v1::OpenSessionResponse) -> Arc<IssuedId> {
         let router = self.routers.choose();
         let connection = self.routers.link(router).transport.connection();
-        let issued = IssuedId::new(ClientId(session.client), session.issued_at_ms);
+        let issued = IssuedId::new(ClientId(response.client), response.issued_at_ms);
         self.current_id.set(issued.clone(), connection.clone());
 
         self.planned.before_retirement.abort();
-        let wait = Duration::from_millis(session.retires_in_ms).checked_sub(RETIREMENT_LEAD);
+        let wait = Duration::from_millis(response.retires_in_ms).checked_sub(RETIREMENT_LEAD);
         if let Some((wait, connection)) = wait.zip(connection) {
             let replacement = replace_connection(self.this.clone(), router, connection, wait);
             self.planned.before_retirement.start_unless_running(replacement);
@@ -111,10 +111,10 @@ async fn try_first_router(client: Arc<ClientInner>) -> bool {
     }
 
     let telemetry = Telemetry { trace: None, history: None };
-    let session =
+    let response =
         v1::OpenSessionRequest {}.attempt(client.routers.first(), Instant::now() + DEFAULT_DEADLINE, telemetry);
-    let Some(session) = session.await.ok().filter(|session| !session.not_ready) else { return false };
+    let Some(response) = response.await.ok().filter(|response| !response.not_ready) else { return false };
     client.routers.return_to_first();
-    client.adopt_id(session);
+    client.adopt_id(response);
     true
 }
