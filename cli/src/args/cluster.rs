@@ -183,7 +183,7 @@ pub enum FailoverCommand {
     Promote {
         /// The group, for example g3
         group: String,
-        /// Node of the new primary, for example n2 [default: the most advanced backup]
+        /// Node of the new primary, for example n2 [default: the most advanced backup replica]
         node: Option<String>,
     },
     /// Start a group from one node's data. Can lose acknowledged writes

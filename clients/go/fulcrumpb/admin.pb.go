@@ -2472,7 +2472,7 @@ func (*CloseLossesResponse) Descriptor() ([]byte, []int) {
 type PromoteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group uint64                 `protobuf:"varint,1,opt,name=group,proto3" json:"group,omitempty"`
-	// The new primary. 0 means the most advanced backup.
+	// The new primary. 0 means the most advanced backup replica.
 	Node          uint64 `protobuf:"varint,2,opt,name=node,proto3" json:"node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4017,11 +4017,11 @@ type StatusResponse_DiskUse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Change history that readers protect beyond its limits.
 	SurplusHistoryBytes uint64 `protobuf:"varint,1,opt,name=surplus_history_bytes,json=surplusHistoryBytes,proto3" json:"surplus_history_bytes,omitempty"`
-	// The space that snapshots cost, and backups by tokens that cannot read all keyspaces.
+	// The space that snapshots cost, and `fulcrum backup` with tokens that cannot read all keyspaces.
 	ReaderPinBytes uint64 `protobuf:"varint,2,opt,name=reader_pin_bytes,json=readerPinBytes,proto3" json:"reader_pin_bytes,omitempty"`
 	// Change history within its limits, before compression.
 	HistoryBytes uint64 `protobuf:"varint,3,opt,name=history_bytes,json=historyBytes,proto3" json:"history_bytes,omitempty"`
-	// The space that other backups cost.
+	// The space that `fulcrum backup` costs with other tokens.
 	BackupPinBytes uint64 `protobuf:"varint,4,opt,name=backup_pin_bytes,json=backupPinBytes,proto3" json:"backup_pin_bytes,omitempty"`
 	// The state of the replicas, with its garbage. It never gives way.
 	StateBytes    uint64 `protobuf:"varint,5,opt,name=state_bytes,json=stateBytes,proto3" json:"state_bytes,omitempty"`

@@ -3,10 +3,10 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { AbortError, connect, LeaseLostError, UnknownOutcomeError } from 'fulcrum-client';
+import { ClientId } from '#dist/client-id.js';
 import { Core, Retries } from '#dist/core.js';
 import { Credentials } from '#dist/credentials.js';
 import { Router, Routers } from '#dist/routers.js';
-import { ClientId } from '#dist/client-id.js';
 import { v1 } from '#dist/wire.js';
 import { cluster, db, PATIENT, plain, proxied, Proxy, range, skipTime, until } from './support.js';
 

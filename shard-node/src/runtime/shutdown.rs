@@ -94,7 +94,7 @@ pub(super) async fn drain(inbox: &Inbox, within: Duration) {
 fn warn_about(duty: RemainingDuty) {
     match duty {
         RemainingDuty::Primary => tracing::warn!(
-            "stopping while still the primary of some groups; their backups take over when their promises end"
+            "stopping while still the primary of some groups; other replicas take over when their promises end"
         ),
         RemainingDuty::Split => tracing::warn!("stopping during a split; its new group may need a failover"),
         RemainingDuty::InSync => tracing::warn!(

@@ -103,7 +103,7 @@ fulcrum_server::declare_metrics! {
         group_ready: IntGaugeVec[keyspace, group] =
             "1 while this node is the primary of the group and serves requests.",
         hears_primary: IntGaugeVec[keyspace, group] =
-            "1 while a backup on this node hears from a serving primary, otherwise 0.",
+            "1 while a backup replica on this node hears from a serving primary, otherwise 0.",
         majority_lost: IntGaugeVec[keyspace, group] =
             "1 while this node cannot reach a majority of the voters, otherwise 0. `raft` and `paxos` only.",
         replicas_on_probation: IntGaugeVec[peer] =
@@ -149,7 +149,7 @@ fulcrum_server::declare_metrics! {
         staged_bytes: IntGauge = "Bytes written to the storage engine that are not yet durable.",
 
         quiescent_replicas: IntGauge = "Replicas of idle groups. They share one heartbeat per peer.",
-        backup_snapshots: IntGauge = "States pinned for backups and snapshots, over all replicas on this node.",
+        backup_snapshots: IntGauge = "States pinned for fulcrum backup and snapshots, over all replicas on this node.",
         pub(crate) info: IntGaugeVec[shard_node] = "Always 1. Dashboards take the name of the node from its label.",
         map_version: IntGauge = "Version of the cluster map that this node uses.",
     }

@@ -138,7 +138,11 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
             );
         }
         Observation::PinsReleased { group } => {
-            tracing::warn!(%group, keyspace, "released snapshots or backups for disk space; see `fulcrum status -v`");
+            tracing::warn!(
+                %group,
+                keyspace,
+                "released the pins of snapshots or `fulcrum backup` for disk space; see `fulcrum status -v`"
+            );
         }
         Observation::Damaged { group, reason } => tracing::error!(%group, keyspace, "{reason}"),
         Observation::HistoryDamaged { group } => {

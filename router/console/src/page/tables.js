@@ -205,7 +205,7 @@ export function sizes(state) {
 
   return card(
     "sizes",
-    { title: "Size", note: "without the copies on backups" },
+    { title: "Size", note: "without the copies on backup replicas" },
     keyspaces.length > 0 && table("sizes", ["Keyspace", "Groups", "Keys", "Data"], keyspaces.map(keyspaceRow)),
     more,
     table("sizes", ["Node", "Primaries", "Replicas", "Free disk"], state.nodes.map(nodeRow)),

@@ -96,6 +96,6 @@ pub(super) fn old_moment(view: &View<'_>) -> Option<Problem> {
         view.snapshot.routers.iter().map(|router| router.restorable_seconds).filter(|seconds| *seconds > 0).max()?;
     let age = (view.snapshot.time_ms / 1000).saturating_sub(newest);
     let what = format!("The newest restorable moment is {} old.", rough_time(age));
-    let effect = "No backup has the later changes. Check `fulcrum backup create --follow`.";
+    let effect = "No backup file has the later changes. Check `fulcrum backup create --follow`.";
     OLD_MOMENT_SECONDS.contains(&age).then(|| Problem::new("restorable-moment-too-old", Warning, what, effect))
 }

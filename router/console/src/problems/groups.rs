@@ -77,7 +77,7 @@ fn no_primary(view: &View<'_>, groups: &[&Group]) -> Problem {
     let effect = if groups.iter().any(|group| group.epoch > 0 && group.live_in_sync() == 0) {
         "Writes and linearizable reads wait until an in-sync replica is back."
     } else if needs_store && !view.snapshot.cluster.metadata {
-        "Writes wait. In sync and async keyspaces, no backup can take over without the metadata store."
+        "Writes wait. In sync and async keyspaces, no backup replica can take over without the metadata store."
     } else {
         "Writes and linearizable reads wait until another replica takes over."
     };

@@ -53,7 +53,7 @@ pub(super) fn wrong_clocks(view: &View<'_>) -> Vec<Problem> {
     let (off, agreeing): (Vec<&Node>, Vec<&Node>) =
         running.partition(|node| node.clock_offset_seconds.unsigned_abs() > OFFSET_SECONDS_MAX);
     let problem = |what| {
-        let effect = "Values can expire at the wrong time, and backups can get wrong times. Set the wrong clock.";
+        let effect = "Values can expire at the wrong time, and backup files can get wrong times. Set the wrong clock.";
         Problem::new("clock-off", Warning, what, effect)
     };
 
