@@ -222,7 +222,7 @@ pub struct KeyArgs {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Compare modes, crash a node and check guarantees (50 s)
-    #[command(after_help = "Example:\n  fulcrum demo --duration 15s\n\n-v also prints every check.")]
+    #[command(after_help = "Example:\n  fulcrum demo --duration 15s\n\n-v also prints all figures and every check.")]
     Demo(DemoArgs),
     /// Run a whole cluster in this process until stopped
     #[command(after_help = "Example:\n  fulcrum dev --nodes 5 --data-dir ./data")]

@@ -1,6 +1,6 @@
 //! `fulcrum demo`: compares the modes, and then checks every guarantee under crashes.
 //!
-//! The demo runs a [`Lab`] in three regions. It first measures and prints the [`tradeoff`] matrix. These steps follow:
+//! The demo runs a [`Lab`] in three regions. It first measures and sums up the [`tradeoff`] matrix. These steps follow:
 //!
 //! 1. Import a real data set into three keyspaces: `sync`, `async` and `raft` (`setup`).
 //! 2. Let clients read and write there (`load`), and move money between two more keyspaces (`bank`). Meanwhile, a node
@@ -81,7 +81,8 @@ pub async fn run(lab: &Lab, options: DemoOptions, story: Story) -> Result<DemoRe
     let matrix = tradeoff::measure(lab, tradeoff::DEFAULT_DURATION, |steps| progress.read_so_far(steps)).await;
     progress.finish();
     let matrix = matrix?;
-    story.say(&matrix.render(story.paint));
+    story.say(&matrix.summary());
+    story.say(&if story.verbose { matrix.render(story.paint) } else { matrix.render_short(story.paint) });
 
     // Import the data set and open the bank. Then run the load with its crashes.
     let client = connect(Config::new(lab.router_address().to_string()), TIMEOUT).await?;

@@ -13,10 +13,11 @@
 //! | zone a is partitioned | which client can write, lost writes, conflicting values |
 //! | the primaries and the metadata store fail | the same, which shows the modes that elect without the store |
 //!
-//! `probes` sends the single requests, `figures` evaluates the workload, and `table` formats the result.
+//! `probes` sends the single requests, `figures` evaluates the workload, and `table` and `summary` format the result.
 
 mod figures;
 mod probes;
+mod summary;
 mod table;
 
 pub use figures::{Latency, Matrix, ModeFigures, ReadFigures};
@@ -286,7 +287,19 @@ mod tests {
             assert_eq!(figures.predicted_partition(), figures.partition, "{}", figures.mode);
             assert_eq!(figures.predicted.without_etcd, figures.crash_without_metadata.outside, "{}", figures.mode);
         }
-        let text = matrix.render(fulcrum_terminal::Paint::plain());
-        assert!(text.lines().all(|line| fulcrum_terminal::width(line) <= 80), "{text}");
+
+        let paint = fulcrum_terminal::Paint::plain();
+        let (summary, short) = (matrix.summary(), matrix.render_short(paint));
+        for text in [&summary, &short, &matrix.render(paint)] {
+            assert!(text.lines().all(|line| fulcrum_terminal::width(line) <= 80), "{text}");
+        }
+        let sentences = summary.replace("\n  ", " ");
+        assert_eq!(sentences.lines().count(), 3, "{summary}");
+        let write_ms = matrix.modes[0].write.near_ms.unwrap();
+        assert!(
+            sentences.starts_with(&format!("A write waits for 3 disks in the mode sync ({write_ms:.0} ms), for 2"))
+        );
+        assert!(sentences.ends_with("lost only in async, and values conflict only in leaderless.\n"), "{summary}");
+        assert_eq!(short.lines().count(), 10, "{short}");
     }
 }

@@ -19,7 +19,7 @@ pub struct Story {
 }
 
 impl Story {
-    /// Creates the narration. `json` reserves standard output, and `verbose` adds every check.
+    /// Creates the narration. `json` reserves standard output, and `verbose` adds all figures and checks.
     #[must_use]
     pub fn new(json: bool, verbose: bool) -> Self {
         let paint = if json { Paint::for_stderr() } else { Paint::for_stdout() };

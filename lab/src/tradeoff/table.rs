@@ -18,7 +18,7 @@ const NOTES: [&str; 5] = [
 ];
 /// Above this median of a read within one zone, the table warns that the machine was busy.
 const BUSY_ABOVE_MS: f64 = 10.0;
-const BUSY_NOTE: &str = "This machine was busy, so the times include waits for the CPU.";
+pub(super) const BUSY_NOTE: &str = "This machine was busy, so the times include waits for the CPU.";
 
 /// Formats a table of modes for the terminal. The text ends with a line break.
 #[must_use]
@@ -49,13 +49,21 @@ impl Matrix {
         render(&self.table(), paint)
     }
 
+    /// The figures of the modes, from the strongest to the weakest.
+    pub(super) fn columns(&self) -> Vec<&ModeFigures> {
+        MODES.iter().filter_map(|mode| self.modes.iter().find(|figures| figures.mode == *mode)).collect()
+    }
+
+    /// Whether the times include waits for the CPU.
+    pub(super) fn was_busy(&self) -> bool {
+        let mut reads = self.modes.iter().flat_map(|figures| &figures.reads);
+        reads.any(|read| read.latency.near_ms > Some(BUSY_ABOVE_MS))
+    }
+
     /// The matrix for the terminal and the lab's page.
     pub(crate) fn table(&self) -> ModeTable {
-        let columns = MODES.iter().filter_map(|mode| self.modes.iter().find(|figures| figures.mode == *mode));
-        let columns: Vec<_> = columns.collect();
+        let columns = self.columns();
         let round_trips: Vec<_> = self.round_trips_ms.iter().map(|(pair, ms)| format!("{pair} {ms}")).collect();
-        let mut reads = self.modes.iter().flat_map(|figures| &figures.reads);
-        let was_busy = reads.any(|read| read.latency.near_ms > Some(BUSY_ABOVE_MS));
 
         ModeTable {
             caption: format!("One replica per zone, primary in a. Round trips in ms: {}.", round_trips.join(", ")),
@@ -70,7 +78,7 @@ impl Matrix {
                 crash_section(&columns),
                 old_disk_section(&columns),
             ],
-            notes: NOTES.into_iter().chain(was_busy.then_some(BUSY_NOTE)).map(str::to_owned).collect(),
+            notes: NOTES.into_iter().chain(self.was_busy().then_some(BUSY_NOTE)).map(str::to_owned).collect(),
         }
     }
 }
