@@ -3,8 +3,10 @@
 //! The documents link to READMEs and source files outside `docs/`. The source of the book is therefore a copy of the
 //! whole repository, so that each relative link works both in the repository and on the site.
 
+mod diagrams;
 mod references;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -30,10 +32,12 @@ pub(crate) fn build() -> Result<u8> {
     let folder = target().join("site");
     let files = existing_files()?;
     copy_sources(&files, &folder).with_context(|| format!("cannot copy the repository to {}", folder.display()))?;
+    diagrams::add(&folder, &files, &mut mdbook)?;
     references::add(&folder.join("src"))?;
 
     process::succeeds(mdbook.arg("build").arg(&folder))?;
     let book = folder.join("book");
+    add_listings(&files, &book).context("cannot write the listings of the folders")?;
     println!("site: {}", book.join("index.html").display());
 
     // mdBook silently omits a document that the table of contents lacks.
@@ -44,7 +48,6 @@ pub(crate) fn build() -> Result<u8> {
         pages.push(page);
     }
 
-    // A link to a folder works in the repository, but a web server needs an index file.
     process::run(lychee()?.args(["--index-files", "index.html"]).args(pages))
 }
 
@@ -62,6 +65,32 @@ fn copy_sources(files: &[String], folder: &Path) -> Result<()> {
     let summary = fs::read_to_string(root().join(SUMMARY))?;
     fs::write(sources.join("SUMMARY.md"), summary.replace("](", "](docs/").replace("docs/../", ""))?;
     fs::copy(root().join("docs/book.toml"), folder.join("book.toml"))?;
+    Ok(())
+}
+
+/// Lists each folder in an `index.html`. A link to a folder works in the repository, but a web server needs that file.
+fn add_listings(files: &[String], book: &Path) -> Result<()> {
+    let mut folders: BTreeMap<&Path, BTreeSet<String>> = BTreeMap::new();
+    for path in files.iter().flat_map(|file| Path::new(file).ancestors()) {
+        let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { continue };
+        let slash = if book.join(path).is_dir() { "/" } else { "" };
+        folders.entry(folder).or_default().insert(format!("{}{slash}", name.display()));
+    }
+
+    for (folder, names) in folders {
+        let index = book.join(folder).join("index.html");
+        if index.exists() {
+            continue;
+        }
+        let title = folder.display();
+        let mut page = format!("<!doctype html>\n<title>{title}</title>\n<h1>{title}</h1>\n");
+        for name in names {
+            let target = name.replace(".md", ".html").replace('/', "/index.html");
+            page += &format!("<a href=\"{target}\">{name}</a><br>\n");
+        }
+        fs::create_dir_all(book.join(folder))?;
+        fs::write(index, page)?;
+    }
     Ok(())
 }
 

@@ -24,6 +24,7 @@ pub(crate) const CARGO_DENY: Tool = Tool { name: "cargo-deny", version: "0.19" }
 pub(crate) const NEXTEST: Tool = Tool { name: "cargo-nextest", version: "0.9.132" };
 pub(crate) const LYCHEE: Tool = Tool { name: "lychee", version: "0.23" };
 pub(crate) const MDBOOK: Tool = Tool { name: "mdbook", version: "0.5" };
+pub(crate) const MDBOOK_MERMAID: Tool = Tool { name: "mdbook-mermaid", version: "0.17.0" };
 
 impl Tool {
     /// Returns a command that runs the program in the root of the workspace.
