@@ -45,6 +45,7 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         rules::long_searches,
         rules::version_numbers,
         rules::crates_in_architecture,
+        rules::paths_in_architecture,
         manifests::inheritance,
         manifests::pure_lints,
         safety::argument,

@@ -4,6 +4,7 @@ use super::{Finding, Tree};
 use crate::workspace::VERSION;
 
 const MAX_LINES: usize = 700;
+const MAP: &str = "ARCHITECTURE.md";
 
 /// Markers of unfinished work.
 const LEFTOVERS: [&str; 4] = [concat!("FIX", "ME"), concat!("TO", "DO"), concat!("XX", "X"), concat!("to", "do!")];
@@ -103,7 +104,6 @@ pub(super) fn version_numbers(tree: &Tree) -> Vec<Finding> {
 
 /// ARCHITECTURE.md must name every crate.
 pub(super) fn crates_in_architecture(tree: &Tree) -> Vec<Finding> {
-    const MAP: &str = "ARCHITECTURE.md";
     let Some(map) = tree.texts.get(MAP) else {
         return Vec::new();
     };
@@ -114,6 +114,30 @@ pub(super) fn crates_in_architecture(tree: &Tree) -> Vec<Finding> {
     };
     let missing = manifests.filter(|folder| !named(folder));
     missing.map(|folder| finding(MAP, 1, &format!("add the crate `{folder}/`"))).collect()
+}
+
+/// Each path in ARCHITECTURE.md must be a link to itself. The check of links then finds a path that does not start at
+/// the root, or that no longer exists.
+pub(super) fn paths_in_architecture(tree: &Tree) -> Vec<Finding> {
+    let is_path = |word: &&str| {
+        let has_ending =
+            [".rs", ".md", ".toml", ".proto", ".py", ".ts", ".js", ".go"].iter().any(|end| word.ends_with(end));
+        has_ending || (word.contains('/') && word.contains(char::is_lowercase))
+    };
+
+    let mut findings = Vec::new();
+    let lines = tree.texts.get(MAP).into_iter().flat_map(|map| map.lines());
+    for (index, line) in lines.enumerate() {
+        let mut text = line.replace('`', "");
+        for (target, _) in line.split("](").skip(1).filter_map(|rest| rest.split_once(')')) {
+            text = text.replace(&format!("[{target}]({target})"), "").replace(&format!("]({target})"), "]");
+        }
+        let words = text.split([' ', ',', ':', ';', '(', ')', '[', ']']).map(|word| word.trim_end_matches('.'));
+        for path in words.filter(is_path) {
+            findings.push(finding(MAP, index + 1, &format!("`{path}`: write it from the root, as a link to itself")));
+        }
+    }
+    findings
 }
 
 fn each_line(tree: &Tree, rule: impl Fn(&str) -> Option<String>) -> Vec<Finding> {
@@ -193,6 +217,15 @@ mod tests {
         let text = format!("name: fulcrum\nversion: {VERSION}\nappVersion: {VERSION}1\n");
         assert_eq!(lines(&version_numbers(&Tree::of(&[(chart, &text), (python, "")]))), [(python, 2), (chart, 3)]);
         assert!(VERSIONS.iter().all(|(path, _)| crate::workspace::root().join(path).exists()));
+    }
+
+    #[test]
+    fn finds_paths_in_the_architecture_that_are_no_links_to_themselves() {
+        let valid = "[`cli/`](cli/) has [arguments](cli/src/args.rs) and no I/O. See [README.md](README.md).";
+        let map =
+            [valid, "`cli/src`", "in lib.rs.", "[`src/lib.rs`](cli/src/lib.rs)", "[`cli/`](cli/), `cli/`"].join("\n");
+        let findings = paths_in_architecture(&Tree::of(&[(MAP, &map)]));
+        assert_eq!(lines(&findings), [(MAP, 2), (MAP, 3), (MAP, 4), (MAP, 5)]);
     }
 
     #[test]
