@@ -3903,13 +3903,13 @@ pub mod status_response {
         /// Change history that readers protect beyond its limits.
         #[prost(uint64, tag = "1")]
         pub surplus_history_bytes: u64,
-        /// The space that snapshots cost, and backups by tokens that cannot read all keyspaces.
+        /// The space that snapshots cost, and `fulcrum backup` with tokens that cannot read all keyspaces.
         #[prost(uint64, tag = "2")]
         pub reader_pin_bytes: u64,
         /// Change history within its limits, before compression.
         #[prost(uint64, tag = "3")]
         pub history_bytes: u64,
-        /// The space that other backups cost.
+        /// The space that `fulcrum backup` costs with other tokens.
         #[prost(uint64, tag = "4")]
         pub backup_pin_bytes: u64,
         /// The state of the replicas, with its garbage. It never gives way.
@@ -4446,7 +4446,7 @@ pub struct CloseLossesResponse {}
 pub struct PromoteRequest {
     #[prost(uint64, tag = "1")]
     pub group: u64,
-    /// The new primary. 0 means the most advanced backup.
+    /// The new primary. 0 means the most advanced backup replica.
     #[prost(uint64, tag = "2")]
     pub node: u64,
 }
