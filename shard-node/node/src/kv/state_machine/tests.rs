@@ -119,12 +119,7 @@ fn put_if(key: &'static str, value: &'static str, condition: Condition) -> Write
 
 fn put_for(key: &'static str, value: &'static str, ms: u64) -> WriteOp {
     let ttl = Some(Duration::from_millis(ms));
-    WriteOp {
-        key: key.into(),
-        condition: Condition::None,
-        mutation: Mutation::Put { value: value.into(), ttl },
-        context: Default::default(),
-    }
+    WriteOp::new(key, Mutation::Put { value: value.into(), ttl })
 }
 
 fn put_keeping_expiry(key: &'static str, value: &'static str) -> WriteOp {

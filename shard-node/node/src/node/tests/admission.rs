@@ -9,13 +9,7 @@ use fulcrum_types::*;
 use std::time::Duration;
 
 fn error_of(bench: &mut Bench, change: impl FnOnce(&mut GroupRequest)) -> RequestError {
-    let mut request = GroupRequest {
-        keyspace: KEYSPACE,
-        group: GROUP,
-        map_version: MapVersion(1),
-        deadline: Duration::from_secs(1),
-        operation: write(vec![put("a", "1")]),
-    };
+    let mut request = group_request(write(vec![put("a", "1")]));
     change(&mut request);
     bench.handle(0, Event::Request { id: RequestId(1), request });
     bench.iterate(0);

@@ -25,9 +25,9 @@ mod voting;
 mod watches;
 mod weak_reads;
 
-use super::fake::{GROUP, KEYSPACE, at, get, map, options, put, write};
+use super::fake::{GROUP, KEYSPACE, all_changes, at, get, map, options, put, write};
 use crate::event::{CallId, Event, FailoverPhases, Observation, Output, RequestId};
-use crate::node::{Boot, Node};
+use crate::node::Node;
 use crate::settings::{NodeSettings, ScrubSettings};
 use crate::simulation::{Cluster, Environment};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
@@ -112,13 +112,7 @@ impl Environment for OneGroup {
 
 /// A request to the group, with a deadline of 5 s.
 fn group_request(operation: Operation) -> GroupRequest {
-    GroupRequest {
-        keyspace: KEYSPACE,
-        group: GROUP,
-        map_version: MapVersion(1),
-        deadline: Duration::from_secs(5),
-        operation,
-    }
+    GroupRequest { deadline: Duration::from_secs(5), ..super::fake::group_request(operation) }
 }
 
 impl World {
@@ -140,6 +134,14 @@ impl World {
         });
         nodes.for_each(|node| world.start(node));
         world
+    }
+
+    /// Returns a group with three in-sync replicas, and its primary.
+    fn in_sync_group(mode: Mode) -> (Self, NodeId) {
+        let mut world = World::new(options(mode, Fsync::Always));
+        let primary = world.primary();
+        world.until_in_sync(3);
+        (world, primary)
     }
 
     fn start(&mut self, id: NodeId) {
@@ -223,6 +225,12 @@ impl World {
             self.pass(20);
         }
         panic!("expected {count} replicas in sync: {:?}", self.configuration);
+    }
+
+    #[track_caller]
+    fn assert_equal_replicas(&self) {
+        let sums = self.checksums();
+        assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
     }
 
     fn checksums(&self) -> Vec<(Index, u64)> {

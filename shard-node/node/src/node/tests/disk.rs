@@ -51,8 +51,7 @@ fn an_older_disk_is_detected_when_the_metadata_store_returns() {
         bench.handle(0, Event::DiskVersionUnknown);
         bench.handle(0, Event::Map(Arc::new(map(options(Mode::Sync, Fsync::Always)))));
         // An increment before the comparison could hide that the disk is older.
-        bench.handle(10_000, Event::Tick { disk_healthy: true });
-        bench.iterate(10_000);
+        bench.tick(10_000);
         bench.sync(10_000);
         assert!(!bench.out.iter().any(|o| matches!(o, Output::RecordDiskVersion { .. })));
         bench.handle(10_001, Event::DiskVersion { recorded });

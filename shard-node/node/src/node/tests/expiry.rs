@@ -1,9 +1,8 @@
 //! Tests when a primary asks its core to advance replicated time.
 
 use super::fake::*;
-use crate::event::Event;
 use crate::kv::state_machine::encode_writes;
-use bytes::Bytes;
+
 use fulcrum_replication::{Effect, Input, LogChange};
 use fulcrum_types::*;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,12 +18,8 @@ fn entry(index: u64, time: u64, payload: Payload) -> Vec<Effect> {
 /// 500 ms.
 fn brief_values(count: usize) -> Bench {
     let mut bench = Bench::new(options(Mode::Sync, Fsync::Always));
-    let brief = |n: usize| WriteOp {
-        key: Bytes::from(format!("k{n}")),
-        condition: Condition::None,
-        mutation: Mutation::Put { value: Bytes::from_static(b"v"), ttl: Some(Duration::from_millis(500)) },
-        context: Default::default(),
-    };
+    let ttl = Some(Duration::from_millis(500));
+    let brief = |n: usize| WriteOp::new(format!("k{n}"), Mutation::Put { value: "v".into(), ttl });
     let ops: Vec<WriteOp> = (0..count).map(brief).collect();
     bench.effects(0, entry(1, 1000, Payload::Command(encode_writes(&[WriteRequest::new(None, ops)]))));
     bench.inputs();
@@ -35,8 +30,7 @@ fn brief_values(count: usize) -> Bench {
 /// the core received.
 fn expiry_ticks(bench: &mut Bench, from_ms: u64, until_ms: u64) -> Vec<u64> {
     for ms in (from_ms..until_ms).step_by(10) {
-        bench.handle(ms, Event::Tick { disk_healthy: true });
-        bench.iterate(ms);
+        bench.tick(ms);
     }
     let due = |input| match input {
         Input::ExpiryTick { due } => Some(due.0),

@@ -183,6 +183,12 @@ impl Bench {
         self.node.end_iteration(at(ms), &mut self.out);
     }
 
+    /// Runs an iteration with a tick.
+    pub(super) fn tick(&mut self, ms: u64) {
+        self.handle(ms, Event::Tick { disk_healthy: true });
+        self.iterate(ms);
+    }
+
     /// Makes the scripted cores return `effects` on a tick, then ends the iteration.
     pub(super) fn effects(&mut self, ms: u64, effects: Vec<Effect>) {
         self.begin_effects(ms, effects);
@@ -207,15 +213,16 @@ impl Bench {
         }
     }
 
+    /// Runs a tick in each millisecond, and completes its disk writes.
+    pub(super) fn run(&mut self, times_ms: std::ops::Range<u64>) {
+        for ms in times_ms {
+            self.tick(ms);
+            self.sync(ms);
+        }
+    }
+
     pub(super) fn ask(&mut self, ms: u64, id: u64, operation: Operation) {
-        let request = GroupRequest {
-            keyspace: KEYSPACE,
-            group: GROUP,
-            map_version: MapVersion(1),
-            deadline: Duration::from_secs(1),
-            operation,
-        };
-        self.handle(ms, Event::Request { id: RequestId(id), request });
+        self.handle(ms, Event::Request { id: RequestId(id), request: group_request(operation) });
     }
 
     /// Takes all replies.
@@ -236,6 +243,17 @@ impl Bench {
     }
 }
 
+/// A request to the group, with a deadline of 1 s.
+pub(super) fn group_request(operation: Operation) -> GroupRequest {
+    GroupRequest {
+        keyspace: KEYSPACE,
+        group: GROUP,
+        map_version: MapVersion(1),
+        deadline: Duration::from_secs(1),
+        operation,
+    }
+}
+
 pub(super) fn put(key: &'static str, value: &'static str) -> WriteOp {
     WriteOp::new(Bytes::from_static(key.as_bytes()), Mutation::put(Bytes::from_static(value.as_bytes())))
 }
@@ -247,6 +265,11 @@ pub(super) fn write(ops: Vec<WriteOp>) -> Operation {
 pub(super) fn get(key: &'static str, level: Level) -> Operation {
     let query = Query::get(vec![Bytes::from_static(key.as_bytes())]);
     Operation::Read(ReadRequest::new(level, query))
+}
+
+/// A poll of a watch for all changes after a cursor. It does not wait.
+pub(super) fn all_changes(after: Option<Cursor>) -> ChangesQuery {
+    ChangesQuery { after, selection: Selection::All, max_bytes: 1_000, wait: Duration::ZERO, through: None }
 }
 
 /// The command of one write request.

@@ -172,8 +172,7 @@ fn a_waiting_read_fails_at_its_deadline_unless_it_was_cancelled() {
     bench.ask(1, 1, get("a", Level::Linearizable));
     bench.ask(1, 2, get("a", Level::Linearizable));
     bench.handle(2, Event::Cancel { id: RequestId(2) });
-    bench.handle(1001, Event::Tick { disk_healthy: true });
-    bench.iterate(1001);
+    bench.tick(1001);
     assert_eq!(bench.replies(), [(1, Err(RequestError::DeadlineExceeded))]);
 }
 

@@ -30,8 +30,7 @@ fn commit(bench: &mut Bench, append: Effect, through: Index) {
         Input::Read { id, .. } => vec![permitted(id)],
         _ => Vec::new(),
     });
-    bench.handle(1, Event::Tick { disk_healthy: true });
-    bench.iterate(1);
+    bench.tick(1);
     bench.sync(1);
 }
 
@@ -49,13 +48,8 @@ fn permitted(id: ReadId) -> Effect {
 }
 
 fn step(after: Cursor, selection: Selection, max_bytes: u32, wait_ms: u64) -> Operation {
-    let query = Query::Changes(ChangesQuery {
-        after: Some(after),
-        selection,
-        max_bytes,
-        wait: Duration::from_millis(wait_ms),
-        through: None,
-    });
+    let wait = Duration::from_millis(wait_ms);
+    let query = Query::Changes(ChangesQuery { selection, max_bytes, wait, ..all_changes(Some(after)) });
     Operation::Read(ReadRequest::new(Level::Eventual, query))
 }
 
@@ -185,13 +179,7 @@ fn a_watch_cannot_start_at_a_key_of_another_group() {
         Bench::new(fulcrum_cluster::keyspace::KeyspaceOptions { groups: 8, ..options(Mode::Sync, Fsync::Always) });
     let mut refused = 0;
     for key in ["a", "b", "c", "d", "e"] {
-        let query = Query::Changes(ChangesQuery {
-            after: None,
-            selection: Selection::Key(key.into()),
-            max_bytes: 100,
-            wait: Duration::ZERO,
-            through: None,
-        });
+        let query = Query::Changes(ChangesQuery { selection: Selection::Key(key.into()), ..all_changes(None) });
         bench.ask(1, 1, Operation::Read(ReadRequest::new(Level::Eventual, query)));
         bench.iterate(1);
         refused += bench.replies().iter().filter(|(_, r)| matches!(r, Err(RequestError::WrongGroup { .. }))).count();
@@ -243,8 +231,7 @@ fn polls_whose_wait_ends_together_are_spread_over_iterations() {
     for id in 1..=200 {
         bench.ask(1, id, step(behind(0), Selection::Prefix("zzz".into()), 10_000, 100));
     }
-    bench.handle(200, Event::Tick { disk_healthy: true });
-    bench.iterate(200);
+    bench.tick(200);
     let first = reported(&mut bench).len();
     assert!((1..100).contains(&first), "one iteration answered {first} polls");
     iterations(&mut bench, 200);

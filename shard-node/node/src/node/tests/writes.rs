@@ -115,13 +115,8 @@ fn writes_to_64_groups_of_all_modes_share_one_sync() {
         if !written.insert(group) {
             continue;
         }
-        let request = GroupRequest {
-            keyspace: keyspace.id,
-            group,
-            map_version: map.version(),
-            deadline: std::time::Duration::from_secs(1),
-            operation: write(vec![op]),
-        };
+        let request =
+            GroupRequest { keyspace: keyspace.id, group, map_version: map.version(), ..group_request(write(vec![op])) };
         let id = RequestId(group.0);
         bench.handle(1, Event::Request { id, request });
     }
@@ -211,8 +206,7 @@ fn a_rejected_proposal_names_the_primary() {
 fn a_deadline_leaves_an_ordered_write_unknown() {
     let mut bench = two_writes(Fsync::Always);
     bench.script(|_, _| Vec::new());
-    bench.handle(1000, Event::Tick { disk_healthy: true });
-    bench.iterate(1000);
+    bench.tick(1000);
     let replies = bench.replies();
     assert!(replies.iter().all(|(_, r)| matches!(r, Err(RequestError::Unknown { .. }))), "{replies:?}");
     assert_eq!(replies.len(), 2);

@@ -3,25 +3,13 @@
 use super::*;
 
 pub(super) fn put_for(key: &'static str, ttl_ms: u64) -> WriteOp {
-    let mut op = put(key, "v");
-    if let Mutation::Put { ttl, .. } = &mut op.mutation {
-        *ttl = Some(Duration::from_millis(ttl_ms));
-    }
-    op
+    WriteOp::new(key, Mutation::Put { value: "v".into(), ttl: Some(Duration::from_millis(ttl_ms)) })
 }
 
 impl World {
     fn last_of(&self, node: NodeId) -> Index {
         let status = self.nodes[&node].group_status(GROUP, at(self.ms)).unwrap();
         status.last.index
-    }
-
-    /// Returns a world with three in-sync replicas, and the id of the primary.
-    fn in_sync_group(mode: Mode) -> (Self, NodeId) {
-        let mut world = World::new(options(mode, Fsync::Always));
-        let primary = world.primary();
-        world.until_in_sync(3);
-        (world, primary)
     }
 }
 
@@ -50,13 +38,7 @@ fn a_watch_reports_an_expired_value() {
     let (mut world, primary) = World::in_sync_group(Mode::Sync);
     world.ask(primary, write(vec![put_for("brief", 500)])).unwrap();
     world.pass(1_000);
-    let query = Query::Changes(ChangesQuery {
-        after: Some(Cursor::default()),
-        selection: Selection::All,
-        max_bytes: 1_000,
-        wait: Duration::ZERO,
-        through: None,
-    });
+    let query = Query::Changes(all_changes(Some(Cursor::default())));
     let step = Operation::Read(ReadRequest::new(Level::Linearizable, query));
     let answer = world.ask(primary, step).unwrap().answer;
     let Answer::Changes { changes, .. } = answer else { panic!("expected changes: {answer:?}") };

@@ -4,9 +4,7 @@ use super::*;
 
 #[test]
 fn a_write_is_read_at_every_level_on_every_replica() {
-    let mut world = World::new(options(Mode::Sync, Fsync::Always));
-    let primary = world.primary();
-    world.until_in_sync(3);
+    let (mut world, primary) = World::in_sync_group(Mode::Sync);
     let written = world.ask(primary, write(vec![put("a", "1")])).unwrap();
     assert_eq!(written.receipt.acknowledged_by.len(), 3);
     let seen = written.receipt.position();
@@ -18,15 +16,7 @@ fn a_write_is_read_at_every_level_on_every_replica() {
         let (value, receipt) = world.read(node, "a", level);
         assert_eq!((value, receipt.achieved), (Some(b"1".to_vec()), level));
         let query = Query::get(vec!["a".into()]);
-        let session = ReadRequest {
-            slots: None,
-            level: Level::Session,
-            seen: Some(seen),
-            query,
-            quorum: 0,
-            seen_clock: Default::default(),
-            is_local: false,
-        };
+        let session = ReadRequest { seen: Some(seen), ..ReadRequest::new(Level::Session, query) };
         let answered = world.ask(node, Operation::Read(session)).unwrap();
         assert!(answered.receipt.index >= seen.index);
         if node != primary {
@@ -34,15 +24,12 @@ fn a_write_is_read_at_every_level_on_every_replica() {
             assert_eq!(refused, Err(RequestError::NotPrimary { hint: Some(primary) }));
         }
     }
-    let sums = world.checksums();
-    assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
+    world.assert_equal_replicas();
 }
 
 #[test]
 fn a_failover_keeps_acknowledged_writes_and_reports_its_phases() {
-    let mut world = World::new(options(Mode::Sync, Fsync::Always));
-    let old = world.primary();
-    world.until_in_sync(3);
+    let (mut world, old) = World::in_sync_group(Mode::Sync);
     let written = world.ask(old, write(vec![put("a", "1")])).unwrap();
     world.crash(old);
     world.observed.clear();
@@ -65,8 +52,7 @@ fn a_failover_keeps_acknowledged_writes_and_reports_its_phases() {
     world.start(old);
     world.until_in_sync(3);
     world.pass(500);
-    let sums = world.checksums();
-    assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
+    world.assert_equal_replicas();
     assert!(
         world.nodes.values().all(|node| node.certificates().unwrap().is_empty()),
         "a sync group must not create loss certificates"
@@ -75,9 +61,7 @@ fn a_failover_keeps_acknowledged_writes_and_reports_its_phases() {
 
 #[test]
 fn an_emptied_replica_is_rebuilt_and_a_retry_is_not_applied_twice() {
-    let mut world = World::new(options(Mode::Sync, Fsync::Always));
-    let primary = world.primary();
-    world.until_in_sync(3);
+    let (mut world, primary) = World::in_sync_group(Mode::Sync);
     let key = IdempotencyKey {
         client: ClientId(7),
         sequence: Sequence(1),
@@ -109,15 +93,12 @@ fn an_emptied_replica_is_rebuilt_and_a_retry_is_not_applied_twice() {
     );
     assert!(again.receipt.index > found.receipt.index, "the retry must report a later index");
     world.pass(500);
-    let sums = world.checksums();
-    assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
+    world.assert_equal_replicas();
 }
 
 #[test]
 fn an_async_failover_records_what_it_lost() {
-    let mut world = World::new(options(Mode::Async, Fsync::Always));
-    let old = world.primary();
-    world.until_in_sync(3);
+    let (mut world, old) = World::in_sync_group(Mode::Async);
     assert!(world.ask(old, write(vec![put("a", "1")])).is_ok());
     world.pass(200);
     // The backups never receive this write: the messages are lost with the primary.
@@ -148,15 +129,12 @@ fn an_async_failover_records_what_it_lost() {
     let entries: Vec<_> = reported.iter().flat_map(|c| &c.diverged).flat_map(|d| &d.entries).collect();
     assert!(entries.iter().any(|e| e.position == seen), "{reported:?}");
     world.pass(500);
-    let sums = world.checksums();
-    assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
+    world.assert_equal_replicas();
 }
 
 #[test]
 fn a_planned_transfer_takes_less_than_500_ms_and_loses_nothing() {
-    let mut world = World::new(options(Mode::Sync, Fsync::Always));
-    let old = world.primary();
-    world.until_in_sync(3);
+    let (mut world, old) = World::in_sync_group(Mode::Sync);
     world.ask(old, write(vec![put("a", "1")])).unwrap();
     let before = world.ms;
     world.inbox.push_back((old, Event::Drain));

@@ -49,9 +49,7 @@ fn large_results_beyond_32_mib_in_one_iteration_are_throttled_and_small_ones_pas
 
 #[test]
 fn a_primary_keeps_at_most_32_mib_for_replicas_that_do_not_answer() {
-    let mut world = World::new(options(Mode::Raft, Fsync::Always));
-    let primary = world.primary();
-    world.until_in_sync(3);
+    let (mut world, primary) = World::in_sync_group(Mode::Raft);
     world.isolated = Some(primary);
     let ids: Vec<u64> = (0..34).map(|_| world.begin(primary, write(vec![large("k", 1)]))).collect();
     let is_rejected = |id: &&u64| world.replies.get(*id) == Some(&Err(RequestError::Overloaded));

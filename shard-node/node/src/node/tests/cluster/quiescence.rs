@@ -7,9 +7,7 @@ const MODES: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
 impl World {
     /// Creates a group with one key, and waits until it is quiescent. Returns the primary, too.
     pub(super) fn quiescent(mode: Mode) -> (Self, NodeId) {
-        let mut world = World::new(options(mode, Fsync::Always));
-        let primary = world.primary();
-        world.until_in_sync(3);
+        let (mut world, primary) = World::in_sync_group(mode);
         world.ask(primary, write(vec![put("k", "1")])).unwrap();
         world.pass(10_000);
         assert_eq!(world.quiescent_replicas(), 3, "{mode}");

@@ -1,6 +1,7 @@
 //! Tests node readiness while peers restart.
 
 use super::*;
+use crate::node::tests::fake::Bench;
 use crate::unready::Unready;
 
 impl World {
@@ -16,11 +17,7 @@ impl World {
 
 #[test]
 fn a_node_without_a_map_or_without_a_disk_is_not_ready() {
-    let disk = MemoryDisk::new();
-    let (backend, clean) = disk.open(Arc::new(|_: BatchDone| {}));
-    let boot = Boot { id: BootId(1), clean };
-    let store = Store::new(Box::new(backend));
-    let node = Node::open(NodeSettings::new(NodeId(1)), store, boot, || 7, at(0)).unwrap();
+    let node = Bench::bare(MemoryDisk::new()).node;
     assert_eq!(node.readiness(at(0), true), Err(Unready::NoMap));
 
     let mut world = World::new(options(Mode::Sync, Fsync::Always));
@@ -52,9 +49,7 @@ fn a_rolling_restart_that_waits_for_readiness_keeps_the_group_writable() {
 
 #[test]
 fn the_other_nodes_stay_ready_while_a_backup_is_down() {
-    let mut world = World::new(options(Mode::Sync, Fsync::Always));
-    let primary = world.primary();
-    world.until_in_sync(3);
+    let (mut world, primary) = World::in_sync_group(Mode::Sync);
     let backup = (1..=3).map(NodeId).find(|node| *node != primary).unwrap();
     world.crash(backup);
     world.until_in_sync(2);
@@ -66,9 +61,7 @@ fn the_other_nodes_stay_ready_while_a_backup_is_down() {
 
 #[test]
 fn a_node_without_contact_to_the_primary_is_not_ready() {
-    let mut world = World::new(options(Mode::Sync, Fsync::Always));
-    let primary = world.primary();
-    world.until_in_sync(3);
+    let (mut world, primary) = World::in_sync_group(Mode::Sync);
     world.pass(500);
     let alone = (1..=3).map(NodeId).find(|node| *node != primary).unwrap();
     // Simulate a partition: remove the node from the world while the other two nodes keep running.

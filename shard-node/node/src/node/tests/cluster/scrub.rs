@@ -16,9 +16,7 @@ const PASS_MS: u64 = 25_000;
 impl World {
     /// Restarts a group with [`KEYS`] keys, so that only the disks hold them. `change` edits the store of n3 meanwhile.
     fn before_scrub(mode: Mode, change: impl FnOnce(&mut Store)) -> (Self, NodeId) {
-        let mut world = World::new(options(mode, Fsync::Always));
-        let primary = world.primary();
-        world.until_in_sync(3);
+        let (mut world, primary) = World::in_sync_group(mode);
         let puts = (0..KEYS).map(|number| WriteOp::new(format!("{number:03}"), Mutation::put("value")));
         world.ask(primary, write(puts.collect())).unwrap();
         world.pass(200);

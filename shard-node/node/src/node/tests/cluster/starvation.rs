@@ -5,9 +5,7 @@ use super::*;
 impl World {
     /// Creates a `sync` group with three members, and lets `starved` nodes report stalls. The primary is among them.
     fn with_stalls(starved: u64) -> (Self, NodeId) {
-        let mut world = World::new(options(Mode::Sync, Fsync::Always));
-        let primary = world.primary();
-        world.until_in_sync(3);
+        let (mut world, primary) = World::in_sync_group(Mode::Sync);
         for offset in 0..starved {
             world.send(after(primary, offset), 0, Event::Stalls { length: Duration::from_millis(300) });
         }

@@ -66,18 +66,36 @@ fn part(reads: &[&'static str], writes: &[(&'static str, &'static str)]) -> Part
     }
 }
 
-fn prepare_at(id: TransactionId, home: Participant, part: Part) -> Operation {
+/// Builds the read of a transaction.
+fn read_keys(begun_at_ms: u64, keys: &[&'static str]) -> Operation {
+    Operation::Transaction(TransactionOperation::Read {
+        begun_at_ms,
+        seen: None,
+        keys: keys.iter().copied().map(Bytes::from).collect(),
+        ranges: vec![],
+        reservation: None,
+        is_local: false,
+    })
+}
+
+/// Builds a prepare request that carries no votes.
+fn prepare_among(id: TransactionId, home: Participant, participants: &[Participant], part: Part) -> Operation {
     Operation::Transaction(TransactionOperation::Prepare(Box::new(PrepareRequest {
         id,
         priority: Priority(id),
         fingerprint: fingerprint(id),
         home,
-        participants: vec![here(), elsewhere()],
+        participants: participants.to_vec(),
         seen: None,
-        votes: if home == here() { vec![yes(elsewhere(), 9)] } else { Vec::new() },
+        votes: Vec::new(),
         part,
         is_limited: false,
     })))
+}
+
+fn prepare_at(id: TransactionId, home: Participant, part: Part) -> Operation {
+    let votes = if home == here() { vec![yes(elsewhere(), 9)] } else { Vec::new() };
+    with_votes(prepare_among(id, home, &[here(), elsewhere()], part), votes)
 }
 
 /// Builds a prepare request that names the other group (`elsewhere()`) as the home group.
@@ -168,12 +186,9 @@ fn is_prepared(result: Result<Answered, RequestError>) -> bool {
 }
 
 impl World {
-    /// Returns a world with three in-sync replicas, and the id of the primary.
+    /// Returns a `sync` group with three in-sync replicas, and its primary.
     fn settled() -> (Self, NodeId) {
-        let mut world = World::new(options(Mode::Sync, Fsync::Always));
-        let primary = world.primary();
-        world.until_in_sync(3);
-        (world, primary)
+        Self::in_sync_group(Mode::Sync)
     }
 
     /// Returns the id of a transaction that begins now. If two transactions begin at the same time, the one with the
@@ -269,29 +284,13 @@ fn invalid_transaction_requests_are_rejected_and_take_no_locks() {
         with_votes(prepare(id, part(&[], &[("a", "1")])), vec![yes(here(), 1)]),
         Operation::Transaction(TransactionOperation::Resolve(vec![])),
         Operation::Transaction(TransactionOperation::Forget(vec![id, id])),
-        Operation::Transaction(TransactionOperation::Read {
-            begun_at_ms: id.begun_at_ms,
-            seen: None,
-            keys: vec![],
-            ranges: vec![],
-            reservation: None,
-            is_local: false,
-        }),
+        read_keys(id.begun_at_ms, &[]),
     ];
     for operation in invalid {
         assert_eq!(codes(&mut world, operation), "INVALID");
     }
     let old = TransactionId { begun_at_ms: 1, ..id };
-    let read = |begun_at_ms| {
-        Operation::Transaction(TransactionOperation::Read {
-            begun_at_ms,
-            seen: None,
-            keys: vec!["a".into()],
-            ranges: vec![],
-            reservation: None,
-            is_local: false,
-        })
-    };
+    let read = |begun_at_ms| read_keys(begun_at_ms, &["a"]);
     assert_eq!(codes(&mut world, transact(old, part(&[], &[("a", "1")]))), "OUTCOME_EXPIRED");
     assert_eq!(codes(&mut world, read(1)), "OUTCOME_EXPIRED");
     assert_eq!(codes(&mut world, read(u64::MAX)), "INVALID");

@@ -2,10 +2,6 @@
 
 use super::*;
 
-fn raft() -> World {
-    World::new(options(Mode::Raft, Fsync::Always))
-}
-
 fn elections(world: &World) -> usize {
     let started = |(_, o): &&(NodeId, Observation)| matches!(o, Observation::ElectionStarted { .. });
     world.observed.iter().filter(started).count()
@@ -13,9 +9,7 @@ fn elections(world: &World) -> usize {
 
 #[test]
 fn a_majority_acknowledges_writes_and_elects_the_next_primary() {
-    let mut world = raft();
-    let old = world.primary();
-    world.until_in_sync(3);
+    let (mut world, old) = World::in_sync_group(Mode::Raft);
     let written = world.ask(old, write(vec![put("a", "1")])).unwrap();
     assert!(written.receipt.acknowledged_by.len() >= 2);
     assert_eq!(written.receipt.achieved, Level::Linearizable);
@@ -36,9 +30,7 @@ fn a_majority_acknowledges_writes_and_elects_the_next_primary() {
 
 #[test]
 fn a_replica_without_a_majority_rejects_requests_with_the_reason() {
-    let mut world = raft();
-    let primary = world.primary();
-    world.until_in_sync(3);
+    let (mut world, primary) = World::in_sync_group(Mode::Raft);
     let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|node| *node != primary).collect();
     others.iter().for_each(|node| world.crash(*node));
     let lost = world.ask(primary, write(vec![put("a", "1")])).unwrap_err();
@@ -70,9 +62,7 @@ fn a_replica_without_a_majority_rejects_requests_with_the_reason() {
 
 #[test]
 fn the_detect_phase_of_a_re_elected_primary_excludes_its_previous_term() {
-    let mut world = raft();
-    let primary = world.primary();
-    world.until_in_sync(3);
+    let (mut world, primary) = World::in_sync_group(Mode::Raft);
     world.pass(30_000);
     let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|node| *node != primary).collect();
     others.iter().for_each(|node| world.crash(*node));
@@ -92,9 +82,7 @@ fn the_detect_phase_of_a_re_elected_primary_excludes_its_previous_term() {
 
 #[test]
 fn a_transfer_is_reported_as_planned_and_a_failover_is_not() {
-    let mut world = raft();
-    let primary = world.primary();
-    world.until_in_sync(3);
+    let (mut world, primary) = World::in_sync_group(Mode::Raft);
     world.observed.clear();
     world.inbox.push_back((primary, Event::HandOver { group: GROUP, to: None }));
     world.pass(3_000);
@@ -110,9 +98,7 @@ fn a_transfer_is_reported_as_planned_and_a_failover_is_not() {
 
 #[test]
 fn a_backup_with_a_primary_does_not_miss_the_other_backups() {
-    let mut world = raft();
-    let primary = world.primary();
-    world.until_in_sync(3);
+    let (mut world, primary) = World::in_sync_group(Mode::Raft);
     world.pass(10_000);
     assert_eq!(world.primary(), primary);
     let changed = |(_, o): &(NodeId, Observation)| matches!(o, Observation::MajorityChanged { .. });

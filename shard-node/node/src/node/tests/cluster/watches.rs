@@ -11,13 +11,7 @@ struct Watch {
 const FRESH: Level = Level::Bounded(Duration::from_secs(2));
 
 fn step(after: Option<Cursor>, level: Level, wait_ms: u64) -> Operation {
-    let query = Query::Changes(ChangesQuery {
-        after,
-        selection: Selection::All,
-        max_bytes: 1_000,
-        wait: Duration::from_millis(wait_ms),
-        through: None,
-    });
+    let query = Query::Changes(ChangesQuery { wait: Duration::from_millis(wait_ms), ..all_changes(after) });
     Operation::Read(ReadRequest::new(level, query))
 }
 
@@ -60,9 +54,7 @@ fn written(answered: &Answered) -> u64 {
 
 #[test]
 fn every_replica_reports_the_same_changes() {
-    let mut world = World::new(options(Mode::Sync, Fsync::Always));
-    let primary = world.primary();
-    world.until_in_sync(3);
+    let (mut world, primary) = World::in_sync_group(Mode::Sync);
     for value in ["1", "2", "3"] {
         world.ask(primary, write(vec![put("a", value), put("b", value)])).unwrap();
     }
@@ -78,9 +70,7 @@ fn every_replica_reports_the_same_changes() {
 
 #[test]
 fn a_waiting_poll_reports_a_write_at_once_and_an_empty_poll_proves_freshness() {
-    let mut world = World::new(options(Mode::Sync, Fsync::Always));
-    let primary = world.primary();
-    world.until_in_sync(3);
+    let (mut world, primary) = World::in_sync_group(Mode::Sync);
     let from = reported(world.ask(primary, step(None, Level::Linearizable, 0)).unwrap()).1;
     let id = RequestId(9_000);
     let waits = group_request(step(Some(from), FRESH, 2_000));
@@ -109,9 +99,7 @@ fn a_waiting_poll_reports_a_write_at_once_and_an_empty_poll_proves_freshness() {
 
 #[test]
 fn a_watch_that_has_seen_a_lost_write_fails_with_history_lost() {
-    let mut world = World::new(options(Mode::Async, Fsync::Always));
-    let old = world.primary();
-    world.until_in_sync(3);
+    let (mut world, old) = World::in_sync_group(Mode::Async);
     world.ask(old, write(vec![put("a", "1")])).unwrap();
     world.pass(200);
     let mut watch = Watch::new();

@@ -6,9 +6,7 @@ const MODES: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
 
 /// Creates a group with one key, and lets time pass. Returns the primary and the backups, too.
 fn group_after(mode: Mode, ms: u64) -> (World, NodeId, Vec<NodeId>) {
-    let mut world = World::new(options(mode, Fsync::Always));
-    let primary = world.primary();
-    world.until_in_sync(3);
+    let (mut world, primary) = World::in_sync_group(mode);
     world.ask(primary, write(vec![put("k", "1")])).unwrap();
     world.pass(ms);
     (world, primary, (1..=3).map(NodeId).filter(|node| *node != primary).collect())
@@ -102,9 +100,7 @@ fn a_position_is_lost_if_a_later_primary_has_kept_an_older_entry_there() {
 #[test]
 fn only_scans_within_one_slot_count_as_load_that_a_split_divides() {
     for (prefix, is_divisible) in [("k", false), ("k{a}", true)] {
-        let mut world = World::new(options(Mode::Sync, Fsync::Always));
-        let primary = world.primary();
-        world.until_in_sync(3);
+        let (mut world, primary) = World::in_sync_group(Mode::Sync);
         world.ask(primary, write(vec![put("k{a}1", "v")])).unwrap();
         for _ in 0..100 {
             let scan = Query::Scan(ScanQuery::new(KeyRange::prefix(prefix.as_bytes()), 10, 1_000));

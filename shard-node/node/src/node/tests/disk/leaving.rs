@@ -10,12 +10,8 @@ fn the_data_of_a_removed_group_is_deleted() {
     let mut without = map(options(Mode::Sync, Fsync::Always));
     without.remove_keyspace("data").unwrap();
     bench.handle(1, Event::Map(Arc::new(without.with_version(MapVersion(2)))));
-    for ms in 2..10 {
-        bench.handle(ms, Event::Tick { disk_healthy: true });
-        bench.iterate(ms);
-        // The data is deleted only after the removal of the group is durable.
-        bench.sync(ms);
-    }
+    // The data is deleted only after the removal of the group is durable.
+    bench.run(2..10);
     let removed = |o: &Output| matches!(o, Output::Observed(Observation::ReplicaRemoved { group: GROUP }));
     assert!(bench.out.iter().any(removed));
     assert_eq!(bench.node.status().replicas, 0);
@@ -64,8 +60,7 @@ fn a_map_older_than_the_configuration_deletes_no_data() {
     // this node yet, but the node must keep the group's data.
     bench.handle(0, elsewhere(4));
     for ms in 1..5 {
-        bench.handle(ms, Event::Tick { disk_healthy: true });
-        bench.iterate(ms);
+        bench.tick(ms);
     }
     let placed = map(options(Mode::Sync, Fsync::Always)).with_version(MapVersion(5));
     bench.handle(5, Event::Map(Arc::new(placed)));
@@ -98,8 +93,7 @@ fn the_data_of_an_unreadable_keyspace_is_kept() {
     // The keyspace is unreadable at the start of the node, and later while its replica runs.
     for (ms, map) in (0..).zip([unreadable(6), readable(7), unreadable(8), readable(9)]) {
         bench.handle(ms, Event::Map(Arc::new(map)));
-        bench.handle(ms, Event::Tick { disk_healthy: true });
-        bench.iterate(ms);
+        bench.tick(ms);
     }
     assert_eq!(restored(&bench), (DataId(5), vec![Index(1)], Index(0)));
 }
@@ -111,15 +105,9 @@ fn a_loss_certificate_is_kept_until_its_group_is_dropped() {
     let change = LogChange::Diverged(divergence());
     bench.effects(0, vec![Effect::Write { id: WriteId(1), change }]);
     bench.sync(1);
-    let sweep = |bench: &mut Bench, from: u64| {
-        for ms in from..from + 5 {
-            bench.handle(ms, Event::Tick { disk_healthy: true });
-            bench.iterate(ms);
-            bench.sync(ms);
-        }
-    };
+
     bench.handle(2, elsewhere(6));
-    sweep(&mut bench, 3);
+    bench.run(3..8);
     assert_eq!(bench.node.status().replicas, 0);
     assert_eq!(bench.node.certificates().unwrap().len(), 1);
     bench.node.close().unwrap();
@@ -131,7 +119,7 @@ fn a_loss_certificate_is_kept_until_its_group_is_dropped() {
     dropped.add_keyspace("later", options(Mode::Sync, Fsync::Always)).unwrap();
     dropped.remove_keyspace("data").unwrap();
     bench.handle(1, Event::Map(Arc::new(dropped.with_version(MapVersion(7)))));
-    sweep(&mut bench, 2);
+    bench.run(2..7);
     assert_eq!(bench.node.certificates().unwrap(), []);
 }
 
@@ -185,8 +173,7 @@ fn a_replaced_replica_reports_its_losses_before_it_is_removed() {
     let mut bench = Bench::bare(disk);
     bench.handle(0, replaced(Mode::Async, 6));
     for ms in 1..20 {
-        bench.handle(ms, Event::Tick { disk_healthy: true });
-        bench.iterate(ms);
+        bench.tick(ms);
     }
     assert_eq!(bench.node.status().replicas, 1, "the replica must stay until it has reported its losses");
     assert_eq!(
@@ -199,11 +186,7 @@ fn a_replaced_replica_reports_its_losses_before_it_is_removed() {
     let writes = [(1, losses), (2, LogChange::HardState(reported))];
     let effect = |(id, change)| Effect::Write { id: WriteId(id), change };
     bench.effects(20, writes.into_iter().map(effect).collect());
-    for ms in 21..30 {
-        bench.handle(ms, Event::Tick { disk_healthy: true });
-        bench.iterate(ms);
-        bench.sync(ms);
-    }
+    bench.run(21..30);
     assert_eq!(bench.node.status().replicas, 0);
     assert_eq!(bench.node.certificates().unwrap().len(), 1);
 }
@@ -238,8 +221,7 @@ fn a_voter_stays_until_its_group_has_removed_it() {
     let mut bench = Bench::bare(disk);
     bench.handle(0, replaced(Mode::Raft, 6));
     for ms in 1..20 {
-        bench.handle(ms, Event::Tick { disk_healthy: true });
-        bench.iterate(ms);
+        bench.tick(ms);
     }
     assert_eq!(bench.node.status().replicas, 1, "the group may need this voter for a majority");
     assert_eq!(restored(&bench), (DataId(5), vec![], Index(0)));
@@ -252,11 +234,7 @@ fn a_voter_stays_until_its_group_has_removed_it() {
     };
     let removed = LogChange::HardState(HardState { configuration, ..voter });
     bench.effects(20, vec![Effect::Write { id: WriteId(1), change: removed }]);
-    for ms in 21..30 {
-        bench.handle(ms, Event::Tick { disk_healthy: true });
-        bench.iterate(ms);
-        bench.sync(ms);
-    }
+    bench.run(21..30);
     // The replica is removed although it once led an epoch. Unlike a former `async` primary, a former voter need not
     // stay to report lost writes.
     assert_eq!(bench.node.status().replicas, 0);

@@ -13,9 +13,27 @@ pub(super) fn open(disk: &MemoryDisk) -> Store {
     Store::new(Box::new(disk.open(Arc::new(|_| {})).0))
 }
 
+fn open_group(disk: &MemoryDisk) -> (Store, GroupStore) {
+    let store = open(disk);
+    let group = GroupStore::open(&store, GROUP).unwrap().storage;
+    (store, group)
+}
+
+/// Makes the log durable, but not the applied state.
+fn sync_log(store: &mut Store, disk: &MemoryDisk) {
+    store.require(Durability::Synced);
+    store.close_iteration().unwrap();
+    store.persisted(disk.complete().unwrap().id);
+}
+
 fn settle(store: &mut Store, disk: &MemoryDisk) {
     store.checkpoint();
     store.persisted(disk.complete().unwrap().id);
+}
+
+fn install_snapshot(transfer: u64, meta: &SnapshotMeta) -> LogChange {
+    let transfer = TransferId(transfer);
+    LogChange::InstallSnapshot { transfer, meta: meta.clone(), hard_state: HardState::default(), kept: Vec::new() }
 }
 
 fn compact(through: LogPosition) -> LogChange {
@@ -54,8 +72,7 @@ pub(super) fn machine(store: &Store, group: &GroupStore) -> StateMachine {
 #[test]
 fn a_log_is_unchanged_after_a_restart() {
     let disk = MemoryDisk::new();
-    let mut store = open(&disk);
-    let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+    let (mut store, mut group) = open_group(&disk);
     change(&mut group, &mut store, LogChange::Append(entries(1, 1..=10)));
     change(&mut group, &mut store, LogChange::Truncate { from: Index(8) });
     change(&mut group, &mut store, LogChange::Append(entries(2, 8..=12)));
@@ -74,8 +91,7 @@ fn a_log_is_unchanged_after_a_restart() {
     assert_eq!(opened.log, [entries(1, 4..=7), entries(2, 8..=12)].concat());
     // Entries 1 to 7 share one log record, which stays on disk until all of them are compacted.
     assert_eq!(disk.dump(Space::Log).len(), 2);
-    let mut store = open(&disk);
-    let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+    let (mut store, mut group) = open_group(&disk);
     let mut machine = self::machine(&store, &group);
     for entry in entries(1, 4..=7) {
         machine.apply(&mut store, &entry).unwrap();
@@ -92,8 +108,7 @@ fn a_log_is_unchanged_after_a_restart() {
 fn a_log_can_be_truncated_at_any_index_and_extended() {
     for from in 1..=12 {
         let disk = MemoryDisk::new();
-        let mut store = open(&disk);
-        let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+        let (mut store, mut group) = open_group(&disk);
         for run in [1..=1, 2..=6, 7..=11] {
             change(&mut group, &mut store, LogChange::Append(entries(1, run)));
         }
@@ -121,8 +136,7 @@ fn a_log_can_be_truncated_at_any_index_and_extended() {
 #[test]
 fn truncation_removes_the_annotations_of_the_entries() {
     let disk = MemoryDisk::new();
-    let mut store = open(&disk);
-    let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+    let (mut store, mut group) = open_group(&disk);
     change(&mut group, &mut store, LogChange::Append(entries(1, 1..=6)));
     for index in [2, 4, 6] {
         put_annotation(&mut store, GROUP, Index(index), b"an earlier history's");
@@ -137,8 +151,7 @@ fn truncation_removes_the_annotations_of_the_entries() {
 #[test]
 fn a_long_append_is_split_into_runs_of_bounded_size() {
     let disk = MemoryDisk::new();
-    let mut store = open(&disk);
-    let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+    let (mut store, mut group) = open_group(&disk);
     change(&mut group, &mut store, LogChange::Append(entries(1, 1..=1000)));
     settle(&mut store, &disk);
     let records = disk.dump(Space::Log);
@@ -150,25 +163,20 @@ fn a_long_append_is_split_into_runs_of_bounded_size() {
 #[test]
 fn a_compaction_reaches_the_disk_only_together_with_the_applied_state() {
     let disk = MemoryDisk::new();
-    let mut store = open(&disk);
-    let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+    let (mut store, mut group) = open_group(&disk);
     let mut machine = self::machine(&store, &group);
-    let written = |store: &mut Store| {
-        store.require(Durability::Synced);
-        store.close_iteration().unwrap();
-        store.persisted(disk.complete().unwrap().id);
-    };
+
     change(&mut group, &mut store, LogChange::Append(entries(1, 1..=30)));
     for entry in entries(1, 1..=30) {
         machine.apply(&mut store, &entry).unwrap();
     }
-    written(&mut store);
+    sync_log(&mut store, &disk);
     assert!(disk.dump(Space::State).is_empty(), "applied state must be deferred");
     let after_crash = GroupStore::open(&open(&disk.survivor()), GROUP).unwrap();
     assert_eq!(after_crash.log, entries(1, 1..=30));
     let through = LogPosition::new(1, 10);
     change(&mut group, &mut store, compact(through));
-    written(&mut store);
+    sync_log(&mut store, &disk);
     assert_eq!(GroupStore::open(&open(&disk.survivor()), GROUP).unwrap().log, entries(1, 1..=30));
     settle(&mut store, &disk);
     let reopened = open(&disk.survivor());
@@ -181,8 +189,7 @@ fn a_compaction_reaches_the_disk_only_together_with_the_applied_state() {
 #[test]
 fn applied_entries_count_as_committed_after_the_state_is_lost() {
     let disk = MemoryDisk::new();
-    let mut store = open(&disk);
-    let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+    let (mut store, mut group) = open_group(&disk);
     change(&mut group, &mut store, LogChange::HardState(HardState::default()));
     change(&mut group, &mut store, LogChange::Append(entries(1, 1..=30)));
     let mut machine = self::machine(&store, &group);
@@ -190,9 +197,7 @@ fn applied_entries_count_as_committed_after_the_state_is_lost() {
         machine.apply(&mut store, &entry).unwrap();
     }
     group.note_applied(&mut store, Index(20));
-    store.require(Durability::Synced);
-    store.close_iteration().unwrap();
-    store.persisted(disk.complete().unwrap().id);
+    sync_log(&mut store, &disk);
     disk.crash(0);
     let mut store = open(&disk);
     let mut opened = GroupStore::open(&store, GROUP).unwrap();
@@ -208,20 +213,16 @@ fn applied_entries_count_as_committed_after_the_state_is_lost() {
 #[test]
 fn truncation_after_a_crash_removes_old_annotations() {
     let disk = MemoryDisk::new();
-    let mut store = open(&disk);
-    let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+    let (mut store, mut group) = open_group(&disk);
     change(&mut group, &mut store, LogChange::Append(entries(1, 1..=10)));
     for index in [3, 6, 10] {
         put_annotation(&mut store, GROUP, Index(index), b"noted");
     }
     // The annotations reach the disk, but the applied state of the same entries does not. After a crash, these entries
     // count as not applied.
-    store.require(Durability::Synced);
-    store.close_iteration().unwrap();
-    store.persisted(disk.complete().unwrap().id);
+    sync_log(&mut store, &disk);
     disk.crash(0);
-    let mut store = open(&disk);
-    let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+    let (mut store, mut group) = open_group(&disk);
     change(&mut group, &mut store, LogChange::Truncate { from: Index(6) });
     change(&mut group, &mut store, LogChange::Append(entries(2, 6..=12)));
     let noted = group.entries(&store, Index(1), Index(12)).unwrap();
@@ -267,8 +268,7 @@ fn damage_to_one_group_does_not_affect_others() {
 #[test]
 fn a_repeated_certificate_is_stored_once_and_survives_a_reset() {
     let disk = MemoryDisk::new();
-    let mut store = open(&disk);
-    let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+    let (mut store, mut group) = open_group(&disk);
     let promotion = LogPosition::new(1, 4);
     let (old_epoch, new_epoch) = (Epoch(1), Epoch(2));
     change(&mut group, &mut store, LogChange::OpenCertificate { old_epoch, new_epoch, promotion, deposed: None });
@@ -305,8 +305,7 @@ fn a_repeated_certificate_is_stored_once_and_survives_a_reset() {
 
 /// Creates a store with a group that has applied the entries 1 through `last`.
 fn filled(disk: &MemoryDisk, last: u64) -> (Store, GroupStore, StateMachine) {
-    let mut store = open(disk);
-    let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+    let (mut store, mut group) = open_group(disk);
     let mut machine = machine(&store, &group);
     for entry in entries(1, 1..=last) {
         change(&mut group, &mut store, LogChange::Append(vec![entry.clone()]));
@@ -329,8 +328,7 @@ fn replaying_the_log_after_any_crash_restores_the_state() {
     let expected = machine_.checksum(&store).unwrap();
     for survivors in 0..4 {
         let disk = MemoryDisk::new();
-        let mut store = open(&disk);
-        let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+        let (mut store, mut group) = open_group(&disk);
         let mut live = machine(&store, &group);
         change(&mut group, &mut store, LogChange::Append(entries(1, 1..=200)));
         store.flush(Durability::Synced);
@@ -370,16 +368,7 @@ fn a_snapshot_contains_the_whole_state() {
         group.stage_snapshot(&mut store, TransferId(7), part).unwrap();
         group.stage_snapshot(&mut store, TransferId(7), part).unwrap();
     }
-    change(
-        &mut group,
-        &mut store,
-        LogChange::InstallSnapshot {
-            transfer: TransferId(7),
-            meta: meta.clone(),
-            hard_state: HardState::default(),
-            kept: Vec::new(),
-        },
-    );
+    change(&mut group, &mut store, install_snapshot(7, &meta));
     settle(&mut store, &disk);
     let mut store = open(&disk);
     let opened = GroupStore::open(&store, GROUP).unwrap();
@@ -407,16 +396,7 @@ fn an_interrupted_snapshot_installation_keeps_the_old_state() {
         group.stage_snapshot(&mut store, TransferId(7), part).unwrap();
         settle(&mut store, &disk);
     }
-    change(
-        &mut group,
-        &mut store,
-        LogChange::InstallSnapshot {
-            transfer: TransferId(7),
-            meta,
-            hard_state: HardState::default(),
-            kept: Vec::new(),
-        },
-    );
+    change(&mut group, &mut store, install_snapshot(7, &meta));
     disk.crash(0);
     let mut store = open(&disk);
     let mut opened = GroupStore::open(&store, GROUP).unwrap();
@@ -438,15 +418,7 @@ fn an_incomplete_or_damaged_snapshot_is_rejected() {
         for chunk in chunks {
             group.stage_snapshot(&mut store, TransferId(1), chunk)?;
         }
-        group.change(
-            &mut store,
-            &LogChange::InstallSnapshot {
-                transfer: TransferId(1),
-                meta: meta.clone(),
-                hard_state: HardState::default(),
-                kept: Vec::new(),
-            },
-        )
+        group.change(&mut store, &install_snapshot(1, meta))
     };
     let all: Vec<_> = parts.iter().collect();
     let mut damaged = parts[0].clone();

@@ -193,18 +193,8 @@ fn a_silent_home_group_does_not_delay_calls_to_other_home_groups() {
         assert!(is_prepared(world.ask(primary, promise)));
     }
     let id = world.id(300);
-    let promise = TransactionOperation::Prepare(Box::new(PrepareRequest {
-        id,
-        priority: Priority(id),
-        fingerprint: fingerprint(id),
-        home: other,
-        participants: vec![here(), other],
-        seen: None,
-        votes: Vec::new(),
-        part: part(&[], &[("a", "1")]),
-        is_limited: false,
-    }));
-    assert!(is_prepared(world.ask(primary, Operation::Transaction(promise))));
+    let promise = prepare_among(id, other, &[here(), other], part(&[], &[("a", "1")]));
+    assert!(is_prepared(world.ask(primary, promise)));
     world.pass(1500);
     let calls = world.calls();
     let of = |home| calls.iter().filter(|(_, _, to, _)| *to == home).count();

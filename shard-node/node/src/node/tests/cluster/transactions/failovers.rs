@@ -20,8 +20,7 @@ fn prepared_transactions_survive_a_failover_and_a_rebuilt_replica() {
     assert_eq!((info[0].id, info[0].pending, info[0].keys), (id, Pending::InDoubt, 2));
     assert_eq!(answer_of(world.ask(new, commit(id))), TransactionAnswer::Resolved(vec![Resolved::Now]));
     world.pass(500);
-    let sums = world.checksums();
-    assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
+    world.assert_equal_replicas();
     assert!(world.has_no_locks(new));
 }
 

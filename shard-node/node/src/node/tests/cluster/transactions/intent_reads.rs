@@ -50,8 +50,7 @@ fn a_committed_intent_is_read_before_it_is_resolved() {
     let read = world.begin(primary, linearizable("a"));
     assert!(world.is_waiting(read));
     let (node, call) = looked_up(&mut world, id);
-    let state = TransactionState::Decided(committed(id));
-    world.other_answers(node, call, TransactionAnswer::State(state));
+    world.other_answers(node, call, decided(committed(id)));
     let answered = world.reply(read).unwrap().unwrap();
     let Answer::Values(found) = &answered.answer else { panic!() };
     assert_eq!(
@@ -95,8 +94,7 @@ fn a_read_ignores_a_decision_with_another_fingerprint() {
         let (mut world, primary, id) = decided_and_not_resolved(|id| resolve(id, verdict.clone()));
         let read = world.begin(primary, linearizable("a"));
         let (node, call) = looked_up(&mut world, id);
-        let state = TransactionState::Decided(committed(id));
-        world.other_answers(node, call, TransactionAnswer::State(state));
+        world.other_answers(node, call, decided(committed(id)));
         assert_eq!(values(world.reply(read).unwrap()), one("new"), "{verdict:?}");
     }
 }
@@ -182,15 +180,8 @@ fn a_coalesced_read_fails_at_once_if_it_finds_an_intent() {
     let (mut world, primary, id, _) = key_with_intent();
     world.ask(primary, write(vec![put("b", "new")])).unwrap();
     let coalesced = |keys: [&'static str; 2], level| {
-        Operation::Read(ReadRequest {
-            slots: None,
-            level,
-            seen: None,
-            query: Query::Get { keys: keys.map(Bytes::from).to_vec(), coalesced: true },
-            quorum: 0,
-            seen_clock: Default::default(),
-            is_local: false,
-        })
+        let query = Query::Get { keys: keys.map(Bytes::from).to_vec(), coalesced: true };
+        Operation::Read(ReadRequest::new(level, query))
     };
     let with_intent = world.ask(primary, coalesced(["b", "a"], Level::Linearizable));
     assert_eq!(with_intent, Err(RequestError::Locked { by: id }));
@@ -207,16 +198,8 @@ fn only_levels_that_require_the_latest_value_look_up_intents() {
     assert_eq!(values(world.ask(primary, get("a", Level::Eventual))), one("old"));
     let session = |index| {
         let query = Query::get(vec!["a".into()]);
-        let epoch = Epoch(1);
-        Operation::Read(ReadRequest {
-            slots: None,
-            level: Level::Session,
-            seen: Some(LogPosition { epoch, index }),
-            query,
-            quorum: 0,
-            seen_clock: Default::default(),
-            is_local: false,
-        })
+        let seen = Some(LogPosition { epoch: Epoch(1), index });
+        Operation::Read(ReadRequest { seen, ..ReadRequest::new(Level::Session, query) })
     };
     let epoch = world.configuration.epoch;
     assert_eq!(epoch, Epoch(1));
@@ -280,17 +263,7 @@ fn concurrent_reads_share_a_call_and_later_ones_do_not() {
 fn a_transaction_can_read_a_group_that_was_idle_for_90_seconds() {
     let (mut world, primary) = World::settled();
     world.pass(90_000);
-    let read = |begun_at_ms| {
-        let (seen, keys) = (None, vec!["a".into()]);
-        Operation::Transaction(TransactionOperation::Read {
-            begun_at_ms,
-            seen,
-            keys,
-            ranges: vec![],
-            reservation: None,
-            is_local: false,
-        })
-    };
+    let read = |begun_at_ms| read_keys(begun_at_ms, &["a"]);
     let now = world.id(1).begun_at_ms;
     assert!(world.ask(primary, read(now)).is_ok(), "the replicated time of an idle group may lag behind");
     let spread = u64::try_from(MAX_GROUP_TIME_SPREAD.as_millis()).unwrap();
@@ -305,14 +278,7 @@ fn a_transaction_can_read_a_group_that_was_idle_for_90_seconds() {
 fn validation_reports_intents_before_outdated_reads() {
     let (mut world, primary, id, _) = key_with_intent();
     let begun_at_ms = id.begun_at_ms;
-    let observe = Operation::Transaction(TransactionOperation::Read {
-        begun_at_ms,
-        seen: None,
-        keys: vec!["a".into(), "none".into()],
-        ranges: vec![],
-        reservation: None,
-        is_local: false,
-    });
+    let observe = read_keys(begun_at_ms, &["a", "none"]);
     let read = world.begin(primary, observe.clone());
     let (node, call) = looked_up(&mut world, id);
     world.other_answers(node, call, TransactionAnswer::State(TransactionState::NotSeen));

@@ -13,18 +13,7 @@ fn all() -> [Participant; 3] {
 fn prepared_with_home(home: Participant) -> (World, NodeId, TransactionId) {
     let (mut world, primary) = World::settled();
     let id = world.id(1);
-    let request = PrepareRequest {
-        id,
-        priority: Priority(id),
-        fingerprint: fingerprint(id),
-        home,
-        participants: all().into(),
-        seen: None,
-        votes: Vec::new(),
-        part: part(&[], &[("a", "1")]),
-        is_limited: false,
-    };
-    assert!(is_prepared(world.ask(primary, Operation::Transaction(TransactionOperation::Prepare(Box::new(request))))));
+    assert!(is_prepared(world.ask(primary, prepare_among(id, home, &all(), part(&[], &[("a", "1")])))));
     (world, primary, id)
 }
 

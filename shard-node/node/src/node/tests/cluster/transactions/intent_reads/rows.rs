@@ -13,17 +13,7 @@ fn scans_return_committed_intents_in_their_range() {
     wanted.writes.push(KeyWrite::new("b", Mutation::Delete));
     assert!(is_prepared(world.ask(primary, prepare(id, wanted))));
     assert!(is_prepared(world.ask(primary, prepare(undecided, part(&[], &[("d", "new")])))));
-    let scan = |query| {
-        Operation::Read(ReadRequest {
-            slots: None,
-            level: Level::Linearizable,
-            seen: None,
-            query: Query::Scan(query),
-            quorum: 0,
-            seen_clock: Default::default(),
-            is_local: false,
-        })
-    };
+    let scan = |query| Operation::Read(ReadRequest::new(Level::Linearizable, Query::Scan(query)));
     let mut look = |query| {
         let read = world.begin(primary, scan(query));
         let calls = world.calls();
@@ -50,15 +40,7 @@ fn scans_return_committed_intents_in_their_range() {
 
 /// Returns the read that fetches the initial rows of a watch.
 fn current() -> Operation {
-    Operation::Read(ReadRequest {
-        slots: None,
-        level: Level::Linearizable,
-        seen: None,
-        query: Query::Current(ScanQuery::new(KeyRange::default(), 0, 0)),
-        quorum: 0,
-        seen_clock: Default::default(),
-        is_local: false,
-    })
+    Operation::Read(ReadRequest::new(Level::Linearizable, Query::Current(ScanQuery::new(KeyRange::default(), 0, 0))))
 }
 
 #[test]
@@ -66,20 +48,13 @@ fn the_first_rows_of_a_watch_wait_until_a_committed_transaction_is_resolved() {
     let (mut world, primary, id, _) = key_with_intent();
     let read = world.begin(primary, current());
     let (node, call) = looked_up(&mut world, id);
-    let state = TransactionState::Decided(committed(id));
-    world.other_answers(node, call, TransactionAnswer::State(state));
+    world.other_answers(node, call, decided(committed(id)));
     world.pass(20);
     let answered = world.reply(read).expect("the primary must resolve the committed transaction").unwrap();
     let at = answered.receipt.position();
     assert_eq!(values(Ok(answered)), [Some("a=new".to_owned())]);
     // The log contains no changes after the position at which these rows were read.
-    let query = Query::Changes(ChangesQuery {
-        after: Some(Cursor::behind(at)),
-        selection: Selection::All,
-        max_bytes: 1_000,
-        wait: Duration::ZERO,
-        through: None,
-    });
+    let query = Query::Changes(all_changes(Some(Cursor::behind(at))));
     let behind = Operation::Read(ReadRequest::new(Level::Linearizable, query));
     let Answer::Changes { changes, .. } = world.ask(primary, behind).unwrap().answer else { panic!() };
     assert_eq!(changes, []);
