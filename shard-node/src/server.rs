@@ -16,7 +16,6 @@ use crate::transport::Network;
 use fulcrum_api::config::Validate;
 use fulcrum_metadata::{Metadata, StartError};
 use fulcrum_os::Clock;
-use fulcrum_routing::GroupClient;
 use fulcrum_server::lifecycle::ServiceThread;
 use fulcrum_types::NodeId;
 use futures::future::BoxFuture;
@@ -46,26 +45,11 @@ impl ShardNode {
     ///
     /// # Errors
     /// As [`ShardNode::start`].
-    pub async fn start_in(
+    pub fn start_in(
         network: Network,
         config: ShardNodeConfig,
         metadata: Arc<dyn Metadata>,
         clock: Arc<dyn Clock>,
-    ) -> Result<RunningShardNode, StartError> {
-        Self::start_asking(network, config, metadata, clock, None).await
-    }
-
-    /// Starts a node that uses `groups` for its requests to other groups. Without `groups`, the node locates the groups
-    /// with its own cluster map.
-    ///
-    /// # Errors
-    /// As [`ShardNode::start`].
-    pub fn start_asking(
-        network: Network,
-        config: ShardNodeConfig,
-        metadata: Arc<dyn Metadata>,
-        clock: Arc<dyn Clock>,
-        groups: Option<Arc<dyn GroupClient>>,
     ) -> BoxFuture<'static, Result<RunningShardNode, StartError>> {
         // Without the box, each crate that starts a node would compile the whole event loop again.
         Box::pin(async move {
@@ -73,7 +57,7 @@ impl ShardNode {
             let node = config.node();
             let signals = StopSignals::default();
             let thread_signals = signals.clone();
-            let open = move || startup::start(config, metadata, clock, network, groups, thread_signals);
+            let open = move || startup::start(config, metadata, clock, network, thread_signals);
             // The thread does not wait for blocking tasks, because a disk probe may hang.
             let (endpoints, thread) =
                 ServiceThread::start(format!("shard-node-{}", node.0), Duration::ZERO, open).await?;

@@ -71,7 +71,6 @@ pub(crate) async fn start(
     metadata: Arc<dyn Metadata>,
     clock: Arc<dyn Clock>,
     network: Network,
-    groups: Option<Arc<dyn GroupClient>>,
     signals: StopSignals,
 ) -> Result<(NodeEndpoints, impl Future<Output = anyhow::Result<()>>), StartError> {
     let cluster_id = config.cluster()?;
@@ -110,8 +109,7 @@ pub(crate) async fn start(
         signals: signals.clone(),
     };
     let connection = Arc::new(parts.connect_metadata(metadata, advertised, subscribers));
-    let groups = groups.unwrap_or_else(|| parts.group_client());
-    let effects = parts.effects(connection.clone(), groups);
+    let effects = parts.effects(connection.clone(), parts.group_client());
 
     // Incoming connections.
     let closing = CancellationToken::new();

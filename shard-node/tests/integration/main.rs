@@ -5,5 +5,4 @@ mod api;
 mod cluster;
 mod relays;
 mod support;
-mod transactions;
 mod trouble;

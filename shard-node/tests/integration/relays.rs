@@ -1,18 +1,21 @@
 //! Calls between two groups whose primaries cannot reach each other.
 
-use crate::support::Cluster;
-use crate::transactions::{ask, begun_now, participant, prepare};
+use crate::support::{Cluster, channel, scrape};
 use fulcrum_api::sockets;
 use fulcrum_api::task;
+use fulcrum_api::wire::batch::BatchBuilder;
+use fulcrum_api::wire::internal::shard_client::ShardClient;
+use fulcrum_api::wire::shard::{push_request, response_from_wire};
 use fulcrum_cluster::KeyspaceOptions;
-use fulcrum_os::SystemClock;
+use fulcrum_os::{Clock, SystemClock};
 use fulcrum_server::tls::Detour;
 use fulcrum_shard_node::{ShardNode, ShardNodeConfig};
 use fulcrum_test_support::eventually;
-use fulcrum_types::{GroupId, KeyspaceId, Mode, Participant, TransactionAnswer, TransactionOperation, Vote};
+use fulcrum_types::*;
 use futures::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::DuplexStream;
 
 /// Refuses new connections to one address.
@@ -38,6 +41,45 @@ impl Detour for Firewall {
     }
 }
 
+/// Sends an operation to group 1.
+async fn ask(cluster: &Cluster, operation: TransactionOperation) -> Result<TransactionAnswer, RequestError> {
+    let request = GroupRequest {
+        keyspace: KeyspaceId(1),
+        group: GroupId(1),
+        map_version: MapVersion(1),
+        deadline: Duration::from_secs(5),
+        operation: Operation::Transaction(operation),
+    };
+    let mut batch = BatchBuilder::default();
+    push_request(&mut batch, 1, &request.as_ref());
+    let node = cluster.store.load_map().await.unwrap().replicas(GroupId(1))[0];
+    let mut shard = ShardClient::new(channel(cluster.nodes[&node.0].local_addr()).await);
+    let answers = shard.exchange(futures::stream::iter([batch.take()])).await.unwrap();
+    let batch = answers.into_inner().message().await.unwrap().unwrap();
+    let response = batch.items().next().unwrap().unwrap();
+    match response_from_wire(response).unwrap()?.answer {
+        Answer::Transaction(answer) => Ok(answer),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// A prepare for group 1 of a transaction whose home group is group 2.
+fn prepare() -> TransactionOperation {
+    let id = TransactionId::new(SystemClock.now().wall_ms, 1, 1);
+    let home = Participant::new(KeyspaceId(2), GroupId(2));
+    TransactionOperation::Prepare(Box::new(PrepareRequest {
+        id,
+        priority: Priority(id),
+        fingerprint: Fingerprint(7),
+        home,
+        participants: vec![Participant::new(KeyspaceId(1), GroupId(1)), home],
+        seen: None,
+        votes: vec![],
+        is_limited: false,
+        part: Part { writes: vec![KeyWrite::new("order", Mutation::put("paid"))], ..Part::default() },
+    }))
+}
+
 #[fulcrum_simulator::test]
 async fn a_participant_learns_the_decision_of_its_home_group_through_a_third_node() {
     let mut cluster = Cluster::start(3).await;
@@ -56,12 +98,12 @@ async fn a_participant_learns_the_decision_of_its_home_group_through_a_third_nod
     cluster.nodes.insert(own_node, started.await.unwrap());
     cluster.write("users", "k", "v").await;
 
-    let TransactionOperation::Prepare(mut request) = prepare(begun_now()) else { panic!("expected a prepare") };
-    request.home = Participant::new(KeyspaceId(2), GroupId(2));
-    request.participants = vec![participant(GroupId(1)), request.home];
-    let vote = ask(&cluster, TransactionOperation::Prepare(request)).await.unwrap();
+    let vote = ask(&cluster, prepare()).await.unwrap();
     assert!(matches!(vote, TransactionAnswer::Vote(Vote::Prepared { .. })), "{vote:?}");
     eventually!("the participant has resolved the transaction", {
         ask(&cluster, TransactionOperation::List { limit: 10 }).await.unwrap() == TransactionAnswer::List(vec![])
     });
+    let metrics = cluster.nodes[&own_node].metrics_addr().unwrap();
+    let line = "fulcrum_shard_node_transaction_in_doubt_seconds_count{by=\"participant\",keyspace=\"users\"} 1";
+    eventually!("the time in doubt is counted", scrape(metrics).await.contains(line));
 }
