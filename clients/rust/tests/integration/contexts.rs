@@ -1,9 +1,17 @@
 //! Tests which causal context a put gets if its caller supplies none.
 
 use crate::support::{Reaction, connected};
-use fulcrum_client::Error;
+use fulcrum_client::{Error, Pipeline, Write, WriteResult};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_types::{Conflicts, Mode};
+
+/// Sends a write directly, or in a pipeline.
+async fn send(write: Write<'_>, pipeline: Option<&Pipeline>) -> Result<WriteResult, Error> {
+    match pipeline {
+        Some(pipeline) => write.submit(pipeline).await.unwrap().await,
+        None => write.await,
+    }
+}
 
 #[fulcrum_simulator::test]
 async fn a_put_reads_its_context_only_if_the_client_knows_none() {
@@ -21,11 +29,7 @@ async fn a_put_reads_its_context_only_if_the_client_knows_none() {
         ] {
             fake.with(|state| (state.is_leaderless, state.requests) = (is_leaderless, 0));
             let keyspace = client.keyspace("k");
-            let written = if is_pipelined {
-                keyspace.put(key, "v").submit(&pipeline).await.unwrap().await
-            } else {
-                keyspace.put(key, "v").await
-            };
+            let written = send(keyspace.put(key, "v"), is_pipelined.then_some(&pipeline)).await;
             assert!(written.unwrap().applied());
             let seen = fake.with(|state| (std::mem::take(&mut state.contexts), state.requests));
             assert_eq!(seen, (vec![context.into()], requests), "pipelined: {is_pipelined}");
@@ -40,11 +44,7 @@ async fn a_put_fails_if_a_leaderless_keyspace_has_replaced_the_ordered_one() {
         let (keyspace, pipeline) = (client.keyspace("k"), client.pipeline());
         keyspace.put("a", "1").await.unwrap();
         fake.with(|state| state.is_leaderless = true);
-        let written = if is_pipelined {
-            keyspace.put("a", "2").submit(&pipeline).await.unwrap().await
-        } else {
-            keyspace.put("a", "2").await
-        };
+        let written = send(keyspace.put("a", "2"), is_pipelined.then_some(&pipeline)).await;
         let error = written.unwrap_err().to_string();
         assert!(error.contains("created again as leaderless"), "{error}");
         keyspace.put("a", "2").await.unwrap();
@@ -67,11 +67,7 @@ async fn a_lost_put_without_siblings_is_repeated_only_if_write_quorums_overlap()
             fake.with(|state| (state.is_leaderless, state.options, state.requests) = (true, Some(options), 0));
             fake.react([Reaction::Lose]);
             let (keyspace, pipeline) = (client.keyspace("k"), client.pipeline());
-            let written = if is_pipelined {
-                keyspace.put("a", "v").blind().submit(&pipeline).await.unwrap().await
-            } else {
-                keyspace.put("a", "v").blind().await
-            };
+            let written = send(keyspace.put("a", "v").blind(), is_pipelined.then_some(&pipeline)).await;
             assert_eq!(matches!(written, Err(Error::Unknown { .. })), write_quorum == 1, "{written:?}");
             assert_eq!(fake.with(|state| state.requests), write_quorum as usize);
         }

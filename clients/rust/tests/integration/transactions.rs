@@ -116,7 +116,8 @@ async fn after_an_expired_attempt_the_client_requests_a_new_client_id() {
     let (fake, client) = connected().await;
     fake.react([Reaction::Refuse(RequestError::OutcomeExpired)]);
     let done = client.transaction(async |t| -> Result<_, Error> { t.get("accounts", "anne").await }).await.unwrap();
-    assert_eq!(done.retries, [("expired", 1)].into());
+    assert_eq!((done.attempts, done.retries), (2, [("expired", 1)].into()));
+    assert_eq!(done.outcome.unwrap().unwrap(), "10");
     let read_by = |at: usize| fake.with(|state| state.transactions.reads[at].id.client);
     assert_ne!(read_by(0), read_by(1));
 
@@ -211,15 +212,6 @@ async fn a_transaction_with_a_failed_read_is_not_committed() {
         .await;
     assert_eq!(ended.unwrap_err().code(), "UNKNOWN_KEYSPACE");
     assert!(commits(&fake).is_empty());
-}
-
-#[fulcrum_simulator::test]
-async fn an_expired_read_restarts_the_transaction() {
-    let (fake, client) = connected().await;
-    fake.react([Reaction::Refuse(RequestError::OutcomeExpired)]);
-    let done = client.transaction(async |t| t.get("accounts", "anne").await).await.unwrap();
-    assert_eq!((done.attempts, done.retries), (2, [("expired", 1)].into()));
-    assert_eq!(done.outcome.unwrap().unwrap(), "10");
 }
 
 #[fulcrum_simulator::test]
