@@ -27,11 +27,8 @@ async fn until(what: &str, client: &Client, holds: impl Fn(&GroupStatus) -> bool
 
 /// Starts three nodes with a keyspace of one group and one key. All replicas are in sync.
 async fn start(mode: Mode, node_lease: Duration) -> (LocalCluster, Client) {
-    let options = LocalClusterOptions {
-        times: TimesConfig { node_lease, ..TimesConfig::default() },
-        ..LocalClusterOptions::default()
-    };
-    let cluster = LocalCluster::start(options).await.unwrap();
+    let times = TimesConfig { node_lease, ..TimesConfig::default() };
+    let cluster = LocalCluster::start(LocalClusterOptions { times, ..Default::default() }).await.unwrap();
     let client = connect(&cluster).await;
     create(&client, "users", mode, 1).await;
     client.keyspace("users").put("k", "1").await.unwrap();
@@ -95,8 +92,7 @@ async fn a_forced_start_recovers_a_group_without_in_sync_replicas() {
     assert!(early.contains("was not started") && early.contains("can elect a primary"), "{early}");
     let led = force_until(&client, others[0], Result::is_ok).await.unwrap();
     assert_eq!(NodeId(led.node), others[0]);
-    assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "1");
-    users.put("k", "2").await.unwrap();
+    keeps_its_data_and_serves(&client).await;
     let report = client.admin().failover_report(None, false).await.unwrap();
     assert!(report.certificates.iter().any(|loss| loss.new_epoch.0 == led.epoch), "{report:?}");
 

@@ -30,11 +30,8 @@ pub fn get(key: impl Into<Bytes>, level: Option<Level>, session: Option<&v1::Ses
         key: key.into(),
         options: Some(v1::ReadOptions {
             consistency: level.map(|level| v1::Consistency { level: Some(level) }),
-            acceptable: Vec::new(),
-            within_us: 0,
-            snapshot: Default::default(),
             session: session.cloned(),
-            read_quorum: 0,
+            ..Default::default()
         }),
     })
 }
@@ -61,9 +58,7 @@ pub async fn pipelined(kv: &mut Kv, ops: &[Option<Op>]) -> BTreeMap<u64, Answer>
 }
 
 async fn put(kv: &mut Kv, key: String, value: impl Into<Bytes>) -> v1::Receipt {
-    let put =
-        v1::PutRequest { keyspace: "accounts".into(), key: key.into(), value: value.into(), ..Default::default() };
-    kv.put(put).await.unwrap().into_inner().receipt.unwrap()
+    kv.put(write("accounts", key, value)).await.unwrap().into_inner().receipt.unwrap()
 }
 
 pub fn got(answer: &Answer) -> (Option<&[u8]>, &v1::Receipt) {
@@ -77,10 +72,10 @@ pub fn error_of(answer: &Answer) -> RequestError {
     error_from_wire((**error).clone())
 }
 
-/// Returns the sum of all series of metric `name` that have the label `operation="get"`.
-fn count(metrics: &str, name: &str) -> u64 {
-    let of_gets = |line: &&str| line.starts_with(&format!("{name}{{")) && line.contains("operation=\"get\"");
-    let lines = metrics.lines().filter(of_gets);
+/// Returns the sum of all series of metric `name` for this operation.
+fn count(metrics: &str, name: &str, operation: &str) -> u64 {
+    let label = format!("operation=\"{operation}\"");
+    let lines = metrics.lines().filter(|line| line.starts_with(&format!("{name}{{")) && line.contains(&label));
     lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
 }
 
@@ -157,9 +152,13 @@ async fn coalesced_gets_keep_their_own_levels_and_sessions() {
     assert!(matches!(seen[&(good + 4)], Answer::Write(_)));
 
     let metrics = scrape(world.cluster.router_metrics_address().unwrap()).await;
-    let counted = count(&metrics, "fulcrum_router_requests_total");
+    let counted = count(&metrics, "fulcrum_router_requests_total", "get");
     assert_eq!(counted, good + 2, "every get is counted, including the two with invalid keys");
-    assert_eq!(count(&metrics, "fulcrum_router_request_duration_seconds_count"), counted, "each get has a latency");
+    assert_eq!(
+        count(&metrics, "fulcrum_router_request_duration_seconds_count", "get"),
+        counted,
+        "each get has a latency"
+    );
     let group_requests = requests_at_nodes(&world, "get").await;
     assert!((1..good / 2).contains(&group_requests), "most were coalesced: {group_requests}");
     assert!(metrics.contains("fulcrum_router_requests_in_flight 0"));
@@ -179,13 +178,8 @@ async fn gets_with_large_values_are_sent_separately() {
         other => other,
     };
     for key in 0..TOO_MANY {
-        let put = v1::PutRequest {
-            keyspace: "large".into(),
-            key: format!("k{key}").into(),
-            value: vec![u8::try_from(key).unwrap(); MAX_VALUE_BYTES].into(),
-            ..Default::default()
-        };
-        kv.put(put).await.unwrap();
+        let value = vec![u8::try_from(key).unwrap(); MAX_VALUE_BYTES];
+        kv.put(write("large", format!("k{key}"), value)).await.unwrap();
     }
     let ops: Vec<_> = (0..TOO_MANY + 1).map(|key| Some(in_large(get(format!("k{key}"), None, None)))).collect();
     let seen = pipelined(&mut kv, &ops).await;
@@ -198,8 +192,8 @@ async fn gets_with_large_values_are_sent_separately() {
         assert!(value == expected.as_deref(), "k{at} has the value of another key");
     }
     let metrics = scrape(world.cluster.router_metrics_address().unwrap()).await;
-    assert_eq!(count(&metrics, "fulcrum_router_requests_total"), seen.len() as u64);
-    assert_eq!(count(&metrics, "fulcrum_router_calls_total"), seen.len() as u64);
+    assert_eq!(count(&metrics, "fulcrum_router_requests_total", "get"), seen.len() as u64);
+    assert_eq!(count(&metrics, "fulcrum_router_calls_total", "get"), seen.len() as u64);
     assert!(metrics.contains("fulcrum_router_requests_in_flight 0"));
 }
 
@@ -219,13 +213,6 @@ fn version(answer: &Answer) -> u64 {
         v1::write_outcome::Outcome::Applied(applied) => applied.version,
         other => panic!("{other:?}"),
     }
-}
-
-/// Returns the sum of all series of metric `name` that have the label `operation="write"`.
-fn count_writes(metrics: &str, name: &str) -> u64 {
-    let of_writes = |line: &&str| line.starts_with(&format!("{name}{{")) && line.contains("operation=\"write\"");
-    let lines = metrics.lines().filter(of_writes);
-    lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
 }
 
 #[fulcrum_simulator::test]
@@ -274,7 +261,7 @@ async fn coalesced_writes_have_separate_outcomes() {
         assert_eq!(got(answer).0, Some(format!("v{at}").as_bytes()), "k{at}");
     }
     let metrics = scrape(world.cluster.router_metrics_address().unwrap()).await;
-    let since = |name| count_writes(&metrics, name) - count_writes(&before, name);
+    let since = |name| count(&metrics, name, "write") - count(&before, name, "write");
     let counted = since("fulcrum_router_requests_total");
     assert_eq!(counted, good + 2, "every write is counted, including the two invalid ones");
     assert_eq!(since("fulcrum_router_request_duration_seconds_count"), counted, "each write has a latency");

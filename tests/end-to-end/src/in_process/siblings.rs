@@ -50,8 +50,7 @@ fn union(siblings: &[Sibling], item: &str) -> String {
 }
 
 fn put(key: &'static str, value: &'static str) -> WriteOp {
-    let value = value.into();
-    WriteOp::new(key, Mutation::Put { value, ttl: None })
+    WriteOp::new(key, Mutation::put(value))
 }
 
 #[fulcrum_simulator::test]

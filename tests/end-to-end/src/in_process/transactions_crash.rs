@@ -272,18 +272,7 @@ async fn transactions_stay_atomic_if_a_primary_crashes() {
     ] {
         let keys = of_three_groups(&world, &map, name);
         let request = write_all(&keys);
-        let gate = Arc::new(CallGate {
-            groups: cluster_view.groups(),
-            holds,
-            reached: Notify::new(),
-            open: tokio::sync::watch::Sender::new(false),
-        });
-        let coordinator = cluster_view.coordinator(gate.clone());
-        let commit = task::spawn({
-            let (coordinator, request) = (coordinator.clone(), request.clone());
-            async move { coordinator.commit(request, &Caller::anyone(), Instant::now() + TIMEOUT, None).await }
-        });
-        gate.reached.notified().await;
+        let (gate, commit) = held_before(&cluster_view, &request, holds).await;
         let group = world.group_of(&map, &keys[victim]);
         let primary = cluster_view.table.view().primary(group).unwrap().node;
         assert!(world.cluster.crash_node(primary).await);
@@ -336,9 +325,18 @@ async fn held_before_the_decision(
     cluster_view: &ClusterView,
     request: &CommitRequest,
 ) -> (Arc<CallGate>, JoinHandle<CommitResult>) {
+    held_before(cluster_view, request, is_the_commit).await
+}
+
+/// Runs a commit up to the first call that matches `holds`, and delays all such calls.
+async fn held_before(
+    cluster_view: &ClusterView,
+    request: &CommitRequest,
+    holds: fn(&TransactionOperation) -> bool,
+) -> (Arc<CallGate>, JoinHandle<CommitResult>) {
     let gate = Arc::new(CallGate {
         groups: cluster_view.groups(),
-        holds: is_the_commit,
+        holds,
         reached: Notify::new(),
         open: tokio::sync::watch::Sender::new(false),
     });

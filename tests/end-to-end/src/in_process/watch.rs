@@ -11,7 +11,7 @@ use fulcrum_client::{
 use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_server::tls::Dialer;
 use fulcrum_test_support::eventually;
-use fulcrum_types::SnapshotToken;
+use fulcrum_types::{Mutation, SnapshotToken, WriteOp};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -188,17 +188,13 @@ async fn current_values_and_changes_add_up_to_the_state() {
     let written = |n: u32, round: u32| keys.put(format!("key{n:04}"), format!("{round}"));
     // Write enough rows that each group needs more than one page to return them.
     for n in (0..1500).step_by(100) {
-        let ops = (n..n + 100).map(|n| fulcrum_client::WriteOp {
-            key: format!("key{n:04}").into(),
-            condition: Condition::None,
-            context: Default::default(),
-            mutation: fulcrum_client::Mutation::Put { value: "0".into(), ttl: None },
-        });
+        let ops = (n..n + 100).map(|n| WriteOp::new(format!("key{n:04}"), Mutation::put("0")));
         keys.batch_write(ops).await.unwrap();
     }
     let mut events = keys.watch().with_current().events();
-    let mut state: BTreeMap<String, (u64, String)> = BTreeMap::new();
-    let mut play = |event: WatchEvent| match event {
+    let mut state = BTreeMap::new();
+    // Returns whether the event is the last write.
+    let play = |state: &mut BTreeMap<String, (u64, String)>, event: WatchEvent| match event {
         WatchEvent::Current { row, .. } => {
             let known = state.insert(text(&row.key), (row.value.version.0, text(&row.value.value)));
             assert_eq!(known, None, "the initial row is reported twice");
@@ -230,12 +226,7 @@ async fn current_values_and_changes_add_up_to_the_state() {
             }
         }
     };
-    let mut ends = 0;
-    let reader = async {
-        while ends < 1 {
-            ends += u32::from(play(next(&mut events).await));
-        }
-    };
+    let reader = async { while !play(&mut state, next(&mut events).await) {} };
     let finish = async {
         writer.await;
         // This last write tells the reader to stop. A group's changes arrive in order, so by then the reader has seen
@@ -251,21 +242,7 @@ async fn current_values_and_changes_add_up_to_the_state() {
     let deadline = tokio::time::Instant::now() + WITHIN;
     while state != expected {
         assert!(tokio::time::Instant::now() < deadline, "the watched state did not reach the scanned state");
-        let mut play_on = |event: WatchEvent| match event {
-            WatchEvent::Change { change, .. } => match change.kind {
-                ChangeKind::Put(value) => {
-                    state.insert(text(&change.key), (value.version.0, text(&value.value)));
-                }
-                _ => {
-                    state.remove(&text(&change.key));
-                }
-            },
-            WatchEvent::Current { row, .. } => {
-                state.insert(text(&row.key), (row.value.version.0, text(&row.value.value)));
-            }
-            WatchEvent::Progress(_) | WatchEvent::CurrentComplete => {}
-        };
-        play_on(next(&mut events).await);
+        play(&mut state, next(&mut events).await);
     }
 }
 
@@ -347,9 +324,8 @@ async fn a_watch_continues_without_gaps_after_failovers() {
         cluster.restart_node(victim).await.unwrap();
     }
     while seen.len() < acknowledged.len() {
-        if let WatchEvent::Change { change, .. } = next(&mut events).await {
-            seen.push((text(&change.key), change.position.index.0));
-        }
+        let (_, change) = next_change(&mut events).await;
+        seen.push((text(&change.key), change.position.index.0));
     }
     seen.sort();
     acknowledged.sort();
@@ -368,34 +344,20 @@ async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
     // Write more data than all buffers between node and client can hold.
     let value = "x".repeat(1024);
     for batch in 0..40 {
-        let ops = (0..50).map(|n| fulcrum_client::WriteOp {
-            key: format!("{batch:03}/{n:03}").into(),
-            condition: Condition::None,
-            context: Default::default(),
-            mutation: fulcrum_client::Mutation::Put { value: value.clone().into(), ttl: None },
-        });
+        let ops = (0..50).map(|n| WriteOp::new(format!("{batch:03}/{n:03}"), Mutation::put(value.clone())));
         keys.batch_write(ops).await.unwrap();
     }
     for events in [&mut quick, &mut slow] {
         let mut seen = Vec::new();
         while seen.len() < 2_000 {
-            if let WatchEvent::Change { change, .. } = next(events).await {
-                seen.push(text(&change.key));
-            }
+            seen.push(text(&next_change(events).await.1.key));
         }
         let in_order = |pair: &[String]| pair[0] < pair[1];
         assert!(seen.windows(2).all(in_order), "every change is reported once and in order");
     }
     client.admin().drop_keyspace("k").await.unwrap();
-    let ended = async {
-        loop {
-            match slow.try_next().await {
-                Ok(_) => {}
-                Err(error) => return error,
-            }
-        }
-    };
-    let ended = tokio::time::timeout(WITHIN, ended).await.expect("an end in time");
+    let ended = tokio::time::timeout(WITHIN, slow.try_for_each(async |_| Ok(())));
+    let ended = ended.await.expect("an end in time").unwrap_err();
     assert_eq!(ended.code(), "UNKNOWN_KEYSPACE");
 }
 

@@ -1,18 +1,16 @@
 //! Real processes with a real etcd: operator commands and failures.
 
+use crate::in_process::support::{put, writes};
 use crate::processes::support::{ROUTER, World, announced, ended, now, probe, program};
-use bytes::Bytes;
 use fulcrum_api::task;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
 use fulcrum_metadata::Metadata;
-use fulcrum_os::{Clock, SystemClock};
 use fulcrum_test_support::etcd::Etcd;
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::process::Signal;
 use fulcrum_types::{
-    CommitOutcome, CommitRequest, Committed, InDoubt, InKeyspace, KeyWrite, ListInDoubt, Mutation, OutcomeRequest,
-    OutcomeResponse, Priority, TransactionId, TransactionOutcome,
+    CommitOutcome, CommitRequest, Committed, InDoubt, ListInDoubt, OutcomeRequest, OutcomeResponse, TransactionOutcome,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -145,17 +143,8 @@ async fn does_not_need_etcd_to_serve(world: &mut World) {
 
 /// A transaction that writes in both keyspaces.
 fn transaction(number: u64) -> CommitRequest {
-    let id = TransactionId::new(SystemClock.now().wall_ms, 1, number);
-    let write = |keyspace: &str| InKeyspace {
-        keyspace: keyspace.into(),
-        what: KeyWrite::new(Bytes::from(format!("t{number}")), Mutation::put(Bytes::from_static(b"1"))),
-    };
-    CommitRequest {
-        id,
-        priority: Priority(id),
-        writes: ["users", "later"].map(write).to_vec(),
-        ..CommitRequest::default()
-    }
+    let key = format!("t{number}");
+    writes(vec![put("users", &key, "1"), put("later", &key, "1")])
 }
 
 async fn survives_the_loss_of_a_coordinator(world: &World) {

@@ -1,6 +1,7 @@
 //! Tests the readiness of routers and coordinators. A rolling restart waits until a process is ready before it stops
 //! the next one. Readiness does not depend on etcd, and outlasts a short stall of the shard-nodes.
 
+use crate::in_process::support::{put, writes};
 use crate::processes::support::{ROUTER, World, announced, ended, probe};
 use bytes::Bytes;
 use fulcrum_api::task;
@@ -9,11 +10,10 @@ use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
-use fulcrum_os::{Clock, SystemClock};
 use fulcrum_test_support::cluster::Member;
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::process::{Process, Signal};
-use fulcrum_types::{CommitOutcome, CommitRequest, Committed, InKeyspace, KeyWrite, Mutation, Priority, TransactionId};
+use fulcrum_types::{CommitOutcome, Committed};
 use std::net::TcpStream;
 use std::process::Stdio;
 use std::time::Duration;
@@ -75,13 +75,7 @@ async fn does_not_depend_on_others(world: &mut World, probed: &[String]) {
 }
 
 fn transaction() -> Request<v1::CommitRequest> {
-    let id = TransactionId::new(SystemClock.now().wall_ms, 1, 1);
-    let write = InKeyspace {
-        keyspace: "users".into(),
-        what: KeyWrite::new(Bytes::from_static(b"bob"), Mutation::put(Bytes::from_static(b"1"))),
-    };
-    let request = CommitRequest { id, priority: Priority(id), writes: vec![write], ..CommitRequest::default() };
-    let mut request = Request::new(v1::CommitRequest::from(request));
+    let mut request = Request::new(writes(vec![put("users", "bob", "1")]).into());
     request.set_timeout(LONG);
     request
 }
