@@ -35,8 +35,7 @@ pub(super) fn small() -> KeyspaceOptions {
 
 #[tokio::test]
 async fn a_new_keyspace_and_its_configurations_appear_together() {
-    let (metadata, _) = memory();
-    let store = cluster(metadata, 5).await;
+    let store = cluster(memory().0, 5).await;
     let (id, map) = store.create_keyspace("users", KeyspaceOptions::default()).await.unwrap();
     assert_eq!(store.load_map().await.unwrap(), map);
     assert_eq!(map.keyspace_by_name("users").unwrap().id, id);
@@ -58,8 +57,7 @@ async fn a_new_keyspace_and_its_configurations_appear_together() {
 
 #[tokio::test]
 async fn ids_of_dropped_keyspaces_are_not_reused() {
-    let (metadata, _) = memory();
-    let store = cluster(metadata, 3).await;
+    let store = cluster(memory().0, 3).await;
     let (first, map) = store.create_keyspace("a", small()).await.unwrap();
     let groups: Vec<GroupId> = map.groups_of(first).collect();
     let taken = store.create_keyspace("a", small()).await.unwrap_err();
@@ -74,16 +72,14 @@ async fn ids_of_dropped_keyspaces_are_not_reused() {
 
 #[tokio::test]
 async fn an_error_about_too_few_nodes_names_both_numbers() {
-    let (metadata, _) = memory();
-    let store = cluster(metadata, 2).await;
+    let store = cluster(memory().0, 2).await;
     let message = store.create_keyspace("a", small()).await.unwrap_err().to_string();
     assert!(message.contains("replication_factor = 3") && message.contains('2'), "{message}");
 }
 
 #[tokio::test]
 async fn concurrent_changes_of_the_map_all_succeed() {
-    let (metadata, _) = memory();
-    let store = cluster(metadata, 3).await;
+    let store = cluster(memory().0, 3).await;
     let creating: Vec<_> = (0..8)
         .map(|i| {
             let store = store.clone();
@@ -99,8 +95,7 @@ async fn concurrent_changes_of_the_map_all_succeed() {
 
 #[tokio::test]
 async fn a_lost_compare_and_swap_returns_the_current_configuration() {
-    let (metadata, _) = memory();
-    let store = cluster(metadata, 3).await;
+    let store = cluster(memory().0, 3).await;
     store.create_keyspace("a", small()).await.unwrap();
     let group = GroupId(1);
     let first = store.configuration(group).await.unwrap().unwrap();
@@ -168,8 +163,7 @@ async fn clusters_in_one_store_do_not_see_each_other() {
 
 #[tokio::test]
 async fn a_watch_reports_the_current_state_and_then_every_change() {
-    let (metadata, _) = memory();
-    let store = cluster(metadata, 3).await;
+    let store = cluster(memory().0, 3).await;
     let (_, map) = store.create_keyspace("a", small()).await.unwrap();
     let mut events = store.watch();
     assert_eq!(next(&mut events).await, ClusterEvent::Map(map));

@@ -22,6 +22,14 @@ async fn open() -> (Arc<dyn Metadata>, ClusterStore) {
     (metadata, store)
 }
 
+async fn next_tokens(events: &mut (impl futures::Stream<Item = ClusterEvent> + Unpin)) -> Arc<TokenTable> {
+    loop {
+        if let ClusterEvent::Tokens { table, .. } = events.next().await.unwrap() {
+            return table;
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_token_can_be_created_changed_and_revoked() {
     let (_, store) = open().await;
@@ -70,38 +78,26 @@ async fn the_name_of_an_expired_token_can_be_reused() {
 async fn a_watch_reports_every_change_of_the_tokens() {
     let (_, store) = open().await;
     let mut events = store.watch();
-    let mut next = async || {
-        loop {
-            if let ClusterEvent::Tokens { table, .. } = events.next().await.unwrap() {
-                return table;
-            }
-        }
-    };
+
     let made = store.tokens().create(TokenId(1), record("a", &["k:read"], None), 0).await.unwrap();
-    assert_eq!(next().await, made);
+    assert_eq!(next_tokens(&mut events).await, made);
     let (_, revoked) = store.tokens().revoke("a").await.unwrap();
-    assert_eq!(next().await, revoked);
+    assert_eq!(next_tokens(&mut events).await, revoked);
 }
 
 #[tokio::test(start_paused = true)]
 async fn deleting_the_key_of_the_tokens_revokes_all() {
     let (metadata, store) = open().await;
     let mut events = store.watch();
-    let mut next = async || {
-        loop {
-            if let ClusterEvent::Tokens { table, .. } = events.next().await.unwrap() {
-                return table;
-            }
-        }
-    };
+
     let made = store.tokens().create(TokenId(1), record("a", &["k:read"], None), 0).await.unwrap();
-    assert_eq!(next().await, made);
+    assert_eq!(next_tokens(&mut events).await, made);
     metadata.txn(vec![], vec![delete(&store.tokens().key)]).await.unwrap();
-    let reported = tokio::time::timeout(std::time::Duration::from_secs(60), next());
+    let reported = tokio::time::timeout(std::time::Duration::from_secs(60), next_tokens(&mut events));
     let reported = reported.await.expect("the watch must report the deletion");
     assert!(reported.tokens.is_empty() && reported.revision > made.revision);
     let again = store.tokens().create(TokenId(2), record("a", &["k:read"], None), 0).await.unwrap();
-    assert_eq!(next().await, again);
+    assert_eq!(next_tokens(&mut events).await, again);
 }
 
 #[tokio::test]
