@@ -176,14 +176,21 @@ const WRITE: [(&str, &str, usize); 7] = [
     (NODE, "append", 2),
 ];
 
-const READ: [(&str, &str, usize); 6] = [
-    ("test", "test", 1),
-    ("test", "fulcrum.v1.Kv/Get", 1),
-    (ROUTER, "fulcrum.v1.Kv/Get", 1),
-    (ROUTER, "forward", 1),
-    (NODE, "read", 1),
-    (NODE, "queue", 1),
-];
+/// The spans of a call that sends `requests` reads to nodes. `node_span` is the name of a read's span at its node.
+fn read_spans(
+    call: &'static str,
+    node_span: &'static str,
+    requests: usize,
+) -> [(&'static str, &'static str, usize); 6] {
+    [
+        ("test", "test", 1),
+        ("test", call, 1),
+        (ROUTER, call, 1),
+        (ROUTER, "forward", requests),
+        (NODE, node_span, requests),
+        (NODE, "queue", requests),
+    ]
+}
 
 async fn a_put(client: &Client, collector: &Collector) -> u128 {
     let orders = client.keyspace("orders");
@@ -214,7 +221,7 @@ async fn a_read(client: &Client, collector: &Collector) -> u128 {
     let orders = client.keyspace("orders");
     let (id, got) = in_a_trace(orders.get("k").at(Level::Linearizable).send()).await;
     assert_eq!(got.unwrap().value.unwrap().value, "v");
-    let spans = seen(collector, id, &READ).await;
+    let spans = seen(collector, id, &read_spans("fulcrum.v1.Kv/Get", "read", 1)).await;
     let read = one(&spans, NODE, "read");
     chain(&[one(&spans, ROUTER, "forward"), read, one(&spans, NODE, "queue")]);
     assert_eq!(read.attribute("fulcrum.level").as_deref(), Some("linearizable"));
@@ -310,7 +317,7 @@ async fn a_pipelined_get(client: &Client, collector: &Collector) -> u128 {
     let (id, got) = in_a_trace(async { orders.get("k").submit(&pipeline).await.unwrap().await }).await;
     assert_eq!(got.unwrap().value.unwrap().value, "v");
 
-    let spans = seen(collector, id, &READ).await;
+    let spans = seen(collector, id, &read_spans("fulcrum.v1.Kv/Get", "read", 1)).await;
     let served = one(&spans, ROUTER, "fulcrum.v1.Kv/Get");
     assert_eq!(served.attribute("rpc.method").as_deref(), Some("Get"));
     assert_eq!(served.attribute("db.operation.name").as_deref(), Some("get"));
@@ -324,15 +331,7 @@ async fn a_watch(client: &Client, collector: &Collector) -> [u128; 2] {
     let (id, begun) = in_a_trace(events.next()).await;
     assert!(matches!(begun, Some(Ok(WatchEvent::Progress(_)))), "{begun:?}");
     let call = "fulcrum.v1.Kv/Watch";
-    let names = [
-        ("test", "test", 1),
-        ("test", call, 1),
-        (ROUTER, call, 1),
-        (ROUTER, "forward", 1),
-        (NODE, "watch", 1),
-        (NODE, "queue", 1),
-    ];
-    let spans = seen(collector, id, &names).await;
+    let spans = seen(collector, id, &read_spans(call, "watch", 1)).await;
     let watch = one(&spans, NODE, "watch");
     chain(&[
         one(&spans, "test", "test"),
@@ -401,15 +400,7 @@ async fn a_scan(world: &World, client: &Client, collector: &Collector) -> u128 {
     assert_eq!((page.rows.len(), page.receipts.len()), (1, 2));
     let nodes = if page.receipts[0].replica == page.receipts[1].replica { 1 } else { 2 };
     let call = "fulcrum.v1.Kv/Scan";
-    let names = [
-        ("test", "test", 1),
-        ("test", call, 1),
-        (ROUTER, call, 1),
-        (ROUTER, "forward", nodes),
-        (NODE, "scan", nodes),
-        (NODE, "queue", nodes),
-    ];
-    let spans = seen(collector, id, &names).await;
+    let spans = seen(collector, id, &read_spans(call, "scan", nodes)).await;
     let served = one(&spans, ROUTER, call);
     chain(&[one(&spans, "test", "test"), one(&spans, "test", call), served]);
     assert_eq!(served.attribute("fulcrum.pages").as_deref(), Some("1"));
@@ -441,15 +432,7 @@ async fn a_long_scan(client: &Client, collector: &Collector) -> u128 {
     let pages = pages.unwrap().len();
     assert!(pages > FOLLOWED, "{pages} pages");
     let call = "fulcrum.v1.Kv/Scan";
-    let names = [
-        ("test", "test", 1),
-        ("test", call, 1),
-        (ROUTER, call, 1),
-        (ROUTER, "forward", FOLLOWED),
-        (NODE, "scan", FOLLOWED),
-        (NODE, "queue", FOLLOWED),
-    ];
-    let spans = seen(collector, id, &names).await;
+    let spans = seen(collector, id, &read_spans(call, "scan", FOLLOWED)).await;
     let served = one(&spans, ROUTER, call);
     assert_eq!(served.attribute("fulcrum.pages"), Some(pages.to_string()));
     assert_eq!(served.attribute("fulcrum.outcome").as_deref(), Some("ok"));
