@@ -5,9 +5,11 @@
 
 mod etcd;
 mod faults;
+mod regions;
 mod routers;
 
 pub use fulcrum_lab::local_cluster::Zone;
+pub use regions::{Geography, REGIONS, Regions, zone_list};
 pub use routers::{SERVICE, address_of};
 
 use fulcrum_client::{Client, Config, KeyspaceSpec, Mode, NodeId};

@@ -8,6 +8,7 @@ mod limits;
 mod planned_changes;
 mod probation;
 mod ranges;
+mod regions;
 mod round_trips;
 mod routers;
 mod sick_nodes;
@@ -32,6 +33,7 @@ const PAUSE: Duration = ms(100);
 struct Caller {
     ended: Vec<Duration>,
     waits_since: Option<Duration>,
+    failed_calls: usize,
 }
 
 /// An application with two callers. One puts new keys, and the other gets a key at the default level.
@@ -56,6 +58,11 @@ impl Application {
         Self(callers)
     }
 
+    /// Number of calls that have failed since the start.
+    fn failed_calls(&self) -> usize {
+        self.0.iter().map(|caller| caller.lock().failed_calls).sum()
+    }
+
     /// Returns the waits since the last call, including those that have not ended.
     fn take_waits(&self) -> Waits {
         Waits(self.0.each_ref().map(|caller| {
@@ -73,6 +80,7 @@ async fn keep_calling<F: Future<Output = bool>>(caller: Arc<Mutex<Caller>>, call
         let began = elapsed();
         caller.lock().waits_since = Some(began);
         while !call().await {
+            caller.lock().failed_calls += 1;
             sleep(ms(10)).await;
         }
         caller.lock().waits_since = None;

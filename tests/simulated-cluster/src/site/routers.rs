@@ -5,7 +5,7 @@ use fulcrum_api::task;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_os::SystemClock;
 use fulcrum_router::{Router, RouterConfig};
-use fulcrum_simulator::{http, set_endpoints};
+use fulcrum_simulator::{Host, http, set_endpoints};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ const PROBE_PERIOD: Duration = ms(2_000);
 /// The chart's `failureThreshold`.
 const FAILED_PROBES_MAX: u32 = 2;
 
-const fn at_port(port: u16) -> SocketAddr {
+pub(super) const fn at_port(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
 }
 
@@ -39,7 +39,7 @@ pub struct RouterProcess {
 }
 
 impl RouterProcess {
-    /// Starts a router, and repeats a failed start, as a supervisor does.
+    /// Starts the router of a zone.
     pub fn start(zone: Zone, store: ClusterStore, max_connection_age: Duration) -> Self {
         let config = RouterConfig {
             zone: Some(name_of(zone)),
@@ -49,10 +49,15 @@ impl RouterProcess {
             max_connection_age,
             ..RouterConfig::default()
         };
+        Self::start_on(Part::Router(zone).host(), config, store)
+    }
+
+    /// Starts a router, and repeats a failed start, as a supervisor does.
+    pub fn start_on(host: Host, config: RouterConfig, store: ClusterStore) -> Self {
         let stop = CancellationToken::new();
         let stopped = stop.clone();
 
-        Part::Router(zone).host().spawn(async move {
+        host.spawn(async move {
             while !stopped.is_cancelled() {
                 if let Ok(router) = Router::start(config.clone(), store.clone(), Arc::new(SystemClock)).await {
                     stopped.cancelled().await;
