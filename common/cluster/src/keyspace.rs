@@ -162,6 +162,7 @@ impl KeyspaceOptions {
             self.validate_voting()?;
         }
         self.validate_leaderless()?;
+        self.validate_primary_zone()?;
 
         if self.delimiter.is_some_and(|delimiter| !delimiter.is_ascii_graphic()) {
             return Err(invalid_value("delimiter", "use one visible ASCII character"));
@@ -215,6 +216,17 @@ impl KeyspaceOptions {
             return Err(invalid_value("default_level", "use a bound from 1 ms to 30 days, or use another level"));
         }
         Ok(())
+    }
+
+    fn validate_primary_zone(&self) -> Result<(), OptionsError> {
+        let Some(zone) = self.primary_zone.as_deref().filter(|zone| !self.zones.allows(Some(zone))) else {
+            return Ok(());
+        };
+        Err(contradiction(
+            format!("zones = {}", self.zones),
+            format!("primary_zone = {zone:.QUOTED_CHARS_MAX$}"),
+            "the primary is one of the replicas; use a primary_zone in the list, or '' for none",
+        ))
     }
 
     /// Checks how long outcomes and tombstones are kept. Only strict modes have transactions, which need a minimum.
@@ -427,6 +439,8 @@ mod tests {
             },
             &["mode = async", "default_level = linearizable"],
         );
+        let (zones, primary_zone) = (Some("eu-*".into()), Some("us-a".into()));
+        refused(|s| (s.zones, s.primary_zone) = (zones, primary_zone), &["zones = eu-*", "primary_zone = us-a"]);
         let (lease, grace) = (Duration::from_millis(1000), Duration::from_millis(1010));
         refused(|s| (s.lease, s.grace) = (Some(lease), Some(grace)), &["lease = 1000 ms", "grace = 1010 ms"]);
         refused(|s| s.heartbeat = Some(Duration::from_millis(500)), &["heartbeat = 500 ms", "lease = 1000 ms"]);

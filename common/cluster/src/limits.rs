@@ -78,6 +78,8 @@ pub const MAX_KEYSPACES: usize = 4_000;
 pub const MAX_NODES: usize = 1_000;
 /// Maximum length of a node's address, zone and machine, in bytes each. One metadata value lists all nodes.
 pub const MAX_LOCATION_BYTES: usize = 300;
+/// Maximum length of the keyspace option `zones`, in bytes.
+pub const MAX_ZONE_LIST_BYTES: usize = 512;
 /// Maximum length of the name of a keyspace or cluster, in bytes.
 pub const MAX_NAME_BYTES: usize = 63;
 
@@ -85,7 +87,7 @@ const _: () = assert!(MAX_LOCK_VALUE_BYTES + MAX_KEY_BYTES + 2 * MAX_HOLDER_BYTE
 const _: () = assert!(MAX_TRANSACTION_BYTES <= MAX_BATCH_BYTES);
 const _: () = assert!(MAX_BATCH_BYTES > MAX_VALUE_BYTES + MAX_KEY_BYTES);
 const _: () = assert!(MAX_MESSAGE_BYTES >= 2 * MAX_BATCH_BYTES);
-const _: () = assert!(MAX_MESSAGE_BYTES > MAX_KEYSPACES * 3 * 1024 + MAX_CLUSTER_GROUPS * 100);
+const _: () = assert!(MAX_MESSAGE_BYTES > MAX_KEYSPACES * (3 * 1024 + MAX_ZONE_LIST_BYTES) + MAX_CLUSTER_GROUPS * 100);
 
 /// Maximum number of operations in one transaction of the metadata store. etcd accepts 128 per list, so its client
 /// nests lists.

@@ -16,9 +16,8 @@ pub use create::{NodeSurvey, UnsuitableNodes};
 pub use error::MapError;
 pub use removed::UnreadableKeyspace;
 
-use crate::keyspace::{Keyspace, KeyspaceOptions, OptionsError, QUOTED_CHARS_MAX, validate_name};
+use crate::keyspace::{Keyspace, OptionsError, validate_name};
 use crate::limits::{MAX_LOCATION_BYTES, MAX_NODES};
-use crate::placement::count_machines;
 use fulcrum_types::{ClusterVersion, GroupId, KeyspaceId, MapVersion, NodeId, Participant, Release};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -260,28 +259,6 @@ impl ClusterMap {
     #[must_use]
     pub fn zone(&self, node: NodeId) -> Option<&str> {
         self.nodes.get(&node)?.zone.as_deref()
-    }
-
-    /// Returns the number of machines that have a node outside `excluded`.
-    #[must_use]
-    pub fn machines_without(&self, excluded: &BTreeSet<NodeId>) -> usize {
-        let nodes = self.nodes.iter().filter(|(id, _)| !excluded.contains(id));
-        count_machines(nodes.map(|(_, info)| info.machine.as_deref()))
-    }
-
-    /// Returns an error if the options have a primary zone that no registered node is in.
-    pub fn check_primary_zone(&self, options: &KeyspaceOptions) -> Result<(), MapError> {
-        let zones: BTreeSet<&str> = self.nodes.values().filter_map(|info| info.zone.as_deref()).collect();
-        let Some(zone) = options.primary_zone.as_deref().filter(|zone| !zones.contains(zone)) else {
-            return Ok(());
-        };
-
-        let advice = if zones.is_empty() {
-            "start the shard-nodes with --zone, or omit primary_zone".to_owned()
-        } else {
-            format!("use one of {}", Vec::from_iter(zones).join(", "))
-        };
-        Err(MapError::UnknownZone { zone: zone.chars().take(QUOTED_CHARS_MAX).collect(), advice })
     }
 
     /// Returns the groups of a keyspace, in order.

@@ -23,17 +23,7 @@ impl ClusterStore {
 
             let mut keyspace = Keyspace::clone(&before);
             keyspace.begin_alter(spec).map_err(MapError::from)?;
-            if spec.primary_zone.is_some() {
-                map.check_primary_zone(&keyspace.options)?;
-            }
-
-            // Only a higher replication factor needs more machines.
-            let replication_factor = keyspace.target().replication_factor;
-            let nodes = map.machines_without(&drained);
-            if replication_factor > before.target().replication_factor && replication_factor as usize > nodes {
-                return Err(MapError::TooFewNodes { replication_factor, nodes }.into());
-            }
-
+            map.check_nodes_for(keyspace.target(), Some(before.target()), &drained)?;
             if keyspace == *before {
                 return Ok(None);
             }

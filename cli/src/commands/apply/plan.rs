@@ -17,7 +17,6 @@ use crate::commands::keyspace::{options_of, state, summary, target_of, weakening
 use anyhow::bail;
 use fulcrum_client::{ClusterStatus, KeyspaceInfo};
 use fulcrum_cluster::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES};
-use fulcrum_cluster::placement::count_machines;
 use fulcrum_cluster::{
     ClusterId, ClusterMap, Keyspace, KeyspaceOptions, KeyspaceSpec, MapError, NodeInfo, OptionsError, SlotTable,
 };
@@ -131,8 +130,7 @@ impl<'a> Step<'a> {
         if let Some(unreadable) = status.unreadable_keyspaces.iter().find(|keyspace| keyspace.name == step.name) {
             bail!("its metadata is unreadable: {}; see `fulcrum status`", unreadable.reason);
         }
-        step.check_nodes(current, status)?;
-        step.check_primary_zone(current, status)?;
+        check_nodes_for(&step.target, current.map(target_of), status)?;
         Ok(step)
     }
 
@@ -191,37 +189,21 @@ impl<'a> Step<'a> {
         };
         self.target.groups.saturating_sub(groups_before) as usize
     }
+}
 
-    /// Checks that the cluster has enough machines for the step, as the metadata store will.
-    fn check_nodes(&self, current: Option<&KeyspaceInfo>, status: &ClusterStatus) -> anyhow::Result<()> {
-        let replication_factor = self.target.replication_factor;
-        let usable = status.nodes.iter().filter(|node| !node.draining);
-
-        // New replicas need enough machines, even if some of them are down.
-        let adds_replicas = current.is_none_or(|keyspace| target_of(keyspace).replication_factor < replication_factor);
-        let machines = count_machines(usable.map(|node| node.machine.as_deref()));
-        if adds_replicas && machines < replication_factor as usize {
-            bail!(MapError::TooFewNodes { replication_factor, nodes: machines });
-        }
-        Ok(())
+/// Checks the zones and machines as the metadata store will, against a cluster map that has only the nodes.
+pub(crate) fn check_nodes_for(
+    options: &KeyspaceOptions,
+    before: Option<&KeyspaceOptions>,
+    status: &ClusterStatus,
+) -> Result<(), MapError> {
+    let mut map = ClusterMap::new(ClusterId::of_number(0));
+    for node in &status.nodes {
+        let zone = if node.zone.is_empty() { None } else { Some(node.zone.clone()) };
+        map.set_node(NodeId(node.id), NodeInfo { address: node.address.clone(), zone, machine: node.machine.clone() });
     }
-
-    /// Checks a declared primary zone against a cluster map that has only the nodes.
-    fn check_primary_zone(&self, current: Option<&KeyspaceInfo>, status: &ClusterStatus) -> anyhow::Result<()> {
-        let sends_options = current.is_none() || self.needs_alter();
-        if !sends_options || !self.declaration.sets("primary_zone") {
-            return Ok(());
-        }
-
-        let mut map = ClusterMap::new(ClusterId::of_number(0));
-        for node in status.nodes.iter().filter(|node| !node.zone.is_empty()) {
-            map.set_node(
-                NodeId(node.id),
-                NodeInfo { address: node.address.clone(), zone: Some(node.zone.clone()), machine: None },
-            );
-        }
-        Ok(map.check_primary_zone(&self.target)?)
-    }
+    let drained = status.nodes.iter().filter(|node| node.draining).map(|node| NodeId(node.id));
+    map.check_nodes_for(options, before, &drained.collect())
 }
 
 /// Fails if a declared option differs from `target`, the result of the alter and the scale. It can never change.

@@ -1,5 +1,6 @@
 //! The zones in which a keyspace may have replicas.
 
+use crate::limits::MAX_ZONE_LIST_BYTES;
 use fulcrum_types::InvalidInput;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -26,6 +27,12 @@ impl ZoneList {
     pub fn allows(&self, zone: Option<&str>) -> bool {
         self.is_any() || zone.is_some_and(|zone| self.0.iter().any(|entry| matches(entry, zone)))
     }
+
+    /// Returns an entry that stands for none of these zones.
+    #[must_use]
+    pub fn unknown_entry(&self, zones: &BTreeSet<&str>) -> Option<&str> {
+        self.0.iter().map(String::as_str).find(|entry| !zones.iter().any(|zone| matches(entry, zone)))
+    }
 }
 
 fn matches(entry: &str, zone: &str) -> bool {
@@ -42,6 +49,10 @@ impl FromStr for ZoneList {
         if text.is_empty() {
             return Ok(Self::default());
         }
+        if text.len() > MAX_ZONE_LIST_BYTES {
+            let advice = "name several zones by their prefix, such as eu-*";
+            return Err(InvalidInput(format!("use at most {MAX_ZONE_LIST_BYTES} bytes; {advice}")));
+        }
 
         let entries: BTreeSet<String> = text.split(',').map(|entry| entry.trim().to_owned()).collect();
         let is_valid = |entry: &String| !entry.is_empty() && !entry.strip_suffix('*').unwrap_or(entry).contains('*');
@@ -55,5 +66,27 @@ impl FromStr for ZoneList {
 impl fmt::Display for ZoneList {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&Vec::from_iter(self.0.iter().map(String::as_str)).join(","))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_allows_its_zones_and_those_with_its_prefixes() {
+        let zones = [Some("eu"), Some("eu-a"), Some("us-a"), Some("us-ab"), None];
+        let allowed = |list: &str| zones.map(|zone| list.parse::<ZoneList>().unwrap().allows(zone));
+        assert_eq!(allowed("us-a, eu-*"), [false, true, true, false, false]);
+        assert_eq!(allowed("*"), [true, true, true, true, false]);
+        assert_eq!(allowed(""), [true; 5]);
+    }
+
+    #[test]
+    fn a_list_has_one_spelling_and_malformed_ones_are_rejected() {
+        assert_eq!("b, a*,b".parse::<ZoneList>().unwrap().to_string(), "a*,b");
+        for text in [" ", "a,", "a,,b", "*-a", "a**", &"a".repeat(MAX_ZONE_LIST_BYTES + 1)] {
+            assert!(text.parse::<ZoneList>().is_err(), "{text}");
+        }
     }
 }

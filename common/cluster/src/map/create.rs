@@ -4,9 +4,9 @@
 //! [placement](crate::placement).
 
 use super::{ClusterMap, MapError, ShardGroup};
-use crate::keyspace::{Keyspace, KeyspaceOptions, MAX_INITIAL_GROUPS, Scaling, validate_name};
+use crate::keyspace::{Keyspace, KeyspaceOptions, MAX_INITIAL_GROUPS, QUOTED_CHARS_MAX, Scaling, validate_name};
 use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES};
-use crate::placement::{Disks, Load, Measurements, count_replicas, place};
+use crate::placement::{Disks, Load, Measurements, count_machines, count_replicas, place};
 use crate::ring::propose_slots;
 use crate::slot_table::SlotTable;
 use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, NodeId};
@@ -58,7 +58,7 @@ impl ClusterMap {
             return Err(MapError::Dropping(name.to_owned()));
         }
         self.check_room(options.groups as usize)?;
-        self.check_primary_zone(&options)?;
+        self.check_nodes_for(&options, None, &unsuitable.drained)?;
 
         let target = (options.groups > MAX_INITIAL_GROUPS).then_some(options.groups);
         options.groups = options.groups.min(MAX_INITIAL_GROUPS);
@@ -97,8 +97,8 @@ impl ClusterMap {
 
         // Place all groups before changing the map. Each placement raises the loads that the next one sees.
         let mut loads = self.loads(unsuitable);
-        let nodes = self.machines_without(&unsuitable.drained);
-        let too_few = || MapError::TooFewNodes { replication_factor, nodes };
+        loads.retain(|_, load| options.zones.allows(load.zone.as_deref()));
+        let too_few = || MapError::Placement("the nodes are too few for the replicas; nothing was created".to_owned());
         let mut placed = Vec::with_capacity(count);
         for group in &groups {
             let replicas = place(*group, replication_factor as usize, primary_zone, &mut loads).ok_or_else(too_few)?;
@@ -141,6 +141,38 @@ impl ClusterMap {
         }
     }
 
+    /// Returns an error if the registered nodes cannot hold a keyspace with these options, even if all were up.
+    ///
+    /// `before` has the options of an existing keyspace. Only a change is checked then, so that a keyspace whose nodes
+    /// are gone can still be altered.
+    pub fn check_nodes_for(
+        &self,
+        options: &KeyspaceOptions,
+        before: Option<&KeyspaceOptions>,
+        drained: &BTreeSet<NodeId>,
+    ) -> Result<(), MapError> {
+        let KeyspaceOptions { zones, primary_zone, replication_factor, .. } = options.clone();
+        let has_new_list = !zones.is_any() && before.is_none_or(|before| before.zones != zones);
+        let has_new_primary_zone = before.is_none_or(|before| before.primary_zone != primary_zone);
+
+        // A misspelt zone would silently leave the replicas in fewer zones than the user expects.
+        let known: BTreeSet<&str> = self.nodes.values().filter_map(|info| info.zone.as_deref()).collect();
+        if has_new_list && let Some(entry) = zones.unknown_entry(&known) {
+            return Err(unknown_zone("zones", entry, known));
+        }
+        if has_new_primary_zone && let Some(zone) = primary_zone.filter(|zone| !known.contains(zone.as_str())) {
+            return Err(unknown_zone("primary_zone", &zone, known));
+        }
+
+        let usable = self.nodes.iter().filter(|(id, info)| !drained.contains(id) && zones.allows(info.zone.as_deref()));
+        let nodes = count_machines(usable.map(|(_, info)| info.machine.as_deref()));
+        let adds_replicas = has_new_list || before.is_none_or(|before| before.replication_factor < replication_factor);
+        if adds_replicas && nodes < replication_factor as usize {
+            return Err(MapError::TooFewNodes { replication_factor, nodes, zones });
+        }
+        Ok(())
+    }
+
     /// Returns an error if the map has no room for another keyspace with this many groups.
     fn check_room(&self, groups: usize) -> Result<(), MapError> {
         let advice = "drop keyspaces that are not needed, or create this one with fewer groups (--groups)";
@@ -178,4 +210,13 @@ impl ClusterMap {
         }
         loads
     }
+}
+
+fn unknown_zone(option: &'static str, zone: &str, known: BTreeSet<&str>) -> MapError {
+    let advice = if known.is_empty() {
+        format!("start the shard-nodes with --zone, or omit {option}")
+    } else {
+        format!("use one of {}", Vec::from_iter(known).join(", "))
+    };
+    MapError::UnknownZone { option, zone: zone.chars().take(QUOTED_CHARS_MAX).collect(), advice }
 }

@@ -1,7 +1,7 @@
 //! The reasons for which a change of the cluster map is rejected. Operators see these messages unchanged.
 
 use super::UnreadableKeyspace;
-use crate::keyspace::{COPY_INSTEAD, OptionsError};
+use crate::keyspace::{COPY_INSTEAD, OptionsError, ZoneList};
 use fulcrum_types::{ClusterVersion, NodeId};
 use thiserror::Error;
 
@@ -74,17 +74,22 @@ pub enum MapError {
     /// There are fewer nodes than replicas.
     #[error(
         "replication_factor = {replication_factor} needs that many nodes on different machines, but only {nodes} are \
-         registered and not drained; nothing was changed; start more nodes or use fewer replicas"
+         registered and not drained{}; nothing was changed; start more nodes or use fewer replicas",
+        if zones.is_any() { String::new() } else { format!(" in the zones {zones}") }
     )]
     TooFewNodes {
         /// The requested number of replicas.
         replication_factor: u32,
         /// The number of machines with registered nodes that are not drained.
         nodes: usize,
+        /// The zones in which nodes count.
+        zones: ZoneList,
     },
-    /// No node is in the `primary_zone` of a keyspace.
-    #[error("primary_zone: no node is in zone '{zone}'; nothing was changed; {advice}")]
+    /// No node is in a zone that a keyspace names.
+    #[error("{option}: no node is in zone '{zone}'; nothing was changed; {advice}")]
     UnknownZone {
+        /// `zones` or `primary_zone`.
+        option: &'static str,
         /// The requested zone.
         zone: String,
         /// Names the zones that exist.

@@ -1,8 +1,8 @@
 //! Tests of the cluster map.
 
 use super::*;
-use crate::SlotTable;
 use crate::ring::{propose_slots, split_slots};
+use crate::{KeyspaceOptions, SlotTable};
 use fulcrum_types::{Epoch, Mode};
 
 fn map(nodes: u64) -> ClusterMap {
@@ -132,6 +132,52 @@ fn errors_leave_the_map_unchanged() {
     assert_eq!(map, before);
     map.add_keyspace("a", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
     assert!(matches!(map.add_keyspace("a", KeyspaceOptions::of(Mode::Sync, 1)), Err(MapError::Exists(_))));
+}
+
+/// Node n is in zone `zones[n - 1]`.
+fn map_in(zones: &[&str]) -> ClusterMap {
+    let mut map = map(0);
+    for (id, zone) in (1..).zip(zones) {
+        map.set_node(NodeId(id), NodeInfo { zone: Some((*zone).to_owned()), ..NodeInfo::new("a:1") });
+    }
+    map
+}
+
+fn listing(zones: &str, mode: Mode) -> KeyspaceOptions {
+    KeyspaceOptions { zones: zones.parse().unwrap(), ..KeyspaceOptions::of(mode, 3) }
+}
+
+#[test]
+fn a_new_keyspace_spreads_over_its_zones_even_if_only_other_nodes_are_alive() {
+    let mut map = map_in(&["eu-a", "eu-a", "eu-b", "eu-c", "us-a", "us-b"]);
+    let unsuitable = UnsuitableNodes { dead: [NodeId(4)].into(), ..UnsuitableNodes::default() };
+    for mode in [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos, Mode::Leaderless] {
+        map.add_keyspace(mode.name(), listing("eu-*", mode)).unwrap();
+    }
+    map.add_keyspace_beside("beside", listing("eu-a,eu-c", Mode::Sync), &unsuitable).unwrap();
+    for (id, group) in map.groups() {
+        let mut zones = Vec::from_iter(group.replicas.iter().filter_map(|node| map.zone(*node)));
+        zones.sort_unstable();
+        let second = if map.keyspace_of(*id).unwrap().name == "beside" { "eu-a" } else { "eu-b" };
+        assert_eq!(zones, ["eu-a", second, "eu-c"]);
+    }
+}
+
+#[test]
+fn a_list_needs_a_node_for_each_entry_and_enough_machines_when_it_is_set() {
+    let map = map_in(&["eu-a", "eu-b", "eu-c", "us-a"]);
+    let check = |zones, before: Option<&KeyspaceOptions>, drained: &[u64]| {
+        let drained = drained.iter().copied().map(NodeId).collect();
+        map.check_nodes_for(&listing(zones, Mode::Sync), before, &drained).map_err(|error| error.to_string())
+    };
+    assert!(check("eu-*,us-x", None, &[]).unwrap_err().starts_with("zones: no node is in zone 'us-x'"));
+    assert!(check("eu-*", None, &[1]).unwrap_err().contains("only 2 are registered and not drained in the zones eu-*"));
+
+    let before = listing("eu-a,gone", Mode::Sync);
+    assert_eq!(check("eu-a,gone", Some(&before), &[]), Ok(()), "other options can still change");
+    assert!(check("eu-a", Some(&before), &[]).is_err());
+    let fewer = KeyspaceOptions { replication_factor: 1, ..before };
+    assert!(check("eu-a,gone", Some(&fewer), &[]).unwrap_err().contains("only 1"));
 }
 
 #[test]
