@@ -12,8 +12,8 @@ pub(crate) use transactions::TransactionUsage;
 use bytes::Bytes;
 use foldhash::HashMap;
 use fulcrum_advice::{Access, ByZone, Clients, Demand, KeySample, Path, Request, UsedFeature, median};
-use fulcrum_cluster::keyspace::Timing;
-use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_cluster::keyspace::{Timing, ZoneList};
+use fulcrum_cluster::{ClusterMap, Keyspace, KeyspaceOptions};
 use fulcrum_routing::{Purpose, RoutedRequest, RoutingView};
 use fulcrum_types::{
     Condition, GroupId, KeyspaceId, Level, Mode, Mutation, Operation, Query, READ_LEASE_DEMAND_HEARTBEATS, ReadRequest,
@@ -58,11 +58,17 @@ const KEY_HASHES: u64 = 1_000_000;
 pub(crate) struct Setting {
     mode: Mode,
     primary_zone: Option<String>,
+    zones: ZoneList,
 }
 
 impl Setting {
+    fn of(KeyspaceOptions { mode, primary_zone, zones, .. }: &KeyspaceOptions) -> Self {
+        Self { mode: *mode, primary_zone: primary_zone.clone(), zones: zones.clone() }
+    }
+
     pub(crate) fn applies_to(&self, keyspace: &Keyspace) -> bool {
-        self.mode == keyspace.options.mode && self.primary_zone == keyspace.options.primary_zone
+        let options = &keyspace.options;
+        self.mode == options.mode && self.primary_zone == options.primary_zone && self.zones == options.zones
     }
 }
 
@@ -184,7 +190,7 @@ impl KeyspaceUsage {
     fn new(keyspace: &Keyspace) -> Self {
         let now = Instant::now();
         Self {
-            setting: Setting { mode: keyspace.options.mode, primary_zone: keyspace.options.primary_zone.clone() },
+            setting: Setting::of(&keyspace.options),
             began: now,
             period_began: now,
             load_began: None,

@@ -32,9 +32,9 @@ pub(super) async fn show_prediction(admin: &Admin, name: &str, spec: &KeyspaceSp
 }
 
 async fn prediction(admin: &Admin, name: &str, spec: &KeyspaceSpec) -> Option<ModeTable> {
-    // The advice holds only for the present numbers of replicas.
+    // The advice holds only for the present numbers of replicas, and their present zones.
     let changes_choice = spec.mode.is_some() || spec.primary_zone.is_some();
-    if !changes_choice || spec.replication_factor.is_some() || spec.min_in_sync.is_some() {
+    if !changes_choice || spec.replication_factor.is_some() || spec.min_in_sync.is_some() || spec.zones.is_some() {
         return None;
     }
 

@@ -12,7 +12,7 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use super::keyspace::{LIST, POLL_INTERVAL, scale};
+use super::keyspace::{LIST, POLL_INTERVAL, scale, warn_of_fatal_zones};
 use crate::args::ApplyArgs;
 use crate::context::{CommandResult, Context, confirm, note, print};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
@@ -69,6 +69,8 @@ pub(crate) async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
         }
     }
 
+    let changed = plan.steps.iter().filter(|step| step.action != Action::Keep);
+    warn_of_fatal_zones(&admin, &Vec::from_iter(changed.map(|step| step.name))).await;
     result["applied"] = true.into();
     if args.no_wait {
         return context.show(result, format!("all changes have begun; see `{LIST}`\n"));

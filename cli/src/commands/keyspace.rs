@@ -45,10 +45,23 @@ async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
     let what = format!("cannot create keyspace '{}'", args.name);
     let created = admin.create_keyspace(&args.name, spec).await.or_fail_change(what, LIST)?;
     note_history_share(&created.options);
+    warn_of_fatal_zones(&admin, &[&args.name]).await;
 
     let scaling = scale::heading(&created).map(|heading| format!("; {heading}")).unwrap_or_default();
     let text = format!("created keyspace '{}': {}{scaling}\n", created.name, summary(&created.options));
     context.show(keyspace_json(&created), text)
+}
+
+/// Warns of each of these keyspaces whose options cannot survive the loss of a zone, although it spans several.
+pub(super) async fn warn_of_fatal_zones(admin: &Admin, names: &[&str]) {
+    let only = if let [name] = names { Some(*name) } else { None };
+    // The change has succeeded, and `fulcrum status` repeats the warning.
+    let Ok(status) = admin.status(only).await else { return };
+    for name in names {
+        if let Some(warning) = status.survival.get(*name).and_then(|survival| survival.warning.as_ref()) {
+            note(format!("warning: keyspace '{name}': {warning}"));
+        }
+    }
 }
 
 /// Says how much history one group keeps. That can be less than without the option.
@@ -76,6 +89,7 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     if spec.history_bytes.is_some() {
         note_history_share(&keyspace.options);
     }
+    warn_of_fatal_zones(&admin, &[name]).await;
 
     // The cluster completes the change even if this wait times out.
     if let Some(target) = keyspace.becoming.take() {
@@ -166,7 +180,10 @@ async fn list(context: &Context) -> CommandResult {
 
 async fn show(context: &Context, name: &str) -> CommandResult {
     let admin = context.admin().await?;
-    let keyspace = admin.show_keyspace(name).await.or_fail(format!("cannot show keyspace '{name}'"))?;
+    let (keyspace, status) = tokio::join!(admin.show_keyspace(name), admin.status(Some(name)));
+    let keyspace = keyspace.or_fail(format!("cannot show keyspace '{name}'"))?;
+    // A token with only the write right sees the options, but no status.
+    let survival = status.ok().and_then(|mut status| status.survival.remove(name));
 
     // List the options. The row `groups` names the groups instead of counting them.
     let mut table = Table::new(&["option", "value"]);
@@ -183,7 +200,15 @@ async fn show(context: &Context, name: &str) -> CommandResult {
     if let Some(heading) = scale::heading(&keyspace) {
         table.row(["state".to_owned(), heading]);
     }
-    context.show(keyspace_json(&keyspace), table.render(context.paint))
+
+    let mut text = table.render(context.paint);
+    if let Some(survival) = &survival {
+        text += &format!("\n{}\n", visible(survival.summary.as_bytes()));
+        text.extend(survival.warning.iter().map(|warning| context.paint.yellow(&format!("warning: {warning}")) + "\n"));
+    }
+    let mut document = keyspace_json(&keyspace);
+    document["survival"] = json!(survival);
+    context.show(document, text)
 }
 
 /// Drops a keyspace, after a confirmation.

@@ -10,6 +10,7 @@ mod hot_slots;
 mod quotas;
 mod routers;
 mod summary;
+mod survival;
 mod verdict;
 
 #[cfg(test)]
@@ -93,6 +94,7 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
 
     // The data.
     text.push_str(&keyspace_table(status, paint));
+    text.push_str(&survival::render(status, paint, usize::MAX));
     text.push_str(&section(&quotas::table(status, paint), paint));
     text.push_str(&group_table(status, paint));
     text.push_str(&history::render(status, paint));

@@ -16,3 +16,4 @@ mod scale;
 mod siblings;
 mod snapshots;
 mod support;
+mod survival;

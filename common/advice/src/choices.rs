@@ -3,9 +3,11 @@
 use crate::dirty_keys::WriteRates;
 use crate::faults::{CutOff, Writes};
 use crate::latency::GroupModel;
+use crate::near_zones::Move;
 use crate::observations::{ByZone, Clients, Demand, Observations, Request, UsedFeature, median};
 use crate::paths::KeyspaceModel;
 use crate::table::MODES;
+use fulcrum_cluster::keyspace::ZoneList;
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError};
 use fulcrum_types::{Fsync, Mode};
 use serde::{Deserialize, Serialize};
@@ -46,6 +48,8 @@ pub struct Advice {
     /// The indices of the choices that are faster than the present one, fastest first. They keep its guarantees, except
     /// for [`Choice::loses_writes_with_old_disk`] and [`Choice::without_etcd`].
     pub faster: Vec<usize>,
+    /// The index of the fastest move to near zones in the present mode, if it is clearly faster than the present choice.
+    pub nearer: Option<usize>,
     /// The latency target.
     pub within_ms: Option<f64>,
     /// The indices of the strongest choices that meet the target, best first.
@@ -59,6 +63,8 @@ pub struct Choice {
     pub mode: Mode,
     /// The option `primary_zone`. Without it, the primaries stay where they are.
     pub primary_zone: Option<String>,
+    /// The change of the option `zones`. Without it, the replicas stay in their zones.
+    pub move_to: Option<Move>,
     /// Whether the keyspace has these options now.
     pub is_present: bool,
     /// The median latency of each request that the mode offers, by the zone of the client.
@@ -107,11 +113,12 @@ impl Advice {
         self.choices.iter().find(|choice| choice.is_present)
     }
 
-    /// Returns the choice with these options. `leaderless` has one choice for all zones.
+    /// Returns the choice with these options and without a move. `leaderless` has one choice for all zones.
     #[must_use]
     pub fn choice(&self, mode: Mode, primary_zone: Option<&str>) -> Option<&Choice> {
         let zone = if mode.is_ordered() { primary_zone } else { None };
-        self.choices.iter().find(|choice| choice.mode == mode && choice.primary_zone.as_deref() == zone)
+        let mut staying = self.choices.iter().filter(|choice| choice.move_to.is_none());
+        staying.find(|choice| choice.mode == mode && choice.primary_zone.as_deref() == zone)
     }
 
     /// Describes a measurement of the present choice that contradicts the model.
@@ -149,13 +156,18 @@ impl Advice {
         })
     }
 
+    fn nearer_than(&self, present: &Choice) -> Option<usize> {
+        let is_move = |choice: &Choice| choice.move_to.is_some() && choice.mode == present.mode;
+        self.ranked(present, |choice| is_move(choice) && is_gain(present.mean_ms, choice.mean_ms)).first().copied()
+    }
+
     fn strongest_within_target(&self, present: &Choice) -> Vec<usize> {
         let meets_target = |choice: &Choice| self.within_ms.is_some_and(|target| choice.slowest_ms <= target);
         let strongest = self.choices.iter().filter(|choice| meets_target(choice)).map(Choice::strength).max();
         let mut indices = self.ranked(present, |choice| meets_target(choice) && Some(choice.strength()) == strongest);
         indices.sort_by_key(|index| {
             let choice = &self.choices[*index];
-            (!choice.is_present, choice.lacks.len(), choice.survives_less_than(present))
+            (!choice.is_present, choice.lacks.len(), choice.move_to.is_some(), choice.survives_less_than(present))
         });
         indices
     }
@@ -173,12 +185,17 @@ impl Choice {
     }
 
     fn improves_on(&self, present: &Self) -> bool {
-        let fatal_zones = |choice: &Self| choice.cut_off.values().filter(|cut| cut.outside == Writes::Stop).count();
         self.command.is_some()
+            && self.move_to.is_none()
             && is_gain(present.mean_ms, self.mean_ms)
             && self.strength() >= present.strength()
             && self.disks_min >= present.disks_min
-            && fatal_zones(self) <= fatal_zones(present)
+            && self.fatal_zones() <= present.fatal_zones()
+    }
+
+    /// Number of zones whose loss stops the writes in the other zones.
+    pub(crate) fn fatal_zones(&self) -> usize {
+        self.cut_off.values().filter(|cut| cut.outside == Writes::Stop).count()
     }
 
     /// Orders the guarantees. `async` and `leaderless` give up different ones, so both rank lowest.
@@ -187,7 +204,7 @@ impl Choice {
     }
 }
 
-/// Predicts each mode and each primary zone of a keyspace. `within_ms` is a target for the median of every request.
+/// Predicts each mode with each primary zone and each list of near zones. `within_ms` is a target for all medians.
 #[must_use]
 pub fn advise(keyspace: &Keyspace, observed: &Observations, within_ms: Option<f64>) -> Advice {
     let mut advice = Advice { within_ms, obstacle: obstacle(keyspace, observed), ..measurements(keyspace, observed) };
@@ -197,7 +214,11 @@ pub fn advise(keyspace: &Keyspace, observed: &Observations, within_ms: Option<f6
 
     for mode in MODES {
         match options_in(keyspace, mode) {
-            Ok(options) => advice.choices.extend(choices_of(keyspace, observed, &options)),
+            Ok(options) => {
+                advice.choices.extend(choices_of(keyspace, observed, &options));
+                let lists = observed.near_lists().into_iter();
+                advice.choices.extend(lists.filter_map(|zones| choice_in(zones, keyspace, observed, &options)));
+            }
             Err(error) => advice.warnings.push(format!("The keyspace cannot use {mode} ({error}).")),
         }
     }
@@ -207,6 +228,7 @@ pub fn advise(keyspace: &Keyspace, observed: &Observations, within_ms: Option<f6
     } else if let Some(present) = advice.present().cloned() {
         advice.is_reliable = true;
         advice.faster = advice.faster_than(&present);
+        advice.nearer = advice.nearer_than(&present);
         advice.within = advice.strongest_within_target(&present);
     }
     advice
@@ -249,6 +271,9 @@ fn obstacle(keyspace: &Keyspace, observed: &Observations) -> Option<String> {
     if keyspace.alteration.becoming.is_some() {
         return Some("The keyspace is changing its options. Ask again when the change is complete.".to_owned());
     }
+    if observed.has_replicas_outside(&keyspace.options.zones) {
+        return Some("The keyspace is moving to its zones. Ask again when the move is complete.".to_owned());
+    }
 
     let lacks_round_trip = |zone: &str| {
         zones.iter().any(|other| *other != zone && observed.round_trip(zone, other).is_none())
@@ -273,7 +298,8 @@ fn options_in(keyspace: &Keyspace, mode: Mode) -> Result<KeyspaceOptions, Option
         return Ok(keyspace.options.clone());
     }
     if mode.is_ordered() != keyspace.options.mode.is_ordered() {
-        let options = KeyspaceOptions { groups, ..KeyspaceOptions::of(mode, replication_factor) };
+        let zones = keyspace.options.zones.clone();
+        let options = KeyspaceOptions { groups, zones, ..KeyspaceOptions::of(mode, replication_factor) };
         return options.validate().map(|()| options);
     }
 
@@ -286,28 +312,44 @@ fn options_in(keyspace: &Keyspace, mode: Mode) -> Result<KeyspaceOptions, Option
 fn choices_of(keyspace: &Keyspace, observed: &Observations, options: &KeyspaceOptions) -> Vec<Choice> {
     let mut zones = BTreeSet::from([options.primary_zone.clone()]);
     if options.mode.is_ordered() {
-        zones.extend(observed.disks.keys().cloned().map(Some));
+        zones.extend(observed.disks.keys().filter(|zone| options.zones.allows(Some(zone))).cloned().map(Some));
     }
 
     let mut choices = Vec::new();
     for primary_zone in zones {
         let keeps_zone = primary_zone == options.primary_zone;
         let options = &KeyspaceOptions { primary_zone, ..options.clone() };
-        let layouts = observed.layouts.iter();
-        let groups: Vec<_> =
-            layouts.map(|(layout, count)| GroupModel::new(observed, options, layout, *count)).collect();
+        let model = KeyspaceModel { observed, options, moved: None };
 
         // A zone with slow disks would hand its primaries over again.
-        if keeps_zone || groups.iter().all(|group| group.primary() == 0) {
-            choices.push(predict(keyspace, observed, options, &groups));
+        if keeps_zone || model.groups().iter().all(|group| group.primary() == 0) {
+            choices.push(predict(keyspace, &model));
         }
     }
     choices
 }
 
-fn predict(keyspace: &Keyspace, observed: &Observations, options: &KeyspaceOptions, groups: &[GroupModel]) -> Choice {
+/// Predicts one mode after a move to these zones. `None` if they have too few machines.
+fn choice_in(
+    zones: ZoneList,
+    keyspace: &Keyspace,
+    observed: &Observations,
+    options: &KeyspaceOptions,
+) -> Option<Choice> {
+    let primary_zone = options.primary_zone.clone().filter(|zone| zones.allows(Some(zone)));
+    let options = &KeyspaceOptions { zones: zones.clone(), primary_zone, ..options.clone() };
+    let layout = observed.layout_after_move(options)?;
+    let choice = predict(keyspace, &KeyspaceModel { observed, options, moved: Some(&layout) });
+
+    let present = KeyspaceModel { observed, options: &keyspace.options, moved: None };
+    let is_outage_survived_now = present.groups().iter().all(|group| group.survives_loss_of(&zones));
+    Some(Choice { move_to: Some(Move { zones, is_outage_survived_now }), ..choice })
+}
+
+fn predict(keyspace: &Keyspace, model: &KeyspaceModel) -> Choice {
+    let KeyspaceModel { observed, options, .. } = *model;
     let mode = options.mode;
-    let model = KeyspaceModel { observed, options };
+    let groups = &model.groups();
     let mut latency_ms = ByZone::new();
     let mut commit_routers = ByZone::new();
     let mut sent = Vec::new();
@@ -319,7 +361,7 @@ fn predict(keyspace: &Keyspace, observed: &Observations, options: &KeyspaceOptio
         sent.extend(clients.demand.iter().map(|(request, demand)| (times[request], demand.per_second)));
 
         times.retain(|request, _| request.exists_in(mode));
-        let router = times.get(&Request::CrossGroupCommit).and_then(|own_ms| commit_router(&model, clients, *own_ms));
+        let router = times.get(&Request::CrossGroupCommit).and_then(|own_ms| commit_router(model, clients, *own_ms));
         commit_routers.extend(router.map(|router| (zone.clone(), router)));
         latency_ms.insert(zone.clone(), times);
     }
@@ -331,6 +373,7 @@ fn predict(keyspace: &Keyspace, observed: &Observations, options: &KeyspaceOptio
     Choice {
         mode,
         primary_zone: options.primary_zone.clone(),
+        move_to: None,
         is_present: *options == keyspace.options,
         latency_ms,
         mean_ms: sent.iter().map(|(ms, rate)| ms * rate / total_rate).sum(),
@@ -383,11 +426,21 @@ fn command(keyspace: &Keyspace, options: &KeyspaceOptions) -> Option<String> {
         return None;
     }
 
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
-    let zone = match &options.primary_zone {
-        None => String::new(),
-        Some(zone) if zone.chars().all(is_plain) => format!(" --primary-zone {zone}"),
-        Some(zone) => format!(" --primary-zone '{}'", zone.replace('\'', r"'\''")),
-    };
-    Some(format!("fulcrum keyspace alter {} --mode {}{zone}", keyspace.name, options.mode))
+    let mut command = format!("fulcrum keyspace alter {} --mode {}", keyspace.name, options.mode);
+    if options.zones != keyspace.options.zones {
+        command += &format!(" --zones {}", shell_word(&options.zones.to_string()));
+    }
+    if options.primary_zone.is_some() || keyspace.options.primary_zone.is_some() {
+        command += &format!(" --primary-zone {}", shell_word(options.primary_zone.as_deref().unwrap_or_default()));
+    }
+    Some(command)
+}
+
+fn shell_word(text: &str) -> String {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.,".contains(letter);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
 }

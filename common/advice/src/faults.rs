@@ -1,6 +1,8 @@
 //! The model of the faults of one group: which of them stop writes, and which can lose them.
 
 use crate::latency::GroupModel;
+use crate::survival::members_needed;
+use fulcrum_cluster::keyspace::ZoneList;
 use fulcrum_types::Mode;
 use serde::{Deserialize, Serialize};
 use strum::Display;
@@ -66,6 +68,12 @@ impl GroupModel<'_> {
         }
     }
 
+    /// Whether writes continue after all these zones have failed.
+    pub(crate) fn survives_loss_of(&self, zones: &ZoneList) -> bool {
+        let replicas = self.layout.0.iter().filter(|zone| !zones.allows(Some(zone))).count();
+        self.writes(Side { replicas, has_primary: false, has_etcd: true }) != Writes::Stop
+    }
+
     /// The writes after the primary has failed during an outage of the metadata store.
     pub(crate) fn without_etcd(&self) -> Writes {
         self.writes(Side { replicas: self.layout.0.len() - 1, has_primary: false, has_etcd: false })
@@ -83,10 +91,9 @@ impl GroupModel<'_> {
 
     fn writes(&self, side: Side) -> Writes {
         let needed = match self.options.mode {
-            Mode::Raft | Mode::Paxos | Mode::Leaderless => self.copies(),
-            Mode::Sync | Mode::Async if side.has_etcd => self.options.min_in_sync as usize,
             // The lease needs the whole in-sync set, which changes only in the metadata store.
-            Mode::Sync | Mode::Async => self.layout.0.len(),
+            Mode::Sync | Mode::Async if !side.has_etcd => self.layout.0.len(),
+            mode => members_needed(mode, self.options, self.layout.0.len()),
         };
         if side.replicas < needed {
             Writes::Stop

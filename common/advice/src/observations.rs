@@ -1,7 +1,8 @@
 //! The input of the model: distances, disks, the places of the replicas, and the recent traffic of one keyspace.
 
 use fulcrum_cluster::KeyspaceOptions;
-use fulcrum_types::{KeyspaceId, Level, Mode};
+use fulcrum_cluster::placement::Load;
+use fulcrum_types::{KeyspaceId, Level, Mode, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use strum::Display;
@@ -14,6 +15,8 @@ pub type ByZone<T> = BTreeMap<String, T>;
 pub struct Observations {
     /// The number of groups with each layout.
     pub layouts: BTreeMap<Layout, u32>,
+    /// The zone and the machine of each node.
+    pub nodes: BTreeMap<NodeId, Load>,
     /// The options of the other keyspaces that its transactions use.
     pub other_keyspaces: BTreeMap<KeyspaceId, KeyspaceOptions>,
     /// The typical disk of each zone that has responded.

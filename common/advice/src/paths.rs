@@ -29,9 +29,20 @@ struct CallLatency {
 pub(crate) struct KeyspaceModel<'a> {
     pub(crate) observed: &'a Observations,
     pub(crate) options: &'a KeyspaceOptions,
+    /// The layout of all groups, if the choice moves them to other zones.
+    pub(crate) moved: Option<&'a Layout>,
 }
 
 impl KeyspaceModel<'_> {
+    /// The models of all groups.
+    pub(crate) fn groups(&self) -> Vec<GroupModel<'_>> {
+        self.observed.layouts.iter().map(|(layout, count)| self.group(layout, *count)).collect()
+    }
+
+    fn group(&self, present: &Layout, count: u32) -> GroupModel<'_> {
+        GroupModel::new(self.observed, self.options, self.moved.unwrap_or(present), count)
+    }
+
     /// The median latency of one kind of request.
     pub(crate) fn latency(&self, clients: &Clients, write_rates: &WriteRates, request: Request) -> f64 {
         let assumed = self.assumed_paths(clients, request);
@@ -71,7 +82,10 @@ impl KeyspaceModel<'_> {
 
     fn call_latency(&self, clients: &Clients, write_rates: &WriteRates, call: &Call) -> CallLatency {
         let other_options = call.other_keyspace.and_then(|id| self.observed.other_keyspaces.get(&id));
-        let group = GroupModel::new(self.observed, other_options.unwrap_or(self.options), &call.layout, 1);
+        let group = match other_options {
+            Some(options) => GroupModel::new(self.observed, options, &call.layout, 1),
+            None => self.group(&call.layout, 1),
+        };
         let ms = group.latency(clients, call.access);
         if call.access != Access::Local || group.local_backup(clients).is_none() {
             return CallLatency { ms, dirty_ms: ms, dirty_share: 0.0 };

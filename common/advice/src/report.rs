@@ -6,8 +6,9 @@ use crate::choices::{Advice, Choice};
 use crate::faults::{CutOff, Writes};
 use crate::observations::{Request, UsedFeature};
 use crate::table::{Cell, MODES, ModeTable, Row, Section, time};
+use fulcrum_cluster::keyspace::ZoneList;
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 const NOTES: [&str; 3] = [
     "Times are predicted. The present choice has its measured times in parentheses.",
@@ -87,7 +88,7 @@ impl Advice {
     /// The summary, the table of the present primary zone, and what differs in each other zone.
     fn tables(&self, present: &Choice) -> Vec<ModeTable> {
         let columns = |zone| MODES.iter().filter_map(|mode| self.choice(*mode, zone)).collect::<Vec<_>>();
-        let ordered = self.choices.iter().filter(|choice| choice.mode.is_ordered());
+        let ordered = self.choices.iter().filter(|choice| choice.mode.is_ordered() && choice.move_to.is_none());
         let zones: BTreeSet<_> = ordered.map(|choice| choice.primary_zone.as_deref()).collect();
 
         let present_zone = present.primary_zone.as_deref();
@@ -103,17 +104,24 @@ impl Advice {
         }
         tables.retain(|table| !table.sections.is_empty());
 
+        // Each row of the summary has a label and its choices.
+        let mut rows = Vec::from_iter(zones.iter().map(|zone| (primaries(*zone), columns(*zone))));
+        for (zones, moves) in self.moves() {
+            tables.push(self.table(format!("With replicas in {zones}"), &moves));
+            rows.push((format!("replicas in {zones}"), moves));
+        }
+
         let summary = |title: &str, ms: fn(&Choice) -> f64| {
-            let row = |zone: &Option<&str>| {
+            let row = |(label, choices): &(String, Vec<&Choice>)| {
                 let cell = |column: &Choice| {
                     if column.lacks.contains(&UsedFeature::Transactions) {
                         return Cell::feature(false);
                     }
-                    Cell::time(self.choice(column.mode, *zone).map(ms), None)
+                    Cell::time(choices.iter().copied().find(|choice| choice.mode == column.mode).map(ms), None)
                 };
-                Row::of(primaries(*zone), &columns(present_zone), cell)
+                Row::of(label, &columns(present_zone), cell)
             };
-            section(title, zones.iter().map(row))
+            section(title, rows.iter().map(row))
         };
         let average = summary("average request, ms", |choice| choice.mean_ms);
         let slowest = self.within_ms.map(|_| summary("slowest request, ms", |choice| choice.slowest_ms));
@@ -122,6 +130,17 @@ impl Advice {
         tables.insert(0, ModeTable { caption, present: None, sections, ..first });
         tables.iter_mut().for_each(ModeTable::merge_paxos);
         tables
+    }
+
+    /// The choices that move the keyspace, by their list of zones.
+    fn moves(&self) -> BTreeMap<&ZoneList, Vec<&Choice>> {
+        let mut moves: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for choice in &self.choices {
+            if let Some(move_to) = &choice.move_to {
+                moves.entry(&move_to.zones).or_default().push(choice);
+            }
+        }
+        moves
     }
 
     fn table(&self, caption: String, columns: &[&Choice]) -> ModeTable {
@@ -200,6 +219,9 @@ fn writes_cell(choice: &Choice, side: fn(&CutOff) -> Writes) -> Cell {
 }
 
 fn name(choice: &Choice) -> String {
+    if let Some(move_to) = &choice.move_to {
+        return format!("{} with replicas in {}", choice.mode, move_to.zones);
+    }
     if !choice.mode.is_ordered() {
         return choice.mode.to_string();
     }

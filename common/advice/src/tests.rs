@@ -3,9 +3,10 @@
 use crate::Request::{BatchGet, Bounded, CrossGroupCommit, Eventual, Linearizable, Scan, Session, Write};
 use crate::Writes::{Continue, FailOver, Stop};
 use crate::*;
+use fulcrum_cluster::placement::Load;
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, SlotTable};
 use fulcrum_types::Mode::{self, Async, Leaderless, Paxos, Raft, Sync};
-use fulcrum_types::{Conflicts, Fsync, GroupId, KeyspaceId, SLOTS};
+use fulcrum_types::{Conflicts, Fsync, GroupId, KeyspaceId, NodeId, SLOTS};
 
 struct Case {
     keyspace: Keyspace,
@@ -306,4 +307,41 @@ fn raft_and_paxos_share_a_column_that_keeps_the_measured_times() {
     let tables = advice(Paxos, "abc", measure, None).report().tables;
     assert!(tables.iter().all(|table| table.headings() == ["sync", "raft/paxos", "async", "leaderless"]));
     assert_eq!((tables[1].present, &*tables[1].sections[1].rows[0].cells[1].text), (Some(Raft), "112 (115)"));
+}
+
+/// The zones a and b are 2 ms apart, and have two machines each. Zone c has one.
+fn with_region(case: &mut Case) {
+    let node = |zone: char| Load { zone: Some(zone.into()), ..Load::default() };
+    case.observed.nodes = (1..).map(NodeId).zip("ababc".chars().map(node)).collect();
+    case.observed.round_trips_ms.get_mut("a").unwrap().insert("b".into(), 2.0);
+    case.observed.clients.get_mut("a").unwrap().round_trips_ms.insert("b".into(), 2.0);
+}
+
+#[test]
+fn a_list_of_near_zones_is_offered_with_the_outage_that_it_gives_up() {
+    for (groups, words) in [
+        ("acc", "It gives up surviving the loss of a,b together"),
+        ("abc", "which already stops some. The loss of one of these zones can then stop writes too."),
+    ] {
+        let advice = advice(Sync, groups, with_region, None);
+        let near = &advice.choices[advice.nearer.unwrap()];
+        assert_eq!(near.command.as_deref(), Some("fulcrum keyspace alter shop --mode sync --zones a,b"));
+        assert!(near.latency_ms["a"][&Write] < 7.0 && verdict(&advice).contains(words), "{}", verdict(&advice));
+        assert!(advice.faster.iter().all(|index| advice.choices[*index].move_to.is_none()));
+        assert_eq!(advice.report().tables[0].sections[0].rows.last().unwrap().label, "replicas in a,b");
+    }
+    assert_eq!(advice(Sync, "aab", with_region, None).nearer, None);
+}
+
+#[test]
+fn no_choice_has_its_primary_zone_outside_its_zones() {
+    let mut case = Case::new(Sync, "cab");
+    with_region(&mut case);
+    case.keyspace.options.primary_zone = Some("c".into());
+    let moved = advise(&case.keyspace, &case.observed, None);
+    assert!(moved.choices[moved.nearer.unwrap()].command.as_ref().unwrap().ends_with("a,b --primary-zone ''"));
+
+    let list: Change = |case| case.keyspace.options.zones = "a,b".parse().unwrap();
+    assert!(advice(Sync, "aab", list, None).choice(Sync, Some("c")).is_none());
+    assert!(advice(Sync, "abc", list, None).obstacle.unwrap().contains("is moving"));
 }

@@ -82,6 +82,9 @@ pub(crate) struct Keyspace {
     pub(crate) min_in_sync: u32,
     pub(crate) default_level: String,
     pub(crate) primary_zone: Option<String>,
+    /// Which zones may fail. Absent in a cluster with fewer than two zones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) survival: Option<status_response::Survival>,
     /// The read levels that the mode allows.
     pub(crate) levels: &'static [&'static str],
     pub(crate) keys: u64,

@@ -7,7 +7,7 @@
 use super::methods::reserve_reports;
 use super::{AdminService, node_request, visible};
 use crate::usage::{Setting, layout_of};
-use fulcrum_advice::{Advice, ByZone, Clients, Disk, Observations, advise};
+use fulcrum_advice::{Advice, ByZone, Clients, Disk, Observations, advise, empty_nodes};
 use fulcrum_api::task;
 use fulcrum_api::wire::internal::{MeasureRequest, MeasureResponse, ReportUsageRequest};
 use fulcrum_api::wire::v1::AdviseRequest;
@@ -115,7 +115,7 @@ impl AdminService {
         let responses =
             task::join_all(asked.iter().map(|node| self.measure_at(view, *node, keyspace.id, &measured))).await;
 
-        let mut observed = Observations::default();
+        let mut observed = Observations { nodes: empty_nodes(&view.map), ..Observations::default() };
         let mut answers = BTreeMap::new();
         for (node, response) in asked.into_iter().zip(responses) {
             match response {

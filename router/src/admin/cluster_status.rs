@@ -2,9 +2,10 @@
 //!
 //! Each node describes a group as its own replica sees it. In that report, only the node's replica is `reachable`.
 
-use fulcrum_api::wire::v1::status_response::{Group, HotKey, Node, Replica, UnreadableKeyspace};
+use fulcrum_advice::Member;
+use fulcrum_api::wire::v1::status_response::{Group, HotKey, Node, Replica, Survival, UnreadableKeyspace};
 use fulcrum_api::wire::{NodeAnswers, v1};
-use fulcrum_cluster::{Keyspace, NodeInfo, ShardGroup};
+use fulcrum_cluster::{ClusterMap, Keyspace, KeyspaceOptions, NodeInfo, ShardGroup};
 use fulcrum_routing::RoutingView;
 use fulcrum_types::{GroupId, NodeId};
 use std::cmp::Reverse;
@@ -33,6 +34,7 @@ pub(crate) fn status_response(
 
     // The map determines which nodes and groups are listed. The caller adds what the metadata store knows.
     let groups = view.map.groups().iter().filter(|(_, group)| is_wanted(group));
+    let groups: Vec<Group> = groups.map(|(id, group)| merge_group(view, *id, group, answers)).collect();
     let (routers, clients) = super::routers::merge(answers);
     let keyspaces = view.map.keyspaces().values().filter(|keyspace| only.is_none_or(|only| only.id == keyspace.id));
 
@@ -41,7 +43,8 @@ pub(crate) fn status_response(
         map_version: view.map.version().0,
         cluster_version: view.map.cluster_version.0,
         nodes: view.map.nodes().iter().map(|(id, info)| merge_node(*id, info, answers)).collect(),
-        groups: groups.map(|(id, group)| merge_group(view, *id, group, answers)).collect(),
+        survival: survival_by_keyspace(&view.map, &groups),
+        groups,
         failovers,
         unreadable_keyspaces,
         routers,
@@ -51,6 +54,33 @@ pub(crate) fn status_response(
         quota_used_bytes: merge_quota_use(only, answers),
         ..Default::default()
     }
+}
+
+/// Says which zones may fail, for each keyspace of these groups.
+fn survival_by_keyspace(map: &ClusterMap, groups: &[Group]) -> BTreeMap<String, Survival> {
+    let mut keyspaces: BTreeMap<&str, Vec<&Group>> = BTreeMap::new();
+    for group in groups {
+        keyspaces.entry(&group.keyspace).or_default().push(group);
+    }
+
+    let judge = |(name, groups): (&str, Vec<&Group>)| {
+        let keyspace = map.keyspace_by_name(name)?;
+        let members = Vec::from_iter(groups.iter().map(|group| members_of(group, &keyspace.options)));
+        let fulcrum_advice::Survival { survived_zones, fatal_zones, needs_etcd, may_lose_writes, summary, warning } =
+            fulcrum_advice::survival(map, keyspace, &members)?;
+        Some((name.to_owned(), Survival { survived_zones, fatal_zones, needs_etcd, may_lose_writes, summary, warning }))
+    };
+    keyspaces.into_iter().filter_map(judge).collect()
+}
+
+/// The in-sync set. A member is not live if it is down, damaged, silent or suspended, or must still catch up.
+fn members_of(group: &Group, options: &KeyspaceOptions) -> Vec<Member> {
+    let is_live = |replica: &&Replica| {
+        let has_data = !matches!(replica.role(), v1::Role::Unspecified | v1::Role::Learner);
+        replica.reachable && has_data && !replica.is_silent(options) && !group.suspended.contains(&replica.node)
+    };
+    let live = Vec::from_iter(group.replicas.iter().filter(is_live).map(|replica| replica.node));
+    group.in_sync.iter().map(|node| Member { node: NodeId(*node), is_live: live.contains(node) }).collect()
 }
 
 /// Takes the highest size of each keyspace, because a node rejects new data by its own figure.

@@ -28,6 +28,7 @@ pub(crate) fn filter_status(caller: &Caller, map: &ClusterMap, response: &mut v1
     response.unreadable_keyspaces.retain(|keyspace| caller.can_read(&keyspace.name));
     response.quotas.retain(|keyspace, _| caller.can_read(keyspace));
     response.quota_used_bytes.retain(|keyspace, _| caller.can_read(keyspace));
+    response.survival.retain(|keyspace, _| caller.can_read(keyspace));
     response.hot_keys.retain(|hot| caller.can_read(&hot.keyspace));
 
     // The clients and the load of the routers belong to all tenants.

@@ -95,7 +95,9 @@ pub(crate) fn generate(protos: &Path, out: &Path) -> Result<()> {
     let mut builder = tonic_prost_build::configure().out_dir(out).bytes(".").codec_path("crate::wire::codec::Codec");
     // Equal watch tokens must have the same text.
     builder = builder.btree_map(".fulcrum.v1.WatchToken.groups").btree_map(".fulcrum.v1.StatusResponse.quotas");
-    builder = builder.btree_map(".fulcrum.v1.StatusResponse.quota_used_bytes");
+    builder = builder
+        .btree_map(".fulcrum.v1.StatusResponse.quota_used_bytes")
+        .btree_map(".fulcrum.v1.StatusResponse.survival");
     for batch in BATCHES {
         let (_, name) = batch.rsplit_once('.').unwrap_or_default();
         builder = builder.extern_path(batch, format!("crate::wire::batch::{name}"));

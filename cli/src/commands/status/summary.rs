@@ -4,7 +4,7 @@
 
 use super::{
     absent_replicas, columns, data_on_node, failover_section, group_state, hot_slots, is_healthy, live_members,
-    metadata_problems, node_state, omitted, placement_section, routers, section, verdict, zone_name,
+    metadata_problems, node_state, omitted, placement_section, routers, section, survival, verdict, zone_name,
 };
 use crate::commands::keyspace::scale;
 use crate::commands::upgrade;
@@ -22,7 +22,7 @@ const ROWS_MAX: usize = 20;
 const PROBLEMS_PER_KIND: usize = 3;
 /// Limit of the groups, of the hot slots and of the lines in a note.
 const FINDINGS_MAX: usize = 10;
-/// Number of groups that a line of a note names.
+/// Number of groups or keyspaces that a line of a note names.
 const NAMES_MAX: usize = 6;
 
 /// How much attention a group needs, most first.
@@ -46,6 +46,7 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
         note(&node_problems(status, paint), paint),
         limited(routers::table(status, paint), ROWS_MAX, paint),
         limited(keyspace_table(&groups, paint), ROWS_MAX, paint),
+        note(&survival::render(status, paint, NAMES_MAX), paint),
         limited(super::quotas::table(status, paint), ROWS_MAX, paint),
         limited(group_table(&groups, status, paint), FINDINGS_MAX, paint),
         limited(hot_slots::key_table(status), FINDINGS_MAX, paint),

@@ -3,6 +3,7 @@
 use super::{Statement, list, name};
 use crate::choices::{Advice, Choice};
 use crate::faults::Writes;
+use crate::near_zones::Move;
 use crate::observations::Request;
 use crate::table::time;
 
@@ -17,6 +18,7 @@ impl Advice {
         }
         let mut verdict = Vec::from_iter(self.within_ms.map(|target| self.for_target(present, target)));
         verdict.extend(self.for_average(present));
+        verdict.extend(self.for_move(present));
         verdict.extend(self.for_commits(present));
         verdict
     }
@@ -39,24 +41,27 @@ impl Advice {
             return vec![format!("{lead} {}. {reason}", name(present)).into()];
         };
 
-        // The statement for the target already has the command and the remarks of its choice.
-        let for_target = self.listed(&self.within).next();
-        let offer_once = |text: String, choice: &Choice| {
-            if for_target.is_some_and(|named| named.command == choice.command) {
-                text.into()
-            } else {
-                offer(text, choice, present)
-            }
-        };
         let text = format!("Fastest: {}, {} ms per request instead of {now}.", name(best), time(best.mean_ms));
-        let mut statements = vec![offer_once(text, best)];
+        let mut statements = vec![self.offer_once(text, best, present)];
         if best.survives_less_than(present)
             && let Some(safe) = self.listed(&self.faster).find(|choice| !choice.survives_less_than(present))
         {
             let text = format!("With the same guarantees: {}, {} ms.", name(safe), time(safe.mean_ms));
-            statements.push(offer_once(text, safe));
+            statements.push(self.offer_once(text, safe, present));
         }
         statements
+    }
+
+    fn for_move(&self, present: &Choice) -> Option<Statement> {
+        let near = self.choices.get(self.nearer?)?;
+        let text = format!("Near the clients: {}, {} ms per request.", name(near), time(near.mean_ms));
+        Some(self.offer_once(text, near, present))
+    }
+
+    /// Omits the command and the remarks of a choice that the statement for the target has offered.
+    fn offer_once(&self, text: String, choice: &Choice, present: &Choice) -> Statement {
+        let is_offered = self.listed(&self.within).next().is_some_and(|named| named.command == choice.command);
+        if is_offered { text.into() } else { offer(text, choice, present) }
     }
 
     /// Names the routers that shorten the commits across groups under the present choice.
@@ -84,6 +89,9 @@ fn offer(mut text: String, choice: &Choice, present: &Choice) -> Statement {
     if !choice.lacks.is_empty() {
         text += &format!(" It lacks {}, which clients use.", list(choice.lacks.iter()));
     }
+    if let Some(move_to) = &choice.move_to {
+        text += &outage_given_up(move_to, choice, present);
+    }
     if choice.loses_writes_with_zone {
         text += " It can lose acknowledged writes.";
     }
@@ -99,4 +107,20 @@ fn offer(mut text: String, choice: &Choice, present: &Choice) -> Statement {
         text += " It needs a new keyspace.";
     }
     Statement { text, command: choice.command.clone() }
+}
+
+/// Names the outages that stop the writes after a move.
+fn outage_given_up(move_to: &Move, choice: &Choice, present: &Choice) -> String {
+    let zones = move_to.zones.to_string();
+    let is_one_zone = !zones.contains(',');
+    let outage = if is_one_zone { format!("zone {zones}") } else { format!("{zones} together, such as their region") };
+    let mut text = if move_to.is_outage_survived_now {
+        format!(" It gives up surviving the loss of {outage}.")
+    } else {
+        format!(" All writes then stop with the loss of {outage}, which already stops some.")
+    };
+    if !is_one_zone && choice.fatal_zones() > 0 && present.fatal_zones() == 0 {
+        text += " The loss of one of these zones can then stop writes too.";
+    }
+    text
 }

@@ -5,7 +5,7 @@ import { el } from "./dom.js";
 import { certificates, failovers } from "./failovers.js";
 import { keys } from "./keys.js";
 import { replicas } from "./replicas.js";
-import { costs, inDoubt, sizes, slots } from "./tables.js";
+import { costs, inDoubt, sizes, slots, survival } from "./tables.js";
 import { timeline } from "./timeline.js";
 
 export const operations = {
@@ -24,7 +24,7 @@ export const operations = {
     const { live } = history;
     const charts = [replicas(state, widths.replicas), timeline(state, history, widths.timeline)];
     const wide = [charts, costs(state), advice(live), keys(live)];
-    const rail = [slots(state), failovers(state), certificates(state), inDoubt(state), sizes(state)];
+    const rail = [slots(state), failovers(state), certificates(state), inDoubt(state), survival(state), sizes(state)];
     return el("div.columns", null, el("div.wide", null, wide), el("div.rail", null, rail));
   },
 };

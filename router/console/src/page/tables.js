@@ -1,4 +1,4 @@
-// The tables of the page: costs by keyspace and level, transactions in doubt, slots, and sizes.
+// The tables of the page: costs by keyspace and level, transactions in doubt, slots, zones, and sizes.
 
 import { card, el } from "./dom.js";
 import { shortened } from "./expand.js";
@@ -190,6 +190,24 @@ export function slots(state) {
 
   const header = { title: "Splits and hot slots" };
   return notable.length > 0 && card("slots", header, el("ul.records", null, keyspaces.map(entry)), more);
+}
+
+/** Which zones may fail, weakest keyspace first. The card is absent in a cluster with fewer than two zones. */
+export function survival(state) {
+  const judged = state.keyspaces.filter((keyspace) => keyspace.survival);
+  judged.sort((one, other) => other.survival.fatal_zones.length - one.survival.fatal_zones.length);
+  const [keyspaces, more] = shortened("survival", judged, 4);
+  const entry = (keyspace) =>
+    el(
+      "li",
+      null,
+      el("div.line", null, keyspaceLabel(keyspace)),
+      el("p.note", null, `${sentence(keyspace.survival.summary)}.`),
+      keyspace.survival.warning && el("p.note.bad", null, `${sentence(keyspace.survival.warning)}.`),
+    );
+
+  const header = { title: "If a zone fails" };
+  return judged.length > 0 && card("survival", header, el("ul.records", null, keyspaces.map(entry)), more);
 }
 
 export function sizes(state) {

@@ -108,6 +108,7 @@ pub(crate) fn keyspaces(
             min_in_sync: options.min_in_sync,
             default_level: options.default_level.to_string(),
             primary_zone: options.primary_zone.clone(),
+            survival: status.survival.get(&keyspace.name).cloned(),
             levels: levels_of(options.mode),
             keys: groups.iter().map(|group| group.data.keys).sum(),
             bytes: groups.iter().map(|group| group.data.bytes).sum(),

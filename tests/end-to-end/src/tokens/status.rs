@@ -85,3 +85,13 @@ async fn the_verdict_names_crashes_a_wrong_clock_and_the_problems_of_another_rou
     });
     assert_eq!(problems(&tenant, "calls-rejected").await, [""; 0]);
 }
+
+#[fulcrum_simulator::test]
+async fn a_tenant_learns_which_zones_may_fail_only_for_its_keyspaces() {
+    let mut world = World::new().await;
+    for zone in ["x", "y"] {
+        world.cluster.add_node(Some(zone)).await.unwrap();
+    }
+    let tenant = world.client(&world.token("of-a", &["a:read"]).await).await.admin();
+    assert_eq!(Vec::from_iter(tenant.status(None).await.unwrap().survival.into_keys()), ["a"]);
+}

@@ -3689,9 +3689,38 @@ pub struct StatusResponse {
         ::prost::alloc::string::String,
         u64,
     >,
+    /// Which zones may fail, by the name of the keyspace. Empty if the nodes name fewer than two zones.
+    #[prost(btree_map = "string, message", tag = "23")]
+    pub survival: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        status_response::Survival,
+    >,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {
+    /// What the loss of one zone would do to the writes of a keyspace, judged by the live members of its groups.
+    #[derive(serde::Serialize)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Survival {
+        /// The zones whose loss pauses writes at most for a failover.
+        #[prost(string, repeated, tag = "1")]
+        pub survived_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// The zones whose loss stops the writes of a group.
+        #[prost(string, repeated, tag = "2")]
+        pub fatal_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// Whether the remaining members must reach a majority of etcd.
+        #[prost(bool, tag = "3")]
+        pub needs_etcd: bool,
+        /// Whether a survived loss can take acknowledged writes with it.
+        #[prost(bool, tag = "4")]
+        pub may_lose_writes: bool,
+        /// The other fields in one sentence.
+        #[prost(string, tag = "5")]
+        pub summary: ::prost::alloc::string::String,
+        /// Why the options cannot survive the loss of a zone, although the replicas span several. It ends with a remedy.
+        #[prost(string, optional, tag = "6")]
+        pub warning: ::core::option::Option<::prost::alloc::string::String>,
+    }
     /// The headline and the problems of the web console, for the keyspaces in the response.
     #[derive(serde::Serialize)]
     #[derive(Clone, PartialEq, ::prost::Message)]
