@@ -20,7 +20,7 @@ pub struct Assessment {
     pub rebuilds: Vec<Rebuild>,
     /// Groups whose replicas are spread over fewer zones than they could be.
     pub narrow: Vec<GroupId>,
-    /// Groups with two or more replicas in one zone, if these are at least half of their replicas.
+    /// Groups with two or more replicas in one zone, if these are at least half, and the others too few for writes.
     pub concentrated: Vec<GroupId>,
     /// Groups with two replicas on one machine, other than a replica and its replacement.
     pub sharing_machine: Vec<GroupId>,
@@ -114,11 +114,13 @@ fn is_narrow(cluster_state: &ClusterState, group: &GroupEntry, zones: usize) -> 
     used.len() + (replicas.len() - named.len()) < zones.min(replicas.len())
 }
 
-/// Whether one zone has several replicas, and at least half of all.
+/// Whether one zone has several replicas and at least half of all, and the others are too few for writes.
 ///
 /// A group with a surplus replica does not count, because a replacement often shares the zone of the old replica.
 fn is_concentrated(cluster_state: &ClusterState, group: &GroupEntry) -> bool {
     let replicas = &group.configuration.replicas;
     let counts = zone_counts(replicas.iter().filter_map(|node| cluster_state.zone(*node)));
-    replicas.len() <= group.wanted && counts.values().any(|count| *count > 1 && count * 2 >= replicas.len())
+    let most = counts.into_values().max().unwrap_or(0);
+    let is_fatal = replicas.len() - most < group.write_quorum.unwrap_or(group.min_in_sync);
+    replicas.len() <= group.wanted && most > 1 && most * 2 >= replicas.len() && is_fatal
 }

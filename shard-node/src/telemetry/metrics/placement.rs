@@ -10,7 +10,7 @@ fulcrum_server::declare_metrics! {
         under_replicated_groups: IntGauge =
             "Groups with fewer live in-sync replicas than the replication factor of their keyspace.",
         concentrated_groups: IntGauge =
-            "Groups with two or more replicas in one zone, if these are at least half of their replicas.",
+            "Groups with several and at least half of their replicas in a zone whose loss stops their writes.",
         groups_sharing_machine: IntGauge =
             "Groups with two replicas on one machine, other than a replica and its replacement.",
         rebuilds_running: IntGauge = "Replicas that are being built to replace others.",

@@ -314,4 +314,8 @@ fn a_group_is_concentrated_if_the_loss_of_one_zone_takes_its_majority() {
         let world = World::new(Layout { nodes: 6, zones, groups: 4, replicas: wanted });
         assert_eq!(assess(&world.cluster_state).concentrated.len(), concentrated, "{zones} zones, {wanted} replicas");
     }
+
+    let mut two_sites = World::new(Layout { nodes: 6, zones: 2, groups: 4, replicas: 4 }).cluster_state;
+    two_sites.groups.values_mut().for_each(|group| group.min_in_sync = 2);
+    assert_eq!(assess(&two_sites).concentrated, []);
 }
