@@ -13,8 +13,10 @@ mod round_trips;
 mod routers;
 mod sick_nodes;
 mod stopped_groups;
+mod survival;
 mod table;
 mod transfers;
+mod two_sites;
 mod updates;
 
 use crate::site::{Part, Zone, ms};
@@ -22,7 +24,7 @@ use fulcrum_client::{Client, Config};
 use fulcrum_lab::checked_load::inserts::Inserter;
 use fulcrum_simulator::elapsed;
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -37,7 +39,11 @@ struct Caller {
 }
 
 /// An application with two callers. One puts new keys, and the other gets a key at the default level.
-struct Application([Arc<Mutex<Caller>>; 2]);
+struct Application {
+    callers: [Arc<Mutex<Caller>>; 2],
+    /// Knows the acknowledged puts.
+    inserter: Arc<OnceLock<Arc<Inserter>>>,
+}
 
 /// The waits of each caller within a period.
 struct Waits([Vec<Duration>; 2]);
@@ -47,25 +53,27 @@ impl Application {
     fn start(config: Config, keyspace: &'static str) -> Self {
         let callers = [Arc::default(), Arc::default()];
         let [writer, reader] = callers.clone();
+        let inserter = Arc::new(OnceLock::new());
+        let shared = inserter.clone();
         Part::Clients(Zone::A).host().spawn(async move {
             let keyspace = &Client::new(config).unwrap().keyspace(keyspace);
             let new_inserter = if keyspace.name() == "leaderless" { Inserter::blind } else { Inserter::new };
-            let inserter = &new_inserter(keyspace.clone());
+            let inserter = shared.get_or_init(|| new_inserter(keyspace.clone()));
             let put = || async { inserter.insert(format!("{:x}", fastrand::u64(..))).await.is_ok() };
             let get = || async { keyspace.get("key").await.is_ok() };
             tokio::join!(keep_calling(writer, put), keep_calling(reader, get));
         });
-        Self(callers)
+        Self { callers, inserter }
     }
 
     /// Number of calls that have failed since the start.
     fn failed_calls(&self) -> usize {
-        self.0.iter().map(|caller| caller.lock().failed_calls).sum()
+        self.callers.iter().map(|caller| caller.lock().failed_calls).sum()
     }
 
     /// Returns the waits since the last call, including those that have not ended.
     fn take_waits(&self) -> Waits {
-        Waits(self.0.each_ref().map(|caller| {
+        Waits(self.callers.each_ref().map(|caller| {
             let mut caller = caller.lock();
             let open = caller.waits_since.map(|since| elapsed() - since);
             let waits = Vec::from_iter(caller.ended.drain(..).chain(open));

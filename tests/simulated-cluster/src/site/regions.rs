@@ -5,6 +5,7 @@
 
 use super::routers::{RouterProcess, at_port};
 use super::{MEMORY, Part, etcd, ms};
+use fulcrum_api::task;
 use fulcrum_client::{Client, Config, KeyspaceSpec, NodeId};
 use fulcrum_lab::checked_load::health;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
@@ -58,7 +59,7 @@ impl Geography {
     /// Sets all links. `is_cut` gets the zones of both ends, the lower first.
     fn set_links(self, is_cut: impl Fn(u64, u64) -> bool) {
         let nodes = (1..=self.nodes).map(|node| (node_host(NodeId(node)), self.zone_of(node)));
-        let routers = (1..=self.zones).map(|zone| (router_host(zone), zone));
+        let routers = (1..=self.zones.max(self.etcd_zone)).map(|zone| (router_host(zone), zone));
         let hosts = Vec::from_iter(nodes.chain(routers).chain([(Part::Etcd.host(), self.etcd_zone)]));
         for &(from, one) in &hosts {
             for &(to, other) in hosts.iter().filter(|(_, other)| one < *other) {
@@ -122,6 +123,13 @@ impl Regions {
     /// The settings of a client in a zone.
     pub fn client_in(zone: u64) -> Config {
         Config::new(at_port(7400 + zone as u16).to_string())
+    }
+
+    /// The share of 32 keys that a client in a zone can write within 3 s.
+    pub async fn written_share(zone: u64, keyspace: &str) -> f64 {
+        let keyspace = Client::new(Self::client_in(zone).deadline(ms(3_000))).unwrap().keyspace(keyspace);
+        let puts = task::join_all((0..32).map(|key| keyspace.put(format!("probe-{key}"), "v").send())).await;
+        puts.iter().flatten().count() as f64 / 32.0
     }
 
     /// Creates keyspaces, and waits until all their replicas are in sync.
