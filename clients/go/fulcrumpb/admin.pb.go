@@ -1150,8 +1150,10 @@ type StatusResponse struct {
 	Quotas map[string]uint64 `protobuf:"bytes,21,rep,name=quotas,proto3" json:"quotas,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// The highest size that a node compares with each of these quotas. It lacks a keyspace until a node has reported it.
 	QuotaUsedBytes map[string]uint64 `protobuf:"bytes,22,rep,name=quota_used_bytes,json=quotaUsedBytes,proto3" json:"quota_used_bytes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Which zones may fail, by the name of the keyspace. Empty if the nodes name fewer than two zones.
+	Survival      map[string]*StatusResponse_Survival `protobuf:"bytes,23,rep,name=survival,proto3" json:"survival,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -1306,6 +1308,13 @@ func (x *StatusResponse) GetQuotas() map[string]uint64 {
 func (x *StatusResponse) GetQuotaUsedBytes() map[string]uint64 {
 	if x != nil {
 		return x.QuotaUsedBytes
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetSurvival() map[string]*StatusResponse_Survival {
+	if x != nil {
+		return x.Survival
 	}
 	return nil
 }
@@ -3242,6 +3251,97 @@ func (x *AdviseResponse) GetJson() string {
 	return ""
 }
 
+// What the loss of one zone would do to the writes of a keyspace, judged by the live members of its groups.
+type StatusResponse_Survival struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The zones whose loss pauses writes at most for a failover.
+	SurvivedZones []string `protobuf:"bytes,1,rep,name=survived_zones,json=survivedZones,proto3" json:"survived_zones,omitempty"`
+	// The zones whose loss stops the writes of a group.
+	FatalZones []string `protobuf:"bytes,2,rep,name=fatal_zones,json=fatalZones,proto3" json:"fatal_zones,omitempty"`
+	// Whether the remaining members must reach a majority of etcd.
+	NeedsEtcd bool `protobuf:"varint,3,opt,name=needs_etcd,json=needsEtcd,proto3" json:"needs_etcd,omitempty"`
+	// Whether a survived loss can take acknowledged writes with it.
+	MayLoseWrites bool `protobuf:"varint,4,opt,name=may_lose_writes,json=mayLoseWrites,proto3" json:"may_lose_writes,omitempty"`
+	// The other fields in one sentence.
+	Summary string `protobuf:"bytes,5,opt,name=summary,proto3" json:"summary,omitempty"`
+	// Why the options cannot survive the loss of a zone, although the replicas span several. It ends with a remedy.
+	Warning       *string `protobuf:"bytes,6,opt,name=warning,proto3,oneof" json:"warning,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatusResponse_Survival) Reset() {
+	*x = StatusResponse_Survival{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_Survival) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_Survival) ProtoMessage() {}
+
+func (x *StatusResponse_Survival) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_Survival.ProtoReflect.Descriptor instead.
+func (*StatusResponse_Survival) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3}
+}
+
+func (x *StatusResponse_Survival) GetSurvivedZones() []string {
+	if x != nil {
+		return x.SurvivedZones
+	}
+	return nil
+}
+
+func (x *StatusResponse_Survival) GetFatalZones() []string {
+	if x != nil {
+		return x.FatalZones
+	}
+	return nil
+}
+
+func (x *StatusResponse_Survival) GetNeedsEtcd() bool {
+	if x != nil {
+		return x.NeedsEtcd
+	}
+	return false
+}
+
+func (x *StatusResponse_Survival) GetMayLoseWrites() bool {
+	if x != nil {
+		return x.MayLoseWrites
+	}
+	return false
+}
+
+func (x *StatusResponse_Survival) GetSummary() string {
+	if x != nil {
+		return x.Summary
+	}
+	return ""
+}
+
+func (x *StatusResponse_Survival) GetWarning() string {
+	if x != nil && x.Warning != nil {
+		return *x.Warning
+	}
+	return ""
+}
+
 // The headline and the problems of the web console, for the keyspaces in the response.
 type StatusResponse_Verdict struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3256,7 +3356,7 @@ type StatusResponse_Verdict struct {
 
 func (x *StatusResponse_Verdict) Reset() {
 	*x = StatusResponse_Verdict{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3268,7 +3368,7 @@ func (x *StatusResponse_Verdict) String() string {
 func (*StatusResponse_Verdict) ProtoMessage() {}
 
 func (x *StatusResponse_Verdict) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3281,7 +3381,7 @@ func (x *StatusResponse_Verdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Verdict.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Verdict) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
 }
 
 func (x *StatusResponse_Verdict) GetLevel() string {
@@ -3327,7 +3427,7 @@ type StatusResponse_Problem struct {
 
 func (x *StatusResponse_Problem) Reset() {
 	*x = StatusResponse_Problem{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3339,7 +3439,7 @@ func (x *StatusResponse_Problem) String() string {
 func (*StatusResponse_Problem) ProtoMessage() {}
 
 func (x *StatusResponse_Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3352,7 +3452,7 @@ func (x *StatusResponse_Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Problem.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Problem) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
 }
 
 func (x *StatusResponse_Problem) GetId() string {
@@ -3431,7 +3531,7 @@ type StatusResponse_Router struct {
 
 func (x *StatusResponse_Router) Reset() {
 	*x = StatusResponse_Router{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3443,7 +3543,7 @@ func (x *StatusResponse_Router) String() string {
 func (*StatusResponse_Router) ProtoMessage() {}
 
 func (x *StatusResponse_Router) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3456,7 +3556,7 @@ func (x *StatusResponse_Router) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Router.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Router) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
 }
 
 func (x *StatusResponse_Router) GetAddress() string {
@@ -3519,7 +3619,7 @@ type StatusResponse_Clients struct {
 
 func (x *StatusResponse_Clients) Reset() {
 	*x = StatusResponse_Clients{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3531,7 +3631,7 @@ func (x *StatusResponse_Clients) String() string {
 func (*StatusResponse_Clients) ProtoMessage() {}
 
 func (x *StatusResponse_Clients) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3544,7 +3644,7 @@ func (x *StatusResponse_Clients) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Clients.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Clients) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
 }
 
 func (x *StatusResponse_Clients) GetTokens() []*StatusResponse_Client {
@@ -3573,7 +3673,7 @@ type StatusResponse_Client struct {
 
 func (x *StatusResponse_Client) Reset() {
 	*x = StatusResponse_Client{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3585,7 +3685,7 @@ func (x *StatusResponse_Client) String() string {
 func (*StatusResponse_Client) ProtoMessage() {}
 
 func (x *StatusResponse_Client) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3598,7 +3698,7 @@ func (x *StatusResponse_Client) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Client.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Client) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 8}
 }
 
 func (x *StatusResponse_Client) GetName() string {
@@ -3630,7 +3730,7 @@ type StatusResponse_HotKey struct {
 
 func (x *StatusResponse_HotKey) Reset() {
 	*x = StatusResponse_HotKey{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3642,7 +3742,7 @@ func (x *StatusResponse_HotKey) String() string {
 func (*StatusResponse_HotKey) ProtoMessage() {}
 
 func (x *StatusResponse_HotKey) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3655,7 +3755,7 @@ func (x *StatusResponse_HotKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_HotKey.ProtoReflect.Descriptor instead.
 func (*StatusResponse_HotKey) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9}
 }
 
 func (x *StatusResponse_HotKey) GetKeyspace() string {
@@ -3705,7 +3805,7 @@ type StatusResponse_MetadataMember struct {
 
 func (x *StatusResponse_MetadataMember) Reset() {
 	*x = StatusResponse_MetadataMember{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3717,7 +3817,7 @@ func (x *StatusResponse_MetadataMember) String() string {
 func (*StatusResponse_MetadataMember) ProtoMessage() {}
 
 func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3730,7 +3830,7 @@ func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_MetadataMember.ProtoReflect.Descriptor instead.
 func (*StatusResponse_MetadataMember) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 8}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10}
 }
 
 func (x *StatusResponse_MetadataMember) GetName() string {
@@ -3765,7 +3865,7 @@ type StatusResponse_Process struct {
 
 func (x *StatusResponse_Process) Reset() {
 	*x = StatusResponse_Process{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3777,7 +3877,7 @@ func (x *StatusResponse_Process) String() string {
 func (*StatusResponse_Process) ProtoMessage() {}
 
 func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3790,7 +3890,7 @@ func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Process.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Process) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11}
 }
 
 func (x *StatusResponse_Process) GetName() string {
@@ -3818,7 +3918,7 @@ type StatusResponse_UnreadableKeyspace struct {
 
 func (x *StatusResponse_UnreadableKeyspace) Reset() {
 	*x = StatusResponse_UnreadableKeyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3830,7 +3930,7 @@ func (x *StatusResponse_UnreadableKeyspace) String() string {
 func (*StatusResponse_UnreadableKeyspace) ProtoMessage() {}
 
 func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3843,7 +3943,7 @@ func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_UnreadableKeyspace.ProtoReflect.Descriptor instead.
 func (*StatusResponse_UnreadableKeyspace) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 12}
 }
 
 func (x *StatusResponse_UnreadableKeyspace) GetName() string {
@@ -3893,7 +3993,7 @@ type StatusResponse_Placement struct {
 
 func (x *StatusResponse_Placement) Reset() {
 	*x = StatusResponse_Placement{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3905,7 +4005,7 @@ func (x *StatusResponse_Placement) String() string {
 func (*StatusResponse_Placement) ProtoMessage() {}
 
 func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3918,7 +4018,7 @@ func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13}
 }
 
 func (x *StatusResponse_Placement) GetActing() uint64 {
@@ -4031,7 +4131,7 @@ type StatusResponse_DiskUse struct {
 
 func (x *StatusResponse_DiskUse) Reset() {
 	*x = StatusResponse_DiskUse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4043,7 +4143,7 @@ func (x *StatusResponse_DiskUse) String() string {
 func (*StatusResponse_DiskUse) ProtoMessage() {}
 
 func (x *StatusResponse_DiskUse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4056,7 +4156,7 @@ func (x *StatusResponse_DiskUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_DiskUse.ProtoReflect.Descriptor instead.
 func (*StatusResponse_DiskUse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 12}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 14}
 }
 
 func (x *StatusResponse_DiskUse) GetSurplusHistoryBytes() uint64 {
@@ -4149,7 +4249,7 @@ type StatusResponse_Node struct {
 
 func (x *StatusResponse_Node) Reset() {
 	*x = StatusResponse_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4161,7 +4261,7 @@ func (x *StatusResponse_Node) String() string {
 func (*StatusResponse_Node) ProtoMessage() {}
 
 func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4174,7 +4274,7 @@ func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Node.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Node) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 15}
 }
 
 func (x *StatusResponse_Node) GetId() uint64 {
@@ -4394,7 +4494,7 @@ type StatusResponse_Group struct {
 
 func (x *StatusResponse_Group) Reset() {
 	*x = StatusResponse_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4406,7 +4506,7 @@ func (x *StatusResponse_Group) String() string {
 func (*StatusResponse_Group) ProtoMessage() {}
 
 func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4419,7 +4519,7 @@ func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Group.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Group) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 14}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 16}
 }
 
 func (x *StatusResponse_Group) GetId() uint64 {
@@ -4594,7 +4694,7 @@ type StatusResponse_Replica struct {
 
 func (x *StatusResponse_Replica) Reset() {
 	*x = StatusResponse_Replica{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4606,7 +4706,7 @@ func (x *StatusResponse_Replica) String() string {
 func (*StatusResponse_Replica) ProtoMessage() {}
 
 func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4619,7 +4719,7 @@ func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Replica.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Replica) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 15}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 17}
 }
 
 func (x *StatusResponse_Replica) GetNode() uint64 {
@@ -4774,7 +4874,7 @@ type StatusResponse_History struct {
 
 func (x *StatusResponse_History) Reset() {
 	*x = StatusResponse_History{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4786,7 +4886,7 @@ func (x *StatusResponse_History) String() string {
 func (*StatusResponse_History) ProtoMessage() {}
 
 func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4799,7 +4899,7 @@ func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_History.ProtoReflect.Descriptor instead.
 func (*StatusResponse_History) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 16}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 18}
 }
 
 func (x *StatusResponse_History) GetKeptAfter() uint64 {
@@ -4851,7 +4951,7 @@ type StatusResponse_Placement_Scale struct {
 
 func (x *StatusResponse_Placement_Scale) Reset() {
 	*x = StatusResponse_Placement_Scale{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4863,7 +4963,7 @@ func (x *StatusResponse_Placement_Scale) String() string {
 func (*StatusResponse_Placement_Scale) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4876,7 +4976,7 @@ func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Scale.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Scale) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 0}
 }
 
 func (x *StatusResponse_Placement_Scale) GetKeyspace() string {
@@ -4917,7 +5017,7 @@ type StatusResponse_Placement_Rebuild struct {
 
 func (x *StatusResponse_Placement_Rebuild) Reset() {
 	*x = StatusResponse_Placement_Rebuild{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4929,7 +5029,7 @@ func (x *StatusResponse_Placement_Rebuild) String() string {
 func (*StatusResponse_Placement_Rebuild) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4942,7 +5042,7 @@ func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Rebuild.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Rebuild) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 1}
 }
 
 func (x *StatusResponse_Placement_Rebuild) GetGroup() uint64 {
@@ -4971,7 +5071,7 @@ type StatusResponse_Placement_Draining struct {
 
 func (x *StatusResponse_Placement_Draining) Reset() {
 	*x = StatusResponse_Placement_Draining{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4983,7 +5083,7 @@ func (x *StatusResponse_Placement_Draining) String() string {
 func (*StatusResponse_Placement_Draining) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4996,7 +5096,7 @@ func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_Placement_Draining.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Draining) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 2}
 }
 
 func (x *StatusResponse_Placement_Draining) GetNode() uint64 {
@@ -5031,7 +5131,7 @@ type Traffic_Slot struct {
 
 func (x *Traffic_Slot) Reset() {
 	*x = Traffic_Slot{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5043,7 +5143,7 @@ func (x *Traffic_Slot) String() string {
 func (*Traffic_Slot) ProtoMessage() {}
 
 func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5091,7 +5191,7 @@ type ClusterMap_Node struct {
 
 func (x *ClusterMap_Node) Reset() {
 	*x = ClusterMap_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5103,7 +5203,7 @@ func (x *ClusterMap_Node) String() string {
 func (*ClusterMap_Node) ProtoMessage() {}
 
 func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5153,7 +5253,7 @@ type ClusterMap_Keyspace struct {
 
 func (x *ClusterMap_Keyspace) Reset() {
 	*x = ClusterMap_Keyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5165,7 +5265,7 @@ func (x *ClusterMap_Keyspace) String() string {
 func (*ClusterMap_Keyspace) ProtoMessage() {}
 
 func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5223,7 +5323,7 @@ type ClusterMap_Group struct {
 
 func (x *ClusterMap_Group) Reset() {
 	*x = ClusterMap_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5235,7 +5335,7 @@ func (x *ClusterMap_Group) String() string {
 func (*ClusterMap_Group) ProtoMessage() {}
 
 func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5319,7 +5419,7 @@ type FailoverReportResponse_Certificate struct {
 
 func (x *FailoverReportResponse_Certificate) Reset() {
 	*x = FailoverReportResponse_Certificate{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5331,7 +5431,7 @@ func (x *FailoverReportResponse_Certificate) String() string {
 func (*FailoverReportResponse_Certificate) ProtoMessage() {}
 
 func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5460,7 +5560,7 @@ type FailoverReportResponse_LostEntry struct {
 
 func (x *FailoverReportResponse_LostEntry) Reset() {
 	*x = FailoverReportResponse_LostEntry{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5472,7 +5572,7 @@ func (x *FailoverReportResponse_LostEntry) String() string {
 func (*FailoverReportResponse_LostEntry) ProtoMessage() {}
 
 func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5641,7 +5741,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x14DropKeyspaceResponse\"N\n" +
 	"\rStatusRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12!\n" +
-	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\xa50\n" +
+	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\xae3\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -5663,13 +5763,28 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\aclients\x18\x13 \x01(\v2\".fulcrum.v1.StatusResponse.ClientsR\aclients\x12<\n" +
 	"\bhot_keys\x18\x14 \x03(\v2!.fulcrum.v1.StatusResponse.HotKeyR\ahotKeys\x12>\n" +
 	"\x06quotas\x18\x15 \x03(\v2&.fulcrum.v1.StatusResponse.QuotasEntryR\x06quotas\x12X\n" +
-	"\x10quota_used_bytes\x18\x16 \x03(\v2..fulcrum.v1.StatusResponse.QuotaUsedBytesEntryR\x0equotaUsedBytes\x1a9\n" +
+	"\x10quota_used_bytes\x18\x16 \x03(\v2..fulcrum.v1.StatusResponse.QuotaUsedBytesEntryR\x0equotaUsedBytes\x12D\n" +
+	"\bsurvival\x18\x17 \x03(\v2(.fulcrum.v1.StatusResponse.SurvivalEntryR\bsurvival\x1a9\n" +
 	"\vQuotasEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aA\n" +
 	"\x13QuotaUsedBytesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a{\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a`\n" +
+	"\rSurvivalEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x129\n" +
+	"\x05value\x18\x02 \x01(\v2#.fulcrum.v1.StatusResponse.SurvivalR\x05value:\x028\x01\x1a\xde\x01\n" +
+	"\bSurvival\x12%\n" +
+	"\x0esurvived_zones\x18\x01 \x03(\tR\rsurvivedZones\x12\x1f\n" +
+	"\vfatal_zones\x18\x02 \x03(\tR\n" +
+	"fatalZones\x12\x1d\n" +
+	"\n" +
+	"needs_etcd\x18\x03 \x01(\bR\tneedsEtcd\x12&\n" +
+	"\x0fmay_lose_writes\x18\x04 \x01(\bR\rmayLoseWrites\x12\x18\n" +
+	"\asummary\x18\x05 \x01(\tR\asummary\x12\x1d\n" +
+	"\awarning\x18\x06 \x01(\tH\x00R\awarning\x88\x01\x01B\n" +
+	"\n" +
+	"\b_warning\x1a{\n" +
 	"\aVerdict\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\tR\x05level\x12\x1a\n" +
 	"\bheadline\x18\x02 \x01(\tR\bheadline\x12>\n" +
@@ -6082,7 +6197,7 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 74)
+var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 76)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(GroupState)(0),                            // 0: fulcrum.v1.GroupState
 	(*KeyspaceOptions)(nil),                    // 1: fulcrum.v1.KeyspaceOptions
@@ -6135,149 +6250,153 @@ var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*AdviseResponse)(nil),                     // 48: fulcrum.v1.AdviseResponse
 	nil,                                        // 49: fulcrum.v1.StatusResponse.QuotasEntry
 	nil,                                        // 50: fulcrum.v1.StatusResponse.QuotaUsedBytesEntry
-	(*StatusResponse_Verdict)(nil),             // 51: fulcrum.v1.StatusResponse.Verdict
-	(*StatusResponse_Problem)(nil),             // 52: fulcrum.v1.StatusResponse.Problem
-	(*StatusResponse_Router)(nil),              // 53: fulcrum.v1.StatusResponse.Router
-	(*StatusResponse_Clients)(nil),             // 54: fulcrum.v1.StatusResponse.Clients
-	(*StatusResponse_Client)(nil),              // 55: fulcrum.v1.StatusResponse.Client
-	(*StatusResponse_HotKey)(nil),              // 56: fulcrum.v1.StatusResponse.HotKey
-	(*StatusResponse_MetadataMember)(nil),      // 57: fulcrum.v1.StatusResponse.MetadataMember
-	(*StatusResponse_Process)(nil),             // 58: fulcrum.v1.StatusResponse.Process
-	(*StatusResponse_UnreadableKeyspace)(nil),  // 59: fulcrum.v1.StatusResponse.UnreadableKeyspace
-	(*StatusResponse_Placement)(nil),           // 60: fulcrum.v1.StatusResponse.Placement
-	(*StatusResponse_DiskUse)(nil),             // 61: fulcrum.v1.StatusResponse.DiskUse
-	(*StatusResponse_Node)(nil),                // 62: fulcrum.v1.StatusResponse.Node
-	(*StatusResponse_Group)(nil),               // 63: fulcrum.v1.StatusResponse.Group
-	(*StatusResponse_Replica)(nil),             // 64: fulcrum.v1.StatusResponse.Replica
-	(*StatusResponse_History)(nil),             // 65: fulcrum.v1.StatusResponse.History
-	(*StatusResponse_Placement_Scale)(nil),     // 66: fulcrum.v1.StatusResponse.Placement.Scale
-	(*StatusResponse_Placement_Rebuild)(nil),   // 67: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 68: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 69: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 70: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 71: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Group)(nil),                   // 72: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 73: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 74: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 75: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 76: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 77: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 78: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 79: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 80: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 81: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 82: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 83: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 84: fulcrum.v1.IdempotencyKey
+	nil,                                        // 51: fulcrum.v1.StatusResponse.SurvivalEntry
+	(*StatusResponse_Survival)(nil),            // 52: fulcrum.v1.StatusResponse.Survival
+	(*StatusResponse_Verdict)(nil),             // 53: fulcrum.v1.StatusResponse.Verdict
+	(*StatusResponse_Problem)(nil),             // 54: fulcrum.v1.StatusResponse.Problem
+	(*StatusResponse_Router)(nil),              // 55: fulcrum.v1.StatusResponse.Router
+	(*StatusResponse_Clients)(nil),             // 56: fulcrum.v1.StatusResponse.Clients
+	(*StatusResponse_Client)(nil),              // 57: fulcrum.v1.StatusResponse.Client
+	(*StatusResponse_HotKey)(nil),              // 58: fulcrum.v1.StatusResponse.HotKey
+	(*StatusResponse_MetadataMember)(nil),      // 59: fulcrum.v1.StatusResponse.MetadataMember
+	(*StatusResponse_Process)(nil),             // 60: fulcrum.v1.StatusResponse.Process
+	(*StatusResponse_UnreadableKeyspace)(nil),  // 61: fulcrum.v1.StatusResponse.UnreadableKeyspace
+	(*StatusResponse_Placement)(nil),           // 62: fulcrum.v1.StatusResponse.Placement
+	(*StatusResponse_DiskUse)(nil),             // 63: fulcrum.v1.StatusResponse.DiskUse
+	(*StatusResponse_Node)(nil),                // 64: fulcrum.v1.StatusResponse.Node
+	(*StatusResponse_Group)(nil),               // 65: fulcrum.v1.StatusResponse.Group
+	(*StatusResponse_Replica)(nil),             // 66: fulcrum.v1.StatusResponse.Replica
+	(*StatusResponse_History)(nil),             // 67: fulcrum.v1.StatusResponse.History
+	(*StatusResponse_Placement_Scale)(nil),     // 68: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 69: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 70: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 71: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 72: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 73: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 74: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 75: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 76: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 77: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 78: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 79: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 80: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 81: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 82: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 83: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 84: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 85: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 86: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	75, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	76, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
-	77, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	78, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	77, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	78, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
+	79, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	80, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
 	1,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
 	1,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
 	2,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	2,  // 7: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	3,  // 8: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
-	62, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
-	63, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
-	60, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	79, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
-	59, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
-	58, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	80, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
-	57, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
-	51, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
-	53, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
-	54, // 19: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
-	56, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
+	64, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
+	65, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
+	62, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
+	81, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	61, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
+	60, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
+	82, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	59, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
+	53, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
+	55, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
+	56, // 19: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
+	58, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
 	49, // 21: fulcrum.v1.StatusResponse.quotas:type_name -> fulcrum.v1.StatusResponse.QuotasEntry
 	50, // 22: fulcrum.v1.StatusResponse.quota_used_bytes:type_name -> fulcrum.v1.StatusResponse.QuotaUsedBytesEntry
-	69, // 23: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	70, // 24: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	71, // 25: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	72, // 26: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	73, // 27: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
-	39, // 28: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
-	39, // 29: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
-	38, // 30: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
-	38, // 31: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
-	39, // 32: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
-	52, // 33: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
-	55, // 34: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
-	55, // 35: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
-	25, // 36: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	67, // 37: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	68, // 38: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	66, // 39: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	80, // 40: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
-	61, // 41: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
-	25, // 42: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	75, // 43: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	64, // 44: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	0,  // 45: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
-	81, // 46: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
-	14, // 47: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	65, // 48: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
-	1,  // 49: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	82, // 50: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	74, // 51: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	82, // 52: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	82, // 53: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	83, // 54: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	84, // 55: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	5,  // 56: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
-	7,  // 57: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
-	9,  // 58: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
-	6,  // 59: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
-	4,  // 60: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
-	10, // 61: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
-	12, // 62: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	47, // 63: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
-	28, // 64: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	30, // 65: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	32, // 66: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	34, // 67: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	36, // 68: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	15, // 69: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	17, // 70: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	19, // 71: fulcrum.v1.Admin.ReserveStop:input_type -> fulcrum.v1.ReserveStopRequest
-	21, // 72: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	23, // 73: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	26, // 74: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	40, // 75: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	42, // 76: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	44, // 77: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	45, // 78: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	3,  // 79: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	8,  // 80: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	3,  // 81: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 82: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 83: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	11, // 84: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	13, // 85: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	48, // 86: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
-	29, // 87: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	31, // 88: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	33, // 89: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	35, // 90: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	37, // 91: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	16, // 92: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	18, // 93: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	20, // 94: fulcrum.v1.Admin.ReserveStop:output_type -> fulcrum.v1.ReserveStopResponse
-	22, // 95: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	24, // 96: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	27, // 97: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	41, // 98: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	43, // 99: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	38, // 100: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	46, // 101: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	79, // [79:102] is the sub-list for method output_type
-	56, // [56:79] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	51, // 23: fulcrum.v1.StatusResponse.survival:type_name -> fulcrum.v1.StatusResponse.SurvivalEntry
+	71, // 24: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	72, // 25: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	73, // 26: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	74, // 27: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	75, // 28: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	39, // 29: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
+	39, // 30: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
+	38, // 31: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
+	38, // 32: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
+	39, // 33: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
+	52, // 34: fulcrum.v1.StatusResponse.SurvivalEntry.value:type_name -> fulcrum.v1.StatusResponse.Survival
+	54, // 35: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
+	57, // 36: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
+	57, // 37: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
+	25, // 38: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
+	69, // 39: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	70, // 40: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	68, // 41: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	82, // 42: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	63, // 43: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
+	25, // 44: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
+	77, // 45: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	66, // 46: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	0,  // 47: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
+	83, // 48: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	14, // 49: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
+	67, // 50: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
+	1,  // 51: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	84, // 52: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	76, // 53: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	84, // 54: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	84, // 55: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	85, // 56: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	86, // 57: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	5,  // 58: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
+	7,  // 59: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
+	9,  // 60: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
+	6,  // 61: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
+	4,  // 62: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
+	10, // 63: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
+	12, // 64: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
+	47, // 65: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	28, // 66: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	30, // 67: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	32, // 68: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	34, // 69: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	36, // 70: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	15, // 71: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	17, // 72: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	19, // 73: fulcrum.v1.Admin.ReserveStop:input_type -> fulcrum.v1.ReserveStopRequest
+	21, // 74: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	23, // 75: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	26, // 76: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	40, // 77: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	42, // 78: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	44, // 79: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	45, // 80: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	3,  // 81: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	8,  // 82: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	3,  // 83: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 84: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 85: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	11, // 86: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	13, // 87: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	48, // 88: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	29, // 89: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	31, // 90: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	33, // 91: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	35, // 92: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	37, // 93: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	16, // 94: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	18, // 95: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	20, // 96: fulcrum.v1.Admin.ReserveStop:output_type -> fulcrum.v1.ReserveStopResponse
+	22, // 97: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	24, // 98: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	27, // 99: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	41, // 100: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	43, // 101: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	38, // 102: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	46, // 103: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	81, // [81:104] is the sub-list for method output_type
+	58, // [58:81] is the sub-list for method input_type
+	58, // [58:58] is the sub-list for extension type_name
+	58, // [58:58] is the sub-list for extension extendee
+	0,  // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_admin_proto_init() }
@@ -6294,20 +6413,21 @@ func file_fulcrum_v1_admin_proto_init() {
 	file_fulcrum_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[39].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[46].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[59].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[58].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[62].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[63].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[64].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[67].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   74,
+			NumMessages:   76,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

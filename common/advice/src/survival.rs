@@ -61,7 +61,7 @@ pub fn survival(map: &ClusterMap, keyspace: &Keyspace, groups: &[Vec<Member>]) -
     let options = &keyspace.options;
     let modes = [options.mode, keyspace.target().mode];
     let mut fatal = BTreeSet::<&str>::new();
-    let mut may_lose_writes = modes.iter().any(|mode| mode.may_lose_writes());
+    let mut with_write_quorum = BTreeSet::new();
     for members in groups {
         let [old, new] = modes.map(|mode| members_needed(mode, options, members.len()));
         let live = || members.iter().filter(|member| member.is_live).map(|member| map.zone(member.node));
@@ -73,10 +73,13 @@ pub fn survival(map: &ClusterMap, keyspace: &Keyspace, groups: &[Vec<Member>]) -
             if count > spare {
                 fatal.insert(zone);
             }
-            may_lose_writes |= !options.mode.is_ordered() && count >= options.write_quorum as usize;
+            if !options.mode.is_ordered() && count >= options.write_quorum as usize {
+                with_write_quorum.insert(zone);
+            }
         }
     }
 
+    let may_lose_writes = modes.iter().any(|mode| mode.may_lose_writes()) || !with_write_quorum.is_subset(&fatal);
     let mut survival = Survival {
         survived_zones: zones.difference(&fatal).map(|zone| (*zone).to_owned()).collect(),
         fatal_zones: fatal.into_iter().map(str::to_owned).collect(),
@@ -210,7 +213,7 @@ mod tests {
             // A move adds a member before it removes one.
             (Sync, "abca", "123 1234", |_| {}, "any one zone, if etcd keeps its majority"),
             (Raft, "abca", "123 1234", |_| {}, "any one zone except a, even without etcd"),
-            (Leaderless, "abca", "123 1234", |_| {}, "except a, even without etcd; acknowledged writes can be lost"),
+            (Leaderless, "abca", "123 1234", |_| {}, "except a, even without etcd"),
             // Both modes of a change count.
             (Async, "abab", "123", to_raft, "only zone b, if etcd keeps its majority; acknowledged writes can be lost"),
             (Raft, "ab-", "123", |_| {}, "any one zone, even without etcd; nodes without a zone must stay up"),

@@ -13,10 +13,13 @@ use tokio::time::sleep;
 
 const HOME: [u64; 3] = REGIONS[0];
 
-/// Starts the cluster with a keyspace of each mode. Each zone of the region has a primary of each keyspace.
+/// Starts the cluster with a keyspace of each mode. All primaries are in the second zone of the region.
 async fn start(etcd_zone: u64, modes: &[Mode]) -> Regions {
     let regions = Regions::start(Geography::three_regions(etcd_zone), &HOME[..1]).await;
-    let keyspace = |mode: &Mode| (mode.to_string(), KeyspaceSpec { zones: zone_list(&HOME), ..spec(*mode, 3, 3) });
+    let keyspace = |mode: &Mode| {
+        let primary_zone = if mode.is_ordered() { zone_list(&[HOME[1]]) } else { None };
+        (mode.to_string(), KeyspaceSpec { zones: zone_list(&HOME), primary_zone, ..spec(*mode, 1, 3) })
+    };
     regions.create(&Vec::from_iter(modes.iter().map(keyspace))).await;
     regions
 }

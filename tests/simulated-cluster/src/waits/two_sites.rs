@@ -89,7 +89,8 @@ async fn lose_each_site(nodes: u64) {
         println!("{nodes} nodes, site {lost} is lost, {KEYSPACES:?}: {waits:?}");
         assert_eq!(written_shares(other).await, [1.0; 4]);
         let status = regions.observer.admin().status(None).await.unwrap();
-        println!("  {:?}", Vec::from_iter(status.groups.iter().map(|group| &group.in_sync)));
+        let is_rebuilt = nodes % 2 == 1 && other == 1;
+        assert_eq!(status.groups[0].in_sync.len(), if is_rebuilt { 4 } else { 2 });
         assert!(status.survival.values().all(|survival| survival.fatal_zones == [format!("z{other}")]));
 
         regions.cut_off(&[]);
