@@ -48,7 +48,7 @@ pub struct Advice {
     /// The indices of the choices that are faster than the present one, fastest first. They keep its guarantees, except
     /// for [`Choice::loses_writes_with_old_disk`] and [`Choice::without_etcd`].
     pub faster: Vec<usize>,
-    /// The index of the fastest move to near zones in the present mode, if it is clearly faster than the present choice.
+    /// The index of the fastest move to near zones in the present mode, if it is clearly faster.
     pub nearer: Option<usize>,
     /// The latency target.
     pub within_ms: Option<f64>,

@@ -8,6 +8,7 @@ use crate::site::{Geography, MODES, REGIONS, Regions, ms, zone_list};
 use fulcrum_client::{Client, Error, KeyspaceSpec, Mode};
 use fulcrum_lab::checked_load::spec;
 use fulcrum_simulator::elapsed;
+use serde_json::Value;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -120,4 +121,21 @@ fn the_loss_of_another_region_fails_and_delays_no_call() {
             assert!(waits.into_iter().chain([longest]).all(|wait| wait <= ms(200)));
         });
     }
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn the_advice_offers_the_region_of_the_clients_and_names_its_outage() {
+    let regions = start(REGIONS[1][0], &[]).await;
+    let zones = zone_list(&REGIONS.map(|zones| zones[0]));
+    let global = KeyspaceSpec { zones, primary_zone: zone_list(&HOME[..1]), ..spec(Mode::Sync, 1, 3) };
+    regions.create(&[("global".to_owned(), global)]).await;
+    let _application = Application::start(Regions::client_in(HOME[0]), "global");
+    sleep(ms(11_000)).await;
+
+    let advice: Value = serde_json::from_str(&regions.observer.admin().advise("global", None).await.unwrap()).unwrap();
+    let near = &advice["choices"][advice["nearer"].as_u64().unwrap_or_else(|| panic!("{advice}")) as usize];
+    assert_eq!(near["command"], "fulcrum keyspace alter global --mode sync --zones z1,z2,z3 --primary-zone z1");
+    assert_eq!(near["move_to"]["is_outage_survived_now"], true);
+    assert!(near["slowest_ms"].as_f64().unwrap() < 10.0, "{near}");
 }
