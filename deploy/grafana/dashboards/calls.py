@@ -1,8 +1,8 @@
-"""The figures that an application sees: latency, availability, stale reads and lost writes."""
+"""The figures that an application sees: latency, availability, stale reads, lost writes and conflicts."""
 
 from dataclasses import dataclass, replace
 
-from .promql import GROUP, INTERVAL, KEYSPACE, RANGE, quantile, ratio, router, union
+from .promql import GROUP, INTERVAL, KEYSPACE, RANGE, labelled, node, quantile, ratio, router, series, union
 
 #: Staleness is an estimate, which is unknown below this number of samples.
 MIN_SAMPLES = 20
@@ -11,6 +11,7 @@ HIGHEST_BUCKET = 10
 
 WRITES = 'level=~"write|transaction"'
 READS = 'level!~"write|transaction"'
+ORDERED = 'mode!="leaderless"'
 WEAK_READS = 'level=~"bounded|session|eventual"'
 
 
@@ -106,22 +107,36 @@ LOST_WRITES = router("lost_writes", KEYSPACE)
 UNREPORTED_LOSSES = f"({router('unknown_losses', KEYSPACE)} > 0)"
 
 
-def lost_writes_by_mode(unknown):
+def keyspaces_in_use(*matchers):
+    """Has a series for each keyspace and mode with calls from any zone, because losses belong to no zone."""
+    calls = router("calls_total", KEYSPACE, *matchers)
+    return f"group by (cluster, keyspace, mode) (last_over_time({calls}[{RANGE}]))"
+
+
+def lost_writes(unknown):
     """The writes lost within the time range. Has the value `unknown` while an old primary has not reported."""
-
-    def modes(*matchers):
-        calls = router("calls_total", KEYSPACE, *matchers)
-        return f"group by (cluster, keyspace, mode) (last_over_time({calls}[{RANGE}]))"
-
     # A keyspace can change its mode. Its losses then belong to `async`, if that was one of them.
-    weakest = modes('mode="async"')
-    ordered = modes('mode!="leaderless"')
-    mode = f"({weakest} or on (cluster, keyspace) {ordered})"
+    weakest = keyspaces_in_use('mode="async"')
+    mode = f"({weakest} or on (cluster, keyspace) {keyspaces_in_use(ORDERED)})"
     now = f"max by ({GROUP}) (max_over_time({LOST_WRITES}[{RANGE}]))"
     before = f"max by ({GROUP}) (max_over_time({LOST_WRITES}[5m] offset {RANGE}))"
     lost = f"sum by (cluster, keyspace) ({now} - {before} or {now})"
     return union(
-        f"sum by (mode) ({mode} * on (cluster, keyspace) group_left () {lost}) > 0",
-        f"{unknown} * group by (mode) ({mode} and on (cluster, keyspace) {UNREPORTED_LOSSES})",
-        f"0 * group by (mode) ({ordered})",
+        f"sum by (keyspace, mode) ({mode} * on (cluster, keyspace) group_left () {lost}) > 0",
+        f"{unknown} * group by (keyspace, mode) ({mode} and on (cluster, keyspace) {UNREPORTED_LOSSES})",
+        f"0 * group by (keyspace, mode) ({keyspaces_in_use(ORDERED)})",
     )
+
+
+def conflicts():
+    """The reads with siblings and the dropped writes within the time range. Only `leaderless` has any."""
+
+    def count(counter):
+        return f"round(sum by (keyspace) (increase({counter}[{RANGE}])))"
+
+    with_siblings = count(node("sibling_entries_count", KEYSPACE))
+    # Each replica counts a drop.
+    dropped = count(series("fulcrum_concurrent_writes_dropped_total", KEYSPACE))
+    replicas = f"max by (keyspace) (count by ({GROUP}) (last_over_time({node('leaderless_ready', KEYSPACE)}[{RANGE}])))"
+    found = f"({with_siblings} + {union(f'ceil({dropped} / {replicas})', f'0 * {with_siblings}')})"
+    return union(labelled(found, mode="leaderless"), f"0 * group by (keyspace, mode) ({keyspaces_in_use(ORDERED)})")

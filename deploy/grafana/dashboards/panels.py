@@ -69,7 +69,7 @@ def graph(title, description, lines, unit, *, limit=None, alerts=()):
     if limit is not None:
         panel.thresholds(_thresholds({limit: "red"}, lowest="transparent"))
         panel.thresholds_style(common.GraphThresholdsStyleConfig().mode(options.GraphThresholdsStyleMode.DASHED))
-    if "{{mode}}" in lines or lines.keys() == MODES.keys():
+    if "{{mode}}" in lines:
         for mode, colour in MODES.items():
             fixed = _colour(model.FieldColorModeId.FIXED).fixed_color(colour)
             panel.override_by_name(mode, _properties(color=fixed.build()))

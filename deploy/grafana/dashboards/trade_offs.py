@@ -1,14 +1,25 @@
-"""The dashboard Trade-offs: what each mode costs the application, and what it guarantees."""
+"""The dashboard Trade-offs: what each keyspace and mode costs the application, and what it guarantees."""
 
 from dataclasses import replace
 
 from grafana_foundation_sdk.builders.common import ScaleDistributionConfig
 from grafana_foundation_sdk.models.common import ScaleDistribution
 
-from .calls import HIGHEST_BUCKET, LOST_WRITES, READS, UNREPORTED_LOSSES, WEAK_READS, WRITES, Calls, lost_writes_by_mode
+from .calls import (
+    HIGHEST_BUCKET,
+    LOST_WRITES,
+    READS,
+    UNREPORTED_LOSSES,
+    WEAK_READS,
+    WRITES,
+    Calls,
+    conflicts,
+    keyspaces_in_use,
+    lost_writes,
+)
 from .layout import dashboard, keyspaces, selection
 from .panels import MODES, Style, graph, stat, table
-from .promql import GROUP, KEYSPACE, RANGE, ROUTERS, labelled, or_none, ratio, router, union
+from .promql import GROUP, RANGE, ROUTERS, labelled, or_none, ratio, router, union
 
 #: Values that stand for a text in a cell.
 UNKNOWN = -1
@@ -22,13 +33,12 @@ WITHIN_GOAL = Style("percentunit", 3, {0: "red", 0.94: "orange", 0.99: "green"})
 PAUSE = Style("s", colours={0: "green", 0.5: "orange", 5: "red"})
 SHARE = Style("percentunit", 1, texts=TEXTS)
 LOST = Style(colours={0: "green", 1: "red"}, texts=TEXTS)
+CONFLICTS = Style(colours={0: "green", 1: "orange"})
 BOUND = Style("s", colours={1: "orange"}, texts={HIGHEST_BUCKET: ("no bound", "orange")})
 
 WRITE = 'level="write"'
 LINEARIZABLE = 'level="linearizable"'
 WEAK_MODES = 'mode=~"async|leaderless"'
-#: Covers all zones, because a mode without calls in the selected zone can still have lost writes.
-MODES_IN_USE = f"group by (mode) (last_over_time({router('calls_total', KEYSPACE)}[{RANGE}]))"
 
 UNSEEN = (
     "No router sees the calls that reach no router, or the time between client and router. If an application or a "
@@ -37,8 +47,10 @@ UNSEEN = (
 
 total = Calls(window=RANGE)
 by_mode = Calls("mode", RANGE)
+by_keyspace = Calls("keyspace, mode", RANGE)
 by_level = Calls("mode, level", RANGE)
 over_time = Calls("mode")
+keyspaces_over_time = Calls("keyspace, mode")
 
 
 def while_routers_respond(query):
@@ -51,28 +63,17 @@ def in_order_of_modes(rows):
     return f"0 * {rows} + on (mode) group_left () {ranks}"
 
 
-def line_per_mode(figure):
-    """Uses a query for each mode, because the legend follows the order of the queries."""
-    return {mode: figure(over_time.where(f'mode="{mode}"')) for mode in MODES}
-
-
 def stale_or_unknown(calls):
     return union(calls.stale(), calls.where(WEAK_READS).constant(UNKNOWN))
 
 
-def linearizable_latency():
-    return union(by_mode.where(WEAK_MODES).constant(NOT_OFFERED), by_mode.where(LINEARIZABLE).latency(0.5))
+def unless_weak_mode(latency):
+    return union(by_keyspace.where(WEAK_MODES).constant(NOT_OFFERED), latency)
 
 
 def commit_latency(calls):
     """Omits the modes without commits in the window, whose quantile is not a number."""
     return f"({calls.quantile(0.5, 'commit_duration_seconds')} >= 0)"
-
-
-def unexpectedly_lowered():
-    lowered = total.at_routers("rate", "lowered_reads_total", 'reason!="distance"')
-    always = total.at_routers("rate", "lowered_reads_total", WEAK_MODES, LINEARIZABLE, 'reason="lag"')
-    return total.lowered(f"sum({lowered} unless {always})")
 
 
 def local_reads():
@@ -108,11 +109,11 @@ FIRST_SCREEN = [
         alerts=["LatencyBudgetBurns"],
     ).span(5),
     stat(
-        "Reads lowered by lag or silence",
-        "Share of the reads in the time range that got a weaker level, which their clients had accepted. It excludes "
-        "reads that are always lowered: by distance, or because their mode has no linearizable reads.",
-        while_routers_respond(unexpectedly_lowered()),
-        Style("percentunit", 3, {0: "green", 0.00001: "orange"}),
+        "Longest pause",
+        "Longest time in the time range for which clients waited for a group, as in a failover. Consecutive failed "
+        "calls count as one pause. The table names the keyspace.",
+        while_routers_respond(total.longest_pause()),
+        PAUSE,
     ).span(5),
     stat(
         "Acknowledged writes lost",
@@ -122,47 +123,51 @@ FIRST_SCREEN = [
         LOST,
     ).span(5),
     table(
-        "Modes: median latency, availability and consistency",
+        "Keyspaces: median latency, availability and consistency",
         "The calls of the time range. A commit is the last request of a transaction with writes. "
         "Weak reads have the level bounded, session or eventual. They are stale if they "
-        "missed an acknowledged write, or if their freshness is unknown. Available writes include transactions. Lost "
-        "writes cover all zones. Leaderless keyspaces have no failovers: the dashboard Cluster shows their conflicts.",
-        in_order_of_modes(MODES_IN_USE),
-        {"mode": MODE},
+        "missed an acknowledged write, or if their freshness is unknown. Available writes include transactions. "
+        "Conflicts are reads that returned siblings, and writes that last_writer_wins dropped. They and the lost "
+        "writes cover the clients of all zones. Leaderless keyspaces have no failovers that could lose writes.",
+        in_order_of_modes(f"group by (keyspace, mode) ({keyspaces_in_use()})"),
+        {"keyspace": Style("string"), "mode": Style("string")},
         [
-            ("write", by_mode.where(WRITE).latency(0.5), LATENCY),
-            ("commit", union(by_mode.where(WEAK_MODES).constant(NOT_OFFERED), commit_latency(by_mode)), LATENCY),
-            ("linearizable read", linearizable_latency(), LATENCY),
-            ("weak read", by_mode.where(WEAK_READS).latency(0.5), LATENCY),
-            ("writes available", by_mode.where(WRITES).available(), AVAILABLE),
-            ("reads available", by_mode.where(READS).available(), AVAILABLE),
-            ("longest pause", by_mode.longest_pause(), PAUSE),
-            ("stale weak reads", stale_or_unknown(by_mode), SHARE),
-            ("lost writes", lost_writes_by_mode(UNKNOWN), LOST),
+            ("write", by_keyspace.where(WRITE).latency(0.5), LATENCY),
+            ("commit", unless_weak_mode(commit_latency(by_keyspace)), LATENCY),
+            ("linearizable read", unless_weak_mode(by_keyspace.where(LINEARIZABLE).latency(0.5)), LATENCY),
+            ("weak read", by_keyspace.where(WEAK_READS).latency(0.5), LATENCY),
+            ("writes available", by_keyspace.where(WRITES).available(), AVAILABLE),
+            ("reads available", by_keyspace.where(READS).available(), AVAILABLE),
+            ("longest pause", by_keyspace.longest_pause(), PAUSE),
+            ("stale weak reads", stale_or_unknown(by_keyspace), SHARE),
+            ("lost writes", lost_writes(UNKNOWN), LOST),
+            ("conflicts", conflicts(), CONFLICTS),
         ],
-    ),
+    ).height(8),
     graph(
         "Latency: median write, without the time between client and router",
         "Latency of the answered writes, including their earlier attempts. The scale is logarithmic. The median of "
-        f"several zones can jump between their latencies, so select one zone to compare modes. {UNSEEN}",
-        line_per_mode(lambda calls: calls.where(WRITE).latency(0.5)),
+        f"several zones can jump between their latencies, so select one zone to compare keyspaces. {UNSEEN}",
+        {"{{keyspace}} ({{mode}})": keyspaces_over_time.where(WRITE).latency(0.5)},
         "s",
     )
     # On a linear scale, the peak after one outage would flatten the differences between the modes.
     .scale_distribution(ScaleDistributionConfig().type(ScaleDistribution.LOG).log(10))
     .axis_soft_min(None)
-    .span(12),
+    .span(12)
+    .height(8),
     graph(
         "Availability: answered calls, without those that reached no router",
         "A call counts as failed until one of its attempts is answered. If you select a zone, a call that recovered in "
         f"another zone stays failed. A waiting call appears only after an attempt has ended. {UNSEEN}",
-        line_per_mode(Calls.available),
+        {"{{keyspace}} ({{mode}})": keyspaces_over_time.available()},
         "percentunit",
         alerts=["RequestErrors"],
     )
     .axis_soft_min(0.99)
     .max(1)
-    .span(12),
+    .span(12)
+    .height(8),
 ]
 
 DETAILS = [
@@ -221,7 +226,7 @@ DETAILS = [
         "s",
     ),
     graph(
-        "Longest pause",
+        "Pauses",
         "Longest time for which clients waited for a group. A pause stays visible for up to 2 minutes after its end.",
         {"{{mode}}": over_time.longest_pause()},
         "s",
@@ -259,7 +264,7 @@ DETAILS = [
 
 DASHBOARD = dashboard(
     "Trade-offs",
-    "Latency and availability beside stale reads and lost writes, for each mode.",
+    "Latency and availability beside stale reads, lost writes and conflicts, for each keyspace and mode.",
     [keyspaces(), selection("zone", "Clients' zone", router("info"), "router_zone")],
     FIRST_SCREEN,
     {"Levels, attempts, pauses and staleness": DETAILS},

@@ -8,7 +8,7 @@ const { dashboards, panelsOf, prometheus, recording } = require("./recording.js"
 const panels = dashboards.flatMap(panelsOf);
 const stats = panels.filter((panel) => panel.type === "stat");
 const titled = (title) => panels.find((panel) => panel.title === title) ?? assert.fail(`no panel "${title}"`);
-const MODES = "Modes: median latency, availability and consistency";
+const KEYSPACES = "Keyspaces: median latency, availability and consistency";
 const hasNumber = (series) => series.some((one) => one.values.some(Number.isFinite));
 
 /** A copy of a panel whose queries all return `value`. */
@@ -66,7 +66,7 @@ test("a stat panel is green only for good values", async () => {
     ["Available", 0.9996, "99.960% (orange)"],
     ["Available", 0, "0.000% (red)"],
     ["Within the latency goal", 0.98, "98.000% (orange)"],
-    ["Reads lowered by lag or silence", 0.00001, "0.001% (orange)"],
+    ["Longest pause", 0.7, "700 ms (orange)"],
     ["Processes up", 100, "100"],
     ["Verdict", 1, "Act now (red)"],
     ["Verdict", 2, "Act soon (orange)"],
@@ -105,10 +105,11 @@ test("the tables are green only for good values", async () => {
     ["lowered", 1, "100.000%"],
     ["lost writes", 5, "5 (red)"],
     ["lost writes", -1, "unknown (orange)"],
+    ["conflicts", 5, "5 (orange)"],
   ]) {
-    const [mode] = await table(withValue(MODES, value), recording);
+    const [keyspace] = await table(withValue(KEYSPACES, value), recording);
     const [level] = await table(withValue("Modes and levels", value), recording);
-    assert.deepEqual([column, mode[column] ?? level[column]], [column, expected]);
+    assert.deepEqual([column, keyspace[column] ?? level[column]], [column, expected]);
   }
 });
 
@@ -130,14 +131,19 @@ test("the table shows the trade-off of each mode and level, including transactio
   assert.equal(byName["sync write"]["bound"], "–");
 });
 
-test("the first screen has one row for each mode, with sync first", async () => {
-  const rows = await table(titled(MODES), recording);
+test("the first screen has one row for each keyspace, in the order of the modes", async () => {
+  const rows = await table(titled(KEYSPACES), recording);
   console.table(rows);
-  assert.equal(rows.map((row) => row.mode).join(), "sync,raft,paxos,async,leaderless");
-  rows.forEach((row) => assert.match(`${row.write}, ${row["writes available"]}`, /^[\d.]+ [mµ]?s, [\d.]+%/));
-  assert.equal(rows[0]["lost writes"], "0 (green)");
-  assert.equal(rows[3]["linearizable read"], "not offered");
-  assert.match(`${rows[1].commit}, ${rows[3].commit}`, /^[\d.]+ [mµ]?s, not offered$/);
+  assert.equal(rows.map((row) => row.mode).join(), "sync,raft,raft,paxos,async,leaderless");
+  const [sync, bank, raft, , async, leaderless] = rows;
+  for (const row of [sync, raft, async, leaderless]) {
+    assert.match(`${row.write}, ${row["writes available"]}`, /^[\d.]+ [mµ]?s, [\d.]+%/);
+  }
+  assert.equal(sync["lost writes"], "0 (green)");
+  assert.equal(async["linearizable read"], "not offered");
+  // Of the two raft keyspaces, only one has transactions.
+  assert.match(`${bank.keyspace}: ${bank.commit}, ${raft.commit}`, /^check-bank: [\d.]+ [mµ]?s, –$/);
+  assert.equal(async.commit, "not offered");
 });
 
 test("the selected zone limits the calls to those of its routers", async () => {
@@ -206,15 +212,17 @@ test("the table shows the share of local reads, only for linearizable reads in s
   assert.equal(await shares(distant), "sync linearizable: 100.0%");
 });
 
-test("reads that are always lowered cause no warning", async () => {
-  // All lowered reads of the recording ask an async keyspace for the level linearizable, and have the reason lag.
-  const panel = titled("Reads lowered by lag or silence");
-  assert.equal(await stat(panel, recording), "0.000% (green)");
+test("only leaderless has conflicts, and a dropped write counts once for its 3 replicas", async () => {
+  const conflicts = async (panel) => (await table(panel, recording)).map((row) => row.conflicts);
+  const panel = titled(KEYSPACES);
+  const shown = await conflicts(panel);
+  assert.deepEqual(shown.slice(0, -1), Array(5).fill("0 (green)"));
+  assert.match(shown.at(-1), /^[\d,]+ \(orange\)$/);
 
-  // They stand in for the reads of a strict mode, and then for those of a far client.
-  const strict = edited(panel, "async|", "");
-  assert.match(await stat(strict, recording), /orange/);
-  assert.equal(await stat(edited(strict, '"distance"', '"lag"'), recording), "0.000% (green)");
+  // The reads with siblings stand in for dropped writes.
+  const reads = Number(shown.at(-1).replace(/\D/g, ""));
+  const dropping = edited(panel, "concurrent_writes_dropped_total", "shard_node_sibling_entries_count");
+  assert.equal((await conflicts(dropping)).at(-1), `${(reads + Math.ceil(reads / 3)).toLocaleString()} (orange)`);
 });
 
 test("the first screen shows the lost writes and failed calls that the router counted", async () => {
@@ -222,7 +230,7 @@ test("the first screen shows the lost writes and failed calls that the router co
     (await query({ expr: `sum(${series})`, instant: true }, recording))[0]?.values[0] ?? 0;
   const lost = await total("fulcrum_router_lost_writes");
   const expected = `${lost.toLocaleString()} (${lost > 0 ? "red" : "green"})`;
-  const rows = await table(titled(MODES), recording);
+  const rows = await table(titled(KEYSPACES), recording);
   assert.equal(await stat(titled("Acknowledged writes lost"), recording), expected);
   assert.equal(rows.find((row) => row.mode === "async")["lost writes"], expected);
 
@@ -233,7 +241,7 @@ test("the first screen shows the lost writes and failed calls that the router co
 test("lost writes are not 0 while an old primary has not reported", async () => {
   const [unreported] = await query({ expr: "sum(fulcrum_router_unknown_losses) > 0" }, recording);
   const range = { from: recording.from, to: unreported.times[0] / 1000 };
-  const rows = await table(titled(MODES), range);
+  const rows = await table(titled(KEYSPACES), range);
   assert.match(await stat(titled("Acknowledged writes lost"), range), /unknown|red/);
   assert.match(rows.find((row) => row.mode === "async")["lost writes"], /unknown|red/);
 });

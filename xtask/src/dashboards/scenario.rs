@@ -138,8 +138,9 @@ impl Clients<'_> {
         for level in ["bounded:500ms", "session", "eventual"] {
             self.load(&format!("async-{level}"), ASYNC, "A", &["--level", level, "--clients", "1"])?;
         }
+        // Two clients cause conflicts in the leaderless keyspace.
         for (keyspace, mode) in OTHER_MODES {
-            self.load(mode, keyspace, "A", &["--clients", "1"])?;
+            self.load(mode, keyspace, "A", &["--clients", "2"])?;
         }
         self.load("scans", SYNC, "E", &["--clients", "1"])?;
         self.load("weaker", ASYNC, "C", &["--level", "linearizable", "--accept", "session", "--clients", "1"])?;
