@@ -26,6 +26,8 @@ class Style:
     colours: dict[float, str] = field(default_factory=dict)
     #: The text and colour that replace a value.
     texts: dict[int | str, tuple[str, str]] = field(default_factory=dict)
+    #: The least width of a column, in pixels. A long title raises it.
+    min_width: int = 90
 
     def mappings(self, missing):
         absent = model.DashboardSpecialValueMapOptions(model.SpecialValueMatch.NULL_AND_NAN, missing)
@@ -89,7 +91,6 @@ def table(title, description, rows, labels, columns=(), *, alerts=()):
         .thresholds(_thresholds({}))
         .cell_options(options.TableColorTextCellOptions())
         .cell_height(options.TableCellHeight.SM)
-        .min_width(90)
         .span(24)
         .height(7)
     )
@@ -101,6 +102,7 @@ def table(title, description, rows, labels, columns=(), *, alerts=()):
             decimals=style.decimals,
             thresholds=_thresholds(style.colours).build(),
             mappings=style.mappings(missing=model.ValueMappingResult("\N{EN DASH}", "text")),
+            **{"custom.minWidth": max(style.min_width, 7 * len(name) + 22)},
         )
         panel.override_by_name(name, properties)
     return panel

@@ -130,7 +130,7 @@ FIRST_SCREEN = [
         "Conflicts are reads that returned siblings, and writes that last_writer_wins dropped. They and the lost "
         "writes cover the clients of all zones. Leaderless keyspaces have no failovers that could lose writes.",
         in_order_of_modes(f"group by (keyspace, mode) ({keyspaces_in_use()})"),
-        {"keyspace": Style("string"), "mode": Style("string")},
+        {"keyspace": Style("string", min_width=160), "mode": Style("string")},
         [
             ("write", by_keyspace.where(WRITE).latency(0.5), LATENCY),
             ("commit", unless_weak_mode(commit_latency(by_keyspace)), LATENCY),
