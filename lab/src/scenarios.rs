@@ -29,6 +29,7 @@ mod failover_without_etcd;
 mod fast_clock;
 mod lamport_time;
 mod local_read;
+mod lose_a_region;
 mod lose_a_write;
 mod minority_side;
 mod not_linearizable;
@@ -49,13 +50,14 @@ use futures::future::BoxFuture;
 use serde::{Serialize, Serializer};
 use stage::{Failure, Stage};
 
-static ALL: [Scenario; 23] = [
+static ALL: [Scenario; 24] = [
     add_a_group::SCENARIO,
     slow_replica::SCENARIO,
     lose_a_write::SCENARIO,
     failover_without_etcd::SCENARIO,
     old_epoch::SCENARIO,
     even_replicas::SCENARIO,
+    lose_a_region::SCENARIO,
     raft_stalls::SCENARIO,
     split_vote::SCENARIO,
     not_linearizable::SCENARIO,

@@ -15,7 +15,8 @@ pub struct LabArgs {
     #[arg(long, global = true, value_name = "N", default_value_t = 5)]
     #[arg(value_parser = clap::value_parser!(u64).range(3..=9))]
     pub nodes: u64,
-    /// Delays between the three zones: one-room (none), three-zones (3 to 8 ms) or three-regions (30 to 80 ms)
+    /// Delays between the three zones: one-room (none), three-zones (3 to 8 ms), two-regions (3 and 80 ms) or
+    /// three-regions (30 to 80 ms)
     #[arg(long, global = true, value_name = "NAME", default_value_t = Topology::ThreeZones, value_parser = topology)]
     pub topology: Topology,
     /// Loopback address of the router [default: 127.0.0.1:7400, or a free port if that one is in use]
@@ -38,7 +39,7 @@ pub struct TradeoffArgs {
 }
 
 fn topology(text: &str) -> anyhow::Result<Topology> {
-    text.parse().map_err(|_| anyhow!("must be one-room, three-zones or three-regions"))
+    text.parse().map_err(|_| anyhow!("must be one-room, three-zones, two-regions or three-regions"))
 }
 
 /// A shorter time has too few requests for a median.

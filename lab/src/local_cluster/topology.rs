@@ -43,28 +43,31 @@ pub enum Topology {
     OneRoom,
     /// Round trips of 3 ms (a-b), 8 ms (a-c) and 6 ms (b-c).
     ThreeZones,
+    /// The zones a and b form one region. Round trips of 3 ms (a-b), 80 ms (a-c) and 80 ms (b-c).
+    TwoRegions,
     /// Round trips of 30 ms (a-b), 80 ms (a-c) and 60 ms (b-c).
     ThreeRegions,
 }
 
 impl Topology {
     /// All topologies, from near to far.
-    pub const ALL: [Self; 3] = [Self::OneRoom, Self::ThreeZones, Self::ThreeRegions];
+    pub const ALL: [Self; 4] = [Self::OneRoom, Self::ThreeZones, Self::TwoRegions, Self::ThreeRegions];
 
     /// The round trip between two zones. Each direction takes half of it.
     #[must_use]
     pub fn round_trip(self, from: Zone, to: Zone) -> Duration {
-        let between_zones = Duration::from_millis(match (from.min(to), from.max(to)) {
-            (Zone::A, Zone::B) => 3,
-            (Zone::A, Zone::C) => 8,
-            (Zone::B, Zone::C) => 6,
+        let [a_b, a_c, b_c] = match self {
+            Self::OneRoom => [0, 0, 0],
+            Self::ThreeZones => [3, 8, 6],
+            Self::TwoRegions => [3, 80, 80],
+            Self::ThreeRegions => [30, 80, 60],
+        };
+        Duration::from_millis(match (from.min(to), from.max(to)) {
+            (Zone::A, Zone::B) => a_b,
+            (Zone::A, Zone::C) => a_c,
+            (Zone::B, Zone::C) => b_c,
             _ => 0,
-        });
-        match self {
-            Self::OneRoom => Duration::ZERO,
-            Self::ThreeZones => between_zones,
-            Self::ThreeRegions => between_zones * 10,
-        }
+        })
     }
 
     /// The round trips in milliseconds, each with the name of its pair of zones, such as `a-b`.

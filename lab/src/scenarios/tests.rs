@@ -2,10 +2,10 @@
 //! share the work.
 
 use super::*;
-use crate::fault::{Direction, Fault, Peers};
+use crate::fault::{Direction, Fault, Peers, ZoneFault};
 use crate::lab::faults::Part;
 use crate::mutex::lock;
-use crate::{Lab, LabOptions, Topology};
+use crate::{Lab, LabOptions, Topology, Zone};
 use fulcrum_api::task;
 use fulcrum_client::KeyspaceSpec;
 use fulcrum_types::{NodeId, Role};
@@ -50,6 +50,9 @@ fn cases() -> Vec<Case> {
             lab.end(Fault::DelayVotes, Part::Nodes)
         }),
         failing(&siblings::SCENARIO, "despite the partition", open_links),
+        failing(&lose_a_region::SCENARIO, "accepted a write without its region", |lab| {
+            lab.end(Fault::Zone(ZoneFault::Lost), Part::Zone(Zone::B))
+        }),
     ];
     cases.extend(all().iter().rev().map(Case::passing));
     cases
@@ -148,6 +151,12 @@ async fn long_search_plays_each_scenario_in_one_room() {
 #[ignore = "long search"]
 async fn long_search_plays_each_scenario_in_three_zones() {
     play_each_scenario_twice(Topology::ThreeZones).await;
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "long search"]
+async fn long_search_plays_each_scenario_in_two_regions() {
+    play_each_scenario_twice(Topology::TwoRegions).await;
 }
 
 #[fulcrum_simulator::test]

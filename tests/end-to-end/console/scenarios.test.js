@@ -92,7 +92,7 @@ async function checkPlot() {
 
 async function playOtherScenarios(t) {
   const ids = await page.locator("[data-play]").evaluateAll((all) => all.map((button) => button.dataset.play));
-  assert.equal(ids.length, 23);
+  assert.equal(ids.length, 24);
   for (const id of ids.slice(1)) {
     await t.test(id, async (t) => {
       await page.selectOption("#filter", "");
