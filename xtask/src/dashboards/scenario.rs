@@ -171,7 +171,8 @@ impl Clients<'_> {
     /// to produce metrics.
     fn transact(&self, rounds: u32) -> Result<()> {
         for round in 0..rounds {
-            let value = format!("put {BANK} alice {round}");
+            // The slots of keys differ between runs, so fixed keys could all share one group.
+            let value = format!("put {BANK} alice-{round} 1");
             let scripts: [[&str; 2]; 2] =
                 [[&value, "put check-bank bob 1"], ["get check-bank bob", "put check-bank carol 1"]];
             let mut pair = Vec::new();
