@@ -31,9 +31,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
         "Zone b fails too, so the region is lost. Write from c",
         "The region returns. Read both from c",
     ],
-    expected: "Only global writes wait for the other region. Both keyspaces survive the loss of a zone, and only global \
-               that of the region. Neither loses a write.",
-    nodes: 4,
+    expected: "Only global writes wait for the other region. Both keyspaces survive the loss of a zone, and only \
+               global that of the region. Neither loses a write.",
+    nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
 
@@ -45,8 +45,8 @@ const OUTAGE_CONTINUES: Duration = Duration::from_secs(3);
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     stage.next_step();
-    let regional = create(stage, "regional", "a,b").await?;
-    let global = create(stage, "global", "a,b,c").await?;
+    let regional = create(stage, "regional", &[Zone::A, Zone::B]).await?;
+    let global = create(stage, "global", &Zone::ALL).await?;
     let [near, far] = stage.callers(["client in b", "client in c"]).await?;
     lab.set_topology(Topology::TwoRegions);
 
@@ -83,13 +83,18 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     ))
 }
 
-/// Creates a keyspace of one group in `zones`, with its primary in zone a.
-async fn create(stage: &Stage<'_>, name: &'static str, zones: &str) -> Result<Target, Failure> {
-    let spec = KeyspaceSpec { zones: Some(zones.to_owned()), min_in_sync: Some(1), ..spec(Mode::Sync, 1) };
+/// Creates a keyspace with one replica in each of `zones`, and its primary in zone a.
+async fn create(stage: &Stage<'_>, name: &'static str, zones: &[Zone]) -> Result<Target, Failure> {
+    let spec = KeyspaceSpec {
+        zones: Some(list(zones)),
+        replication_factor: u32::try_from(zones.len()).ok(),
+        min_in_sync: Some(1),
+        ..spec(Mode::Sync, 1)
+    };
     stage.create(name, spec).await?;
     let (_, [target]) = stage.arrange_among(&stage.lab.nodes_in(Zone::A), [(name, Role::Primary)]).await?;
     let backups = target.backups.iter().map(|node| format!("{node} in {}", Zone::of(*node)));
-    stage.note(format!("its backups are {}", list(backups)));
+    stage.note(format!("backups: {}", list(backups)));
     Ok(target)
 }
 
