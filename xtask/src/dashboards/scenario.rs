@@ -138,8 +138,9 @@ impl Clients<'_> {
         for level in ["bounded:500ms", "session", "eventual"] {
             self.load(&format!("async-{level}"), ASYNC, "A", &["--level", level, "--clients", "1"])?;
         }
+        // Two clients cause conflicts in the leaderless keyspace.
         for (keyspace, mode) in OTHER_MODES {
-            self.load(mode, keyspace, "A", &["--clients", "1"])?;
+            self.load(mode, keyspace, "A", &["--clients", "2"])?;
         }
         self.load("scans", SYNC, "E", &["--clients", "1"])?;
         self.load("weaker", ASYNC, "C", &["--level", "linearizable", "--accept", "session", "--clients", "1"])?;
@@ -170,7 +171,8 @@ impl Clients<'_> {
     /// to produce metrics.
     fn transact(&self, rounds: u32) -> Result<()> {
         for round in 0..rounds {
-            let value = format!("put {BANK} alice {round}");
+            // The slots of keys differ between runs, so fixed keys could all share one group.
+            let value = format!("put {BANK} alice-{round} 1");
             let scripts: [[&str; 2]; 2] =
                 [[&value, "put check-bank bob 1"], ["get check-bank bob", "put check-bank carol 1"]];
             let mut pair = Vec::new();
