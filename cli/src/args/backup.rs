@@ -3,6 +3,7 @@
 use super::positive;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand, ValueEnum, value_parser};
+use fulcrum_cluster::keyspace::ZoneList;
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -105,7 +106,7 @@ pub struct BackupRestoreArgs {
     /// Write only the absent keys with this prefix into one existing keyspace, and report the others. '' selects all
     /// keys
     #[arg(long, allow_negative_numbers = true)]
-    #[arg(conflicts_with_all = ["groups", "replication_factor", "over_existing", "absent_keys"])]
+    #[arg(conflicts_with_all = ["groups", "replication_factor", "zones", "over_existing", "absent_keys"])]
     #[arg(conflicts_with_all = ["metadata", "no_verify"])]
     pub prefix: Option<String>,
     /// Restore only this keyspace (may be repeated)
@@ -120,6 +121,9 @@ pub struct BackupRestoreArgs {
     /// Replicas per shard group for keyspaces that the command creates [default: as in the backup]
     #[arg(long, value_name = "N")]
     pub replication_factor: Option<u32>,
+    /// Zones for the replicas of keyspaces that the command creates. '' means all zones [default: as in the backup]
+    #[arg(long)]
+    pub zones: Option<ZoneList>,
     /// Also restore into named keyspaces that contain data. Keys in the backup are overwritten, other keys stay
     #[arg(long)]
     pub over_existing: bool,

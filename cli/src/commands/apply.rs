@@ -12,7 +12,7 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use super::keyspace::{LIST, POLL_INTERVAL, scale};
+use super::keyspace::{LIST, POLL_INTERVAL, moves, scale};
 use crate::args::ApplyArgs;
 use crate::context::{CommandResult, Context, confirm, note, print};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
@@ -111,7 +111,13 @@ async fn converge(context: &Context, admin: &Admin, step: &Step<'_>, no_wait: bo
     }
 
     // Wait for the changes, and check that no other command has replaced them.
-    if no_wait || remaining_step(declaration, &keyspace)?.action == Action::Keep {
+    if no_wait {
+        return Ok(());
+    }
+    if declaration.sets("zones") {
+        moves::wait(context, admin, name, &keyspace.options.zones).await?;
+    }
+    if remaining_step(declaration, &keyspace)?.action == Action::Keep {
         return Ok(());
     }
     keyspace = wait_for_alter(admin, keyspace).await?;

@@ -4,6 +4,7 @@
 //! clients can rely on, and `KeyspaceInfo::becoming` the requested options. `fulcrum apply` and `fulcrum backup` share
 //! the descriptions of options at the end of this file.
 
+pub(super) mod moves;
 pub(super) mod scale;
 
 use super::advise;
@@ -11,10 +12,10 @@ use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, show_o
 use crate::context::{CommandResult, Context, confirm, note, show_plan};
 use crate::exit::{CliError, OrFail, OrFailChange};
 use crate::render::{Table, bytes, keyspace_json, number_of, span, visible, words};
-use fulcrum_client::{Admin, Error, KeyspaceInfo};
-use fulcrum_cluster::KeyspaceOptions;
+use fulcrum_client::{Admin, ClusterStatus, Error, KeyspaceInfo};
 use fulcrum_cluster::keyspace::{MAX_GROUPS, OPTIONS};
-use fulcrum_types::RequestError;
+use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, MapError, NodeInfo};
+use fulcrum_types::{NodeId, RequestError};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -69,7 +70,7 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     let what = format!("cannot change keyspace '{name}'");
     let before = admin.show_keyspace(name).await.or_fail(&what)?.options;
     advise::show_prediction(&admin, name, spec).await;
-    let mut keyspace = admin.alter_keyspace(name, spec.clone()).await.or_fail_change(&what, LIST)?;
+    let keyspace = admin.alter_keyspace(name, spec.clone()).await.or_fail_change(&what, LIST)?;
     for weakening in weakenings(&before, target_of(&keyspace)) {
         note(format!("warning: {weakening}"));
     }
@@ -78,11 +79,16 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     }
 
     // The cluster completes the change even if this wait times out.
-    if let Some(target) = keyspace.becoming.take() {
-        let changed = tokio::time::timeout(args.wait, wait_for_options(&admin, name, &target)).await;
-        let changed = changed.map_err(|_| timeout_error(name, args.wait))?;
-        keyspace = changed.or_fail(&what)?;
-    }
+    let changed = tokio::time::timeout(args.wait, async {
+        if spec.zones.is_some() {
+            moves::wait(context, &admin, name, &keyspace.options.zones).await?;
+        }
+        match &keyspace.becoming {
+            Some(target) => wait_for_options(&admin, name, target).await,
+            None => Ok(keyspace),
+        }
+    });
+    let keyspace = changed.await.map_err(|_| timeout_error(name, args.wait))?.or_fail(&what)?;
     context.show(
         keyspace_json(&keyspace),
         format!("changed keyspace '{name}': {}\n", changeable_options(&keyspace.options)),
@@ -92,6 +98,21 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
 /// Returns the options that apply when the change in progress is complete. Without a change, the current options.
 pub(super) fn target_of(keyspace: &KeyspaceInfo) -> &KeyspaceOptions {
     keyspace.becoming.as_ref().unwrap_or(&keyspace.options)
+}
+
+/// Checks the zones and machines as the metadata store will, against a cluster map that has only the nodes.
+pub(super) fn check_nodes_for(
+    options: &KeyspaceOptions,
+    before: Option<&KeyspaceOptions>,
+    status: &ClusterStatus,
+) -> Result<(), MapError> {
+    let mut map = ClusterMap::new(ClusterId::of_number(0));
+    for node in &status.nodes {
+        let zone = if node.zone.is_empty() { None } else { Some(node.zone.clone()) };
+        map.set_node(NodeId(node.id), NodeInfo { address: node.address.clone(), zone, machine: node.machine.clone() });
+    }
+    let drained = status.nodes.iter().filter(|node| node.draining).map(|node| NodeId(node.id));
+    map.check_nodes_for(options, before, &drained.collect())
 }
 
 /// Describes each way in which a change of options weakens the durability of writes.
@@ -135,8 +156,8 @@ async fn wait_for_options(admin: &Admin, name: &str, target: &KeyspaceOptions) -
 fn timeout_error(name: &str, waited: Duration) -> CliError {
     let what = format!("the change of keyspace '{name}' is not complete after {}", span(waited));
     let reason = format!(
-        "the change is waiting for the metadata store or for out-of-sync replicas, or another command has superseded \
-         it (see `fulcrum status {name}`)"
+        "the change is still moving data, is waiting for the metadata store or for out-of-sync replicas, or another \
+         command has superseded it (see `fulcrum status {name}`)"
     );
     CliError::change(what, &Error::Request(RequestError::Unfinished { reason }), LIST)
 }
@@ -183,7 +204,14 @@ async fn show(context: &Context, name: &str) -> CommandResult {
     if let Some(heading) = scale::heading(&keyspace) {
         table.row(["state".to_owned(), heading]);
     }
-    context.show(keyspace_json(&keyspace), table.render(context.paint))
+    let mut json = keyspace_json(&keyspace);
+    if !keyspace.options.zones.is_any()
+        && let Some(found) = moves::find(&admin.status(Some(name)).await.unwrap_or_default(), name)
+    {
+        table.row(["placement".to_owned(), moves::describe(found)]);
+        json["move"] = json!(found);
+    }
+    context.show(json, table.render(context.paint))
 }
 
 /// Drops a keyspace, after a confirmation.
@@ -231,9 +259,12 @@ fn changeable_options(options: &KeyspaceOptions) -> String {
     )
 }
 
-/// The end of a summary that names the primary zone and the limits, if they are set.
+/// The end of a summary that names the zones and the limits, if they are set.
 fn optional_suffix(options: &KeyspaceOptions) -> String {
     let mut text = String::new();
+    if !options.zones.is_any() {
+        text += &format!(", zones {}", visible(options.zones.to_string().as_bytes()));
+    }
     if let Some(zone) = &options.primary_zone {
         text += &format!(", primaries in zone {}", visible(zone.as_bytes()));
     }

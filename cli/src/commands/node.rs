@@ -2,6 +2,7 @@
 
 mod can_stop;
 
+use super::keyspace::moves;
 use crate::args::NodeCommand;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFailChange};
@@ -11,6 +12,7 @@ use fulcrum_client::Admin;
 use fulcrum_client::v1::status_response::placement::Draining;
 use fulcrum_types::NodeId;
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -96,26 +98,33 @@ async fn await_drain(
 
 /// Polls the cluster status until no replicas are left on the node. Failed requests are ignored.
 async fn wait_until_empty(context: &Context, admin: &Admin, node: NodeId) {
-    let mut printed = None;
+    let mut printed = String::new();
     loop {
-        if let Some(drain) = drain_of(admin, node).await {
+        if let Some((drain, text)) = drain_of(admin, node).await {
             if drain.replicas == 0 {
                 return;
             }
-            // Print a line only when the numbers have changed.
-            if printed != Some(drain) && !context.json() {
-                note(progress(&drain));
+            // Print only when the numbers or the reasons have changed.
+            if printed != text && !context.json() {
+                note(&text);
             }
-            printed = Some(drain);
+            printed = text;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Returns the drain of a node, if the cluster responds and lists one.
-async fn drain_of(admin: &Admin, node: NodeId) -> Option<Draining> {
-    let placement = admin.status(None).await.ok()?.placement?;
-    placement.draining.into_iter().find(|drain| drain.node == node.0)
+/// Returns the drain of a node, if the cluster responds and lists one. The text has its progress, and the keyspaces on
+/// the node whose zones cannot take its replicas.
+async fn drain_of(admin: &Admin, node: NodeId) -> Option<(Draining, String)> {
+    let status = admin.status(None).await.ok()?;
+    let drain = *status.placement.as_ref()?.draining.iter().find(|drain| drain.node == node.0)?;
+
+    let hosted = status.groups.iter().filter(|group| group.replicas.iter().any(|replica| replica.node == node.0));
+    let keyspaces: BTreeSet<&String> = hosted.map(|group| &group.keyspace).collect();
+    let short = moves::listed(&status).filter(|found| found.shortage.is_some() && keyspaces.contains(&found.keyspace));
+    let lines = [progress(&drain)].into_iter().chain(short.map(moves::line));
+    Some((drain, Vec::from_iter(lines).join("\n")))
 }
 
 /// Describes a drain in one line.

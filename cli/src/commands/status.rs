@@ -16,7 +16,7 @@ mod verdict;
 mod tests;
 
 use super::failover_risks::{self, Risk};
-use super::keyspace::scale;
+use super::keyspace::{moves, scale};
 use super::{node, upgrade};
 use crate::args::StatusArgs;
 use crate::context::{CommandResult, Context};
@@ -301,7 +301,7 @@ fn node_remarks(node: &NodeStatus, status: &ClusterStatus) -> Vec<String> {
     remarks
 }
 
-/// Lists under-replicated groups, rebuilds, drains and groups that could use more zones. Empty if there is nothing to
+/// Lists under-replicated groups, rebuilds, drains, moves and groups that could use more zones. Empty if there is nothing to
 /// report.
 fn placement_section(status: &ClusterStatus, paint: Paint, group_names: GroupNames) -> String {
     let Some(placement) = &status.placement else {
@@ -318,6 +318,7 @@ fn placement_section(status: &ClusterStatus, paint: Paint, group_names: GroupNam
         lines.push(format!("{} is being rebuilt on n{}", GroupId(rebuild.group), rebuild.node));
     }
     lines.extend(placement.draining.iter().map(node::progress));
+    lines.extend(moves::listed(status).map(moves::line));
 
     if placement.needs_disks() {
         lines.push(paint.red("the cluster needs more disks: start more nodes, or enlarge the disks"));

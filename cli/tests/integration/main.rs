@@ -9,6 +9,7 @@ mod end_to_end;
 #[cfg(target_os = "linux")]
 mod follower;
 mod lock;
+mod moves;
 mod records;
 mod replay;
 mod restore;

@@ -3886,7 +3886,9 @@ type StatusResponse_Placement struct {
 	// Groups with a planned split.
 	Splitting []uint64 `protobuf:"varint,12,rep,packed,name=splitting,proto3" json:"splitting,omitempty"`
 	// The scales in progress.
-	Scales        []*StatusResponse_Placement_Scale `protobuf:"bytes,13,rep,name=scales,proto3" json:"scales,omitempty"`
+	Scales []*StatusResponse_Placement_Scale `protobuf:"bytes,13,rep,name=scales,proto3" json:"scales,omitempty"`
+	// The keyspaces that have data outside their `zones`, or lack nodes or room in them.
+	Moves         []*StatusResponse_Placement_Move `protobuf:"bytes,14,rep,name=moves,proto3" json:"moves,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4008,6 +4010,13 @@ func (x *StatusResponse_Placement) GetSplitting() []uint64 {
 func (x *StatusResponse_Placement) GetScales() []*StatusResponse_Placement_Scale {
 	if x != nil {
 		return x.Scales
+	}
+	return nil
+}
+
+func (x *StatusResponse_Placement) GetMoves() []*StatusResponse_Placement_Move {
+	if x != nil {
+		return x.Moves
 	}
 	return nil
 }
@@ -4837,6 +4846,113 @@ func (x *StatusResponse_History) GetLacksSpace() bool {
 	return false
 }
 
+type StatusResponse_Placement_Move struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The option `zones` of the keyspace.
+	Zones string `protobuf:"bytes,2,opt,name=zones,proto3" json:"zones,omitempty"`
+	// The number of replicas that its groups should have together.
+	Replicas uint32 `protobuf:"varint,3,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	// The number of replicas that must still move into the zones.
+	ReplicasOutside uint32 `protobuf:"varint,4,opt,name=replicas_outside,json=replicasOutside,proto3" json:"replicas_outside,omitempty"`
+	// The nodes outside the zones that have such a replica, or have not deleted a removed one.
+	NodesOutside []uint64 `protobuf:"varint,5,rep,packed,name=nodes_outside,json=nodesOutside,proto3" json:"nodes_outside,omitempty"`
+	// Those of them that are down. They keep the data until they return.
+	NodesDown []uint64 `protobuf:"varint,6,rep,packed,name=nodes_down,json=nodesDown,proto3" json:"nodes_down,omitempty"`
+	// Why the zones cannot hold all replicas. Absent if they can.
+	Shortage *string `protobuf:"bytes,7,opt,name=shortage,proto3,oneof" json:"shortage,omitempty"`
+	// Another reason for which replicas stay outside.
+	Waiting       *string `protobuf:"bytes,8,opt,name=waiting,proto3,oneof" json:"waiting,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatusResponse_Placement_Move) Reset() {
+	*x = StatusResponse_Placement_Move{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_Placement_Move) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_Placement_Move) ProtoMessage() {}
+
+func (x *StatusResponse_Placement_Move) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_Placement_Move.ProtoReflect.Descriptor instead.
+func (*StatusResponse_Placement_Move) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 0}
+}
+
+func (x *StatusResponse_Placement_Move) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *StatusResponse_Placement_Move) GetZones() string {
+	if x != nil {
+		return x.Zones
+	}
+	return ""
+}
+
+func (x *StatusResponse_Placement_Move) GetReplicas() uint32 {
+	if x != nil {
+		return x.Replicas
+	}
+	return 0
+}
+
+func (x *StatusResponse_Placement_Move) GetReplicasOutside() uint32 {
+	if x != nil {
+		return x.ReplicasOutside
+	}
+	return 0
+}
+
+func (x *StatusResponse_Placement_Move) GetNodesOutside() []uint64 {
+	if x != nil {
+		return x.NodesOutside
+	}
+	return nil
+}
+
+func (x *StatusResponse_Placement_Move) GetNodesDown() []uint64 {
+	if x != nil {
+		return x.NodesDown
+	}
+	return nil
+}
+
+func (x *StatusResponse_Placement_Move) GetShortage() string {
+	if x != nil && x.Shortage != nil {
+		return *x.Shortage
+	}
+	return ""
+}
+
+func (x *StatusResponse_Placement_Move) GetWaiting() string {
+	if x != nil && x.Waiting != nil {
+		return *x.Waiting
+	}
+	return ""
+}
+
 type StatusResponse_Placement_Scale struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
@@ -4851,7 +4967,7 @@ type StatusResponse_Placement_Scale struct {
 
 func (x *StatusResponse_Placement_Scale) Reset() {
 	*x = StatusResponse_Placement_Scale{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4863,7 +4979,7 @@ func (x *StatusResponse_Placement_Scale) String() string {
 func (*StatusResponse_Placement_Scale) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4876,7 +4992,7 @@ func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Scale.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Scale) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 1}
 }
 
 func (x *StatusResponse_Placement_Scale) GetKeyspace() string {
@@ -4917,7 +5033,7 @@ type StatusResponse_Placement_Rebuild struct {
 
 func (x *StatusResponse_Placement_Rebuild) Reset() {
 	*x = StatusResponse_Placement_Rebuild{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4929,7 +5045,7 @@ func (x *StatusResponse_Placement_Rebuild) String() string {
 func (*StatusResponse_Placement_Rebuild) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4942,7 +5058,7 @@ func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Rebuild.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Rebuild) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 2}
 }
 
 func (x *StatusResponse_Placement_Rebuild) GetGroup() uint64 {
@@ -4971,7 +5087,7 @@ type StatusResponse_Placement_Draining struct {
 
 func (x *StatusResponse_Placement_Draining) Reset() {
 	*x = StatusResponse_Placement_Draining{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4983,7 +5099,7 @@ func (x *StatusResponse_Placement_Draining) String() string {
 func (*StatusResponse_Placement_Draining) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4996,7 +5112,7 @@ func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_Placement_Draining.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Draining) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11, 3}
 }
 
 func (x *StatusResponse_Placement_Draining) GetNode() uint64 {
@@ -5031,7 +5147,7 @@ type Traffic_Slot struct {
 
 func (x *Traffic_Slot) Reset() {
 	*x = Traffic_Slot{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5043,7 +5159,7 @@ func (x *Traffic_Slot) String() string {
 func (*Traffic_Slot) ProtoMessage() {}
 
 func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5091,7 +5207,7 @@ type ClusterMap_Node struct {
 
 func (x *ClusterMap_Node) Reset() {
 	*x = ClusterMap_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5103,7 +5219,7 @@ func (x *ClusterMap_Node) String() string {
 func (*ClusterMap_Node) ProtoMessage() {}
 
 func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5153,7 +5269,7 @@ type ClusterMap_Keyspace struct {
 
 func (x *ClusterMap_Keyspace) Reset() {
 	*x = ClusterMap_Keyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5165,7 +5281,7 @@ func (x *ClusterMap_Keyspace) String() string {
 func (*ClusterMap_Keyspace) ProtoMessage() {}
 
 func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5223,7 +5339,7 @@ type ClusterMap_Group struct {
 
 func (x *ClusterMap_Group) Reset() {
 	*x = ClusterMap_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5235,7 +5351,7 @@ func (x *ClusterMap_Group) String() string {
 func (*ClusterMap_Group) ProtoMessage() {}
 
 func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5319,7 +5435,7 @@ type FailoverReportResponse_Certificate struct {
 
 func (x *FailoverReportResponse_Certificate) Reset() {
 	*x = FailoverReportResponse_Certificate{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5331,7 +5447,7 @@ func (x *FailoverReportResponse_Certificate) String() string {
 func (*FailoverReportResponse_Certificate) ProtoMessage() {}
 
 func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5460,7 +5576,7 @@ type FailoverReportResponse_LostEntry struct {
 
 func (x *FailoverReportResponse_LostEntry) Reset() {
 	*x = FailoverReportResponse_LostEntry{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5472,7 +5588,7 @@ func (x *FailoverReportResponse_LostEntry) String() string {
 func (*FailoverReportResponse_LostEntry) ProtoMessage() {}
 
 func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5641,7 +5757,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x14DropKeyspaceResponse\"N\n" +
 	"\rStatusRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12!\n" +
-	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\xa50\n" +
+	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\x853\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -5717,7 +5833,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\arelease\x18\x02 \x01(\v2\x13.fulcrum.v1.ReleaseR\arelease\x1a@\n" +
 	"\x12UnreadableKeyspace\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\x1a\xea\x06\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x1a\xca\t\n" +
 	"\tPlacement\x12\x1b\n" +
 	"\x06acting\x18\x01 \x01(\x04H\x00R\x06acting\x88\x01\x01\x12)\n" +
 	"\x10under_replicated\x18\x02 \x03(\x04R\x0funderReplicated\x12H\n" +
@@ -5732,7 +5848,21 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	" \x03(\x04R\roverfullNodes\x12.\n" +
 	"\x13groups_without_room\x18\v \x03(\x04R\x11groupsWithoutRoom\x12\x1c\n" +
 	"\tsplitting\x18\f \x03(\x04R\tsplitting\x12B\n" +
-	"\x06scales\x18\r \x03(\v2*.fulcrum.v1.StatusResponse.Placement.ScaleR\x06scales\x1a\x8b\x01\n" +
+	"\x06scales\x18\r \x03(\v2*.fulcrum.v1.StatusResponse.Placement.ScaleR\x06scales\x12?\n" +
+	"\x05moves\x18\x0e \x03(\v2).fulcrum.v1.StatusResponse.Placement.MoveR\x05moves\x1a\x9c\x02\n" +
+	"\x04Move\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
+	"\x05zones\x18\x02 \x01(\tR\x05zones\x12\x1a\n" +
+	"\breplicas\x18\x03 \x01(\rR\breplicas\x12)\n" +
+	"\x10replicas_outside\x18\x04 \x01(\rR\x0freplicasOutside\x12#\n" +
+	"\rnodes_outside\x18\x05 \x03(\x04R\fnodesOutside\x12\x1d\n" +
+	"\n" +
+	"nodes_down\x18\x06 \x03(\x04R\tnodesDown\x12\x1f\n" +
+	"\bshortage\x18\a \x01(\tH\x00R\bshortage\x88\x01\x01\x12\x1d\n" +
+	"\awaiting\x18\b \x01(\tH\x01R\awaiting\x88\x01\x01B\v\n" +
+	"\t_shortageB\n" +
+	"\n" +
+	"\b_waiting\x1a\x8b\x01\n" +
 	"\x05Scale\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x16\n" +
 	"\x06groups\x18\x02 \x01(\rR\x06groups\x12#\n" +
@@ -6082,7 +6212,7 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 74)
+var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(GroupState)(0),                            // 0: fulcrum.v1.GroupState
 	(*KeyspaceOptions)(nil),                    // 1: fulcrum.v1.KeyspaceOptions
@@ -6150,31 +6280,32 @@ var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*StatusResponse_Group)(nil),               // 63: fulcrum.v1.StatusResponse.Group
 	(*StatusResponse_Replica)(nil),             // 64: fulcrum.v1.StatusResponse.Replica
 	(*StatusResponse_History)(nil),             // 65: fulcrum.v1.StatusResponse.History
-	(*StatusResponse_Placement_Scale)(nil),     // 66: fulcrum.v1.StatusResponse.Placement.Scale
-	(*StatusResponse_Placement_Rebuild)(nil),   // 67: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 68: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 69: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 70: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 71: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Group)(nil),                   // 72: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 73: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 74: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 75: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 76: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 77: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 78: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 79: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 80: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 81: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 82: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 83: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 84: fulcrum.v1.IdempotencyKey
+	(*StatusResponse_Placement_Move)(nil),      // 66: fulcrum.v1.StatusResponse.Placement.Move
+	(*StatusResponse_Placement_Scale)(nil),     // 67: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 68: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 69: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 70: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 71: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 72: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 73: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 74: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 75: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 76: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 77: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 78: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 79: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 80: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 81: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 82: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 83: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 84: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 85: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	75, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	76, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
-	77, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	78, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	76, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	77, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
+	78, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	79, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
 	1,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
 	1,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
 	2,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
@@ -6183,10 +6314,10 @@ var file_fulcrum_v1_admin_proto_depIdxs = []int32{
 	62, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
 	63, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
 	60, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	79, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	80, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
 	59, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
 	58, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	80, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	81, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
 	57, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
 	51, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
 	53, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
@@ -6194,11 +6325,11 @@ var file_fulcrum_v1_admin_proto_depIdxs = []int32{
 	56, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
 	49, // 21: fulcrum.v1.StatusResponse.quotas:type_name -> fulcrum.v1.StatusResponse.QuotasEntry
 	50, // 22: fulcrum.v1.StatusResponse.quota_used_bytes:type_name -> fulcrum.v1.StatusResponse.QuotaUsedBytesEntry
-	69, // 23: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	70, // 24: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	71, // 25: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	72, // 26: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	73, // 27: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	70, // 23: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	71, // 24: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	72, // 25: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	73, // 26: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	74, // 27: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
 	39, // 28: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
 	39, // 29: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
 	38, // 30: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
@@ -6208,76 +6339,77 @@ var file_fulcrum_v1_admin_proto_depIdxs = []int32{
 	55, // 34: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
 	55, // 35: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
 	25, // 36: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	67, // 37: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	68, // 38: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	66, // 39: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	80, // 40: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
-	61, // 41: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
-	25, // 42: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	75, // 43: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	64, // 44: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	0,  // 45: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
-	81, // 46: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
-	14, // 47: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	65, // 48: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
-	1,  // 49: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	82, // 50: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	74, // 51: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	82, // 52: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	82, // 53: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	83, // 54: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	84, // 55: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	5,  // 56: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
-	7,  // 57: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
-	9,  // 58: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
-	6,  // 59: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
-	4,  // 60: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
-	10, // 61: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
-	12, // 62: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	47, // 63: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
-	28, // 64: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	30, // 65: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	32, // 66: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	34, // 67: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	36, // 68: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	15, // 69: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	17, // 70: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	19, // 71: fulcrum.v1.Admin.ReserveStop:input_type -> fulcrum.v1.ReserveStopRequest
-	21, // 72: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	23, // 73: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	26, // 74: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	40, // 75: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	42, // 76: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	44, // 77: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	45, // 78: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	3,  // 79: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	8,  // 80: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	3,  // 81: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 82: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 83: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	11, // 84: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	13, // 85: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	48, // 86: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
-	29, // 87: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	31, // 88: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	33, // 89: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	35, // 90: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	37, // 91: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	16, // 92: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	18, // 93: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	20, // 94: fulcrum.v1.Admin.ReserveStop:output_type -> fulcrum.v1.ReserveStopResponse
-	22, // 95: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	24, // 96: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	27, // 97: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	41, // 98: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	43, // 99: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	38, // 100: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	46, // 101: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	79, // [79:102] is the sub-list for method output_type
-	56, // [56:79] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	68, // 37: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	69, // 38: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	67, // 39: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	66, // 40: fulcrum.v1.StatusResponse.Placement.moves:type_name -> fulcrum.v1.StatusResponse.Placement.Move
+	81, // 41: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	61, // 42: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
+	25, // 43: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
+	76, // 44: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	64, // 45: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	0,  // 46: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
+	82, // 47: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	14, // 48: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
+	65, // 49: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
+	1,  // 50: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	83, // 51: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	75, // 52: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	83, // 53: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	83, // 54: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	84, // 55: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	85, // 56: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	5,  // 57: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
+	7,  // 58: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
+	9,  // 59: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
+	6,  // 60: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
+	4,  // 61: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
+	10, // 62: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
+	12, // 63: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
+	47, // 64: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	28, // 65: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	30, // 66: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	32, // 67: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	34, // 68: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	36, // 69: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	15, // 70: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	17, // 71: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	19, // 72: fulcrum.v1.Admin.ReserveStop:input_type -> fulcrum.v1.ReserveStopRequest
+	21, // 73: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	23, // 74: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	26, // 75: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	40, // 76: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	42, // 77: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	44, // 78: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	45, // 79: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	3,  // 80: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	8,  // 81: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	3,  // 82: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 83: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 84: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	11, // 85: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	13, // 86: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	48, // 87: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	29, // 88: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	31, // 89: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	33, // 90: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	35, // 91: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	37, // 92: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	16, // 93: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	18, // 94: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	20, // 95: fulcrum.v1.Admin.ReserveStop:output_type -> fulcrum.v1.ReserveStopResponse
+	22, // 96: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	24, // 97: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	27, // 98: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	41, // 99: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	43, // 100: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	38, // 101: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	46, // 102: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	80, // [80:103] is the sub-list for method output_type
+	57, // [57:80] is the sub-list for method input_type
+	57, // [57:57] is the sub-list for extension type_name
+	57, // [57:57] is the sub-list for extension extendee
+	0,  // [0:57] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_admin_proto_init() }
@@ -6301,13 +6433,14 @@ func file_fulcrum_v1_admin_proto_init() {
 	file_fulcrum_v1_admin_proto_msgTypes[62].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[63].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[66].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   74,
+			NumMessages:   75,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

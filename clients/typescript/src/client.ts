@@ -52,7 +52,7 @@ const CREATE: Checks<Omit<CreateKeyspaceOptions, '$unknowns'>> = {
   ...{ mode: string, groups: count, replicationFactor: count, minInSync: count, writeQuorum: count, readQuorum: count },
   ...{ defaultLevel: string, fsync: string, delimiter: string, conflicts: string, primaryZone: string },
   ...{ idempotencyRetentionMs: count, tombstoneRetentionMs: count, heartbeatMs: count, leaseMs: count, graceMs: count },
-  ...{ historyMs: count, historyBytes: count, maxBytes: count },
+  ...{ historyMs: count, historyBytes: count, maxBytes: count, zones: string },
   ...{ maxGroups: count, waitAfterRestart: flag, existOk: flag, codec: checkCodec, ...check.CALL },
 };
 

@@ -29,8 +29,11 @@ pub use zones::ZoneList;
 use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE, MAX_TXN_OPS};
 use crate::partitioning::{Partitioning, slot_of, slot_of_range};
 use crate::slot_table::SlotTable;
-use fulcrum_types::{Fsync, GroupId, KeyRange, KeyspaceId, Level, LogPosition, Mode, SLOTS, SessionToken, Slot};
+use fulcrum_types::{
+    Fsync, GroupId, KeyRange, KeyspaceId, Level, LogPosition, Mode, NodeId, SLOTS, SessionToken, Slot,
+};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use thiserror::Error;
 
@@ -343,6 +346,10 @@ pub struct Keyspace {
     pub scaling: Scaling,
     /// The version base with which every group starts. It is 0 unless a dropped keyspace had the same name.
     pub version_base: u64,
+    /// The nodes that have given up a replica, and may not have deleted it, for example because they are down.
+    /// Placement tracks the deletion only for nodes outside the keyspace's `zones`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub former_nodes: BTreeSet<NodeId>,
 }
 
 impl Keyspace {

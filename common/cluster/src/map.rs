@@ -282,8 +282,18 @@ impl ClusterMap {
         self.groups.iter().filter(move |(_, group)| group.replicas.contains(&node)).map(|(id, _)| *id)
     }
 
-    /// Adds a node or changes its location. Returns whether the map has changed.
+    /// Whether the node is in the `zones` of the group's keyspace, so that it may get a replica.
+    #[must_use]
+    pub fn allows_replica(&self, group: GroupId, node: NodeId) -> bool {
+        self.keyspace_of(group).is_some_and(|keyspace| keyspace.options.zones.allows(self.zone(node)))
+    }
+
+    /// Adds a node or changes its location. Returns whether the map has changed. A new zone aborts the node's splits,
+    /// whose children could otherwise arise outside their `zones`.
     pub fn set_node(&mut self, id: NodeId, info: NodeInfo) -> bool {
+        if self.zone(id) != info.zone.as_deref() {
+            Vec::from_iter(self.groups_on(id)).into_iter().for_each(|group| self.abort_split_of(group));
+        }
         self.nodes.insert(id, info.clone()) != Some(info)
     }
 
@@ -315,11 +325,24 @@ impl ClusterMap {
         let Some(found) = self.groups.get_mut(&group) else {
             return false;
         };
-        if found.replicas != replicas {
-            found.replicas = replicas;
-            self.abort_split_of(group);
+        if found.replicas == replicas {
+            return true;
         }
+
+        let mut former = std::mem::replace(&mut found.replicas, replicas);
+        former.retain(|node| !found.replicas.contains(node));
+        if let Some(keyspace) = self.keyspaces.get_mut(&found.keyspace) {
+            Arc::make_mut(keyspace).former_nodes.extend(former);
+        }
+        self.abort_split_of(group);
         true
+    }
+
+    /// Records that these nodes have deleted their data of a keyspace.
+    pub fn forget_former_nodes(&mut self, id: KeyspaceId, nodes: &[NodeId]) {
+        if let Some(keyspace) = self.keyspaces.get_mut(&id) {
+            Arc::make_mut(keyspace).former_nodes.retain(|node| !nodes.contains(node));
+        }
     }
 
     /// Prevents a metadata store that was restored from a snapshot from reusing ids.

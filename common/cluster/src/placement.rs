@@ -5,6 +5,7 @@
 //! - A group that has permanently lost replicas gets new ones on live nodes, spread over as many zones as possible.
 //! - No two replicas of a group are placed on one machine, except a replica and its replacement. If nodes come to share
 //!   a machine, their replicas count as one, and the group gets a new replica elsewhere.
+//! - No replica is added outside the `zones` of its keyspace, even if its group then stays short.
 //! - Replicas and primaries are spread over the nodes by number, size and load. A new node receives its share.
 //! - A replica goes only to a disk with [room](crate::space). Disks fill evenly, and replicas leave one above 80 %.
 //! - No change loses a committed write that a live node has. No change triggers an endless series of further changes.
@@ -40,6 +41,8 @@
 //!    `failover_cooldown`. Up to 8 such transfers run at a time. Balancing moves neither out of the zone.
 //!    Keyspaces without a primary zone keep their share of that zone.
 //! 7. *Split.* Placement plans splits of healthy groups, for a scale, for size and for load. The nodes carry them out.
+//! 8. *Move.* A group replaces its replicas outside its `zones` one at a time, by steps 1 to 3. They count as members
+//!    until then. A move waits for repairs, but for no timer of balancing. The group does not split meanwhile.
 //!
 //! Groups in `raft` and `paxos` change their voters themselves, one at a time, until the voters match `replicas`. Two
 //! rules differ for them:
@@ -65,6 +68,7 @@
 //! `choose` selects their nodes. `balance` decides relocations and transfers with the help of `weights`. `disks`
 //! accounts for space, `stalls` finds learners that lack it, and `shortage` tells when the whole cluster does.
 //! `overheads` measures what else takes space, `copies` limits the work of each machine, and `splits` plans splits.
+//! `moves` reports the data outside the zones of each keyspace.
 //!
 //! # Limitations
 //! - All nodes count as equally powerful. The load of a group counts for each of its replicas, even if it is only reads.
@@ -80,6 +84,7 @@ mod core;
 mod disks;
 mod effect;
 mod members;
+mod moves;
 mod overheads;
 mod shortage;
 mod splits;
@@ -99,6 +104,7 @@ pub use cluster_state::{
 pub use core::Placement;
 pub(crate) use disks::Disks;
 pub use effect::{Effect, Reason, RebuildBlocked, SplitObstacle, SplitProposal, SplitReason};
+pub use moves::{MoveObstacle, MoveStatus, ZoneShortage};
 pub use shortage::DiskShortage;
 pub use splits::ScaleStatus;
 pub use stalls::{Rebuild, STALLED_AFTER};

@@ -21,7 +21,7 @@ use super::{Compare, KeyValue, Op, Revision, TxnOutcome};
 use bytes::Bytes;
 use fulcrum_cluster::map::{ClusterMap, MapError};
 use fulcrum_cluster::placement::{ClusterState, GroupEntry, KeyspaceEntry, NodeEntry, PlacementTimeouts};
-use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, MapVersion, NodeId};
+use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -157,6 +157,12 @@ impl ClusterStore {
             return Ok(false);
         }
 
+        // The keyspace's zones, or the zone of a node, may have changed since the decision.
+        let mut added = change.replicas.iter().filter(|node| !current.replicas.contains(node));
+        if added.any(|node| !map.allows_replica(change.group, *node)) {
+            return Ok(false);
+        }
+
         // Change the map and the configuration in memory.
         let mut changed = ClusterMap::clone(&map);
         let is_placed = changed.set_replicas(change.group, change.placed.clone());
@@ -181,6 +187,19 @@ impl ClusterStore {
         ];
         let outcome = self.metadata.txn(compare, ops).await?;
         Ok(matches!(outcome, TxnOutcome::Succeeded { .. }))
+    }
+
+    /// Records that these nodes have deleted their data of a keyspace, unless the map changes meanwhile.
+    pub async fn forget_former_nodes(
+        &self,
+        leader: Leader,
+        id: KeyspaceId,
+        nodes: &[NodeId],
+    ) -> Result<(), StoreError> {
+        let before = self.load_map().await?;
+        let mut map = ClusterMap::clone(&before);
+        map.forget_former_nodes(id, nodes);
+        self.replace_map_as(leader, &before, &map).await.map(drop)
     }
 
     /// Stores `map`, unless the stored map differs from `before`, or `leader` no longer leads. Returns whether it did.
@@ -333,6 +352,7 @@ fn add_keyspaces(cluster_state: &mut ClusterState, map: &ClusterMap) {
             max_groups: keyspace.options.max_groups as usize,
             target_groups: keyspace.scaling.target.map(|groups| groups as usize),
             idempotency_retention: keyspace.options.idempotency_retention,
+            former_nodes: keyspace.former_nodes.clone(),
             is_altering: keyspace.alteration.becoming.is_some(),
         };
         cluster_state.keyspaces.insert(keyspace.id, entry);
@@ -383,6 +403,7 @@ fn fill_cluster_state(
             planned_child: keyspace.scaling.plans.get(id).map(|plan| plan.child),
             write_quorum: keyspace.is_leaderless().then_some(keyspace.options.write_quorum as usize),
             primary_zone: keyspace.options.primary_zone.clone(),
+            zones: keyspace.options.zones.clone(),
         };
         cluster_state.groups.insert(*id, entry);
     }

@@ -221,11 +221,19 @@ DETAILS = [
             "unbalanced": placement("unbalanced"),
             "groups mostly in one zone": placement("concentrated_groups"),
             "groups twice on a machine": placement("groups_sharing_machine"),
+            "replicas outside their zones": placement("replicas_outside_zones"),
             "splits wanted": placement("splits_wanted"),
             "slow splits": or_zero(f"{splits('+Inf')} - {splits('0.5')}", NODES),
         },
         "short",
-        alerts=["NodesUnbalanced", "ReplicasShareMachine", "ReplicasShareZone", "SplitPausesLong", "SplitStuck"],
+        alerts=[
+            "NodesUnbalanced",
+            "ReplicasShareMachine",
+            "ReplicasShareZone",
+            "SplitPausesLong",
+            "SplitStuck",
+            "ZoneShortage",
+        ],
     )
     .axis_soft_max(1)
     .decimals(0)

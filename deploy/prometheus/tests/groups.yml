@@ -130,6 +130,23 @@ tests:
               summary: 2 groups of c have at least half of their replicas in one zone
               runbook_url: docs/runbooks/replicas-share-zone.md
 
+  - name: fires if the zones of a keyspace keep lacking machines, also if another node takes over placement
+    interval: 30s
+    input_series:
+      - series: fulcrum_placement_zone_shortage{cluster="c",instance="n1",keyspace="carts",lacking="machines"}
+        values: "1x20 stale"
+      - series: fulcrum_placement_zone_shortage{cluster="c",instance="n2",keyspace="carts",lacking="machines"}
+        values: "_x22 1x20"
+    alert_rule_test:
+      - { eval_time: 14m, alertname: FulcrumZoneShortage }
+      - eval_time: 16m
+        alertname: FulcrumZoneShortage
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c, keyspace: carts, lacking: machines }
+            exp_annotations:
+              summary: the zones of carts in c lack machines for its replicas
+              runbook_url: docs/runbooks/zone-shortage.md
+
   - name: fires if a group stays without a primary, but not after a failover
     interval: 15s
     input_series:

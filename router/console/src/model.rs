@@ -26,6 +26,8 @@ pub(crate) struct Snapshot {
     pub(crate) needs_disks: bool,
     /// The groups with two replicas on one machine.
     pub(crate) sharing_machine: Vec<u64>,
+    /// The keyspaces that have data outside their zones, or lack nodes or room in them.
+    pub(crate) moves: Vec<status_response::placement::Move>,
     /// The names of the keyspaces whose metadata cannot be decoded.
     pub(crate) unreadable: Vec<String>,
     pub(crate) nodes: Vec<Node>,

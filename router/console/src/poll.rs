@@ -179,6 +179,7 @@ impl Poller {
             certificates,
             needs_disks: status.placement.as_ref().is_some_and(|placement| placement.needs_disks()),
             sharing_machine: status.placement.iter().flat_map(|placement| placement.sharing_machine.clone()).collect(),
+            moves: status.placement.iter().flat_map(|placement| placement.moves.clone()).collect(),
             metadata_rollback: status.metadata_rollback.clone(),
             metadata_space: status.metadata_space,
             metadata_members: status.metadata_members.clone(),

@@ -170,6 +170,7 @@ fn risks(view: &View<'_>) -> Vec<Problem> {
     problems.extend(space::filling_disks(view));
     problems.extend(space::filling_quotas(view));
     problems.extend(groups::sharing_machine(view));
+    problems.extend(groups::outside_zones(view));
     problems
 }
 

@@ -46,6 +46,7 @@ const RUNBOOKS: &[(&str, &str)] = runbooks![
     "under-replicated",
     "watch-falls-behind",
     "write-quorum-lost",
+    "zone-shortage",
 ];
 
 /// Returns the text of a runbook. The name may end with `.md`, as in the links between runbooks.

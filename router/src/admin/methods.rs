@@ -55,6 +55,9 @@ impl v1::admin_server::Admin for AdminService {
 
         let work = async {
             let options = spec.resolve().map_err(|error| invalid(error.to_string()))?;
+            if !options.zones.is_any() {
+                require_cluster_admin(&Caller::of(&request)?)?;
+            }
             let reserved_memory = reserve_reports().await?;
             let survey = self.survey_before(until).await.map_err(store_error)?;
             drop(reserved_memory);
@@ -80,7 +83,8 @@ impl v1::admin_server::Admin for AdminService {
         let spec: KeyspaceSpec = spec.clone().unwrap_or_default().into();
 
         let work = async {
-            in_time(until, self.guard_quota(&request, name, |options| spec.raises_quota(options))).await??;
+            let lifts_limit = |options: &KeyspaceOptions| spec.raises_quota(options) || spec.changes_zones(options);
+            in_time(until, self.guard_limits(&request, name, lifts_limit)).await??;
             let begun = in_time(until, self.store.begin_alter(name, &spec)).await?.map_err(store_error)?;
             self.changed_keyspace(&begun, name, until).await
         };
@@ -140,8 +144,8 @@ impl v1::admin_server::Admin for AdminService {
 
         // The drop first hides the keyspace. Unless forced, it then waits for the keyspace's transactions.
         let work = async {
-            // A tenant could create the keyspace again, without a quota.
-            self.guard_quota(&request, name, |options| options.quota().is_some()).await?;
+            // A tenant could create the keyspace again, without a quota or in other zones.
+            self.guard_limits(&request, name, |options| options.quota().is_some() || !options.zones.is_any()).await?;
             let (id, _) = self.store.begin_drop(name).await.map_err(store_error)?;
             let dropped = if *force {
                 let is_drained = false;
@@ -397,12 +401,13 @@ impl AdminService {
         self.audit.verb(request, verb, json!(request.get_ref()), keyspace, work).await.map(Response::new)
     }
 
-    /// Requires `*:admin` for a change that lifts the quota of a keyspace. The router's own map could lack a new quota.
-    async fn guard_quota<Q: Sync>(
+    /// Requires `*:admin` for a change that lifts the quota or the zones of a keyspace. The router's own map could lack
+    /// new ones.
+    async fn guard_limits<Q: Sync>(
         &self,
         request: &Request<Q>,
         name: &str,
-        lifts_quota: impl Fn(&KeyspaceOptions) -> bool,
+        lifts_limit: impl Fn(&KeyspaceOptions) -> bool,
     ) -> Result<(), Status> {
         let caller = Caller::of(request)?;
         if caller.has_right(Right::Admin, Scope::ALL) {
@@ -410,8 +415,8 @@ impl AdminService {
         }
 
         let map = self.store.load_map().await.map_err(store_error)?;
-        if map.keyspace_by_name(name).is_some_and(|keyspace| lifts_quota(keyspace.target())) {
-            caller.authorize(Right::Admin, Scope::ALL).map_err(|error| status::error_to_status(&error))?;
+        if map.keyspace_by_name(name).is_some_and(|keyspace| lifts_limit(keyspace.target())) {
+            require_cluster_admin(&caller)?;
         }
         Ok(())
     }
@@ -437,10 +442,20 @@ impl AdminService {
     }
 }
 
-/// Whether a change has only options with which a keyspace can continue on fewer nodes.
+/// Whether a change has only options with which a keyspace can continue on fewer nodes, or on others.
 fn is_for_recovery(spec: &KeyspaceSpec) -> bool {
-    let others = KeyspaceSpec { replication_factor: None, min_in_sync: None, wait_after_restart: None, ..spec.clone() };
+    let others = KeyspaceSpec {
+        replication_factor: None,
+        min_in_sync: None,
+        wait_after_restart: None,
+        zones: None,
+        ..spec.clone()
+    };
     others == KeyspaceSpec::default()
+}
+
+fn require_cluster_admin(caller: &Caller) -> Result<(), Status> {
+    caller.authorize(Right::Admin, Scope::ALL).map_err(|error| status::error_to_status(&error))
 }
 
 /// Sends the cluster map after each change, until the client disconnects or the router stops.

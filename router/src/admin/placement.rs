@@ -13,12 +13,12 @@ use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::status_response::{MetadataMember, Node, Placement, Process, placement};
 use fulcrum_cluster::map::NodeSurvey;
-use fulcrum_cluster::placement::{ClusterState, Measurements, PlacementTimeouts, assess};
+use fulcrum_cluster::placement::{ClusterState, GroupEntry, KeyspaceEntry, Measurements, PlacementTimeouts, assess};
 use fulcrum_metadata::{PlacementView, Revision, StoreError};
 use fulcrum_routing::timers::ISOLATION_TIMEOUT;
 use fulcrum_routing::{IsolatedNodes, RoutingView, isolated_nodes};
 use fulcrum_types::NodeId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -97,21 +97,14 @@ impl AdminService {
     /// Starts or cancels the drain of a node.
     pub(crate) async fn drain(&self, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeResponse, Status> {
         let node = NodeId(request.node);
-        let view = self.store.placement_view().await.map_err(store_error)?;
-        let cluster = &view.cluster_state;
-        let isolated = self.isolated_in(cluster).await;
-        let is_working = |id: NodeId| cluster.is_alive(id) && !isolated.contains_key(&id);
-        let is_target = |id: &NodeId| *id != node && is_working(*id) && !cluster.is_draining(*id);
-        let others = cluster.machines(cluster.nodes.keys().copied().filter(is_target));
-        let wanted = assess(cluster).wanted;
+        let mut cluster = self.store.placement_view().await.map_err(store_error)?.cluster_state;
+        let isolated = self.isolated_in(&cluster).await;
+        mark_as_dead(&mut cluster, &isolated);
 
-        // The replicas of a live node need enough other machines. A dead node may always be drained, because its groups
-        // may have to drop it before they accept writes on fewer nodes.
-        if !request.abort && others < wanted && is_working(node) {
-            return Err(invalid(format!(
-                "{node} was not drained: its replicas need {wanted} other live nodes that are not draining, \
-                 on different machines, but the cluster has only {others}; start more nodes"
-            )));
+        // A dead node may always be drained, because its groups may have to drop it before they accept writes on fewer
+        // nodes.
+        if !request.abort && cluster.is_alive(node) {
+            check_other_machines(&cluster, node)?;
         }
 
         self.store.set_drained(node, !request.abort).await.map_err(store_error)?;
@@ -168,6 +161,37 @@ impl AdminService {
     }
 }
 
+/// Placement treats an isolated node as dead.
+fn mark_as_dead(cluster: &mut ClusterState, isolated: &IsolatedNodes) {
+    for (id, node) in &mut cluster.nodes {
+        node.alive &= !isolated.contains_key(id);
+    }
+}
+
+/// Fails if a keyspace that may use `node`, or still does, would have too few machines without it.
+fn check_other_machines(cluster: &ClusterState, node: NodeId) -> Result<(), Status> {
+    let affected = cluster.groups.values().filter(|group| group.involves(node) || !cluster.is_outside(group, node));
+    let by_keyspace = BTreeMap::from_iter(affected.map(|group| (group.keyspace, group)));
+    for (id, GroupEntry { zones, wanted, .. }) in by_keyspace {
+        let others = cluster.machines(cluster.suitable_nodes_in(zones).filter(|other| *other != node));
+        if others >= *wanted {
+            continue;
+        }
+
+        let shortage = match cluster.keyspaces.get(&id) {
+            Some(KeyspaceEntry { name, .. }) if !zones.is_any() => {
+                format!("the zones {zones} of keyspace '{name}' have only {others}; start more nodes there")
+            }
+            _ => format!("the cluster has only {others}; start more nodes"),
+        };
+        return Err(invalid(format!(
+            "{node} was not drained: its replicas need {wanted} other live nodes that are not draining, \
+             on different machines, but {shortage}"
+        )));
+    }
+    Ok(())
+}
+
 pub(crate) fn settings_to_wire(settings: &PlacementTimeouts) -> v1::PlacementSettings {
     v1::PlacementSettings {
         rebuild_after_ms: millis(settings.rebuild_after),
@@ -199,10 +223,7 @@ pub(crate) fn placement_status(
         node.peer_problem = isolated.get(&id).cloned();
     }
 
-    // Placement treats an isolated node as dead.
-    for (id, node) in &mut view.cluster_state.nodes {
-        node.alive &= !isolated.contains_key(id);
-    }
+    mark_as_dead(&mut view.cluster_state, isolated);
     view.cluster_state.measured = measurements_in(answers);
     placement_to_wire(&view.cluster_state, view.leader.map(|leader| leader.node.0))
 }
@@ -225,8 +246,25 @@ fn placement_to_wire(cluster_state: &ClusterState, acting: Option<u64>) -> Place
         waiting: scale.waiting.map(|obstacle| obstacle.to_string()).or_else(|| without_leader.clone()),
     });
 
+    let moves = assessment.moves.iter().map(|status| placement::Move {
+        keyspace: status.keyspace.clone(),
+        zones: status.zones.to_string(),
+        replicas: count(status.replicas),
+        replicas_outside: count(status.replicas_outside),
+        nodes_outside: status.nodes_outside.iter().map(|node| node.0).collect(),
+        nodes_down: status
+            .nodes_outside
+            .iter()
+            .filter(|node| !cluster_state.is_alive(**node))
+            .map(|node| node.0)
+            .collect(),
+        shortage: status.shortage.map(|shortage| shortage.to_string()),
+        waiting: status.obstacle.map(|obstacle| obstacle.to_string()).or_else(|| without_leader.clone()),
+    });
+
     Placement {
         acting,
+        moves: moves.collect(),
         scales: scales.collect(),
         splitting: assessment.splitting.iter().map(|group| group.0).collect(),
         under_replicated: assessment.under_replicated.iter().map(|group| group.0).collect(),

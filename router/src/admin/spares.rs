@@ -23,6 +23,13 @@ impl AdminService {
         }
 
         self.check_spare(view, group, node).await?;
+        if !view.map.allows_replica(group, node) {
+            return Err(invalid(format!(
+                "{group} was not started: {node} is outside the zones of its keyspace; add the node's zone with \
+                 `fulcrum keyspace alter {} --zones`, and repeat the command",
+                keyspace.name
+            )));
+        }
         let dead = self.dead_replicas(view, group).await?;
         for &replica in placed.iter().filter(|replica| !dead.contains(&replica.0)) {
             self.check_empty(view, group, replica).await?;

@@ -51,6 +51,7 @@ pub(crate) fn filter_status(caller: &Caller, map: &ClusterMap, response: &mut v1
     placement.groups_without_room.retain(|group| is_visible(*group));
     placement.splitting.retain(|group| is_visible(*group));
     placement.scales.retain(|scale| caller.can_read(&scale.keyspace));
+    placement.moves.retain(|status| caller.can_read(&status.keyspace));
     placement.narrow.retain(|group| is_visible(*group));
     placement.outside_primary_zone.retain(|group| is_visible(*group));
     placement.rebuilds.retain(|rebuild| is_visible(rebuild.group));

@@ -296,6 +296,12 @@ impl Placer {
                 }
             }
 
+            Effect::ForgetFormerNodes { keyspace, nodes } => {
+                if let Err(error) = with_deadline(store.forget_former_nodes(leader, keyspace, &nodes)).await {
+                    tracing::warn!(%keyspace, %error, "cannot record that nodes have deleted data; the next check retries");
+                }
+            }
+
             Effect::PlanSplits(proposals) => self.plan_splits(store, leader, &proposals).await,
             Effect::AbortSplit { parent, child } => {
                 tracing::warn!(group = %parent, %child, "aborting a split that its replicas have not ended");
@@ -355,7 +361,7 @@ fn log_blocked(blocked: &RebuildBlocked) {
             tracing::warn!(
                 groups = spaced(groups),
                 "cannot rebuild under-replicated groups because no live node can take another replica; add nodes on \
-                 other machines, or free disk space"
+                 other machines in the zones of their keyspace, or free disk space"
             );
         }
 

@@ -64,7 +64,7 @@ pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Declaration>> {
     Ok(declarations)
 }
 
-/// Reads each value by the rules of its flag. A null omits the option.
+/// Reads each value by the rules of its flag. A null omits the option. The zones can also be a list.
 fn parse_options(values: BTreeMap<String, Value>) -> anyhow::Result<KeyspaceSpec> {
     let mut spec = KeyspaceSpec::default();
     for (name, value) in values {
@@ -76,6 +76,7 @@ fn parse_options(values: BTreeMap<String, Value>) -> anyhow::Result<KeyspaceSpec
         let text = match value {
             Value::Null => continue,
             Value::String(text) => text,
+            list @ Value::Array(_) if name == "zones" => serde_json::from_value::<Vec<String>>(list)?.join(","),
             other => other.to_string(),
         };
         set_option(&mut spec, option, &text).map_err(|why| anyhow!("{name}: {why}"))?;

@@ -13,14 +13,12 @@
 
 use super::file::Declaration;
 use crate::commands::keyspace::scale::final_groups;
-use crate::commands::keyspace::{options_of, state, summary, target_of, weakenings};
+use crate::commands::keyspace::{check_nodes_for, moves, options_of, state, summary, target_of, weakenings};
 use anyhow::bail;
 use fulcrum_client::{ClusterStatus, KeyspaceInfo};
 use fulcrum_cluster::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES};
-use fulcrum_cluster::{
-    ClusterId, ClusterMap, Keyspace, KeyspaceOptions, KeyspaceSpec, MapError, NodeInfo, OptionsError, SlotTable,
-};
-use fulcrum_types::{GroupId, KeyspaceId, NodeId, SLOTS};
+use fulcrum_cluster::{Keyspace, KeyspaceOptions, KeyspaceSpec, MapError, OptionsError, SlotTable};
+use fulcrum_types::{GroupId, KeyspaceId, SLOTS};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,7 +49,7 @@ pub(super) struct Step<'a> {
     pub name: &'a str,
     pub action: Action,
     changes: Vec<Change>,
-    /// Describes the scale or the alter in progress.
+    /// Describes the scale, the alter or the move in progress.
     in_progress: Option<String>,
     #[serde(skip)]
     pub declaration: &'a Declaration,
@@ -122,7 +120,7 @@ impl<'a> Step<'a> {
         current: Option<&KeyspaceInfo>,
         status: &ClusterStatus,
     ) -> anyhow::Result<Self> {
-        let step = match current {
+        let mut step = match current {
             Some(keyspace) => Step::change(declaration, keyspace)?,
             None => Step::create(declaration),
         };
@@ -131,6 +129,13 @@ impl<'a> Step<'a> {
             bail!("its metadata is unreadable: {}; see `fulcrum status`", unreadable.reason);
         }
         check_nodes_for(&step.target, current.map(target_of), status)?;
+
+        if let Some(running) = moves::find(status, step.name).filter(|found| found.is_running()) {
+            step.in_progress.get_or_insert_with(|| moves::describe(running));
+            if step.action == Action::Keep && declaration.sets("zones") {
+                step.action = Action::Wait;
+            }
+        }
         Ok(step)
     }
 
@@ -191,21 +196,6 @@ impl<'a> Step<'a> {
     }
 }
 
-/// Checks the zones and machines as the metadata store will, against a cluster map that has only the nodes.
-pub(crate) fn check_nodes_for(
-    options: &KeyspaceOptions,
-    before: Option<&KeyspaceOptions>,
-    status: &ClusterStatus,
-) -> Result<(), MapError> {
-    let mut map = ClusterMap::new(ClusterId::of_number(0));
-    for node in &status.nodes {
-        let zone = if node.zone.is_empty() { None } else { Some(node.zone.clone()) };
-        map.set_node(NodeId(node.id), NodeInfo { address: node.address.clone(), zone, machine: node.machine.clone() });
-    }
-    let drained = status.nodes.iter().filter(|node| node.draining).map(|node| NodeId(node.id));
-    map.check_nodes_for(options, before, &drained.collect())
-}
-
 /// Fails if a declared option differs from `target`, the result of the alter and the scale. It can never change.
 fn check_fixed_options(declaration: &Declaration, target: &KeyspaceOptions) -> anyhow::Result<()> {
     let declared = KeyspaceOptions { groups: target.groups, ..declaration.options.clone() };
@@ -243,6 +233,7 @@ fn altered(options: &KeyspaceOptions, spec: &KeyspaceSpec) -> Result<KeyspaceOpt
         alteration: Default::default(),
         scaling: Default::default(),
         version_base: 0,
+        former_nodes: Default::default(),
     };
     keyspace.begin_alter(spec)?;
     Ok(keyspace.target().clone())

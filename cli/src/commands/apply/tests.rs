@@ -85,6 +85,7 @@ fn impossible_and_weakening_changes_are_refused() {
         (Mode::Sync, "min_in_sync = 1", "min_in_sync drops from 2 to 1"),
         (Mode::Sync, "replication_factor = 7", "only 5 are registered"),
         (Mode::Sync, "primary_zone = 'east'", "use one of west"),
+        (Mode::Sync, "zones = ['west', 'east']", "zones: no node is in zone 'east'"),
     ] {
         let error = plan(&existing(mode), options).unwrap_err().to_string();
         assert!(error.contains(reason), "{options}: {error}");

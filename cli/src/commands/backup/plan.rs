@@ -13,8 +13,8 @@ use super::progress::{Progress, ProgressStore};
 use crate::args::{AbsentKeys, BackupRestoreArgs};
 use crate::backup::Manifest;
 use crate::backup::manifest::KeyspaceEntry;
-use crate::commands::keyspace::options_of;
 use crate::commands::keyspace::scale::final_groups;
+use crate::commands::keyspace::{check_nodes_for, options_of};
 use crate::context::{Context, confirm, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::LoadedValues;
@@ -22,6 +22,7 @@ use crate::outage::retry;
 use crate::render::{count, number_of};
 use fulcrum_client::{Admin, Client, Error, Keyspace, KeyspaceSpec, Range, Session};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
+use fulcrum_cluster::keyspace::ZoneList;
 use fulcrum_types::{Level, RequestError};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
@@ -66,10 +67,7 @@ pub(super) async fn make<'a>(
         let exists = existing.is_some();
         let options = match existing {
             Some(options) => options,
-            None => entry
-                .spec(args.groups, args.replication_factor)
-                .resolve()
-                .map_err(|error| CliError::usage(format!("invalid options for keyspace '{name}'"), error))?,
+            None => new_options(&client.admin(), args, entry, &name).await?,
         };
 
         // The comparison must see all restored writes, whatever the keyspace's default level is.
@@ -130,9 +128,9 @@ impl Target<'_> {
     pub(super) async fn create(&self, admin: &Admin, args: &BackupRestoreArgs) -> Result<(), CliError> {
         let Action::Create = self.action else { return Ok(()) };
         let name = self.keyspace.name();
-        let mut spec = with_postponed_quota(self.entry.spec(args.groups, args.replication_factor));
-        if let Some(zone) = spec.primary_zone.take() {
-            spec.primary_zone = known_zone(admin, name, zone).await?;
+        let mut spec = with_postponed_quota(spec_of(self.entry, args));
+        if let Some(zone) = self.entry.settings.primary_zone.clone().filter(|zone| !zone.is_empty()) {
+            spec.primary_zone = known_zone(admin, name, zone, &self.options.zones).await?;
         }
         admin.create_keyspace(name, spec).await.map(drop).or_fail(format!("cannot create keyspace '{name}'"))
     }
@@ -166,6 +164,38 @@ impl Target<'_> {
              which applies to every keyspace that you name; `{only} --prefix PREFIX` writes only absent keys"
         )))
     }
+}
+
+/// The saved options, with those of the arguments. A new list of zones displaces a primary zone that it lacks.
+fn spec_of(entry: &KeyspaceEntry, args: &BackupRestoreArgs) -> KeyspaceSpec {
+    let mut spec = entry.spec(args.groups, args.replication_factor);
+    if let Some(zones) = &args.zones {
+        spec.zones = Some(zones.to_string());
+        spec.primary_zone.take_if(|zone| !zones.allows(Some(zone)));
+    }
+    spec
+}
+
+/// Returns the options of a keyspace that the restore creates. Fails if the cluster lacks its zones: they can be a
+/// legal requirement, so only the user may choose others.
+async fn new_options(
+    admin: &Admin,
+    args: &BackupRestoreArgs,
+    entry: &KeyspaceEntry,
+    name: &str,
+) -> Result<KeyspaceOptions, CliError> {
+    let invalid = |error| CliError::usage(format!("invalid options for keyspace '{name}'"), error);
+    let options = spec_of(entry, args).resolve().map_err(invalid)?;
+    if options.zones.is_any() {
+        return Ok(options);
+    }
+
+    let status = admin.status(None).await.or_fail("cannot list the zones of the cluster")?;
+    check_nodes_for(&KeyspaceOptions { primary_zone: None, ..options.clone() }, None, &status).map_err(|error| {
+        CliError::usage(format!("cannot restore keyspace '{name}' into the zones {}", options.zones), error)
+            .remedy(format!("choose its zones with `--keyspace {} --zones ZONES`; '' means all zones", entry.name))
+    })?;
+    Ok(options)
 }
 
 fn with_postponed_quota(saved: KeyspaceSpec) -> KeyspaceSpec {
@@ -274,7 +304,7 @@ async fn existing_options(
 
 /// Names the options in which an existing keyspace differs from its backup. The restore does not change them.
 fn warn_of_other_options(args: &BackupRestoreArgs, entry: &KeyspaceEntry, name: &str, found: &KeyspaceOptions) {
-    let Ok(saved) = entry.spec(args.groups, args.replication_factor).resolve() else { return };
+    let Ok(saved) = spec_of(entry, args).resolve() else { return };
     // Both have the same mode, and therefore the same list of options. The number of groups follows the data.
     for ((option, kept), (_, saved)) in options_of(found).into_iter().zip(options_of(&saved)) {
         let is_postponed = option == "max_bytes" && found.max_bytes == QUOTA_DURING_RESTORE;
@@ -284,9 +314,13 @@ fn warn_of_other_options(args: &BackupRestoreArgs, entry: &KeyspaceEntry, name: 
     }
 }
 
-/// Returns the primary zone of a saved keyspace, unless no node is in it. The backup may be needed because that zone
-/// was lost.
-async fn known_zone(admin: &Admin, name: &str, zone: String) -> Result<Option<String>, CliError> {
+/// Returns the primary zone of a saved keyspace, unless it is outside `zones` or no node is in it. The backup may be
+/// needed because that zone was lost.
+async fn known_zone(admin: &Admin, name: &str, zone: String, zones: &ZoneList) -> Result<Option<String>, CliError> {
+    if !zones.allows(Some(&zone)) {
+        note(format!("warning: --zones lacks '{zone}', so keyspace '{name}' is restored without a primary_zone"));
+        return Ok(None);
+    }
     let status = admin.status(None).await.or_fail("cannot list the zones of the cluster")?;
     if status.nodes.iter().any(|node| node.zone == zone) {
         return Ok(Some(zone));
@@ -325,6 +359,9 @@ fn check_compatible(
     if args.replication_factor.is_some_and(|wanted| wanted != existing.replication_factor) {
         let why = format!("it has {}", number_of(existing.replication_factor.into(), "replica"));
         return Err(refusal(why).remedy(format!("omit --replication-factor, or {RENAME}")));
+    }
+    if args.zones.as_ref().is_some_and(|wanted| *wanted != existing.zones) {
+        return Err(refusal("it has other zones".to_owned()).remedy(format!("omit --zones, or {RENAME}")));
     }
     Ok(())
 }

@@ -156,7 +156,7 @@ impl Admin {
     }
 
     /// Starts to change the mode, replication factor, default level, `min_in_sync`, `wait_after_restart`,
-    /// `primary_zone`, `max_groups` or history of a keyspace. The cluster completes the change in the background.
+    /// `zones`, `primary_zone`, `max_groups` or history of a keyspace. The cluster completes the change in the background.
     /// [`KeyspaceInfo::becoming`] is `None` once the change is complete.
     ///
     /// # Errors

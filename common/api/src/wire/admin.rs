@@ -1,5 +1,6 @@
 //! Methods of the messages for operators, and the parts of their JSON that `cargo xtask generate` cannot derive.
 
+use super::v1::status_response::placement::Move;
 use super::v1::status_response::{Group, Placement, Process, Replica};
 use super::{internal, types, v1};
 use crate::error::Unreachable;
@@ -90,6 +91,14 @@ impl Placement {
     #[must_use]
     pub fn needs_disks(&self) -> bool {
         !self.overfull_nodes.is_empty() || !self.groups_without_room.is_empty()
+    }
+}
+
+impl Move {
+    /// Whether replicas are still outside the zones, or live nodes there have yet to delete their data.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        self.replicas_outside > 0 || self.nodes_outside.len() > self.nodes_down.len()
     }
 }
 

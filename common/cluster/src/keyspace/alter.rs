@@ -16,7 +16,7 @@
 //! | all groups are in `sync` | `async` | `raft` | `raft` |
 //! | all groups are in `raft` | `raft` | `raft` | `raft` |
 
-use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OPTIONS, OptionChange, OptionsError, invalid_value};
+use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OPTIONS, OptionChange, OptionsError, ZoneList, invalid_value};
 use fulcrum_types::{GroupConfiguration, Level, Mode, ModeChange};
 use serde::{Deserialize, Serialize};
 
@@ -77,6 +77,12 @@ impl KeyspaceSpec {
         let Some(quota) = current.quota() else { return false };
         self.max_bytes.is_some_and(|bytes| bytes == 0 || bytes > quota)
             || self.replication_factor.is_some_and(|replicas| replicas > current.replication_factor)
+    }
+
+    /// Whether this change gives a keyspace another list of zones.
+    #[must_use]
+    pub fn changes_zones(&self, current: &KeyspaceOptions) -> bool {
+        self.zones.as_ref().is_some_and(|text| text.parse().is_ok_and(|zones: ZoneList| current.zones != zones))
     }
 
     /// Returns `current` with the options of this spec applied.
@@ -234,6 +240,7 @@ mod tests {
             alteration: Alteration::default(),
             scaling: Default::default(),
             version_base: 0,
+            former_nodes: Default::default(),
         }
     }
 

@@ -79,6 +79,7 @@ impl ClusterMap {
             alteration: Default::default(),
             scaling: Scaling { target, ..Scaling::default() },
             version_base: 0,
+            former_nodes: Default::default(),
         });
         Ok(keyspace)
     }

@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 impl ClusterMap {
     /// Plans to give `slots` of `parent` to a new group, and returns the id of that group. Returns `None` if a half
-    /// would have no slot, if a limit of groups is reached, or if the group or its keyspace is already changing.
+    /// would have no slot, if a limit of groups is reached, or if the group or its keyspace is already changing. A
+    /// group with a replica outside its `zones` counts as changing, because the child would get one there too.
     pub fn plan_split(&mut self, parent: GroupId, slots: SlotSet) -> Option<GroupId> {
         let child = self.next_group;
         let keyspace = self.keyspace_of(parent)?;
@@ -20,7 +21,8 @@ impl ClusterMap {
         let owned = keyspace.slots.set_of(parent);
         let has_two_halves = !slots.is_empty() && slots != owned && slots.is_subset(&owned);
         let is_changing = keyspace.alteration.becoming.is_some() || keyspace.scaling.plans.contains_key(&parent);
-        if !has_room || !has_two_halves || is_changing {
+        let is_moving = self.replicas(parent).iter().any(|node| !self.allows_replica(parent, *node));
+        if !has_room || !has_two_halves || is_changing || is_moving {
             return None;
         }
 

@@ -192,3 +192,14 @@ fn slot_tables_survive_a_round_trip_as_ranges() {
     }
     assert_eq!(SlotTable::from_ranges(&[(0, 1024, GroupId(1)), (1024, u16::MAX, GroupId(2))]), None);
 }
+
+#[test]
+fn a_node_that_leaves_the_zones_of_a_group_prevents_its_split() {
+    let mut map = map_in(&["eu-a", "eu-b", "eu-c"]);
+    map.add_keyspace("a", listing("eu-*", Mode::Sync)).unwrap();
+    let child = plan_split(&mut map, GroupId(1));
+    let slots = map.split_plans().next().unwrap().1.slots;
+    map.set_node(NodeId(1), NodeInfo::new("a:1"));
+    assert!(!map.decide_split(GroupId(1), child, Epoch(2)));
+    assert_eq!(map.plan_split(GroupId(1), slots), None);
+}

@@ -5,6 +5,7 @@
 use crate::placement::choose::zone_counts;
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
 use crate::placement::members::{learners, living_members};
+use crate::placement::moves::{MoveStatus, moves};
 use crate::placement::shortage::DiskShortage;
 use crate::placement::splits::{ScaleStatus, running_scales};
 use crate::placement::stalls::Rebuild;
@@ -20,7 +21,8 @@ pub struct Assessment {
     pub rebuilds: Vec<Rebuild>,
     /// Groups whose replicas are spread over fewer zones than they could be.
     pub narrow: Vec<GroupId>,
-    /// Groups with two or more replicas in one zone, if these are at least half of their replicas.
+    /// Groups with two or more replicas in one zone, if these are at least half of their replicas, and if the
+    /// keyspace's `zones` do not require that.
     pub concentrated: Vec<GroupId>,
     /// Groups with two replicas on one machine, other than a replica and its replacement.
     pub sharing_machine: Vec<GroupId>,
@@ -38,6 +40,8 @@ pub struct Assessment {
     pub splitting: Vec<GroupId>,
     /// The scales in progress.
     pub scales: Vec<ScaleStatus>,
+    /// The keyspaces that have data outside their zones, or lack nodes or room in them.
+    pub moves: Vec<MoveStatus>,
 }
 
 /// The number of replicas and primaries that a draining node still has.
@@ -60,6 +64,7 @@ pub fn assess(cluster_state: &ClusterState) -> Assessment {
         scales: running_scales(cluster_state),
         ..Assessment::default()
     };
+    assessment.moves = moves(cluster_state, &assessment.disk_shortage);
     let drained = cluster_state.nodes.iter().filter(|(_, node)| node.draining);
     assessment.draining = drained.map(|(id, _)| (*id, Draining::default())).collect();
 
@@ -72,13 +77,14 @@ pub fn assess(cluster_state: &ClusterState) -> Assessment {
         assessment.splitting.extend(group.planned_child.map(|_| *id));
 
         // These faults of the layout matter when a zone or a machine fails.
-        if is_narrow(cluster_state, group, zones.len()) {
+        let listed_zones = zones.iter().filter(|zone| group.zones.allows(Some(zone))).count();
+        if is_narrow(cluster_state, group, listed_zones) {
             assessment.narrow.push(*id);
         }
         if cluster_state.lacks_machines(group) {
             assessment.sharing_machine.push(*id);
         }
-        if is_concentrated(cluster_state, group) {
+        if is_concentrated(cluster_state, group, listed_zones) {
             assessment.concentrated.push(*id);
         }
         if cluster_state.misplaced_primary(group).is_some() {
@@ -105,7 +111,7 @@ pub(crate) fn rebuilds_of(cluster_state: &ClusterState, group: &GroupEntry) -> i
     learners(cluster_state, group).filter(move |node| has_surplus && !cluster_state.is_draining(*node))
 }
 
-/// Whether the replicas are in fewer zones than a cluster with this number of `zones` allows.
+/// Whether the replicas are in fewer zones than they could be, if this number of `zones` is open to them.
 fn is_narrow(cluster_state: &ClusterState, group: &GroupEntry, zones: usize) -> bool {
     let replicas = &group.configuration.replicas;
     let named: Vec<&str> = replicas.iter().filter_map(|node| cluster_state.zone(*node)).collect();
@@ -117,8 +123,10 @@ fn is_narrow(cluster_state: &ClusterState, group: &GroupEntry, zones: usize) -> 
 /// Whether one zone has several replicas, and at least half of all.
 ///
 /// A group with a surplus replica does not count, because a replacement often shares the zone of the old replica.
-fn is_concentrated(cluster_state: &ClusterState, group: &GroupEntry) -> bool {
+/// Neither does an even spread over a short list of zones, because the user has chosen it.
+fn is_concentrated(cluster_state: &ClusterState, group: &GroupEntry, listed_zones: usize) -> bool {
     let replicas = &group.configuration.replicas;
     let counts = zone_counts(replicas.iter().filter_map(|node| cluster_state.zone(*node)));
-    replicas.len() <= group.wanted && counts.values().any(|count| *count > 1 && count * 2 >= replicas.len())
+    let accepted = if group.zones.is_any() { 1 } else { replicas.len().div_ceil(listed_zones.max(1)) };
+    replicas.len() <= group.wanted && counts.values().any(|count| *count > accepted && count * 2 >= replicas.len())
 }

@@ -88,7 +88,7 @@ impl Balancer {
             self.unbalanced_since = None;
         }
 
-        // A relocation continues only while its group has exactly one extra replica, and needs no repair.
+        // A relocation continues only while its group has exactly one extra replica, and needs no repair or move.
         self.relocations.retain(|id, shift| !stalled.contains(&Rebuild { group: *id, node: shift.to }));
         self.relocations.retain(|id, shift| {
             cluster_state.groups.get(id).is_some_and(|group| {
@@ -98,7 +98,8 @@ impl Balancer {
                     && replicas.iter().all(|node| self.suitable_nodes.contains(node));
                 let staying = replicas.iter().copied().filter(|node| *node != shift.from);
                 let on_distinct_machines = cluster_state.machines(staying) == group.wanted;
-                running && healthy && on_distinct_machines && cluster_state.settings.relocates()
+                let is_wanted = cluster_state.settings.relocates() && !cluster_state.must_move(group);
+                running && healthy && on_distinct_machines && is_wanted
             })
         });
     }
@@ -146,13 +147,13 @@ impl Balancer {
         self.unbalanced_since = None;
     }
 
-    /// Whether a group has exactly its replicas, all in sync on suitable nodes and on distinct machines, and a primary
-    /// if it needs one.
+    /// Whether a group has exactly its replicas, all in sync on suitable nodes, in its zones and on distinct machines,
+    /// and a primary if it needs one.
     fn is_healthy(&self, cluster_state: &ClusterState, group: &GroupEntry) -> bool {
         let configuration = &group.configuration;
         let is_working = |node: &NodeId| self.suitable_nodes.contains(node) && configuration.is_in_sync(*node);
         let is_complete = configuration.replicas.len() == group.wanted && configuration.replicas.iter().all(is_working);
-        is_complete && !group.is_unfounded() && !cluster_state.lacks_machines(group)
+        is_complete && !group.is_unfounded() && !cluster_state.lacks_machines(group) && !cluster_state.must_move(group)
     }
 
     /// Finds the best relocation of a healthy group. Relocations in progress count as complete.
@@ -206,8 +207,9 @@ impl Balancer {
         let in_zone = move |node: NodeId| cluster_state.is_in_primary_zone(group, node);
         // A primary that will return to its zone must not take a detour.
         let will_return = !in_zone(from) && electable_members(cluster_state, group).any(in_zone);
+        let stays = |node: &NodeId| self.suitable_nodes.contains(node) && !cluster_state.is_outside(group, *node);
         electable_members(cluster_state, group)
-            .filter(move |to| self.suitable_nodes.contains(to) && in_zone(*to) == in_zone(from) && !will_return)
+            .filter(move |to| stays(to) && in_zone(*to) == in_zone(from) && !will_return)
     }
 
     /// Finds up to `count` transfers that most improve the balance of primaries. No transfer enters or leaves a

@@ -8,6 +8,7 @@
 //! | `configuration.replicas` | The nodes that should take part in replication. |
 //! | `configuration.in_sync` | The replicas that have caught up. |
 
+use crate::keyspace::ZoneList;
 use crate::placement::choose::{Load, count_machines};
 use fulcrum_types::codec::millis;
 use fulcrum_types::{GroupConfiguration, GroupId, InvalidInput, KeyspaceId, NodeId, Rate, SlotSet, Traffic};
@@ -199,6 +200,8 @@ pub struct KeyspaceEntry {
     pub is_altering: bool,
     /// How long its groups keep the outcomes of writes and commits.
     pub idempotency_retention: Duration,
+    /// The nodes that have given up a replica, and may not have deleted it.
+    pub former_nodes: BTreeSet<NodeId>,
 }
 
 /// A group.
@@ -224,6 +227,8 @@ pub struct GroupEntry {
     pub write_quorum: Option<usize>,
     /// The zone in which the keyspace wants its primaries.
     pub primary_zone: Option<String>,
+    /// The zones in which the group may get replicas.
+    pub zones: ZoneList,
 }
 
 /// Placement timeouts and limits. They apply to the whole cluster.
@@ -389,6 +394,32 @@ impl ClusterState {
     pub(crate) fn lacks_machines(&self, group: &GroupEntry) -> bool {
         let replicas = &group.configuration.replicas;
         self.machines(replicas.iter().copied()) < group.wanted.min(replicas.len())
+    }
+
+    /// Whether the node is outside the zones that the group's keyspace lists.
+    #[must_use]
+    pub fn is_outside(&self, group: &GroupEntry, node: NodeId) -> bool {
+        !group.zones.is_any() && !group.zones.allows(self.zone(node))
+    }
+
+    /// Whether the group must move, because it has a replica outside its zones.
+    pub(crate) fn must_move(&self, group: &GroupEntry) -> bool {
+        group.configuration.replicas.iter().any(|node| self.is_outside(group, *node))
+    }
+
+    /// The live nodes in these zones that are not draining.
+    pub fn suitable_nodes_in(&self, zones: &ZoneList) -> impl Iterator<Item = NodeId> + Clone {
+        let suitable = self.nodes.iter().filter(|(_, node)| node.alive && !node.draining);
+        suitable.filter(|(_, node)| zones.allows(node.zone.as_deref())).map(|(id, _)| *id)
+    }
+
+    /// The groups of each keyspace.
+    pub(crate) fn groups_by_keyspace(&self) -> BTreeMap<KeyspaceId, Vec<(GroupId, &GroupEntry)>> {
+        let mut by_keyspace: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (id, group) in &self.groups {
+            by_keyspace.entry(group.keyspace).or_default().push((*id, group));
+        }
+        by_keyspace
     }
 
     /// Whether the group has a primary zone, and the node is in it.

@@ -3,7 +3,7 @@
 //! Each [`Placement::step`] first updates the timers from the cluster state. It then decides, in this order:
 //!
 //! 1. to release the data of former replicas, and to remove surplus replicas;
-//! 2. to **rebuild** the replicas of lost or draining nodes elsewhere;
+//! 2. to **rebuild** the replicas of lost or draining nodes elsewhere, and to **move** those outside their zones;
 //! 3. to **split** groups;
 //! 4. to **relocate** replicas, which evens out healthy nodes;
 //! 5. to **transfer** primary roles: away from draining nodes, for balance, and into the keyspace's primary zone.
@@ -15,6 +15,7 @@ use crate::placement::balance::Balancer;
 use crate::placement::cluster_state::ClusterState;
 use crate::placement::disks::Disks;
 use crate::placement::effect::{Effect, RebuildBlocked, Shift};
+use crate::placement::moves::forget_former_nodes;
 use crate::placement::splits::Splitter;
 use crate::placement::stalls::{Rebuild, Stalls};
 use crate::placement::turn::Turn;
@@ -147,6 +148,7 @@ impl Placement {
         self.relocate(now, &mut turn, effects);
         self.start_transfers(now, &turn, effects);
         self.return_to_primary_zones(now, &turn, effects);
+        forget_former_nodes(cluster_state, effects);
 
         self.last_step = Some(now);
     }
@@ -227,14 +229,17 @@ impl Placement {
         self.dead_since.iter().filter(|(_, since)| now.since(**since) >= rebuild_after).map(|(node, _)| *node).collect()
     }
 
-    /// Starts rebuilds, and records what blocks the others.
+    /// Starts rebuilds, and records what blocks the others. Starts moves unless a repair waits for its turn.
     fn rebuild(&mut self, turn: &mut Turn, effects: &mut Vec<Effect>) {
-        self.rebuild_blocked = turn.blocked_by_outage();
+        self.rebuild_blocked = RebuildBlocked::by_outage(turn.cluster_state);
         if self.rebuild_blocked.is_some() {
             return;
         }
 
         let without_node = turn.rebuild(effects);
+        if !turn.is_repair_waiting {
+            turn.start_moves(effects);
+        }
         self.rebuild_blocked = turn.blocked_by_only_copies();
         if self.rebuild_blocked.is_none() && !without_node.is_empty() {
             self.rebuild_blocked = Some(RebuildBlocked::NoRoom { groups: without_node });

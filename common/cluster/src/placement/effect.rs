@@ -1,7 +1,8 @@
 //! The results of a step of placement.
 
 use crate::limits::MAX_CLUSTER_GROUPS;
-use fulcrum_types::{ConfigVersion, GroupId, NodeId, SlotSet};
+use crate::placement::cluster_state::ClusterState;
+use fulcrum_types::{ConfigVersion, GroupId, KeyspaceId, NodeId, SlotSet};
 use std::collections::BTreeSet;
 use thiserror::Error;
 
@@ -41,6 +42,13 @@ pub enum Effect {
         /// The planned group.
         child: GroupId,
     },
+    /// Records that nodes outside the zones of a keyspace have deleted its data.
+    ForgetFormerNodes {
+        /// The keyspace.
+        keyspace: KeyspaceId,
+        /// The nodes.
+        nodes: Vec<NodeId>,
+    },
 }
 
 /// A replica or a primary role that changes its node.
@@ -69,7 +77,7 @@ pub enum SplitObstacle {
     /// A replica is outside the in-sync set.
     #[error("the replica of {0} on {1} is not in sync")]
     NotInSync(GroupId, NodeId),
-    /// A rebuild, a drain or a relocation is in progress or due.
+    /// A rebuild, a drain, a move or a relocation is in progress or due.
     #[error("{0} must first complete a change of its replicas")]
     ChangingReplicas(GroupId),
     /// A disk has too little space for another copy of the group's bookkeeping.
@@ -109,6 +117,8 @@ pub enum SplitReason {
 pub enum Reason {
     /// Adds a replica, because another one is lost or leaving.
     Rebuild,
+    /// Adds a replica that will replace one outside the zones of its keyspace.
+    Move,
     /// Adds a replica that will replace one on a fuller node or in a more crowded zone.
     Rebalance,
     /// Removes a replica that the group no longer needs.
@@ -146,4 +156,23 @@ pub enum RebuildBlocked {
         /// The nodes.
         nodes: BTreeSet<NodeId>,
     },
+}
+
+impl RebuildBlocked {
+    /// Blocks rebuilds and moves while at least half of the machines are down. Operators end the block by starting new
+    /// nodes, or by draining the dead ones.
+    pub(crate) fn by_outage(cluster_state: &ClusterState) -> Option<Self> {
+        let replicas = cluster_state.groups.values().flat_map(|group| &group.configuration.replicas);
+        let holders: BTreeSet<&NodeId> = replicas.filter(|node| !cluster_state.is_alive(**node)).collect();
+
+        // Count the live nodes, and the dead nodes that still hold replicas and that no operator has drained.
+        let nodes = cluster_state.nodes.iter();
+        let counted =
+            nodes.filter(|(id, node)| node.alive || (!node.draining && holders.contains(id))).map(|(id, _)| *id);
+
+        let total = cluster_state.machines(counted.clone());
+        let alive = cluster_state.machines(counted.filter(|node| cluster_state.is_alive(*node)));
+        let gone = total - alive;
+        (gone > 0 && gone >= alive).then_some(Self::TooManyGone { gone, of: total })
+    }
 }

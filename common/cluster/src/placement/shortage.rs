@@ -49,12 +49,16 @@ impl Trial<'_> {
         self.loads.iter().filter(|(_, load)| !load.unsuitable).map(|(node, _)| *node)
     }
 
+    fn is_suitable_for(&self, group: &GroupEntry, node: NodeId) -> bool {
+        self.loads.get(&node).is_some_and(|load| !load.unsuitable && group.zones.allows(load.zone.as_deref()))
+    }
+
     fn lacks_room_for_repair(&self, id: GroupId, group: &GroupEntry) -> bool {
         let stuck: Vec<NodeId> = learners(self.cluster_state, group)
             .filter(|node| self.disks.fit_of_learner(id, *node) == Fit::None)
             .collect();
         let mut staying = group.configuration.replicas.clone();
-        staying.retain(|node| self.loads.get(node).is_some_and(|load| !load.unsuitable) && !stuck.contains(node));
+        staying.retain(|node| self.is_suitable_for(group, *node) && !stuck.contains(node));
         if staying.len() >= group.wanted {
             return false;
         }
@@ -62,7 +66,7 @@ impl Trial<'_> {
         let neighbours = Neighbours::new(None, &self.loads, &staying);
         let bytes = self.cluster_state.measured.bytes_of(id);
         let is_candidate = |node: &NodeId| !group.involves(*node) && !neighbours.share_machine_with(&self.loads[node]);
-        let mut candidates = self.suitable_nodes().filter(is_candidate).peekable();
+        let mut candidates = self.cluster_state.suitable_nodes_in(&group.zones).filter(is_candidate).peekable();
         let has_node = candidates.peek().is_some() || !stuck.is_empty();
         has_node && candidates.all(|node| self.disks.of(node).fit(bytes) < Fit::Ample)
     }
@@ -96,14 +100,15 @@ impl Trial<'_> {
     /// Returns the position of the first of `targets` that can replace `from` beside the `others`.
     fn find_target(&self, id: GroupId, from: NodeId, others: &[NodeId], targets: &[NodeId]) -> Option<usize> {
         let bytes = self.cluster_state.measured.relocated_bytes(id, from);
-        let primary_zone = self.cluster_state.groups[&id].primary_zone.as_deref();
-        let neighbours = Neighbours::new(primary_zone, &self.loads, others);
+        let group = &self.cluster_state.groups[&id];
+        let neighbours = Neighbours::new(group.primary_zone.as_deref(), &self.loads, others);
         let crowding_max = neighbours.crowding(self.loads.get(&from)?);
 
         targets.iter().position(|node| {
             let load = &self.loads[node];
             let is_apart = !others.contains(node) && !neighbours.share_machine_with(load);
-            is_apart && neighbours.crowding(load) <= crowding_max && self.disks.of(*node).stays_below_limit(bytes)
+            let is_in_good_zone = neighbours.crowding(load) <= crowding_max && self.is_suitable_for(group, *node);
+            is_apart && is_in_good_zone && self.disks.of(*node).stays_below_limit(bytes)
         })
     }
 }

@@ -4,6 +4,7 @@ mod balancing;
 mod disks;
 mod leaderless;
 mod machines;
+mod moves;
 mod primary_zone;
 mod splits;
 mod world;
@@ -307,11 +308,10 @@ fn show(effect: &Effect) -> String {
     }
 }
 
-/// Random scenarios: nodes die, return and drain, and effects get lost. [`World::check`] checks every effect. At the
-/// end, every group must be fully replicated.
-fn fail_and_drain(seeds: u64) {
-    for (seed, mode) in (0..seeds).flat_map(|seed| [Mode::Sync, Mode::Raft, Mode::Leaderless].map(|mode| (seed, mode)))
-    {
+/// Random scenarios: nodes die, return and drain, lists of zones change, and effects get lost. [`World::check`] checks
+/// every effect. At the end, every group must be fully replicated in its zones.
+fn fail_and_drain(seeds: std::ops::Range<u64>) {
+    for (seed, mode) in seeds.flat_map(|seed| [Mode::Sync, Mode::Raft, Mode::Leaderless].map(|mode| (seed, mode))) {
         let mut rng = Rng::with_seed(seed);
         let nodes = 4 + rng.u64(..5);
         let wanted = if nodes > 5 { 3 + rng.usize(..2) } else { 3 };
@@ -326,6 +326,7 @@ fn fail_and_drain(seeds: u64) {
             _ => World::new(Layout { nodes, zones: rng.u64(..4), groups: 1 + rng.u64(..20), replicas: wanted }),
         };
         world.catch_up = 1 + rng.u64(..20);
+        let has_lists = seed % 2 == 1;
         let mut dead: BTreeSet<u64> = BTreeSet::new();
         for _ in 0..300 {
             if rng.u64(..20) == 0 {
@@ -340,13 +341,20 @@ fn fail_and_drain(seeds: u64) {
                 let node = world.cluster_state.nodes.get_mut(&NodeId(1 + rng.u64(..nodes))).unwrap();
                 node.draining = !node.draining;
             }
+            if has_lists && rng.u64(..30) == 0 {
+                world.set_zones(random_list(&mut rng), |id| id.0 % 4 > 0);
+            }
             let mut chance = Rng::with_seed(rng.u64(..u64::MAX));
             world.tick(|| chance.u64(..4) == 0);
         }
         (1..=nodes).for_each(|node| world.set_alive(node, true));
         world.cluster_state.nodes.values_mut().for_each(|n| n.draining = false);
-        world.run_for(900);
-        assert!(world.is_whole(), "seed {seed}: {:#?}", world.cluster_state.groups);
+        // The last list gets enough nodes.
+        for zone in ["z0", "z1"].repeat(if has_lists { 3 } else { 0 }) {
+            world.add_node(Some(zone.to_owned()));
+        }
+        world.run_for(if has_lists { 2_000 } else { 900 });
+        assert!(world.is_whole() && world.replicas_outside() == 0, "seed {seed}: {:#?}", world.cluster_state.groups);
         assert_eq!(world.run_for(60), [], "seed {seed}");
         if mode.is_ordered() {
             no_single_transfer_improves_the_balance(&world, seed);
@@ -354,15 +362,19 @@ fn fail_and_drain(seeds: u64) {
     }
 }
 
+fn random_list(rng: &mut Rng) -> &'static str {
+    ["", "z*", "z0,z1", "z0,z1,z2", "z0,z1,z3"][rng.usize(..5)]
+}
+
 #[test]
 #[ignore = "long search"]
 fn long_search_random_failures_and_drains_end_fully_replicated() {
-    fail_and_drain(50);
+    fail_and_drain(0..100);
 }
 
 #[test]
 fn random_failures_and_drains_end_fully_replicated_in_a_few_seeds() {
-    fail_and_drain(1);
+    fail_and_drain(0..1);
 }
 
 fn no_single_transfer_improves_the_balance(world: &World, seed: u64) {

@@ -9,7 +9,8 @@
 //! 2. [`Turn::remove`] removes the old replica, because the group now has more than the `wanted` number.
 //! 3. [`Turn::release`] lets the old node delete its data.
 //!
-//! The same steps replace a **stalled** learner, which makes no progress on a disk that lacks room.
+//! The same steps replace a **stalled** learner, which makes no progress on a disk that lacks room. They also
+//! **move** a group into the zones of its keyspace, one replica at a time.
 
 mod removal;
 
@@ -169,22 +170,6 @@ impl<'a> Turn<'a> {
         alive.checked_sub(voters.len() / 2 + 1)
     }
 
-    /// Blocks rebuilds while at least half of the machines are down. Operators end the block by starting new nodes, or
-    /// by draining the dead ones.
-    pub(crate) fn blocked_by_outage(&self) -> Option<RebuildBlocked> {
-        let holds_replicas = |node: &NodeId| self.loads.get(node).is_some_and(|load| load.replicas > 0);
-        let nodes = self.cluster_state.nodes.iter();
-
-        // Count the live nodes, and the dead nodes that still hold replicas and that no operator has drained.
-        let counted =
-            nodes.filter(|(id, node)| node.alive || (!node.draining && holds_replicas(id))).map(|(id, _)| *id);
-
-        let total = self.cluster_state.machines(counted.clone());
-        let alive = self.cluster_state.machines(counted.filter(|node| self.cluster_state.is_alive(*node)));
-        let gone = total - alive;
-        (gone > 0 && gone >= alive).then_some(RebuildBlocked::TooManyGone { gone, of: total })
-    }
-
     /// Adds a replacement replica to each group that has a replica on a draining or long-dead node. Handles the groups
     /// with the fewest live members first. Returns the groups for which no suitable node is left.
     pub(crate) fn rebuild(&mut self, effects: &mut Vec<Effect>) -> Vec<GroupId> {
@@ -207,6 +192,26 @@ impl<'a> Turn<'a> {
         without_node
     }
 
+    /// Adds a learner to each group that has a replica outside its zones, and no other change of its replicas.
+    pub(crate) fn start_moves(&mut self, effects: &mut Vec<Effect>) {
+        for (id, group) in &self.cluster_state.groups {
+            let is_settled = group.placed.len() == group.wanted && group.configuration.replicas.len() == group.wanted;
+            if !is_settled || !self.cluster_state.must_move(group) || self.changed_groups.contains(id) {
+                continue;
+            }
+
+            // The primary goes first. Its transfer would restart a running copy, and it sends later ones from nearby.
+            let awaits_transfer = self.successors_in_zones(group).next().is_some();
+            if !awaits_transfer
+                && self.has_source(group)
+                && self.copies.may_send(*id)
+                && let Some(node) = self.choose_learner(*id, Fit::Ample, false)
+            {
+                self.add(*id, node, Reason::Move, effects);
+            }
+        }
+    }
+
     /// Whether neither the node nor its machine is too busy for another copy.
     pub(crate) fn may_receive(&self, node: NodeId) -> bool {
         !self.receiving.contains(&node) && self.copies.may_receive(node)
@@ -214,17 +219,19 @@ impl<'a> Turn<'a> {
 
     /// Whether a node could take a replica of the group with this fit, if it were not busy.
     fn is_eligible(&self, id: GroupId, node: NodeId, fit: Fit) -> bool {
+        let group = &self.cluster_state.groups[&id];
         let stays = self.cluster_state.is_alive(node) && !self.leaving.contains(&node);
+        let is_allowed = !group.involves(node) && !self.cluster_state.is_outside(group, node);
         let measured = &self.cluster_state.measured;
         let bytes = if fit == Fit::Ample { measured.bytes_of(id) } else { measured.least_bytes_on(id, node) };
-        stays && !self.cluster_state.groups[&id].involves(node) && self.disks.of(node).fit(bytes) >= fit
+        stays && is_allowed && self.disks.of(node).fit(bytes) >= fit
     }
 
     /// Returns how well a new replica of the group can fit, or `None` if no node can take it. A tight fit suffices
     /// only for a group that lacks a replica, and has no active learner.
     fn best_possible_fit(&self, id: GroupId, is_urgent: bool) -> Option<Fit> {
         let group = &self.cluster_state.groups[&id];
-        let staying: Vec<NodeId> = self.staying_replicas(id, group).collect();
+        let staying: Vec<NodeId> = self.replicas_in_zones(id, group).collect();
         let neighbours = Neighbours::new(None, &self.loads, &staying);
         let has_node = |fit| {
             self.loads
@@ -242,7 +249,7 @@ impl<'a> Turn<'a> {
     /// Returns the node for a new replica, or `None` if the group should wait for a node that is busy.
     fn choose_learner(&self, id: GroupId, fit: Fit, is_urgent: bool) -> Option<NodeId> {
         let group = &self.cluster_state.groups[&id];
-        let staying: Vec<NodeId> = self.staying_replicas(id, group).collect();
+        let staying: Vec<NodeId> = self.replicas_in_zones(id, group).collect();
         let primary_zone = group.primary_zone.as_deref();
         let ideal = best_node(id, primary_zone, &self.loads, &staying, |node| self.is_eligible(id, node, fit))?;
         let ideal = &self.loads[&ideal];
@@ -277,6 +284,11 @@ impl<'a> Turn<'a> {
         replicas.filter(|node| !self.leaving.contains(node) || self.is_reached_by_primary(group, *node))
     }
 
+    /// The staying replicas that no move will replace.
+    fn replicas_in_zones(&self, id: GroupId, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
+        self.staying_replicas(id, group).filter(|node| !self.cluster_state.is_outside(group, *node))
+    }
+
     fn is_stalled(&self, group: GroupId, node: NodeId) -> bool {
         self.stalled.contains(&Rebuild { group, node })
     }
@@ -290,13 +302,17 @@ impl<'a> Turn<'a> {
         primary_evicts_dead && !self.cluster_state.is_draining(node) && group.configuration.is_in_sync(node)
     }
 
-    /// Whether the group needs another replica and has a live primary that can bring the new replica up to date. In
-    /// `raft` and `paxos`, the primary also needs a live majority. In a leaderless group, the live members must have
-    /// all writes.
+    /// Whether the group needs another replica, and can bring it up to date. Replicas that share a machine count as one.
+    fn needs_replica(&self, id: GroupId, group: &GroupEntry) -> bool {
+        self.has_source(group) && self.cluster_state.machines(self.staying_replicas(id, group)) < group.wanted
+    }
+
+    /// Whether the group has a live primary that can bring a new replica up to date. In `raft` and `paxos`, the primary
+    /// also needs a live majority. In a leaderless group, the live members must have all writes.
     ///
     /// Two kinds of groups need the new replica to elect a primary: one that too few replicas could found, and one
     /// whose only live member stays below `min_in_sync`.
-    fn needs_replica(&self, id: GroupId, group: &GroupEntry) -> bool {
+    fn has_source(&self, group: &GroupEntry) -> bool {
         let configuration = &group.configuration;
         let members: Vec<NodeId> = configuration.in_sync.iter().map(|member| member.node).collect();
 
@@ -308,10 +324,7 @@ impl<'a> Turn<'a> {
             group.is_leaderless() && !members.is_empty() && self.irreplaceable_dead_members(group).is_empty();
         let has_live_member = living_members(self.cluster_state, group).next().is_some();
         let could_elect = group.is_unfounded() || (has_live_member && !group.is_voting() && !group.is_leaderless());
-        let has_source = has_working_primary || members_have_all_writes || could_elect;
-
-        // Replicas that share a machine count as one.
-        has_source && self.cluster_state.machines(self.staying_replicas(id, group)) < group.wanted
+        has_working_primary || members_have_all_writes || could_elect
     }
 
     /// Whether this step changes no group, and no node with replicas is away for less than `rebuild_after`. The return
@@ -330,8 +343,16 @@ impl<'a> Turn<'a> {
         living_members(self.cluster_state, group).filter(move |node| *node != from && !self.leaving.contains(node))
     }
 
-    /// Finds the groups whose primary must move, because its node is draining, is no longer a replica, or has
-    /// been replaced by a relocation. Another member must be able to take over.
+    /// The members in the group's zones that can take over from a primary outside them. None if it is inside.
+    fn successors_in_zones(&self, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
+        let is_outside = |node: NodeId| self.cluster_state.is_outside(group, node);
+        let must_go = group.configuration.primary.is_some_and(is_outside);
+        let members = electable_members(self.cluster_state, group);
+        members.filter(move |node| must_go && !is_outside(*node) && !self.leaving.contains(node))
+    }
+
+    /// Finds the groups whose primary must move, because its node is draining, is no longer a replica, is outside the
+    /// group's zones, or has been replaced by a relocation. Another member must be able to take over.
     pub(crate) fn primaries_that_must_go(&self) -> impl Iterator<Item = Shift> {
         let mut successors = Vec::new();
         self.cluster_state.groups.iter().filter_map(move |(id, group)| {
@@ -339,14 +360,18 @@ impl<'a> Turn<'a> {
             let from = group.configuration.primary.filter(|primary| self.cluster_state.is_alive(*primary))?;
             let is_removed = self.cluster_state.is_draining(from) || !group.configuration.replicas.contains(&from);
             let replaces_primary = |shift: &Shift| shift.from == from && group.configuration.is_in_sync(shift.to);
-            let must_go = is_removed || self.relocations.get(id).is_some_and(replaces_primary);
+            let can_enter_zones = self.successors_in_zones(group).next().is_some();
+            let must_go = is_removed || can_enter_zones || self.relocations.get(id).is_some_and(replaces_primary);
             if !must_go || self.changed_groups.contains(id) {
                 return None;
             }
 
-            // Prefer a reliable successor, then one in the primary zone, and then the node with the fewest primaries.
+            // Prefer a reliable successor, then one in the group's zones and its primary zone, and then the node with
+            // the fewest primaries.
             let on_probation = &self.cluster_state.measured.on_probation;
-            let is_outside = |node: NodeId| !self.cluster_state.is_in_primary_zone(group, node);
+            let is_outside = |node: NodeId| {
+                (self.cluster_state.is_outside(group, node), !self.cluster_state.is_in_primary_zone(group, node))
+            };
             let primaries =
                 |node| self.competing_primaries(group, node) + successors.iter().filter(|to| **to == node).count();
             let to = self

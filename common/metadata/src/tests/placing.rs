@@ -130,6 +130,25 @@ async fn replicas_change_in_the_map_and_the_configuration_atomically() {
 }
 
 #[tokio::test]
+async fn a_replica_is_added_only_in_the_present_zones_and_its_removal_is_remembered() {
+    let here = cluster(4).await;
+    let options = KeyspaceOptions { zones: "z1,z2,z3".parse().unwrap(), ..one_group() };
+    let (id, _) = here.store.create_keyspace("a", options).await.unwrap();
+    let leader = led(&here, 1).await;
+    let version = here.store.configuration(GROUP).await.unwrap().unwrap().version;
+    let change = with(&[NodeId(2), NodeId(3)], version, 4);
+    assert!(!here.store.replace_replicas(leader, &change).await.unwrap());
+
+    let spec = fulcrum_cluster::KeyspaceSpec { zones: Some("z2,z3,z4".into()), ..Default::default() };
+    here.store.begin_alter("a", &spec).await.unwrap();
+    assert!(here.store.replace_replicas(leader, &change).await.unwrap());
+    let former = async || here.store.placement_view().await.unwrap().cluster_state.keyspaces[&id].former_nodes.clone();
+    assert_eq!(former().await, [NodeId(1)].into());
+    here.store.forget_former_nodes(leader, id, &[NodeId(1)]).await.unwrap();
+    assert_eq!(former().await, [].into());
+}
+
+#[tokio::test]
 async fn placement_and_the_primary_of_a_voting_group_do_not_overwrite_each_other() {
     let here = cluster(4).await;
     let raft = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(Mode::Raft, 3) };

@@ -33,6 +33,7 @@ async fn fill(metadata: &EmbeddedMetadata, store: &ClusterStore, keyspaces: u64,
             alteration: Default::default(),
             scaling: Default::default(),
             version_base: 0,
+            former_nodes: Default::default(),
         };
         // Encode each keyspace from a temporary map that contains only this keyspace. This is faster, because encoding
         // scans all groups of the map.

@@ -169,6 +169,31 @@ pub(super) fn sharing_machine(view: &View<'_>) -> Option<Problem> {
     Some(problem.runbook("replicas-share-zone").about_groups(&groups))
 }
 
+/// Keyspaces whose zones cannot hold them, or whose data stays outside on nodes that are down. A move is no problem.
+pub(super) fn outside_zones(view: &View<'_>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for found in &view.snapshot.moves {
+        let name = &found.keyspace;
+        if !view.keyspaces.iter().any(|keyspace| keyspace.name == *name) {
+            continue;
+        }
+
+        if let Some(shortage) = &found.shortage {
+            let what = format!("The zones of {name} cannot hold all its replicas: {shortage}.");
+            let effect = "Its rebuilds, drains and moves wait, because they never use other zones.";
+            problems.push(Problem::new("zone-shortage", Warning, what, effect).about_keyspace(name));
+        }
+        if !found.nodes_down.is_empty() {
+            let what = format!("{name} has data outside its zones, on {}.", names('n', found.nodes_down.clone()));
+            let effect =
+                "A node that is down deletes it when it returns. Otherwise erase its disk, and remove the node.";
+            let problem = Problem::new("data-outside-zones", Warning, what, effect).runbook("zone-shortage");
+            problems.push(Problem { nodes: found.nodes_down.clone(), ..problem.about_keyspace(name) });
+        }
+    }
+    problems
+}
+
 /// Groups whose change history has given way to a lack of disk space.
 pub(super) fn short_history(view: &View<'_>) -> Option<Problem> {
     let groups = groups_where(view, |group| {

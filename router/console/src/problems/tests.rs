@@ -285,8 +285,11 @@ fn the_findings_of_nodes_routers_and_placement_are_problems() {
     recording.status.groups[0].replicas[0].history = Some(wire::History { lacks_space: true, ..Default::default() });
     let router = wire::Router { crashes: 3, restorable_seconds: now_seconds - 300, ..Default::default() };
     let mut snapshot = Snapshot { routers: vec![router], sharing_machine: vec![2], ..recording.snapshot() };
+    let stuck = wire::placement::Move { nodes_down: vec![3], shortage: Some("no room".into()), ..Default::default() };
+    let names = [snapshot.keyspaces[0].name.clone(), "hidden".to_owned()];
+    snapshot.moves = names.map(|keyspace| wire::placement::Move { keyspace, ..stuck.clone() }).into();
     let expected = "files-damaged scrub-differences process-crashes restorable-moment-too-old history-shortened \
-                    certificate-expires replicas-share-machine";
+                    certificate-expires replicas-share-machine zone-shortage data-outside-zones";
     assert_eq!(ids(&snapshot).join(" "), expected);
 
     // The follower has moved to another router.

@@ -10,7 +10,11 @@ fulcrum_server::declare_metrics! {
         under_replicated_groups: IntGauge =
             "Groups with fewer live in-sync replicas than the replication factor of their keyspace.",
         concentrated_groups: IntGauge =
-            "Groups with two or more replicas in one zone, if these are at least half of their replicas.",
+            "Groups with two or more replicas in one zone, if these are at least half of their replicas. An even \
+             spread over the zones that a keyspace lists does not count.",
+        replicas_outside_zones: IntGauge = "Replicas that must still move into the zones that their keyspace lists.",
+        zone_shortage: IntGaugeVec[keyspace, lacking] =
+            "1 while the zones that a keyspace lists cannot hold all its replicas, by what is lacking: machines or room.",
         groups_sharing_machine: IntGauge =
             "Groups with two replicas on one machine, other than a replica and its replacement.",
         rebuilds_running: IntGauge = "Replicas that are being built to replace others.",
@@ -28,16 +32,16 @@ fulcrum_server::declare_metrics! {
             "Voting members of etcd that do not respond. It needs an entry in `etcd.endpoints` for each member.",
         rebuilds_done_total: IntCounterVec = "Rebuilt replicas that joined the in-sync set.",
         changes_total: IntCounterVec[change] =
-            "Changes that placement made, by kind: rebuild (add a replica), rebalance (add a replica for balance), \
-             remove (remove a replica), release (let a node delete the data of a removed replica), hand_over (move \
-             a primary) or split (plan a split).",
+            "Changes that placement made, by kind: rebuild (add a replica), move (add a replica in the zones of its \
+             keyspace), rebalance (add a replica for balance), remove (remove a replica), release (let a node delete \
+             the data of a removed replica), hand_over (move a primary) or split (plan a split).",
     }
 }
 
 impl PlacementMetrics {
     /// Begins the series of changes at 0, so that the first change shows as an increase.
     pub(crate) fn with_zero_counts(self) -> Self {
-        for change in ["rebuild", "rebalance", "remove", "release", "hand_over", "split"] {
+        for change in ["rebuild", "move", "rebalance", "remove", "release", "hand_over", "split"] {
             self.changes_total.with_label_values(&[change]);
         }
         self
@@ -50,6 +54,7 @@ impl PlacementMetrics {
             &self.under_replicated_groups,
             &self.concentrated_groups,
             &self.groups_sharing_machine,
+            &self.replicas_outside_zones,
             &self.rebuilds_running,
             &self.draining_nodes,
             &self.rebuild_blocked,
@@ -64,6 +69,7 @@ impl PlacementMetrics {
         for gauge in gauges {
             gauge.set(0);
         }
+        self.zone_shortage.reset();
     }
 
     /// Exports what a placement check has found.
@@ -75,6 +81,14 @@ impl PlacementMetrics {
         self.rebuilds_running.set(gauge(assessment.rebuilds.len()));
         let draining = assessment.draining.values().filter(|left| left.replicas > 0);
         self.draining_nodes.set(gauge(draining.count()));
+
+        self.replicas_outside_zones
+            .set(gauge(assessment.moves.iter().map(|status| status.replicas_outside).sum::<usize>()));
+        self.zone_shortage.reset();
+        for status in &assessment.moves {
+            let Some(shortage) = status.shortage else { continue };
+            self.zone_shortage.with_label_values(&[status.keyspace.as_str(), shortage.into()]).set(1);
+        }
 
         self.needs_disks.set(i64::from(!assessment.disk_shortage.is_empty()));
         self.rebuild_blocked.set(i64::from(placement.rebuild_blocked().is_some()));

@@ -1,4 +1,4 @@
-//! The rights that protect the quota of a keyspace.
+//! The rights that protect the quota and the zones of a keyspace.
 
 use super::world::World;
 use fulcrum_client::KeyspaceSpec;
@@ -22,4 +22,22 @@ async fn only_an_administrator_of_the_cluster_lifts_a_quota() {
     assert_eq!(tenant.status(None).await.unwrap().quotas, [("a".to_owned(), 1_000)].into());
     root.alter_keyspace("a", quota(0)).await.unwrap();
     tenant.drop_keyspace("a").await.unwrap();
+}
+
+#[fulcrum_simulator::test]
+async fn only_an_administrator_of_the_cluster_chooses_the_zones() {
+    let mut world = World::new().await;
+    world.cluster.add_node(Some("eu")).await.unwrap();
+    let root = world.client(&world.root).await.admin();
+    let tenant = world.client(&world.token("of-c", &["c:admin"]).await).await.admin();
+    let listing =
+        |zones: &str| KeyspaceSpec { zones: Some(zones.into()), replication_factor: Some(1), ..Default::default() };
+
+    assert_eq!(tenant.create_keyspace("c", listing("eu")).await.unwrap_err().code(), "PERMISSION_DENIED");
+    root.create_keyspace("c", listing("eu")).await.unwrap();
+    tenant.alter_keyspace("c", listing("eu")).await.unwrap();
+    for zones in ["", "e*"] {
+        assert_eq!(tenant.alter_keyspace("c", listing(zones)).await.unwrap_err().code(), "PERMISSION_DENIED");
+    }
+    assert_eq!(tenant.drop_keyspace("c").await.unwrap_err().code(), "PERMISSION_DENIED");
 }

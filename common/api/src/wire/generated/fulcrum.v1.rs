@@ -3859,9 +3859,39 @@ pub mod status_response {
         /// The scales in progress.
         #[prost(message, repeated, tag = "13")]
         pub scales: ::prost::alloc::vec::Vec<placement::Scale>,
+        /// The keyspaces that have data outside their `zones`, or lack nodes or room in them.
+        #[prost(message, repeated, tag = "14")]
+        pub moves: ::prost::alloc::vec::Vec<placement::Move>,
     }
     /// Nested message and enum types in `Placement`.
     pub mod placement {
+        #[derive(serde::Serialize)]
+        #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+        pub struct Move {
+            #[prost(string, tag = "1")]
+            pub keyspace: ::prost::alloc::string::String,
+            /// The option `zones` of the keyspace.
+            #[prost(string, tag = "2")]
+            pub zones: ::prost::alloc::string::String,
+            /// The number of replicas that its groups should have together.
+            #[prost(uint32, tag = "3")]
+            pub replicas: u32,
+            /// The number of replicas that must still move into the zones.
+            #[prost(uint32, tag = "4")]
+            pub replicas_outside: u32,
+            /// The nodes outside the zones that have such a replica, or have not deleted a removed one.
+            #[prost(uint64, repeated, tag = "5")]
+            pub nodes_outside: ::prost::alloc::vec::Vec<u64>,
+            /// Those of them that are down. They keep the data until they return.
+            #[prost(uint64, repeated, tag = "6")]
+            pub nodes_down: ::prost::alloc::vec::Vec<u64>,
+            /// Why the zones cannot hold all replicas. Absent if they can.
+            #[prost(string, optional, tag = "7")]
+            pub shortage: ::core::option::Option<::prost::alloc::string::String>,
+            /// Another reason for which replicas stay outside.
+            #[prost(string, optional, tag = "8")]
+            pub waiting: ::core::option::Option<::prost::alloc::string::String>,
+        }
         #[derive(serde::Serialize)]
         #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
         pub struct Scale {

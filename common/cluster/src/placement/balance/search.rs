@@ -1,7 +1,7 @@
 //! Finds the most useful relocation.
 //!
-//! A relocation needs ample room, a machine of its own, and a spread over zones that is at least as wide as before.
-//! It has one of three uses, in this order of priority:
+//! A relocation needs ample room, a machine of its own in the keyspace's zones, and a spread over zones that is at
+//! least as wide as before. It has one of three uses, in this order of priority:
 //!
 //! 1. It widens the spread over zones.
 //! 2. It relieves an overfull disk. Small replicas leave last, but they leave: on a full disk, they fall behind.
@@ -119,7 +119,7 @@ impl<'a> Search<'a> {
             let shift = Reverse(Shift { group: id, from: from.node, to: to.node });
             let balance_gain = weight.gain(&from.total, &to.total);
             let is_worse = is_well_placed && balance_gain.map(|gain| (rank_for_balance(gain), shift)) <= self.best;
-            if is_worse || to.disk.fit(bytes) < Fit::Ample {
+            if is_worse || to.disk.fit(bytes) < Fit::Ample || !group.zones.allows(to.load.zone.as_deref()) {
                 continue;
             }
             let Some(zone_gain) = crowding.checked_sub(neighbours.crowding(to.load)) else { continue };

@@ -38,7 +38,8 @@ impl SplitObstacle {
 
         let counts = [group.placed.len(), configuration.replicas.len(), configuration.in_sync.len()];
         let is_draining = group.placed.iter().any(|node| cluster_state.is_draining(*node));
-        (counts != [group.wanted; 3] || is_draining).then_some(Self::ChangingReplicas(id))
+        (counts != [group.wanted; 3] || is_draining || cluster_state.must_move(group))
+            .then_some(Self::ChangingReplicas(id))
     }
 }
 

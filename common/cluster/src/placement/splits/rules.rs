@@ -18,7 +18,7 @@ use crate::placement::weights::load_of;
 use crate::ring::split_slots;
 use fulcrum_types::{GroupId, SLOTS, SlotSet, Traffic};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BinaryHeap;
 
 /// A load must exceed one node's share by this factor. Rates are noisy, and the ring gives a group up to 10 % more.
 const LOAD_MARGIN: f64 = 1.25;
@@ -28,7 +28,7 @@ pub(super) struct KeyspaceGroups<'a> {
     cluster_state: &'a ClusterState,
     pub(super) keyspace: &'a KeyspaceEntry,
     groups: Vec<(GroupId, &'a GroupEntry)>,
-    /// The number of live nodes that are not draining, at least 1.
+    /// The number of live nodes in the keyspace's zones that are not draining, at least 1.
     nodes: usize,
     /// The number of machines on which these nodes run, at least 1.
     machines: usize,
@@ -36,14 +36,10 @@ pub(super) struct KeyspaceGroups<'a> {
 
 impl<'a> KeyspaceGroups<'a> {
     pub(super) fn all(cluster_state: &'a ClusterState) -> impl Iterator<Item = Self> {
-        let suitable = cluster_state.nodes.iter().filter(|(_, node)| node.alive && !node.draining).map(|(id, _)| *id);
-        let nodes = suitable.clone().count().max(1);
-        let machines = cluster_state.machines(suitable).max(1);
-        let mut by_keyspace: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (id, group) in &cluster_state.groups {
-            by_keyspace.entry(group.keyspace).or_default().push((*id, group));
-        }
-        by_keyspace.into_iter().filter_map(move |(id, groups)| {
+        cluster_state.groups_by_keyspace().into_iter().filter_map(move |(id, groups)| {
+            let suitable = cluster_state.suitable_nodes_in(&groups.first()?.1.zones);
+            let nodes = suitable.clone().count().max(1);
+            let machines = cluster_state.machines(suitable).max(1);
             Some(Self { cluster_state, keyspace: cluster_state.keyspaces.get(&id)?, groups, nodes, machines })
         })
     }

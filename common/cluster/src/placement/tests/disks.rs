@@ -4,7 +4,7 @@ use super::KINDS;
 use super::world::{Layout, World};
 use crate::keyspace::KeyspaceOptions;
 use crate::map::{ClusterId, ClusterMap, NodeInfo, UnsuitableNodes};
-use crate::placement::{DiskReport, DiskShortage, Effect, RebuildBlocked, StoredReplica, assess};
+use crate::placement::{DiskReport, DiskShortage, Effect, RebuildBlocked, StoredReplica, ZoneShortage, assess};
 use fastrand::Rng;
 use fulcrum_types::{GroupId, Mode, NodeId};
 use std::collections::BTreeMap;
@@ -376,4 +376,20 @@ fn long_search_a_cluster_of_300_nodes_settles() {
         assert!(!cluster.world.placement.is_unbalanced());
         assert_within_a_fifth_of_the_mean(&cluster.used_percent());
     }
+}
+
+#[test]
+fn full_disks_in_the_zones_of_a_keyspace_send_no_replica_elsewhere() {
+    let mut world = World::new(Layout { nodes: 3, zones: 3, groups: 2, replicas: 3 });
+    world.set_zones("z*", |_| true);
+    let mut cluster = Cluster::new(world, &[21, 100, 100], 10);
+    cluster.add_node(Some("other"), 1_000);
+    cluster.add_node(Some("z1"), 5);
+    assert_eq!(cluster.run_for(40), []);
+    assert_eq!(cluster.shortage().overfull_nodes, [NodeId(1)]);
+
+    cluster.drain(1);
+    cluster.run_for(40);
+    assert_eq!((cluster.world.replicas_of(1), cluster.world.replicas_of(4)), (2, 0));
+    assert_eq!(assess(&cluster.world.cluster_state).moves[0].shortage, Some(ZoneShortage::Room(GroupId(1))));
 }

@@ -167,7 +167,7 @@ impl Model {
                 let is_urgent = state.measured.disks.values().any(is_short);
                 assert!((is_urgent || !self.has_foreign_keys(*group)) && !self.plans.contains_key(group), "{effect:?}");
             }
-            Effect::Place { .. } | Effect::HandOver { .. } => {}
+            Effect::Place { .. } | Effect::HandOver { .. } | Effect::ForgetFormerNodes { .. } => {}
         }
     }
 

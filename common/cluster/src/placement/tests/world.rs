@@ -4,7 +4,7 @@
 use crate::placement::{
     ClusterState, Effect, GroupEntry, Load, NodeEntry, Placement, PlacementTimeouts, Rebuild, place,
 };
-use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Member, Mono, NodeId};
+use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, KeyspaceId, Member, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -130,6 +130,19 @@ impl World {
         let entry = NodeEntry { zone, machine: None, alive: true, draining: false };
         self.cluster_state.nodes.insert(NodeId(number), entry);
         number
+    }
+
+    /// Makes the selected groups a keyspace with this list of zones.
+    pub fn set_zones(&mut self, zones: &str, selects: impl Fn(GroupId) -> bool) {
+        self.cluster_state.keyspaces.entry(KeyspaceId(1)).or_default();
+        for (_, group) in self.cluster_state.groups.iter_mut().filter(|(id, _)| selects(**id)) {
+            group.keyspace = KeyspaceId(1);
+            group.zones = zones.parse().unwrap();
+        }
+    }
+
+    pub fn replicas_outside(&self) -> usize {
+        crate::placement::assess(&self.cluster_state).moves.iter().map(|status| status.replicas_outside).sum()
     }
 
     pub fn now(&self) -> Mono {
@@ -288,7 +301,8 @@ impl World {
             );
         }
         for node in placed.iter().filter(|n| !entry.placed.contains(n)) {
-            assert!(self.cluster_state.nodes[node].alive, "{effect:?}");
+            let added = &self.cluster_state.nodes[node];
+            assert!(added.alive && entry.zones.allows(added.zone.as_deref()), "{effect:?}");
         }
     }
 
@@ -332,6 +346,9 @@ impl World {
         match effect {
             Effect::Place { group, placed, replicas, reason, .. } => {
                 let entry = self.cluster_state.groups.get_mut(group).unwrap();
+                if let Some(keyspace) = self.cluster_state.keyspaces.get_mut(&entry.keyspace) {
+                    keyspace.former_nodes.extend(entry.placed.iter().filter(|node| !placed.contains(node)));
+                }
                 entry.placed.clone_from(placed);
                 let c = &mut entry.configuration;
                 c.replicas.clone_from(replicas);
@@ -355,6 +372,10 @@ impl World {
             }
             // The tests of splits carry these out.
             Effect::PlanSplits(_) | Effect::AbortSplit { .. } => {}
+            Effect::ForgetFormerNodes { keyspace, nodes } => {
+                let keyspace = self.cluster_state.keyspaces.get_mut(keyspace).unwrap();
+                keyspace.former_nodes.retain(|node| !nodes.contains(node));
+            }
         }
     }
 

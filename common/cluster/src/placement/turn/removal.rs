@@ -6,7 +6,7 @@
 //!
 //! 1. **Abandoned:** a member of a leaderless group is on a lost node, which an operator is draining.
 //! 2. **Surplus:** the group has more than `wanted` replicas, and can spare one. This is how a rebuild normally ends.
-//!    A live member first passes its change history on.
+//!    A live member first passes its change history on. A group that moves gives up a replica outside its zones.
 //! 3. **Blocking:** a lost or stalled learner, or a leaving member, takes up the place that a new replica needs.
 
 use super::{EXTRA_REPLICAS_MAX, Turn};
@@ -14,6 +14,7 @@ use crate::placement::choose::{shares_machine, zone_counts};
 use crate::placement::cluster_state::GroupEntry;
 use crate::placement::effect::{Effect, Reason};
 use crate::placement::members::{learners, living_members};
+use crate::placement::moves::keeps_last_pin;
 use fulcrum_types::{GroupId, NodeId};
 
 /// Orders the removable replicas of a group. The fields are compared in this order, and the highest rank goes first.
@@ -73,7 +74,8 @@ impl Turn<'_> {
         let needed = self.irreplaceable_dead_members(group);
         let relocated = self.relocations.get(&id).map(|shift| shift.from);
         let is_removable = |node: &NodeId| {
-            let must_stay = Some(*node) == configuration.primary || needed.contains(node);
+            let must_stay =
+                Some(*node) == configuration.primary || needed.contains(node) || self.stays_in_move(id, group, *node);
             relocated.is_none_or(|from| from == *node) && !must_stay && self.is_spare(group, *node)
         };
         let candidates = configuration.replicas.iter().copied().filter(is_removable);
@@ -93,6 +95,25 @@ impl Turn<'_> {
                 node,
             }
         })
+    }
+
+    /// Whether a group that moves must keep its replica on `node`. One in the group's zones stays if the others there
+    /// are too few, even while it is only a learner. One outside stays while it has the last pin of a cut.
+    ///
+    /// This follows from the cluster state alone, so that a move continues when another node takes over placement.
+    fn stays_in_move(&self, id: GroupId, group: &GroupEntry, node: NodeId) -> bool {
+        let cluster_state = self.cluster_state;
+        if !cluster_state.must_move(group) {
+            return false;
+        }
+        if cluster_state.is_outside(group, node) {
+            let may_wait = !self.leaving.contains(&node) && !self.disks.of(node).is_overfull();
+            return may_wait && keeps_last_pin(cluster_state, id, node);
+        }
+
+        let machines = cluster_state.machines(self.replicas_in_zones(id, group));
+        let others = self.replicas_in_zones(id, group).filter(|other| *other != node);
+        cluster_state.machines(others) < machines.min(group.wanted)
     }
 
     /// Whether a member that stays has yet to copy change history that the live member on `node` has.

@@ -485,6 +485,15 @@ groups:
           summary: "{{ $value }} groups of {{ $labels.cluster }} have at least half of their replicas in one zone"
           runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/replicas-share-zone.md'
 
+      # The range bridges a change of the node that runs placement.
+      - alert: FulcrumZoneShortage
+        expr: group by (cluster, keyspace, lacking) (last_over_time(fulcrum_placement_zone_shortage[1m]))
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "the zones of {{ $labels.keyspace }} in {{ $labels.cluster }} lack {{ $labels.lacking }} for its replicas"
+          runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/zone-shortage.md'
+
       - alert: FulcrumReplicasShareMachine
         expr: max by (cluster) (fulcrum_placement_groups_sharing_machine) > 0
         for: 15m
