@@ -1,10 +1,11 @@
-//! Random faults and splits beside all kinds of requests. A seed selects the mode, the distances and the faults.
+//! Random faults, splits and moves beside all kinds of requests. A seed selects the mode, the distances and the faults.
 //!
 //! `SEEDS=0..2000` or `SEEDS=17` selects the seeds of [`long_search_of_seeds`].
 
 mod increments;
 mod load;
 mod locks;
+mod moves;
 mod plan;
 #[cfg(planted)]
 mod planted;
@@ -17,6 +18,7 @@ use crate::site::{Site, Zone, ms};
 use fulcrum_lab::checked_load::judge::Check;
 use fulcrum_simulator::{REPLAYS, elapsed};
 use load::Load;
+use moves::Moves;
 use plan::{Event, Plan};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -45,7 +47,11 @@ async fn simulate(seed: u64) -> Outcome {
     // Connections must also be retired beside the faults.
     let mut site = Site::with_max_age(plan.round_trip, ms(5_000)).await;
     site.start_service(&Zone::ALL);
+    if plan.zones.is_some() {
+        site.add_annex().await;
+    }
     let load = Load::start(&site, &plan).await;
+    let mut moves = plan.zones.map(|_| Moves::watch(&site));
 
     let began = elapsed();
     for &(time, event) in &plan.events {
@@ -54,10 +60,12 @@ async fn simulate(seed: u64) -> Outcome {
             Event::Begin(fault, part) => site.begin(fault, part).await,
             Event::End(fault, part) => site.end(fault, part).await,
             Event::Split => load.split(),
+            Event::Move(zones) => moves.as_mut().unwrap().set_zones(zones),
+            Event::Drain(node, drains) => moves.as_mut().unwrap().set_drained(node, drains),
         }
     }
     sleep(ms(1_000)).await;
-    load.judge().await
+    load.judge(moves).await
 }
 
 fn run(seed: u64) -> Outcome {

@@ -41,17 +41,27 @@ pub enum Part {
     Router(Zone),
     Clients(Zone),
     Etcd,
+    /// A node of [`Site::add_annex`]. It has the links of this zone, but names a zone of its own.
+    Annex(Zone),
 }
 
 impl Part {
     pub fn all() -> impl Iterator<Item = Self> {
         let in_zone = |zone| [Self::Node(zone), Self::Router(zone), Self::Clients(zone)];
-        Zone::ALL.into_iter().flat_map(in_zone).chain([Self::Etcd])
+        Zone::ALL.into_iter().flat_map(in_zone).chain([Self::Etcd]).chain(Zone::ALL.map(Self::Annex))
+    }
+
+    pub fn node(self) -> Option<NodeId> {
+        match self {
+            Self::Node(zone) => Some(node_in(zone)),
+            Self::Annex(zone) => Some(NodeId(node_in(zone).0 + 3)),
+            _ => None,
+        }
     }
 
     pub fn host(self) -> Host {
         Host::named(&match self {
-            Self::Node(zone) => format!("shard-node-{}", node_in(zone).0),
+            Self::Node(_) | Self::Annex(_) => format!("shard-node-{}", self.node().unwrap().0),
             Self::Router(zone) => format!("router-{zone}"),
             Self::Clients(zone) => format!("clients-{zone}"),
             Self::Etcd => "etcd".to_owned(),
@@ -60,7 +70,7 @@ impl Part {
 
     fn zone(self) -> Zone {
         match self {
-            Self::Node(zone) | Self::Router(zone) | Self::Clients(zone) => zone,
+            Self::Node(zone) | Self::Annex(zone) | Self::Router(zone) | Self::Clients(zone) => zone,
             Self::Etcd => Zone::A,
         }
     }
@@ -127,6 +137,13 @@ impl Site {
             from.host().set_link_to(to.host(), healthy_link(from, to, round_trip));
         }
         site
+    }
+
+    /// Adds the nodes n4 to n6, in the zones z4 to z6.
+    pub async fn add_annex(&mut self) {
+        for number in 4..=6 {
+            self.cluster.add_node(Some(&format!("z{number}"))).await.unwrap();
+        }
     }
 
     /// Puts the routers of these zones behind the address [`SERVICE`].

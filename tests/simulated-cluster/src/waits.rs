@@ -5,6 +5,7 @@
 mod follower;
 mod hot_keys;
 mod limits;
+mod moves;
 mod planned_changes;
 mod probation;
 mod ranges;

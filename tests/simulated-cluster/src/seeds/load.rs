@@ -1,5 +1,6 @@
 //! Starts each workload that the mode supports, and collects the verdicts.
 
+use super::moves::Moves;
 use super::plan::Plan;
 use super::{Outcome, increments, locks, rows, writers};
 use crate::site::{Part, SERVICE, Site, Zone, listing_routers, ms};
@@ -69,7 +70,8 @@ impl Load {
             Mode::Leaderless => leaderless::keyspaces(KEYS, 3)[conflicts].clone(),
             _ => (KEYS.to_owned(), spec(mode, GROUPS, 3)),
         };
-        let specs = [(ROWS.to_owned(), spec(mode, GROUPS, 3)), of_keys];
+        let mut specs = [(ROWS.to_owned(), spec(mode, GROUPS, 3)), of_keys];
+        specs.iter_mut().for_each(|(_, spec)| spec.zones = plan.zones.map(str::to_owned));
         let ids = site.create(&specs).await;
 
         let context = Arc::new(LoadContext::new(plan.seed));
@@ -168,12 +170,15 @@ impl Load {
     }
 
     /// Stops the clients, waits for the cluster to recover, and runs all checks. No fault may be present.
-    pub async fn judge(mut self) -> Outcome {
+    pub async fn judge(mut self, moves: Option<Moves>) -> Outcome {
         let observer = self.shared.client.clone();
         self.shared.context.stop();
         let mut checks = task::try_join_all(self.tasks.drain(..)).await.unwrap().concat();
         let mut records = ClientRecords::from_iter(task::try_join_all(self.single_keys.drain(..)).await.unwrap());
 
+        if let Some(moves) = moves {
+            checks.extend(moves.judge().await);
+        }
         let splits = eventually!("all splits have ended", {
             let keyspaces = observer.admin().list_keyspaces().await.ok()?;
             let rows = keyspaces.iter().find(|keyspace| keyspace.name == ROWS)?;

@@ -3,11 +3,14 @@
 use crate::site::{MODES, Part, Zone, ms, node_in};
 use fastrand::Rng;
 use fulcrum_lab::fault::{Direction, Fault, Peers, ZoneFault};
-use fulcrum_types::Mode;
+use fulcrum_types::{Mode, NodeId};
 use std::time::Duration;
 
 /// Faults and splits begin within this many milliseconds.
 const BEGIN_WITHIN_MS: u64 = 4_000;
+/// The same for the further events of a seed with lists. A move needs several seconds for each replica.
+const MOVES_WITHIN_MS: u64 = 14_000;
+const LISTS: [&str; 6] = ["z1,z2,z3", "z4,z5,z6", "z1,z2,z4", "z1,z5,z6", "z2,z3,z4,z5", "z1,z3,z4,z6"];
 
 #[derive(Clone, Copy, Debug)]
 pub enum Event {
@@ -15,6 +18,10 @@ pub enum Event {
     End(Fault, Part),
     /// Each keyspace gets one more group.
     Split,
+    /// Each keyspace gets this list of zones.
+    Move(&'static str),
+    /// The drain of a node begins, or is cancelled.
+    Drain(NodeId, bool),
 }
 
 #[derive(Debug)]
@@ -24,6 +31,8 @@ pub struct Plan {
     pub round_trip: Duration,
     /// Whether the faults affect only routers and clients. Even `async` must then lose no write.
     pub spares_nodes: bool,
+    /// The first list of zones of all keyspaces. The cluster then has six nodes.
+    pub zones: Option<&'static str>,
     /// In the order of their times.
     pub events: Vec<(Duration, Event)>,
 }
@@ -38,21 +47,49 @@ impl Plan {
         let mut events = Vec::new();
         for _ in 0..rng.u32(3..=6) {
             let (fault, part) = random_fault(&mut rng, spares_nodes);
-            let begin = ms(rng.u64(..BEGIN_WITHIN_MS));
-            // The fault is brief, flaps, or outlasts the timers of a failover.
-            let (times, longest_ms) = pick(&mut rng, &[(1, 300), (3, 600), (1, 2_000), (1, 4_500)]);
-            let length = ms(rng.u64(longest_ms / 4..longest_ms));
-            for time in (0..times).map(|number| begin + 2 * number * length) {
-                events.extend([(time, Event::Begin(fault, part)), (time + length, Event::End(fault, part))]);
-            }
+            events.extend(schedule(&mut rng, fault, part, BEGIN_WITHIN_MS));
         }
         for _ in 0..rng.u32(1..=2) {
             events.push((ms(rng.u64(..BEGIN_WITHIN_MS)), Event::Split));
         }
 
+        let has_lists = seed as usize / MODES.len() % 3 == 2;
+        let zones = if has_lists { Some(add_moves(&mut rng, spares_nodes, &mut events)) } else { None };
+
         events.sort_by_key(|(time, _)| *time);
-        Self { seed, mode, round_trip, spares_nodes, events }
+        Self { seed, mode, round_trip, spares_nodes, zones, events }
     }
+}
+
+/// The fault is brief, flaps, or outlasts the timers of a failover.
+fn schedule(rng: &mut Rng, fault: Fault, part: Part, within_ms: u64) -> impl Iterator<Item = (Duration, Event)> {
+    let begin = ms(rng.u64(..within_ms));
+    let (times, longest_ms) = pick(rng, &[(1, 300), (3, 600), (1, 2_000), (1, 4_500)]);
+    let length = ms(rng.u64(longest_ms / 4..longest_ms));
+    let begins = (0..times).map(move |number| begin + 2 * number * length);
+    begins.flat_map(move |time| [(time, Event::Begin(fault, part)), (time + length, Event::End(fault, part))])
+}
+
+/// Adds a move, a later one that often reverses it, a drain, and faults of all six nodes. Returns the first list.
+fn add_moves(rng: &mut Rng, spares_nodes: bool, events: &mut Vec<(Duration, Event)>) -> &'static str {
+    let mut lists = LISTS;
+    rng.shuffle(&mut lists);
+    let moved_at = rng.u64(..BEGIN_WITHIN_MS);
+    events.push((ms(moved_at), Event::Move(lists[1])));
+    events.push((ms(rng.u64(moved_at..MOVES_WITHIN_MS)), Event::Move(pick(rng, &lists[..3]))));
+
+    let node = NodeId(rng.u64(1..=6));
+    let drained_at = ms(rng.u64(..MOVES_WITHIN_MS));
+    events.extend([(drained_at, Event::Drain(node, true)), (drained_at + ms(4_000), Event::Drain(node, false))]);
+
+    for _ in 0..rng.u32(3..=6) {
+        let (fault, part) = match random_fault(rng, spares_nodes) {
+            (fault, Part::Node(zone)) if rng.bool() => (fault, Part::Annex(zone)),
+            drawn => drawn,
+        };
+        events.extend(schedule(rng, fault, part, MOVES_WITHIN_MS));
+    }
+    lists[0]
 }
 
 fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {

@@ -1,7 +1,7 @@
 //! Applies faults to the hosts of a site. Any of them can overlap.
 
 use super::routers::RouterProcess;
-use super::{Part, Site, healthy_link, ms, node_in, pairs};
+use super::{Part, Site, healthy_link, ms, pairs};
 use fulcrum_lab::fault::{FLAP, Fault, Peers, ZoneFault};
 use fulcrum_simulator::{Link, LinkState};
 use std::time::Duration;
@@ -27,7 +27,7 @@ fn impair(link: Link, from: Part, to: Part, fault: Fault, part: Part) -> Link {
 fn is_among(part: Part, peers: Peers) -> bool {
     match peers {
         Peers::All => true,
-        Peers::Node(node) => matches!(part, Part::Node(zone) if node_in(zone) == node),
+        Peers::Node(node) => part.node() == Some(node),
         _ => panic!("the simulated cluster cannot select the links to {peers}"),
     }
 }
@@ -40,9 +40,9 @@ impl Site {
 
         match (fault, part) {
             (Fault::Kill, Part::Etcd) => self.cluster.stop_metadata(),
-            (Fault::Kill, Part::Node(zone)) => {
+            (Fault::Kill, Part::Node(_) | Part::Annex(_)) => {
                 part.host().lose_power();
-                self.cluster.crash_node(node_in(zone)).await;
+                self.cluster.crash_node(part.node().unwrap()).await;
             }
             (Fault::Kill, Part::Router(zone)) => {
                 part.host().crash();
@@ -50,7 +50,7 @@ impl Site {
             }
             (Fault::Drain, Part::Router(zone)) => drop(self.routers.remove(&zone)),
             // These faults have no other effect than that of `apply_faults`.
-            (Fault::Pause | Fault::SlowCpu, _) | (Fault::SlowSync, Part::Node(_)) => {}
+            (Fault::Pause | Fault::SlowCpu, _) | (Fault::SlowSync, Part::Node(_) | Part::Annex(_)) => {}
             (Fault::Partition(..) | Fault::Zone(ZoneFault::Partitioned) | Fault::Reject | Fault::Congest, _) => {}
             _ => panic!("the simulated cluster cannot apply this fault to {part:?}: {fault}"),
         }
@@ -62,11 +62,12 @@ impl Site {
 
         match (fault, part) {
             (Fault::Kill, Part::Etcd) => self.cluster.resume_metadata(),
-            (Fault::Kill, Part::Node(zone)) => {
+            (Fault::Kill, Part::Node(_) | Part::Annex(_)) => {
+                let node = part.node().unwrap();
                 // The start needs a few steps with a CPU. Another fault can delay the registration that follows.
                 part.host().limit_cpu(100);
-                let _ = timeout(ms(5), self.cluster.restart_node(node_in(zone))).await;
-                assert!(self.cluster.node_address(node_in(zone)).is_some(), "the node has not restarted");
+                let _ = timeout(ms(5), self.cluster.restart_node(node)).await;
+                assert!(self.cluster.node_address(node).is_some(), "the node has not restarted");
             }
             (Fault::Kill | Fault::Drain, Part::Router(zone)) => {
                 self.routers
@@ -100,7 +101,8 @@ impl Site {
         for part in Part::all() {
             let percent = if has(Fault::SlowCpu, part) { 10 } else { 100 };
             part.host().limit_cpu(if has(Fault::Pause, part) { 0 } else { percent });
-            part.host().set_fsync(if has(Fault::SlowSync, Part::Node(part.zone())) { ms(150) } else { ms(1) });
+            let node = if part.node().is_some() { part } else { Part::Node(part.zone()) };
+            part.host().set_fsync(if has(Fault::SlowSync, node) { ms(150) } else { ms(1) });
         }
     }
 }
