@@ -109,7 +109,10 @@ impl<'a> ListedKeyspace<'a> {
                 return Some(MoveObstacle::Outage);
             }
             let replicas = group.configuration.replicas.iter().copied();
-            let down = replicas.clone().find(|node| !cluster_state.is_alive(*node));
+            // A dead replica outside is simply replaced, unless the others may lack its writes or its vote.
+            let has_majority = 2 * living_members(cluster_state, group).count() > group.wanted;
+            let is_replaceable = |node| self.is_outside(node) && has_majority && group.write_quorum != Some(1);
+            let down = replicas.clone().find(|node| !cluster_state.is_alive(*node) && !is_replaceable(*node));
             let mut pinned = replicas.filter(|node| self.is_outside(*node) && keeps_last_pin(cluster_state, id, *node));
             down.map(|node| MoveObstacle::NodeDown(id, node)).or_else(|| Some(MoveObstacle::Pinned(id, pinned.next()?)))
         })
