@@ -222,6 +222,7 @@ DETAILS = [
             "groups mostly in one zone": placement("concentrated_groups"),
             "groups twice on a machine": placement("groups_sharing_machine"),
             "replicas outside their zones": placement("replicas_outside_zones"),
+            "zones of a keyspace are short": or_zero(placement("zone_shortage"), NODES),
             "splits wanted": placement("splits_wanted"),
             "slow splits": or_zero(f"{splits('+Inf')} - {splits('0.5')}", NODES),
         },
