@@ -9,6 +9,7 @@ mod continuous_backup;
 mod encryption;
 mod end_to_end;
 mod lock;
+mod moves;
 mod records;
 mod replay;
 mod restore;

@@ -3986,7 +3986,9 @@ type StatusResponse_Placement struct {
 	// Groups with a planned split.
 	Splitting []uint64 `protobuf:"varint,12,rep,packed,name=splitting,proto3" json:"splitting,omitempty"`
 	// The scales in progress.
-	Scales        []*StatusResponse_Placement_Scale `protobuf:"bytes,13,rep,name=scales,proto3" json:"scales,omitempty"`
+	Scales []*StatusResponse_Placement_Scale `protobuf:"bytes,13,rep,name=scales,proto3" json:"scales,omitempty"`
+	// The keyspaces that have data outside their `zones`, or lack nodes or room in them.
+	Moves         []*StatusResponse_Placement_Move `protobuf:"bytes,14,rep,name=moves,proto3" json:"moves,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4108,6 +4110,13 @@ func (x *StatusResponse_Placement) GetSplitting() []uint64 {
 func (x *StatusResponse_Placement) GetScales() []*StatusResponse_Placement_Scale {
 	if x != nil {
 		return x.Scales
+	}
+	return nil
+}
+
+func (x *StatusResponse_Placement) GetMoves() []*StatusResponse_Placement_Move {
+	if x != nil {
+		return x.Moves
 	}
 	return nil
 }
@@ -4937,6 +4946,113 @@ func (x *StatusResponse_History) GetLacksSpace() bool {
 	return false
 }
 
+type StatusResponse_Placement_Move struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The option `zones` of the keyspace.
+	Zones string `protobuf:"bytes,2,opt,name=zones,proto3" json:"zones,omitempty"`
+	// The number of replicas that its groups should have together.
+	Replicas uint32 `protobuf:"varint,3,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	// The number of replicas that must still move into the zones.
+	ReplicasOutside uint32 `protobuf:"varint,4,opt,name=replicas_outside,json=replicasOutside,proto3" json:"replicas_outside,omitempty"`
+	// The nodes outside the zones that have such a replica, or have not deleted a removed one.
+	NodesOutside []uint64 `protobuf:"varint,5,rep,packed,name=nodes_outside,json=nodesOutside,proto3" json:"nodes_outside,omitempty"`
+	// Those of them that are down. They keep the data until they return.
+	NodesDown []uint64 `protobuf:"varint,6,rep,packed,name=nodes_down,json=nodesDown,proto3" json:"nodes_down,omitempty"`
+	// Why the zones cannot hold all replicas. Absent if they can.
+	Shortage *string `protobuf:"bytes,7,opt,name=shortage,proto3,oneof" json:"shortage,omitempty"`
+	// Another reason for which replicas stay outside.
+	Waiting       *string `protobuf:"bytes,8,opt,name=waiting,proto3,oneof" json:"waiting,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatusResponse_Placement_Move) Reset() {
+	*x = StatusResponse_Placement_Move{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_Placement_Move) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_Placement_Move) ProtoMessage() {}
+
+func (x *StatusResponse_Placement_Move) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_Placement_Move.ProtoReflect.Descriptor instead.
+func (*StatusResponse_Placement_Move) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 0}
+}
+
+func (x *StatusResponse_Placement_Move) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *StatusResponse_Placement_Move) GetZones() string {
+	if x != nil {
+		return x.Zones
+	}
+	return ""
+}
+
+func (x *StatusResponse_Placement_Move) GetReplicas() uint32 {
+	if x != nil {
+		return x.Replicas
+	}
+	return 0
+}
+
+func (x *StatusResponse_Placement_Move) GetReplicasOutside() uint32 {
+	if x != nil {
+		return x.ReplicasOutside
+	}
+	return 0
+}
+
+func (x *StatusResponse_Placement_Move) GetNodesOutside() []uint64 {
+	if x != nil {
+		return x.NodesOutside
+	}
+	return nil
+}
+
+func (x *StatusResponse_Placement_Move) GetNodesDown() []uint64 {
+	if x != nil {
+		return x.NodesDown
+	}
+	return nil
+}
+
+func (x *StatusResponse_Placement_Move) GetShortage() string {
+	if x != nil && x.Shortage != nil {
+		return *x.Shortage
+	}
+	return ""
+}
+
+func (x *StatusResponse_Placement_Move) GetWaiting() string {
+	if x != nil && x.Waiting != nil {
+		return *x.Waiting
+	}
+	return ""
+}
+
 type StatusResponse_Placement_Scale struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
@@ -4951,7 +5067,7 @@ type StatusResponse_Placement_Scale struct {
 
 func (x *StatusResponse_Placement_Scale) Reset() {
 	*x = StatusResponse_Placement_Scale{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4963,7 +5079,7 @@ func (x *StatusResponse_Placement_Scale) String() string {
 func (*StatusResponse_Placement_Scale) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4976,7 +5092,7 @@ func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Scale.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Scale) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 1}
 }
 
 func (x *StatusResponse_Placement_Scale) GetKeyspace() string {
@@ -5017,7 +5133,7 @@ type StatusResponse_Placement_Rebuild struct {
 
 func (x *StatusResponse_Placement_Rebuild) Reset() {
 	*x = StatusResponse_Placement_Rebuild{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5029,7 +5145,7 @@ func (x *StatusResponse_Placement_Rebuild) String() string {
 func (*StatusResponse_Placement_Rebuild) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5042,7 +5158,7 @@ func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Rebuild.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Rebuild) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 2}
 }
 
 func (x *StatusResponse_Placement_Rebuild) GetGroup() uint64 {
@@ -5071,7 +5187,7 @@ type StatusResponse_Placement_Draining struct {
 
 func (x *StatusResponse_Placement_Draining) Reset() {
 	*x = StatusResponse_Placement_Draining{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5083,7 +5199,7 @@ func (x *StatusResponse_Placement_Draining) String() string {
 func (*StatusResponse_Placement_Draining) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5096,7 +5212,7 @@ func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_Placement_Draining.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Draining) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 3}
 }
 
 func (x *StatusResponse_Placement_Draining) GetNode() uint64 {
@@ -5131,7 +5247,7 @@ type Traffic_Slot struct {
 
 func (x *Traffic_Slot) Reset() {
 	*x = Traffic_Slot{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5143,7 +5259,7 @@ func (x *Traffic_Slot) String() string {
 func (*Traffic_Slot) ProtoMessage() {}
 
 func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5191,7 +5307,7 @@ type ClusterMap_Node struct {
 
 func (x *ClusterMap_Node) Reset() {
 	*x = ClusterMap_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5203,7 +5319,7 @@ func (x *ClusterMap_Node) String() string {
 func (*ClusterMap_Node) ProtoMessage() {}
 
 func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5253,7 +5369,7 @@ type ClusterMap_Keyspace struct {
 
 func (x *ClusterMap_Keyspace) Reset() {
 	*x = ClusterMap_Keyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5265,7 +5381,7 @@ func (x *ClusterMap_Keyspace) String() string {
 func (*ClusterMap_Keyspace) ProtoMessage() {}
 
 func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5323,7 +5439,7 @@ type ClusterMap_Group struct {
 
 func (x *ClusterMap_Group) Reset() {
 	*x = ClusterMap_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5335,7 +5451,7 @@ func (x *ClusterMap_Group) String() string {
 func (*ClusterMap_Group) ProtoMessage() {}
 
 func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5419,7 +5535,7 @@ type FailoverReportResponse_Certificate struct {
 
 func (x *FailoverReportResponse_Certificate) Reset() {
 	*x = FailoverReportResponse_Certificate{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[74]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5431,7 +5547,7 @@ func (x *FailoverReportResponse_Certificate) String() string {
 func (*FailoverReportResponse_Certificate) ProtoMessage() {}
 
 func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[74]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5560,7 +5676,7 @@ type FailoverReportResponse_LostEntry struct {
 
 func (x *FailoverReportResponse_LostEntry) Reset() {
 	*x = FailoverReportResponse_LostEntry{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[75]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5572,7 +5688,7 @@ func (x *FailoverReportResponse_LostEntry) String() string {
 func (*FailoverReportResponse_LostEntry) ProtoMessage() {}
 
 func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[75]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5741,7 +5857,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x14DropKeyspaceResponse\"N\n" +
 	"\rStatusRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12!\n" +
-	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\xae3\n" +
+	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\x8e6\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -5832,7 +5948,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\arelease\x18\x02 \x01(\v2\x13.fulcrum.v1.ReleaseR\arelease\x1a@\n" +
 	"\x12UnreadableKeyspace\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\x1a\xea\x06\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x1a\xca\t\n" +
 	"\tPlacement\x12\x1b\n" +
 	"\x06acting\x18\x01 \x01(\x04H\x00R\x06acting\x88\x01\x01\x12)\n" +
 	"\x10under_replicated\x18\x02 \x03(\x04R\x0funderReplicated\x12H\n" +
@@ -5847,7 +5963,21 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	" \x03(\x04R\roverfullNodes\x12.\n" +
 	"\x13groups_without_room\x18\v \x03(\x04R\x11groupsWithoutRoom\x12\x1c\n" +
 	"\tsplitting\x18\f \x03(\x04R\tsplitting\x12B\n" +
-	"\x06scales\x18\r \x03(\v2*.fulcrum.v1.StatusResponse.Placement.ScaleR\x06scales\x1a\x8b\x01\n" +
+	"\x06scales\x18\r \x03(\v2*.fulcrum.v1.StatusResponse.Placement.ScaleR\x06scales\x12?\n" +
+	"\x05moves\x18\x0e \x03(\v2).fulcrum.v1.StatusResponse.Placement.MoveR\x05moves\x1a\x9c\x02\n" +
+	"\x04Move\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
+	"\x05zones\x18\x02 \x01(\tR\x05zones\x12\x1a\n" +
+	"\breplicas\x18\x03 \x01(\rR\breplicas\x12)\n" +
+	"\x10replicas_outside\x18\x04 \x01(\rR\x0freplicasOutside\x12#\n" +
+	"\rnodes_outside\x18\x05 \x03(\x04R\fnodesOutside\x12\x1d\n" +
+	"\n" +
+	"nodes_down\x18\x06 \x03(\x04R\tnodesDown\x12\x1f\n" +
+	"\bshortage\x18\a \x01(\tH\x00R\bshortage\x88\x01\x01\x12\x1d\n" +
+	"\awaiting\x18\b \x01(\tH\x01R\awaiting\x88\x01\x01B\v\n" +
+	"\t_shortageB\n" +
+	"\n" +
+	"\b_waiting\x1a\x8b\x01\n" +
 	"\x05Scale\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x16\n" +
 	"\x06groups\x18\x02 \x01(\rR\x06groups\x12#\n" +
@@ -6197,7 +6327,7 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 76)
+var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(GroupState)(0),                            // 0: fulcrum.v1.GroupState
 	(*KeyspaceOptions)(nil),                    // 1: fulcrum.v1.KeyspaceOptions
@@ -6267,31 +6397,32 @@ var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*StatusResponse_Group)(nil),               // 65: fulcrum.v1.StatusResponse.Group
 	(*StatusResponse_Replica)(nil),             // 66: fulcrum.v1.StatusResponse.Replica
 	(*StatusResponse_History)(nil),             // 67: fulcrum.v1.StatusResponse.History
-	(*StatusResponse_Placement_Scale)(nil),     // 68: fulcrum.v1.StatusResponse.Placement.Scale
-	(*StatusResponse_Placement_Rebuild)(nil),   // 69: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 70: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 71: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 72: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 73: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Group)(nil),                   // 74: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 75: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 76: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 77: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 78: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 79: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 80: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 81: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 82: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 83: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 84: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 85: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 86: fulcrum.v1.IdempotencyKey
+	(*StatusResponse_Placement_Move)(nil),      // 68: fulcrum.v1.StatusResponse.Placement.Move
+	(*StatusResponse_Placement_Scale)(nil),     // 69: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 70: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 71: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 72: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 73: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 74: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 75: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 76: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 77: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 78: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 79: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 80: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 81: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 82: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 83: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 84: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 85: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 86: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 87: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	77, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	78, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
-	79, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	80, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	78, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	79, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
+	80, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	81, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
 	1,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
 	1,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
 	2,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
@@ -6300,10 +6431,10 @@ var file_fulcrum_v1_admin_proto_depIdxs = []int32{
 	64, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
 	65, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
 	62, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	81, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	82, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
 	61, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
 	60, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	82, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	83, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
 	59, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
 	53, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
 	55, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
@@ -6312,11 +6443,11 @@ var file_fulcrum_v1_admin_proto_depIdxs = []int32{
 	49, // 21: fulcrum.v1.StatusResponse.quotas:type_name -> fulcrum.v1.StatusResponse.QuotasEntry
 	50, // 22: fulcrum.v1.StatusResponse.quota_used_bytes:type_name -> fulcrum.v1.StatusResponse.QuotaUsedBytesEntry
 	51, // 23: fulcrum.v1.StatusResponse.survival:type_name -> fulcrum.v1.StatusResponse.SurvivalEntry
-	71, // 24: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	72, // 25: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	73, // 26: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	74, // 27: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	75, // 28: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	72, // 24: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	73, // 25: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	74, // 26: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	75, // 27: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	76, // 28: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
 	39, // 29: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
 	39, // 30: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
 	38, // 31: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
@@ -6327,76 +6458,77 @@ var file_fulcrum_v1_admin_proto_depIdxs = []int32{
 	57, // 36: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
 	57, // 37: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
 	25, // 38: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	69, // 39: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	70, // 40: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	68, // 41: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	82, // 42: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
-	63, // 43: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
-	25, // 44: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	77, // 45: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	66, // 46: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	0,  // 47: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
-	83, // 48: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
-	14, // 49: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	67, // 50: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
-	1,  // 51: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	84, // 52: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	76, // 53: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	84, // 54: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	84, // 55: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	85, // 56: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	86, // 57: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	5,  // 58: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
-	7,  // 59: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
-	9,  // 60: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
-	6,  // 61: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
-	4,  // 62: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
-	10, // 63: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
-	12, // 64: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	47, // 65: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
-	28, // 66: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	30, // 67: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	32, // 68: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	34, // 69: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	36, // 70: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	15, // 71: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	17, // 72: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	19, // 73: fulcrum.v1.Admin.ReserveStop:input_type -> fulcrum.v1.ReserveStopRequest
-	21, // 74: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	23, // 75: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	26, // 76: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	40, // 77: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	42, // 78: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	44, // 79: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	45, // 80: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	3,  // 81: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	8,  // 82: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	3,  // 83: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 84: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 85: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	11, // 86: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	13, // 87: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	48, // 88: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
-	29, // 89: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	31, // 90: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	33, // 91: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	35, // 92: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	37, // 93: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	16, // 94: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	18, // 95: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	20, // 96: fulcrum.v1.Admin.ReserveStop:output_type -> fulcrum.v1.ReserveStopResponse
-	22, // 97: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	24, // 98: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	27, // 99: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	41, // 100: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	43, // 101: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	38, // 102: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	46, // 103: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	81, // [81:104] is the sub-list for method output_type
-	58, // [58:81] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	70, // 39: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	71, // 40: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	69, // 41: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	68, // 42: fulcrum.v1.StatusResponse.Placement.moves:type_name -> fulcrum.v1.StatusResponse.Placement.Move
+	83, // 43: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	63, // 44: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
+	25, // 45: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
+	78, // 46: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	66, // 47: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	0,  // 48: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
+	84, // 49: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	14, // 50: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
+	67, // 51: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
+	1,  // 52: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	85, // 53: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	77, // 54: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	85, // 55: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	85, // 56: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	86, // 57: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	87, // 58: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	5,  // 59: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
+	7,  // 60: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
+	9,  // 61: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
+	6,  // 62: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
+	4,  // 63: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
+	10, // 64: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
+	12, // 65: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
+	47, // 66: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	28, // 67: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	30, // 68: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	32, // 69: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	34, // 70: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	36, // 71: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	15, // 72: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	17, // 73: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	19, // 74: fulcrum.v1.Admin.ReserveStop:input_type -> fulcrum.v1.ReserveStopRequest
+	21, // 75: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	23, // 76: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	26, // 77: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	40, // 78: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	42, // 79: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	44, // 80: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	45, // 81: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	3,  // 82: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	8,  // 83: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	3,  // 84: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 85: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 86: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	11, // 87: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	13, // 88: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	48, // 89: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	29, // 90: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	31, // 91: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	33, // 92: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	35, // 93: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	37, // 94: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	16, // 95: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	18, // 96: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	20, // 97: fulcrum.v1.Admin.ReserveStop:output_type -> fulcrum.v1.ReserveStopResponse
+	22, // 98: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	24, // 99: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	27, // 100: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	41, // 101: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	43, // 102: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	38, // 103: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	46, // 104: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	82, // [82:105] is the sub-list for method output_type
+	59, // [59:82] is the sub-list for method input_type
+	59, // [59:59] is the sub-list for extension type_name
+	59, // [59:59] is the sub-list for extension extendee
+	0,  // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_admin_proto_init() }
@@ -6421,13 +6553,14 @@ func file_fulcrum_v1_admin_proto_init() {
 	file_fulcrum_v1_admin_proto_msgTypes[64].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[67].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[68].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   76,
+			NumMessages:   77,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

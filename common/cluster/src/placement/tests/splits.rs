@@ -170,7 +170,7 @@ impl Model {
                     "{effect:?}"
                 );
             }
-            Effect::Place { .. } | Effect::HandOver { .. } => {}
+            Effect::Place { .. } | Effect::HandOver { .. } | Effect::ForgetFormerNodes { .. } => {}
         }
     }
 
