@@ -3690,8 +3690,8 @@ pub struct StatusResponse {
         u64,
     >,
     /// Which zones may fail, by the name of the keyspace. Empty if the nodes name fewer than two zones.
-    #[prost(map = "string, message", tag = "23")]
-    pub survival: ::std::collections::HashMap<
+    #[prost(btree_map = "string, message", tag = "23")]
+    pub survival: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
         status_response::Survival,
     >,
