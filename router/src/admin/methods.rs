@@ -11,7 +11,7 @@ use crate::calls::deadline_of;
 use fulcrum_api::task;
 use fulcrum_api::wire::{map, status, v1};
 use fulcrum_cluster::KeyspaceOptions;
-use fulcrum_cluster::keyspace::KeyspaceSpec;
+use fulcrum_cluster::keyspace::{KeyspaceSpec, ZoneList};
 use fulcrum_cluster::rights::Scope;
 use fulcrum_metadata::MetadataError;
 use fulcrum_routing::RoutingTable;
@@ -85,7 +85,13 @@ impl v1::admin_server::Admin for AdminService {
         let work = async {
             let lifts_limit = |options: &KeyspaceOptions| spec.raises_quota(options) || spec.changes_zones(options);
             in_time(until, self.guard_limits(&request, name, lifts_limit)).await??;
-            let begun = in_time(until, self.store.begin_alter(name, &spec)).await?.map_err(store_error)?;
+
+            // A tenant may only repeat the list. Storing it would overwrite a list or keyspace newer than the check.
+            let mut permitted = spec.clone();
+            if !Caller::of(&request)?.has_right(Right::Admin, Scope::ALL) {
+                permitted.zones = permitted.zones.filter(|text| text.parse::<ZoneList>().is_err());
+            }
+            let begun = in_time(until, self.store.begin_alter(name, &permitted)).await?.map_err(store_error)?;
             self.changed_keyspace(&begun, name, until).await
         };
         if is_for_recovery(&spec) {

@@ -40,4 +40,12 @@ async fn only_an_administrator_of_the_cluster_chooses_the_zones() {
         assert_eq!(tenant.alter_keyspace("c", listing(zones)).await.unwrap_err().code(), "PERMISSION_DENIED");
     }
     assert_eq!(tenant.drop_keyspace("c").await.unwrap_err().code(), "PERMISSION_DENIED");
+
+    // A tenant that repeats the old list does not undo a concurrent change.
+    for (old, new) in [("eu", "e*"), ("e*", "eu")] {
+        let (_, changed) =
+            tokio::join!(tenant.alter_keyspace("c", listing(old)), root.alter_keyspace("c", listing(new)));
+        changed.unwrap();
+        assert_eq!(root.show_keyspace("c").await.unwrap().options.zones.to_string(), new);
+    }
 }
