@@ -2,6 +2,7 @@
 
 use crate::support::{fulcrum, text};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_types::NodeId;
 
 async fn start(zones: u64) -> LocalCluster {
     LocalCluster::start(LocalClusterOptions { nodes: zones, zones, ..LocalClusterOptions::default() }).await.unwrap()
@@ -20,7 +21,7 @@ fn expect(cluster: &LocalCluster, line: &str, succeeds: bool, expected: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn commands_show_a_move_wait_for_it_and_keep_the_data_in_its_zones() {
-    let cluster = start(2).await;
+    let mut cluster = start(2).await;
     let ok = |line: &str, expected| expect(&cluster, line, true, expected);
     ok("keyspace create a --groups 1 --replication-factor 1 --zones z1", "zones z1");
     ok("put a key value", "");
@@ -38,6 +39,10 @@ async fn commands_show_a_move_wait_for_it_and_keep_the_data_in_its_zones() {
     ok(&format!("backup create {backup}"), "");
     ok("apply -f - --yes", "zones z2 -> z1");
     ok("get a key -v", "n1 of g1");
+
+    // The backup lists z2, whose node stays registered after its loss.
+    cluster.crash_node(NodeId(2)).await;
+    expect(&cluster, &format!("backup restore {backup} --as a=b"), false, "too few nodes are up there");
 
     let smaller = start(1).await;
     expect(&smaller, &format!("backup restore {backup}"), false, "--zones ZONES");

@@ -191,10 +191,21 @@ async fn new_options(
     }
 
     let status = admin.status(None).await.or_fail("cannot list the zones of the cluster")?;
-    check_nodes_for(&KeyspaceOptions { primary_zone: None, ..options.clone() }, None, &status).map_err(|error| {
-        CliError::usage(format!("cannot restore keyspace '{name}' into the zones {}", options.zones), error)
+    let refusal = |why: String| {
+        CliError::usage(format!("cannot restore keyspace '{name}' into the zones {}", options.zones), why)
             .remedy(format!("choose its zones with `--keyspace {} --zones ZONES`; '' means all zones", entry.name))
-    })?;
+    };
+    check_nodes_for(&KeyspaceOptions { primary_zone: None, ..options.clone() }, None, &status)
+        .map_err(|error| refusal(error.to_string()))?;
+
+    // The nodes of a lost region stay registered, but a new group needs a majority of its replicas.
+    let up =
+        status.nodes.iter().filter(|node| node.reachable && options.zones.allows(Some(node.zone.as_str()))).count();
+    let needed = options.replication_factor as usize / 2 + 1;
+    if up < needed {
+        let why = format!("too few nodes are up there ({up}, but a new group needs {needed}); nothing was changed");
+        return Err(refusal(why));
+    }
     Ok(options)
 }
 
