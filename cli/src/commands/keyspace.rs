@@ -173,7 +173,11 @@ fn timeout_error(name: &str, waited: Duration) -> CliError {
         "the change is still moving data, is waiting for the metadata store or for out-of-sync replicas, or another \
          command has superseded it (see `fulcrum status {name}`)"
     );
-    CliError::change(what, &Error::Request(RequestError::Unfinished { reason }), LIST)
+    CliError::change(
+        what,
+        &Error::Request(RequestError::Unfinished { reason }),
+        &format!("fulcrum keyspace show {name}"),
+    )
 }
 
 async fn list(context: &Context) -> CommandResult {

@@ -28,7 +28,7 @@ async fn commands_show_a_move_wait_for_it_and_keep_the_data_in_its_zones() {
     expect(&cluster, "node drain n1", false, "the zones z1 of keyspace 'a' have only 0");
     expect(&cluster, "keyspace alter a --replication-factor 2", false, "not drained in the zones z1");
 
-    expect(&cluster, "keyspace alter a --zones z2 --wait 200ms", false, "still moving data");
+    expect(&cluster, "keyspace alter a --zones z2 --wait 200ms", false, "run `fulcrum keyspace show a`");
     ok("status", "a: moving to z2, 1 of 1 replicas left; data outside its zones on n1");
     ok("keyspace show a", "moving to z2");
     ok("keyspace alter a --zones z2", "changed keyspace 'a'");
