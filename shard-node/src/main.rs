@@ -70,7 +70,7 @@ async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), 
     let data_dir = &shard_node.data_dir;
     let guarded = Arc::new(GuardedMetadata::of_node(etcd, &cluster, node, data_dir));
     let lease = shard_node.times.node_lease;
-    let metadata = Arc::new(OwnCluster::new(guarded, cluster, node, data_dir, lease));
+    let metadata = Arc::new(OwnCluster::new(guarded, cluster, node, shard_node.zone.clone(), data_dir, lease));
 
     let node = ShardNode::start(shard_node, metadata.clone(), Arc::new(SystemClock)).await?;
     metadata.set_started(node.start_facts().clone());

@@ -19,13 +19,14 @@
 
 mod claim;
 mod takeover;
+mod zones;
 
 use async_trait::async_trait;
 use claim::{Claim, ClaimOutcome, Claimant, Location};
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::{
-    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreError, StoreMember, StoreSpace,
-    TxnOutcome, WatchStream, cluster_name,
+    ClusterStore, Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreError, StoreMember,
+    StoreSpace, TxnOutcome, WatchStream, cluster_name,
 };
 use fulcrum_os::durable_file;
 use fulcrum_os::entropy::random_u64;
@@ -65,6 +66,7 @@ pub struct OwnCluster {
     metadata: Arc<dyn Metadata>,
     cluster: ClusterId,
     claim: Claim,
+    zone: Option<String>,
     data_dir: PathBuf,
     /// The claim waits for this.
     process: SetOnce<StartFacts>,
@@ -85,6 +87,7 @@ impl OwnCluster {
         metadata: Arc<dyn Metadata>,
         cluster: ClusterId,
         node: NodeId,
+        zone: Option<String>,
         data_dir: &Path,
         lease: Duration,
     ) -> Self {
@@ -99,6 +102,7 @@ impl OwnCluster {
             metadata,
             claim: Claim::of(&cluster, node, lease),
             cluster,
+            zone,
             data_dir: data_dir.to_owned(),
             process: SetOnce::new(),
             other_lease: Mutex::default(),
@@ -162,6 +166,9 @@ impl OwnCluster {
             read_id(&path).map_err(|error| self.request_stop(format!("cannot read {}: {error}", path.display())))?;
         let is_new_directory = joined.is_none();
         let instance = self.fetch_or_create_instance_id(is_new_directory).await?;
+        if is_new_directory {
+            self.check_zone().await?;
+        }
 
         let joined = self.read_or_create(INSTANCE_FILE, || instance.clone())?;
         if joined != instance {
@@ -180,6 +187,21 @@ impl OwnCluster {
         }
         self.instance_id.get_or_init(|| joined);
         Ok(())
+    }
+
+    /// Stops the node if its empty disk would receive replicas outside the zones of their keyspace.
+    async fn check_zone(&self) -> Result<(), MetadataError> {
+        let store = ClusterStore::new(self.metadata.clone(), self.cluster.clone());
+        let map = match store.load_map().await {
+            Ok(map) => map,
+            Err(StoreError::Unavailable(reason)) => return Err(MetadataError::Unavailable(reason)),
+            // A new cluster has no map yet. An unreadable one stops the node when it opens the store.
+            Err(_) => return Ok(()),
+        };
+        match zones::obstacle(&map, self.claim.node, self.zone.as_deref()) {
+            Some(reason) => Err(self.request_stop(reason)),
+            None => Ok(()),
+        }
     }
 
     /// Claims the node's number for this data directory. Stops the node if another directory or process has it.
@@ -407,7 +429,8 @@ mod tests {
     }
 
     fn started(metadata: &Arc<dyn Metadata>, node: u64, data_dir: &Path, process: StartFacts) -> OwnCluster {
-        let own = OwnCluster::new(metadata.clone(), ClusterId::new("test").unwrap(), NodeId(node), data_dir, LEASE);
+        let own =
+            OwnCluster::new(metadata.clone(), ClusterId::new("test").unwrap(), NodeId(node), None, data_dir, LEASE);
         own.set_started(process);
         own
     }
@@ -448,7 +471,7 @@ mod tests {
         let (metadata, first, second) = (etcd(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let before = node(&metadata, first.path()).list("/").await.unwrap();
         let misspelt =
-            OwnCluster::new(metadata.clone(), ClusterId::new("tset").unwrap(), NodeId(2), second.path(), LEASE);
+            OwnCluster::new(metadata.clone(), ClusterId::new("tset").unwrap(), NodeId(2), None, second.path(), LEASE);
         assert!(misspelt.get("/").await.is_err());
         assert!(misspelt.stop_reason().await.contains("'test', not 'tset'"));
         assert_eq!(metadata.list("/").await.unwrap(), before);
