@@ -51,7 +51,7 @@ use read_leases::ReadLeases;
 use reads::PendingReads;
 use silences::Silences;
 use slow_disks::OwnDisk;
-use time::next_entry;
+use time::{inherit_time, next_entry};
 use to_sync::ChangeToSync;
 use voters::changed_voters;
 
@@ -118,6 +118,7 @@ impl Primary {
         primary.peers.tend_full_peers(local, now.mono, effects);
 
         // Append the no-op, and announce the new epoch.
+        inherit_time(local, now);
         primary.tend_time(local, now);
         let entry = next_entry(local, now, Payload::Noop);
         local.append(vec![entry], effects);

@@ -22,6 +22,17 @@ pub(super) fn next_entry(local: &LocalState, now: Now, payload: Payload) -> Entr
     }
 }
 
+/// Lets a new primary continue from the last time in its log, if that is later than the time of its last heartbeat.
+///
+/// An election can fetch entries of a primary whose time has jumped. Entries never go back in time, so the group's
+/// time would otherwise stand still for the length of that jump, and nothing would expire.
+pub(super) fn inherit_time(local: &mut LocalState, now: Now) {
+    let last_time = local.log().last_time();
+    if local.time.at(now.mono).is_some_and(|time| time < last_time) {
+        local.time.set(last_time, now.mono);
+    }
+}
+
 impl Primary {
     /// Initializes the group's time on a new primary, or keeps it close to the agreed time.
     pub(crate) fn tend_time(&self, local: &mut LocalState, now: Now) {
