@@ -51,7 +51,7 @@ async fn simulate(seed: u64) -> Outcome {
         site.add_annex().await;
     }
     let load = Load::start(&site, &plan).await;
-    let mut moves = plan.zones.map(|_| Moves::watch(&site));
+    let mut moves = plan.zones.map(|zones| Moves::watch(&site, zones));
 
     let began = elapsed();
     for &(time, event) in &plan.events {

@@ -5,7 +5,7 @@
 use crate::site::{Site, ms};
 use fulcrum_api::task;
 use fulcrum_client::{Admin, KeyspaceSpec, NodeId};
-use fulcrum_cluster::placement::{ClusterState, GroupEntry};
+use fulcrum_cluster::placement::ClusterState;
 use fulcrum_lab::checked_load::judge::Check;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_simulator::elapsed;
@@ -30,13 +30,15 @@ pub struct Moves {
 }
 
 impl Moves {
-    pub fn watch(site: &Site) -> Self {
+    /// `first_list` is the list with which the keyspaces were created.
+    pub fn watch(site: &Site, first_list: &'static str) -> Self {
         let stop = CancellationToken::new();
         let metadata = Arc::new(site.cluster.metadata().clone());
         let cluster_id = site.cluster.store().cluster_id().clone();
         let stopped = stop.clone();
-        let checker =
-            task::spawn(async { check(ClusterStore::open(metadata, cluster_id).await.unwrap(), stopped).await });
+        let checker = task::spawn(async move {
+            check(ClusterStore::open(metadata, cluster_id).await.unwrap(), first_list, stopped).await
+        });
         Self { admin: site.observer.admin(), commands: Vec::new(), stop, checker }
     }
 
@@ -81,7 +83,7 @@ impl Moves {
     }
 }
 
-async fn check(store: ClusterStore, stop: CancellationToken) -> [Check; 2] {
+async fn check(store: ClusterStore, first_list: &str, stop: CancellationToken) -> [Check; 2] {
     let mut additions = Check::new("no replica is added outside the list of zones", 0, "replicas");
     let mut removals = Check::new("no removal leaves a group fewer members than replicas", 0, "removals");
     let mut before = ClusterState::default();
@@ -94,8 +96,11 @@ async fn check(store: ClusterStore, stop: CancellationToken) -> [Check; 2] {
 
             // The list can have changed between the two readings. A child was placed by the list of its parent.
             let origin = old.or_else(|| before.groups.get(&group.parent?));
+            // An outage of etcd can delay the first reading until after a change of the list.
+            let unread_list = if before.groups.is_empty() { first_list } else { "" };
+            let earlier_list = origin.map_or_else(|| unread_list.to_owned(), |origin| origin.zones.to_string());
             for node in group.placed.iter().filter(|node| old.is_none_or(|old| !old.placed.contains(node))) {
-                let is_listed = lists(group, *node) || origin.is_some_and(|origin| lists(origin, *node));
+                let is_listed = lists(&group.zones.to_string(), *node) || lists(&earlier_list, *node);
                 additions.note(if is_listed { Ok(()) } else { Err(describe(*node)) });
             }
 
@@ -112,6 +117,6 @@ async fn check(store: ClusterStore, stop: CancellationToken) -> [Check; 2] {
     [additions, removals]
 }
 
-fn lists(group: &GroupEntry, node: NodeId) -> bool {
-    group.zones.to_string().split(',').any(|zone| zone == format!("z{}", node.0))
+fn lists(zones: &str, node: NodeId) -> bool {
+    zones.split(',').any(|zone| zone == format!("z{}", node.0))
 }
