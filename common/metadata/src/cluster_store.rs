@@ -8,7 +8,7 @@
 //! - `placement/...` (module `placing`), `tokens` (module `tokens`), `founding` and `directories/<id>` (`shard-node/src/own_cluster.rs`).
 //! - `backups/verified`: the time of the last verified backup (module `backups`).
 //! - `losses/<id>`: the acknowledged writes that a group has lost (module `losses`).
-//! - `witnesses/<id>`, `repairs` and `rollback/...`: detection and repair of rollbacks (`rollback`).
+//! - `canaries/<id>`, `repairs` and `rollback/...`: detection and repair of rollbacks (`rollback`).
 //!
 //! The version of a map or configuration is the revision of its key, so versions never recur. Groups in `raft` and
 //! `paxos` assign the versions of their configurations themselves, and the store holds a copy

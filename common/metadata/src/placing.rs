@@ -14,7 +14,7 @@
 
 use super::cluster_store::{ClusterStore, NodeLease};
 use super::format::{configuration_from, decode, encode};
-use super::rollback::retire_witness;
+use super::rollback::retire_canary;
 use super::store_error::StoreError;
 use super::stored_map::{MapReader, changes};
 use super::{Compare, KeyValue, Op, Revision, TxnOutcome};
@@ -314,7 +314,7 @@ impl ClusterStore {
         let no_lease = Compare::new(self.node_key(node), Revision::ABSENT);
         let mut ops = changes(&self.map_keys, &map, &changed)?;
         ops.push(Op::Delete { key: format!("{}{}", self.drained_prefix(), node.0) });
-        ops.extend(retire_witness(&*self.metadata, &self.prefix, node).await?);
+        ops.extend(retire_canary(&*self.metadata, &self.prefix, node).await?);
 
         let unchanged = vec![self.map_unchanged(map.version()), no_lease];
         match self.metadata.txn(unchanged, ops).await? {

@@ -6,9 +6,9 @@
 //!
 //! 1. It keeps a [copy] of the cluster's keys in memory. A shard-node also writes the copy to its disk (`keeper`).
 //!    Processes that cannot reach the store take newer copies from each other (`exchange`).
-//! 2. It compares every listing with the copy. A lower revision, an older value or a lower *witness* proves a rollback.
-//!    A witness is a counter in the store. Each shard-node has one, and several nodes increment theirs after every
-//!    change. A witness reveals a rollback even if later writes have raised the store's revision above the revision
+//! 2. It compares every listing with the copy. A lower revision, an older value or a lower *canary* proves a rollback.
+//!    A canary is a counter in the store. Each shard-node has one, and several nodes increment theirs after every
+//!    change. A canary reveals a rollback even if later writes have raised the store's revision above the revision
 //!    before the rollback, or if the node was down in the meantime.
 //! 3. When a process detects a rollback, it saves its copy in the store and marks the store as rolled back (`saved`).
 //!    All processes then use the saved copy (`frozen`). Groups can fail over and nodes can start, but everything else
@@ -92,12 +92,12 @@ impl Keys {
         format!("{}repairs", self.root)
     }
 
-    fn witnesses(&self) -> String {
-        format!("{}witnesses/", self.root)
+    fn canaries(&self) -> String {
+        format!("{}canaries/", self.root)
     }
 
-    fn witness(&self, node: NodeId) -> String {
-        format!("{}{}", self.witnesses(), node.0)
+    fn canary(&self, node: NodeId) -> String {
+        format!("{}{}", self.canaries(), node.0)
     }
 
     /// The key with which a node claims its data directory.
@@ -156,7 +156,7 @@ impl Keys {
     /// Whether only this module uses the key.
     fn is_internal(&self, key: &str) -> bool {
         key.strip_prefix(&self.root)
-            .is_some_and(|key| key.starts_with("witnesses/") || key.starts_with("rollback/") || key == "repairs")
+            .is_some_and(|key| key.starts_with("canaries/") || key.starts_with("rollback/") || key == "repairs")
     }
 }
 
@@ -165,7 +165,7 @@ fn find<'a>(listing: &'a Listing, key: &str) -> Option<&'a KeyValue> {
     position.ok().map(|position| &listing.entries[position])
 }
 
-/// Reads the number with which a witness or the count of repairs begins.
+/// Reads the number with which a canary or the count of repairs begins.
 fn parse_counter(found: &KeyValue) -> Option<u64> {
     let text = std::str::from_utf8(&found.value).ok()?;
     text.split(' ').next()?.parse().ok()
@@ -180,22 +180,22 @@ fn counter_or_zero(found: Option<&KeyValue>) -> u64 {
 /// Returns the key of the first counter in a listing that is not a number.
 fn invalid_counter<'a>(keys: &Keys, listing: &'a Listing) -> Option<&'a str> {
     let repairs = keys.repairs();
-    let witnesses = keys.witnesses();
-    let mut counters = listing.entries.iter().filter(|entry| entry.key == repairs || entry.key.starts_with(&witnesses));
+    let canaries = keys.canaries();
+    let mut counters = listing.entries.iter().filter(|entry| entry.key == repairs || entry.key.starts_with(&canaries));
     counters.find(|counter| parse_counter(counter).is_none()).map(|counter| counter.key.as_str())
 }
 
-/// Suffix that is appended to a node's witness counter in the store when the node is removed from the cluster.
+/// Suffix that is appended to a node's canary in the store when the node is removed from the cluster.
 const REMOVED: &str = " removed";
 
-/// Returns the operation that marks a node's witness counter as removed, so that a repair does not wait for that node's
+/// Returns the operation that marks a node's canary as removed, so that a repair does not wait for that node's
 /// report. The counter keeps its value, so that the node can still detect a rollback if it returns.
-pub(super) async fn retire_witness(
+pub(super) async fn retire_canary(
     metadata: &dyn Metadata,
     prefix: &str,
     node: NodeId,
 ) -> Result<Option<Op>, MetadataError> {
-    let key = Keys { root: prefix.to_owned() }.witness(node);
+    let key = Keys { root: prefix.to_owned() }.canary(node);
     let found = metadata.get(&key).await?;
     Ok(found.map(|found| Op::put(key, format!("{}{REMOVED}", counter_or_zero(Some(&found))))))
 }

@@ -32,8 +32,8 @@ pub(crate) const TRUST_RETRY: Duration = Duration::from_millis(20);
 
 /// Minimum pause between two writes of a node's copy to its disk.
 pub(crate) const SAVE_PAUSE: Duration = Duration::from_millis(50);
-/// Minimum time from a change to the increment of the witness.
-pub(crate) const WITNESS_PAUSE: Duration = Duration::from_millis(200);
+/// Minimum time from a change to the increment of the canary.
+pub(crate) const CANARY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Pause before a process tries again to write the rollback mark.
 pub(crate) const MARK_RETRY: Duration = Duration::from_secs(1);
@@ -61,8 +61,8 @@ const _: () = {
     );
     assert!(WATCH_DELAY.as_millis() < ROUND_EVERY.as_millis(), "the wait for the watch must not delay the next round");
     assert!(
-        SAVE_PAUSE.as_millis() < WITNESS_PAUSE.as_millis(),
-        "the witness describes the copy on disk, so the write of the copy must come first"
+        SAVE_PAUSE.as_millis() < CANARY_PAUSE.as_millis(),
+        "the canary describes the copy on disk, so the write of the copy must come first"
     );
     assert!(
         2 * (REPAIR_RENEWAL.as_millis() + ETCD_REQUEST_TIMEOUT.as_millis()) < REPAIR_LEASE.as_millis(),

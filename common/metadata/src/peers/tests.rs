@@ -365,8 +365,8 @@ async fn a_node_at_the_address_of_a_dead_one_does_not_count_twice() {
 async fn a_change_of_tokens_counts_only_on_the_disks_of_a_majority() {
     let ([stored], machines) = (folders(), machines());
     let store = stopped_cluster(&stored, "a", &machines).await;
-    // n3 may have stopped before its witness stated all three nodes.
-    store.txn(Vec::new(), vec![Op::put("/fulcrum/test/witnesses/3", "99 3")]).await.unwrap();
+    // n3 may have stopped before its canary stated all three nodes.
+    store.txn(Vec::new(), vec![Op::put("/fulcrum/test/canaries/3", "99 3")]).await.unwrap();
     // A directory in the place of its file keeps n2 from saving its copy.
     std::fs::remove_file(copy_file(&machines[1])).unwrap();
     std::fs::create_dir(copy_file(&machines[1])).unwrap();
@@ -438,8 +438,8 @@ async fn a_change_of_tokens_waits_for_nodes_that_are_a_majority_in_their_old_cop
     let store = new_store(stored.path(), "a").await;
     let mut router = Process::start(&store, None, false).await;
     let first = Process::start(&store, Some((1, &machines[0])), false).await;
-    let witnesses = || router.guarded.copy_of("/fulcrum/test/witnesses/");
-    until(|| witnesses().iter().any(|witness| witness.value.ends_with(b" 1"))).await;
+    let canaries = || router.guarded.copy_of("/fulcrum/test/canaries/");
+    until(|| canaries().iter().any(|canary| canary.value.ends_with(b" 1"))).await;
     first.cut();
     let second = Process::start(&store, Some((2, &machines[1])), false).await;
     let third = Process::start(&store, Some((3, &machines[2])), false).await;

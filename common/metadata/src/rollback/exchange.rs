@@ -10,7 +10,7 @@
 //! Both must belong to the same **instance**: a random id distinguishes clusters with the same name.
 
 use super::copy::{CopyVersion, StoreCopy};
-use super::guard::keeper::{save_copy, witnessed_cluster_size};
+use super::guard::keeper::{save_copy, stated_cluster_size};
 use super::guard::{GuardedMetadata, KnownState};
 use crate::format::tokens_from;
 use crate::peers::Relay;
@@ -32,7 +32,7 @@ use tokio::sync::watch;
 pub(crate) enum CopySource {
     /// The store, which is current.
     Store,
-    /// The copies of other processes, because the store is unreachable or rolled back. The witnesses and the revision
+    /// The copies of other processes, because the store is unreachable or rolled back. The canaries and the revision
     /// can then be old, because processes exchange no copies that differ only in those.
     Processes,
 }
@@ -188,8 +188,8 @@ impl GuardedMetadata {
         let memory = self.shared.memory.lock();
         let mut sizes = Vec::new();
         for (node, info) in map.nodes() {
-            let witnessed = memory.copy.get(&self.shared.keys.witness(*node)).and_then(witnessed_cluster_size);
-            sizes.push((*node, info.address.clone(), witnessed.unwrap_or(current).min(current)));
+            let stated = memory.copy.get(&self.shared.keys.canary(*node)).and_then(stated_cluster_size);
+            sizes.push((*node, info.address.clone(), stated.unwrap_or(current).min(current)));
         }
         sizes
     }

@@ -1,7 +1,7 @@
-//! The file with a shard-node's copy of the metadata. It also holds the node's witness, a counter that the node
+//! The file with a shard-node's copy of the metadata. It also holds the node's canary, a counter that the node
 //! increments in the store to detect rollbacks.
 //!
-//! Content of the [checked file](checked_file): witness (8 bytes, little-endian), encoded copy.
+//! Content of the [checked file](checked_file): canary (8 bytes, little-endian), encoded copy.
 
 use super::copy::StoreCopy;
 use crate::checked_file;
@@ -10,7 +10,7 @@ use std::path::Path;
 
 const NAME: &str = "metadata-copy";
 
-/// Reads the witness and the copy. Returns `None` if the directory does not have a copy yet.
+/// Reads the canary and the copy. Returns `None` if the directory does not have a copy yet.
 pub(super) fn read(data_dir: &Path) -> io::Result<Option<(u64, StoreCopy)>> {
     let Some(content) = checked_file::read(data_dir, NAME)? else {
         return Ok(None);
@@ -20,13 +20,13 @@ pub(super) fn read(data_dir: &Path) -> io::Result<Option<(u64, StoreCopy)>> {
 }
 
 fn decode(content: &[u8]) -> Option<(u64, StoreCopy)> {
-    let (witness, copy) = content.split_first_chunk::<8>()?;
-    Some((u64::from_le_bytes(*witness), StoreCopy::decode(copy)?))
+    let (canary, copy) = content.split_first_chunk::<8>()?;
+    Some((u64::from_le_bytes(*canary), StoreCopy::decode(copy)?))
 }
 
 /// Replaces the copy atomically and durably.
-pub(super) fn write(data_dir: &Path, witness: u64, copy: &StoreCopy) -> io::Result<()> {
-    let mut content = witness.to_le_bytes().to_vec();
+pub(super) fn write(data_dir: &Path, canary: u64, copy: &StoreCopy) -> io::Result<()> {
+    let mut content = canary.to_le_bytes().to_vec();
     content.extend(copy.encode());
     checked_file::replace(data_dir, NAME, &content)
 }

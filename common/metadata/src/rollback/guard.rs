@@ -5,7 +5,7 @@
 //! calls until the store is repaired. Each write has conditions that a restored store fails (`fence`).
 //!
 //! A **rollback** is a restore of the store from an older snapshot. The first process to notice it writes the **mark**,
-//! a key that tells all other processes. A **witness** is a counter that a shard-node increments in the store, so a
+//! a key that tells all other processes. A **canary** is a counter that a shard-node increments in the store, so a
 //! lower value proves a rollback. A **claim** is the key that ties a node to its data directory.
 //!
 //! ```text
@@ -71,8 +71,8 @@ pub(super) struct GuardState {
     checking: tokio::sync::Mutex<()>,
     /// Ensures that only one thread writes the copy to disk at a time.
     pub(super) writing: Mutex<()>,
-    /// Requests an increment of the witness.
-    pub(super) witness_due: Notify,
+    /// Requests an increment of the canary.
+    pub(super) canary_due: Notify,
     /// Requests a write of the copy to disk.
     pub(super) save_due: Notify,
     /// See [`GuardedMetadata::copy_changes`].
@@ -85,8 +85,8 @@ pub(super) struct KnownState {
     pub(super) copy: StoreCopy,
     /// The cached result of [`StoreCopy::revision_sum`].
     pub(super) revision_sum: Option<u64>,
-    /// The value that this node's witness counter should have in the store. A lower value there proves a rollback.
-    pub(super) witness: u64,
+    /// The value that this node's canary should have in the store. A lower value there proves a rollback.
+    pub(super) canary: u64,
     /// Whether the copy in memory is newer than the one on disk.
     pub(super) is_unsaved: bool,
     /// The revision of the token table in the copy on disk.
@@ -101,10 +101,10 @@ impl KnownState {
     /// Reads what a node has saved in its data directory.
     fn read(host: &dyn Host, data_dir: &Path, keys: &Keys) -> Self {
         match host.read_copy(data_dir) {
-            Ok(Some((witness, copy))) => {
+            Ok(Some((canary, copy))) => {
                 let saved_tokens = copy.tokens_revision(keys);
                 let saved_cluster_size = copy.cluster_size(keys);
-                Self { copy, witness, saved_tokens, saved_cluster_size, ..Self::default() }
+                Self { copy, canary, saved_tokens, saved_cluster_size, ..Self::default() }
             }
             Ok(None) => Self::default(),
             Err(error) => {
@@ -180,7 +180,7 @@ impl GuardedMetadata {
             has_used_copy: AtomicBool::new(false),
             checking: tokio::sync::Mutex::default(),
             writing: Mutex::default(),
-            witness_due: Notify::new(),
+            canary_due: Notify::new(),
             save_due: Notify::new(),
             copy_changed: watch::Sender::new(()),
         };

@@ -11,11 +11,11 @@ use std::path::Path;
 /// The machine of a process.
 #[async_trait]
 pub(super) trait Host: Send + Sync {
-    /// Reads the witness and the copy. Returns `None` if the directory does not have a copy yet.
+    /// Reads the canary and the copy. Returns `None` if the directory does not have a copy yet.
     fn read_copy(&self, data_dir: &Path) -> io::Result<Option<(u64, StoreCopy)>>;
 
-    /// Replaces the witness and the copy atomically and durably.
-    fn write_copy(&self, data_dir: &Path, witness: u64, copy: &StoreCopy) -> io::Result<()>;
+    /// Replaces the canary and the copy atomically and durably.
+    fn write_copy(&self, data_dir: &Path, canary: u64, copy: &StoreCopy) -> io::Result<()>;
 
     /// Runs `work` without blocking the caller's thread. It continues if the caller is cancelled.
     async fn run_blocking(&self, work: Box<dyn FnOnce() + Send>);
@@ -32,8 +32,8 @@ impl Host for SystemHost {
         file::read(data_dir)
     }
 
-    fn write_copy(&self, data_dir: &Path, witness: u64, copy: &StoreCopy) -> io::Result<()> {
-        file::write(data_dir, witness, copy)
+    fn write_copy(&self, data_dir: &Path, canary: u64, copy: &StoreCopy) -> io::Result<()> {
+        file::write(data_dir, canary, copy)
     }
 
     async fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {

@@ -109,15 +109,15 @@ async fn write_back(
     Ok(Repair { was_needed: true, revision: saved.copy.revision.0, written, removed })
 }
 
-/// Returns the nodes that a repair must still wait for. These are all nodes with a witness counter that have not
+/// Returns the nodes that a repair must still wait for. These are all nodes with a canary that have not
 /// reported since the copy was saved, except nodes removed from the cluster.
 fn missing_reports(keys: &Keys, listing: &Listing, saved: &SavedCopy) -> Vec<String> {
-    let prefix = keys.witnesses();
+    let prefix = keys.canaries();
     saved
         .copy
         .with_prefix(&prefix)
-        .filter(|witness| !witness.value.ends_with(REMOVED.as_bytes()))
-        .filter_map(|witness| witness.key.strip_prefix(&prefix))
+        .filter(|canary| !canary.value.ends_with(REMOVED.as_bytes()))
+        .filter_map(|canary| canary.key.strip_prefix(&prefix))
         .filter(|node| !saved.mark.has_report(keys, listing, node))
         .map(|node| format!("n{node}"))
         .collect()

@@ -45,7 +45,7 @@ enum Feature {
     RelayOnly,
     /// The faults begin again after the recovery.
     SecondEpisode,
-    /// Seven nodes, so that some skip their witnesses.
+    /// Seven nodes, so that some skip their canaries.
     LargeCluster,
     SlowMessages,
     /// Messages arrive after the caller's time limit, or never.
@@ -86,8 +86,8 @@ enum Situation {
     MergedCopy,
     /// A process has detected the rollback, and cannot write the mark.
     UnmarkedRollback,
-    /// Early writes have hidden all evidence except the witnesses.
-    OnlyWitnesses,
+    /// Early writes have hidden all evidence except the canaries.
+    OnlyCanaries,
     /// No process has detected the restore.
     UndetectedRestore,
     EarlyWrite,

@@ -101,16 +101,16 @@ impl Node {
     }
 }
 
-/// Waits until the node has written all metadata changes to its on-disk copy and has updated its witness counter in the
+/// Waits until the node has written all metadata changes to its on-disk copy and has updated its canary in the
 /// store.
 async fn kept(metadata: &EmbeddedMetadata, data_dir: &Path) {
     let keys = Keys::of(&cluster());
     for _ in 0..1000 {
         tokio::time::sleep(Duration::from_millis(10)).await;
         let listing = metadata.list(&keys.root).await.unwrap();
-        let witness = counter_or_zero(find(&listing, &keys.witness(NODE)));
+        let canary = counter_or_zero(find(&listing, &keys.canary(NODE)));
         if let Some((known, copy)) = file::read(data_dir).unwrap()
-            && known == witness
+            && known == canary
             && copy.contradiction(&keys, &listing).is_none()
             && StoreCopy::of(&keys, &listing)
                 .entries()
@@ -143,16 +143,16 @@ async fn restored(data_dir: &Path) -> (TempDir, EmbeddedMetadata) {
 }
 
 #[tokio::test]
-async fn an_invalid_witness_is_named_and_a_repair_restores_it() {
+async fn an_invalid_canary_is_named_and_a_repair_restores_it() {
     let directory = tempfile::tempdir().unwrap();
     let data_dir = tempfile::tempdir().unwrap();
     let metadata = open(directory.path());
     let keys = Keys::of(&cluster());
-    let witness = keys.witness(NODE);
+    let canary = keys.canary(NODE);
     let node = Node::start(&metadata, NODE, data_dir.path()).await;
     node.store.register_node(NODE, NodeInfo::new("127.0.0.1:1"), Duration::from_secs(60)).await.unwrap();
     let first_increment = async {
-        while metadata.get(&witness).await.unwrap().is_none() {
+        while metadata.get(&canary).await.unwrap().is_none() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -163,10 +163,10 @@ async fn an_invalid_witness_is_named_and_a_repair_restores_it() {
     // The stopping node must not see the damage, so it goes into a copy of the store.
     let copied = snapshot(directory.path());
     let metadata = open(copied.path());
-    metadata.txn(Vec::new(), vec![Op::put(witness.clone(), "seven")]).await.unwrap();
+    metadata.txn(Vec::new(), vec![Op::put(canary.clone(), "seven")]).await.unwrap();
     let node = Node::start(&metadata, NODE, data_dir.path()).await;
-    let reason = node.store.rollback().expect("an invalid witness must not pass as current");
-    assert!(reason.contains(&format!("{witness} is not a number")), "{reason}");
+    let reason = node.store.rollback().expect("an invalid canary must not pass as current");
+    assert!(reason.contains(&format!("{canary} is not a number")), "{reason}");
 
     node.store.repair(false).await.unwrap();
     assert_eq!(invalid_counter(&keys, &metadata.list(&keys.root).await.unwrap()), None);
@@ -256,13 +256,13 @@ async fn a_store_that_lacks_nothing_is_accepted() {
 async fn a_repair_waits_for_every_node_that_may_know_more() {
     let (data_dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (_directory, metadata) = restored(data_dir.path()).await;
-    // Add a witness counter for node 2 to the node's copy. Node 2 is down, so it cannot report its own copy.
+    // Add a canary for node 2 to the node's copy. Node 2 is down, so it cannot report its own copy.
     let keys = Keys::of(&cluster());
-    let (witness, mut copy) = file::read(data_dir.path()).unwrap().unwrap();
-    let entry = KeyValue { key: keys.witness(NodeId(2)), value: "1".into(), mod_revision: Revision(1), lease: None };
+    let (canary, mut copy) = file::read(data_dir.path()).unwrap().unwrap();
+    let entry = KeyValue { key: keys.canary(NodeId(2)), value: "1".into(), mod_revision: Revision(1), lease: None };
     copy.revision = copy.revision.next();
     assert!(!copy.apply(&keys, &crate::WatchEvent::Put(KeyValue { mod_revision: copy.revision.next(), ..entry })));
-    file::write(data_dir.path(), witness, &copy).unwrap();
+    file::write(data_dir.path(), canary, &copy).unwrap();
 
     let node = Node::start(&metadata, NODE, data_dir.path()).await;
     let before = metadata.list("/").await.unwrap();
@@ -354,10 +354,10 @@ async fn a_second_restore_keeps_the_failovers_of_the_first() {
 async fn a_rejected_or_interrupted_repair_does_not_block_failovers() {
     let data_dir = tempfile::tempdir().unwrap();
     let (_directory, metadata) = restored(data_dir.path()).await;
-    let (witness, mut copy) = file::read(data_dir.path()).unwrap().unwrap();
+    let (canary, mut copy) = file::read(data_dir.path()).unwrap().unwrap();
     let near = copy.revision;
     copy.revision = Revision(near.0 + 2_000_000);
-    file::write(data_dir.path(), witness, &copy).unwrap();
+    file::write(data_dir.path(), canary, &copy).unwrap();
     let node = Node::start(&metadata, NODE, data_dir.path()).await;
     let refused = node.store.repair(false).await.unwrap_err().to_string();
     assert!(refused.contains("--bump-revision 2000"), "{refused}");
@@ -467,7 +467,7 @@ async fn keys_of_an_earlier_rollback_have_no_effect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_few_nodes_witness_a_change_and_all_detect_its_loss() {
+async fn a_few_nodes_record_a_change_and_all_detect_its_loss() {
     let directory = tempfile::tempdir().unwrap();
     let metadata = open(directory.path());
     let data_dirs: Vec<TempDir> = (0..20).map(|_| tempfile::tempdir().unwrap()).collect();
@@ -484,7 +484,7 @@ async fn a_few_nodes_witness_a_change_and_all_detect_its_loss() {
     let writes = metadata.list("/").await.unwrap().revision.0 - before.0;
     assert!((6..=10).contains(&writes), "{writes} writes");
 
-    // Other applications have raised the revision of the restored store, so only witnesses reveal the rollback.
+    // Other applications have raised the revision of the restored store, so only canaries reveal the rollback.
     let keys = Keys::of(&cluster());
     let restored = Listing { revision: Revision(1000), ..open(old.path()).list(&keys.root).await.unwrap() };
     for (id, data_dir) in (1..).zip(&data_dirs) {
@@ -504,7 +504,7 @@ async fn a_removed_node_need_not_report_and_may_return() {
     let keys = Keys::of(&cluster());
     for _ in 0..100 {
         tokio::time::sleep(Duration::from_millis(10)).await;
-        if metadata.get(&keys.witness(NodeId(3))).await.unwrap().is_some() {
+        if metadata.get(&keys.canary(NodeId(3))).await.unwrap().is_some() {
             break;
         }
     }
@@ -512,8 +512,8 @@ async fn a_removed_node_need_not_report_and_may_return() {
     drop(node);
     let operator = ClusterStore::open(Arc::new(metadata.clone()), cluster()).await.unwrap();
     operator.remove_node(NodeId(3)).await.unwrap();
-    let witness = metadata.get(&keys.witness(NodeId(3))).await.unwrap().unwrap();
-    assert!(witness.value.ends_with(REMOVED.as_bytes()), "{witness:?}");
+    let canary = metadata.get(&keys.canary(NodeId(3))).await.unwrap().unwrap();
+    assert!(canary.value.ends_with(REMOVED.as_bytes()), "{canary:?}");
     let node = Node::start(&metadata, NodeId(3), other.path()).await;
     assert_eq!(node.store.rollback(), None, "the removal of a node must not count as a rollback");
 }

@@ -4,7 +4,7 @@
 //! replaces the copy. A rolled-back store receives the copy. The store of another cluster is never written.
 //!
 //! The **mark** is the key that declares the store rolled back. It points to the **saved copy**, the newest state that
-//! a process has written there. A node's **witness** is a counter in the store that the node only increments.
+//! a process has written there. A node's **canary** is a counter in the store that the node only increments.
 //!
 //! | Marked | Listing is older than the own copy | Action |
 //! | --- | --- | --- |
@@ -85,7 +85,7 @@ impl GuardState {
         ))
     }
 
-    /// Compares the listing with this process's copy and witness counter. If the listing shows an older state, returns
+    /// Compares the listing with this process's copy and canary. If the listing shows an older state, returns
     /// a description of the evidence.
     pub(in crate::rollback) fn rollback_evidence(&self, known: &KnownState, listing: &Listing) -> Option<String> {
         if known.copy.is_empty() {
@@ -100,12 +100,12 @@ impl GuardState {
             return Some(contradiction);
         }
 
-        // Only shard-nodes have a witness. A repair may have restored an older value of it.
+        // Only shard-nodes have a canary. A repair may have restored an older value of it.
         let (node, _) = self.node.as_ref()?;
         let is_repaired = counter_or_zero(find(listing, &self.keys.repairs()))
             > counter_or_zero(known.copy.get(&self.keys.repairs()));
-        let stored_witness = counter_or_zero(find(listing, &self.keys.witness(*node)));
-        if is_repaired || stored_witness >= known.witness {
+        let stored_canary = counter_or_zero(find(listing, &self.keys.canary(*node)));
+        if is_repaired || stored_canary >= known.canary {
             return None;
         }
         Some(format!("the store is missing the latest changes that {node} has seen"))
@@ -141,11 +141,11 @@ impl GuardState {
         self.enter_rollback(Rollback::other_cluster(&self.keys, known))
     }
 
-    /// Schedules a write of the copy to disk and an increment of the witness, after a change of the copy.
+    /// Schedules a write of the copy to disk and an increment of the canary, after a change of the copy.
     pub(super) fn note_change(&self, memory: &mut KnownState) {
         memory.is_unsaved = true;
         memory.revision_sum = None;
-        self.witness_due.notify_one();
+        self.canary_due.notify_one();
         self.save_due.notify_one();
     }
 
@@ -168,8 +168,8 @@ impl GuardState {
         if found.repairs > known.repairs
             && let Some((node, _)) = &self.node
         {
-            // Reload the witness counter from the store, because the repair may have restored an older value.
-            memory.witness = counter_or_zero(copy.get(&self.keys.witness(*node)));
+            // Reload the canary from the store, because the repair may have restored an older value.
+            memory.canary = counter_or_zero(copy.get(&self.keys.canary(*node)));
             self.note_change(memory);
             self.must_register.store(true, Ordering::Relaxed);
         }
@@ -185,7 +185,7 @@ impl GuardState {
         let before = std::mem::replace(&mut *self.mode.lock(), Mode::Current);
         if let Mode::RolledBack(_) = before {
             tracing::info!("the metadata store was repaired");
-            self.witness_due.notify_one();
+            self.canary_due.notify_one();
             let mut claim = self.claim.lock();
             if let Some(found) = find(&listing, claim.key()) {
                 claim.record_revision(found);

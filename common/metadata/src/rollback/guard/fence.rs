@@ -69,13 +69,13 @@ impl GuardState {
     }
 
     /// A snapshot that has the newest change also has all older ones. But a process that has missed all changes since
-    /// the snapshot can overwrite that key. It never writes another node's witness, so the fence adds two witnesses.
+    /// the snapshot can overwrite that key. It never writes another node's canary, so the fence adds two canaries.
     pub(in crate::rollback) fn fenced_keys<'a>(&self, copy: &'a StoreCopy) -> [Option<&'a KeyValue>; 3] {
         let newest_change = newest(copy.entries().filter(|entry| self.keys.is_cluster_state(&entry.key)));
-        let witnesses = self.keys.witnesses();
-        let newest_witness = newest(copy.with_prefix(&witnesses));
-        let own_witness = self.node.as_ref().and_then(|(node, _)| copy.get(&self.keys.witness(*node)));
-        [newest_change, newest_witness, own_witness]
+        let canaries = self.keys.canaries();
+        let newest_canary = newest(copy.with_prefix(&canaries));
+        let own_canary = self.node.as_ref().and_then(|(node, _)| copy.get(&self.keys.canary(*node)));
+        [newest_change, newest_canary, own_canary]
     }
 
     /// Tests a fence without a write. A lagging member of etcd can answer that, so the answer counts only from the

@@ -1,16 +1,16 @@
-//! Writes a shard-node's copy of the metadata to its disk, and increments the node's witness counter in the store.
+//! Writes a shard-node's copy of the metadata to its disk, and increments the node's canary in the store.
 //!
 //! Both let the node detect that the store was restored from an older snapshot. For example, the node sees a new
-//! keyspace, raises its **witness** from 7 to 8, and writes 8 to its disk. A snapshot from before the keyspace has at
+//! keyspace, raises its **canary** from 7 to 8, and writes 8 to its disk. A snapshot from before the keyspace has at
 //! most 7. That reveals the restore even after other writes have raised the store's revision again.
 //!
-//! The witness also states the number of nodes in the copy on disk, as in `8 3`. While the node is down, that tells a
+//! The canary also states the number of nodes in the copy on disk, as in `8 3`. While the node is down, that tells a
 //! revocation how many peers the node needs for a start without the store.
 
 use super::GuardState;
 use crate::rollback::copy::StoreCopy;
 use crate::rollback::{counter_or_zero, revision_of};
-use crate::timers::{SAVE_PAUSE, WITNESS_PAUSE};
+use crate::timers::{CANARY_PAUSE, SAVE_PAUSE};
 use crate::{Compare, KeyValue, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use fulcrum_api::task;
 use std::sync::Arc;
@@ -23,15 +23,15 @@ use tokio_util::task::AbortOnDropHandle;
 const SAVE_PAUSE_FACTOR: u32 = 5;
 /// Pause before a failed write of the copy is repeated.
 const SAVE_RETRY: Duration = Duration::from_secs(3);
-/// After a slow increment of the witness, the next one waits this many times as long as that increment.
-const WITNESS_PAUSE_FACTOR: u32 = 10;
-/// A node does not increment its witness for a change that this many others have witnessed. Each increment stays in
+/// After a slow increment of the canary, the next one waits this many times as long as that increment.
+const CANARY_PAUSE_FACTOR: u32 = 10;
+/// A node does not increment its canary for a change that this many others have recorded. Each increment stays in
 /// the history of the store, so their number must not grow with the cluster.
-const WITNESSES_PER_CHANGE: usize = 5;
-/// If its last increment is older than this, a node witnesses the next change in any case. The other witnesses could
+const CANARIES_PER_CHANGE: usize = 5;
+/// If its last increment is older than this, a node records the next change in any case. The other canaries could
 /// all lose their disks together with the store.
-const WITNESS_AGE_MAX: Duration = Duration::from_secs(3600);
-/// Range of the random delay of an increment, for each node beyond [`WITNESSES_PER_CHANGE`].
+const CANARY_AGE_MAX: Duration = Duration::from_secs(3600);
+/// Range of the random delay of an increment, for each node beyond [`CANARIES_PER_CHANGE`].
 const SPREAD_PER_NODE_MS: u64 = 100;
 const SPREAD_MAX_MS: u64 = 10_000;
 
@@ -43,13 +43,13 @@ pub(in crate::rollback) struct Keeper {
 
 impl Keeper {
     pub(in crate::rollback) fn start(shared: &Arc<GuardState>) -> Option<Self> {
-        // Only shard-nodes have a disk and a witness.
+        // Only shard-nodes have a disk and a canary.
         shared.node.as_ref()?;
 
         let state = shared.clone();
         // The loops are independent, because a store that hangs must not delay the copy.
         let task = async move {
-            tokio::join!(run_save_loop(&state), run_witness_loop(&state));
+            tokio::join!(run_save_loop(&state), run_canary_loop(&state));
         };
         Some(Self { shared: shared.clone(), _task: AbortOnDropHandle::new(task::spawn(task)) })
     }
@@ -77,7 +77,7 @@ async fn run_save_loop(shared: &Arc<GuardState>) {
     }
 }
 
-/// An increment of the witness that is due. Dropping it requests it again, because the loop ends with each watch.
+/// An increment of the canary that is due. Dropping it requests it again, because the loop ends with each watch.
 struct PendingIncrement<'a>(Option<&'a Notify>);
 
 impl PendingIncrement<'_> {
@@ -94,20 +94,20 @@ impl Drop for PendingIncrement<'_> {
     }
 }
 
-/// Increments the witness after each change, unless enough other nodes have incremented theirs.
-async fn run_witness_loop(shared: &GuardState) {
-    let mut pause = WITNESS_PAUSE;
+/// Increments the canary after each change, unless enough other nodes have incremented theirs.
+async fn run_canary_loop(shared: &GuardState) {
+    let mut pause = CANARY_PAUSE;
     let mut incremented_at: Option<Instant> = None;
     loop {
-        shared.witness_due.notified().await;
-        let increment = PendingIncrement(Some(&shared.witness_due));
+        shared.canary_due.notified().await;
+        let increment = PendingIncrement(Some(&shared.canary_due));
         let seen = shared.memory.lock().copy.revision;
         sleep(pause + random_delay(shared)).await;
 
-        // Skip the increment if enough other nodes have witnessed the change during the pause.
-        let is_recent = incremented_at.is_some_and(|time| time.elapsed() < WITNESS_AGE_MAX);
-        if is_recent && is_cluster_size_witnessed(shared) && witnesses_after(shared, seen) >= WITNESSES_PER_CHANGE {
-            // The copy on disk must contain these witnesses. A store that lacks the change has older ones.
+        // Skip the increment if enough other nodes have recorded the change during the pause.
+        let is_recent = incremented_at.is_some_and(|time| time.elapsed() < CANARY_AGE_MAX);
+        if is_recent && is_cluster_size_stated(shared) && canaries_after(shared, seen) >= CANARIES_PER_CHANGE {
+            // The copy on disk must contain these canaries. A store that lacks the change has older ones.
             shared.memory.lock().is_unsaved = true;
             shared.save_due.notify_one();
             increment.finish();
@@ -115,58 +115,58 @@ async fn run_witness_loop(shared: &GuardState) {
         }
 
         let started = Instant::now();
-        match write_witness(shared).await {
+        match write_canary(shared).await {
             Ok(()) => {
                 incremented_at = Some(started);
                 increment.finish();
             }
             // The end of the rollback requests the next increment.
             Err(MetadataError::RolledBack(_)) => increment.finish(),
-            Err(error) => tracing::debug!(%error, "cannot write this node's witness; retrying"),
+            Err(error) => tracing::debug!(%error, "cannot write this node's canary; retrying"),
         }
-        pause = WITNESS_PAUSE.max(started.elapsed() * WITNESS_PAUSE_FACTOR);
+        pause = CANARY_PAUSE.max(started.elapsed() * CANARY_PAUSE_FACTOR);
     }
 }
 
-/// Returns the number of nodes that a witness states.
-pub(in crate::rollback) fn witnessed_cluster_size(witness: &KeyValue) -> Option<usize> {
-    let (_counter, size) = std::str::from_utf8(&witness.value).ok()?.split_once(' ')?;
+/// Returns the number of nodes that a canary states.
+pub(in crate::rollback) fn stated_cluster_size(canary: &KeyValue) -> Option<usize> {
+    let (_counter, size) = std::str::from_utf8(&canary.value).ok()?.split_once(' ')?;
     size.parse().ok()
 }
 
-/// Whether this node's witness states the number of nodes in the copy on its disk.
-fn is_cluster_size_witnessed(shared: &GuardState) -> bool {
+/// Whether this node's canary states the number of nodes in the copy on its disk.
+fn is_cluster_size_stated(shared: &GuardState) -> bool {
     let Some((node, _)) = &shared.node else { return true };
     let memory = shared.memory.lock();
-    memory.copy.get(&shared.keys.witness(*node)).and_then(witnessed_cluster_size) == memory.saved_cluster_size
+    memory.copy.get(&shared.keys.canary(*node)).and_then(stated_cluster_size) == memory.saved_cluster_size
 }
 
-/// Number of witnesses that were incremented after this revision.
-fn witnesses_after(shared: &GuardState, revision: Revision) -> usize {
-    let prefix = shared.keys.witnesses();
-    shared.memory.lock().copy.with_prefix(&prefix).filter(|witness| witness.mod_revision > revision).count()
+/// Number of canaries that were incremented after this revision.
+fn canaries_after(shared: &GuardState, revision: Revision) -> usize {
+    let prefix = shared.keys.canaries();
+    shared.memory.lock().copy.with_prefix(&prefix).filter(|canary| canary.mod_revision > revision).count()
 }
 
 /// Spreads the increments of a large cluster over time, so that the later nodes see those of the earlier ones.
 fn random_delay(shared: &GuardState) -> Duration {
-    let extra_nodes = witnesses_after(shared, Revision::ABSENT).saturating_sub(WITNESSES_PER_CHANGE) as u64;
+    let extra_nodes = canaries_after(shared, Revision::ABSENT).saturating_sub(CANARIES_PER_CHANGE) as u64;
     Duration::from_millis(shared.host.random() % (extra_nodes * SPREAD_PER_NODE_MS).clamp(1, SPREAD_MAX_MS))
 }
 
-/// Increments this node's witness counter in the store. Any snapshot of the store that has the new value also has every
+/// Increments this node's canary in the store. Any snapshot of the store that has the new value also has every
 /// change that this node has seen.
 ///
 /// The write is a compare-and-swap. A write that has timed out can still arrive after later ones, for example when a
 /// partition heals. It must not lower the counter, because that would prove a rollback.
-pub(in crate::rollback) async fn write_witness(shared: &GuardState) -> Result<(), MetadataError> {
+pub(in crate::rollback) async fn write_canary(shared: &GuardState) -> Result<(), MetadataError> {
     let Some((node, _)) = &shared.node else { return Ok(()) };
-    let key = shared.keys.witness(*node);
+    let key = shared.keys.canary(*node);
     if let Some(rollback) = shared.detect_rollback().await? {
         return Err(MetadataError::RolledBack(rollback.explain()));
     }
 
     // A lower value is evidence of a rollback, which the increment would destroy.
-    let known = shared.memory.lock().witness;
+    let known = shared.memory.lock().canary;
     let stored = shared.store.get(&key).await?;
     if counter_or_zero(stored.as_ref()) < known {
         shared.ensure_current().await?;
@@ -175,7 +175,7 @@ pub(in crate::rollback) async fn write_witness(shared: &GuardState) -> Result<()
     // The new value must exceed every value that this node knows: in its memory, in its copy and in the store.
     let next = {
         let memory = shared.memory.lock();
-        memory.witness.max(counter_or_zero(memory.copy.get(&key))).max(counter_or_zero(stored.as_ref())) + 1
+        memory.canary.max(counter_or_zero(memory.copy.get(&key))).max(counter_or_zero(stored.as_ref())) + 1
     };
 
     let unchanged = Compare::new(key.clone(), revision_of(stored.as_ref()));
@@ -185,11 +185,11 @@ pub(in crate::rollback) async fn write_witness(shared: &GuardState) -> Result<()
     };
     let put = Op::put(key, value);
     if let TxnOutcome::Failed { .. } = shared.apply_fenced(vec![unchanged], vec![put]).await? {
-        return Err(MetadataError::Unavailable("an earlier write of the witness arrived late".to_owned()));
+        return Err(MetadataError::Unavailable("an earlier write of the canary arrived late".to_owned()));
     }
 
     let mut memory = shared.memory.lock();
-    memory.witness = next;
+    memory.canary = next;
     memory.is_unsaved = true;
     shared.save_due.notify_one();
     Ok(())
@@ -217,7 +217,7 @@ fn save_copy_blocking(shared: &GuardState) {
         memory.clone()
     };
 
-    if let Err(error) = shared.host.write_copy(data_dir, memory.witness, &memory.copy) {
+    if let Err(error) = shared.host.write_copy(data_dir, memory.canary, &memory.copy) {
         shared.memory.lock().is_unsaved = true;
         let path = data_dir.display();
         tracing::error!(
@@ -230,13 +230,13 @@ fn save_copy_blocking(shared: &GuardState) {
     record_saved(shared, &memory.copy);
 }
 
-/// Records what the disk holds now. A new number of nodes needs a new witness.
+/// Records what the disk holds now. A new number of nodes needs a new canary.
 fn record_saved(shared: &GuardState, saved: &StoreCopy) {
     let cluster_size = saved.cluster_size(&shared.keys);
     let mut memory = shared.memory.lock();
     memory.saved_tokens = saved.tokens_revision(&shared.keys);
     if memory.saved_cluster_size != cluster_size {
         memory.saved_cluster_size = cluster_size;
-        shared.witness_due.notify_one();
+        shared.canary_due.notify_one();
     }
 }

@@ -38,19 +38,19 @@ impl World {
     /// Records which evidence a process has against a store that was just restored.
     pub(super) fn classify(&mut self, machine: usize) {
         let stored = self.stored_values();
-        let stored_witness = counter_or_zero(self.store.get(&format!("{}{machine}", self.keys.witnesses())));
+        let stored_canary = counter_or_zero(self.store.get(&format!("{}{machine}", self.keys.canaries())));
         let is_unnoticed = self.is_restore_unnoticed();
         let Some(process) = &mut self.machines[machine].process else { return };
 
-        process.observed.is_witness = process.guarded.shared.memory.lock().witness > stored_witness;
+        process.observed.has_higher_canary = process.guarded.shared.memory.lock().canary > stored_canary;
         self.episode.has_unaware_process |= is_unnoticed && self.history.includes(stored, process.observed.values);
     }
 
     /// Whether the design allows a process to lose a value.
-    fn may_lose(&self, machine: usize, value: usize, is_witness: bool) -> bool {
+    fn may_lose(&self, machine: usize, value: usize, has_higher_canary: bool) -> bool {
         // Failovers and repairs do not wait for routers.
         let is_ignored = (machine == ROUTER && self.episode.was_marked) || self.episode.lost_node == Some(machine);
-        is_ignored || self.history.0[value].is_at_risk || (self.episode.has_early_write && !is_witness)
+        is_ignored || self.history.0[value].is_at_risk || (self.episode.has_early_write && !has_higher_canary)
     }
 
     /// Checks the copy of a process, its disk, and its opinion of the store.
@@ -65,7 +65,7 @@ impl World {
         for index in (0..TRACKED.len()).filter(|index| before[*index] != copy[*index].0) {
             process.observed.reported[index].1 = now;
         }
-        let Observations { reported, is_witness, .. } = process.observed;
+        let Observations { reported, has_higher_canary, .. } = process.observed;
         let alarm = process.guarded.rollback();
 
         for (index, key) in TRACKED.into_iter().enumerate() {
@@ -74,7 +74,7 @@ impl World {
             if value != old {
                 self.trace(format_args!("m{machine} has value {value} of {key} at {revision}"));
             }
-            if !self.history.descends(value, old) && !self.may_lose(machine, old, is_witness) {
+            if !self.history.descends(value, old) && !self.may_lose(machine, old, has_higher_canary) {
                 self.fail(Property::NoRegression, format!("m{machine} went from value {old} of {key} to {value}"));
             }
 
@@ -125,8 +125,8 @@ impl World {
         if !self.episode.needs_repair {
             self.fail(Property::NoFalseAlarm, "a process has marked a healthy store".to_owned());
         }
-        if self.episode.has_early_write && mark.contains("/witnesses/") {
-            self.note(Situation::OnlyWitnesses);
+        if self.episode.has_early_write && mark.contains("/canaries/") {
+            self.note(Situation::OnlyCanaries);
         }
         self.note(if self.is_marked() { Situation::MergedCopy } else { Situation::Mark });
         self.episode.was_marked = true;

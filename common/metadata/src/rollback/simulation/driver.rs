@@ -33,7 +33,7 @@ pub(super) async fn drive(mut world: World) -> Report {
     let episodes = if world.has(Feature::SecondEpisode) { 2 } else { 1 };
     let world = Arc::new(Mutex::new(world));
 
-    // Every node must have a witness, or a repair would not wait for it.
+    // Every node must have a canary, or a repair would not wait for it.
     for _ in 0..4 {
         tick(&world).await;
     }

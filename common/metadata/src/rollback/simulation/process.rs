@@ -140,10 +140,10 @@ impl Host for Handle {
         Ok(self.world.lock().machines[self.machine].disk.clone())
     }
 
-    fn write_copy(&self, _: &Path, witness: u64, copy: &StoreCopy) -> io::Result<()> {
+    fn write_copy(&self, _: &Path, canary: u64, copy: &StoreCopy) -> io::Result<()> {
         let mut world = self.world.lock();
         if world.is_alive(self) {
-            world.machines[self.machine].disk = Some((witness, copy.clone()));
+            world.machines[self.machine].disk = Some((canary, copy.clone()));
         }
         Ok(())
     }

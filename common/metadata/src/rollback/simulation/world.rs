@@ -61,7 +61,7 @@ pub(super) struct World {
 #[derive(Default)]
 pub(super) struct Machine {
     pub(super) process: Option<Process>,
-    /// A node's witness and copy.
+    /// A node's canary and copy.
     pub(super) disk: Option<(u64, StoreCopy)>,
     pub(super) crashes: u32,
     /// Number of resets of the connection to the store. Each ends the open watches and calls.
@@ -110,8 +110,8 @@ pub(super) struct Observations {
     pub(super) reported: [(Revision, Duration); 3],
     /// The tick at which its watcher last reported a listing.
     pub(super) listed_at: Option<u32>,
-    /// Whether its witness is higher than in the restored store. No early write can hide that evidence.
-    pub(super) is_witness: bool,
+    /// Whether its canary is higher than in the restored store. No early write can hide that evidence.
+    pub(super) has_higher_canary: bool,
 }
 
 /// One process's access to the store, the network and its disk. It has no effect after the process has crashed.

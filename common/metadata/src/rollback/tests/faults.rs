@@ -2,7 +2,7 @@
 //! restored store.
 
 use super::*;
-use crate::rollback::guard::keeper::{Keeper, write_witness};
+use crate::rollback::guard::keeper::{Keeper, write_canary};
 use crate::{LeaseId, TxnOutcome, WatchStream};
 use async_trait::async_trait;
 use std::sync::Mutex;
@@ -85,7 +85,7 @@ fn info(port: u64) -> NodeInfo {
 const TTL: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn a_late_write_of_a_witness_is_not_taken_for_a_rollback() {
+async fn a_late_write_of_a_canary_is_not_taken_for_a_rollback() {
     let directory = tempfile::tempdir().unwrap();
     let data_dir = tempfile::tempdir().unwrap();
     let metadata = open(directory.path());
@@ -96,33 +96,33 @@ async fn a_late_write_of_a_witness_is_not_taken_for_a_rollback() {
     node.list(&root).await.unwrap();
 
     store.allow(0);
-    write_witness(&node.shared).await.unwrap_err();
+    write_canary(&node.shared).await.unwrap_err();
     let (compare, ops) = store.sent.lock().unwrap().pop().unwrap();
     store.allow(usize::MAX);
-    write_witness(&node.shared).await.unwrap();
-    write_witness(&node.shared).await.unwrap();
+    write_canary(&node.shared).await.unwrap();
+    write_canary(&node.shared).await.unwrap();
 
     metadata.txn(compare, ops).await.unwrap();
     node.list(&root).await.unwrap();
     assert_eq!(node.rollback(), None);
-    assert_eq!(node.shared.memory.lock().witness, 2);
+    assert_eq!(node.shared.memory.lock().canary, 2);
 }
 
 #[tokio::test]
-async fn a_change_is_witnessed_although_a_watch_ends_before_the_increment() {
+async fn a_change_has_higher_canaryed_although_a_watch_ends_before_the_increment() {
     let directory = tempfile::tempdir().unwrap();
     let data_dir = tempfile::tempdir().unwrap();
     let node = GuardedMetadata::of_node(Arc::new(open(directory.path())), &cluster(), NODE, data_dir.path());
     ClusterStore::open(Arc::new(node.clone()), cluster()).await.unwrap();
     node.list(&Keys::of(&cluster()).root).await.unwrap();
-    node.shared.witness_due.notify_one();
+    node.shared.canary_due.notify_one();
 
     let of_first_watch = Keeper::start(&node.shared);
     tokio::task::yield_now().await;
     drop(of_first_watch);
 
     let _of_second_watch = Keeper::start(&node.shared);
-    fulcrum_test_support::eventually!("the node increments its witness", node.shared.memory.lock().witness > 0);
+    fulcrum_test_support::eventually!("the node increments its canary", node.shared.memory.lock().canary > 0);
 }
 
 /// Returns a node without a watch that has seen a change. Its store was then restored with an advanced revision.
@@ -156,13 +156,13 @@ async fn a_restored_store_with_an_advanced_revision_applies_no_write() {
 }
 
 #[tokio::test]
-async fn a_restored_store_gets_no_witness() {
+async fn a_restored_store_gets_no_canary() {
     let data_dir = tempfile::tempdir().unwrap();
     let (node, restored, _directory) = node_before_detection(data_dir.path()).await;
 
-    let outcome = write_witness(&node.shared).await;
+    let outcome = write_canary(&node.shared).await;
     assert!(matches!(outcome, Err(MetadataError::RolledBack(_))), "{outcome:?}");
-    assert_eq!(restored.get(&node.shared.keys.witness(NODE)).await, Ok(None));
+    assert_eq!(restored.get(&node.shared.keys.canary(NODE)).await, Ok(None));
 }
 
 /// Writes to a restored store that has lost only a leased key, which no fence names.
@@ -330,9 +330,9 @@ async fn a_node_that_was_away_during_a_repair_accepts_its_lower_revisions() {
     drop(node);
     // Wait until the node's background tasks have ended.
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let (witness, mut copy) = file::read(data_dir.path()).unwrap().unwrap();
+    let (canary, mut copy) = file::read(data_dir.path()).unwrap().unwrap();
     copy.revision = Revision(copy.revision.0 + 1_000);
-    file::write(data_dir.path(), witness, &copy).unwrap();
+    file::write(data_dir.path(), canary, &copy).unwrap();
     let repaired = Op::put(Keys::of(&cluster()).repairs(), "1");
     metadata.txn(Vec::new(), vec![repaired]).await.unwrap();
 

@@ -103,10 +103,10 @@ impl Backup {
         let epoch = local.configuration().epoch;
         let wins_next_epoch = next.primary == Some(local.me().node) && next.epoch == epoch.next();
         let had_other_primary = local.configuration().primary.is_some_and(|primary| primary != local.me().node);
-        let is_witness = local.is_member() && self.entered_epoch == Some(epoch);
+        let was_present = local.is_member() && self.entered_epoch == Some(epoch);
         let heard_nothing = self.promises.heartbeat_ack().is_none() && local.log().last().epoch < epoch;
 
-        if wins_next_epoch && had_other_primary && is_witness && heard_nothing {
+        if wins_next_epoch && had_other_primary && was_present && heard_nothing {
             local.write(LogChange::EmptyEpoch { epoch }, effects);
         }
     }
