@@ -77,27 +77,23 @@ impl Handover {
         }
     }
 
-    /// Forgets the removed replicas once this replica has their writes, or has waited long enough.
+    /// Forgets each removed replica once this replica has its writes, or has waited long enough.
     fn release_departed(&self, replica: &mut Replica, now: Mono) {
-        // A removed replica accepts no writes once it knows a configuration without itself.
         let version = replica.membership().version;
-        let has_last_writes =
-            replica.state.departed.iter().all(|node| {
-                replica.peers.covered_report(*node).is_some_and(|report| report.responder.version >= version)
-            });
         let is_late = now.since(self.waiting_since) >= replica.options.hand_over_within;
-
-        if has_last_writes || is_late {
-            for node in &replica.state.departed {
-                replica.peers.remove(*node);
+        for node in replica.state.departed.clone() {
+            // A removed replica accepts no writes once it knows a configuration without itself.
+            let report = replica.peers.covered_report(node);
+            if is_late || report.is_some_and(|report| report.responder.version >= version) {
+                replica.peers.remove(node);
+                replica.state.forget_departed(node);
             }
-            replica.state.forget_departed();
         }
     }
 }
 
-/// Whether this replica was removed, and all members have its writes. They must also have heard that it knows about
-/// its removal, because a deleted replica cannot tell them.
+/// Whether this replica was removed, and all members have its writes. They must also have stopped waiting for it,
+/// because a deleted replica can neither report its writes nor that it knows about its removal.
 pub(super) fn has_handed_over(replica: &Replica) -> bool {
     let needs_nothing = |member: &Member| {
         replica.peers.latest_report(member.node).is_some_and(|report| {

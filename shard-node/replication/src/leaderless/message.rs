@@ -130,7 +130,7 @@ pub(super) struct Report {
     pub data_bytes: u64,
     /// The space that they need on a disk, in bytes. It is at most `data_bytes`.
     pub disk_bytes: u64,
-    /// The recipient was removed, and the replica has not heard that it knows this.
+    /// The recipient was removed, and the replica still needs its last report, or the news that it knows this.
     pub awaits_recipient: bool,
     pub has_ample_room: bool,
     /// The floor need not wait for these writes. The replica is not ready until it has them.

@@ -339,8 +339,8 @@ impl DurableState {
         }
     }
 
-    pub fn forget_departed(&mut self) {
-        self.modify().departed.clear();
+    pub fn forget_departed(&mut self, node: NodeId) {
+        self.modify().departed.retain(|other| *other != node);
     }
 
     /// Stops counting for quorums, until [`Self::become_ready`].

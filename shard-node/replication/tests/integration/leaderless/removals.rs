@@ -146,3 +146,43 @@ fn writes_need_no_replica_that_has_handed_over() {
     world.run(500);
     world.put(A, "value", BLIND);
 }
+
+/// Deletes a removed replica as soon as it allows that, as its node does.
+fn delete_after_hand_over(world: &mut World, node: NodeId) {
+    assert!(world.run_until(|world| world.core(node).unwrap().status(world.now(node).mono).handed_over));
+    world.crash(node);
+}
+
+/// An open removal prevents splits and garbage collection.
+fn assert_no_removal_is_open(world: &mut World) {
+    world.run(500);
+    for node in world.replicas() {
+        assert!(world.core(node).unwrap().is_stable_in(world.configuration.version), "{node} still waits");
+    }
+}
+
+#[test]
+fn removed_replica_stays_until_each_member_has_its_report() {
+    for lost_for_ms in (0..400).step_by(10) {
+        let mut world = four_members();
+        world.cuts.insert((A, C));
+        world.remove_replica(C);
+        world.run(lost_for_ms);
+        world.cuts.clear();
+        delete_after_hand_over(&mut world, C);
+        assert_no_removal_is_open(&mut world);
+    }
+}
+
+#[test]
+fn deleted_replica_is_not_awaited_again_after_the_next_change() {
+    let mut world = four_members();
+    admit(&mut world, E);
+    world.isolate(E);
+    [E, C].into_iter().for_each(|node| world.remove_replica(node));
+    delete_after_hand_over(&mut world, C);
+
+    world.cuts.clear();
+    admit(&mut world, E);
+    assert_no_removal_is_open(&mut world);
+}
