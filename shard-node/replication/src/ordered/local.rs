@@ -342,6 +342,13 @@ impl LocalState {
         self.disk.note_hard_state(id);
     }
 
+    /// Writes the hard state if it lacks an epoch of the log. An append alone does not write it.
+    pub(super) fn persist_new_epochs(&mut self, effects: &mut Vec<Effect>) {
+        if self.hard.epoch_starts != self.log.starts() {
+            self.persist_hard_state(effects);
+        }
+    }
+
     /// Copies the commit index and the epochs of the log into the hard state, and returns it for a write.
     fn refresh_hard_state(&mut self) -> HardState {
         self.hard.commit = self.commit;

@@ -116,9 +116,15 @@ impl Backup {
         // Only a replaced replica with something to report needs the history.
         let is_listed = local.configuration().replicas.contains(&local.me().node) || local.is_member();
         let is_replaced = local.has_current_configuration() && !is_listed;
+        if !is_replaced {
+            return;
+        }
+
+        // A delayed append can have continued the log into the unverified epoch, after the removal.
+        local.persist_new_epochs(effects);
         let was_async_primary = has_led_earlier_epoch(local) && local.may_have_lost(local.hard_state().led);
         let predates_unverified_epoch = local.hard_state().predates_unverified_epoch();
-        if !is_replaced || !(was_async_primary || predates_unverified_epoch) {
+        if !was_async_primary && !predates_unverified_epoch {
             return;
         }
         let is_from_leader = self.accept_leader(local, from);

@@ -38,9 +38,7 @@ impl LocalState {
 
         // After the compaction, only the hard state tells the epochs of the removed entries.
         let Some(compaction) = compaction else { return };
-        if self.hard.epoch_starts != self.log.starts() {
-            self.persist_hard_state(effects);
-        }
+        self.persist_new_epochs(effects);
         self.write(compaction, effects);
     }
 
