@@ -3,7 +3,7 @@
 //! A group **survives** the loss of a zone if its live members outside that zone can acknowledge writes, at the latest
 //! after a failover. Learners and rebuilds do not count, because they can take minutes.
 
-use fulcrum_cluster::placement::{Load, place};
+use fulcrum_cluster::placement::{Load, place, zone_counts};
 use fulcrum_cluster::{ClusterMap, Keyspace, KeyspaceOptions};
 use fulcrum_types::{GroupId, Mode, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +69,7 @@ pub fn survival(map: &ClusterMap, keyspace: &Keyspace, groups: &[Vec<Member>]) -
             fatal.clone_from(&zones);
             break;
         };
-        for (zone, count) in count_zones(live()) {
+        for (zone, count) in zone_counts(live().flatten()) {
             if count > spare {
                 fatal.insert(zone);
             }
@@ -115,14 +115,6 @@ fn alternatives(zones: &[String]) -> String {
     }
 }
 
-fn count_zones<'a>(zones: impl Iterator<Item = Option<&'a str>>) -> BTreeMap<&'a str, usize> {
-    let mut counts = BTreeMap::new();
-    for zone in zones.flatten() {
-        *counts.entry(zone).or_default() += 1;
-    }
-    counts
-}
-
 /// The nodes of a cluster as placement sees them, if all are healthy and empty.
 #[must_use]
 pub fn empty_nodes(map: &ClusterMap) -> BTreeMap<NodeId, Load> {
@@ -146,7 +138,7 @@ pub(crate) fn planned_zones(
 fn warning(map: &ClusterMap, options: &KeyspaceOptions) -> Option<String> {
     let planned = planned_zones(empty_nodes(map), options)?;
     let replicas = planned.len();
-    let most = count_zones(planned.iter().map(Option::as_deref)).into_values().max()?;
+    let most = zone_counts(planned.iter().filter_map(Option::as_deref)).into_values().max()?;
     let remaining = replicas - most;
     let needed = members_needed(options.mode, options, replicas);
     if remaining == 0 || remaining >= needed {

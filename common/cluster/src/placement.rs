@@ -96,7 +96,7 @@ mod weights;
 
 pub use assessment::{Assessment, Draining, assess};
 pub(crate) use choose::count_replicas;
-pub use choose::{Load, count_machines, place};
+pub use choose::{Load, count_machines, place, zone_counts};
 pub use cluster_state::{
     ClusterState, Contents, DiskReport, GroupEntry, KeyspaceEntry, Measurements, NodeEntry, PlacementTimeouts,
     SURVEY_INTERVAL_MAX, StoredHistory, StoredReplica, Usage,

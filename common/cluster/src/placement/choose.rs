@@ -167,7 +167,8 @@ pub fn count_machines<'a>(machines: impl IntoIterator<Item = Option<&'a str>>) -
 }
 
 /// Number of occurrences of each zone.
-pub(crate) fn zone_counts<'a>(zones: impl IntoIterator<Item = &'a str>) -> BTreeMap<&'a str, usize> {
+#[must_use]
+pub fn zone_counts<'a>(zones: impl IntoIterator<Item = &'a str>) -> BTreeMap<&'a str, usize> {
     let mut counts = BTreeMap::new();
     for zone in zones {
         *counts.entry(zone).or_insert(0) += 1;
