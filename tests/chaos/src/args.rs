@@ -76,7 +76,7 @@ pub struct Options {
     /// keyspace beside two `sync` ones. `leaderless` adds three keyspaces to these [default: async]
     #[arg(long, value_name = "MODE")]
     pub mode: Option<Mode>,
-    /// Spread the processes over three zones, 30 to 80 ms apart. A run with `sync` keyspaces must then have local reads
+    /// Spread the cluster over three zones, 30 to 80 ms apart. A run with `sync` keyspaces must then have local reads
     #[arg(long)]
     pub zones: bool,
     /// Duration of the load in the scenarios `short-stalls`, `etcd-down`, `random`, `split` and `alter`

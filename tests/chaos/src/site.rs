@@ -32,8 +32,8 @@ impl Site {
     /// Returns why a scenario cannot run on this backend. Returns `None` if it can.
     #[must_use]
     pub fn refuses(&self, options: &Options, scenario: &Scenario) -> Option<String> {
-        if options.zones && (matches!(self, Site::Kubernetes) || options.links == LinksChoice::Namespaces) {
-            return Some("--zones needs --backend process, and --links proxies or auto".to_owned());
+        if options.zones && options.links == LinksChoice::Namespaces {
+            return Some("--zones needs --links proxies or auto".to_owned());
         }
         let offer = match self {
             Site::Process(links) => process::offer(links_for(*links, options, scenario)),
@@ -68,6 +68,7 @@ impl Site {
                 ),
                 small_disks,
                 nodes: options.nodes,
+                has_zones: options.zones,
             }),
         })
     }
@@ -108,6 +109,6 @@ mod tests {
         assert_eq!(skipped(&namespaces, &["--zones"]), and_machines(&["disk-full"]));
         assert_eq!(skipped(&proxies, &[]), and_machines(&["disk-full"]));
         assert_eq!(skipped(&Site::Kubernetes, &["--backend", "kubernetes"]), ["disk-full"]);
-        assert!(skipped(&Site::Kubernetes, &["--backend", "kind"]).is_empty());
+        assert!(skipped(&Site::Kubernetes, &["--backend", "kind", "--zones"]).is_empty());
     }
 }

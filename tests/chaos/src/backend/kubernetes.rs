@@ -17,7 +17,7 @@
 //! | SIGTERM | delete the pod, like `kubectl drain`, and taint its machine | same |
 //! | SIGSTOP | stop the process of each container | state of the processes |
 //! | blocked links | packet filter rules on the machines (`network`) | datagrams between the pods' networks |
-//! | slow links | a netfilter queue on the machines (`network`) | time of a TCP handshake |
+//! | slow links, and distances between zones | a netfilter queue on the machines (`network`) | time of a TCP handshake |
 //! | full disk | move the volume to a tmpfs, and fill that (`disks`) | a test write fails |
 //! | lost disk | delete everything in the volume's directory (`disks`) | the directory is empty |
 //! | failpoints | write a file to the volume, if the release's settings name it | status reported by a node of the pod |
@@ -75,6 +75,8 @@ pub struct Setup {
     pub nodes: u64,
     /// Whether the volumes are small file systems, which can be filled.
     pub small_disks: bool,
+    /// Whether the machines are in three distant zones.
+    pub has_zones: bool,
 }
 
 /// Which faults this backend can inject.
@@ -150,6 +152,9 @@ impl Kubernetes {
             }
         }
         made.has_failpoints = has_failpoints(&made.release).await?;
+        if setup.has_zones {
+            network::separate_zones(&made.release, &pods).await?;
+        }
         made.set_small_disks(setup.small_disks).await?;
         made.routers = node_port::of_service(&made.release, &made.machines).await?;
         Ok(made)

@@ -8,12 +8,15 @@
 //! A replaced pod gets a new address, which the tool blocks as soon as Kubernetes reports it. To restore a link, the
 //! tool removes all pairs that it recorded.
 //!
-//! The sender's machine passes the packets of a delayed link to a netfilter queue, where `delay.pl` holds them.
+//! The sender's machine passes the packets of a delayed link to a netfilter queue, where `delay.pl` holds them. A
+//! queue ends a packet's way through its hook. The distances between zones use a later hook, so that both delays add up.
 
 use super::super::{Link, Member, ObservedLink};
 use super::command::Release;
 use super::pods::{Pod, Pods, in_network};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use fulcrum_lab::{Topology, Zone};
+use fulcrum_types::NodeId;
 use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,12 +29,16 @@ const RESET: &str = "nft 'add table ip fulcrum-chaos; delete table ip fulcrum-ch
 /// Ends all delays of a machine.
 const RESET_DELAYS: &str = "
 delays=$(grep -lsx fulcrum-delay /proc/[0-9]*/comm | cut -d/ -f3)
-[ -z \"$delays\" ] || { iptables -w -t mangle -F fulcrum-chaos; kill $delays; }";
-/// Starts the program `$1` for the queue `$2`, and creates the chain for the rules of delayed links.
+[ -z \"$delays\" ] || { for hook in FORWARD POSTROUTING; do iptables -w -t mangle -F fulcrum-$hook; done; kill $delays; }";
+/// Starts the program `$1` for the queue `$2`, and creates a chain for delays in the hook `$3`.
 const START_DELAY: &str = r#"
-perl -e "$1" "$2" && if iptables -w -t mangle -N fulcrum-chaos; then iptables -w -t mangle -A FORWARD -j fulcrum-chaos; fi"#;
-/// Adds or deletes (`$1`) the rule that passes packets from `$2` to `$3` to the queue `$4`.
-const DELAY: &str = "iptables -w -t mangle $1 fulcrum-chaos -s $2 -d $3 -j NFQUEUE --queue-num $4 --queue-bypass";
+perl -e "$1" "$2" && if iptables -w -t mangle -N fulcrum-$3; then iptables -w -t mangle -A $3 -j fulcrum-$3; fi"#;
+/// Adds or deletes (`$1`) the rule of the hook `$2` that passes packets from `$3` to `$4` to the queue `$5`.
+const DELAY: &str = "iptables -w -t mangle $1 fulcrum-$2 -s $3 -d $4 -j NFQUEUE --queue-num $5 --queue-bypass";
+const HOOK_OF_LINKS: &str = "FORWARD";
+const HOOK_OF_ZONES: &str = "POSTROUTING";
+/// `delay.pl` holds a packet for about this much longer than the number of its queue.
+const EXCESS_DELAY: Duration = Duration::from_millis(10);
 /// Prints the microseconds that a TCP handshake with the shard-node at `$0` takes.
 const HANDSHAKE: &str =
     "start=${EPOCHREALTIME/[.,]} && exec 3<>/dev/tcp/$0/9400 && echo $((${EPOCHREALTIME/[.,]} - start))";
@@ -84,9 +91,9 @@ impl Network {
     pub(super) async fn delay(&mut self, release: &Release, link: Link, by: Duration, pods: &Pods) -> Result<()> {
         let queue = by.as_millis().to_string();
         for (machine, from) in addresses(link.from, pods) {
-            release.on(machine, START_DELAY, &[include_str!("delay.pl"), &queue]).await?;
+            release.on(machine, START_DELAY, &[include_str!("delay.pl"), &queue, HOOK_OF_LINKS]).await?;
             for (_, to) in addresses(link.to, pods) {
-                release.on(machine, DELAY, &["-A", from, to, &queue]).await?;
+                release.on(machine, DELAY, &["-A", HOOK_OF_LINKS, from, to, &queue]).await?;
                 let rule = Rule { machine: machine.to_owned(), from: from.to_owned(), to: to.to_owned() };
                 self.delayed.entry(link).or_default().push((rule, queue.clone()));
             }
@@ -100,7 +107,7 @@ impl Network {
         for link in links {
             self.partitioned.remove(link);
             for (Rule { machine, from, to }, queue) in self.delayed.remove(link).unwrap_or_default() {
-                release.on(&machine, DELAY, &["-D", &from, &to, &queue]).await?;
+                release.on(&machine, DELAY, &["-D", HOOK_OF_LINKS, &from, &to, &queue]).await?;
             }
         }
         change(release, "delete", &(&before - &self.blocking_rules())).await
@@ -109,6 +116,36 @@ impl Network {
     pub(super) fn partitions(&self) -> Vec<Link> {
         self.partitioned.keys().chain(self.delayed.keys()).copied().collect()
     }
+}
+
+/// Puts the machines of the shard-nodes into three regions in turn, and measures the longest distance.
+///
+/// The rules name the subnets of the machines, so they also cover routers, etcd and replaced pods.
+pub(super) async fn separate_zones(release: &Release, pods: &Pods) -> Result<()> {
+    let mut subnets = Vec::new();
+    for member in pods.keys() {
+        if let Member::Node(node) = member {
+            let pod = first_pod(*member, pods)?;
+            subnets.push((Zone::of(*node), pod.machine()?, format!("{}/24", pod.address()?)));
+        }
+    }
+
+    for (from_zone, machine, from) in &subnets {
+        for (to_zone, _, to) in subnets.iter().filter(|(zone, ..)| zone != from_zone) {
+            let queue = least_delay(*from_zone, *to_zone).as_millis().to_string();
+            release.on(machine, START_DELAY, &[include_str!("delay.pl"), &queue, HOOK_OF_ZONES]).await?;
+            release.on(machine, DELAY, &["-A", HOOK_OF_ZONES, from, to, &queue]).await?;
+        }
+    }
+
+    let link = Link { from: Member::Node(NodeId(1)), to: Member::Node(NodeId(3)) };
+    let took = transit(release, link, pods).await?;
+    ensure!(took >= least_delay(Zone::A, Zone::C), "{link} must cross zones, but takes only {} ms", took.as_millis());
+    Ok(())
+}
+
+fn least_delay(from: Zone, to: Zone) -> Duration {
+    (Topology::ThreeRegions.round_trip(from, to) / 2).saturating_sub(EXCESS_DELAY)
 }
 
 /// Tests a link with datagrams between the networks of two pods. If a member has several pods, only the first is tested.
@@ -171,7 +208,6 @@ pub(super) async fn reset(release: &Release, machine: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::NodeId;
 
     fn pod(name: &str, machine: &str, address: &str) -> Pod {
         Pod {
