@@ -39,8 +39,8 @@ impl ProgressDisplay {
     #[must_use]
     pub fn start(label: &str, total: Option<u64>) -> Self {
         let template = match total {
-            Some(_) => "{prefix} {bar:40.cyan/dim} {human_pos}/{human_len} {per_sec} {eta}",
-            None => "{prefix} {spinner} {human_pos} {per_sec}",
+            Some(_) => "{prefix} {bar:40.cyan/dim} {human_pos}/{human_len} {per_sec:0} {eta}",
+            None => "{prefix} {spinner} {human_pos} {per_sec:0}",
         };
         Self::new(label, template, total, BarUnit::Items)
     }
