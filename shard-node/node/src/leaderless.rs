@@ -96,7 +96,7 @@ impl LeaderlessService {
         // The core reads its clock from the records. The hard state holds the last known configuration.
         let storage = opened.storage;
         let id = storage.group();
-        let options = options(node, id, &keyspace, is_disk_unchecked);
+        let options = options(node, id, &keyspace, is_disk_unchecked, false);
         let is_late_fork = opened.hard_state.as_ref().is_some_and(|state| state.data == DataId::ZERO);
         let membership = Membership::new(id, start.data, opened.hard_state.unwrap_or_default().configuration);
         let ownership = Ownership::open(&node.io.store, &storage, &keyspace)?;
@@ -170,7 +170,8 @@ impl LeaderlessService {
     /// Passes changed options to the core, follows the membership, and reports the counts.
     fn run_periodic_checks(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.next_check = now.mono + CHECK_EVERY;
-        let options = options(node, self.id, &self.keyspace, self.is_disk_unchecked);
+        let has_transfer = self.transfer_growth().is_some();
+        let options = options(node, self.id, &self.keyspace, self.is_disk_unchecked, has_transfer);
         if options != self.options {
             self.options = options.clone();
             self.step(node, now, Input::Alter(Box::new(options)))?;
@@ -384,7 +385,13 @@ impl LeaderlessService {
 }
 
 /// Returns the options of a replica's core.
-fn options(node: &NodeContext, group: GroupId, keyspace: &Keyspace, is_disk_unchecked: bool) -> Options {
+fn options(
+    node: &NodeContext,
+    group: GroupId,
+    keyspace: &Keyspace,
+    is_disk_unchecked: bool,
+    has_transfer: bool,
+) -> Options {
     let mut options = node.settings.leaderless_options(group, keyspace);
     options.root = splits::root_of(keyspace, group);
     options.wait_after_restart |= is_disk_unchecked;
@@ -395,6 +402,8 @@ fn options(node: &NodeContext, group: GroupId, keyspace: &Keyspace, is_disk_unch
     options.silent_after += margin;
     options.repair_every = (options.repair_every + 2 * margin).min(options.idle_repair_every);
 
-    options.page_bytes = options.page_bytes.min(node.io.page_bytes(node.io.replicas));
+    // All replicas can begin a transfer at once. A running one shares the memory only with the other running ones.
+    let transfers = if has_transfer { node.io.logs.transfers } else { node.io.replicas };
+    options.page_bytes = options.page_bytes.min(node.io.page_bytes(transfers));
     options
 }

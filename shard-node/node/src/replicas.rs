@@ -254,11 +254,15 @@ impl Replicas {
         }
     }
 
-    /// Measures the logs. A quiescent one holds no more than its share, and has no lagging peer.
+    /// Measures the logs and counts all transfers. A quiescent log holds no more than its share, and has no transfer.
     pub(crate) fn measure_logs(&self, node: &mut NodeContext) {
         let mut load = LogLoad::default();
-        for service in self.quiescence.active_groups().filter_map(|group| self.service(group)) {
-            service.log().add_to(&mut load);
+        for group in self.quiescence.active_groups() {
+            if let Some(service) = self.service(group) {
+                service.log().add_to(&mut load);
+            } else if self.leaderless(group).is_some_and(|service| service.transfer_growth().is_some()) {
+                load.transfers += 1;
+            }
         }
         node.io.logs = load;
     }

@@ -46,7 +46,7 @@ pub(crate) struct LogLoad {
     pub(crate) unapplied_bytes: usize,
     /// Number of logs with such entries.
     pub(crate) behind: usize,
-    /// Number of transfers to lagging peers.
+    /// Number of transfers to lagging peers, and of large transfers to this node's leaderless replicas.
     pub(crate) transfers: usize,
     /// Size of the pages that each peer has not confirmed yet.
     pub(crate) unconfirmed: BTreeMap<NodeId, usize>,

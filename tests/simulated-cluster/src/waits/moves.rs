@@ -12,6 +12,10 @@ use tokio::time::sleep;
 
 const VALUE_BYTES: usize = 100_000;
 const VALUES_PER_MB: usize = 10;
+/// The 24 changes of replicas take this long without any data.
+const EMPTY_MOVE_WITHIN: Duration = ms(20_000);
+/// `leaderless` is slowest. It copies two groups at a time, each with 200 kB per round trip of 80 ms.
+const MB_WITHIN: Duration = ms(250);
 
 /// Returns the number of failed calls, and the longest wait. Each end of the move has an application.
 async fn move_keyspace(mode: Mode, megabytes: usize) -> (usize, Duration) {
@@ -34,8 +38,9 @@ async fn move_keyspace(mode: Mode, megabytes: usize) -> (usize, Duration) {
     let admin = regions.observer.admin();
     let began = elapsed();
     admin.alter_keyspace(mode.name(), KeyspaceSpec { zones: zone_list(&to), ..Default::default() }).await.unwrap();
+    let limit = EMPTY_MOVE_WITHIN + MB_WITHIN * megabytes as u32;
     while !admin.status(None).await.unwrap().placement.unwrap().moves.is_empty() {
-        assert!(elapsed() - began < ms(600_000), "the move of {mode} does not end");
+        assert!(elapsed() - began < limit, "the move of {mode} has not ended after {limit:?}");
         sleep(ms(1_000)).await;
     }
     let took = elapsed() - began;
