@@ -62,7 +62,8 @@ const OUTSIDE: [(&str, &str); 10] = [
     (
         "it is outside the core",
         "PrepareLeavesNoMarks LocalReadIgnoresIntents LocalReadIgnoresExpiry EarlierEntriesUnmarked \
-         ReceiptNamesLastEntry SessionStartsAtBackup",
+         ReceiptNamesLastEntry SessionStartsAtBackup LeaseHolderAnswersLookUp LocalValidationMissesWrite \
+         LocalValidationMissesExpiry TransactionStartsSessionAtBackup",
     ),
 ];
 
