@@ -1,5 +1,6 @@
 """Checks that releases which share a Prometheus neither hide nor repeat each other's alerts."""
 
+import json
 import re
 
 import chart
@@ -10,6 +11,8 @@ VALUES = [
     "--set=monitoring.prometheusRule.enabled=true",
     f"--set=monitoring.prometheusRule.runbookBaseUrl={RUNBOOKS}",
 ]
+# `cargo xtask deploy check` lets promtool parse this file. Prometheus rejects all rules if one is malformed.
+RENDERED_RULES = chart.DEPLOY.parent / "target/deploy/chart-rules.json"
 RELEASES = [("staging", "db"), ("production", "db"), ("production", "cache")]
 # Label matchers, strings, lists of labels, operators and the names of functions. Any other word of PromQL is a metric.
 SYNTAX = r'\{.*?\}|".*?"|(\w+\s+by|\w+\s+without|\bon|ignoring|group_left|group_right)\s*\(.*?\)|\b(and|or|unless|offset|group_left)\b|\w+\('
@@ -41,6 +44,7 @@ def findings():
         if cluster in clusters:
             yield f"two releases have the label cluster={cluster}"
         clusters.add(cluster)
+        RENDERED_RULES.write_text(json.dumps(specs["PrometheusRule"]))
         for group in specs["PrometheusRule"]["groups"]:
             for rule in group["rules"]:
                 yield from rule_findings(rule, cluster)

@@ -94,6 +94,8 @@ fn test_rules() -> Result<u8> {
         let files = entries_of(&root().join("deploy/prometheus").join(folder))?;
         process::succeeds(Command::new(&promtool).args([verb, "rules"]).args(files))?;
     }
+    let rules_of_chart = root().join("target/deploy/chart-rules.json");
+    process::succeeds(Command::new(&promtool).args(["check", "rules"]).arg(rules_of_chart))?;
     process::succeeds(Command::new(&promtool).args(["test", "rules"]).arg(write_availability_test()?))?;
     Ok(0)
 }

@@ -84,7 +84,8 @@ spec:
     {{- end }}
     {{- end }}
     {{- $base := .runbookBaseUrl | trimSuffix "/" }}
-    {{- $metric := `\b(up|ALERTS|service:expected|(cluster:|etcd_|process_|(\w+:)?fulcrum_)[\w:]+)\b` }}
+    {{- /* A quote or a bar precedes the value of a label, such as "process_down", which is no metric. */}}
+    {{- $metric := `(^|[^"|\w:])(up|ALERTS|service:expected|(cluster:|etcd_|process_|(\w+:)?fulcrum_)[\w:]+)\b` }}
     {{- range list "files/rules/recording.yml" "files/rules/alerts.yml" }}
     {{- $text := $.Files.Get . }}
     {{- if $base }}
@@ -95,7 +96,7 @@ spec:
     {{- range $groups }}
     {{- $enabled := list }}
     {{- range .rules }}
-    {{- $_ := regexReplaceAll $metric .expr (printf "${1}{cluster=%q}" $cluster) | replace "}{" ", " | set . "expr" }}
+    {{- $_ := regexReplaceAll $metric .expr (printf "${1}${2}{cluster=%q}" $cluster) | replace "}{" ", " | set . "expr" }}
     {{- if not (has .alert $disabled) }}
     {{- $enabled = append $enabled . }}
     {{- end }}
