@@ -4,6 +4,9 @@
 //! pauses a large transfer that could fill the disk.
 //! `core/repair.rs` and `core/copy.rs` start the transfers and merge the pages.
 //!
+//! A page that misses its timeout is sent twice. The pages of a full copy therefore begin small, double after a quick
+//! response, and halve after a timeout.
+//!
 //! | transfer | asks for | after a timeout |
 //! | --- | --- | --- |
 //! | repair ([`pull`]) | the writes that this replica lacks | ends; the peer's next report starts another |
@@ -26,6 +29,8 @@ use std::time::Duration;
 const ATTEMPTS_PER_PAGE: u32 = 10;
 /// A copy looks for another source after so many attempts.
 const ATTEMPTS_PER_SOURCE: u32 = 4;
+/// The first and smallest size of the pages of a copy, in bytes, unless the options allow only less.
+const FIRST_PAGE_BYTES: usize = 16 * 1024;
 /// A waiver raises the floors of the peers within so many rounds of probes. An earlier copy would need a second one.
 const ROUNDS_PER_WAIVER: u32 = 3;
 
@@ -60,6 +65,8 @@ struct FullCopy {
     floor: Option<VersionVector>,
     /// Unanswered requests for the current page.
     attempts: u32,
+    /// The size of a page that the link can deliver in time.
+    page_bytes: usize,
 }
 
 /// The first key that a full copy still lacks. It copies all marks, and then all objects.
@@ -151,7 +158,18 @@ pub(in crate::leaderless) fn fetch(
     floor: Option<VersionVector>,
 ) {
     let id = replica.next_id();
-    send(replica, now, source, id, Some(FullCopy { position, floor, attempts: 0 }));
+    let page_bytes = next_page_bytes(replica, now);
+    send(replica, now, source, id, Some(FullCopy { position, floor, attempts: 0, page_bytes }));
+}
+
+/// The size of the page that follows the one which has just arrived.
+fn next_page_bytes(replica: &Replica, now: Mono) -> usize {
+    let Some(PageRequest { sent_at: Some(sent_at), copy: Some(copy), .. }) = &replica.transfers.request else {
+        return FIRST_PAGE_BYTES;
+    };
+    let was_quick = copy.attempts == 0 && now.since(*sent_at) < replica.options.silent_after / 3;
+    let may_grow = was_quick && copy.page_bytes < replica.options.page_bytes;
+    if may_grow { 2 * copy.page_bytes } else { copy.page_bytes }
 }
 
 /// Continues after a pause, and repeats or gives up a request that has timed out.
@@ -174,6 +192,7 @@ pub(in crate::leaderless) fn retry(replica: &mut Replica, now: Mono) {
             if reaches_any || !repair_partners.contains(&source) {
                 copy.attempts += 1;
             }
+            copy.page_bytes = FIRST_PAGE_BYTES.max(copy.page_bytes / 2);
             let source = other_source(replica, source, &copy).unwrap_or(source);
             send(replica, now, source, id, Some(copy));
         }
@@ -193,7 +212,7 @@ fn send(replica: &mut Replica, now: Mono, source: NodeId, id: u64, copy: Option<
     let mut sent_at = None;
     if !is_paused && !is_floor_rising {
         let body = match &copy {
-            Some(copy) => Body::Fetch(fetch_at(id, &copy.position, replica.options.page_bytes)),
+            Some(copy) => Body::Fetch(fetch_at(id, &copy.position, copy.page_bytes.min(replica.options.page_bytes))),
             None => Body::Pull { id, clock: replica.state.clock.clone() },
         };
         replica.counts.repair_bytes += replica.post_when_durable(source, &body);

@@ -1,6 +1,6 @@
-//! Objects that take longer to send than the replicas wait for a response.
+//! Objects and pages that take longer to send than the replicas wait for a response.
 
-use super::script::{A, B, BLIND, C, ONE, group};
+use super::script::{A, B, BLIND, C, D, ONE, group};
 use super::world::World;
 use fulcrum_types::{Answer, Conflicts, KeyRange, Level, Mutation, Query, ReadRequest, ScanQuery};
 
@@ -49,4 +49,20 @@ fn repair_keeps_a_large_page_that_arrives_after_its_timeout() {
     world.cuts.clear();
     world.run(5000);
     assert_eq!([A, B, C].map(|node| world.values(node, b"k").len()), [6; 3]);
+}
+
+#[test]
+fn full_copy_sends_its_data_once_while_its_link_becomes_slow() {
+    const DATA_BYTES: u64 = 4_000_000;
+    let mut world = group(Conflicts::Siblings, ONE);
+    world.keeps_disks = false;
+    world.fill(A, 0..400, &Mutation::put(vec![0; 10_000]));
+    world.settle();
+
+    let before = world.sent_bytes;
+    world.add_replica(D);
+    assert!(world.run_until(|world| world.sent_bytes - before > DATA_BYTES / 4));
+    world.bytes_per_ms = 300;
+    assert!(world.run_until(World::is_ready));
+    assert!(world.sent_bytes - before < DATA_BYTES * 5 / 4, "{} bytes", world.sent_bytes - before);
 }

@@ -64,6 +64,8 @@ pub struct World {
     pub keeps_disks: bool,
     /// Messages above 1 MiB take this much longer.
     pub large_delay_ms: u64,
+    /// The speed of each message.
+    pub bytes_per_ms: u64,
     /// Whether an operator forces the start of a group as soon as it waits for that.
     pub has_operator: bool,
     pub replies: BTreeMap<RequestId, Outcome>,
@@ -88,6 +90,7 @@ impl World {
             cuts: BTreeSet::new(),
             keeps_disks: true,
             large_delay_ms: 0,
+            bytes_per_ms: u64::MAX,
             has_operator: true,
             replies: BTreeMap::new(),
             messages: 0,
@@ -231,7 +234,8 @@ impl World {
             return;
         }
         let delay = if message.0.len() > 1 << 20 { self.large_delay_ms } else { 0 };
-        self.schedule(1 + delay, Event::Message(from, to, message.clone()));
+        let transmission = message.0.len() as u64 / self.bytes_per_ms;
+        self.schedule(1 + delay + transmission, Event::Message(from, to, message.clone()));
     }
 
     fn deliver(&mut self, event: Event) {
