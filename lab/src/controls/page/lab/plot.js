@@ -23,7 +23,8 @@ const MARKERS = [
 export function plot(run, width) {
   const header = { title: "Current reads after a write", note: "eventual reads, in equal parts in regions a, b and c" };
   const curves = run?.steps.flatMap((step) => step.curves) ?? [];
-  if (!curves.length) return card("plot", header);
+  // A card without content is hidden, so the page could not scroll to it.
+  if (!curves.length) return card("plot", header, el("p.note", null, "The curves appear when the scenario has run."));
 
   const times = curves[0].points.map(({ after_ms }) => after_ms);
   const scale = {
