@@ -21,7 +21,7 @@ pub(super) struct Accounts<'a> {
     pub(super) keys: [String; 2],
     /// The primary of each account's group, before the first fault.
     pub(super) primaries: [NodeId; 2],
-    groups: [GroupId; 2],
+    pub(super) groups: [GroupId; 2],
     stage: &'a Stage<'a>,
 }
 

@@ -7,6 +7,7 @@ use super::{Chapter, Scenario};
 use crate::fault::{Direction, Fault, Peers};
 use crate::lab::faults::Part;
 use crate::message_recorder::{Kind, Message};
+use fulcrum_types::GroupId;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -22,7 +23,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
         "Open the accounts A and B in different groups, and start a coordinator",
         "Move 10 from A to B over slow links",
         "Move 10 more, and kill the coordinator during the commit",
-        "Wait until the group of B has the decision, and read the balances",
+        "Read the balances, once the groups have finished",
     ],
     expected: "The second transfer is in doubt for less than 5 s. It then takes effect in both accounts.",
     nodes: 3,
@@ -49,7 +50,10 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     lab.begin(SLOW_LINKS, Part::Nodes).await;
     let first = accounts.commit(&coordinator, AFTER_FIRST).await?;
     stage.note(format!("the transfer commits after {}, in one round of replication", span(first.took.committing)));
-    stage.arrival("the end of the first transfer", |message| message.kind == Kind::Forget).await?;
+    // Otherwise the last replies of this transfer would appear among the lost votes of the next.
+    for group in accounts.groups {
+        until_forgotten(stage, group).await?;
+    }
 
     stage.next_step();
     // Run the transfer until its prepares have reached both groups.
@@ -78,7 +82,6 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     }
     stage.mark(accounts.primaries[B], "in doubt: B stays locked");
 
-    stage.next_step();
     accounts.until_unlocked().await?;
     let took = killed.elapsed();
     if took > DECIDED_WITHIN {
@@ -86,6 +89,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     }
     stage.conclude(accounts.primaries[B], "finished without the coordinator");
 
+    stage.next_step();
     // Both groups have voted yes for the second transfer, so both accounts must show it.
     let balances = accounts.balances().await?;
     let found = format!("A and B have {} and {}", balances[0], balances[1]);
@@ -98,4 +102,15 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         AFTER_FIRST => Err(Failure::not_shown("a group voted against the second transfer")),
         _ => Err(Failure::broken(format!("after two transfers of 10, {found}"))),
     }
+}
+
+/// Waits until `group` has answered the `Forget` that ends a transfer.
+async fn until_forgotten(stage: &Stage<'_>, group: GroupId) -> Result<(), Failure> {
+    let is_forget = |message: &Message| message.kind == Kind::Forget && message.group == group;
+    let forget = stage.arrival("the end of the first transfer", is_forget).await?;
+
+    let is_reply = |message: &Message| message.kind == Kind::Reply && message.group == group;
+    let follows = |message: &Message| message.to == forget.from && message.sent.at_us > forget.sent.at_us;
+    stage.arrival("the reply to `Forget`", |message| is_reply(message) && follows(message)).await?;
+    Ok(())
 }

@@ -135,7 +135,8 @@ test("two-phase commit shows both phases between the coordinator and two groups"
   assert.ok((await count('[data-kind="append"]')) > 0);
   await button("Replication").click();
   await page.locator(".steps .link").nth(1).click();
-  await explains(/Phase 1/, /locks 1 key/, /votes yes/, /record the commit/, /Phase 2/, /releases its locks/);
+  // Both groups vote at once, and their votes are the decision.
+  await explains(/Phase 1/, /Phase 1/, /locks 1 key/, /votes yes/, /votes yes/, /Phase 2/, /releases its locks/);
   assert.ok((await texts(".before .name")).includes("coordinator"));
   await button("Back to live").click();
   await pictures("two-phase-commit", /unlocked/);

@@ -198,8 +198,7 @@ const SENT = {
       withText("commit", text),
       `All other votes are yes. ${sentence(who)} asks the home group g${group} to record the commit.`,
     ),
-  close: ({ group }, { who }) =>
-    major("close", `${who} asks g${group} for its vote. If the group has not voted yet, it must vote no.`),
+  close: ({ group }, { who }) => major("close", `${who} asks g${group} to vote no, unless it has voted.`),
   look_up: ({ group }, { who }) => major("vote?", `${who} asks g${group} for its vote, or for the decision.`),
   resolve: ({ text, group }, { who }) => major("resolve", `Phase 2: ${who} tells g${group} the decision: ${text}.`),
   forget: ({ group }, { who }) => minor("forget", `${who} tells g${group} that every group knows the decision.`),
@@ -218,7 +217,6 @@ function answer({ kind, text, cause, group }, { who, to }) {
 
   const label = text.split(":")[0] || "reply";
   const asked = cause?.kind;
-  if (asked === "prepare" && text === "yes") return major(label, `Group g${group} votes yes, and awaits the decision.`);
   if (asked === "prepare") return major(label, `Group g${group} votes ${inWords(text)}.`);
   if (asked === "commit" && text === "committed") {
     return major(label, "The decision is in the home group's replicated log, so the transaction is committed.");
@@ -274,8 +272,7 @@ const CHANGED = {
   },
 
   locks(_, { locked_keys, group }) {
-    if (!locked_keys)
-      return major("unlocked", `Group g${group} has replicated the decision, applies it and releases its locks.`);
+    if (!locked_keys) return major("unlocked", `Group g${group} logs the decision and releases its locks.`);
     return major("locked", `Group g${group} logs the prepare, and locks ${plural(locked_keys, "key")}.`);
   },
 
