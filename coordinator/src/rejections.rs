@@ -68,7 +68,7 @@ impl Coordinator {
             (TransactionState::Decided(Decision::Committed { .. }) | TransactionState::Resolved { .. }, _) => {
                 Err(unknown("has committed"))
             }
-            (TransactionState::Promised { .. }, _) => Err(unknown("has prepared")),
+            (TransactionState::Prepared { .. }, _) => Err(unknown("has prepared")),
             (TransactionState::Expired, _) => Err(RequestError::OutcomeExpired),
             (TransactionState::Decided(Decision::Aborted(_)) | TransactionState::NotSeen, _) => Err(rejection),
         }

@@ -466,7 +466,7 @@ pub enum TransactionState {
     Decided(Decision),
     /// This group has voted yes and, at the time of the response, does not know the decision. Only the primary returns
     /// this state, from a linearizable read.
-    Promised {
+    Prepared {
         /// The plan for which it has voted.
         plan: Box<PlanOutline>,
         /// Version of its writes.

@@ -175,7 +175,7 @@ impl From<TransactionState> for TransactionOutcome {
             TransactionState::Decided(Decision::Committed { parts, .. }) => TransactionOutcome::Committed(parts),
             TransactionState::Decided(Decision::Aborted(cause)) => TransactionOutcome::Aborted(cause),
             TransactionState::Resolved { .. } => TransactionOutcome::Committed(Vec::new()),
-            TransactionState::Promised { .. } => TransactionOutcome::Undecided,
+            TransactionState::Prepared { .. } => TransactionOutcome::Undecided,
             TransactionState::NotSeen => TransactionOutcome::NotSeen,
             TransactionState::Expired => TransactionOutcome::Expired,
         }

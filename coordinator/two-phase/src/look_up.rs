@@ -2,7 +2,7 @@
 //! If the client wants a definite outcome, the lookup closes the missing votes, which aborts an undecided transaction.
 //!
 //! The lookup asks all *candidates* at once. A commit ends it immediately. A participant that has prepared the
-//! transaction answers `Promised`, which begins a [`Tally`]. The groups that the tally needs become candidates too.
+//! transaction answers `Prepared`, which begins a [`Tally`]. The groups that the tally needs become candidates too.
 //! Otherwise the answer with the highest [`Weight`] is the result.
 
 use crate::context::Context;
@@ -60,7 +60,7 @@ enum Weight {
     /// because a group records an abort on request even if it is not the home group.
     Error,
     /// A participant has prepared the transaction, and knows the home group.
-    Promised,
+    Prepared,
     /// Another participant than the home group has applied the commit. It does not know the versions.
     Resolved,
     /// The commit with all its versions.
@@ -75,7 +75,7 @@ impl Weight {
                 Self::RetryableAbort
             }
             Ok((TransactionState::Decided(Decision::Aborted(_)), _)) => Self::FinalAbort,
-            Ok((TransactionState::Promised { .. }, _)) => Self::Promised,
+            Ok((TransactionState::Prepared { .. }, _)) => Self::Prepared,
             Ok((TransactionState::Resolved { .. }, _)) => Self::Resolved,
             Ok((TransactionState::NotSeen, _)) => Self::NotSeen,
             Ok((TransactionState::Expired, _)) => Self::Expired,
@@ -135,9 +135,9 @@ impl PendingLookUp {
         // Among equal answers, the newest map tells the caller of children that it has not asked.
         let map_version = |response: &StateResponse| response.as_ref().ok().map(|(_, receipt)| receipt.map_version);
         let strongest = responses.into_iter().max_by_key(|response| (Weight::of(response), map_version(response)))?;
-        let Ok((promised @ TransactionState::Promised { .. }, _)) = strongest else { return Some(strongest.clone()) };
+        let Ok((prepared @ TransactionState::Prepared { .. }, _)) = strongest else { return Some(strongest.clone()) };
         match counted? {
-            Ok((TransactionState::NotSeen, receipt)) => Some(Ok((promised.clone(), receipt))),
+            Ok((TransactionState::NotSeen, receipt)) => Some(Ok((prepared.clone(), receipt))),
             counted => Some(counted),
         }
     }
@@ -158,7 +158,7 @@ impl PendingLookUp {
     fn count(&mut self, index: usize, state: &TransactionState) {
         let from = self.candidates[index].participant;
         match (&mut self.tally, state) {
-            (None, TransactionState::Promised { .. }) => {
+            (None, TransactionState::Prepared { .. }) => {
                 self.tally = Some(Tally::beginning_with(from, state.clone(), None));
             }
             (Some(tally), _) if index >= self.named => tally.count(from, state.clone()),
@@ -171,7 +171,7 @@ impl PendingLookUp {
     /// cover it.
     fn check_keyspace(&self, state: TransactionState) -> Result<TransactionState, RequestError> {
         match state {
-            TransactionState::Promised { plan, .. }
+            TransactionState::Prepared { plan, .. }
                 if self.settle.is_some()
                     && self.tally.is_none()
                     && plan.home.keyspace != self.candidates[0].participant.keyspace =>

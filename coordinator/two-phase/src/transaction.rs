@@ -216,7 +216,7 @@ impl Transaction {
 
         // With more participants, the home group is never prepared, so its answer is enough.
         for (group, version) in votes.take(PrepareRequest::PARALLEL_MAX) {
-            let state = TransactionState::Promised { plan: plan.clone(), version };
+            let state = TransactionState::Prepared { plan: plan.clone(), version };
             tally.get_or_insert_with(|| Tally::new(group, Some(fingerprint))).count(group, state);
         }
         tally.unwrap_or_else(|| Tally::new(home, Some(fingerprint)))

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The guarantees of the keyspace.
 #[derive(Clone, Copy, Debug)]
-pub struct Promise {
+pub struct Guarantees {
     /// Replication mode.
     pub mode: Mode,
     /// When acknowledged writes are on disk.
@@ -35,7 +35,7 @@ pub struct Report {
 
 /// Checks all receipts.
 #[must_use]
-pub fn check(history: &History, promise: &Promise) -> Report {
+pub fn check(history: &History, guarantees: &Guarantees) -> Report {
     let mut report = Report::default();
     for (place, operation) in history.operations().iter().enumerate() {
         let Some(receipt) = &operation.receipt else {
@@ -43,25 +43,25 @@ pub fn check(history: &History, promise: &Promise) -> Report {
         };
         report.receipts += 1;
         let broken = if receipt.basis == StalenessBasis::ReadLease {
-            false_local_claims(operation, receipt, promise)
+            false_local_claims(operation, receipt, guarantees)
         } else if operation.is_written() {
-            false_write_claims(receipt, promise)
+            false_write_claims(receipt, guarantees)
         } else {
-            false_read_claims(operation, receipt, promise)
+            false_read_claims(operation, receipt, guarantees)
         };
         let broken = broken.into_iter().map(|why| Violation::new("receipts", vec![place], why));
         report.violations.extend(broken.map(|v| v.on_key(&operation.key)));
     }
 
     // In `async`, the index of an acknowledged entry can be lost and used again.
-    if !promise.mode.may_lose_writes() {
+    if !guarantees.mode.may_lose_writes() {
         report.violations.extend(check_freshness(history));
     }
     report
 }
 
 /// Returns a message for each way in which the receipt of a write is false.
-fn false_write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
+fn false_write_claims(receipt: &Facts, guarantees: &Guarantees) -> Vec<String> {
     let mut broken = Vec::new();
     let holders: BTreeSet<_> = receipt.acknowledged_by.iter().collect();
 
@@ -77,12 +77,12 @@ fn false_write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
     }
 
     // The receipt must match the guarantees of the keyspace.
-    if !promise.mode.may_lose_writes() && holders.len() < promise.min_in_sync {
-        broken.push(format!("acknowledged by {} replicas, but {} are required", holders.len(), promise.min_in_sync));
+    if !guarantees.mode.may_lose_writes() && holders.len() < guarantees.min_in_sync {
+        broken.push(format!("acknowledged by {} replicas, but {} are required", holders.len(), guarantees.min_in_sync));
     }
 
-    if receipt.durable && promise.fsync != Fsync::Always {
-        broken.push(format!("claims durability although fsync is {}", promise.fsync));
+    if receipt.durable && guarantees.fsync != Fsync::Always {
+        broken.push(format!("claims durability although fsync is {}", guarantees.fsync));
     }
     if receipt.position.index == Index::ZERO {
         broken.push("a write without a log position".to_owned());
@@ -92,13 +92,13 @@ fn false_write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
 
 /// Returns a message for each way in which the receipt of a local read is false. A read lease proves only a
 /// linearizable get at a `sync` backup.
-fn false_local_claims(operation: &Operation, receipt: &Facts, promise: &Promise) -> Vec<String> {
+fn false_local_claims(operation: &Operation, receipt: &Facts, guarantees: &Guarantees) -> Vec<String> {
     let mut broken = Vec::new();
     if operation.call != Call::Get(Level::Linearizable) || receipt.achieved != Level::Linearizable {
         broken.push("a read lease as the basis of anything but a linearizable get".to_owned());
     }
-    if promise.mode != Mode::Sync {
-        broken.push(format!("a read lease in the mode {}", promise.mode));
+    if guarantees.mode != Mode::Sync {
+        broken.push(format!("a read lease in the mode {}", guarantees.mode));
     }
     if receipt.role != Role::Backup {
         broken.push(format!("a {} used a read lease", receipt.role));
@@ -107,12 +107,12 @@ fn false_local_claims(operation: &Operation, receipt: &Facts, promise: &Promise)
 }
 
 /// Returns a message for each way in which the receipt of a read or of a failed condition is false.
-fn false_read_claims(operation: &Operation, receipt: &Facts, promise: &Promise) -> Vec<String> {
+fn false_read_claims(operation: &Operation, receipt: &Facts, guarantees: &Guarantees) -> Vec<String> {
     let mut broken = Vec::new();
     // Rules for all levels.
     if let Call::Get(asked) = operation.call
         && asked != receipt.achieved
-        && !promise.weaker_accepted
+        && !guarantees.weaker_accepted
     {
         broken.push(format!("achieved {} although {asked} was requested", receipt.achieved));
     }
@@ -125,7 +125,7 @@ fn false_read_claims(operation: &Operation, receipt: &Facts, promise: &Promise) 
         return broken;
     }
 
-    if promise.mode.may_lose_writes() {
+    if guarantees.mode.may_lose_writes() {
         broken.push("a linearizable read in an async keyspace".to_owned());
     }
     if receipt.role != Role::Primary {
@@ -208,12 +208,13 @@ mod tests {
     use fulcrum_types::NodeId;
     use std::time::Duration;
 
-    const PROMISE: Promise = Promise { mode: Mode::Sync, fsync: Fsync::Always, min_in_sync: 2, weaker_accepted: false };
+    const IN_SYNC: Guarantees =
+        Guarantees { mode: Mode::Sync, fsync: Fsync::Always, min_in_sync: 2, weaker_accepted: false };
 
-    const IN_ASYNC: Promise = Promise { mode: Mode::Async, ..PROMISE };
+    const IN_ASYNC: Guarantees = Guarantees { mode: Mode::Async, ..IN_SYNC };
 
-    fn broken(operation: Operation, promise: Promise) -> usize {
-        check(&history([operation]), &promise).violations.len()
+    fn broken(operation: Operation, guarantees: Guarantees) -> usize {
+        check(&history([operation]), &guarantees).violations.len()
     }
 
     fn write() -> Operation {
@@ -226,11 +227,11 @@ mod tests {
 
     #[test]
     fn correct_receipts_pass() {
-        assert_eq!(broken(write(), PROMISE), 0);
-        assert_eq!(broken(read(Level::Linearizable), PROMISE), 0);
+        assert_eq!(broken(write(), IN_SYNC), 0);
+        assert_eq!(broken(read(Level::Linearizable), IN_SYNC), 0);
         let mismatch = Outcome::Mismatch { seen: None };
         let refused = cas((0, 10), Condition::Exists, 1, mismatch).receipt(1, 5);
-        assert_eq!(broken(refused, PROMISE), 0);
+        assert_eq!(broken(refused, IN_SYNC), 0);
     }
 
     #[test]
@@ -240,48 +241,48 @@ mod tests {
             write().with(|r| r.acknowledged_by = nodes.into())
         };
         let mode = Mode::Raft;
-        assert_eq!(broken(held_by(&[1]), PROMISE), 1);
-        assert_eq!(broken(held_by(&[1]), Promise { mode, ..PROMISE }), 1);
+        assert_eq!(broken(held_by(&[1]), IN_SYNC), 1);
+        assert_eq!(broken(held_by(&[1]), Guarantees { mode, ..IN_SYNC }), 1);
         assert_eq!(broken(held_by(&[1]), IN_ASYNC), 0);
-        assert_eq!(broken(held_by(&[1, 1, 2]), PROMISE), 1, "the list contains a duplicate");
-        assert_eq!(broken(held_by(&[2, 3]), PROMISE), 1, "the list lacks the primary");
+        assert_eq!(broken(held_by(&[1, 1, 2]), IN_SYNC), 1, "the list contains a duplicate");
+        assert_eq!(broken(held_by(&[2, 3]), IN_SYNC), 1, "the list lacks the primary");
     }
 
     #[test]
     fn overstated_durability_is_found() {
         for fsync in [Fsync::Interval, Fsync::Never] {
-            let promise = Promise { fsync, ..PROMISE };
-            assert_eq!(broken(write(), promise), 1);
-            assert_eq!(broken(write().with(|r| r.durable = false), promise), 0);
+            let guarantees = Guarantees { fsync, ..IN_SYNC };
+            assert_eq!(broken(write(), guarantees), 1);
+            assert_eq!(broken(write().with(|r| r.durable = false), guarantees), 0);
         }
     }
 
     #[test]
     fn responses_from_the_wrong_role_are_found() {
         let by_backup = |o: Operation| o.with(|r| r.role = Role::Backup);
-        assert_eq!(broken(by_backup(write()), PROMISE), 1);
-        assert_eq!(broken(by_backup(read(Level::Linearizable)), PROMISE), 1);
-        assert_eq!(broken(by_backup(read(Level::Eventual)), PROMISE), 0);
+        assert_eq!(broken(by_backup(write()), IN_SYNC), 1);
+        assert_eq!(broken(by_backup(read(Level::Linearizable)), IN_SYNC), 1);
+        assert_eq!(broken(by_backup(read(Level::Eventual)), IN_SYNC), 0);
     }
 
     #[test]
     fn an_unrequested_weaker_level_is_found() {
         let weaker = || read(Level::Linearizable).with(|r| r.achieved = Level::Eventual);
-        let accepted = Promise { weaker_accepted: true, ..PROMISE };
-        assert_eq!(broken(weaker(), PROMISE), 1);
+        let accepted = Guarantees { weaker_accepted: true, ..IN_SYNC };
+        assert_eq!(broken(weaker(), IN_SYNC), 1);
         assert_eq!(broken(weaker(), accepted), 0);
     }
 
     #[test]
     fn claims_without_a_valid_basis_are_found() {
         let acknowledged = read(Level::Linearizable).with(|r| r.basis = StalenessBasis::HeartbeatAck);
-        assert_eq!(broken(acknowledged, PROMISE), 1);
+        assert_eq!(broken(acknowledged, IN_SYNC), 1);
         assert_eq!(broken(read(Level::Linearizable), IN_ASYNC), 1);
         let no_basis = read(Level::Eventual).with(|r| {
             r.staleness = Some(Duration::ZERO);
             r.basis = StalenessBasis::None;
         });
-        assert_eq!(broken(no_basis, PROMISE), 1);
+        assert_eq!(broken(no_basis, IN_SYNC), 1);
     }
 
     fn local(operation: Operation) -> Operation {
@@ -291,31 +292,31 @@ mod tests {
     #[test]
     fn a_read_lease_proves_only_a_linearizable_get_at_a_sync_backup() {
         let legal = || local(read(Level::Linearizable));
-        assert_eq!(broken(legal(), PROMISE), 0);
+        assert_eq!(broken(legal(), IN_SYNC), 0);
         for mode in [Mode::Async, Mode::Raft, Mode::Paxos, Mode::Leaderless] {
-            assert_eq!(broken(legal(), Promise { mode, ..PROMISE }), 1, "{mode}");
+            assert_eq!(broken(legal(), Guarantees { mode, ..IN_SYNC }), 1, "{mode}");
         }
         for role in [Role::Primary, Role::Learner, Role::Peer] {
-            assert_eq!(broken(legal().with(|r| r.role = role), PROMISE), 1, "{role}");
+            assert_eq!(broken(legal().with(|r| r.role = role), IN_SYNC), 1, "{role}");
         }
-        assert_eq!(broken(legal().with(|r| r.achieved = Level::Session), PROMISE), 1);
-        assert_eq!(broken(local(read(Level::Eventual)), PROMISE), 1);
-        assert_eq!(broken(local(write()), PROMISE), 1);
+        assert_eq!(broken(legal().with(|r| r.achieved = Level::Session), IN_SYNC), 1);
+        assert_eq!(broken(local(read(Level::Eventual)), IN_SYNC), 1);
+        assert_eq!(broken(local(write()), IN_SYNC), 1);
     }
 
     #[test]
     fn a_local_read_may_precede_only_the_writes_of_other_keys() {
         let behind = || local(get((20, 30), ObservedValue::Absent).receipt(1, 4));
-        assert_eq!(check(&history([write(), behind().on("other")]), &PROMISE).violations, []);
-        assert_eq!(check(&history([write(), behind()]), &PROMISE).violations[0].operations, [1, 0]);
+        assert_eq!(check(&history([write(), behind().on("other")]), &IN_SYNC).violations, []);
+        assert_eq!(check(&history([write(), behind()]), &IN_SYNC).violations[0].operations, [1, 0]);
     }
 
     #[test]
     fn a_linearizable_read_that_misses_an_acknowledged_write_of_its_group_is_found() {
         let behind = get((20, 30), ObservedValue::Absent).on("other").receipt(1, 4);
-        let report = check(&history([write(), behind.clone()]), &PROMISE);
+        let report = check(&history([write(), behind.clone()]), &IN_SYNC);
         assert_eq!(report.violations[0].operations, [1, 0]);
         let overlapping = Operation { invoked: 10, ..behind };
-        assert_eq!(check(&history([write(), overlapping]), &PROMISE).violations, []);
+        assert_eq!(check(&history([write(), overlapping]), &IN_SYNC).violations, []);
     }
 }

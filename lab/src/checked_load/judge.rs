@@ -15,7 +15,7 @@ use super::{BOUND, spec};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use evidence::{losses, surviving_logs};
-use fulcrum_checker::receipts::{self, Promise};
+use fulcrum_checker::receipts::{self, Guarantees};
 use fulcrum_checker::{
     History, ObservedValue, SurvivingLog, Violation, durability, epochs, linearizability, sessions, staleness,
 };
@@ -148,8 +148,9 @@ pub fn keyspace(
 
     // Check which writes have survived.
     let report = durability::check(history, mode, &logs, &losses(&certificates));
-    let promise = if mode.may_lose_writes() { "certificates list every loss" } else { "no acknowledged write is lost" };
-    let durability = Check::new(promise, report.acknowledged, "acknowledged writes");
+    let guarantee =
+        if mode.may_lose_writes() { "certificates list every loss" } else { "no acknowledged write is lost" };
+    let durability = Check::new(guarantee, report.acknowledged, "acknowledged writes");
     checks.push(durability.with_violations_in(history, &report.violations));
     let lost: BTreeSet<usize> = report.lost.into_iter().collect();
     checks.push(check_final_values(history, mode, finals, &lost));
@@ -208,6 +209,7 @@ fn check_receipts(history: &History, mode: Mode) -> Check {
     let groups = 1;
     let options = spec(mode, groups, REPLICAS).resolve().expect("every mode has defaults for 3 replicas");
     let min_in_sync = options.min_in_sync as usize;
-    let report = receipts::check(history, &Promise { mode, fsync: Fsync::Always, min_in_sync, weaker_accepted: false });
+    let report =
+        receipts::check(history, &Guarantees { mode, fsync: Fsync::Always, min_in_sync, weaker_accepted: false });
     Check::new("receipts are correct", report.receipts, "receipts").with_violations_in(history, &report.violations)
 }

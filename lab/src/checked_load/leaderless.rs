@@ -56,14 +56,14 @@ impl LeaderlessClient {
     /// Creates a client with a new session. Each client of a keyspace needs its own number.
     #[must_use]
     pub fn new(keyspace: Keyspace, conflicts: Conflicts, number: u64) -> Self {
-        let promise = format!("leaderless, {conflicts}: each write counts once, and none is lost");
+        let guarantee = format!("leaderless, {conflicts}: each write counts once, and none is lost");
         Self {
             keyspace: keyspace.at(Level::Session).in_session(&Session::new()),
             conflicts,
             number,
             values: Vec::new(),
             counters: Vec::new(),
-            check: Check::new(&promise, 0, "reads"),
+            check: Check::new(&guarantee, 0, "reads"),
             failures: Failures::default(),
         }
     }

@@ -115,10 +115,10 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::Stale { .. } => content(Kind::Stale, ""),
         Body::Snapshot { .. } | Body::SnapshotProgress { .. } => content(Kind::Snapshot, ""),
         // Elections and changes of the primary.
-        Body::Probe { extent, .. } => at_position(Kind::Probe, extent.last),
-        Body::ProbeReply { extent, eligible, .. } => Content {
+        Body::Canvass { extent, .. } => at_position(Kind::Canvass, extent.last),
+        Body::CanvassReply { extent, eligible, .. } => Content {
             text: if *eligible { "yes" } else { "no" }.to_owned(),
-            ..at_position(Kind::ProbeReply, extent.last)
+            ..at_position(Kind::CanvassReply, extent.last)
         },
         Body::RequestVote { last, .. } => at_position(Kind::RequestVote, *last),
         Body::Vote { last, .. } => at_position(Kind::Vote, *last),
@@ -295,7 +295,7 @@ pub(super) fn response(result: &Result<Answered, RequestError>) -> Content {
 fn transaction_answer(answer: &TransactionAnswer) -> String {
     match answer {
         TransactionAnswer::Vote(Vote::Prepared { .. } | Vote::Resolved { .. })
-        | TransactionAnswer::State(TransactionState::Promised { .. } | TransactionState::Resolved { .. }) => {
+        | TransactionAnswer::State(TransactionState::Prepared { .. } | TransactionState::Resolved { .. }) => {
             "yes".to_owned()
         }
         TransactionAnswer::Vote(Vote::Refused(cause)) => format!("no: {}", cause.name()),

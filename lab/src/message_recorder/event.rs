@@ -62,9 +62,9 @@ pub enum Kind {
     /// Belongs to the transfer of a snapshot.
     Snapshot,
     /// Asks for the extent of a log, before an election.
-    Probe,
-    /// Answers a probe.
-    ProbeReply,
+    Canvass,
+    /// Answers a canvass.
+    CanvassReply,
     /// Asks for a vote.
     RequestVote,
     /// Gives a vote.

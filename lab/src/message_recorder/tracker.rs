@@ -93,7 +93,7 @@ pub(super) fn groups_of(recording: &Recording, group: GroupId, message: &Message
 /// Whether the message counts as accepted even if its epoch is old.
 fn is_exempt_from_fencing(kind: Kind, message: &Message) -> bool {
     // Replicas send these messages to find lagging peers, and the heartbeats of idle groups have no epoch.
-    matches!(kind, Kind::Stale | Kind::Probe | Kind::ProbeReply)
+    matches!(kind, Kind::Stale | Kind::Canvass | Kind::CanvassReply)
         || matches!(
             message.body,
             Body::NodeHeartbeat(_)

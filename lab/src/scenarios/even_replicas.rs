@@ -89,8 +89,9 @@ async fn check_tie(stage: &Stage<'_>, council: &mut Target) -> Result<(), Failur
 
     // The side without the primary begins an election, and finds only its own 2 votes.
     let voters: Vec<Party> = council.backups.iter().copied().map(Party::Node).collect();
-    let is_pre_vote =
-        |message: &Message| message.kind == Kind::ProbeReply && message.text == "yes" && voters.contains(&message.from);
+    let is_pre_vote = |message: &Message| {
+        message.kind == Kind::CanvassReply && message.text == "yes" && voters.contains(&message.from)
+    };
     let pre_vote = stage.arrival_since(Instant::now(), "an answer to a pre-vote", is_pre_vote).await?;
     stage.conclude(pre_vote.to, "no majority: 3 of 4 votes are needed");
 

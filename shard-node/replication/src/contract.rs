@@ -28,7 +28,7 @@ pub use quiescence::{Contact, Idle, IdleState, ListedGroup, NodeHeartbeat};
 pub use rooms::{Room, Rooms};
 pub use snapshot::{SnapshotChunk, SnapshotMeta, SnapshotOffer, TransferId};
 pub use stalls::StallAllowance;
-pub use status::{HardState, PeerStatus, ProbedReplica, Status};
+pub use status::{HardState, PeerStatus, ReportedLog, Status};
 
 use fulcrum_types::{Mono, NodeId, Now, ReplicatedTime};
 use std::time::Duration;

@@ -58,7 +58,7 @@
 //! | `Mismatch` | backup to primary | the previous entry is not in the backup's log; where to continue |
 //! | `Stale` | any replica to one that is behind | the newer configuration |
 //! | `Snapshot`, `SnapshotProgress` | primary to learner, and back | a chunk; the next chunk needed |
-//! | `Probe`, `ProbeReply` | between replicas without a primary | extent of the log, data id, ability to campaign |
+//! | `Canvass`, `CanvassReply` | between replicas without a primary | extent of the log, data id, ability to campaign |
 //! | `History` | primary to a replaced replica | the committed history, so that the replica can report its losses |
 //! | `TakeOver` | primary to its successor | the lease is given up; take over now (rule "hand-over") |
 //! | `RequestVote`, `Vote` | candidate to voters, and back | end of the log (`raft`, `paxos`) |

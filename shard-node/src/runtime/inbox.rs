@@ -383,7 +383,7 @@ mod tests {
     }
 
     fn probe(epoch: u64) -> FromPeer {
-        let message = Message { header: Header::default(), body: Body::Probe { extent: LogExtent::default() } };
+        let message = Message { header: Header::default(), body: Body::Canvass { extent: LogExtent::default() } };
         FromPeer { from: NodeId(epoch), group: GroupId(1), message, traced: Vec::new() }
     }
 

@@ -1,7 +1,7 @@
 //! Checks whether an operator may force a group to start without its in-sync set (`fulcrum failover force`).
 //!
 //! A forced start can lose acknowledged writes, so it must be the last resort and must use the longest surviving log.
-//! The replica knows the logs of its peers from their recent reports (`Status::probed`).
+//! The replica knows the logs of its peers from their recent reports (`Status::reported`).
 
 use anyhow::{Result, bail};
 use fulcrum_replication::Status;
@@ -113,7 +113,7 @@ fn check_no_election_possible(
 /// Fails until every live peer has reported its log position. After a restart, this replica knows none of them.
 fn check_all_have_reported(group: GroupId, node: NodeId, replica: &Status, dead: &BTreeSet<NodeId>) -> Result<()> {
     let is_silent = |other: &NodeId| {
-        *other != node && !dead.contains(other) && replica.probed.iter().all(|peer| peer.member.node != *other)
+        *other != node && !dead.contains(other) && replica.reported.iter().all(|peer| peer.member.node != *other)
     };
     if let Some(silent) = replica.configuration.replicas.iter().copied().find(is_silent) {
         bail!(
@@ -129,7 +129,7 @@ fn check_all_have_reported(group: GroupId, node: NodeId, replica: &Status, dead:
 /// Fails if the log of a live peer ends in a later epoch, or later in the same epoch.
 fn check_log_is_longest(group: GroupId, replica: &Status, dead: &BTreeSet<NodeId>) -> Result<()> {
     let log_rank = |last: LogPosition| (last.epoch, last.index);
-    let live_peers = replica.probed.iter().filter(|peer| !dead.contains(&peer.member.node));
+    let live_peers = replica.reported.iter().filter(|peer| !dead.contains(&peer.member.node));
     match live_peers.max_by_key(|peer| log_rank(peer.last)) {
         Some(ahead) if log_rank(ahead.last) > log_rank(replica.last) => bail!(
             "{group} was not started: {node} has a longer log (it ends at {}, the requested node's log at {}); run \
@@ -157,8 +157,8 @@ fn can_vote(member: &Member, node: NodeId, replica: &Status, dead: &BTreeSet<Nod
 
     // It knows the state of a peer from that peer's last report.
     let has_lost_data =
-        replica.probed.iter().any(|peer| peer.member.node == member.node && peer.member.data != member.data);
-    let is_stuck = is_any_dead && replica.probed.iter().any(|peer| peer.member == *member && peer.waits);
+        replica.reported.iter().any(|peer| peer.member.node == member.node && peer.member.data != member.data);
+    let is_stuck = is_any_dead && replica.reported.iter().any(|peer| peer.member == *member && peer.waits);
     !dead.contains(&member.node) && !has_lost_data && !is_stuck
 }
 
@@ -166,7 +166,7 @@ fn can_vote(member: &Member, node: NodeId, replica: &Status, dead: &BTreeSet<Nod
 mod tests {
     use super::*;
     use fulcrum_replication::ordered::OrderedReplica;
-    use fulcrum_replication::{Options, PeerStatus, ProbedReplica, Replica, RestoredState};
+    use fulcrum_replication::{Options, PeerStatus, Replica, ReportedLog, RestoredState};
     use fulcrum_types::{BootId, DataId, Index, Mode, Mono, Now, ReplicatedTime};
 
     fn member(node: u64, data: u64) -> Member {
@@ -199,7 +199,7 @@ mod tests {
         status.configuration.in_sync = in_sync;
         status.configuration.replicas = [1, 2, 3].map(NodeId).to_vec();
         status.last = at(10);
-        status.probed = vec![ProbedReplica { member: member(2, 2), last: at(n2_ends_at), waits: false }];
+        status.reported = vec![ReportedLog { member: member(2, 2), last: at(n2_ends_at), waits: false }];
         status
     }
 
@@ -267,9 +267,9 @@ mod tests {
         let refused = error_in(Mode::Raft, &voter, &[1]).unwrap();
         assert!(refused.contains("can elect a primary: n2 n3."), "{refused}");
         assert_eq!(error_in(Mode::Raft, &voter, &[1, 2]), None);
-        voter.probed[0].last = at(12);
+        voter.reported[0].last = at(12);
         assert!(error_in(Mode::Raft, &voter, &[1]).is_some());
-        voter.probed[0].member = member(2, 9);
+        voter.reported[0].member = member(2, 9);
         let longer = error_in(Mode::Raft, &voter, &[1]).unwrap();
         assert!(longer.contains("n2 has a longer log"), "{longer}");
     }
@@ -278,9 +278,9 @@ mod tests {
     fn a_group_starts_by_force_if_a_restarted_voter_waits_for_a_dead_one() {
         let mut voter = learner(vec![member(1, 1), member(2, 2), member(3, 3)], 10);
         voter.role = Role::Backup;
-        voter.probed[0].waits = true;
+        voter.reported[0].waits = true;
         assert_eq!(error_in(Mode::Raft, &voter, &[1]), None);
-        voter.probed[0].waits = false;
+        voter.reported[0].waits = false;
         voter.waits_for = vec![NodeId(1)];
         assert_eq!(error_in(Mode::Raft, &voter, &[1]), None);
         assert!(error_in(Mode::Raft, &voter, &[]).unwrap().contains("can elect"));
@@ -289,11 +289,11 @@ mod tests {
     #[test]
     fn a_group_starts_by_force_only_after_each_living_replica_has_reported_its_log() {
         let mut just_started = learner(vec![member(1, 1)], 12);
-        let report = std::mem::take(&mut just_started.probed);
+        let report = std::mem::take(&mut just_started.reported);
         let refused = error_of(&just_started, &[1]).unwrap();
         assert!(refused.contains("n2 has a node lease but has not"), "{refused}");
         assert_eq!(error_of(&just_started, &[1, 2]), None);
-        just_started.probed = report;
+        just_started.reported = report;
         assert!(error_of(&just_started, &[1]).unwrap().contains("n2 has a longer log"));
     }
 

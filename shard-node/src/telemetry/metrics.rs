@@ -371,7 +371,7 @@ mod tests {
             waits_for: Vec::new(),
             missing_members: Vec::new(),
             suspended: Vec::new(),
-            probed: Vec::new(),
+            reported: Vec::new(),
         };
         GroupStatus {
             group: GroupId(group),

@@ -23,7 +23,7 @@ impl TransactionState {
     /// Returns the version of the group's writes, if it has voted yes for `plan`.
     fn yes_for(&self, plan: &PlanOutline) -> Option<Version> {
         match self {
-            Self::Promised { plan: promised, version } if **promised == *plan => Some(*version),
+            Self::Prepared { plan: voted_for, version } if **voted_for == *plan => Some(*version),
             Self::Resolved { fingerprint, version, .. } if *fingerprint == plan.fingerprint => Some(*version),
             _ => None,
         }
@@ -94,7 +94,7 @@ impl Tally {
 
     /// Takes the home group and the plan from a yes vote, unless it belongs to another transaction with the same id.
     fn follow(&mut self, state: &TransactionState) {
-        if let TransactionState::Promised { plan, .. } = state
+        if let TransactionState::Prepared { plan, .. } = state
             && self.fingerprint.is_none_or(|fingerprint| fingerprint == plan.fingerprint)
         {
             self.home = plan.home;
@@ -107,7 +107,7 @@ impl Tally {
     #[must_use]
     pub fn state(&self) -> Option<TransactionState> {
         let at_home = self.states.get(&self.home)?;
-        if !matches!(at_home, TransactionState::Promised { .. } | TransactionState::Resolved { .. }) {
+        if !matches!(at_home, TransactionState::Prepared { .. } | TransactionState::Resolved { .. }) {
             return Some(at_home.clone());
         }
         let Some(plan) = &self.plan else { return Some(abort_by(self.home, at_home)) };

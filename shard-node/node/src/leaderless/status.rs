@@ -142,7 +142,7 @@ impl LeaderlessService {
             waits_for: Vec::new(),
             missing_members: Vec::new(),
             suspended,
-            probed: Vec::new(),
+            reported: Vec::new(),
         }
     }
 

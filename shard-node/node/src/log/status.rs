@@ -187,11 +187,11 @@ impl ReplicatedLog {
         }
 
         let configuration = &status.configuration;
-        let hears_member = status.probed.iter().any(|peer| configuration.has_member(peer.member));
+        let hears_member = status.reported.iter().any(|peer| configuration.has_member(peer.member));
         if hears_member || self.failover.hears_primary(now, 2 * self.contacts.timeout()) {
             return Vec::new();
         }
-        let is_silent = |node: &NodeId| *node != own && status.probed.iter().all(|peer| peer.member.node != *node);
+        let is_silent = |node: &NodeId| *node != own && status.reported.iter().all(|peer| peer.member.node != *node);
         configuration.in_sync.iter().map(|member| member.node).filter(is_silent).collect()
     }
 

@@ -1,7 +1,7 @@
 //! Detects that this replica cannot reach a majority of the voters. `raft` and `paxos` only.
 //!
-//! Replicas without a primary probe each other at least once per `grace`. A voter that has sent nothing for two `grace`
-//! periods is therefore down or out of reach.
+//! Replicas without a primary canvass each other at least once per `grace`. A voter that has sent nothing for two
+//! `grace` periods is therefore down or out of reach.
 
 use fulcrum_replication::Status;
 use fulcrum_types::{DataId, Member, Mono, NodeId, Role};

@@ -80,8 +80,8 @@ pub struct LogExtent {
     pub is_confirmed: bool,
     /// Whether the replica takes no part in elections, because it waits for other members after a restart.
     pub waits: bool,
-    /// In a [`Body::ProbeReply`]: the incarnation that sent the probe. An answer to an earlier incarnation can be older
-    /// than entries which that incarnation acknowledged.
+    /// In a [`Body::CanvassReply`]: the incarnation that sent the canvass. An answer to an earlier incarnation can be
+    /// older than entries which that incarnation acknowledged.
     pub asked_by: BootId,
 }
 
@@ -204,12 +204,12 @@ pub enum Body {
     },
     /// Sent to all peers by a replica that receives no heartbeats. Asks for the extent of their logs and whether they
     /// can campaign.
-    Probe {
+    Canvass {
         /// Extent of the sender's log.
         extent: LogExtent,
     },
-    /// Answer to a [`Body::Probe`].
-    ProbeReply {
+    /// Answer to a [`Body::Canvass`].
+    CanvassReply {
         /// Extent of the sender's log.
         extent: LogExtent,
         /// In `sync` and `async`: whether the sender can campaign once its promises have ended. This requires

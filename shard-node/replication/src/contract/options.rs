@@ -80,7 +80,7 @@ pub struct Options {
     /// How long writes in flight wait for the in-sync set to grow back to `min_in_sync`. After this time, they are
     /// answered UNKNOWN. Reads wait equally long for a lease or a confirming round.
     pub acknowledge_within: Duration,
-    /// Interval between retries of configuration changes, metadata reads and probes of peers. It also staggers
+    /// Interval between retries of configuration changes, metadata reads and requests to peers. It also staggers
     /// elections: each candidate campaigns this long after the candidate ranked before it.
     pub retry_after: Duration,
     /// Initial minimum pause between two failovers of the group. The pause doubles if the next failover happens within

@@ -113,7 +113,7 @@ pub struct Status {
     pub peers: Vec<PeerStatus>,
     /// Log positions that other replicas have reported within the last two `grace` periods. Replicas report them only
     /// while there is no primary.
-    pub probed: Vec<ProbedReplica>,
+    pub reported: Vec<ReportedLog>,
 }
 
 impl Status {
@@ -126,7 +126,7 @@ impl Status {
 
 /// The end of another replica's log, as reported by that replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ProbedReplica {
+pub struct ReportedLog {
     /// The replica, with its current data id.
     pub member: Member,
     /// Position of its last log entry.

@@ -25,7 +25,7 @@ mod snapshots;
 mod staleness;
 mod votes;
 
-pub(super) use campaign::{CampaignProgress, CampaignReason, ProbeAnswer};
+pub(super) use campaign::{CampaignProgress, CampaignReason, CanvassAnswer};
 pub(super) use certificate::{record_log_kept, record_unused_win};
 pub(super) use reverted::compare_extent;
 pub(super) use votes::FORGOTTEN_EPOCHS;

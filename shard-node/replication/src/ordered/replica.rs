@@ -244,7 +244,7 @@ impl OrderedReplica {
             missing_members: Vec::new(),
             suspended: Vec::new(),
             peers: Vec::new(),
-            probed: Vec::new(),
+            reported: Vec::new(),
         }
     }
 }
@@ -283,7 +283,7 @@ impl Replica for OrderedReplica {
             // A waiting candidate postpones its election again and again. A forced start still needs the reports.
             let promises = &self.backup.promises;
             if now.mono >= promises.election_timeout().min(promises.suspects_from()) {
-                status.probed = self.backup.reports().recent(now.mono, local.options());
+                status.reported = self.backup.reports().recent(now.mono, local.options());
             }
         }
         status

@@ -35,13 +35,13 @@ const _: () = assert!(
     ATTEMPT_TIMEOUT_RETRIES > RESPONSE_LIFETIME_RETRIES,
     "after a compare-and-swap without a response, a removal must wait for a new response of the store"
 );
-const _: () = assert!(TURN_RETRIES >= 2, "a turn must cover a probe, whose answers can take two periods");
+const _: () = assert!(TURN_RETRIES >= 2, "a turn must cover a canvass, whose answers can take two periods");
 
 // ---- multiples of `grace` ----
 
 /// For this many `grace` periods after a restart, every voter waits for all other voters before it votes.
 pub(super) const AWAIT_VOTERS_GRACES: u32 = 4;
-/// A restarted candidate waits for this many `grace` periods for the answers to its probe.
+/// A restarted candidate waits for this many `grace` periods for the answers to its canvass.
 pub(super) const RESTART_ANSWER_GRACES: u32 = 2;
 /// After a restart, the replicas need up to this many `grace` periods to report their logs.
 pub(super) const REPORTS_DUE_GRACES: u32 = 4;
@@ -61,7 +61,7 @@ pub(super) const SUSPECT_CLOCK_GRACES: u32 = 4;
 
 const _: () = assert!(
     RESTART_ANSWER_GRACES < AWAIT_VOTERS_GRACES && RESTART_ANSWER_GRACES < REPORTS_DUE_GRACES,
-    "the status must not report a wait or a forced start before the first probe after a restart has ended"
+    "the status must not report a wait or a forced start before the first canvass after a restart has ended"
 );
 
 // ---- multiples of `silent_after` ----

@@ -95,8 +95,8 @@ fn check_receipts(history: &History, plan: &Plan) -> Result<(), RunFailure> {
     let min_in_sync = plan.options.min_in_sync;
     // The modes of such a run differ only in their read leases, which `local_reads` has compared with the store.
     let mode = if plan.has(Feature::ModeChanges) { Mode::Sync } else { plan.mode };
-    let promise = receipts::Promise { mode, fsync: plan.fsync, min_in_sync, weaker_accepted: false };
-    first_violation(history, "receipts", receipts::check(history, &promise).violations)
+    let guarantees = receipts::Guarantees { mode, fsync: plan.fsync, min_in_sync, weaker_accepted: false };
+    first_violation(history, "receipts", receipts::check(history, &guarantees).violations)
 }
 
 /// Checks that each watch received every surviving change once, and nothing else.

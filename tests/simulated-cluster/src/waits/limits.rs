@@ -75,7 +75,7 @@ pub fn limits(mode: Mode, victim: Victim, ailment: Ailment, round_trip: Duration
 /// How long a fault may stop the service. `None` if the mode promises that it does not.
 fn pause(mode: Mode, victim: Victim, ailment: Ailment, round_trip: Duration) -> Option<Duration> {
     let promise = PROMISE + 2 * round_trip;
-    // A probe, a vote or compare-and-swap, and the first commit. One step may be repeated.
+    // A canvass, a vote or compare-and-swap, and the first commit. One step may be repeated.
     let election = 3 * round_trip + REPEATED_STEP + ROUTER_RETRY;
     // TCP, the settings of HTTP/2, and the stream.
     let new_connection = CLIENT_RETRY + 3 * round_trip;

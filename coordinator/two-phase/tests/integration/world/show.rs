@@ -109,7 +109,7 @@ fn and_ranges(count: usize) -> String {
 fn state(state: &TransactionState) -> String {
     match state {
         TransactionState::Decided(known) => decision(known),
-        TransactionState::Promised { plan, version } => {
+        TransactionState::Prepared { plan, version } => {
             format!("prepared@{}, home {}", version.0, group(plan.home.group.0))
         }
         TransactionState::Resolved { version, .. } => format!("resolved@{}", version.0),

@@ -139,12 +139,13 @@ const SENT = {
     return { label: `ack ${position.index}`, text, major: diagram.groups.length === 1 };
   },
 
-  probe(_, { who, own }) {
-    if (!isVoting(own)) return major("probe", `${who} hears no primary, and asks the others how long their logs are.`);
+  canvass(_, { who, own }) {
+    if (!isVoting(own))
+      return major("canvass", `${who} hears no primary, and asks the others how long their logs are.`);
     return major("pre-vote?", `${who} hears no primary. Its pre-vote tests whether a majority would elect it.`);
   },
 
-  probe_reply({ text, position }, { who, to, own }) {
+  canvass_reply({ text, position }, { who, to, own }) {
     if (!isVoting(own)) return minor(`log ends at ${position.index}`, `${who} has entries up to ${position.index}.`);
     if (text === "yes") return major("would vote", `${who} hears no primary either, and would vote for ${to}.`);
     return minor("not yet", `${who} would not vote for ${to}: it still waits for the primary, or has a newer log.`);

@@ -7,7 +7,7 @@
 /** A message that has not arrived after this time counts as lost. The slowest link of a scenario takes 3 s. */
 const LOST_AFTER_US = 3_500_000;
 /** Messages that timers and polls repeat. The diagram omits one that equals the last one on its route. */
-const REPEATED = new Set("read look_up close probe probe_reply request_vote vote stale mismatch".split(" "));
+const REPEATED = new Set("read look_up close canvass canvass_reply request_vote vote stale mismatch".split(" "));
 /** Messages that a node sends to another group than its own. */
 const CALLS = new Set("close look_up resolve forget".split(" "));
 

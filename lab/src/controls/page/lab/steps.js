@@ -33,7 +33,7 @@ class StepBuilder {
   entries = new Map();
   /** The pairs of line and epoch for which a replica has asked for votes. */
   campaigns = new Set();
-  /** The lines that have granted their pre-vote and their vote to each line, since its last probe. */
+  /** The lines that have granted their pre-vote and their vote to each line, since its last canvass. */
   votes = new Map();
 
   constructor(messages, groups, options) {
@@ -114,7 +114,7 @@ class StepBuilder {
 
   send(message) {
     if (!message) return;
-    if (message.kind === "probe") this.votes.delete(message.fromLane);
+    if (message.kind === "canvass") this.votes.delete(message.fromLane);
     message.isShown = this.filter.shows(message);
     if (!message.isShown) return;
 
@@ -140,11 +140,11 @@ class StepBuilder {
 
   /** If a message grants a vote or a pre-vote, returns the number that its recipient now has, including its own. */
   countVote({ kind, text, from, fromLane, toLane }) {
-    const isGranted = kind === "vote" || (kind === "probe_reply" && text === "yes");
+    const isGranted = kind === "vote" || (kind === "canvass_reply" && text === "yes");
     const candidate = this.world.replicas.get(toLane) ?? {};
     if (!isGranted || !isVoting(candidate) || !candidate.in_sync.some((id) => `n${id}` === from)) return null;
 
-    const voters = this.votes.get(toLane) ?? { vote: new Set([toLane]), probe_reply: new Set([toLane]) };
+    const voters = this.votes.get(toLane) ?? { vote: new Set([toLane]), canvass_reply: new Set([toLane]) };
     this.votes.set(toLane, voters);
     return voters[kind].add(fromLane).size;
   }
@@ -161,7 +161,7 @@ class StepBuilder {
     const change = isRestart ? "restart" : before && this.changeOf(lane, before, state);
     if (change) this.push(state, { type: "state", lane, change, before, state });
     if (isRestart) this.update({ faults: { ...this.world.faults, killed } });
-    if (change === "primary") this.filter.reset("probe", "probe_reply");
+    if (change === "primary") this.filter.reset("canvass", "canvass_reply");
 
     const last = this.steps.at(-1);
     const followsArrival = last?.message && last.lane === lane && last.world === this.world;

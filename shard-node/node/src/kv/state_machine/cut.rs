@@ -26,7 +26,7 @@ use fulcrum_types::{
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The debt for one millisecond of a limited pause. The promise is a tenth, and groups do not pause exactly together.
+/// The debt for one millisecond of a limited pause. The guarantee is a tenth, and groups do not pause exactly together.
 const DEBT_PER_MS: u64 = 12;
 /// Routers wait until the debt has fallen to this value.
 const LOW_DEBT_MS: u64 = 1_000;

@@ -91,7 +91,7 @@ pub(super) fn status(role: Role) -> Status {
         waits_for: Vec::new(),
         missing_members: Vec::new(),
         suspended: Vec::new(),
-        probed: Vec::new(),
+        reported: Vec::new(),
     }
 }
 

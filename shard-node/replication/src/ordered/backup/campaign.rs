@@ -1,12 +1,12 @@
-//! The parts of a campaign that all modes share: its reason, the order of the candidates, and the probes with which
+//! The parts of a campaign that all modes share: its reason, the order of the candidates, and the canvasses with which
 //! replicas compare their logs.
 //!
 //! How a replica wins an epoch depends on the mode: by compare-and-swap ([`super::in_sync`]) or by votes
 //! ([`super::votes`]).
 //!
-//! Candidates campaign in the order of their *ranks*, so that they rarely compete. A *probe* carries the *extent* of
-//! the sender's log: its last entry and its commit index. A candidate probes its peers to learn whether it should lead.
-//! Every replica without a primary also probes them once per `grace`, so that the group notices lost data.
+//! Candidates campaign in the order of their *ranks*, so that they rarely compete. A *canvass* carries the *extent* of
+//! the sender's log: its last entry and its commit index. A candidate canvasses its peers to learn whether it should
+//! lead. Every replica without a primary also canvasses them once per `grace`, so that the group notices lost data.
 
 use super::promises::Promises;
 use super::reports::PeerReports;
@@ -26,8 +26,8 @@ pub(super) struct Campaign {
     pub(super) election: Option<Election>,
     /// The state of a failover in `sync` and `async`.
     pub(super) failover: Failover,
-    pub(super) probe: Option<ProbeRound>,
-    /// Set if a peer with a shorter log has sent a probe. This replica then campaigns at once, without the delay that
+    pub(super) canvass: Option<CanvassRound>,
+    /// Set if a peer with a shorter log has sent a canvass. This replica then campaigns at once, without the delay that
     /// its candidate rank imposes.
     pub(super) is_triggered_by_peer: bool,
     pub(super) reports: PeerReports,
@@ -55,12 +55,12 @@ pub(super) struct Vote {
     pub(super) last: LogPosition,
 }
 
-/// What a candidate remembers between its rounds of probes.
+/// What a candidate remembers between its rounds of canvasses.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Failover {
     /// How often the candidate has let other members campaign first.
     pub(super) deferrals: u32,
-    /// Set in a new group, and if too few peers answered the probe. Contains those that answered with a working disk.
+    /// Set in a new group, and if too few peers answered the canvass. Contains those that answered with a working disk.
     pub(super) reached: Option<BTreeSet<NodeId>>,
     /// A primary that is known to be gone, with its epoch. A primary is gone if it has restarted or if its node has no
     /// lease at the metadata store.
@@ -96,27 +96,27 @@ pub(crate) enum CampaignReason {
     PrimarySilent,
 }
 
-/// A round of probes sent to the other members, with the answers received so far.
+/// A round of canvasses sent to the other members, with the answers received so far.
 #[derive(Clone, Debug)]
-pub(super) struct ProbeRound {
+pub(super) struct CanvassRound {
     pub(super) since: Mono,
-    /// When to repeat the probe to peers that have not answered.
+    /// When to repeat the canvass to peers that have not answered.
     pub(super) next_send: Mono,
     /// The newest epoch of the peers that have answered.
     pub(super) newest_epoch: Epoch,
-    pub(super) answers: BTreeMap<NodeId, ProbeAnswer>,
+    pub(super) answers: BTreeMap<NodeId, CanvassAnswer>,
 }
 
-impl ProbeRound {
+impl CanvassRound {
     /// The peers that have answered, and reported a working disk.
     pub(super) fn healthy_peers(&self) -> BTreeSet<NodeId> {
         self.answers.iter().filter(|(_, answer)| answer.healthy).map(|(node, _)| *node).collect()
     }
 }
 
-/// The content of a [`Body::ProbeReply`].
+/// The content of a [`Body::CanvassReply`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ProbeAnswer {
+pub(crate) struct CanvassAnswer {
     pub(crate) extent: LogExtent,
     /// Whether the peer can campaign. In `raft` and `paxos`: whether it would vote for this replica.
     pub(crate) eligible: bool,
@@ -136,7 +136,7 @@ impl Campaign {
         self.election = None;
         self.failover.deferrals = 0;
         self.failover.reached = None;
-        self.probe = None;
+        self.canvass = None;
         self.is_triggered_by_peer = false;
         self.reports = PeerReports::default();
     }
@@ -163,7 +163,8 @@ fn rank_in_new_group(local: &LocalState) -> usize {
     (own + size - first) % size
 }
 
-/// Campaigns, and answers the probes of other candidates. It cannot change what the backup knows of the primary's log.
+/// Campaigns, and answers the canvasses of other candidates. It cannot change what the backup knows of the primary's
+/// log.
 pub(crate) struct Campaigner<'a> {
     pub(super) campaign: &'a mut Campaign,
     pub(super) promises: &'a mut Promises,
@@ -284,7 +285,7 @@ impl Campaigner<'_> {
         self.campaign.next_report = now.mono + local.options().grace;
         let extent = self.extent(local);
         for peer in local.peers() {
-            local.envelope(now).send(peer, Body::Probe { extent }, effects);
+            local.envelope(now).send(peer, Body::Canvass { extent }, effects);
         }
     }
 
@@ -301,68 +302,68 @@ impl Campaigner<'_> {
         }
     }
 
-    // ---- probes of a candidate ----
+    // ---- canvasses of a candidate ----
 
     /// Asks all peers for the extent of their logs. The responses also show which peers this replica could reach as
     /// primary.
-    pub(super) fn probe_peers(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
-        self.campaign.probe = Some(ProbeRound {
+    pub(super) fn canvass_peers(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
+        self.campaign.canvass = Some(CanvassRound {
             since: now.mono,
             next_send: now.mono,
             newest_epoch: local.epoch(),
             answers: BTreeMap::new(),
         });
-        self.send_probes(local, now, effects);
+        self.send_canvasses(local, now, effects);
     }
 
-    /// Sends the probe to the peers that have not answered it yet, at most once per `retry_after`.
-    pub(super) fn send_probes(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
+    /// Sends the canvass to the peers that have not answered it yet, at most once per `retry_after`.
+    pub(super) fn send_canvasses(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
         let extent = self.extent(local);
-        let Some(probe) = &mut self.campaign.probe else { return };
-        if now.mono < probe.next_send {
+        let Some(canvass) = &mut self.campaign.canvass else { return };
+        if now.mono < canvass.next_send {
             return;
         }
 
-        probe.next_send = now.mono + local.options().retry_after;
-        for peer in local.peers().filter(|peer| !probe.answers.contains_key(peer)) {
-            local.envelope(now).send(peer, Body::Probe { extent }, effects);
+        canvass.next_send = now.mono + local.options().retry_after;
+        for peer in local.peers().filter(|peer| !canvass.answers.contains_key(peer)) {
+            local.envelope(now).send(peer, Body::Canvass { extent }, effects);
         }
     }
 
-    /// Repeats the probe of a new group to a peer that has just sent one itself. The peer probably did not have its
-    /// replica yet when the first probe arrived.
-    pub(crate) fn probe_founder(&self, local: &LocalState, now: Now, peer: NodeId, effects: &mut Vec<Effect>) {
-        let is_awaited = self.campaign.probe.as_ref().is_some_and(|probe| !probe.answers.contains_key(&peer));
+    /// Repeats the canvass of a new group to a peer that has just sent one itself. The peer probably did not have its
+    /// replica yet when the first canvass arrived.
+    pub(crate) fn canvass_founder(&self, local: &LocalState, now: Now, peer: NodeId, effects: &mut Vec<Effect>) {
+        let is_awaited = self.campaign.canvass.as_ref().is_some_and(|canvass| !canvass.answers.contains_key(&peer));
         if is_awaited && local.epoch() == Epoch::ZERO {
-            local.envelope(now).send(peer, Body::Probe { extent: self.extent(local) }, effects);
+            local.envelope(now).send(peer, Body::Canvass { extent: self.extent(local) }, effects);
         }
     }
 
-    /// Answers a probe that had this header. See [`Body::ProbeReply`] for `eligible`.
-    pub(crate) fn reply_to_probe(
+    /// Answers a canvass that had this header. See [`Body::CanvassReply`] for `eligible`.
+    pub(crate) fn reply_to_canvass(
         &self,
         local: &LocalState,
         now: Now,
         to: NodeId,
-        probe: Header,
+        canvass: Header,
         eligible: bool,
         effects: &mut Vec<Effect>,
     ) {
-        let extent = LogExtent { asked_by: probe.boot, ..self.extent(local) };
+        let extent = LogExtent { asked_by: canvass.boot, ..self.extent(local) };
         let healthy = local.is_healthy(now.mono);
-        local.envelope(now).send(to, Body::ProbeReply { extent, eligible, healthy }, effects);
+        local.envelope(now).send(to, Body::CanvassReply { extent, eligible, healthy }, effects);
     }
 
-    /// Adds an answer to the current round of probes, if there is one.
-    pub(crate) fn note_probe_answer(
+    /// Adds an answer to the current round of canvasses, if there is one.
+    pub(crate) fn note_canvass_answer(
         &mut self,
         local: &LocalState,
         from: NodeId,
         header: Header,
-        answer: ProbeAnswer,
+        answer: CanvassAnswer,
     ) -> CampaignProgress {
-        let Some(probe) = &mut self.campaign.probe else { return CampaignProgress::Unchanged };
-        probe.newest_epoch = probe.newest_epoch.max(header.epoch);
+        let Some(canvass) = &mut self.campaign.canvass else { return CampaignProgress::Unchanged };
+        canvass.newest_epoch = canvass.newest_epoch.max(header.epoch);
 
         // A restarted replica defers to a longer log. An unhealthy peer never campaigns, so it counts as silent.
         let is_longer = log_order(answer.extent.last) > log_order(local.log().last());
@@ -371,7 +372,7 @@ impl Campaigner<'_> {
             return CampaignProgress::Unchanged;
         }
 
-        probe.answers.insert(from, answer);
+        canvass.answers.insert(from, answer);
         CampaignProgress::Advanced
     }
 }

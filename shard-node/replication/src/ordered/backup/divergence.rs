@@ -32,8 +32,8 @@
 //!
 //! # Replaced replicas
 //! If a replica is removed from the group while it is down, no primary contacts it after its restart. The replica
-//! therefore probes the other replicas, as every replica without a primary does. The primary answers with the committed
-//! history (`Body::History`). The replica records its losses before its node deletes the data.
+//! therefore canvasses the other replicas, as every replica without a primary does. The primary answers with the
+//! committed history (`Body::History`). The replica records its losses before its node deletes the data.
 
 use super::Backup;
 use super::certificate::{has_led_earlier_epoch, last_led_epoch, record_nothing_lost};

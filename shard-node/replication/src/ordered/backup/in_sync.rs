@@ -7,7 +7,7 @@
 //!
 //! `raft` and `paxos` use this election only to [found](super::founding) a group and for a forced start.
 
-use super::campaign::{CampaignReason, Campaigner, Failover, ProbeRound, rank};
+use super::campaign::{CampaignReason, Campaigner, CanvassRound, Failover, rank};
 use super::reverted::compare_extent;
 use crate::contract::body::LogExtent;
 use crate::contract::{Effect, Header};
@@ -24,27 +24,27 @@ use std::time::Duration;
 const MAX_DEFERRALS: u32 = 3;
 
 impl Failover {
-    /// Whether the node stays in the in-sync set after the election. If too few members answered the probe, the silent
-    /// members are removed, because commits would wait for them. If enough members answered, the silent members stay,
-    /// because they may return soon.
+    /// Whether the node stays in the in-sync set after the election. If too few members answered the canvass, the
+    /// silent members are removed, because commits would wait for them. If enough members answered, the silent members
+    /// stay, because they may return soon.
     pub(super) fn was_reached(&self, node: NodeId) -> bool {
         self.reached.as_ref().is_none_or(|reached| reached.contains(&node))
     }
 }
 
-/// What a candidate does next. `reached` lists the healthy peers that answered the probe, if they were too few.
+/// What a candidate does next. `reached` lists the healthy peers that answered the canvass, if they were too few.
 pub(super) enum CampaignStep {
     /// It is not this replica's turn yet.
     Wait,
     /// Ask the peers for the extent of their logs.
-    Probe,
+    Canvass,
     /// Wait for more answers, and ask the silent peers again.
-    RepeatProbe,
-    /// Propose this replica as primary. No probe is needed.
+    RepeatCanvass,
+    /// Propose this replica as primary. No canvass is needed.
     Propose,
-    /// End the probe, and propose this replica as primary.
-    ProposeAfterProbe { reached: Option<BTreeSet<NodeId>> },
-    /// End the probe, and let another member campaign first.
+    /// End the canvass, and propose this replica as primary.
+    ProposeAfterCanvass { reached: Option<BTreeSet<NodeId>> },
+    /// End the canvass, and let another member campaign first.
     Defer { reached: Option<BTreeSet<NodeId>>, deferrals: u32 },
 }
 
@@ -69,7 +69,7 @@ impl Campaigner<'_> {
         // A proposal that removes members needs a recent response of the store. A candidate that has found too few
         // peers can wait for hours, so it reads only when it would propose.
         let step = self.next_step(local, now, reason);
-        let proposes = matches!(step, CampaignStep::Propose | CampaignStep::ProposeAfterProbe { .. });
+        let proposes = matches!(step, CampaignStep::Propose | CampaignStep::ProposeAfterCanvass { .. });
         let is_stuck =
             self.campaign.failover.deferrals > MAX_DEFERRALS || local.verification().must_wait(local.log().last());
         let keeps_members = matches!(reason, CampaignReason::Restarted | CampaignReason::Planned);
@@ -81,18 +81,18 @@ impl Campaigner<'_> {
 
         match step {
             CampaignStep::Wait => {}
-            CampaignStep::Probe => self.probe_peers(local, now, effects),
-            CampaignStep::RepeatProbe => self.send_probes(local, now, effects),
+            CampaignStep::Canvass => self.canvass_peers(local, now, effects),
+            CampaignStep::RepeatCanvass => self.send_canvasses(local, now, effects),
             CampaignStep::Propose => self.propose_self(local, now, reason, effects),
-            CampaignStep::ProposeAfterProbe { reached } => {
-                self.end_probe(reached);
+            CampaignStep::ProposeAfterCanvass { reached } => {
+                self.end_canvass(reached);
                 self.propose_self(local, now, reason, effects);
             }
             CampaignStep::Defer { reached, deferrals } => {
                 if reached.is_some() && deferrals > 0 && !self.may_replace_primary_alone(local) {
                     self.read_lease_of_primary(local, now.mono, effects);
                 }
-                self.end_probe(reached);
+                self.end_canvass(reached);
                 self.campaign.failover.deferrals = deferrals;
                 self.campaign.is_triggered_by_peer = false;
                 self.promises.set_election_timeout(now.mono + local.options().retry_after * TURN_RETRIES);
@@ -108,8 +108,8 @@ impl Campaigner<'_> {
         }
     }
 
-    /// A candidate waits for its turn, probes the other members for the extent of their logs, and then proposes itself
-    /// or defers.
+    /// A candidate waits for its turn, canvasses the other members for the extent of their logs, and then proposes
+    /// itself or defers.
     fn next_step_of_failover(&self, local: &LocalState, now: Now, reason: CampaignReason) -> CampaignStep {
         let has_restarted = reason == CampaignReason::Restarted;
         let rank = if has_restarted { 0 } else { rank(local) };
@@ -122,41 +122,41 @@ impl Campaigner<'_> {
         if rivals.is_empty() && (has_restarted || self.may_replace_primary_alone(local)) {
             return CampaignStep::Propose;
         }
-        match &self.campaign.probe {
-            Some(probe) => self.evaluate_probe(local, now, reason, &rivals, probe),
-            None => CampaignStep::Probe,
+        match &self.campaign.canvass {
+            Some(canvass) => self.evaluate_canvass(local, now, reason, &rivals, canvass),
+            None => CampaignStep::Canvass,
         }
     }
 
     /// Decides from the answers so far whether the candidate keeps waiting, defers to a rival, or proposes itself.
-    fn evaluate_probe(
+    fn evaluate_canvass(
         &self,
         local: &LocalState,
         now: Now,
         reason: CampaignReason,
         rivals: &[NodeId],
-        probe: &ProbeRound,
+        canvass: &CanvassRound,
     ) -> CampaignStep {
         // A restarted primary may campaign even if few peers or none answered. It does not know yet which peers are
         // reachable, and its proposal keeps all members in the in-sync set.
-        let healthy_peers = probe.healthy_peers();
+        let healthy_peers = canvass.healthy_peers();
         let is_restarted_primary = reason == CampaignReason::Restarted;
         let reaches_enough = is_restarted_primary || 1 + healthy_peers.len() >= local.options().enough_members();
-        let has_enough_answers = reaches_enough && rivals.iter().all(|rival| probe.answers.contains_key(rival));
-        if !has_enough_answers && now.mono.since(probe.since) < self.answer_timeout(local) {
-            return CampaignStep::RepeatProbe;
+        let has_enough_answers = reaches_enough && rivals.iter().all(|rival| canvass.answers.contains_key(rival));
+        if !has_enough_answers && now.mono.since(canvass.since) < self.answer_timeout(local) {
+            return CampaignStep::RepeatCanvass;
         }
         let reached = if reaches_enough { None } else { Some(healthy_peers) };
 
-        if self.may_lack_acknowledged(local, probe) || local.verification().must_wait(local.log().last()) {
-            // Reset `deferrals`, so that the next probe waits the longest time for answers. The member with the longer
-            // log may be restarting and slow to answer.
+        if self.may_lack_acknowledged(local, canvass) || local.verification().must_wait(local.log().last()) {
+            // Reset `deferrals`, so that the next canvass waits the longest time for answers. The member with the
+            // longer log may be restarting and slow to answer.
             return CampaignStep::Defer { reached, deferrals: 0 };
         }
 
         // This replica could lead safely, but another one may lead better.
         let has_other_backups = rivals.iter().any(|rival| Some(*rival) != local.configuration().primary);
-        let should_defer = (!reaches_enough && has_other_backups) || other_is_better(local, now, probe);
+        let should_defer = (!reaches_enough && has_other_backups) || other_is_better(local, now, canvass);
         let deferrals = self.campaign.failover.deferrals;
         if should_defer && deferrals < MAX_DEFERRALS {
             return CampaignStep::Defer { reached, deferrals: deferrals + 1 };
@@ -165,7 +165,7 @@ impl Campaigner<'_> {
         if !reaches_enough && !self.may_replace_primary_alone(local) {
             return CampaignStep::Defer { reached, deferrals: deferrals.saturating_add(1) };
         }
-        CampaignStep::ProposeAfterProbe { reached }
+        CampaignStep::ProposeAfterCanvass { reached }
     }
 
     /// Whether this replica may take over although it reaches too few peers. It could then serve nothing, but it would
@@ -177,12 +177,12 @@ impl Campaigner<'_> {
         local.in_sync_floor() == 1 || self.is_primary_gone(local)
     }
 
-    fn end_probe(&mut self, reached: Option<BTreeSet<NodeId>>) {
+    fn end_canvass(&mut self, reached: Option<BTreeSet<NodeId>>) {
         self.campaign.failover.reached = reached;
-        self.campaign.probe = None;
+        self.campaign.canvass = None;
     }
 
-    /// How long to wait for answers to a probe. A replica that has just restarted waits longer, because the other
+    /// How long to wait for answers to a canvass. A replica that has just restarted waits longer, because the other
     /// members may be restarting too.
     fn answer_timeout(&self, local: &LocalState) -> Duration {
         let options = local.options();
@@ -195,9 +195,9 @@ impl Campaigner<'_> {
 
     /// Whether a member of the in-sync set has a longer log than this replica, and this replica's log has not been
     /// confirmed since the restart. The missing entries may have been acknowledged, so the replica must not campaign.
-    fn may_lack_acknowledged(&self, local: &LocalState, probe: &ProbeRound) -> bool {
+    fn may_lack_acknowledged(&self, local: &LocalState, canvass: &CanvassRound) -> bool {
         let own = log_order(local.log().last());
-        let is_behind = probe.answers.iter().any(|(node, answer)| {
+        let is_behind = canvass.answers.iter().any(|(node, answer)| {
             log_order(answer.extent.last) > own && self.campaign.reports.is_intact_member(local, *node)
         });
         is_behind && !local.restart.is_log_confirmed()
@@ -275,7 +275,8 @@ impl Campaigner<'_> {
         (proposed == epoch).then_some(primary)
     }
 
-    /// Answers the probe of another candidate. If this log is longer, this replica campaigns without awaiting its turn.
+    /// Answers the canvass of another candidate. If this log is longer, this replica campaigns without awaiting its
+    /// turn.
     pub(crate) fn answer_rival(
         &mut self,
         local: &mut LocalState,
@@ -288,11 +289,11 @@ impl Campaigner<'_> {
         compare_extent(local, from, header, theirs, effects);
         let is_fit = local.is_healthy(now.mono) && !local.wall_clocks.is_own_suspect(now);
         let eligible = is_fit && local.is_member() && local.has_current_configuration();
-        self.reply_to_probe(local, now, from, header, eligible, effects);
+        self.reply_to_canvass(local, now, from, header, eligible, effects);
 
         if eligible && log_order(local.log().last()) > log_order(theirs.last) {
             self.campaign.is_triggered_by_peer = true;
-            // An acting primary sends no probes. If the sender was the primary of this epoch, it has restarted.
+            // An acting primary sends no canvasses. If the sender was the primary of this epoch, it has restarted.
             if header.epoch == local.configuration().epoch {
                 self.note_gone(local, from);
             }
@@ -347,8 +348,8 @@ fn rivals(local: &LocalState) -> Vec<NodeId> {
 
 /// Whether another eligible member should campaign first. That is the case if this replica's wall clock seems wrong
 /// or, in `async`, if that member's log is more advanced.
-fn other_is_better(local: &LocalState, now: Now, probe: &ProbeRound) -> bool {
-    let mut eligible = probe.answers.values().filter(|answer| answer.eligible);
+fn other_is_better(local: &LocalState, now: Now, canvass: &CanvassRound) -> bool {
+    let mut eligible = canvass.answers.values().filter(|answer| answer.eligible);
     if local.wall_clocks.is_own_suspect(now) {
         return eligible.next().is_some();
     }

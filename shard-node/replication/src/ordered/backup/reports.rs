@@ -7,7 +7,7 @@
 //! id, so a report with another id reveals the loss. A disk has *reverted* if it is an older copy of itself.
 
 use crate::contract::body::LogExtent;
-use crate::contract::{Header, Options, ProbedReplica};
+use crate::contract::{Header, Options, ReportedLog};
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;
@@ -22,7 +22,7 @@ pub(crate) struct PeerReports {
     reports: BTreeMap<NodeId, PeerReport>,
 }
 
-/// What a peer has reported about itself in a probe, or in the answer to one.
+/// What a peer has reported about itself in a canvass, or in the answer to one.
 #[derive(Clone, Copy, Debug)]
 struct PeerReport {
     data: DataId,
@@ -42,11 +42,11 @@ impl PeerReports {
     /// While there is no primary, each replica reports once per `grace`, so a window of two periods tolerates one lost
     /// report. Older reports are ignored because they may be outdated: their sender may have stayed connected to the
     /// primary longer than this replica and received more entries.
-    pub(crate) fn recent(&self, now: Mono, options: &Options) -> Vec<ProbedReplica> {
+    pub(crate) fn recent(&self, now: Mono, options: &Options) -> Vec<ReportedLog> {
         self.reports
             .iter()
             .filter(|(_, report)| now.since(report.received) <= options.grace * REPORT_LIFETIME_GRACES)
-            .map(|(node, report)| ProbedReplica {
+            .map(|(node, report)| ReportedLog {
                 member: Member { node: *node, data: report.data },
                 last: report.extent.last,
                 waits: report.extent.waits,

@@ -2,8 +2,9 @@
 //!
 //! `replica::voting` describes the election, and begins its epochs.
 //!
-//! A *pre-vote* is a round of probes that asks the voters whether they would vote. It begins no epoch, so a voter that
-//! is cut off cannot depose a working primary. The voters take turns by their rank, instead of Raft's random timeouts.
+//! A *pre-vote* is a round of canvasses that asks the voters whether they would vote. It begins no epoch, so a voter
+//! that is cut off cannot depose a working primary. The voters take turns by their rank, instead of Raft's random
+//! timeouts.
 
 use super::campaign::{Campaign, CampaignProgress, Campaigner, Election, Vote, rank};
 use crate::contract::body::Body;
@@ -43,13 +44,13 @@ impl Campaigner<'_> {
             return None;
         }
 
-        // Begin a round of probes, or a new one if the last round has timed out.
-        match &self.campaign.probe {
-            None => self.probe_peers(local, now, effects),
-            Some(probe) if now.mono.since(probe.since) >= election_duration(local) => {
-                // A peer's probe triggers only one round.
+        // Begin a round of canvasses, or a new one if the last round has timed out.
+        match &self.campaign.canvass {
+            None => self.canvass_peers(local, now, effects),
+            Some(canvass) if now.mono.since(canvass.since) >= election_duration(local) => {
+                // A peer's canvass triggers only one round.
                 self.campaign.is_triggered_by_peer = false;
-                self.probe_peers(local, now, effects);
+                self.canvass_peers(local, now, effects);
             }
             Some(_) => {}
         }
@@ -58,9 +59,9 @@ impl Campaigner<'_> {
         }
 
         // Count the voters that have agreed so far.
-        let probe = self.campaign.probe.as_ref()?;
-        let would_vote = |voter: Member| probe.answers.get(&voter.node).is_some_and(|answer| answer.eligible);
-        if wins_with(local, would_vote) { Some(probe.newest_epoch) } else { None }
+        let canvass = self.campaign.canvass.as_ref()?;
+        let would_vote = |voter: Member| canvass.answers.get(&voter.node).is_some_and(|answer| answer.eligible);
+        if wins_with(local, would_vote) { Some(canvass.newest_epoch) } else { None }
     }
 
     /// Whether this voter has waited long enough for the candidates before it.
@@ -77,7 +78,7 @@ impl Campaigner<'_> {
             return now.mono >= turn + local.options().grace;
         }
 
-        // After a failed election, only the rank counts. One probe can trigger two candidates, which would split the
+        // After a failed election, only the rank counts. One canvass can trigger two candidates, which would split the
         // vote again each time if their messages are slow.
         now.mono >= turn || (self.campaign.is_triggered_by_peer && self.campaign.election.is_none())
     }
@@ -86,15 +87,15 @@ impl Campaigner<'_> {
     /// Their promises can end a few milliseconds after the candidate's, and the next pre-vote is `retry_after` away.
     pub(crate) fn repeat_refused_pre_vote(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
         let Some(disconnected_at) = self.promises.disconnected_at() else { return };
-        let Some(probe) = &mut self.campaign.probe else { return };
+        let Some(canvass) = &mut self.campaign.canvass else { return };
         if !local.is_voting() || now.mono.since(disconnected_at) >= local.options().grace {
             return;
         }
 
-        if probe.answers.values().any(|answer| !answer.eligible) {
-            probe.answers.retain(|_, answer| answer.eligible);
-            probe.next_send = now.mono;
-            self.send_probes(local, now, effects);
+        if canvass.answers.values().any(|answer| !answer.eligible) {
+            canvass.answers.retain(|_, answer| answer.eligible);
+            canvass.next_send = now.mono;
+            self.send_canvasses(local, now, effects);
         }
     }
 

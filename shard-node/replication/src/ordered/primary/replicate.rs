@@ -52,7 +52,7 @@ impl Replicator<'_> {
         }
     }
 
-    /// Tells a replica that has sent a [`Body::Probe`] that the group has a primary.
+    /// Tells a replica that has sent a [`Body::Canvass`] that the group has a primary.
     pub(crate) fn announce_to(&mut self, local: &LocalState, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
         local.send_configuration(now, to, effects);
         if let Some(sender) = self.begin_sending(local, now)

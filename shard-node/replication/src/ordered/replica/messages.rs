@@ -11,7 +11,7 @@ use super::OrderedReplica;
 use super::transfers::SnapshotProgress;
 use crate::contract::body::{Body, LogExtent};
 use crate::contract::{Effect, Header, Message, Probation};
-use crate::ordered::backup::{CampaignProgress, ProbeAnswer, compare_extent};
+use crate::ordered::backup::{CampaignProgress, CanvassAnswer, compare_extent};
 use fulcrum_types::{LogPosition, Member, Mono, NodeId, Now};
 
 /// What a replica does with a message after it has compared the modes.
@@ -113,7 +113,7 @@ impl OrderedReplica {
 
         match body {
             // Voters accept these messages in any epoch, and begin no epoch because of them (rule "pre-vote").
-            Body::Probe { .. } | Body::ProbeReply { .. } | Body::RequestVote { .. } if is_voting => {
+            Body::Canvass { .. } | Body::CanvassReply { .. } | Body::RequestVote { .. } if is_voting => {
                 EpochFencing::Exempt
             }
             // Votes raise a voter's epoch without a configuration, so an older sender can have a newer configuration.
@@ -129,9 +129,9 @@ impl OrderedReplica {
         let header = message.header;
         match message.body {
             Body::Stale { configuration } => self.adopt(now, configuration, effects),
-            Body::Probe { extent } => self.on_probe(now, from, header, extent, effects),
-            Body::ProbeReply { extent, eligible, healthy } => {
-                self.on_probe_reply(now, from, header, ProbeAnswer { extent, eligible, healthy }, effects);
+            Body::Canvass { extent } => self.on_canvass(now, from, header, extent, effects),
+            Body::CanvassReply { extent, eligible, healthy } => {
+                self.on_canvass_reply(now, from, header, CanvassAnswer { extent, eligible, healthy }, effects);
             }
             Body::RequestVote { last, given_up_at } => {
                 self.on_request_vote(now, from, header, last, given_up_at, effects)
@@ -227,29 +227,29 @@ impl OrderedReplica {
         }
     }
 
-    /// Answers the probe of a replica that knows no primary. A primary announces itself instead of supporting it.
-    fn on_probe(&mut self, now: Now, from: NodeId, header: Header, extent: LogExtent, effects: &mut Vec<Effect>) {
+    /// Answers the canvass of a replica that knows no primary. A primary announces itself instead of supporting it.
+    fn on_canvass(&mut self, now: Now, from: NodeId, header: Header, extent: LogExtent, effects: &mut Vec<Effect>) {
         self.backup.campaigner().note_report(now.mono, from, header, extent);
 
         if let Some(primary) = &mut self.primary {
             primary.replicator().announce_to(&self.local, now, from, effects);
             let eligible = false;
-            self.backup.campaigner().reply_to_probe(&self.local, now, from, header, eligible, effects);
+            self.backup.campaigner().reply_to_canvass(&self.local, now, from, header, eligible, effects);
         } else if self.local.is_voting() {
             self.answer_candidate(now, from, header, extent.last, effects);
         } else {
             self.backup.campaigner().answer_rival(&mut self.local, now, from, header, extent, effects);
         }
-        self.backup.campaigner().probe_founder(&self.local, now, from, effects);
+        self.backup.campaigner().canvass_founder(&self.local, now, from, effects);
     }
 
     /// Records the extent of a peer's log, and continues the campaign that has asked for it.
-    fn on_probe_reply(
+    fn on_canvass_reply(
         &mut self,
         now: Now,
         from: NodeId,
         header: Header,
-        answer: ProbeAnswer,
+        answer: CanvassAnswer,
         effects: &mut Vec<Effect>,
     ) {
         self.backup.campaigner().note_report(now.mono, from, header, answer.extent);
@@ -263,7 +263,7 @@ impl OrderedReplica {
             compare_extent(&mut self.local, from, header, answer.extent, effects);
         }
 
-        let progress = self.backup.campaigner().note_probe_answer(&self.local, from, header, answer);
+        let progress = self.backup.campaigner().note_canvass_answer(&self.local, from, header, answer);
         if progress == CampaignProgress::Advanced {
             self.campaign(now, effects);
         }

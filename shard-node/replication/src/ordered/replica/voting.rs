@@ -1,7 +1,7 @@
 //! Primary election by votes, based on Raft (Ongaro's thesis, sections 3.4, 6.4.1 and 9.6).
 //!
 //! 1. *Pre-vote.* A voter that has received no heartbeat for its election timeout asks the other voters whether they
-//!    would vote for it ([`Body::Probe`]). A pre-vote begins no epoch and casts no vote.
+//!    would vote for it ([`Body::Canvass`]). A pre-vote begins no epoch and casts no vote.
 //! 2. *Vote.* If a majority grants the pre-vote, the candidate votes for itself in a new epoch and asks for votes
 //!    ([`Body::RequestVote`]).
 //! 3. *Election.* With the votes of a majority, the candidate writes a new configuration with itself as primary. It
@@ -30,7 +30,7 @@ impl OrderedReplica {
     pub(super) fn campaign_for_votes(&mut self, now: Now, effects: &mut Vec<Effect>) {
         if self.local.is_elected() && self.local.has_claimed_epoch() {
             // This replica has won the election and leads once the new configuration is durable. A late answer to a
-            // probe must not start another election.
+            // canvass must not start another election.
             return;
         }
         if self.local.is_frozen() {
@@ -107,7 +107,7 @@ impl OrderedReplica {
 
     // ---- voters ----
 
-    /// Answers a [`Body::Probe`]: whether this replica would vote for the sender now.
+    /// Answers a [`Body::Canvass`]: whether this replica would vote for the sender now.
     pub(super) fn answer_candidate(
         &mut self,
         now: Now,
@@ -124,7 +124,7 @@ impl OrderedReplica {
         if eligible {
             self.skip_forgotten_epochs(now, header.epoch, last, effects);
         }
-        self.backup.campaigner().reply_to_probe(&self.local, now, from, header, eligible, effects);
+        self.backup.campaigner().reply_to_canvass(&self.local, now, from, header, eligible, effects);
         self.backup.campaigner().note_candidate(&mut self.local, now, last, effects);
     }
 

@@ -57,7 +57,7 @@ fn entries_that_a_later_primary_may_have_acknowledged_count_as_acknowledged() {
     rig.win();
     // Let n2 send a message, which carries its wall clock. The primary then knows the clocks of a majority, so it can
     // set the replicated time and accept writes.
-    rig.hear(2, 1, 2, Body::Probe { extent: LogExtent::default() });
+    rig.hear(2, 1, 2, Body::Canvass { extent: LogExtent::default() });
     let commands = (0..4).map(|i| Proposal::new(ProposalId(i), "put".into())).collect();
     rig.take(Input::Propose { commands });
     assert_eq!(rig.status().last, at(5, 1));

@@ -12,8 +12,8 @@ fn the_report_of_a_silent_replica_expires() {
     rig.configure(configuration(3, 1, 2, &[2]));
     rig.pass(3_000);
     let extent = LogExtent { last: at(8, 1), ..LogExtent::default() };
-    rig.hear(3, 1, 3, Body::Probe { extent });
-    let has_report = |rig: &Rig| rig.status().probed.iter().any(|p| p.member.node == NodeId(3));
+    rig.hear(3, 1, 3, Body::Canvass { extent });
+    let has_report = |rig: &Rig| rig.status().reported.iter().any(|p| p.member.node == NodeId(3));
     rig.pass(2_500);
     assert!(has_report(&rig), "a report must count for two grace periods");
     rig.pass(500);
@@ -55,8 +55,8 @@ fn a_replica_with_an_old_configuration_does_not_start_the_group_after_a_reversio
         let mut rig = learner_without_primary();
         let intact = LogExtent { last: at(3, 2), ..LogExtent::default() };
         let reverted = LogExtent { reverted_from: DataId(3), ..LogExtent::default() };
-        rig.hear(2, 2, version_of_n2, Body::Probe { extent: intact });
-        rig.hear(3, 2, 5, Body::Probe { extent: reverted });
+        rig.hear(2, 2, version_of_n2, Body::Canvass { extent: intact });
+        rig.hear(3, 2, 5, Body::Canvass { extent: reverted });
         assert_eq!(starts_group(&rig.pass(5_000)), starts, "n2 knows v{version_of_n2}");
     }
 }

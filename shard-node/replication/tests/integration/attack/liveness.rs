@@ -14,7 +14,7 @@ fn an_old_clock_difference_does_not_keep_the_last_member_from_campaigning() {
     let mut rig = Rig::new(Mode::Sync, |_, _| {});
     rig.configure(configuration(3, 1, 2, &[1, 2, 3]));
     for (from, body) in
-        [(2, append(at(0, 0), Vec::new(), 0, heartbeat(10))), (3, Body::Probe { extent: LogExtent::default() })]
+        [(2, append(at(0, 0), Vec::new(), 0, heartbeat(10))), (3, Body::Canvass { extent: LogExtent::default() })]
     {
         let header = Header {
             mode_change: 0,
@@ -42,17 +42,17 @@ fn a_chosen_successor_with_a_wrong_clock_leads_if_no_other_member_can() {
         data: DataId(data),
         wall_ms: 0,
     };
-    let probe = || Body::Probe { extent: LogExtent::default() };
+    let canvass = || Body::Canvass { extent: LogExtent::default() };
     let take_over = Body::TakeOver { last: at(1, 1), given_up_at: Mono(10) };
-    rig.hear_as(3, with_other_clock(3, 3), probe());
+    rig.hear_as(3, with_other_clock(3, 3), canvass());
     let first_entry = append(at(0, 0), entries(1..=1, 1), 0, heartbeat(10));
     rig.hear_as(2, with_other_clock(2, 2), first_entry);
     let chosen = rig.hear_as(2, with_other_clock(2, 2), take_over);
     assert!(!campaigns(&chosen), "n2 continues to lead if this replica does not take over");
     let leads = (0..40).any(|_| {
         // n2 has lost its disk, and n3 is not a member of the in-sync set.
-        rig.hear_as(2, with_other_clock(2, 22), probe());
-        rig.hear_as(3, with_other_clock(3, 3), probe());
+        rig.hear_as(2, with_other_clock(2, 22), canvass());
+        rig.hear_as(3, with_other_clock(3, 3), canvass());
         campaigns(&rig.pass(250))
     });
     assert!(leads);

@@ -28,9 +28,9 @@ fn gives_up_data_id(effects: &[Effect]) -> bool {
 fn only_committed_entries_of_listed_members_reveal_an_older_copy() {
     let extent = holds(at(15, 1), at(15, 1));
     let mut rig = restarted(&[1, 2], 10);
-    let former_member = rig.hear(3, 2, 5, Body::Probe { extent });
+    let former_member = rig.hear(3, 2, 5, Body::Canvass { extent });
     assert!(!gives_up_data_id(&former_member), "n3 is not a member, so its entries must not count");
-    let member = rig.hear(2, 2, 5, Body::Probe { extent });
+    let member = rig.hear(2, 2, 5, Body::Canvass { extent });
     assert!(gives_up_data_id(&member));
 }
 
@@ -40,9 +40,9 @@ fn campaigns(effects: &[Effect]) -> bool {
 
 /// Whether the replica campaigns after the primary, n2, has died. n3 answers that its log ends at `last`.
 fn campaigns_against(rig: &mut Rig, last: LogPosition) -> bool {
-    let reply = || Body::ProbeReply { extent: holds(last, at(5, 1)), eligible: true, healthy: true };
+    let reply = || Body::CanvassReply { extent: holds(last, at(5, 1)), eligible: true, healthy: true };
     let asks = |effect: &Effect| match effect {
-        Effect::Send { to, message, .. } => *to == NodeId(3) && matches!(message.body, Body::Probe { .. }),
+        Effect::Send { to, message, .. } => *to == NodeId(3) && matches!(message.body, Body::Canvass { .. }),
         _ => false,
     };
     let mut asked = 0;
@@ -95,7 +95,7 @@ fn a_message_to_this_incarnation_confirms_a_log() {
 fn a_replica_campaigns_later_if_another_member_holds_more() {
     let mut rig = restarted(&[1, 2], 5);
     assert!(!campaigns(&rig.pass(1_500)));
-    let reply = Body::ProbeReply { extent: holds(at(8, 1), at(5, 1)), eligible: true, healthy: true };
+    let reply = Body::CanvassReply { extent: holds(at(8, 1), at(5, 1)), eligible: true, healthy: true };
     let effects = rig.hear(2, 2, 5, reply);
     assert!(!campaigns(&effects) && !campaigns(&rig.pass(2_900)));
     assert!(campaigns(&rig.pass(500)), "the replica must campaign after n2 has stayed silent");
@@ -110,7 +110,7 @@ fn a_disk_copy_from_before_the_first_election_does_not_lead_epoch_1_again() {
     rig.pass(1_000);
     assert_eq!(rig.status().role, Role::Backup, "an earlier incarnation may have led epoch 1");
     let extent = holds(at(5, 1), at(5, 1));
-    assert!(gives_up_data_id(&rig.hear(2, 1, 3, Body::Probe { extent })));
+    assert!(gives_up_data_id(&rig.hear(2, 1, 3, Body::Canvass { extent })));
 }
 
 #[test]

@@ -138,11 +138,11 @@ impl Rig {
         panic!("the core proposed no configuration change: {:?}", self.status());
     }
 
-    /// Lets these peers answer the first probe of a new group, and the core become its primary.
+    /// Lets these peers answer the first canvass of a new group, and the core become its primary.
     pub fn found_with(&mut self, peers: &[u64]) {
         let mut effects = self.pass(25);
         for peer in peers {
-            let reply = Body::ProbeReply { extent: LogExtent::default(), eligible: false, healthy: true };
+            let reply = Body::CanvassReply { extent: LogExtent::default(), eligible: false, healthy: true };
             effects.extend(self.hear(*peer, 0, 1, reply));
         }
         self.grant(&effects).expect("the core must propose itself");

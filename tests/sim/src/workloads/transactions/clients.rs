@@ -405,7 +405,7 @@ impl Client {
                 }
                 TransactionState::Decided(Decision::Aborted(_)) => self.end(now, TransactionOutcome::Failed),
                 TransactionState::Expired => self.end(now, TransactionOutcome::Unknown),
-                TransactionState::Promised { .. } | TransactionState::NotSeen => self.on_unknown_outcome(now),
+                TransactionState::Prepared { .. } | TransactionState::NotSeen => self.on_unknown_outcome(now),
             },
             Err(error) => self.on_error(now, &error),
         }

@@ -209,8 +209,8 @@ fn outline(id: TransactionId, home: Participant) -> PlanOutline {
     PlanOutline { fingerprint: fingerprint(id), home, participants: vec![here(), elsewhere()] }
 }
 
-fn promised(id: TransactionId, home: Participant, version: u64) -> TransactionState {
-    TransactionState::Promised { plan: Box::new(outline(id, home)), version: Version(version) }
+fn in_doubt(id: TransactionId, home: Participant, version: u64) -> TransactionState {
+    TransactionState::Prepared { plan: Box::new(outline(id, home)), version: Version(version) }
 }
 
 /// The state of a participant that has applied the commit of another home group.

@@ -70,7 +70,7 @@ impl PreparedTransaction {
     /// The vote, as the group reports it.
     #[must_use]
     pub fn state(&self) -> TransactionState {
-        TransactionState::Promised { plan: Box::new(self.plan()), version: self.version }
+        TransactionState::Prepared { plan: Box::new(self.plan()), version: self.version }
     }
 
     /// Number of locked keys and ranges.

@@ -242,6 +242,6 @@ fn a_waiting_member_always_has_the_reports_that_a_forced_start_needs() {
     for _ in 0..50 {
         scene.world.pass(60);
         let status = scene.world.nodes[&scene.reverted].group_status(GROUP, at(scene.world.ms)).unwrap();
-        assert!(status.probed.iter().any(|peer| peer.member.node == scene.lagging));
+        assert!(status.reported.iter().any(|peer| peer.member.node == scene.lagging));
     }
 }

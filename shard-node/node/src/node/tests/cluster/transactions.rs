@@ -145,9 +145,9 @@ fn decided(decision: Decision) -> TransactionAnswer {
 }
 
 /// The yes vote of a group for the plan with these participants.
-fn promised(id: TransactionId, home: Participant, participants: &[Participant], version: u64) -> TransactionAnswer {
+fn in_doubt(id: TransactionId, home: Participant, participants: &[Participant], version: u64) -> TransactionAnswer {
     let plan = Box::new(PlanOutline { fingerprint: fingerprint(id), home, participants: participants.to_vec() });
-    TransactionAnswer::State(TransactionState::Promised { plan, version: Version(version) })
+    TransactionAnswer::State(TransactionState::Prepared { plan, version: Version(version) })
 }
 
 fn committed(id: TransactionId) -> Decision {

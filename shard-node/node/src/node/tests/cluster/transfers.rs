@@ -178,9 +178,9 @@ fn a_new_primary_sends_its_own_snapshot_if_the_former_one_does_not_return() {
             run.world.crash(former)
         }
         run.sent.clear();
-        // The only other member first probes the learner, because it must not take over if it is isolated.
-        let probe_round_trip_ms = 40;
-        run.pass(probe_round_trip_ms + within_ms);
+        // The only other member first canvasses the learner, because it must not take over if it is isolated.
+        let canvass_round_trip_ms = 40;
+        run.pass(canvass_round_trip_ms + within_ms);
         assert!(run.sent_values() > 4, "killed: {is_killed}");
         assert_eq!(run.finish(), 2);
     }

@@ -12,7 +12,7 @@ use crate::ordered::timers::AWAIT_VOTERS_GRACES;
 use fulcrum_types::{BootId, Epoch, GroupConfiguration, LogPosition, Member, Mode, Mono, NodeId};
 use std::collections::BTreeMap;
 
-/// The answers to the probes of this incarnation.
+/// The answers to the canvasses of this incarnation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Answers {
     /// The last answer of each peer.
@@ -38,7 +38,7 @@ enum Comparison {
 }
 
 impl Restart {
-    /// Records a peer's answer to a probe of the incarnation `boot`.
+    /// Records a peer's answer to a canvass of the incarnation `boot`.
     pub(crate) fn note_answer(&mut self, boot: BootId, from: NodeId, header: Header, extent: LogExtent) {
         if self.is_log_confirmed() || extent.asked_by != boot {
             return;

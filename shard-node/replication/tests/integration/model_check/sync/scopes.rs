@@ -120,7 +120,7 @@ pub const SCOPES: &[Scope] = &[
         full: Bounds { steps: 2, writes: 1, faults: 1 },
         aims: &["read by a read lease", "removal", "acknowledgement"],
     },
-    // The primary restarts while n3 holds a read lease. Only the first probe reaches n3.
+    // The primary restarts while n3 holds a read lease. Only the first canvass reaches n3.
     Scope {
         name: "restarted primary",
         setup: "read n2 local; read n3 local; jump 112; propose n1 a; manual; start n1; deliver n1 n3; partition n1 n3",

@@ -216,7 +216,7 @@ impl State {
         }
         if !node.leads() {
             // Add one `Timeout` action for each epoch from this replica's own to the newest. A candidate could learn of
-            // any of these epochs from the replies to its probes.
+            // any of these epochs from the replies to its canvasses.
             let newest = self.nodes.iter().map(|n| n.status.epoch.0).max().unwrap_or_default();
             let after = node.status.epoch.0..=newest.min(budget.epochs - 1);
             actions.extend(after.map(|epoch| Action::Timeout(id, Epoch(epoch))));
@@ -257,7 +257,7 @@ impl State {
                 // Advance the voter's clock, so that its promises have ended.
                 Body::RequestVote { .. } => self.change(to).clock += LONG,
                 Body::Vote { .. } => self.change(to).vote = Some((message.header.epoch, from)),
-                Body::Probe { .. } | Body::ProbeReply { .. } => continue,
+                Body::Canvass { .. } | Body::CanvassReply { .. } => continue,
                 _ => {}
             }
             self.step(to, Input::Receive { from, message });
@@ -285,7 +285,7 @@ impl State {
                 data: voter.data,
                 wall_ms: WALL,
             };
-            let body = Body::ProbeReply { extent: LogExtent::default(), eligible: true, healthy: true };
+            let body = Body::CanvassReply { extent: LogExtent::default(), eligible: true, healthy: true };
             let (from, message) = (voter.node, Message { header, body });
             self.step(id, Input::Receive { from, message });
         }
@@ -331,10 +331,10 @@ impl State {
         let boot = BootId(1_000 * node.boots + id.0);
         node.core = OrderedReplica::new(options, node.disk.restored(boot), node.now());
         self.send_record(id);
-        // The model has no older copies of disks. Answer the replica's probes at once, so that it skips no epochs.
+        // The model has no older copies of disks. Answer the replica's canvasses at once, so that it skips no epochs.
         for from in IDS.into_iter().filter(|other| *other != id) {
             let header = Header { data: self.node(from).disk.data, wall_ms: WALL, ..Header::default() };
-            let body = Body::ProbeReply {
+            let body = Body::CanvassReply {
                 extent: LogExtent { asked_by: boot, ..LogExtent::default() },
                 eligible: false,
                 healthy: true,

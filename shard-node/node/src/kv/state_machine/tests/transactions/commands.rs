@@ -161,8 +161,8 @@ fn closing_a_yes_vote_returns_it_and_changes_nothing() {
     bench.prepare(id(1), part().put("a", "1"));
     bench.prepare_in_parallel(id(2), part().put("b", "1"));
     bench.events();
-    assert_eq!(bench.close(T, id(1), AbortCause::Client), reported_state(promised(id(1), elsewhere(), 1)));
-    assert_eq!(bench.close(T + 2 * MAX_AGE, id(2), AbortCause::Client), reported_state(promised(id(2), here(), 2)));
+    assert_eq!(bench.close(T, id(1), AbortCause::Client), reported_state(in_doubt(id(1), elsewhere(), 1)));
+    assert_eq!(bench.close(T + 2 * MAX_AGE, id(2), AbortCause::Client), reported_state(in_doubt(id(2), here(), 2)));
     assert_eq!((bench.events(), bench.machine.transactions.prepared().count()), (vec![], 2));
 }
 

@@ -105,12 +105,12 @@ fn a_group_reports_the_state_of_each_transaction() {
     bench.prepare(id(2), part().put("b", "1"));
     bench.prepare(id(4), part().put("c", "1"));
     bench.commit(id(4));
-    let promised = promised(id(2), elsewhere(), 3);
-    assert_eq!(state(&bench, id(2)), promised.clone());
+    let in_doubt = in_doubt(id(2), elsewhere(), 3);
+    assert_eq!(state(&bench, id(2)), in_doubt.clone());
     assert_eq!(state(&bench, id(4)), resolved(id(4), 4));
     bench.apply(T + MAX_AGE + 9, Payload::Noop).unwrap();
     assert_eq!(state(&bench, id(1)), decided, "an unresolved commit must stay");
-    assert_eq!(state(&bench, id(2)), promised);
+    assert_eq!(state(&bench, id(2)), in_doubt);
     assert_eq!(state(&bench, id(3)), TransactionState::Expired);
 }
 

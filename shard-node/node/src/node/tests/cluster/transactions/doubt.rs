@@ -223,7 +223,7 @@ fn a_participant_answers_a_lookup_with_its_vote() {
     let version = world.ask(primary, prepare(id, part(&[], &[("a", "1")]))).unwrap().receipt.index.0;
     let look_up = Operation::Transaction(TransactionOperation::LookUp(id));
     let home = elsewhere();
-    assert_eq!(answer_of(world.ask(primary, look_up.clone())), promised(id, home, &[here(), home], version));
+    assert_eq!(answer_of(world.ask(primary, look_up.clone())), in_doubt(id, home, &[here(), home], version));
     world.ask(primary, commit(id)).unwrap();
     let resolved = TransactionState::Resolved { fingerprint: fingerprint(id), version: Version(version) };
     assert_eq!(answer_of(world.ask(primary, look_up)), TransactionAnswer::State(resolved));

@@ -232,7 +232,7 @@ fn a_read_counts_the_yes_of_the_home_group_only_for_its_own_plan() {
         let (mut world, primary, id, _) = key_with_intent();
         let read = world.begin(primary, linearizable("a"));
         let (node, call) = looked_up(&mut world, id);
-        world.other_answers(node, call, promised(id, home, &[here(), elsewhere()], 9));
+        world.other_answers(node, call, in_doubt(id, home, &[here(), elsewhere()], 9));
         assert_eq!(values(world.reply(read).unwrap()), one(expected));
     }
 }

@@ -31,7 +31,7 @@ fn answer_calls(world: &mut World, name: &str, answers: &[(Participant, Transact
 fn a_read_at_a_prepared_home_group_counts_all_other_votes() {
     let [home, second, third] = all();
     let (mut world, primary, id) = prepared_with_home(home);
-    let yes = promised(id, home, &all(), 9);
+    let yes = in_doubt(id, home, &all(), 9);
     for (vote, is_committed) in [(NOT_SEEN, false), (yes.clone(), true)] {
         let read = world.begin(primary, get("a", Level::Linearizable));
         answer_calls(&mut world, "look_up", &[(second, yes.clone()), (third, vote)]);
@@ -45,7 +45,7 @@ fn a_home_group_in_doubt_follows_the_other_votes() {
     let [home, second, third] = all();
     for is_unanimous in [true, false] {
         let (mut world, primary, id) = prepared_with_home(home);
-        let yes = promised(id, home, &all(), 9);
+        let yes = in_doubt(id, home, &all(), 9);
         let vote = if is_unanimous { yes.clone() } else { decided(Decision::Aborted(AbortCause::Abandoned)) };
         answer_calls(&mut world, "close", &[(second, yes), (third, vote)]);
         world.pass(20);
@@ -59,7 +59,7 @@ fn an_expired_vote_aborts_only_if_the_home_group_is_still_prepared_afterwards() 
     let [_, home, third] = all();
     for has_recorded in [true, false] {
         let (mut world, primary, id) = prepared_with_home(home);
-        let yes = promised(id, home, &all(), 9);
+        let yes = in_doubt(id, home, &all(), 9);
         answer_calls(&mut world, "close", &[(home, yes.clone())]);
         answer_calls(&mut world, "close", &[(third, TransactionAnswer::State(TransactionState::Expired))]);
         answer_calls(&mut world, "close", &[(home, if has_recorded { decided(committed(id)) } else { yes })]);
@@ -73,7 +73,7 @@ fn an_expired_vote_aborts_only_if_the_home_group_is_still_prepared_afterwards() 
 fn a_participant_sends_a_commit_that_it_has_counted_to_the_home_group() {
     let [_, home, third] = all();
     let (mut world, primary, id) = prepared_with_home(home);
-    let yes = promised(id, home, &all(), 9);
+    let yes = in_doubt(id, home, &all(), 9);
     answer_calls(&mut world, "close", &[(home, yes.clone())]);
     answer_calls(&mut world, "close", &[(third, yes)]);
     world.pass(20);
