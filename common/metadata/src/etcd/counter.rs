@@ -12,7 +12,7 @@
 
 use crate::etcd::members::Members;
 use crate::{LeaseId, MetadataError};
-use etcd_client::{Client, LeaseGrantOptions};
+use etcd_client::{Client, Error, LeaseGrantOptions};
 use ring::digest::{SHA256, digest};
 
 /// How long a counter lasts at least after its last change: 10 years.
@@ -22,21 +22,28 @@ const VALUE_MAX: u64 = 4_000_000_000;
 
 pub(super) struct Counter<'a> {
     members: &'a Members,
+    name: &'a [u8],
     leases: [i64; 2],
 }
 
 impl<'a> Counter<'a> {
     /// Derives the lease ids with a cryptographic hash, so that no caller can select a lease of another application.
-    pub(super) fn new(members: &'a Members, name: &[u8]) -> Self {
+    pub(super) fn new(members: &'a Members, name: &'a [u8]) -> Self {
         let hash = digest(&SHA256, name);
         let bits = hash.as_ref().iter().take(8).fold(0, |bits, byte| (bits << 8) | i64::from(*byte));
         // The two ids differ in their last bit. Both must be positive, because 0 asks etcd to choose an id.
         let id = (bits & i64::MAX).max(2);
-        Self { members, leases: [id, id ^ 1] }
+        Self { members, name, leases: [id, id ^ 1] }
     }
 
     pub(super) async fn read(&self) -> Result<u64, MetadataError> {
-        let (first, second) = self.values().await?;
+        // A deposed leader of etcd still reports its leases. A linearizable read first proves that the member is
+        // current.
+        let read = |client: Client| async move {
+            client.kv_client().get(self.name, None).await?;
+            self.values(client).await
+        };
+        let (first, second) = self.members.ask(read).await.for_read()?;
         Ok(first.max(second).unwrap_or(0))
     }
 
@@ -44,7 +51,7 @@ impl<'a> Counter<'a> {
         if value > VALUE_MAX {
             return Err(MetadataError::Invalid(format!("a counter cannot exceed {VALUE_MAX}")));
         }
-        let (first, second) = self.values().await?;
+        let (first, second) = self.members.ask(|client| self.values(client)).await.for_read()?;
         if first.max(second).unwrap_or(0) >= value {
             return Ok(());
         }
@@ -63,14 +70,13 @@ impl<'a> Counter<'a> {
         self.members.ask(grant).await.for_write(&[]).map(drop)
     }
 
-    async fn values(&self) -> Result<(Option<u64>, Option<u64>), MetadataError> {
-        tokio::try_join!(self.value_of(self.leases[0]), self.value_of(self.leases[1]))
+    async fn values(&self, client: Client) -> Result<(Option<u64>, Option<u64>), Error> {
+        tokio::try_join!(value_of(&client, self.leases[0]), value_of(&client, self.leases[1]))
     }
+}
 
-    /// Returns `None` if the lease does not exist. etcd then reports a duration of 0.
-    async fn value_of(&self, lease: i64) -> Result<Option<u64>, MetadataError> {
-        let read = |client: Client| async move { client.lease_client().time_to_live(lease, None).await };
-        let granted = self.members.ask(read).await.for_read()?.granted_ttl();
-        Ok(u64::try_from(granted).ok().and_then(|seconds| seconds.checked_sub(BASE_SECONDS)))
-    }
+/// Returns `None` if the lease does not exist. etcd then reports a duration of 0.
+async fn value_of(client: &Client, lease: i64) -> Result<Option<u64>, Error> {
+    let granted = client.lease_client().time_to_live(lease, None).await?.granted_ttl();
+    Ok(u64::try_from(granted).ok().and_then(|seconds| seconds.checked_sub(BASE_SECONDS)))
 }

@@ -4,16 +4,21 @@
 //! the request. It retries on the same member only after a rejected token, because etcd checks tokens before it
 //! proposes a request. Unencrypted connections are kept after a failure, because they reconnect automatically. A TLS
 //! connection is replaced after a failure, so that the new connection uses the current certificate files.
+//!
+//! A frozen member fails a call only after `request_timeout`. A primary cannot wait that long to remove a backup on the
+//! same machine. An overdue call therefore looks for a member that responds, and later calls use that one.
 
 use crate::etcd::config::EtcdConfig;
 use crate::etcd::errors::{ErrorClass, classify, explained, for_read, for_write, is_stale_token};
 use crate::etcd::tls;
-use crate::timers::{PING_EVERY, PONG_WITHIN};
+use crate::timers::{OVERDUE_AFTER, PING_EVERY, PONG_WITHIN};
 use crate::{LeaseId, MetadataError, StoreMember};
 use etcd_client::{Client, ConnectOptions, Error, MemberListResponse};
 use fulcrum_api::config::{ConfigError, Validate};
 use fulcrum_api::task;
-use std::future::Future;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use std::future::{Future, pending};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -29,6 +34,8 @@ pub(crate) struct Members {
     connections: Vec<Mutex<Option<Arc<Connection>>>>,
     /// Index of the endpoint that the next request tries first.
     preferred: AtomicUsize,
+    /// Held by the overdue call that asks the other members, so that a slow etcd does not get more work for each call.
+    search: Mutex<()>,
 }
 
 /// A connection to one member, with its token if a user is configured.
@@ -89,7 +96,7 @@ impl Members {
         config.validate()?;
         tls::options(&config)?;
         let connections = config.endpoints.iter().map(|_| Mutex::default()).collect();
-        Ok(Self { config, connections, preferred: AtomicUsize::new(0) })
+        Ok(Self { config, connections, preferred: AtomicUsize::new(0), search: Mutex::default() })
     }
 
     pub(crate) fn config(&self) -> &EtcdConfig {
@@ -153,7 +160,7 @@ impl Members {
     {
         let mut cursor = EndpointCursor::of(self);
         let count = self.connections.len();
-        let first = cursor.endpoint();
+        let first = cursor.first;
 
         // Try each endpoint at most once, starting with the preferred one.
         let asking = async {
@@ -172,13 +179,39 @@ impl Members {
         };
 
         let time_limit = self.config.request_timeout;
-        let answer = tokio::time::timeout(time_limit, asking).await.unwrap_or_else(|_| {
-            let asked = &self.config.endpoints[cursor.endpoint()];
-            Answer::TimedOut(format!("no response from {asked} within {} ms", time_limit.as_millis()))
-        });
+        let answer = tokio::select! {
+            biased;
+            answer = asking => answer,
+            _ = tokio::time::timeout(time_limit, self.replace_when_overdue(&cursor)) => {
+                let asked = &self.config.endpoints[cursor.endpoint()];
+                Answer::TimedOut(format!("no response from {asked} within {} ms", time_limit.as_millis()))
+            }
+        };
         // Dropping the cursor selects the first endpoint of the next request.
         cursor.has_succeeded = !answer.is_member_failure();
         answer
+    }
+
+    /// Waits until the call at `cursor` is overdue, and then prefers another member. It never returns.
+    async fn replace_when_overdue(&self, cursor: &EndpointCursor<'_>) {
+        tokio::time::sleep(OVERDUE_AFTER).await;
+        self.prefer_other_than(cursor.endpoint()).boxed().await;
+        pending().await
+    }
+
+    /// Prefers the first other member that responds. The next one in the list could be dead while this one is only
+    /// slow.
+    async fn prefer_other_than(&self, overdue: usize) {
+        let Ok(_searching) = self.search.try_lock() else { return };
+        let others = (0..self.connections.len()).filter(|endpoint| *endpoint != overdue);
+        let ask = |endpoint| async move { self.list_members(endpoint).await.map(|_| endpoint) };
+        let mut answers: FuturesUnordered<_> = others.map(ask).collect();
+
+        while let Some(answer) = answers.next().await {
+            if let Some(endpoint) = answer {
+                return self.preferred.store(endpoint, Ordering::Relaxed);
+            }
+        }
     }
 
     /// Asks all endpoints for the voting members. Each response also names the member that has sent it.
@@ -231,9 +264,11 @@ impl Members {
 }
 
 /// Tracks which endpoint handles the current request. If the request fails or the caller drops it, the next request
-/// starts with the following endpoint.
+/// starts with the following endpoint, unless another endpoint was selected meanwhile.
 struct EndpointCursor<'a> {
     members: &'a Members,
+    /// Index of the endpoint that was preferred when the request began.
+    first: usize,
     /// Index of the endpoint.
     endpoint: AtomicUsize,
     has_succeeded: bool,
@@ -241,7 +276,8 @@ struct EndpointCursor<'a> {
 
 impl<'a> EndpointCursor<'a> {
     fn of(members: &'a Members) -> Self {
-        Self { members, endpoint: AtomicUsize::new(members.preferred.load(Ordering::Relaxed)), has_succeeded: false }
+        let first = members.preferred.load(Ordering::Relaxed);
+        Self { members, first, endpoint: AtomicUsize::new(first), has_succeeded: false }
     }
 
     fn endpoint(&self) -> usize {
@@ -251,8 +287,12 @@ impl<'a> EndpointCursor<'a> {
 
 impl Drop for EndpointCursor<'_> {
     fn drop(&mut self) {
-        let next = if self.has_succeeded { self.endpoint() } else { self.endpoint() + 1 };
-        self.members.preferred.store(next % self.members.connections.len(), Ordering::Relaxed);
+        let preferred = &self.members.preferred;
+        if self.has_succeeded {
+            return preferred.store(self.endpoint(), Ordering::Relaxed);
+        }
+        let next = (self.endpoint() + 1) % self.members.connections.len();
+        let _ = preferred.compare_exchange(self.first, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
 

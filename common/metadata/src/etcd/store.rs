@@ -172,8 +172,6 @@ impl Metadata for EtcdMetadata {
     }
 
     async fn counter(&self, name: &str) -> Result<u64, MetadataError> {
-        // A deposed leader of etcd still reports its leases. A linearizable read first selects a current member.
-        self.get(name).await?;
         Counter::new(&self.members, &self.prefixed(name)).read().await
     }
 

@@ -133,6 +133,24 @@ async fn a_silent_endpoint_is_tried_only_once() {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
+async fn calls_avoid_silent_endpoints_before_the_first_call_has_failed() {
+    let etcd = Etcd::start();
+    let store = at(&[silent().await, silent().await, etcd.endpoint()]);
+
+    let first_call = async {
+        unavailable(store.get("/a").await);
+        // This late failure must not select the second endpoint.
+        put(&store, "/a", "2").await;
+    };
+    let meanwhile = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        put(&store, "/a", "1").await;
+    };
+    tokio::join!(first_call, meanwhile);
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_call_that_its_caller_cancels_also_marks_a_silent_endpoint() {
     let etcd = Etcd::start();
     let store = at(&[silent().await, etcd.endpoint()]);
