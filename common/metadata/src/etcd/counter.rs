@@ -14,6 +14,7 @@ use crate::etcd::members::Members;
 use crate::{LeaseId, MetadataError};
 use etcd_client::{Client, Error, LeaseGrantOptions};
 use ring::digest::{SHA256, digest};
+use std::sync::Arc;
 
 /// How long a counter lasts at least after its last change: 10 years.
 const BASE_SECONDS: u64 = 10 * 365 * 24 * 3600;
@@ -21,14 +22,14 @@ const BASE_SECONDS: u64 = 10 * 365 * 24 * 3600;
 const VALUE_MAX: u64 = 4_000_000_000;
 
 pub(super) struct Counter<'a> {
-    members: &'a Members,
+    members: &'a Arc<Members>,
     name: &'a [u8],
     leases: [i64; 2],
 }
 
 impl<'a> Counter<'a> {
     /// Derives the lease ids with a cryptographic hash, so that no caller can select a lease of another application.
-    pub(super) fn new(members: &'a Members, name: &'a [u8]) -> Self {
+    pub(super) fn new(members: &'a Arc<Members>, name: &'a [u8]) -> Self {
         let hash = digest(&SHA256, name);
         let bits = hash.as_ref().iter().take(8).fold(0, |bits, byte| (bits << 8) | i64::from(*byte));
         // The two ids differ in their last bit. Both must be positive, because 0 asks etcd to choose an id.
@@ -37,13 +38,7 @@ impl<'a> Counter<'a> {
     }
 
     pub(super) async fn read(&self) -> Result<u64, MetadataError> {
-        // A deposed leader of etcd still reports its leases. A linearizable read first proves that the member is
-        // current.
-        let read = |client: Client| async move {
-            client.kv_client().get(self.name, None).await?;
-            self.values(client).await
-        };
-        let (first, second) = self.members.ask(read).await.for_read()?;
+        let (first, second) = self.values().await?;
         Ok(first.max(second).unwrap_or(0))
     }
 
@@ -51,7 +46,7 @@ impl<'a> Counter<'a> {
         if value > VALUE_MAX {
             return Err(MetadataError::Invalid(format!("a counter cannot exceed {VALUE_MAX}")));
         }
-        let (first, second) = self.members.ask(|client| self.values(client)).await.for_read()?;
+        let (first, second) = self.values().await?;
         if first.max(second).unwrap_or(0) >= value {
             return Ok(());
         }
@@ -70,8 +65,14 @@ impl<'a> Counter<'a> {
         self.members.ask(grant).await.for_write(&[]).map(drop)
     }
 
-    async fn values(&self, client: Client) -> Result<(Option<u64>, Option<u64>), Error> {
-        tokio::try_join!(value_of(&client, self.leases[0]), value_of(&client, self.leases[1]))
+    async fn values(&self) -> Result<(Option<u64>, Option<u64>), MetadataError> {
+        // A deposed leader of etcd still reports its leases. A linearizable read first proves that the member is
+        // current.
+        let read = |client: Client| async move {
+            client.kv_client().get(self.name, None).await?;
+            tokio::try_join!(value_of(&client, self.leases[0]), value_of(&client, self.leases[1]))
+        };
+        self.members.ask(read).await.for_read()
     }
 }
 

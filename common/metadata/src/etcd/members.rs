@@ -16,13 +16,13 @@ use crate::{LeaseId, MetadataError, StoreMember};
 use etcd_client::{Client, ConnectOptions, Error, MemberListResponse};
 use fulcrum_api::config::{ConfigError, Validate};
 use fulcrum_api::task;
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
-use std::future::{Future, pending};
+use std::future::Future;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
+use tokio::time::timeout;
 
 /// A member that does not list its peers within this time counts as unreachable.
 const LIST_WITHIN: Duration = Duration::from_secs(2);
@@ -30,12 +30,20 @@ const LIST_WITHIN: Duration = Duration::from_secs(2);
 /// The connections to all configured etcd members.
 pub(crate) struct Members {
     config: EtcdConfig,
-    /// One connection per endpoint, opened on first use.
-    connections: Vec<Mutex<Option<Arc<Connection>>>>,
+    /// One member per endpoint.
+    members: Vec<Member>,
     /// Index of the endpoint that the next request tries first.
     preferred: AtomicUsize,
-    /// Held by the overdue call that asks the other members, so that a slow etcd does not get more work for each call.
-    search: Mutex<()>,
+}
+
+#[derive(Default)]
+struct Member {
+    /// Opened on first use.
+    connection: Mutex<Option<Arc<Connection>>>,
+    /// Held during a check whether this member responds, so that many overdue calls share one check.
+    check: Mutex<()>,
+    /// Notified when a call to this member has timed out.
+    timeouts: watch::Sender<()>,
 }
 
 /// A connection to one member, with its token if a user is configured.
@@ -95,8 +103,8 @@ impl Members {
     pub(crate) fn new(config: EtcdConfig) -> Result<Self, ConfigError> {
         config.validate()?;
         tls::options(&config)?;
-        let connections = config.endpoints.iter().map(|_| Mutex::default()).collect();
-        Ok(Self { config, connections, preferred: AtomicUsize::new(0), search: Mutex::default() })
+        let members = config.endpoints.iter().map(|_| Member::default()).collect();
+        Ok(Self { config, members, preferred: AtomicUsize::new(0) })
     }
 
     pub(crate) fn config(&self) -> &EtcdConfig {
@@ -106,7 +114,7 @@ impl Members {
     /// Returns the connection to an endpoint and opens it if necessary. If a user is configured, opening also requests
     /// a token. If opening fails, the next call tries again.
     async fn connection(&self, endpoint: usize) -> Result<Arc<Connection>, Error> {
-        let mut slot = self.connections[endpoint].lock().await;
+        let mut slot = self.members[endpoint].connection.lock().await;
         if let Some(connection) = &*slot {
             return Ok(connection.clone());
         }
@@ -146,7 +154,7 @@ impl Members {
         if self.config.ca_file.is_none() {
             return;
         }
-        let mut slot = self.connections[endpoint].lock().await;
+        let mut slot = self.members[endpoint].connection.lock().await;
         if slot.as_ref().is_some_and(|kept| Arc::ptr_eq(kept, connection)) {
             *slot = None;
         }
@@ -154,69 +162,91 @@ impl Members {
 
     /// Sends one request within `request_timeout`. Tries the next endpoint only if the previous one cannot have
     /// received the request.
-    pub(crate) async fn ask<T, F>(&self, request: impl Fn(Client) -> F) -> Answer<T>
+    pub(crate) async fn ask<T, F>(self: &Arc<Self>, request: impl Fn(Client) -> F) -> Answer<T>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        self.ask_and_observe(request).await.0
+    }
+
+    /// Like [`Self::ask`]. The receiver is notified when a later call to the same member times out.
+    pub(crate) async fn ask_and_observe<T, F>(
+        self: &Arc<Self>,
+        request: impl Fn(Client) -> F,
+    ) -> (Answer<T>, watch::Receiver<()>)
     where
         F: Future<Output = Result<T, Error>>,
     {
         let mut cursor = EndpointCursor::of(self);
-        let count = self.connections.len();
-        let first = cursor.first;
-
-        // Try each endpoint at most once, starting with the preferred one.
-        let asking = async {
-            let mut reason = String::new();
-            for endpoint in (first..first + count).map(|endpoint| endpoint % count) {
-                cursor.endpoint.store(endpoint, Ordering::Relaxed);
-                match self.ask_one(endpoint, &request).await {
-                    Ok(answer) => return Answer::Success(answer),
-                    Err(MemberError::NotSent(error)) => {
-                        reason = format!("{}: {}", self.config.endpoints[endpoint], explained(&error));
-                    }
-                    Err(MemberError::Failed(error)) => return Answer::Failed(error),
+        let time_limit = self.config.request_timeout;
+        let result = {
+            let mut asking = pin!(timeout(time_limit, self.ask_in_turn(&cursor, &request)));
+            match timeout(OVERDUE_AFTER, &mut asking).await {
+                Ok(result) => result,
+                Err(_) => {
+                    self.check_others(&cursor);
+                    asking.await
                 }
             }
-            Answer::NotSent(reason)
         };
 
-        let time_limit = self.config.request_timeout;
-        let answer = tokio::select! {
-            biased;
-            answer = asking => answer,
-            _ = tokio::time::timeout(time_limit, self.replace_when_overdue(&cursor)) => {
-                let asked = &self.config.endpoints[cursor.endpoint()];
-                Answer::TimedOut(format!("no response from {asked} within {} ms", time_limit.as_millis()))
-            }
-        };
+        let timeouts = &self.members[cursor.endpoint()].timeouts;
+        let answer = result.unwrap_or_else(|_| {
+            timeouts.send_replace(());
+            let asked = &self.config.endpoints[cursor.endpoint()];
+            Answer::TimedOut(format!("no response from {asked} within {} ms", time_limit.as_millis()))
+        });
         // Dropping the cursor selects the first endpoint of the next request.
         cursor.has_succeeded = !answer.is_member_failure();
-        answer
+        (answer, timeouts.subscribe())
     }
 
-    /// Waits until the call at `cursor` is overdue, and then prefers another member. It never returns.
-    async fn replace_when_overdue(&self, cursor: &EndpointCursor<'_>) {
-        tokio::time::sleep(OVERDUE_AFTER).await;
-        self.prefer_other_than(cursor.endpoint()).boxed().await;
-        pending().await
-    }
-
-    /// Prefers the first other member that responds. The next one in the list could be dead while this one is only
-    /// slow.
-    async fn prefer_other_than(&self, overdue: usize) {
-        let Ok(_searching) = self.search.try_lock() else { return };
-        let others = (0..self.connections.len()).filter(|endpoint| *endpoint != overdue);
-        let ask = |endpoint| async move { self.list_members(endpoint).await.map(|_| endpoint) };
-        let mut answers: FuturesUnordered<_> = others.map(ask).collect();
-
-        while let Some(answer) = answers.next().await {
-            if let Some(endpoint) = answer {
-                return self.preferred.store(endpoint, Ordering::Relaxed);
+    /// Tries each endpoint at most once, starting with the preferred one.
+    async fn ask_in_turn<T, F>(&self, cursor: &EndpointCursor<'_>, request: &impl Fn(Client) -> F) -> Answer<T>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let count = self.members.len();
+        let mut reason = String::new();
+        for endpoint in (cursor.first..cursor.first + count).map(|endpoint| endpoint % count) {
+            cursor.endpoint.store(endpoint, Ordering::Relaxed);
+            match self.ask_one(endpoint, request).await {
+                Ok(answer) => return Answer::Success(answer),
+                Err(MemberError::NotSent(error)) => {
+                    reason = format!("{}: {}", self.config.endpoints[endpoint], explained(&error));
+                }
+                Err(MemberError::Failed(error)) => return Answer::Failed(error),
             }
         }
+        Answer::NotSent(reason)
+    }
+
+    /// Selects the first other member that responds. The next one in the list could be dead while this one is only
+    /// slow.
+    ///
+    /// The checks outlive the overdue call. Otherwise each call to a slow etcd would begin a login, and cancel it.
+    fn check_others(self: &Arc<Self>, overdue: &EndpointCursor<'_>) {
+        for endpoint in (0..self.members.len()).filter(|endpoint| *endpoint != overdue.endpoint()) {
+            task::spawn(self.clone().select_if_responsive(overdue.first, endpoint));
+        }
+    }
+
+    async fn select_if_responsive(self: Arc<Self>, replaced: usize, endpoint: usize) {
+        let Ok(_checking) = self.members[endpoint].check.try_lock() else { return };
+        let is_needed = self.preferred.load(Ordering::Relaxed) == replaced;
+        if is_needed && self.list_members(endpoint).await.is_some() {
+            self.replace_preferred(replaced, endpoint);
+        }
+    }
+
+    /// Prefers `endpoint`, unless `replaced` has been replaced already.
+    fn replace_preferred(&self, replaced: usize, endpoint: usize) {
+        let _ = self.preferred.compare_exchange(replaced, endpoint, Ordering::Relaxed, Ordering::Relaxed);
     }
 
     /// Asks all endpoints for the voting members. Each response also names the member that has sent it.
     pub(crate) async fn voters(&self) -> Vec<StoreMember> {
-        let endpoints = self.connections.len();
+        let endpoints = self.members.len();
         let answers = task::join_all((0..endpoints).map(|endpoint| self.list_members(endpoint))).await;
         let lists: Vec<MemberListResponse> = answers.into_iter().flatten().collect();
         let senders: Vec<u64> = lists.iter().filter_map(|list| Some(list.header()?.member_id())).collect();
@@ -239,7 +269,7 @@ impl Members {
 
     async fn list_members(&self, endpoint: usize) -> Option<MemberListResponse> {
         let list = |client: Client| async move { client.cluster_client().member_list().await };
-        tokio::time::timeout(LIST_WITHIN, self.ask_one(endpoint, &list)).await.ok()?.ok()
+        timeout(LIST_WITHIN, self.ask_one(endpoint, &list)).await.ok()?.ok()
     }
 
     async fn ask_one<T, F>(&self, endpoint: usize, request: &impl Fn(Client) -> F) -> Result<T, MemberError>
@@ -287,12 +317,11 @@ impl<'a> EndpointCursor<'a> {
 
 impl Drop for EndpointCursor<'_> {
     fn drop(&mut self) {
-        let preferred = &self.members.preferred;
         if self.has_succeeded {
-            return preferred.store(self.endpoint(), Ordering::Relaxed);
+            return self.members.preferred.store(self.endpoint(), Ordering::Relaxed);
         }
-        let next = (self.endpoint() + 1) % self.members.connections.len();
-        let _ = preferred.compare_exchange(self.first, next, Ordering::Relaxed, Ordering::Relaxed);
+        let next = (self.endpoint() + 1) % self.members.config.endpoints.len();
+        self.members.replace_preferred(self.first, next);
     }
 }
 

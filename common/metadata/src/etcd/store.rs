@@ -17,6 +17,7 @@ use async_trait::async_trait;
 use etcd_client::{Client, CompareOp, Error, GetOptions, ResponseHeader, Txn, TxnOp, WatchOptions};
 use fulcrum_api::config::ConfigError;
 use fulcrum_cluster::limits::MAX_TXN_OPS;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum size of a response: 256 MiB. One response can contain the whole cluster map and every configuration.
@@ -32,7 +33,7 @@ const _: () = assert!(MAX_TXN_COMPARISONS + NESTED_LIST <= MAX_LIST);
 
 /// Metadata store over etcd. Connects on first use.
 pub struct EtcdMetadata {
-    members: Members,
+    members: Arc<Members>,
 }
 
 impl EtcdMetadata {
@@ -46,7 +47,7 @@ impl EtcdMetadata {
         if let Some(key) = &config.key_file {
             warn_if_open("etcd.key_file", key);
         }
-        let members = Members::new(config)?;
+        let members = Arc::new(Members::new(config)?);
         Ok(Self { members })
     }
 
@@ -218,13 +219,14 @@ impl Metadata for EtcdMetadata {
             }
         };
 
-        let (changes, first) = self.members.ask(create).await.for_read()?;
+        let (created, timeouts) = self.members.ask_and_observe(create).await;
+        let (changes, first) = created.for_read()?;
         if first.is_none() {
             return Err(MetadataError::Unavailable("etcd closed the watch before its first response".to_owned()));
         }
 
         let is_start_compacted = self.is_last_compaction_at(&key, from).await?;
-        Ok(watch::stream(self.config().prefix.clone(), changes, first, is_start_compacted.then_some(from)))
+        Ok(watch::stream(self.config().prefix.clone(), changes, timeouts, first, is_start_compacted.then_some(from)))
     }
 
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {

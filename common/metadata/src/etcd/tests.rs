@@ -3,6 +3,7 @@
 
 mod certificates;
 mod cluster;
+mod link;
 mod outages;
 mod users;
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use etcd_client::{WatchResponse, WatchStream as EtcdWatch};
 use futures::StreamExt;
 use std::collections::VecDeque;
+use tokio::sync::watch::Receiver;
 
 /// etcd's messages for a revision that is compacted, and for one that does not exist yet.
 pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
@@ -42,10 +43,11 @@ fn revision_of(found: &etcd_client::KeyValue) -> Revision {
 pub(crate) fn stream(
     prefix: String,
     changes: EtcdWatch,
+    timeouts: Receiver<()>,
     first: Option<WatchResponse>,
     compacted_start: Option<Revision>,
 ) -> WatchStream {
-    let mut watch = Watch { prefix, changes, ready: VecDeque::new(), final_error: None, has_ended: false };
+    let mut watch = Watch { prefix, changes, timeouts, ready: VecDeque::new(), final_error: None, has_ended: false };
     if let Some(compacted) = compacted_start {
         watch.final_error = Some(WatchError::Compacted { compacted });
     } else if let Some(first) = &first {
@@ -60,6 +62,8 @@ struct Watch {
     /// The bidirectional gRPC stream. The client must keep its sending half open, because closing that half makes etcd
     /// end the watch.
     changes: EtcdWatch,
+    /// Notified when a call to the watch's member has timed out. Pings would find a frozen member only after 15 s.
+    timeouts: Receiver<()>,
     /// The events that have arrived and that the caller has not taken yet.
     ready: VecDeque<WatchEvent>,
     /// The error that ends the stream. It is reported after all events in `ready`.
@@ -83,10 +87,15 @@ impl Watch {
                 return Some((Err(final_error), self));
             }
 
-            match self.changes.message().await {
+            let received = tokio::select! {
+                biased;
+                message = self.changes.message() => message.map_err(|error| explained(&error)),
+                Ok(()) = self.timeouts.changed() => Err("the member of etcd does not respond".to_owned()),
+            };
+            match received {
                 Ok(Some(message)) => self.enqueue(&message),
                 Ok(None) => self.final_error = Some(WatchError::Unavailable("etcd closed the watch".to_owned())),
-                Err(error) => self.final_error = Some(WatchError::Unavailable(explained(&error))),
+                Err(reason) => self.final_error = Some(WatchError::Unavailable(reason)),
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Behaviour and error messages while etcd is unreachable, slow or restarting.
 
+use super::link::Link;
 use super::{compact, next, put, store_in};
 use crate::etcd::{EtcdConfig, EtcdMetadata};
 use crate::{LeaseId, Metadata, MetadataError, Op, Revision, WatchError};
@@ -147,6 +148,28 @@ async fn calls_avoid_silent_endpoints_before_the_first_call_has_failed() {
         put(&store, "/a", "1").await;
     };
     tokio::join!(first_call, meanwhile);
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn a_watch_ends_when_a_call_to_its_member_times_out() {
+    let etcd = Etcd::start();
+    let link = Link::to(&etcd).await;
+    let store = at(&[link.endpoint.clone(), etcd.endpoint()]);
+    let mut frozen = store.watch("/", Revision(1)).await.unwrap();
+
+    link.set_delay_ms(60_000);
+    let meanwhile = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        store.watch("/", Revision(1)).await.unwrap()
+    };
+    let (read, mut healthy) = tokio::join!(store.get("/a"), meanwhile);
+    unavailable(read);
+
+    let revision = put(&store, "/a", "1").await;
+    let end = tokio::time::timeout(Duration::from_secs(1), frozen.next()).await.expect("the watch waits for a ping");
+    assert!(matches!(end, Some(Err(WatchError::Unavailable(_)))), "{end:?}");
+    assert_eq!(next(&mut healthy).await.unwrap().revision(), revision);
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Authentication: users, and tokens that expire.
 
+use super::link::Link;
 use super::{compact_as, config_for, next, plain_client, put};
 use crate::etcd::{EtcdConfig, EtcdMetadata};
 use crate::{LeaseId, Metadata, MetadataError, Op, Revision};
@@ -135,4 +136,23 @@ async fn a_token_that_etcd_lost_in_a_restart_is_renewed() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     calls_succeed_with_stale_tokens(&store, &etcd, lease, async || {}).await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn overdue_calls_log_in_to_another_member_only_once() {
+    let etcd = guarded(&[]).await;
+    let links = [Link::to(&etcd).await, Link::to(&etcd).await];
+    let endpoints = links.iter().map(|link| link.endpoint.clone()).collect();
+    let store = EtcdMetadata::new(EtcdConfig { endpoints, ..right(&etcd).config().clone() }).unwrap();
+    store.get("/a").await.unwrap();
+
+    // Each call is overdue, but ends before a login that begins at that time.
+    for link in &links {
+        link.set_delay_ms(350);
+    }
+    for _ in 0..6 {
+        store.get("/a").await.unwrap();
+    }
+    assert_eq!(links[1].connections(), 1);
 }
