@@ -28,7 +28,7 @@ struct Rank {
     relief: Option<Relief>,
     /// See [`Weight::gain`].
     balance_gain: Option<i64>,
-    /// A backup is preferred, because it needs no transfer of the primary role.
+    /// A backup replica is preferred, because it needs no transfer of the primary role.
     moves_backup: bool,
 }
 

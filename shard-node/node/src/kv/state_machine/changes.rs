@@ -3,9 +3,9 @@
 //! Watches read these changes from the log. The *annotation* is a note that the state machine stores beside an entry.
 //! It holds what the command does not show, such as a failed condition or the result of an increment.
 //!
-//! A change is an effect that a reader can observe: a value was set, deleted or expired. Only backups need renewals.
-//! Changes from writes come first, then changes from expiries. The writes of a cross-group transaction become changes
-//! at the entry that resolves the transaction, because they become visible there. Its annotation contains the writes.
+//! A change is an effect that a reader can observe: a value was set, deleted or expired. Only a continuous backup needs
+//! renewals. Changes from writes come first, then changes from expiries. The writes of a cross-group transaction become
+//! changes at the entry that resolves the transaction, because they become visible there. Its annotation contains them.
 
 use super::annotation::{CommittedWrite, EntryAnnotation};
 use super::value::{Content, ValueRecord};

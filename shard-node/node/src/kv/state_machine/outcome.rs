@@ -68,7 +68,7 @@ pub enum ApplyRejection {
     /// Too many transactions are prepared in this group.
     #[error("the group has too many prepared transactions")]
     TooManyPrepared,
-    /// The group is paused for a backup.
+    /// The group is paused for a cut.
     #[error("the group's transactions are paused for a backup or snapshot")]
     TransactionsPaused,
     /// The group does not serve a slot of the request, or a split has changed the participants of the transaction.

@@ -8,7 +8,7 @@
 //! | check | result if it fails | recorded |
 //! | --- | --- | --- |
 //! | the transaction has no record here | the answer follows from that record | - |
-//! | no pause for a backup, valid age, slots served | rejected | no |
+//! | no pause for a cut, valid age, slots served | rejected | no |
 //! | the client's attempt is undecided, if this is an internal one | refused | yes |
 //! | no conflicting lock | blocked, or a prepare is refused by wait-die | only a refusal |
 //! | reads, conditions and increments are valid | aborted or refused | yes |
