@@ -9,6 +9,8 @@ pub(crate) const ETCD_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// A call that has no response after this time looks for another member of etcd. With [`PROBE_EVERY`], a process thus
 /// leaves a frozen member within the 1 s after which a primary removes a silent backup.
 pub(crate) const OVERDUE_AFTER: Duration = Duration::from_millis(300);
+/// After a call that a member of etcd has not answered, failed calls do not select that member for this long.
+pub(crate) const SILENT_FOR: Duration = Duration::from_secs(5);
 /// Interval between keep-alive pings. etcd closes connections of clients that ping more often than every 5 s.
 pub(crate) const PING_EVERY: Duration = Duration::from_secs(10);
 /// A connection to etcd fails if a ping has no response within this time.
@@ -53,6 +55,7 @@ const ROUTE_CHANGE_MS: u128 =
 
 const _: () = {
     assert!(OVERDUE_AFTER.as_millis() < ETCD_REQUEST_TIMEOUT.as_millis(), "a call must be overdue before it fails");
+    assert!(ETCD_FAILURE_MS < SILENT_FOR.as_millis(), "a call must fail before the result of its checks expires");
     assert!(ETCD_FAILURE_MS < CALL_TIMEOUT.as_millis(), "a relay must have time to return the store's own error");
     assert!(2 * KEEP_ALIVE.as_millis() < CALL_TIMEOUT.as_millis(), "pings must find a dead relay before a call does");
     assert!(

@@ -11,7 +11,7 @@
 use crate::etcd::config::EtcdConfig;
 use crate::etcd::errors::{ErrorClass, classify, explained, for_read, for_write, is_stale_token};
 use crate::etcd::tls;
-use crate::timers::{OVERDUE_AFTER, PING_EVERY, PONG_WITHIN};
+use crate::timers::{OVERDUE_AFTER, PING_EVERY, PONG_WITHIN, SILENT_FOR};
 use crate::{LeaseId, MetadataError, StoreMember};
 use etcd_client::{Client, ConnectOptions, Error, MemberListResponse};
 use fulcrum_api::config::{ConfigError, Validate};
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// A member that does not list its peers within this time counts as unreachable.
 const LIST_WITHIN: Duration = Duration::from_secs(2);
@@ -44,6 +44,14 @@ struct Member {
     check: Mutex<()>,
     /// Notified when a call to this member has timed out.
     timeouts: watch::Sender<()>,
+    /// When the last call to this member began, unless a call has returned from it since then.
+    unanswered_since: parking_lot::Mutex<Option<Instant>>,
+}
+
+impl Member {
+    fn is_silent(&self) -> bool {
+        self.unanswered_since.lock().is_some_and(|since| since.elapsed() < SILENT_FOR)
+    }
 }
 
 /// A connection to one member, with its token if a user is configured.
@@ -244,6 +252,14 @@ impl Members {
         let _ = self.preferred.compare_exchange(replaced, endpoint, Ordering::Relaxed, Ordering::Relaxed);
     }
 
+    /// The endpoint to try after `failed`. It skips silent members, because a frozen leader also makes calls to healthy
+    /// members fail.
+    fn successor_of(&self, failed: usize) -> usize {
+        let count = self.members.len();
+        let mut others = (failed + 1..failed + count).map(|endpoint| endpoint % count);
+        others.find(|endpoint| !self.members[*endpoint].is_silent()).unwrap_or(failed)
+    }
+
     /// Asks all endpoints for the voting members. Each response also names the member that has sent it.
     pub(crate) async fn voters(&self) -> Vec<StoreMember> {
         let endpoints = self.members.len();
@@ -276,10 +292,14 @@ impl Members {
     where
         F: Future<Output = Result<T, Error>>,
     {
+        let unanswered_since = &self.members[endpoint].unanswered_since;
+        *unanswered_since.lock() = Some(Instant::now());
+
         // Opening a connection may ask etcd for a token, but it does not send the caller's request. If opening fails,
         // that request was therefore not sent.
         let connection = self.connection(endpoint).await.map_err(MemberError::NotSent)?;
         let answer = connection.ask(request).await;
+        *unanswered_since.lock() = None;
 
         let is_broken = match &answer {
             Ok(_) => false,
@@ -294,7 +314,7 @@ impl Members {
 }
 
 /// Tracks which endpoint handles the current request. If the request fails or the caller drops it, the next request
-/// starts with the following endpoint, unless another endpoint was selected meanwhile.
+/// starts with the successor of that endpoint. A selection that was made during the request stays.
 struct EndpointCursor<'a> {
     members: &'a Members,
     /// Index of the endpoint that was preferred when the request began.
@@ -317,10 +337,7 @@ impl<'a> EndpointCursor<'a> {
 
 impl Drop for EndpointCursor<'_> {
     fn drop(&mut self) {
-        if self.has_succeeded {
-            return self.members.preferred.store(self.endpoint(), Ordering::Relaxed);
-        }
-        let next = (self.endpoint() + 1) % self.members.config.endpoints.len();
+        let next = if self.has_succeeded { self.endpoint() } else { self.members.successor_of(self.endpoint()) };
         self.members.replace_preferred(self.first, next);
     }
 }

@@ -152,6 +152,35 @@ async fn calls_avoid_silent_endpoints_before_the_first_call_has_failed() {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
+async fn a_failed_call_does_not_select_an_endpoint_that_has_ignored_its_check() {
+    let etcd = Etcd::start();
+    let link = Link::to(&etcd).await;
+    let store = at(&[link.endpoint.clone(), silent().await]);
+    put(&store, "/a", "1").await;
+
+    // A healthy member loses a call in this way if it has forwarded it to a frozen leader.
+    link.set_delay_ms(1_700);
+    unavailable(store.get("/a").await);
+    link.set_delay_ms(0);
+    put(&store, "/a", "2").await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn a_late_response_does_not_select_its_slow_endpoint_again() {
+    let etcd = Etcd::start();
+    let link = Link::to(&etcd).await;
+    let store = at(&[link.endpoint.clone(), etcd.endpoint()]);
+    put(&store, "/a", "1").await;
+
+    link.set_delay_ms(900);
+    store.get("/a").await.unwrap();
+    link.set_delay_ms(60_000);
+    put(&store, "/a", "2").await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_watch_ends_when_a_call_to_its_member_times_out() {
     let etcd = Etcd::start();
     let link = Link::to(&etcd).await;
