@@ -10,7 +10,7 @@ use fulcrum_advice::{CutOff, Request};
 use fulcrum_terminal::{Paint, Table};
 
 const NOTES: [&str; 5] = [
-    "(83): predicted by `fulcrum advise`. Measured faults show only a wrong one.",
+    "(83): predicted by `fulcrum advise`; for a measured fault, only if it differs.",
     "sync serves linearizable reads in c, unless their key is being written.",
     "if weak: only reads below linearizable (lin) can miss the other client's write.",
     "failover: writes pause until another replica is the primary.",
