@@ -37,7 +37,7 @@ use queue::LinkQueues;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Maximum size of a message to a peer. A leaderless object travels in one message, with the copies that retries have
@@ -70,6 +70,8 @@ pub(crate) struct Transport {
     /// Size limit of each queue.
     bound_bytes: usize,
     links: BTreeMap<NodeId, Link>,
+    /// Requests an extra attempt from all links that pause after a failure.
+    retry: Arc<Notify>,
     late_votes: LateVotes,
 }
 
@@ -90,6 +92,7 @@ impl Transport {
             inbox,
             bound_bytes,
             links: BTreeMap::new(),
+            retry: Arc::default(),
             late_votes: LateVotes::default(),
         }
     }
@@ -123,6 +126,11 @@ impl Transport {
         queue.push(PeerMessage { group: group.0, body: codec::encode_versioned(&message), traced });
     }
 
+    /// Lets each link that pauses after a failure try to connect at once.
+    pub(crate) fn retry_links(&self) {
+        self.retry.notify_waiters();
+    }
+
     /// Starts the task that connects to a peer.
     fn open_link(&self, to: NodeId) -> Link {
         let from = self.local.node;
@@ -136,7 +144,8 @@ impl Transport {
         };
 
         let queues = LinkQueues::new(self.bound_bytes);
-        let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queues.clone(), on_failure);
+        let (local, map, dialer) = (self.local.clone(), self.map.clone(), self.dialer.clone());
+        let task = link::run(local, to, map, dialer, queues.clone(), self.retry.clone(), on_failure);
         Link { queues, _task: AbortOnDropHandle::new(task::spawn(task)) }
     }
 

@@ -19,7 +19,7 @@ use fulcrum_node::event::{CallId, Event, Observation, Output, RequestId};
 use fulcrum_routing::GroupClient;
 use fulcrum_server::fair_queue::{Ticket, answer_cost};
 use fulcrum_server::telemetry::in_trace;
-use fulcrum_types::{Answered, Mono, Operation, Participant, RequestError};
+use fulcrum_types::{Answered, Mono, Operation, Participant, RequestError, Role};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -163,6 +163,10 @@ impl Effects {
             }
             Output::RecordDiskVersion { version } => self.metadata.record_disk_version(version),
             Output::Observed(observation) => {
+                // A new primary needs its backups now, and one of them may have restarted since the last attempt.
+                if matches!(observation, Observation::RoleChanged { role: Role::Primary, .. }) {
+                    self.transport.retry_links();
+                }
                 self.failovers.observe(now, &observation);
                 self.staleness.observe(&observation);
                 self.observe(&observation);

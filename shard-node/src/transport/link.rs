@@ -2,7 +2,8 @@
 //!
 //! A link is one connection with two streams: for snapshots, and for all other messages. The task looks up the peer's
 //! address in the cluster map, connects, and sends until a stream ends or the address changes. It reconnects at once
-//! after an established connection, and with growing pauses after failed attempts.
+//! after an established connection, and with growing pauses after failed attempts. The node can request an extra attempt
+//! during a pause.
 
 use super::queue::{LinkQueues, StreamQueue};
 use super::{LocalPeer, MAX_PEER_MESSAGE_BYTES};
@@ -17,7 +18,7 @@ use fulcrum_server::tls::Dialer;
 use fulcrum_types::{NodeId, Release};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
@@ -36,17 +37,19 @@ const BACKOFF: ExponentialBuilder =
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Sends the queued messages and reconnects when the connection ends. Calls `on_failure` after each attempt that fails.
-/// Runs until the task is aborted.
+/// Sends the queued messages and reconnects when the connection ends. Calls `on_failure` after each attempt that fails,
+/// except for the extra attempts that `retry` requests. Runs until the task is aborted.
 pub(super) async fn run(
     local: LocalPeer,
     peer: NodeId,
     mut map: watch::Receiver<Arc<ClusterMap>>,
     dialer: Dialer,
     queues: LinkQueues,
+    retry: Arc<Notify>,
     on_failure: impl Fn() + Send,
 ) {
     let mut pauses = BACKOFF.build();
+    let mut pause_ends = Instant::now();
     while let Some(address) = await_address(peer, &mut map).await {
         let has_failed = tokio::select! {
             lasted = run_connection(&local, peer, &address, &dialer, &queues) => lasted < ESTABLISHED_AFTER,
@@ -59,15 +62,21 @@ pub(super) async fn run(
 
         // After an established connection or a new address, reconnect without a pause.
         if !has_failed {
-            pauses = BACKOFF.build();
+            (pauses, pause_ends) = (BACKOFF.build(), Instant::now());
             continue;
         }
 
+        // Each report visits all active replicas, and a failover can request an extra attempt for each of them.
+        if Instant::now() >= pause_ends {
+            on_failure();
+            pause_ends = Instant::now() + pauses.next().unwrap_or(LONGEST_PAUSE);
+        }
+
         // A new address ends the pause.
-        on_failure();
         tokio::select! {
-            () = tokio::time::sleep(pauses.next().unwrap_or(LONGEST_PAUSE)) => {}
-            () = address_changed(peer, &address, &mut map) => pauses = BACKOFF.build(),
+            () = tokio::time::sleep_until(pause_ends) => {}
+            () = retry.notified() => {}
+            () = address_changed(peer, &address, &mut map) => (pauses, pause_ends) = (BACKOFF.build(), Instant::now()),
         }
     }
 }
@@ -149,5 +158,62 @@ async fn run_stream(channel: Channel, headers: CallHeaders, hello: PeerBatch, qu
     match client.link(batches).await {
         Ok(closed) => closed.into_inner().reason,
         Err(status) => status.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_api::recipient::ClusterCredentials;
+    use fulcrum_api::sockets::ReservedPort;
+    use fulcrum_api::task;
+    use fulcrum_cluster::{ClusterId, NodeInfo};
+    use fulcrum_types::BootId;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use tokio::time::sleep;
+    use tokio_util::task::AbortOnDropHandle;
+
+    /// Starts a link to a peer at this port. Returns its task, and the number of failures that it has reported.
+    fn start_link(port: &ReservedPort, retry: &Arc<Notify>) -> (AbortOnDropHandle<()>, Arc<AtomicUsize>) {
+        let peer = NodeId(2);
+        let cluster = ClusterId::of_number(1);
+        let mut map = ClusterMap::new(cluster.clone());
+        map.set_node(peer, NodeInfo::new(port.address().unwrap().to_string()));
+        let (_, map) = watch::channel(Arc::new(map));
+
+        let credentials = ClusterCredentials::new(Default::default(), cluster.clone());
+        let local = LocalPeer { cluster, node: NodeId(1), boot: BootId(1), credentials };
+        let reports = Arc::new(AtomicUsize::new(0));
+        let counter = reports.clone();
+        let count = move || _ = counter.fetch_add(1, Ordering::Relaxed);
+        let link = run(local, peer, map, Dialer::of(None), LinkQueues::new(1_024), retry.clone(), count);
+        (AbortOnDropHandle::new(task::spawn(link)), reports)
+    }
+
+    #[fulcrum_simulator::test]
+    async fn a_requested_attempt_reaches_a_restarted_peer_during_a_pause() {
+        let (port, retry) = (ReservedPort::any().unwrap(), Arc::default());
+        let _link = start_link(&port, &retry);
+        sleep(Duration::from_millis(3_500)).await;
+
+        let listener = port.listen().unwrap();
+        let requested_at = Instant::now();
+        retry.notify_waiters();
+        listener.accept().await.unwrap();
+        assert!(requested_at.elapsed() < Duration::from_millis(10), "connected after {:?}", requested_at.elapsed());
+    }
+
+    #[fulcrum_simulator::test]
+    async fn requested_attempts_neither_add_nor_delay_reports() {
+        let (port, retry) = (ReservedPort::any().unwrap(), Arc::default());
+        let (_link, reports) = start_link(&port, &retry);
+
+        for _ in 0..100 {
+            sleep(Duration::from_millis(50)).await;
+            retry.notify_waiters();
+        }
+
+        // The pauses double from 20 to 640 ms. The three later reports are 1 s apart.
+        assert_eq!(reports.load(Ordering::Relaxed), 10);
     }
 }
