@@ -2,8 +2,8 @@
 //!
 //! A link is one connection with two streams: for snapshots, and for all other messages. The task looks up the peer's
 //! address in the cluster map, connects, and sends until a stream ends or the address changes. It reconnects at once
-//! after an established connection, and with growing pauses after failed attempts. The node can request an extra attempt
-//! during a pause.
+//! after an established connection, and with growing pauses after failed attempts. The node can request an extra
+//! attempt during a pause.
 
 use super::queue::{LinkQueues, StreamQueue};
 use super::{LocalPeer, MAX_PEER_MESSAGE_BYTES};
