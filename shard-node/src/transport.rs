@@ -8,7 +8,7 @@
 //! **Protocol.** The sender opens `Peer.Link` and first sends its node id, its boot id and its release. Only the
 //! intended [recipient](fulcrum_api::recipient) accepts the stream. Keep-alive pings detect a peer that disappears. The
 //! sender then reconnects to the address in its current cluster map, with increasing delays. It reports each failed
-//! attempt to the node.
+//! attempt to the node, except for the extra attempts that a new primary requests.
 //!
 //! `fulcrum_server::tls` checks the sender's certificate before the sender's first message.
 
@@ -144,7 +144,9 @@ impl Transport {
         };
 
         let queues = LinkQueues::new(self.bound_bytes);
-        let (local, map, dialer) = (self.local.clone(), self.map.clone(), self.dialer.clone());
+        let local = self.local.clone();
+        let map = self.map.clone();
+        let dialer = self.dialer.clone();
         let task = link::run(local, to, map, dialer, queues.clone(), self.retry.clone(), on_failure);
         Link { queues, _task: AbortOnDropHandle::new(task::spawn(task)) }
     }

@@ -62,11 +62,12 @@ pub(super) async fn run(
 
         // After an established connection or a new address, reconnect without a pause.
         if !has_failed {
-            (pauses, pause_ends) = (BACKOFF.build(), Instant::now());
+            pauses = BACKOFF.build();
+            pause_ends = Instant::now();
             continue;
         }
 
-        // Each report visits all active replicas, and a failover can request an extra attempt for each of them.
+        // Extra attempts stay unreported. A failover can request one per group, and each report visits all groups.
         if Instant::now() >= pause_ends {
             on_failure();
             pause_ends = Instant::now() + pauses.next().unwrap_or(LONGEST_PAUSE);
@@ -76,7 +77,10 @@ pub(super) async fn run(
         tokio::select! {
             () = tokio::time::sleep_until(pause_ends) => {}
             () = retry.notified() => {}
-            () = address_changed(peer, &address, &mut map) => (pauses, pause_ends) = (BACKOFF.build(), Instant::now()),
+            () = address_changed(peer, &address, &mut map) => {
+                pauses = BACKOFF.build();
+                pause_ends = Instant::now();
+            }
         }
     }
 }
@@ -192,7 +196,8 @@ mod tests {
 
     #[fulcrum_simulator::test]
     async fn a_requested_attempt_reaches_a_restarted_peer_during_a_pause() {
-        let (port, retry) = (ReservedPort::any().unwrap(), Arc::default());
+        let port = ReservedPort::any().unwrap();
+        let retry = Arc::default();
         let _link = start_link(&port, &retry);
         sleep(Duration::from_millis(3_500)).await;
 
@@ -205,7 +210,8 @@ mod tests {
 
     #[fulcrum_simulator::test]
     async fn requested_attempts_neither_add_nor_delay_reports() {
-        let (port, retry) = (ReservedPort::any().unwrap(), Arc::default());
+        let port = ReservedPort::any().unwrap();
+        let retry = Arc::default();
         let (_link, reports) = start_link(&port, &retry);
 
         for _ in 0..100 {
