@@ -10,7 +10,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: etcd
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 spec:
   podSelector:
     matchLabels:
@@ -64,7 +64,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: etcd
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 spec:
   maxUnavailable: 1
   selector:
@@ -83,7 +83,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: etcd
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -115,7 +115,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: etcd
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 spec:
   serviceName: fulcrum-etcd
   replicas: 3

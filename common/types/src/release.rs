@@ -10,7 +10,7 @@ use std::fmt;
 /// The oldest cluster version in which this release can run.
 const OLDEST: ClusterVersion = ClusterVersion::FIRST;
 /// The newest cluster version that this release supports.
-pub const NEWEST: ClusterVersion = ClusterVersion::FIRST;
+pub const NEWEST: ClusterVersion = ClusterVersion::SECOND;
 
 /// A set of formats, and a behaviour of the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -19,6 +19,8 @@ pub struct ClusterVersion(pub u32);
 impl ClusterVersion {
     /// The version of the first release. The log of every group begins in it.
     pub const FIRST: Self = Self(1);
+    /// The version that release 0.2.0 adds.
+    pub const SECOND: Self = Self(2);
 }
 
 impl fmt::Display for ClusterVersion {
