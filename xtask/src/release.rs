@@ -3,6 +3,8 @@
 //! The programs are compiled once, in the image. They then need only the C library of Debian 12, whatever the system
 //! of the build is. The archive and the Debian package contain the same programs.
 
+pub(crate) mod list;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,6 +17,7 @@ use crate::image::{self, PROGRAMS, docker};
 use crate::process::{output_of, succeeds};
 use crate::workspace::{VERSION, entries_of, remove_folder, root};
 use crate::{clients, packages, tasks};
+use list::Released;
 
 pub(crate) const HELP: &str = "\
 Examples:
@@ -50,6 +53,8 @@ enum ReleaseCommand {
     },
     /// Push the image of `build`, and create a draft release on GitHub with its files
     Publish,
+    /// Build the programs of the previous release from its commit, and print their folder
+    Previous,
 }
 
 /// `cargo xtask release ...`
@@ -59,6 +64,10 @@ pub(crate) fn run(args: &ReleaseArgs) -> Result<u8> {
         ReleaseCommand::Check { tag } => check(tag),
         ReleaseCommand::Build { programs } => build(&dist, repository, programs.as_deref()).map(|()| 0),
         ReleaseCommand::Publish => publish(&dist, repository).map(|()| 0),
+        ReleaseCommand::Previous => {
+            println!("{}", Released::previous()?.programs()?.display());
+            Ok(0)
+        }
     }
 }
 
