@@ -4,6 +4,7 @@
 #   test.sh --up                     only starts a cluster with the images, which keeps running
 #   test.sh --chaos kubernetes|kind FLAG...  installs the chart on a new cluster, and runs fulcrum-chaos with the flags
 # $PROGRAMS is the folder with Fulcrum's programs. Exit code 3: this machine cannot run the cluster.
+# The scenario `releases` also needs PREVIOUS=$(cargo xtask release previous).
 set -euo pipefail
 PROGRAMS=$(realpath "${PROGRAMS:?set PROGRAMS to the folder with the programs}")
 cd "$(dirname "$(realpath "$0")")/../.."
@@ -16,6 +17,7 @@ build_images() {
     [ ! -e "$images/fulcrum.tar" ] || return 0
     tests/k8s/image.sh etcd:local "$(type -P "${FULCRUM_ETCD:-etcd}")" $(type -P etcdctl) >"$images/etcd.tar"
     tests/k8s/image.sh fulcrum:local "$PROGRAMS"/fulcrum{,-shard-node,-router,-coordinator} >"$images/fulcrum.tar"
+    [ -z "${PREVIOUS:-}" ] || tests/k8s/image.sh fulcrum:previous "$PREVIOUS"/programs/* >"$images/previous.tar"
 }
 
 stop_local() { "$cluster" down; }

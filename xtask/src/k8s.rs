@@ -8,6 +8,7 @@ use std::process::Command;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 
+use crate::release::list::Released;
 use crate::workspace::{self, root};
 use crate::{etcd, process};
 
@@ -52,7 +53,13 @@ enum K8sCommand {
 pub(crate) fn run(args: &K8sArgs) -> Result<u8> {
     let programs = || args.programs.clone().map_or_else(|| workspace::programs(false), Ok);
     match &args.command {
-        K8sCommand::Test { scenarios } => process::run(test_script(&programs()?)?.args(scenarios)),
+        K8sCommand::Test { scenarios } => {
+            let mut script = test_script(&programs()?)?;
+            if scenarios.iter().any(|scenario| scenario == "releases") {
+                script.env("PREVIOUS", Released::previous()?.built()?);
+            }
+            process::run(script.args(scenarios))
+        }
         K8sCommand::Up => process::run(test_script(&programs()?)?.arg("--up")),
         K8sCommand::Down => process::run(script("cluster.sh").arg("down")),
     }

@@ -53,7 +53,7 @@ enum ReleaseCommand {
     },
     /// Push the image of `build`, and create a draft release on GitHub with its files
     Publish,
-    /// Build the programs of the previous release from its commit, and print their folder
+    /// Build the previous release from its commit, and print the folder with its `source` and `programs`
     Previous,
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn run(args: &ReleaseArgs) -> Result<u8> {
         ReleaseCommand::Build { programs } => build(&dist, repository, programs.as_deref()).map(|()| 0),
         ReleaseCommand::Publish => publish(&dist, repository).map(|()| 0),
         ReleaseCommand::Previous => {
-            println!("{}", Released::previous()?.programs()?.display());
+            println!("{}", Released::previous()?.built()?.display());
             Ok(0)
         }
     }

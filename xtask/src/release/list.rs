@@ -83,6 +83,13 @@ impl Released {
         Ok(programs)
     }
 
+    /// Returns the folder that contains both `source` and `programs`.
+    pub(crate) fn built(&self) -> Result<PathBuf> {
+        self.source()?;
+        self.programs()?;
+        Ok(self.cache())
+    }
+
     fn cache(&self) -> PathBuf {
         target().join("releases").join(&self.commit)
     }
