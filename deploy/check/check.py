@@ -10,6 +10,7 @@ import chart
 import grafana
 import kustomize
 import platform_values
+import pods
 import readme
 import releases
 import several_nodes
@@ -41,11 +42,15 @@ def check():
         "README.md, values.yaml and values.schema.json agree": lambda: readme.findings(chart.FOLDER),
         "Helm lints and renders the chart with each file of helm/ci": lint,
         "Helm rejects each file of helm/ci/bad": bad_values,
-        "the rules of each release select only that release": releases.findings,
+        "each release has its own rules and dashboards": releases.findings,
         "the values of ci/platform.yaml reach every pod and object": platform_values.findings,
         "all objects follow shardNode.nodesPerPod": several_nodes.findings,
+        "only the backup has its service account": pods.shared_backup_account,
+        "every pod trusts tls.trustBundle": pods.without_trust_bundle,
+        "a full etcd passes its probes": pods.probes_of_a_full_etcd,
         "k8s/ and the chart contain the same objects": kustomize.findings,
         "the dashboards match their source": grafana.outdated_files,
+        "the dashboards show their links, and use the default data source": grafana.hidden_or_arbitrary_controls,
         "every alert has a panel": grafana.alerts_without_panel,
     }
     failed = False

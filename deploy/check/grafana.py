@@ -47,6 +47,14 @@ def alerts_without_panel():
         yield f"{alert} has no panel: add it to the `alerts` of one in deploy/grafana/dashboards"
 
 
+def hidden_or_arbitrary_controls():
+    for name, text in dashboards.files().items():
+        if "inControlsMenu" in text:
+            yield f"{name} hides a link or an annotation in a menu"
+        if json.loads(text)["templating"]["list"][0].get("current", {}).get("value") != "default":
+            yield f"{name} ignores the default data source"
+
+
 def _panels():
     for text in dashboards.files().values():
         for panel in json.loads(text)["panels"]:

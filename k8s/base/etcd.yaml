@@ -224,21 +224,21 @@ spec:
           protocol: TCP
         startupProbe:
           httpGet:
-            path: /health?serializable=true
+            path: /health?serializable=true&exclude=NOSPACE
             port: metrics
           periodSeconds: 2
           timeoutSeconds: 2
           failureThreshold: 150
         livenessProbe:
           httpGet:
-            path: /health?serializable=true
+            path: /health?serializable=true&exclude=NOSPACE
             port: metrics
           periodSeconds: 10
           timeoutSeconds: 5
           failureThreshold: 6
         readinessProbe:
           httpGet:
-            path: /health
+            path: /health?exclude=NOSPACE
             port: metrics
           periodSeconds: 5
           timeoutSeconds: 4

@@ -22,9 +22,7 @@ def dashboard(name, description, variables, first_screen, rows=None):
         .tooltip(model.DashboardCursorSync.CROSSHAIR)
         .link(links.as_dropdown(True).include_vars(True).keep_time(True))
         .annotation(_failovers())
-        .variables(
-            [sdk.DatasourceVariable("datasource").label("Prometheus").type("prometheus"), _cluster(), *variables]
-        )
+        .variables([_data_source(), _cluster(), *variables])
     )
     ids = itertools.count(1)
     for panel in first_screen:
@@ -34,7 +32,11 @@ def dashboard(name, description, variables, first_screen, rows=None):
         for panel in panels:
             row.with_panel(panel.id(next(ids)))
         builder.with_row(row)
-    return builder.build()
+    built = builder.build()
+    # The SDK moves both into a menu, where users do not see them.
+    for control in [*built.links, *built.annotations.list_val]:
+        control.placement = None
+    return built
 
 
 def selection(name, title, metric, label):
@@ -47,9 +49,18 @@ def keyspaces():
     return selection("keyspace", "Keyspace", node("replicas"), "keyspace")
 
 
+def _data_source():
+    """Without a current value, Grafana selects the first data source by name."""
+    default = model.VariableOption(text="default", value="default")
+    return sdk.DatasourceVariable("datasource").label("Prometheus").type("prometheus").current(default)
+
+
 def _cluster():
-    """Selects one cluster. In a sum of several, a healthy cluster would hide the failure of another."""
-    return _variable("cluster", "Cluster", 'up{service="shard-node"}', "cluster")
+    """Selects one cluster. In a sum of several, a healthy cluster would hide the failure of another.
+
+    `service:expected` keeps a cluster in the list after its targets have vanished.
+    """
+    return _variable("cluster", "Cluster", '{__name__=~"up|service:expected", service="shard-node"}', "cluster")
 
 
 def _variable(name, title, metric, label):

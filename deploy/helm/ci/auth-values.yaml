@@ -1,4 +1,4 @@
-# Tokens over encrypted connections. Client certificates are optional, and metrics are unencrypted.
-tls: {enabled: true, existingSecret: fulcrum-tls, clientCertificates: optional, metrics: false}
+# Tokens in addition to the certificates of tls-values.yaml.
+tls: {enabled: true, existingSecret: fulcrum-tls}
 auth: {enabled: true, existingSecret: fulcrum-auth}
-test: {auth: {existingSecret: fulcrum-test-token}}
+test: {tls: {existingSecret: fulcrum-client-tls}, auth: {existingSecret: fulcrum-test-token}}

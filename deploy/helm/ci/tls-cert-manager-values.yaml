@@ -6,6 +6,7 @@ tls:
     enabled: true
     issuerRef: {name: fulcrum-authority}
     dnsNames: [orders.example.com]
+  trustBundle: {configMap: fulcrum-authorities, key: bundle.pem}
   directClients: true
 router:
   service: {type: LoadBalancer}

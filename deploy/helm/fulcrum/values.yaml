@@ -67,6 +67,11 @@ tls:
     renewBefore: 720h
     # -- Additional names by which clients connect to routers and coordinators, for example that of a load balancer
     dnsNames: []
+  trustBundle:
+    # -- ConfigMap with the authorities that all pods trust, for example from trust-manager. Empty: `ca.crt` of each pod's secret
+    configMap: ""
+    # -- Key of the authorities in that ConfigMap
+    key: ca.crt
   # -- Whether clients of routers need a certificate: `required`, `optional` or `none`
   clientCertificates: required
   # -- Allows clients with a certificate to use shard-nodes directly. NetworkPolicies still block them
@@ -384,6 +389,11 @@ backup:
   auth:
     # -- Secret with `token`, which needs the right `*:read`. Empty: that of `helm test`
     existingSecret: ""
+  serviceAccount:
+    # -- Name of the backup's own service account. Empty: `RELEASE-backup`, or `serviceAccount.name` if the chart creates no accounts
+    name: ""
+    # -- Annotations of that account, such as its role in the cloud
+    annotations: {}
   # -- Resource requests and limits
   resources:
     requests: {cpu: 250m, memory: 512Mi}

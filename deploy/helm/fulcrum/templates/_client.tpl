@@ -104,14 +104,8 @@ volumeMounts:
 {{- if or .root.Values.tls.enabled .values.extraVolumes }}
 volumes:
   {{- if .root.Values.tls.enabled }}
-  - name: tls
-    secret:
-      secretName: {{ include "fulcrum.testTlsSecret" (dict "root" .root "component" "test") }}
-      defaultMode: 0440
-      {{- if not (include "fulcrum.testHasCertificate" .root) }}
-      # This client has no certificate. It needs the authority, but must not receive the key of the processes.
-      items: [{key: ca.crt, path: ca.crt}]
-      {{- end }}
+  {{- $secret := include "fulcrum.testTlsSecret" (dict "root" .root "component" "test") }}
+  {{- include "fulcrum.tlsVolume" (dict "root" .root "secret" $secret "hasCertificate" (include "fulcrum.testHasCertificate" .root)) | nindent 2 }}
   {{- end }}
   {{- with .values.extraVolumes }}
   {{- toYaml . | nindent 2 }}

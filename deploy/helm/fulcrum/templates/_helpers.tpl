@@ -228,8 +228,7 @@ field, such as the old type of a seccomp profile.
   secret: {secretName: {{ .root.Values.externalEtcd.tls.existingSecret }}, defaultMode: 0440}
 {{- end }}
 {{- if .root.Values.tls.enabled }}
-- name: tls
-  secret: {secretName: {{ include "fulcrum.tlsSecret" . }}, defaultMode: 0440}
+{{ include "fulcrum.tlsVolume" (dict "root" .root "secret" (include "fulcrum.tlsSecret" .) "hasCertificate" true) }}
 {{- end }}
 {{- if .root.Values.auth.enabled }}
 {{- include "fulcrum.authVolume" . }}
@@ -285,7 +284,7 @@ Service account, security and machines of all pods. Kubernetes' environment vari
 their names can begin with FULCRUM_, like settings.
 */}}
 {{- define "fulcrum.podSpec" -}}
-serviceAccountName: {{ include "fulcrum.serviceAccountName" .root }}
+serviceAccountName: {{ .account | default (include "fulcrum.serviceAccountName" .root) }}
 automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:

@@ -5,8 +5,8 @@
 {{/* Checks of values that the schema cannot express. */}}
 {{- define "fulcrum.checkTls" -}}
 {{- with .Values.tls -}}
-{{- if and (not .enabled) (or .existingSecret .certManager.enabled) -}}
-{{- fail "tls.enabled is false, but certificates are configured; set tls.enabled, or remove tls.existingSecret and tls.certManager.enabled" -}}
+{{- if and (not .enabled) (or .existingSecret .certManager.enabled (include "fulcrum.hasTrustBundle" $)) -}}
+{{- fail "tls.enabled is false, but certificates are configured; set tls.enabled, or remove tls.existingSecret, tls.certManager.enabled and tls.trustBundle.configMap" -}}
 {{- end -}}
 {{- if and .existingSecret .certManager.enabled -}}
 {{- fail "tls.existingSecret and tls.certManager.enabled are both set; use only one of them" -}}
@@ -29,6 +29,36 @@
 {{/* Name of the secret with the certificate of a component. */}}
 {{- define "fulcrum.tlsSecret" -}}
 {{- default (printf "%s-%s-tls" (include "fulcrum.fullname" .root) .component) .root.Values.tls.existingSecret -}}
+{{- end -}}
+
+{{- define "fulcrum.hasTrustBundle" -}}
+{{- if dig "trustBundle" "configMap" "" .Values.tls }}yes{{ end -}}
+{{- end -}}
+
+{{/*
+The volume with ca.crt, tls.crt and tls.key. Takes a dict with root, secret and hasCertificate. A client without a
+certificate needs the authority, but must not receive the key of the processes.
+*/}}
+{{- define "fulcrum.tlsVolume" -}}
+- name: tls
+  {{- if include "fulcrum.hasTrustBundle" .root }}
+  projected:
+    defaultMode: 0440
+    sources:
+      {{- with .root.Values.tls.trustBundle }}
+      - configMap: {name: {{ .configMap }}, items: [{key: {{ .key }}, path: ca.crt}]}
+      {{- end }}
+      {{- if .hasCertificate }}
+      - secret: {name: {{ .secret }}, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
+      {{- end }}
+  {{- else }}
+  secret:
+    secretName: {{ .secret }}
+    defaultMode: 0440
+    {{- if not .hasCertificate }}
+    items: [{key: ca.crt, path: ca.crt}]
+    {{- end }}
+  {{- end }}
 {{- end -}}
 
 {{/*

@@ -1,6 +1,12 @@
+{{/* The backup has an account of its own, so that no other pod gets its role in the cloud. Empty: that of all pods. */}}
+{{- define "fulcrum.backupAccount" -}}
+{{- $created := ternary (print (include "fulcrum.fullname" .) "-backup") "" .Values.serviceAccount.create -}}
+{{- dig "serviceAccount" "name" "" .Values.backup | default $created -}}
+{{- end -}}
+
 {{/* The pod of the Deployment or the CronJob. */}}
 {{- define "fulcrum.backupPod" -}}
-{{- $own := dict "root" $ "component" "backup" "values" .Values.backup -}}
+{{- $own := dict "root" $ "component" "backup" "values" .Values.backup "account" (include "fulcrum.backupAccount" $) -}}
 {{- with .Values.backup -}}
 metadata:
   {{- include "fulcrum.podMetadata" $own | nindent 2 }}
@@ -43,6 +49,25 @@ spec:
 {{- with .Values.backup }}
 {{- if .target }}
 {{- $own := dict "root" $ "component" "backup" }}
+{{- if $.Values.serviceAccount.create }}
+{{- $annotations := dig "serviceAccount" "annotations" dict . }}
+{{- if and (hasKey $.Values.serviceAccount.annotations "eks.amazonaws.com/role-arn") (not $annotations) (not .existingSecret) }}
+{{- fail "the backup does not get the role in serviceAccount.annotations; move it to backup.serviceAccount.annotations, and let the role trust that account" }}
+{{- end }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ include "fulcrum.backupAccount" $ }}
+  namespace: {{ $.Release.Namespace }}
+  labels:
+    {{- include "fulcrum.labels" $own | nindent 4 }}
+  {{- with $annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+automountServiceAccountToken: false
+---
+{{- end }}
 {{- if .follow }}
 apiVersion: apps/v1
 kind: Deployment

@@ -77,19 +77,20 @@ spec:
             - {name: client, containerPort: 2379, protocol: TCP}
             - {name: peer, containerPort: 2380, protocol: TCP}
             - {name: metrics, containerPort: 2381, protocol: TCP}
-          # A member is alive without a quorum, but ready only with one.
+          # A member is alive without a quorum, but ready only with one. A full etcd still serves reads, and an operator
+          # must reach it to free space.
           startupProbe:
-            httpGet: {path: "/health?serializable=true", port: metrics}
+            httpGet: {path: "/health?serializable=true&exclude=NOSPACE", port: metrics}
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 150
           livenessProbe:
-            httpGet: {path: "/health?serializable=true", port: metrics}
+            httpGet: {path: "/health?serializable=true&exclude=NOSPACE", port: metrics}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /health, port: metrics}
+            httpGet: {path: "/health?exclude=NOSPACE", port: metrics}
             periodSeconds: 5
             timeoutSeconds: 4
             failureThreshold: 2

@@ -26,7 +26,11 @@ spec:
       scheme: https
       tlsConfig:
         serverName: {{ include "fulcrum.role" $ }}
+        {{- if include "fulcrum.hasTrustBundle" $ }}
+        ca: {configMap: {name: {{ $.Values.tls.trustBundle.configMap }}, key: {{ $.Values.tls.trustBundle.key }}}}
+        {{- else }}
         ca: {secret: {name: {{ include "fulcrum.tlsSecret" (dict "root" $ "component" "router") }}, key: ca.crt}}
+        {{- end }}
       {{- end }}
       # Rules and dashboards need these two labels.
       relabelings:
@@ -97,6 +101,10 @@ spec:
     {{- $enabled := list }}
     {{- range .rules }}
     {{- $_ := regexReplaceAll $metric .expr (printf "${1}${2}{cluster=%q}" $cluster) | replace "}{" ", " | set . "expr" }}
+    {{- /* An AlertmanagerConfig receives only the alerts of its own namespace. */}}
+    {{- if .alert }}
+    {{- $_ := set .labels "namespace" $.Release.Namespace }}
+    {{- end }}
     {{- if not (has .alert $disabled) }}
     {{- $enabled = append $enabled . }}
     {{- end }}
@@ -109,7 +117,25 @@ spec:
 {{- end }}
 {{- with .Values.monitoring.dashboards }}
 {{- if .enabled }}
+{{- /* Releases can share a Grafana, in which uids, titles and file names must be unique. A uid has at most 40 characters. */}}
+{{- $id := sha256sum $cluster | trunc 8 }}
+{{- $tags := list "fulcrum" (print "fulcrum-" $id) }}
 {{- range $path, $_ := $.Files.Glob "dashboards/*.json" }}
+{{- $dashboard := $.Files.Get $path | mustFromJson }}
+{{- $_ := set $dashboard "uid" (printf "%s-%s" $dashboard.uid $id) }}
+{{- $_ := set $dashboard "title" (printf "%s (%s)" $dashboard.title $cluster) }}
+{{- $_ := set $dashboard "tags" $tags }}
+{{- range $dashboard.links }}
+{{- $_ := set . "tags" $tags }}
+{{- end }}
+{{- /* The ServiceMonitor sets the label. Grafana would replace a selected cluster whose targets have vanished. */}}
+{{- if $.Values.monitoring.serviceMonitor.enabled }}
+{{- $variables := list }}
+{{- range $dashboard.templating.list }}
+{{- $variables = append $variables (ternary (dict "name" .name "type" "constant" "query" $cluster "hide" 2) . (eq .name "cluster")) }}
+{{- end }}
+{{- $_ := set $dashboard.templating "list" $variables }}
+{{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -123,7 +149,7 @@ metadata:
   annotations: {grafana_folder: {{ . | quote }}}
   {{- end }}
 data:
-  {{ base $path }}: {{ $.Files.Get $path | mustFromJson | toRawJson | quote }}
+  {{ $dashboard.uid }}.json: {{ toRawJson $dashboard | quote }}
 {{- end }}
 {{- end }}
 {{- end }}
