@@ -10,6 +10,7 @@
 //! | `sync stall` | an fsync does not return until the line is removed |
 //! | `sync error` | an fsync fails, which stops the node |
 //! | `clock N` | the wall clock is off by N seconds; N may be negative |
+//! | `scrub` | replicas are compared every 3 s instead of daily; only a start of the node reads this line |
 //!
 //! The node writes the active faults to a file with the same name and the extension `.seen`. `set sync stall` means
 //! that the fault is active. `met sync stall` means that it has affected an fsync.
@@ -18,6 +19,7 @@
 //! the data may be on disk although the fsync reported a failure.
 
 use fulcrum_api::task;
+use fulcrum_node::NodeSettings;
 use fulcrum_os::Clock;
 use fulcrum_storage::{BatchDone, Notifier, StorageError};
 use fulcrum_types::Now;
@@ -30,6 +32,7 @@ use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
 const READ_EVERY: Duration = Duration::from_millis(10);
+const SCRUB_EVERY: Duration = Duration::from_secs(3);
 
 /// The fault to inject into fsyncs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,6 +49,7 @@ struct FailpointConfig {
     sync: SyncFault,
     sync_delay_ms: u64,
     clock_seconds: i64,
+    scrubs_often: bool,
 }
 
 #[derive(Default)]
@@ -121,8 +125,8 @@ impl Failpoints {
             tracing::error!(
                 file = %self.file.display(),
                 lines = invalid_lines,
-                "ignored invalid lines in the failpoint file; use `sync delay MS`, `sync stall`, `sync error` or \
-                 `clock SECONDS`"
+                "ignored invalid lines in the failpoint file; use `sync delay MS`, `sync stall`, `sync error`, \
+                 `clock SECONDS` or `scrub`"
             );
         }
         config
@@ -131,7 +135,7 @@ impl Failpoints {
     fn activate(&self, config: FailpointConfig) {
         let mut state = self.state.lock();
         if state.config != config {
-            let FailpointConfig { sync, sync_delay_ms, clock_seconds } = config;
+            let FailpointConfig { sync, sync_delay_ms, clock_seconds, .. } = config;
             let sync_stalls = sync == SyncFault::Stalls;
             let sync_fails = sync == SyncFault::Fails;
             tracing::warn!(sync_stalls, sync_fails, sync_delay_ms, clock_seconds, "active failpoints changed");
@@ -207,6 +211,15 @@ impl Failpoints {
         done
     }
 
+    /// Shortens the intervals of the scrubs if the file asks for that. No test can wait 10 minutes for the first pass.
+    pub(crate) fn hasten_scrubs(&self, settings: &mut NodeSettings) {
+        if self.state.lock().config.scrubs_often {
+            settings.scrub.every = SCRUB_EVERY;
+            settings.scrub.timeout = SCRUB_EVERY;
+            settings.leaderless.scrub_every = SCRUB_EVERY;
+        }
+    }
+
     /// Wraps the node's clock, to shift its wall time.
     pub(crate) fn wrap_clock(self: &Arc<Self>, clock: Arc<dyn Clock>) -> Arc<dyn Clock> {
         Arc::new(JumpingClock { clock, failpoints: self.clone() })
@@ -229,6 +242,7 @@ fn parse(text: &str) -> (FailpointConfig, u64) {
         match (line, line.strip_prefix("sync delay ").map(str::parse), line.strip_prefix("clock ").map(str::parse)) {
             ("sync stall", ..) => config.sync = SyncFault::Stalls,
             ("sync error", ..) => config.sync = SyncFault::Fails,
+            ("scrub", ..) => config.scrubs_often = true,
             (_, Some(Ok(milliseconds)), _) => config.sync_delay_ms = milliseconds,
             (.., Some(Ok(seconds))) => config.clock_seconds = seconds,
             _ => invalid_lines += 1,

@@ -249,7 +249,7 @@ impl SharedParts {
         let crashes = Crashes::at_start(&config.data_dir, clean, self.clock.now().wall_ms);
         let store = Store::new(Box::new(WatchedBackend { backend, watch: disk.clone() }));
 
-        let settings = NodeSettings {
+        let mut settings = NodeSettings {
             cache_bytes: memory.hot_records,
             log_bytes: memory.logs,
             log_bytes_max: 2 * memory.logs,
@@ -259,6 +259,9 @@ impl SharedParts {
             slow_replicas: config.slow_replicas.limits(),
             ..NodeSettings::new(local.node)
         };
+        if let Some(failpoints) = &self.failpoints {
+            failpoints.hasten_scrubs(&mut settings);
+        }
         let disk_version = fulcrum_storage::disk_version(&store).ok();
         let node = Node::open(settings, store, Boot { id: local.boot, clean }, random_u64, self.clock.now())?;
         Ok((node, disk_version, crashes))
