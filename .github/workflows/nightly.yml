@@ -17,9 +17,15 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # The test of upgrades builds the previous release from its commit.
+          fetch-depth: 0
       - uses: ./.github/actions/setup
         with:
           tools: micromamba
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache-dependency-path: "**/go.sum"
       - run: cargo xtask nightly
 
   simulation:

@@ -1,7 +1,6 @@
 //! Selects the planted bug of a thread. The copy of the workspace has this file as `fulcrum_types::planted`.
 
 use std::cell::Cell;
-use std::sync::LazyLock;
 
 /// A planted bug.
 #[derive(Debug)]
@@ -63,18 +62,4 @@ impl Drop for Active {
     fn drop(&mut self) {
         ACTIVE.set("");
     }
-}
-
-/// The cluster version that `next-release.txt` adds.
-pub const NEXT_VERSION: crate::ClusterVersion = crate::ClusterVersion(crate::release::NEWEST.0 + 1);
-
-/// Whether this process plays the next release. A test selects that with the variable `PLANTED_NEXT_RELEASE`.
-pub fn is_next_release() -> bool {
-    static IS_NEXT: LazyLock<bool> = LazyLock::new(|| std::env::var_os("PLANTED_NEXT_RELEASE").is_some());
-    *IS_NEXT
-}
-
-/// Decodes the field of a variant that only the next release knows. Other processes fail as for an unknown variant.
-pub fn in_next_release<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u8, D::Error> {
-    crate::codec::checked(from, |_| is_next_release())
 }

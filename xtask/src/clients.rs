@@ -4,6 +4,7 @@
 //! runs last and alone, because no call of it may miss its deadline.
 //! `clients/README.md` describes the tests that the packages share.
 
+pub(crate) mod released;
 mod survival;
 
 use std::ffi::OsString;
@@ -102,17 +103,19 @@ struct Shell {
     out: PathBuf,
     /// Starts with the folders of Fulcrum's programs and of the installed tools.
     path: OsString,
+    /// The repository that has the packages.
+    source: PathBuf,
 }
 
 impl Shell {
     fn new(out: PathBuf, programs: &Path) -> Result<Self> {
         let own = [programs.to_owned(), out.join("venv/bin"), out.join("buf/node_modules/.bin")];
-        Ok(Self { out, path: std::env::join_paths(own.into_iter().chain(search_path()))? })
+        Ok(Self { out, path: std::env::join_paths(own.into_iter().chain(search_path()))?, source: root().to_owned() })
     }
 
     fn command(&self, folder: &str, commands: &str) -> Command {
         let mut command = Command::new("sh");
-        command.args(["-exc", commands]).current_dir(root().join(folder));
+        command.args(["-exc", commands]).current_dir(self.source.join(folder));
         command.env("PATH", &self.path).env("OUT", &self.out).env("GOFLAGS", GO_FLAGS);
         command.env_remove("FULCRUM_ROUTER");
         command.envs(fulcrum_test_support::etcd::find().map(|program| (etcd::VARIABLE, program)));

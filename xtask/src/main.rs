@@ -9,6 +9,7 @@
 
 mod tasks;
 mod test;
+mod upgrade;
 
 mod code_size;
 mod dependencies;
@@ -66,8 +67,11 @@ enum Command {
     #[command(after_help = "Installs cargo-nextest into target/tools. If etcd is missing, apt-get downloads it into\n\
                             target/etcd. Set FULCRUM_ETCD to the path of another etcd.")]
     Test(test::TestArgs),
-    /// Run the planted bugs, the long searches and the test of upgrades, in a copy of the workspace
+    /// Run the planted bugs and the long searches in a copy of the workspace, and then `upgrade`
     Nightly(test::NightlyArgs),
+    /// Test the upgrade from the previous release, and its client packages against today's servers
+    #[command(after_help = upgrade::HELP)]
+    Upgrade(upgrade::UpgradeArgs),
     /// Check format, clippy, rustdoc, generated code, code size, dependencies, links, planted bugs and tidiness. Changes no file
     #[command(after_help = "`cargo xtask fix` fixes format and some clippy warnings.")]
     Verify,
@@ -197,6 +201,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Test(args) => test::run(&args),
         Command::Verify => tasks::verify(),
         Command::Nightly(args) => test::nightly(&args),
+        Command::Upgrade(args) => upgrade::run(&args),
         Command::CodeSize(args) => code_size::run(&args),
         Command::Dependencies => dependencies::check(),
         Command::Links => site::check_links(),

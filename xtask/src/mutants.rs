@@ -87,13 +87,12 @@ impl Mutants {
                     active = Some(format!("fulcrum_types::planted::is_active({text:?})"));
                     self.bugs.push(Bug { name: text.into(), part: part.into(), ..Bug::default() });
                 }
-                ("switch", _) => active = Some(text.to_owned()),
                 ("mode", Some(bug)) => bug.mode = Some(text.into()),
                 ("with", Some(bug)) => bug.with = Some(text.into()),
                 ("seed", Some(bug)) => bug.seed = Some(text.parse().context(origin)?),
                 ("script", Some(bug)) => bug.script = Some(text.into()),
                 ("test", Some(bug)) => bug.test = Some(text.into()),
-                ("-" | "before" | "after" | "insert" | "append", _) => {
+                ("-" | "before" | "after" | "insert", _) => {
                     let active = active.clone().with_context(|| format!("{origin}: a search without a bug"))?;
                     let edit =
                         Edit { origin, active, keyword: keyword.into(), search: text.into(), code: String::new() };
@@ -136,7 +135,6 @@ fn edited(source: &str, edits: &[Edit], problems: &mut Vec<String>) -> String {
             "before" => insertions.push((start, 1, format!("if {active} {{{code} }} "))),
             "after" => insertions.push((end, 1, format!(" if {active} {{{code} }}"))),
             "insert" => insertions.push((end, 1, code.replace("ACTIVE", active))),
-            "append" => insertions.extend(source[end..].find("\n}").map(|at| (end + at + 1, 1, code.clone()))),
             // Of two expressions with the same start, the longer one opens first.
             _ => insertions.extend([
                 (start, usize::MAX - end, format!("(if {active} {{{code} }} else {{ ")),
@@ -260,12 +258,6 @@ mod tests {
     fn edits_nest_and_keep_the_line_breaks() {
         let (text, _) = planted("f(a,\n  b,\n) && c;", "- f(a, b)\n+ x\n- f(a, b) && c\n+ y\nbefore f(\n+ z;");
         assert_eq!(text, "if B { z; } (if B { y } else { (if B { x } else { f(a,\n  b,\n) }) && c });");
-    }
-
-    #[test]
-    fn an_appended_variant_is_the_last_of_its_enum() {
-        let (text, _) = planted("enum E {\n    A {\n    },\n}\n", "append enum E\n+ B");
-        assert_eq!(text, "enum E {\n    A {\n    },\n B}\n");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::report::Report;
 use crate::tasks::{OPTIMISED, built_simulation};
 use crate::tools::NEXTEST;
 use crate::workspace::{cargo, root, target};
-use crate::{etcd, mutants, process};
+use crate::{etcd, mutants, process, upgrade};
 
 /// The generator enables other features of some libraries, so with it Cargo would compile the tests again.
 const WITH_TOOLS: [&str; 3] = ["--workspace", "--exclude", "fulcrum-generate"];
@@ -88,7 +88,7 @@ fn simulation(report: &mut Report) -> Result<()> {
     report.step("conformance", || process::run(built_simulation(&target(), "conformance").args(["--seeds=10"])))
 }
 
-/// `cargo xtask nightly`. Everything runs in the copy, whose planted bugs are inactive until a test activates one.
+/// `cargo xtask nightly`. All but the upgrade runs in the copy, whose planted bugs are inactive until a test activates one.
 pub(crate) fn nightly(args: &NightlyArgs) -> Result<u8> {
     mutants::plant()?;
     let protocols = [&SIMULATIONS[..], &["--test=integration"]].concat();
@@ -113,10 +113,11 @@ pub(crate) fn nightly(args: &NightlyArgs) -> Result<u8> {
         }
         process::run(&mut tests)
     })?;
-    report.step("other searches, and the upgrade", || {
+    report.step("other searches", || {
         let mut tests = mutants::in_copy(nextest("nightly")?);
-        process::run(tests.args(["--lib", "--test=end-to-end", "--run-ignored=all"]))
+        process::run(tests.args(["--lib", "--run-ignored=all"]))
     })?;
+    report.step("upgrade", || upgrade::run(&upgrade::UpgradeArgs::default()))?;
     Ok(report.finish())
 }
 
@@ -129,7 +130,7 @@ fn optimised_tests(tests: &[&str], flags: &[&str]) -> Command {
 }
 
 /// Returns the command that runs a profile of `.config/nextest.toml`. Installs cargo-nextest and etcd if necessary.
-fn nextest(profile: &str) -> Result<Command> {
+pub(crate) fn nextest(profile: &str) -> Result<Command> {
     let mut command = NEXTEST.command()?;
     command.args(["nextest", "run", "--locked", "--profile", profile]);
     command.env(etcd::VARIABLE, etcd::required(root())?);

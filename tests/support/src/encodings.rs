@@ -74,9 +74,7 @@ impl Encodings {
     ///
     /// # Panics
     /// The file differs.
-    pub fn assert_golden(mut self, package: &str, name: &str) {
-        // The copy of the workspace has the variants of `tests/mutants/next-release.txt`.
-        self.lines.retain(|line| !line.contains("::NextRelease"));
+    pub fn assert_golden(self, package: &str, name: &str) {
         let path = format!("{package}/tests/{name}.txt");
         let stored = std::fs::read_to_string(&path).unwrap_or_default();
         let extended = extended(&stored, &self.lines, release::NEWEST).unwrap_or_else(|why| panic!("{path}: {why}"));

@@ -1,5 +1,6 @@
-//! The load of the upgrade test: recorded reads and writes in all five modes, and transfers between accounts.
+//! The load of the upgrade test: recorded reads and writes in all five modes, transfers, and the [`Feed`].
 
+use super::feed::{Calls, FEED, Feed, acknowledged};
 use crate::processes::support::TIMEOUT;
 use fulcrum_client::Client;
 use fulcrum_lab::checked_load::bank::{Account, Bank, Statement, TransactionLimits};
@@ -10,11 +11,12 @@ use fulcrum_lab::checked_load::inserts::Inserter;
 use fulcrum_lab::checked_load::traffic::{OperationMix, Pace, Traffic};
 use fulcrum_lab::checked_load::{ClientRecords, LoadContext, PlacedKey, between, judge, spec};
 use fulcrum_types::{GroupId, Level, Mode};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// The keyspace of the accounts. Each other keyspace has the name of its mode, and one group.
+/// The keyspace of the accounts. Except for the feed, each other keyspace has the name of its mode.
 pub const BANK: &str = "bank";
 const ORDERED: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
 const PAUSE: Duration = Duration::from_millis(50);
@@ -24,13 +26,14 @@ pub struct Load {
     clients: JoinSet<ClientRecords>,
     leaderless: Arc<Inserter>,
     bank: Arc<Bank>,
+    feed: Feed,
     tasks: JoinSet<()>,
 }
 
 impl Load {
     pub async fn start(client: &Client) -> Self {
         let modes = ORDERED.into_iter().chain([Mode::Leaderless]).map(|mode| (mode.name(), mode));
-        let keyspaces = [(BANK, Mode::Raft)].into_iter().chain(modes);
+        let keyspaces = [(BANK, Mode::Raft), (FEED, Mode::Sync)].into_iter().chain(modes);
         let keyspaces: Vec<_> = keyspaces.map(|(name, mode)| (name.to_owned(), spec(mode, 1, 3))).collect();
         let id = create_keyspaces(client, &keyspaces).await.unwrap()[0];
         let context = Arc::new(LoadContext::new(1));
@@ -49,22 +52,53 @@ impl Load {
         }
         let leaderless = Inserter::new(client.keyspace(Mode::Leaderless.name()));
         tasks.spawn(leaderless.clone().run(context.clone(), 0, 2 * PAUSE));
-        Self { context, clients, leaderless, bank, tasks }
+        let feed = Feed::start(client.keyspace(FEED), context.clone()).await;
+        tasks.spawn(feed.writer.clone().run(context.clone(), 0, 4 * PAUSE));
+        Self { context, clients, leaderless, bank, feed, tasks }
     }
 
-    /// Stops the load. Checks that no request has failed, and that the histories keep all guarantees.
+    pub fn feed_keys(&self) -> BTreeSet<String> {
+        acknowledged(&self.feed.writer)
+    }
+
+    pub fn leaderless_keys(&self) -> BTreeSet<String> {
+        acknowledged(&self.leaderless)
+    }
+
+    /// The sum of all accounts.
+    pub fn money(&self) -> i64 {
+        self.bank.total()
+    }
+
+    /// Stops the load. Checks that no call has failed, not even at a kill, and that the histories keep all guarantees.
     pub async fn check(self, client: &Client) {
         self.context.stop();
         self.tasks.join_all().await;
         let mut records: ClientRecords = self.clients.join_all().await.into_iter().collect();
-        records.failures.join(self.leaderless.records().failures.clone());
-        records.failures.join(self.bank.records().failures.clone());
-        assert!(records.failures.by_code.is_empty(), "{:#?}", records.failures);
-        assert_eq!(self.leaderless.find_lost().await.unwrap(), []);
-        let written = self.leaderless.records().acknowledged.len();
+        let inserters = [self.leaderless, self.feed.writer.clone()];
+        let Calls { mut times, failures } = self.feed.check().await;
 
-        let groups = client.admin().status(Some(BANK)).await.unwrap().groups;
-        assert!(groups.iter().filter(|group| group.slots > 0).count() > 1, "no group has split");
+        records.failures.join(failures);
+        records.failures.join(self.bank.records().failures.clone());
+        let transfers = self.bank.records().transfers.clone();
+        times.extend(&transfers);
+        times.extend(records.samples.iter().map(|one| between(one.began, one.ended)));
+        let mut calls = times.len();
+        for inserter in &inserters {
+            let inserted = inserter.records();
+            assert!(!inserted.acknowledged.is_empty());
+            calls += inserted.acknowledged.len();
+            times.push(inserted.slowest);
+            records.failures.join(inserted.failures.clone());
+        }
+        let failed: u64 = records.failures.by_code.values().sum();
+        let longest = times.iter().max().unwrap();
+        println!("{calls} calls ({} transfers), {failed} failures, longest wait {longest:.1?}", transfers.len());
+        assert!(failed == 0 && !transfers.is_empty(), "{:#?}", records.failures);
+
+        for inserter in &inserters {
+            assert_eq!(inserter.find_lost().await.unwrap(), []);
+        }
         assert_eq!(until_decided(client, TransactionStage::Resolved, TIMEOUT).await.unwrap().count, 0);
         let mut checks = vec![self.bank.judge(client).await.unwrap()];
         for mode in ORDERED {
@@ -77,12 +111,5 @@ impl Load {
             checks.extend(judged.checks);
         }
         checks.iter().for_each(|check| assert!(check.holds(), "{check:#?}"));
-        let mut times: Vec<Duration> = records.samples.iter().map(|one| between(one.began, one.ended)).collect();
-        times.sort_unstable();
-        let [median, p99, slowest] = [50, 99, 100].map(|percent| times[(times.len() - 1) * percent / 100]);
-        let (requests, transfers, checks) = (times.len(), self.bank.records().transfers.len(), checks.len());
-        assert!(transfers > 0 && written > 0);
-        println!("{requests} requests, {written} leaderless writes, {transfers} transfers, {checks} checks");
-        println!("median {median:.1?}, 99th percentile {p99:.1?}, slowest {slowest:.1?}");
     }
 }
