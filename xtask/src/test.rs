@@ -88,7 +88,7 @@ fn simulation(report: &mut Report) -> Result<()> {
     report.step("conformance", || process::run(built_simulation(&target(), "conformance").args(["--seeds=10"])))
 }
 
-/// `cargo xtask nightly`. All but the upgrade runs in the copy, whose planted bugs are inactive until a test activates one.
+/// `cargo xtask nightly`. The searches run in the copy, whose planted bugs are inactive until a test activates one.
 pub(crate) fn nightly(args: &NightlyArgs) -> Result<u8> {
     mutants::plant()?;
     let protocols = [&SIMULATIONS[..], &["--test=integration"]].concat();

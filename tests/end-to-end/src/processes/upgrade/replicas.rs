@@ -48,7 +48,7 @@ impl Cluster {
         assert_eq!(status.groups.iter().filter(|group| group.slots > 0).count(), groups);
     }
 
-    /// Replaces the disk of a node with an empty one. The node starts with `release`, and copies from the primary `source`.
+    /// Gives a node an empty disk. The node starts with `release`, and copies from the primary `source`.
     pub async fn rebuild(&mut self, node: usize, release: Release, source: usize) {
         self.move_primaries(source, |_| true).await;
         let sent = self.world.node(source).log().matches("started to send a snapshot").count();
