@@ -477,6 +477,22 @@ mod tests {
         assert_eq!(metadata.list("/").await.unwrap(), before);
     }
 
+    #[tokio::test]
+    async fn the_keys_that_a_node_writes_itself_match_the_golden_file() {
+        let (metadata, folder) = (etcd(), tempfile::tempdir().unwrap());
+        register(&node(&metadata, folder.path())).await.unwrap();
+        let id = |file| read_id(&folder.path().join(file)).unwrap().unwrap();
+        let location = Location::of(folder.path()).unwrap().to_string();
+
+        let mut golden = fulcrum_test_support::encodings::Encodings::default();
+        for entry in metadata.list("/").await.unwrap().entries.iter().filter(|entry| entry.lease.is_none()) {
+            let value = String::from_utf8_lossy(&entry.value).replace(&location, "LOCATION");
+            let value = value.replace(&id(INSTANCE_FILE), "INSTANCE").replace(&id(DIRECTORY_ID_FILE), "DIRECTORY");
+            golden = golden.with_text(&entry.key, &value);
+        }
+        golden.assert_golden(env!("CARGO_MANIFEST_DIR"), "etcd-keys");
+    }
+
     const LEASE: Duration = Duration::from_secs(10);
 
     /// Registers a node as alive, under a lease.

@@ -110,6 +110,32 @@ mod tests {
         assert_golden::<Part>(include_str!("../testdata/part.json"));
     }
 
+    /// The stored form omits these fields while they are unset, so `part.json` lacks them.
+    #[test]
+    fn optional_fields_match_the_golden_file() {
+        let part: serde_json::Value = serde_json::from_str(include_str!("../testdata/part.json")).unwrap();
+        let mut unset = part["value"]["keyspace"].clone();
+        unset["slots"][1] = vec![0; 1024].into();
+        let mut keyspace = fulcrum_cluster::Keyspace::deserialize(&unset).unwrap();
+        keyspace.options.zones = "eu-a,us-*".parse().unwrap();
+        keyspace.options.primary_zone = Some("eu-a".into());
+        keyspace.options.history = std::time::Duration::from_secs(1);
+        keyspace.options.history_bytes = 2;
+        keyspace.options.max_bytes = 3;
+        keyspace.former_nodes.insert(fulcrum_types::NodeId(4));
+
+        let set = serde_json::to_value(&keyspace).unwrap();
+        let mut golden = fulcrum_test_support::encodings::Encodings::default();
+        for object in ["", "/options"] {
+            for (name, value) in set.pointer(object).unwrap().as_object().unwrap() {
+                if unset.pointer(object).unwrap().get(name).is_none() {
+                    golden = golden.with_text(&format!("keyspace{object}/{name}"), &value.to_string());
+                }
+            }
+        }
+        golden.assert_golden(env!("CARGO_MANIFEST_DIR"), "optional-fields");
+    }
+
     #[test]
     fn a_voting_group_keeps_its_version_and_other_groups_take_the_revision() {
         let voting = decode_configuration("g1", CONFIGURATION.as_bytes(), ConfigVersion(9)).unwrap();

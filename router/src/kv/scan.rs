@@ -445,6 +445,15 @@ mod tests {
         assert_eq!(pools.used(), 0, "the charges end with the call");
     }
 
+    /// A client may continue its scan at a router of another release.
+    #[test]
+    fn resume_tokens_match_the_golden_file() {
+        fulcrum_test_support::encodings::Encodings::default()
+            .with_bytes("after a key", &resume_token::after(KeyspaceId(7), b"k"))
+            .with_bytes("at a boundary", &resume_token::at(KeyspaceId(7), b"k"))
+            .assert_golden(env!("CARGO_MANIFEST_DIR"), "scan-tokens");
+    }
+
     #[test]
     fn a_resume_token_continues_after_its_key_or_at_its_boundary() {
         for (direction, after_k) in [(Direction::Forward, "k\0"), (Direction::Reverse, "k")] {

@@ -4,6 +4,9 @@
 //!
 //! A golden file has a section for each cluster version. `UPDATE_GOLDEN=1` only adds the section of a new version. To
 //! change a version that no release has published yet, delete its section first.
+//!
+//! `cargo xtask verify` rejects every change of a released version's section. A format that a release already had, but
+//! that lacks its lines, therefore needs a new file. Correct the version in its header before you commit it.
 
 use crate::Rng;
 use fulcrum_types::{ClusterVersion, codec, release};

@@ -1,6 +1,7 @@
 //! Tests with a store that is restored from a copy of its directory, while a node's data directory has newer metadata.
 
 mod faults;
+mod golden;
 
 use super::copy::StoreCopy;
 use super::*;

@@ -3,7 +3,11 @@
 use super::*;
 use crate::{Plan, plan};
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
-use fulcrum_types::{CommitRequest, InKeyspace, KeyWrite, Mode, Mutation, NodeId, VersionedValue};
+use fulcrum_test_support::encodings::Encodings;
+use fulcrum_types::{
+    CommitRequest, CutId, GroupCut, InKeyspace, KeyWrite, LogPosition, MapVersion, Mode, Mutation, NodeId,
+    SnapshotToken, VersionedValue,
+};
 
 fn map(groups: u32) -> ClusterMap {
     let mut map = ClusterMap::new(ClusterId::of_number(1));
@@ -187,4 +191,18 @@ fn a_token_that_names_few_groups_is_not_divided_and_its_version_counts_for_all()
 
     let checks = checks_of(plan(&map, request(tokens.iter().map(codec::encode_versioned))).unwrap());
     assert_eq!(Vec::from_iter(checks.iter().map(|check| check.since)), [Version(3); 128]);
+}
+
+/// A client may return these tokens to a coordinator or router of another release.
+#[test]
+fn range_and_snapshot_tokens_match_the_golden_file() {
+    let range = read(keyspace(&map(2)), &KeyRange::prefix(b"a/"), 5, &["a/1".into(), "a/2".into()]);
+    let cut = GroupCut { position: LogPosition::new(3, 4), committed: vec![Version(5)] };
+    let groups = BTreeMap::from([(GroupId(1000), cut), (GroupId(1002), GroupCut::default())]);
+    let snapshot = SnapshotToken { id: CutId(1), map_version: MapVersion(2), groups };
+    Encodings::default()
+        .with::<RangeToken>("RangeToken")
+        .with_bytes("range token", &range)
+        .with_bytes("snapshot token", &snapshot.encode())
+        .assert_golden(env!("CARGO_MANIFEST_DIR"), "tokens");
 }
