@@ -15,9 +15,8 @@ lint:
     # ClusterMap).
     - RPC_REQUEST_STANDARD_NAME
     - RPC_RESPONSE_STANDARD_NAME
+# `cargo xtask verify` checks these rules against every release. They also hold for the internal messages, because two
+# releases run together during an upgrade.
 breaking:
   use:
     - FILE
-  ignore:
-    # Only processes of the same version exchange these messages. The changelog lists their changes.
-    - fulcrum/internal

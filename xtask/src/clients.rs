@@ -34,7 +34,7 @@ pub(crate) const OUT: &str = "target/clients";
 const PYTHON: &str = "clients/python";
 const TYPESCRIPT: &str = "clients/typescript";
 const GO: &str = "clients/go";
-const INTEROP: &str = "tests/end-to-end/interop";
+pub(crate) const INTEROP: &str = "tests/end-to-end/interop";
 /// All Go commands have these flags, so each dependency is compiled once. Without optimisation, that takes less time.
 const GO_FLAGS: &str = "-race -vet=off -buildvcs=false -tags=grpcnotrace '-gcflags=all=-N -l -dwarf=false' -ldflags=-w";
 
@@ -43,7 +43,6 @@ Examples:
   cargo xtask clients                             all parts
   cargo xtask clients python documents            only these parts
   cargo xtask clients survival --survive-for 150  run beyond the retention of idempotency keys
-  cargo xtask clients protos --against v0.1.0     also check compatibility with a git revision
 
 Needs python3 (3.11 or newer), and Node.js (20 or newer) with npm. The tools and the built packages
 go into target/clients and clients/typescript/node_modules. If etcd is missing, apt-get downloads it.
@@ -63,9 +62,6 @@ pub(crate) struct ClientsArgs {
     /// Repeat the faults of `survival` for at least this many seconds
     #[arg(long, default_value_t = 0, value_name = "SECONDS")]
     survive_for: u64,
-    /// Check that the protocol buffers are compatible with this git revision
-    #[arg(long, value_name = "REVISION")]
-    against: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -270,9 +266,6 @@ fn tests(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
     let lints = ["ruff check . ../../examples/python", "ruff format --check . ../../examples/python", "mypy"];
     let go_lints = ["test -z \"$(gofmt -l . ../../tests/chaos/porcupine)\"", "./generate.sh --check"];
     let go_tests = ["\"$OUT/go.test\" -test.parallel 8 -test.timeout 10m"];
-    let breaking = args.against.as_ref().map_or_else(String::new, |revision| {
-        format!("buf breaking common/proto --against '.git#ref={revision},subdir=common/proto'")
-    });
     let scripts = [
         script(has(Part::Python), "python: lints and types", PYTHON, &lints),
         // Many of these tests wait for a timer, so three processes share them.
@@ -284,7 +277,7 @@ fn tests(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
         script(has_go && has(Part::Go), "go: tests", GO, &go_tests),
         script(has_go && has(Part::Go), "go: porcupine", PORCUPINE, &["go test -count 1"]),
         script(has(Part::Documents), "documents", INTEROP, &["pytest -q -ra -p no:cacheprovider"]),
-        script(has(Part::Protos), "protos", ".", &["buf lint common/proto", &breaking]),
+        script(has(Part::Protos), "protos", ".", &["buf lint common/proto"]),
     ];
     scripts.into_iter().flatten().collect()
 }

@@ -1,4 +1,4 @@
-//! Finds Go, which only the Go package and Porcupine need.
+//! Finds and runs Go, which only the Go package and Porcupine need.
 
 use std::process::Command;
 
@@ -16,4 +16,12 @@ pub(crate) fn missing(modules: &[&str]) -> Option<String> {
             Err(_) => Some("Go is missing; install Go 1.26 or newer".to_owned()),
         }
     })
+}
+
+/// Returns the command that runs `go vet` on a module.
+pub(crate) fn vet(module: &str) -> Command {
+    let mut vet = Command::new("go");
+    // It compiles all dependencies for their types. Without optimisation, that takes less time.
+    vet.args(["vet", "-gcflags=all=-N -l -dwarf=false", "./..."]).current_dir(root().join(module));
+    vet
 }

@@ -12,8 +12,10 @@ mod test;
 mod upgrade;
 
 mod code_size;
+mod compatibility;
 mod dependencies;
 mod generate;
+mod lint;
 mod mutants;
 mod sim_cluster;
 mod site;
@@ -53,7 +55,7 @@ use clap::{Args, Parser, Subcommand};
     name = "cargo xtask",
     bin_name = "cargo xtask",
     after_help = "A change is ready when `cargo xtask test` and `cargo xtask verify` pass. `.ci/run` runs both.\n\
-                  It also runs `site`, `k8s test`, `deploy check` and `clients` if their tools are available.\n\
+                  It also runs `lint`, `site`, `k8s test`, `deploy check` and `clients` if their tools are available.\n\
                   Exits with the code of the first failed step, or 130 after Ctrl-C."
 )]
 struct Cli {
@@ -72,9 +74,14 @@ enum Command {
     /// Test the upgrade from the previous release, and its client packages against today's servers
     #[command(after_help = upgrade::HELP)]
     Upgrade(upgrade::UpgradeArgs),
-    /// Check format, clippy, rustdoc, generated code, code size, dependencies, links, planted bugs and tidiness. Changes no file
+    /// Check format, clippy, rustdoc, generated code, compatibility, code size, dependencies, links, planted bugs and tidiness. Changes no file
     #[command(after_help = "`cargo xtask fix` fixes format and some clippy warnings.")]
     Verify,
+    /// Compare formats, protocol buffers, flags, settings and other names with every release. Needs Git and Node.js
+    Compatibility,
+    /// Run the linters and type checkers of the languages other than Rust
+    #[command(after_help = lint::HELP)]
+    Lint,
     /// Fail if the compiled code of a crate has grown by a tenth since its record
     CodeSize(code_size::CodeSizeArgs),
     /// Check licences, banned crates, layers and pure crates (deny.toml, xtask/deny)
@@ -200,6 +207,8 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
     match command {
         Command::Test(args) => test::run(&args),
         Command::Verify => tasks::verify(),
+        Command::Compatibility => compatibility::check(),
+        Command::Lint => lint::run(),
         Command::Nightly(args) => test::nightly(&args),
         Command::Upgrade(args) => upgrade::run(&args),
         Command::CodeSize(args) => code_size::run(&args),

@@ -8,7 +8,7 @@ use fulcrum_test_support::process::on_path;
 
 use crate::report::Report;
 use crate::workspace::{cargo, root, target, with_clippy};
-use crate::{code_size, dependencies, generate, mutants, process, site, tidy};
+use crate::{code_size, compatibility, dependencies, generate, mutants, process, site, tidy};
 
 /// The optimised build of the simulations of nodes and of clusters. Each command selects both packages, because another
 /// selection has other features, and would compile the node again.
@@ -54,6 +54,7 @@ pub(crate) fn verify() -> Result<u8> {
         process::run(doc.env("RUSTDOCFLAGS", "-D warnings"))
     })?;
     report.step("generated code", generate::check)?;
+    report.step("compatibility", compatibility::check)?;
     report.step("code size", code_size::check)?;
     report.step("dependencies", dependencies::check)?;
     report.step("links", site::check_links)?;
@@ -117,7 +118,8 @@ fn ensure_component(subcommand: &str, component: &str) -> Result<()> {
     Ok(())
 }
 
-fn print_findings(findings: &[String]) -> u8 {
+/// Prints the findings, and returns the exit code.
+pub(crate) fn print_findings(findings: &[String]) -> u8 {
     findings.iter().for_each(|finding| println!("{finding}"));
     if findings.is_empty() {
         return 0;

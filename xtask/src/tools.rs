@@ -1,30 +1,33 @@
 //! Finds or installs the programs that run tests, check the repository and build its site.
 //!
 //! A program on the `PATH` takes precedence. Otherwise micromamba downloads it from conda-forge into `target/tools`.
-//! Without micromamba, Cargo compiles it, which takes several minutes.
+//! Without micromamba, Cargo compiles a Rust program, which takes several minutes.
 
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use fulcrum_test_support::cargo::remove_package_variables;
 use fulcrum_test_support::process::on_path;
 
 use crate::process;
 use crate::workspace::{cargo, root, target};
 
-/// A program whose crate and whose package in conda-forge have the same name.
+/// A program whose package in conda-forge has the same name.
 pub(crate) struct Tool {
     name: &'static str,
     /// The version to install.
     version: &'static str,
+    /// Whether the crate with this name is the same program.
+    is_crate: bool,
 }
 
-pub(crate) const CARGO_DENY: Tool = Tool { name: "cargo-deny", version: "0.19" };
-pub(crate) const NEXTEST: Tool = Tool { name: "cargo-nextest", version: "0.9.132" };
-pub(crate) const LYCHEE: Tool = Tool { name: "lychee", version: "0.23" };
-pub(crate) const MDBOOK: Tool = Tool { name: "mdbook", version: "0.5" };
-pub(crate) const MDBOOK_MERMAID: Tool = Tool { name: "mdbook-mermaid", version: "0.17.0" };
+pub(crate) const CARGO_DENY: Tool = Tool { name: "cargo-deny", version: "0.19", is_crate: true };
+pub(crate) const NEXTEST: Tool = Tool { name: "cargo-nextest", version: "0.9.132", is_crate: true };
+pub(crate) const LYCHEE: Tool = Tool { name: "lychee", version: "0.23", is_crate: true };
+pub(crate) const MDBOOK: Tool = Tool { name: "mdbook", version: "0.5", is_crate: true };
+pub(crate) const MDBOOK_MERMAID: Tool = Tool { name: "mdbook-mermaid", version: "0.17.0", is_crate: true };
+pub(crate) const SHELLCHECK: Tool = Tool { name: "shellcheck", version: "0.11.0", is_crate: false };
 
 impl Tool {
     /// Returns a command that runs the program in the root of the workspace.
@@ -32,7 +35,7 @@ impl Tool {
     /// # Errors
     /// The program is missing, and could not be installed.
     pub(crate) fn command(&self) -> Result<Command> {
-        let Tool { name, version } = self;
+        let Tool { name, version, .. } = self;
         let program = self.find_or_install().with_context(|| {
             format!("{name} is missing, so this step has not run; put {name} {version} or micromamba on the PATH")
         })?;
@@ -44,7 +47,7 @@ impl Tool {
     }
 
     fn find_or_install(&self) -> Result<PathBuf> {
-        let Tool { name, version } = self;
+        let Tool { name, version, is_crate } = self;
         if let Some(program) = on_path(name) {
             return Ok(program);
         }
@@ -61,6 +64,7 @@ impl Tool {
             download.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]);
             process::succeeds(download.arg(&prefix).arg(format!("{name}={version}")))?;
         } else {
+            ensure!(is_crate, "Cargo cannot compile {name}");
             let mut install = cargo(&["install", "--locked", "--debug", &format!("{name}@={version}"), "--root"]);
             process::succeeds(install.arg(&prefix).env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
         }

@@ -20,6 +20,7 @@ pub(crate) struct Released {
     /// The number of the release, such as `0.1.0`.
     pub(crate) version: String,
     pub(crate) commit: String,
+    pub(crate) newest_cluster_version: u32,
 }
 
 #[derive(Deserialize)]
