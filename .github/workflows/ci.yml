@@ -22,6 +22,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # `cargo xtask verify` and `cargo xtask lint` read the commits of the releases.
+          fetch-depth: 0
       - uses: ./.github/actions/setup
         with:
           tools: actionlint micromamba kubernetes-client=1.34 kubernetes-helm=4 valkey-server

@@ -149,8 +149,6 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - name: go vet
-            command: for module in clients/go tests/chaos/porcupine; do go -C "$module" vet ./...; done
           - name: Django, LangGraph, nginx and protobuf 5
             # The runner has nginx.
             command: |

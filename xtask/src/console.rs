@@ -3,7 +3,7 @@
 //! The tests are in `tests/end-to-end/console`. They start `fulcrum lab`, `fulcrum dev` and a cluster with etcd
 //! themselves. This module finds the browser, installs the packages that drive it, and builds the programs.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -12,7 +12,7 @@ use fulcrum_test_support::process::on_path;
 
 use crate::process;
 use crate::workspace::root;
-use crate::{npm, workspace};
+use crate::{etcd, npm, workspace};
 
 /// Exit code if a tool is missing.
 const MISSING: u8 = 3;
@@ -23,9 +23,10 @@ Examples:
   cargo xtask console test                 run all tests, and write screenshots to target/console/pictures
   cargo xtask console test lab operations  run only these files of tests/end-to-end/console
 
-Needs Node.js (20 or newer) with npm, etcd, and Chromium. Set FULCRUM_CHROMIUM to the path of a
-browser that is not on the path. npm installs packages only into target/console.
-Some tests check time limits, so run them on a machine without other load.
+Needs Node.js (20 or newer) with npm, and Chromium. Set FULCRUM_CHROMIUM to the path of a browser
+that is not on the path. npm installs packages only into target/console. If etcd is missing, apt-get
+downloads it.
+Some tests depend on the speed of the machine, so run them without other load.
 
 Exit codes: 0 success, 1 a test failed, 3 a tool is missing or its packages cannot be installed.";
 
@@ -46,6 +47,9 @@ enum ConsoleCommand {
         /// Use the programs in this folder instead of building them
         #[arg(long, value_name = "DIR")]
         programs: Option<PathBuf>,
+        /// Skip the tests of `lab` that fail on a busy machine
+        #[arg(long)]
+        shared_machine: bool,
     },
 }
 
@@ -54,7 +58,17 @@ enum ConsoleCommand {
 /// # Errors
 /// A test file does not exist, a folder cannot be written, or the programs cannot be built.
 pub(crate) fn run(args: &ConsoleArgs) -> Result<u8> {
-    let ConsoleCommand::Test { names, programs } = &args.command;
+    let ConsoleCommand::Test { names, programs, shared_machine } = &args.command;
+    test(names, programs.as_deref(), *shared_machine)
+}
+
+/// Builds the programs, and runs all tests.
+pub(crate) fn test_all() -> Result<u8> {
+    let shared_machine = false;
+    test(&[], None, shared_machine)
+}
+
+fn test(names: &[String], programs: Option<&Path>, shared_machine: bool) -> Result<u8> {
     let (tests, folder) = (root().join("tests/end-to-end/console"), root().join("target/console"));
     let files = if names.is_empty() {
         npm::test_files(&tests)?
@@ -68,10 +82,9 @@ pub(crate) fn run(args: &ConsoleArgs) -> Result<u8> {
         eprintln!("error: Chromium is missing; install it, or set FULCRUM_CHROMIUM to its path");
         return Ok(MISSING);
     };
-    if on_path("etcd").is_none() {
-        eprintln!("error: etcd is missing; install it in a folder on the path");
+    let Ok(etcd) = etcd::required(root()).inspect_err(|error| eprintln!("error: {error:#}")) else {
         return Ok(MISSING);
-    }
+    };
     if let Some(missing) = npm::ensure(&tests, &folder)? {
         eprintln!("error: {missing}");
         return Ok(MISSING);
@@ -86,8 +99,10 @@ pub(crate) fn run(args: &ConsoleArgs) -> Result<u8> {
             .args(["--test", "--test-concurrency=1", "--test-reporter=spec"])
             .args(files)
             .env("NODE_PATH", folder.join("node_modules"))
+            .env(etcd::VARIABLE, etcd)
             .env("FULCRUM_CHROMIUM", browser)
             .env("FULCRUM_PROGRAM", programs.join("fulcrum"))
+            .env("FULCRUM_SHARED_MACHINE", shared_machine.to_string())
             .env("FULCRUM_PICTURES", &pictures),
     )?;
     println!("screenshots: {}", pictures.display());

@@ -96,6 +96,7 @@ pub(crate) fn nightly(args: &NightlyArgs) -> Result<u8> {
     process::succeeds(&mut optimised_tests(&protocols, &["--no-run"]))?;
 
     let mut report = Report::new("nightly");
+    report.step("web pages", crate::console::test_all)?;
     report.step("planted bugs", || {
         process::run(built_simulation(&mutants::build_folder(), "mutants").args(["--quick"]))
     })?;

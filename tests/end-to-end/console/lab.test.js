@@ -15,6 +15,7 @@ const {
   startCluster,
 } = require("./support");
 
+const NEEDS_IDLE = { skip: process.env.FULCRUM_SHARED_MACHINE === "true" };
 let browser, lab, page;
 
 before(async () => {
@@ -51,7 +52,7 @@ test("the first screen and the costs show the measured staleness", async () => {
   await shows(page, "#costs", /visible in c: [\d.]+ ms.*stale: ≤?[\d.]+ %/);
 });
 
-test("the advice marks the present choice, and has the command for a faster one", async () => {
+test("the advice marks the present choice, and has the command for a faster one", NEEDS_IDLE, async () => {
   await page.fill("#advice input", "50");
   await eventually(async () => {
     await button("Advise").click();
@@ -70,7 +71,7 @@ test("the advice marks the present choice, and has the command for a faster one"
   await page.evaluate(() => scrollTo(0, 0));
 });
 
-test("an open page keeps the browser's main thread under 5 % busy", async (t) => {
+test("an open page keeps the browser's main thread under 5 % busy", NEEDS_IDLE, async (t) => {
   const session = await page.context().newCDPSession(page);
   await session.send("Performance.enable", { timeDomain: "threadTicks" });
   const busy = async () =>
@@ -83,7 +84,7 @@ test("an open page keeps the browser's main thread under 5 % busy", async (t) =>
   assert.ok(share < 0.05, `${share}`);
 });
 
-test("a killed node appears within 1.5 s, with its problem and a runbook", async (t) => {
+test("a killed node appears within 1.5 s, with its problem and a runbook", NEEDS_IDLE, async (t) => {
   // The time is measured in the page, so that it excludes the delays of the test driver.
   const took = await button("Kill n2").evaluate(async (kill) => {
     const began = performance.now();
@@ -107,7 +108,7 @@ test("a killed node appears within 1.5 s, with its problem and a runbook", async
   assert.ok(took < 1500, `${took} ms`);
 });
 
-test("the slider moves the whole page back, and disables the controls", async () => {
+test("the slider moves the whole page back, and disables the controls", NEEDS_IDLE, async () => {
   // The outage must be longer than one step of the slider, which is a tenth of the chart.
   await sleep(6000);
   await button("Restart n2").click();
@@ -137,7 +138,7 @@ test("the filter applies to the whole page", async () => {
   await page.selectOption("#filter", "");
 });
 
-test("links, clocks, the metadata store and the workload work by keyboard, and keep the focus", async () => {
+test("links, clocks, metadata store and workload work by keyboard, and keep the focus", NEEDS_IDLE, async () => {
   await button("Cut the link n1 n3").focus();
   for (const text of [/^cut$/, /^$/]) {
     await page.keyboard.press("Enter");

@@ -21,7 +21,7 @@ const {
   startBrowser,
 } = require("./support");
 
-const { FULCRUM_PROGRAM } = process.env;
+const { FULCRUM_ETCD, FULCRUM_PROGRAM } = process.env;
 const KEYSPACES = { orders: "sync", feed: "async", ledger: "raft" };
 const processes = [];
 let browser, folder, url, page, nodes, client;
@@ -45,7 +45,7 @@ async function freeUrls() {
 
 async function startEtcd() {
   const [clients, peers] = await freeUrls();
-  const etcd = run("etcd", [
+  const etcd = run(FULCRUM_ETCD, [
     `--data-dir=${path.join(folder, "etcd")}`,
     `--listen-client-urls=${clients}`,
     `--advertise-client-urls=${clients}`,
