@@ -3,7 +3,10 @@
 //! The programs are compiled once, in the image. They then need only the C library of Debian 12, whatever the system
 //! of the build is. The archive and the Debian package contain the same programs.
 
+mod add;
 pub(crate) mod list;
+mod record;
+mod workload;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,13 +24,14 @@ use list::Released;
 
 pub(crate) const HELP: &str = "\
 Examples:
+  cargo xtask release add                                   list HEAD as a release, and record its fixture
   cargo xtask release check v0.1.0                          compare a tag with all version numbers
   cargo xtask release build --repository ghcr.io/me/fulcrum    write all files to target/dist
   cargo xtask release build --programs target/release       the same without docker and the image
   cargo xtask release publish --repository ghcr.io/me/fulcrum  push the image, and draft a release
 
-`build` needs docker, dpkg-deb, helm, Python 3.11 and Node.js 20. `publish` needs docker and gh, both
-logged in. docs/guides/releasing.md describes the whole procedure.";
+`add` and `build` need Python 3.11 and Node.js 20. `add` also needs etcd and GNU tar, and `build` docker, dpkg-deb
+and helm. `publish` needs docker and gh, both logged in. docs/guides/releasing.md describes the whole procedure.";
 
 #[derive(Args)]
 pub(crate) struct ReleaseArgs {
@@ -55,6 +59,12 @@ enum ReleaseCommand {
     Publish,
     /// Build the previous release from its commit, and print the folder with its `source` and `programs`
     Previous,
+    /// Add a release to tests/releases, with a fixture that its own programs write
+    Add {
+        /// The commit of the release. Its Cargo.toml has the version
+        #[arg(default_value = "HEAD")]
+        commit: String,
+    },
 }
 
 /// `cargo xtask release ...`
@@ -64,6 +74,7 @@ pub(crate) fn run(args: &ReleaseArgs) -> Result<u8> {
         ReleaseCommand::Check { tag } => check(tag),
         ReleaseCommand::Build { programs } => build(&dist, repository, programs.as_deref()).map(|()| 0),
         ReleaseCommand::Publish => publish(&dist, repository).map(|()| 0),
+        ReleaseCommand::Add { commit } => add::add(commit).map(|()| 0),
         ReleaseCommand::Previous => {
             println!("{}", Released::previous()?.built()?.display());
             Ok(0)

@@ -11,6 +11,7 @@ mod end_to_end;
 mod lock;
 mod moves;
 mod records;
+mod releases;
 mod replay;
 mod restore;
 mod scale;

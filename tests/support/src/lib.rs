@@ -12,6 +12,7 @@ pub mod cluster;
 #[cfg(feature = "encodings")]
 pub mod encodings;
 pub mod etcd;
+pub mod fixture;
 pub mod golden;
 pub mod http;
 mod ports;

@@ -44,6 +44,20 @@ impl Released {
 
     /// Returns a folder with the files of the release's commit. Only the first call needs Git.
     pub(crate) fn source(&self) -> Result<PathBuf> {
+        Commit(&self.commit).source()
+    }
+
+    /// Returns a folder with the release's four programs. The first call compiles them, without optimisation.
+    pub(crate) fn programs(&self) -> Result<PathBuf> {
+        Commit(&self.commit).programs()
+    }
+}
+
+/// The full hash of a commit, which need not be in the list yet.
+pub(super) struct Commit<'a>(pub(super) &'a str);
+
+impl Commit<'_> {
+    fn source(&self) -> Result<PathBuf> {
         let source = self.cache().join("source");
         if source.exists() {
             return Ok(source);
@@ -51,20 +65,16 @@ impl Released {
         let partial = self.partial_folder()?;
         let archive = tempfile::NamedTempFile::new()?;
         let mut git = Command::new("git");
-        git.current_dir(root()).args(["archive", &self.commit, "--output"]).arg(archive.path());
+        git.current_dir(root()).args(["archive", self.0, "--output"]).arg(archive.path());
         succeeds(&mut git).with_context(|| {
-            format!(
-                "cannot read the commit of release {}; in a shallow clone, run `git fetch --unshallow`",
-                self.version
-            )
+            format!("cannot read the commit {}; in a shallow clone, run `git fetch --unshallow`", self.0)
         })?;
         succeeds(Command::new("tar").arg("-xf").arg(archive.path()).arg("-C").arg(&partial))?;
         fs::rename(&partial, &source).with_context(|| format!("cannot create {}", source.display()))?;
         Ok(source)
     }
 
-    /// Returns a folder with the release's four programs. The first call compiles them, without optimisation.
-    pub(crate) fn programs(&self) -> Result<PathBuf> {
+    pub(super) fn programs(&self) -> Result<PathBuf> {
         let programs = self.cache().join("programs");
         if programs.exists() {
             return Ok(programs);
@@ -92,7 +102,7 @@ impl Released {
     }
 
     fn cache(&self) -> PathBuf {
-        target().join("releases").join(&self.commit)
+        target().join("releases").join(self.0)
     }
 
     /// Creates an empty folder that the caller renames when it is complete, so that an interruption caches nothing.
