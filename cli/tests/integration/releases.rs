@@ -192,10 +192,12 @@ fn connect(router: impl ToString, token: &str) -> Client {
 
 /// Activates the newest cluster version, and waits until every replica has it.
 async fn finalize(client: &Client) {
-    // The registration of a killed router prevents this until its lease has ended.
-    eventually!("the upgrade is finalized", client.admin().finalize_upgrade().await.is_ok());
-    eventually!("all replicas have the newest version", {
-        let status = client.admin().status(None).await.unwrap();
+    let admin = client.admin();
+    eventually!(format!("finalizing succeeds: {:?}", admin.finalize_upgrade().await), {
+        admin.finalize_upgrade().await.is_ok()
+    });
+    eventually!(format!("all replicas have the newest version: {:?}", admin.status(None).await), {
+        let status = admin.status(None).await.unwrap();
         let mut versions = status.groups.iter().flat_map(|group| &group.replicas).flat_map(|at| at.cluster_version);
         status.cluster_version == NEWEST.0 && versions.all(|version| version == NEWEST.0)
     });
