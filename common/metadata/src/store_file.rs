@@ -11,8 +11,8 @@ use super::state::MetadataState;
 use super::{MetadataError, checked_file};
 use crate::error::StartError;
 use fulcrum_cluster::map::ClusterId;
-use fulcrum_os::durable_file;
-use std::fs::{self, File, OpenOptions, TryLockError};
+use fulcrum_os::{durable_file, private_directory};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -32,7 +32,7 @@ pub(super) struct StoreFile {
 impl StoreFile {
     /// Opens the file in a directory, or creates it for a new cluster. Returns the stored state.
     pub(super) fn open(directory: &Path, expected: Option<&ClusterId>) -> Result<(Self, MetadataSnapshot), StartError> {
-        fs::create_dir_all(directory).map_err(|error| StartError::file("create", directory, error))?;
+        private_directory::create(directory).map_err(|error| StartError::file("create", directory, error))?;
         let lock = lock(directory)?;
 
         let path = directory.join(NAME);
@@ -52,6 +52,7 @@ impl StoreFile {
                 expected: expected.to_string(),
             });
         }
+        private_directory::close(directory);
         let file = Self { directory: directory.to_owned(), cluster_id, _lock: lock };
         Ok((file, snapshot))
     }

@@ -4,11 +4,13 @@
 //! - [`durable_file`] replaces a small file atomically.
 //! - [`machine`] identifies the host.
 //! - [`open_files`] shares the limit on open files between connections and storage.
+//! - [`private_directory`] keeps other users out of a directory.
 
 pub mod clock;
 pub mod durable_file;
 pub mod entropy;
 pub mod machine;
 pub mod open_files;
+pub mod private_directory;
 
 pub use clock::{Clock, ManualClock, SystemClock};

@@ -7,10 +7,11 @@
 pub(crate) mod simulated;
 
 use fulcrum_os::clock::{Clock, SystemClock};
+use fulcrum_os::private_directory;
 use fulcrum_types::Mono;
 use std::fs::{self, TryLockError};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -138,7 +139,7 @@ impl Os for RealOs {
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<File> {
         let mut options = fs::File::options();
-        options.read(true).write(mode != OpenMode::Read);
+        options.read(true).write(mode != OpenMode::Read).mode(private_directory::FILE_MODE);
         options.create(mode == OpenMode::Create).truncate(false).create_new(mode == OpenMode::CreateNew);
         Ok(Box::new(RealFile(options.open(path)?)))
     }
@@ -156,7 +157,7 @@ impl Os for RealOs {
     }
 
     fn create_folder(&self, path: &Path) -> io::Result<()> {
-        fs::create_dir_all(path)
+        private_directory::create(path)
     }
 
     fn list_folder(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
