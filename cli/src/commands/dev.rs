@@ -11,6 +11,7 @@ use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts
 use fulcrum_metadata::StartError;
 use fulcrum_server::config::check_listen;
 use fulcrum_types::NodeId;
+use fulcrum_types::release::NEWEST;
 use serde_json::{Value, json};
 use std::net::{Ipv4Addr, SocketAddr};
 use tokio::sync::mpsc;
@@ -41,6 +42,7 @@ pub(crate) async fn run(context: &Context, args: &DevArgs) -> CommandResult {
     let console = start_console(&cluster, args.console_listen)
         .await
         .map_err(|error| CliError::start("cannot start the web console", &error))?;
+    finalize_upgrade(&cluster).await?;
 
     // Announce the addresses only when everything serves.
     if context.json() {
@@ -57,6 +59,20 @@ pub(crate) async fn run(context: &Context, args: &DevArgs) -> CommandResult {
         note(format!("{node} did not shut down cleanly: {why}"));
     }
     result
+}
+
+/// Finalizes the upgrade of a folder that an older release has written. Call it last, so that a failed start leaves the
+/// way back open.
+async fn finalize_upgrade(cluster: &LocalCluster) -> Result<(), CliError> {
+    let finalized = cluster.store().finalize_upgrade_alone().await;
+    let finalized =
+        finalized.map_err(|error| CliError::new(Exit::Failed, "START", "cannot finalize the upgrade", error))?;
+    if let Some(previous) = finalized {
+        note(format!(
+            "upgraded the data from cluster version {previous} to {NEWEST}; older releases cannot open it now"
+        ));
+    }
+    Ok(())
 }
 
 /// Fails if other machines can reach a port without encryption.

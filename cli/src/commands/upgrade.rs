@@ -10,7 +10,7 @@ use crate::ids::group_names;
 use crate::render::Paint;
 use fulcrum_client::v1::FinalizeUpgradeResponse;
 use fulcrum_client::{ClusterStatus, GroupStatus};
-use fulcrum_types::Release;
+use fulcrum_types::{ClusterVersion, Release};
 use std::collections::BTreeMap;
 
 /// Runs a `fulcrum upgrade` subcommand.
@@ -49,8 +49,13 @@ pub(super) fn next_steps(status: &ClusterStatus, paint: Paint, group_names: fn(&
     // A process that has not reported could still run an older release.
     let all_have_reported = status.placement.is_some() && status.nodes.iter().all(|node| node.reachable);
     let common = releases.keys().map(|release| release.newest.0).min().unwrap_or(active);
+    let newest = releases.keys().map(|release| release.newest.0).max().unwrap_or(active);
     if all_have_reported && common > active {
-        lines.push(paint.yellow(&format!("all processes support version {common}; run `fulcrum upgrade finalize`")));
+        let step = format!("all processes support version {common}; run `fulcrum upgrade finalize`");
+        lines.extend(waiting_upgrade(&step, active, common, paint));
+    } else if newest > active {
+        let step = format!("first, every process must run and support version {newest}");
+        lines.extend(waiting_upgrade(&step, active, newest, paint));
     }
 
     // After a finalization, some replicas can still be in the previous version.
@@ -62,6 +67,16 @@ pub(super) fn next_steps(status: &ClusterStatus, paint: Paint, group_names: fn(&
         lines.push(paint.yellow(&format!("not yet in version {active}: {}", group_names(&lagging))));
     }
     lines
+}
+
+/// Names the next step of an upgrade from `active` to `wanted`, and what the upgrade enables.
+fn waiting_upgrade(step: &str, active: u32, wanted: u32, paint: Paint) -> [String; 2] {
+    let features = match ClusterVersion(wanted).features_since(ClusterVersion(active)) {
+        None => "what the changelog of its release lists".to_owned(),
+        Some(features) if features.is_empty() => "no new feature".to_owned(),
+        Some(features) => features.join("; "),
+    };
+    [paint.yellow(&format!("an upgrade waits to be finalized: {step}")), format!("version {wanted} enables {features}")]
 }
 
 /// Returns the names of the nodes and other processes that have reported each release.
@@ -98,12 +113,17 @@ mod tests {
             ..ClusterStatus::default()
         };
         let mixed = "\ncluster version 1 is active\nrelease 0.1.0 (cluster version 1): router a:1\n\
-                     release 0.2.0 (cluster versions 1 to 2): n1\n";
-        assert_eq!(render(&status, Paint::plain()), mixed);
+                     release 0.2.0 (cluster versions 1 to 2): n1\n\
+                     an upgrade waits to be finalized: first, every process must run and support version 2\n";
+        let before_features = |shown: String| shown.split_once("version 2 enables ").unwrap().0.to_owned();
+        assert_eq!(before_features(render(&status, Paint::plain())), mixed);
         status.processes[0].release = release(2);
-        let shown = render(&status, Paint::plain());
-        assert!(shown.ends_with("n1, router a:1\nall processes support version 2; run `fulcrum upgrade finalize`\n"));
+        let shown = before_features(render(&status, Paint::plain()));
+        assert!(shown.ends_with("finalized: all processes support version 2; run `fulcrum upgrade finalize`\n"));
         status.cluster_version = 2;
         assert!(render(&status, Paint::plain()).ends_with("router a:1\nnot yet in version 2: g7\n"));
+
+        status.nodes[0].release = release(99);
+        assert!(render(&status, Paint::plain()).contains("version 99 enables what the changelog of its release lists"));
     }
 }

@@ -7,6 +7,7 @@
 //! The check protects availability, not safety. A process that it has missed stops when it reads the new map, because
 //! `stored_map` gives no process a map with an unsupported version.
 
+use super::Op;
 use super::cluster_store::{ClusterStore, MAP_ATTEMPTS, NodeLease, map_is_busy, put_process};
 use super::format::{Process, decode};
 use super::store_error::StoreError;
@@ -44,6 +45,17 @@ impl ClusterStore {
     /// [`MapError::Upgrade`] if a node is down, or if a process supports no newer version although another does.
     pub async fn finalize_upgrade(&self) -> Result<(ClusterVersion, Arc<ClusterMap>), StoreError> {
         self.finalize_upgrade_as(Release::current()).await
+    }
+
+    /// Activates the newest version of this release without a check. Only a process that runs the whole cluster may
+    /// call it: the store can still list the processes of its last run. Returns the previous version, if it was older.
+    pub async fn finalize_upgrade_alone(&self) -> Result<Option<ClusterVersion>, StoreError> {
+        let newest = Release::current().newest;
+        let raise = |map: &mut ClusterMap, _: &mut Vec<Op>| {
+            let previous = std::mem::replace(&mut map.cluster_version, newest);
+            Ok((previous < newest).then_some(previous))
+        };
+        Ok(self.change_map(raise).await?.result)
     }
 
     pub(super) async fn finalize_upgrade_as(

@@ -12,15 +12,25 @@ const OLDEST: ClusterVersion = ClusterVersion::FIRST;
 /// The newest cluster version that this release supports.
 pub const NEWEST: ClusterVersion = ClusterVersion::SECOND;
 
+/// What each version enables, in the words of `fulcrum status`. A feature that waits for a version adds its line here.
+const FEATURES: &[(ClusterVersion, &str)] = &[];
+
 /// A set of formats, and a behaviour of the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// The version of the first release. The log of every group begins in it.
+    /// The version of the first release.
     pub const FIRST: Self = Self(1);
     /// The version that release 0.2.0 adds.
     pub const SECOND: Self = Self(2);
+
+    /// Returns what a change from `active` to this version enables. `None` if this release does not know the version.
+    #[must_use]
+    pub fn features_since(self, active: Self) -> Option<Vec<&'static str>> {
+        let added = FEATURES.iter().filter(|(version, _)| active < *version && *version <= self);
+        (self <= NEWEST).then(|| added.map(|(_, feature)| *feature).collect())
+    }
 }
 
 impl fmt::Display for ClusterVersion {
