@@ -38,6 +38,7 @@ impl Case {
             scaling: Default::default(),
             version_base: 0,
             former_nodes: Default::default(),
+            initial_cluster_version: None,
         };
 
         let round_trips_ms = by_zone([[0.0, 30.0, 80.0], [30.0, 0.0, 60.0], [80.0, 60.0, 0.0]].map(by_zone));

@@ -30,7 +30,7 @@ use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE, MAX_TXN_OPS};
 use crate::partitioning::{Partitioning, slot_of, slot_of_range};
 use crate::slot_table::SlotTable;
 use fulcrum_types::{
-    Fsync, GroupId, KeyRange, KeyspaceId, Level, LogPosition, Mode, NodeId, SLOTS, SessionToken, Slot,
+    ClusterVersion, Fsync, GroupId, KeyRange, KeyspaceId, Level, LogPosition, Mode, NodeId, SLOTS, SessionToken, Slot,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -350,6 +350,10 @@ pub struct Keyspace {
     /// Placement tracks the deletion only for nodes outside the keyspace's `zones`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub former_nodes: BTreeSet<NodeId>,
+    /// The cluster version in which the logs of its groups begin: the active one at its creation. `None` stands for
+    /// version 1, whose releases reject this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub initial_cluster_version: Option<ClusterVersion>,
 }
 
 impl Keyspace {

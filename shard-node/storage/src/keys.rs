@@ -80,7 +80,7 @@ pub enum StateKind {
     OpenTransaction = 21,
     /// Key -> its large value. The key's record of the kind `Value` holds only a summary.
     LargeValue = 22,
-    /// The cluster version of the group. Absent until its first upgrade.
+    /// The cluster version of the group. Absent in version 1.
     ClusterVersion = 23,
     /// When the last lease runs out, and the jumps of time that must not shorten it. Absent until the first lease.
     Leases = 24,

@@ -234,6 +234,7 @@ fn altered(options: &KeyspaceOptions, spec: &KeyspaceSpec) -> Result<KeyspaceOpt
         scaling: Default::default(),
         version_base: 0,
         former_nodes: Default::default(),
+        initial_cluster_version: None,
     };
     keyspace.begin_alter(spec)?;
     Ok(keyspace.target().clone())

@@ -241,6 +241,7 @@ mod tests {
             scaling: Default::default(),
             version_base: 0,
             former_nodes: Default::default(),
+            initial_cluster_version: None,
         }
     }
 

@@ -9,7 +9,7 @@ use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES};
 use crate::placement::{Disks, Load, Measurements, count_machines, count_replicas, place};
 use crate::ring::propose_slots;
 use crate::slot_table::SlotTable;
-use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, NodeId};
+use fulcrum_types::{ClusterVersion, GroupConfiguration, GroupId, KeyspaceId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Nodes that should get no replicas of new groups.
@@ -80,6 +80,7 @@ impl ClusterMap {
             scaling: Scaling { target, ..Scaling::default() },
             version_base: 0,
             former_nodes: Default::default(),
+            initial_cluster_version: (self.cluster_version > ClusterVersion::FIRST).then_some(self.cluster_version),
         });
         Ok(keyspace)
     }

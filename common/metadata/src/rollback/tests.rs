@@ -550,3 +550,36 @@ fn a_claim_keeps_its_revision_while_its_value_is_the_same() {
     assert_eq!(claim.translate_comparison(compare).mod_revision, Revision(9));
     assert_eq!(claim.translate_read(found("b", 12)).mod_revision, Revision(12));
 }
+
+#[tokio::test]
+async fn a_router_that_starts_first_on_an_empty_store_does_not_raise_the_version() {
+    use crate::stored_map::{MapKeys, put_head};
+    use fulcrum_types::{ClusterVersion, release::NEWEST};
+    let data_dir = tempfile::tempdir().unwrap();
+    let keys = Keys::of(&cluster());
+    let empty = || EmbeddedMetadata::in_memory(cluster(), Arc::new(ManualClock::default()));
+    let old = empty();
+    let head = put_head(&MapKeys::new(&keys.root), &ClusterMap::new(cluster())).unwrap();
+    old.txn(Vec::new(), vec![Op::put(keys.cluster_instance(), "one"), head]).await.unwrap();
+    let node = Node::start(&old, NODE, data_dir.path()).await;
+    node.store.register_node(NODE, NodeInfo::new("127.0.0.1:1"), Duration::from_secs(60)).await.unwrap();
+    node.create("old").await.unwrap();
+    let stored = old.list(&keys.root).await.unwrap().entries;
+    let has_new_field = |found: &KeyValue| String::from_utf8_lossy(&found.value).contains("initial_cluster_version");
+    assert!(!stored.iter().any(has_new_field), "release 0.1.0 must be able to read the keyspace");
+    kept(&old, data_dir.path()).await;
+    drop(node);
+
+    let lost = Arc::new(empty());
+    let router = ClusterStore::open(Arc::new(GuardedMetadata::new(lost.clone(), &cluster())), cluster()).await.unwrap();
+    assert_eq!(router.load_map().await.unwrap().cluster_version, NEWEST);
+    let guarded = GuardedMetadata::of_node(lost, &cluster(), NODE, data_dir.path());
+    guarded.start_using_copy();
+    let node = ClusterStore::open(Arc::new(guarded), cluster()).await.unwrap();
+    assert_eq!(node.load_map().await.unwrap().cluster_version, ClusterVersion::FIRST);
+
+    assert!(router.repair(false).await.unwrap().was_needed);
+    for store in [router, node] {
+        assert_eq!(store.load_map().await.unwrap().cluster_version, ClusterVersion::FIRST);
+    }
+}

@@ -34,6 +34,7 @@ async fn fill(metadata: &EmbeddedMetadata, store: &ClusterStore, keyspaces: u64,
             scaling: Default::default(),
             version_base: 0,
             former_nodes: Default::default(),
+            initial_cluster_version: None,
         };
         // Encode each keyspace from a temporary map that contains only this keyspace. This is faster, because encoding
         // scans all groups of the map.

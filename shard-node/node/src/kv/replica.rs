@@ -21,7 +21,7 @@ use dirty_keys::DirtyKeys;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::Input;
 use fulcrum_storage::{Generation, StorageError};
-use fulcrum_types::{GroupId, LogPosition, Mode, ModeChange, Participant, RequestError, SlotSet};
+use fulcrum_types::{ClusterVersion, GroupId, LogPosition, Mode, ModeChange, Participant, RequestError, SlotSet};
 use std::sync::Arc;
 
 /// This node's replica of a group.
@@ -179,6 +179,7 @@ fn limits(keyspace: &Keyspace, group: GroupId) -> Limits {
         tombstones: keyspace.options.tombstone_retention,
         partitioning: keyspace.options.partitioning(),
         version_base: keyspace.version_base,
+        initial_version: keyspace.initial_cluster_version.unwrap_or(ClusterVersion::FIRST),
         ancestors: keyspace.scaling.lineage(group).skip(1).collect(),
         ..Limits::default()
     }

@@ -84,7 +84,9 @@ use expiry_clock::ExpiryClock;
 use fulcrum_storage::{Fetch, Generation, Reader, Space, StorageError, Store};
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::command::decode_writes;
-use fulcrum_types::{ClusterVersion, Condition, Entry, GroupId, LogPosition, Payload, ReplicatedTime, WriteRequest};
+use fulcrum_types::{
+    ClusterVersion, Condition, Entry, GroupId, Index, LogPosition, Payload, ReplicatedTime, WriteRequest,
+};
 use ownership::Ownership;
 use place::Place;
 use retry::RetryTable;
@@ -154,7 +156,7 @@ impl StateMachine {
         // A state that holds half an entry, or needs a newer release, must not be opened.
         let place = Place { group, generation };
         interruption::check(store, place)?;
-        let cluster_version = upgrade::load(store, place)?;
+        let cluster_version = upgrade::load(store, place, limits.initial_version)?;
         let applied = Applied::read(store, group, generation)?;
 
         // Each part loads its own records.
@@ -277,6 +279,9 @@ impl StateMachine {
                 Some(self.decode_command(bytes).map_err(|error| ApplyError::Command { index, error })?)
             }
         };
+        if let Some(Command::Upgrade(version)) = command {
+            upgrade::supported(version)?;
+        }
 
         // An entry cannot stop halfway, so all slow work comes before its first change.
         let is_ready = self.read_ahead(store, entry, command.as_ref(), fetch)?;
@@ -333,6 +338,11 @@ impl StateMachine {
         command: Option<&Command>,
     ) -> Result<ApplyOutcome, StorageError> {
         debug_assert!(entry.position.index == self.position.index.next(), "entries must be applied in order");
+
+        // From its first entry on, the state names its version, so that snapshots and forks carry it.
+        if self.position.index == Index::ZERO {
+            upgrade::raise(store, self.place, ClusterVersion::FIRST, self.cluster_version)?;
+        }
 
         // Advance the clocks to the time of the entry.
         let Self { expiry_clock, values, ownership, retries, transactions, pauses, .. } = self;

@@ -1,7 +1,7 @@
 //! Brings a group to the active cluster version, through an entry of its log.
 //!
-//! The primary compares the group's version with the cluster map at every tick. A new group, a new primary and a group
-//! that has lost the entry therefore need no special case. A primary with an old map only delays the upgrade.
+//! The primary compares the group's version with the cluster map at every tick. A new primary and a group that has
+//! lost the entry therefore need no special case. A primary with an old map only delays the upgrade.
 
 use crate::context::NodeContext;
 use crate::kv::replica::LocalReplica;

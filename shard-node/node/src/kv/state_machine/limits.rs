@@ -2,7 +2,7 @@
 
 use fulcrum_cluster::Partitioning;
 use fulcrum_cluster::limits::{MAX_GROUP_TIME_SPREAD, MAX_TRANSACTION_AGE};
-use fulcrum_types::GroupId;
+use fulcrum_types::{ClusterVersion, GroupId};
 use std::time::Duration;
 
 /// Limits of the state machine. They affect the replicated state, so they must be the same on all replicas. A new
@@ -30,6 +30,8 @@ pub struct Limits {
     pub partitioning: Partitioning,
     /// The version base of the first entry.
     pub version_base: u64,
+    /// The cluster version of the first entry.
+    pub initial_version: ClusterVersion,
     /// The groups from whose splits this group descends.
     pub ancestors: Vec<GroupId>,
 }
@@ -47,6 +49,7 @@ impl Default for Limits {
             prepared: 10_000,
             partitioning: Partitioning::default(),
             version_base: 0,
+            initial_version: ClusterVersion::FIRST,
             ancestors: Vec::new(),
         }
     }

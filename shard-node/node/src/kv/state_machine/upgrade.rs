@@ -1,8 +1,8 @@
 //! The cluster version of a group.
 //!
 //! Replicas receive cluster maps at different times, so the version in the map must not influence the effect of an
-//! entry. Each group therefore has its own version, which only [`Command::Upgrade`] raises. It is part of the state, so
-//! snapshots carry it.
+//! entry. Each group therefore has its own version, which only [`Command::Upgrade`] raises. It begins as the version in
+//! which the keyspace was created. It is part of the state, so snapshots and the children of splits inherit it.
 //!
 //! [`Command::Upgrade`]: super::Command::Upgrade
 
@@ -11,15 +11,15 @@ use super::read_decoded;
 use fulcrum_storage::{Space, StateKind, StorageError, Store};
 use fulcrum_types::{ClusterVersion, Release, codec};
 
-/// Reads the version of a state. Call it before any other read: a newer record would look damaged, and the node would
-/// delete the replica.
-pub(super) fn load(store: &Store, place: Place) -> Result<ClusterVersion, StorageError> {
+/// Reads the version of a state. Call it before any other read: a newer record would not decode, and the node would
+/// rebuild the replica in vain.
+pub(super) fn load(store: &Store, place: Place, initial: ClusterVersion) -> Result<ClusterVersion, StorageError> {
     let stored = read_decoded(store, &place.key(StateKind::ClusterVersion, &[]), "cluster version")?;
-    stored.map_or(Ok(ClusterVersion::FIRST), supported)
+    supported(stored.unwrap_or(initial))
 }
 
-/// Rejects a version that is too new. An older one is valid, because every log begins in the first version.
-fn supported(version: ClusterVersion) -> Result<ClusterVersion, StorageError> {
+/// Rejects a version that is too new. An older one is valid, because a log can begin in any earlier version.
+pub(super) fn supported(version: ClusterVersion) -> Result<ClusterVersion, StorageError> {
     let release = Release::current();
     release.check(version.max(release.oldest))?;
     Ok(version)

@@ -67,6 +67,21 @@ impl Bench {
 }
 
 #[test]
+fn a_group_begins_in_the_version_of_its_keyspace_and_a_child_in_that_of_its_parent() {
+    let mut new = Bench::new(Limits { initial_version: ClusterVersion::SECOND, ..Limits::default() });
+    assert_eq!(new.machine.cluster_version(), ClusterVersion::SECOND);
+    let mut upgraded = Bench::new(Limits::default());
+    upgraded.command(T, Command::Upgrade(ClusterVersion::SECOND));
+
+    for parent in [&mut new, &mut upgraded] {
+        assert_eq!(parent.fork().machine.cluster_version(), ClusterVersion::SECOND);
+        let stored = parent.copy_to(GROUP, Limits::default());
+        assert_eq!(stored.machine.cluster_version(), ClusterVersion::SECOND, "the state must name its version");
+    }
+    assert_eq!(Bench::new(Limits::default()).fork().machine.cluster_version(), ClusterVersion::FIRST);
+}
+
+#[test]
 fn each_half_keeps_its_keys_and_sizes_and_versions_continue() {
     let mut parent = Bench::new(Limits::default());
     parent.write(T, None, put("kept", "1"));
