@@ -22,7 +22,7 @@ mod transport;
 
 pub use config::ShardNodeConfig;
 pub use config::memory::default_memory;
-pub use runtime::startup::StartFacts;
+pub use runtime::startup::{StartFacts, check_data_directory};
 pub use server::{RunningShardNode, ShardNode};
 pub use telemetry::tap::Tap;
 pub use transport::Network;

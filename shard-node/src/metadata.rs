@@ -47,6 +47,7 @@ use fulcrum_replication::CasOutcome;
 use fulcrum_routing::{Backends, RoutingTable};
 use fulcrum_server::auth::Guard;
 use fulcrum_server::tls::Dialer;
+use fulcrum_types::NodeId;
 use futures::future::OptionFuture;
 use futures::{FutureExt, StreamExt};
 use std::future::Future;
@@ -73,6 +74,7 @@ pub(crate) struct PlacementContext {
 
 /// Components, other than the event loop, that receive updates of the cluster map, configurations and tokens.
 pub(crate) struct Subscribers {
+    pub(crate) node: NodeId,
     pub(crate) map: watch::Sender<Arc<ClusterMap>>,
     /// Finds the replicas of other groups.
     pub(crate) table: Arc<RoutingTable>,
@@ -228,6 +230,13 @@ async fn follow(
     while let Some(change) = changes.next().await {
         match change {
             ClusterEvent::Unsupported(error) => return subscribers.signals.fail(error.to_string()),
+            ClusterEvent::Map(map) if !subscribers.version_file.allows(&map, subscribers.node) => {
+                tracing::warn!(
+                    cluster_version = %map.cluster_version,
+                    "ignored a cluster map with a newer version that lacks this node; if etcd has lost its data, see \
+                     docs/runbooks/metadata-rolled-back.md"
+                );
+            }
             ClusterEvent::Map(map) => {
                 if let Err(reason) = subscribers.version_file.raise(map.cluster_version).await {
                     return subscribers.signals.fail(reason.to_string());

@@ -6,6 +6,7 @@ mod backup;
 mod backup_trouble;
 #[cfg(target_os = "linux")]
 mod continuous_backup;
+mod dev_folder;
 mod encryption;
 mod end_to_end;
 mod lock;

@@ -37,6 +37,12 @@ pub enum StartError {
         /// The newest format that this release can read.
         supported: u32,
     },
+    /// The data of a node is intact, but has a format that this release cannot read.
+    #[error("{reason}")]
+    OtherFormat {
+        /// The directory, the cause and the way out.
+        reason: String,
+    },
     /// The data directory has a cluster version that this release does not support.
     #[error("cannot open {path}: {source}", path = path.display())]
     Unsupported {

@@ -15,16 +15,19 @@ use fulcrum_metadata::error::StartError;
 use fulcrum_metadata::{ClusterEvent, ClusterStore, EmbeddedMetadata, StoreError};
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_os::entropy::random_u64;
+use fulcrum_os::private_directory;
 use fulcrum_router::{Router, RouterConfig, RunningRouter};
 use fulcrum_server::audit::AuditConfig;
 use fulcrum_server::auth::AuthConfig;
 use fulcrum_server::tls::TlsConfig;
-use fulcrum_shard_node::{Network, RunningShardNode, ShardNode, ShardNodeConfig, default_memory};
+use fulcrum_shard_node::{Network, RunningShardNode, ShardNode, ShardNodeConfig, check_data_directory, default_memory};
 use fulcrum_types::NodeId;
 use futures::StreamExt;
 use futures::future::{OptionFuture, select_all};
 use std::collections::BTreeMap;
+use std::fs::Permissions;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -369,7 +372,7 @@ impl LocalCluster {
         let config = ShardNodeConfig {
             node: node.0,
             metrics_listen: None,
-            data_dir: self.data_dir.join(format!("node-{}", node.0)),
+            data_dir: node_dir(&self.data_dir, node.0),
             zone: zone.map(str::to_owned),
             ..slot.config.clone()
         };
@@ -464,7 +467,7 @@ fn node_config(options: &LocalClusterOptions, data_dir: &Path, number: u64) -> R
         listen: loopback(),
         metrics_listen: options.metrics.address(number)?,
         insecure_listen: options.insecure_listen,
-        data_dir: data_dir.join(format!("node-{number}")),
+        data_dir: node_dir(data_dir, number),
         zone: (options.zones > 0).then(|| format!("z{}", (number - 1) % options.zones + 1)),
         memory: options.memory.or_else(|| Some(default_memory(options.nodes))),
         times: options.times.clone(),
@@ -473,6 +476,10 @@ fn node_config(options: &LocalClusterOptions, data_dir: &Path, number: u64) -> R
         tls: options.tls.clone(),
         ..ShardNodeConfig::default()
     })
+}
+
+fn node_dir(data_dir: &Path, number: u64) -> PathBuf {
+    data_dir.join(format!("node-{number}"))
 }
 
 /// The default configuration of a router in `zone`. Without a topology, a router has no zone.
@@ -504,11 +511,12 @@ fn tap_router(recorder: Option<&Recorder>, router: &RunningRouter) {
 fn data_dir(wanted: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), StartError> {
     match wanted {
         Some(path) => {
-            std::fs::create_dir_all(path).map_err(|error| StartError::file("create", path, error))?;
+            private_directory::create(path).map_err(|error| StartError::file("create", path, error))?;
             Ok((path.to_owned(), None))
         }
         None => {
-            let temporary = tempfile::Builder::new().prefix("fulcrum-").tempdir();
+            let private = Permissions::from_mode(private_directory::MODE);
+            let temporary = tempfile::Builder::new().prefix("fulcrum-").permissions(private).tempdir();
             let temporary =
                 temporary.map_err(|error| StartError::file("create a directory in", &std::env::temp_dir(), error))?;
             Ok((temporary.path().to_owned(), Some(temporary)))
@@ -522,10 +530,17 @@ async fn open_metadata(data_dir: Option<&Path>, clock: Arc<dyn Clock>) -> Result
         return Ok(EmbeddedMetadata::in_memory(ClusterId::of_number(random_u64()), clock));
     };
 
-    let directory = data_dir.join("metadata");
-    let shown = directory.clone();
-    let opened = platform::run_blocking(move || EmbeddedMetadata::open(&directory, None, clock)).await;
-    opened.map_err(|error| StartError::Config(format!("cannot open {}: {error}", shown.display())))?
+    let folder = data_dir.to_owned();
+    let open = move || {
+        // The store and the first nodes would write to the folder before a later node refuses its directory.
+        let nodes = (1..).map(|number| node_dir(&folder, number)).take_while(|directory| directory.exists());
+        for directory in nodes {
+            check_data_directory(&directory)?;
+        }
+        EmbeddedMetadata::open(&folder.join("metadata"), None, clock)
+    };
+    let opened = platform::run_blocking(open).await;
+    opened.map_err(|error| StartError::Config(format!("cannot open {}: {error}", data_dir.display())))?
 }
 
 fn metadata_error(error: StoreError) -> StartError {

@@ -202,6 +202,15 @@ impl NodeContext {
         }
     }
 
+    /// Fails a request that has arrived in this iteration, unless it has a response. Ignores the reads of node scans,
+    /// which have no response of their own.
+    pub(crate) fn reply_unless_answered(&mut self, id: RequestId, error: RequestError) {
+        let is_reply = |output: &Output| matches!(output, Output::Reply { id: answered, .. } if *answered == id);
+        if id.0 & INTERNAL_ID_BIT == 0 && !self.io.out.iter().any(is_reply) {
+            self.reply(id, Err(error));
+        }
+    }
+
     /// Registers a node scan with at least one group. Returns the ids for the reads of its groups.
     pub(crate) fn open_scan(&mut self, id: RequestId, scan: &NodeScan) -> impl Iterator<Item = RequestId> + use<> {
         let first = self.internal_ids + 1;

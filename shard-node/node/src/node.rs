@@ -18,7 +18,7 @@
 //! **Structure.** [`Node`] routes each event to the part that owns its state. [`Replicas`] runs the replicas, `hosting`
 //! decides which ones the node has, [`Splits`] divides their groups, and `disk_space` admits their transfers.
 //!
-//! **Faults.** A damaged replica is repaired from its peers (`damage`). A replica that cannot apply an entry stops. A
+//! **Faults.** A damaged replica is repaired from its peers (`damage`). A replica that cannot decode a record stops. A
 //! group goes on without a full disk if it can (`disk_space`). If the node's disk fails, the node answers all
 //! requests with errors, acknowledges nothing more and asks to be stopped ([`Output::Fatal`]).
 
@@ -346,7 +346,7 @@ impl Node {
             }
             _ if self.hosting.pauses(group) => return,
             Body::Backfill(bytes) => return self.history.receive(node, replicas, now.mono, from, group, &bytes),
-            Body::Intact => return self.repairs().note_intact_peer(now.mono, group),
+            Body::Intact => return self.repairs().note_intact_peer(now.mono, group, from),
             Body::Room(room) => return node.room_reports.note(now.mono, from, room),
             Body::StateSize(size) => return self.disk_budget.note_size(node, replicas, now.mono, from, group, size),
             Body::SnapshotRequest => return self.control(now, group, Input::SnapshotRequested { by: from }),
@@ -385,9 +385,14 @@ impl Node {
             return self.context.reply(id, Err(error));
         }
         let Some(request) = self.prefetch_or_park_request(now.mono, id, request, fetch) else { return };
-        self.replicas.with_active(&mut self.context, now, request.group, |replica, node| {
-            replica.request(node, now, id, request)
-        });
+        let group = request.group;
+        self.replicas
+            .with_active(&mut self.context, now, group, |replica, node| replica.request(node, now, id, request));
+
+        // A check can stop the replica before any of its tables has the request.
+        if let Some(reason) = self.replicas.stopped().get(&group) {
+            self.context.reply_unless_answered(id, RequestError::Stopped { reason: reason.clone() });
+        }
     }
 
     /// Starts an ordinary read in each group of a node scan.

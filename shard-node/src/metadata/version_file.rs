@@ -8,9 +8,10 @@
 
 use anyhow::anyhow;
 use fulcrum_api::platform;
+use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::StartError;
 use fulcrum_os::durable_file;
-use fulcrum_types::{ClusterVersion, Release};
+use fulcrum_types::{ClusterVersion, NodeId, Release};
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -42,6 +43,12 @@ impl VersionFile {
                 .map_err(|source| StartError::Unsupported { path: directory.to_owned(), source })?;
         }
         Ok(Self { directory: directory.to_owned(), recorded, is_intact })
+    }
+
+    /// Whether `node` may use a map. Finalizing keeps all nodes in the map. A newer version without this node thus
+    /// comes from a process that has found the metadata store empty, and has begun a new cluster in it.
+    pub(crate) fn allows(&self, map: &ClusterMap, node: NodeId) -> bool {
+        map.nodes().contains_key(&node) || self.recorded.is_none_or(|recorded| map.cluster_version <= recorded)
     }
 
     /// Records a version durably, unless both files have it or a newer one. This also repairs a damaged file.
@@ -131,6 +138,21 @@ mod tests {
         file.raise(ClusterVersion(newest.0 + 1)).await.unwrap();
         file.raise(newest).await.unwrap();
         assert!(matches!(VersionFile::open(path), Err(StartError::Unsupported { .. })));
+    }
+
+    #[tokio::test]
+    async fn the_map_of_a_new_cluster_does_not_raise_the_version_of_old_data() {
+        use fulcrum_cluster::{ClusterId, NodeInfo};
+        let directory = tempfile::tempdir().unwrap();
+        let mut file = VersionFile::open(directory.path()).unwrap();
+        let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
+        map.cluster_version = ClusterVersion::SECOND;
+        assert!(file.allows(&map, NodeId(1)), "a new directory joins any version");
+
+        file.raise(ClusterVersion::FIRST).await.unwrap();
+        map.set_node(NodeId(2), NodeInfo::new("a:1"));
+        assert!(!file.allows(&map, NodeId(1)));
+        assert!(file.allows(&map, NodeId(2)));
     }
 
     #[tokio::test]

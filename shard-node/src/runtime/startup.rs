@@ -35,10 +35,11 @@ use fulcrum_server::metrics::{Metrics, register_metadata};
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
 use fulcrum_server::tls::{Dialer, Port, Tls};
 use fulcrum_storage::disks::{self, Callbacks};
-use fulcrum_storage::{DataDirectoryOwner, DiskOptions, StorageError, Store, salvage, set_aside_folder};
+use fulcrum_storage::{DataDirectoryOwner, DiskOptions, StorageError, Store, check_format, salvage, set_aside_folder};
 use fulcrum_types::BootId;
 use prometheus::Registry;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -87,7 +88,8 @@ pub(crate) async fn start(
     // An old release must not open data of a newer cluster version.
     let version_file = VersionFile::open(&parts.config.data_dir)?;
     let disk = DiskWatch::new(parts.clock.clone(), &parts.config.data_dir, parts.config.times.sync_overdue);
-    let (node, disk_version, crashes) = parts.open_node(&disk).map_err(|error| start_error(&parts.config, error))?;
+    let (node, disk_version, crashes) =
+        parts.open_node(&disk).map_err(|error| start_error(&parts.config.data_dir, error))?;
     let advertised = parts.config.advertise.clone().unwrap_or_else(|| address.to_string());
     let facts = StartFacts { listen: address, advertised: advertised.clone(), disk_version };
 
@@ -102,6 +104,7 @@ pub(crate) async fn start(
     // Outgoing connections: to the metadata store, to other groups and to peers.
     let guarded = metadata.guarded();
     let subscribers = Subscribers {
+        node: parts.local.node,
         map: map_sender,
         table: parts.table.clone(),
         guard: parts.guard.clone(),
@@ -364,9 +367,17 @@ impl SharedParts {
     }
 }
 
+/// Checks the format of a data directory as a start does, and writes nothing. Blocks while it reads.
+///
+/// # Errors
+/// This release cannot read the directory. The error names the way out.
+pub fn check_data_directory(path: &Path) -> Result<(), StartError> {
+    check_format(path).map_err(|error| start_error(path, error))
+}
+
 /// Converts a storage error to the start error that all services share.
-fn start_error(config: &ShardNodeConfig, error: StorageError) -> StartError {
-    let path = config.data_dir.clone();
+fn start_error(path: &Path, error: StorageError) -> StartError {
+    let path = path.to_owned();
     match error {
         StorageError::Locked { .. } => StartError::DirectoryLocked { path },
         StorageError::NewerFormat { found, supported, .. } => {
@@ -377,6 +388,9 @@ fn start_error(config: &ShardNodeConfig, error: StorageError) -> StartError {
         StorageError::Full { .. } => StartError::DiskFull { path },
         StorageError::Io { reason, .. } => StartError::Directory { path, reason },
         StorageError::CorruptStore { .. } => StartError::CorruptStore { reason: error.to_string() },
+        StorageError::OlderFormat { .. } | StorageError::UndecodableStore { .. } => {
+            StartError::OtherFormat { reason: error.to_string() }
+        }
         other => StartError::Config(other.to_string()),
     }
 }

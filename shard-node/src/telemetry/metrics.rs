@@ -135,7 +135,7 @@ fulcrum_server::declare_metrics! {
             "Ranges whose checksums a primary on this node has compared, counted once for each other member.",
         scrub_differences_total: IntCounterVec[keyspace] =
             "Keys (leaderless) or ranges (other modes) that differ between replicas. The cause is a bug or a bad disk.",
-        damaged_replicas: IntGauge = "Replicas with a table that parity cannot restore. They wait for an intact copy.",
+        damaged_replicas: IntGauge = "Replicas with a table that parity cannot restore, or a record that they cannot decode.",
         damaged_files_kept: IntGauge = "1 while the node keeps the files of a damaged journal or manifest, because a group may need them.",
         damaged_files_total: IntCounter = "Files in which a start, a read or the scrub has found damage.",
         blocking_reads_total: IntCounter = "Blocks for which the event loop has waited, because they were not in memory.",

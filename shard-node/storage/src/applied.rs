@@ -34,7 +34,7 @@ impl Applied {
         let Some(record) = reader.get(Space::State, &key)? else {
             return Ok(Self::default());
         };
-        codec::decode(&record).map_err(|error| StorageError::Damaged {
+        codec::decode(&record).map_err(|error| StorageError::Undecodable {
             space: Space::State,
             reason: format!("applied position: {error}"),
         })

@@ -125,10 +125,10 @@ pub fn certificates(reader: &impl Reader, group: GroupId) -> Result<Vec<Certific
 
         // The record number tells the kind of the record.
         match number {
-            OPENING => certificate.opening = Some(decode_record(&value).map_err(damaged)?),
-            NEVER_LED => certificate.never_led = Some(decode_record(&value).map_err(damaged)?),
-            EMPTY => certificate.empty = decode_record::<Epoch>(&value).map_err(damaged)? == epoch,
-            _ => certificate.diverged.push(decode_record(&value).map_err(damaged)?),
+            OPENING => certificate.opening = Some(decode_record(&value).map_err(undecodable)?),
+            NEVER_LED => certificate.never_led = Some(decode_record(&value).map_err(undecodable)?),
+            EMPTY => certificate.empty = decode_record::<Epoch>(&value).map_err(undecodable)? == epoch,
+            _ => certificate.diverged.push(decode_record(&value).map_err(undecodable)?),
         }
     }
     Ok(by_epoch.into_values().collect())
@@ -137,12 +137,12 @@ pub fn certificates(reader: &impl Reader, group: GroupId) -> Result<Vec<Certific
 /// Returns the epoch and the record number of a [`certificate_key`].
 fn parse_key(key: &Bytes) -> Result<(Epoch, u64), StorageError> {
     if key.len() != GROUP_BYTES + 2 * size_of::<u64>() {
-        return Err(damaged("a key has the wrong length"));
+        return Err(undecodable("a key has the wrong length"));
     }
     let mut key = key.slice(GROUP_BYTES..);
     Ok((Epoch(key.get_u64()), key.get_u64()))
 }
 
-fn damaged(reason: impl ToString) -> StorageError {
-    StorageError::Damaged { space: Space::Certificates, reason: reason.to_string() }
+fn undecodable(reason: impl ToString) -> StorageError {
+    StorageError::Undecodable { space: Space::Certificates, reason: reason.to_string() }
 }

@@ -53,8 +53,8 @@ pub(super) struct Directory {
     path: PathBuf,
     tag: u64,
     had_damaged_identity: bool,
-    /// Dropping the file releases the lock.
-    lock: File,
+    /// Dropping the file releases the lock. `None` after [`Directory::inspect`].
+    lock: Option<File>,
 }
 
 impl Directory {
@@ -72,10 +72,17 @@ impl Directory {
         }
 
         let tag = os().random_u64();
-        let mut directory = Directory { path: path.to_owned(), tag, had_damaged_identity: false, lock };
+        let mut directory = Directory { path: path.to_owned(), tag, had_damaged_identity: false, lock: Some(lock) };
         let is_new = directory.load_or_create_identity(owner)?;
         let clean = if is_new { true } else { directory.take_clean_mark().map_err(failed)? };
         Ok((directory, clean))
+    }
+
+    /// Opens a directory of any owner for reading, without its lock. Fails if its identity names another format.
+    pub(super) fn inspect(path: &Path) -> Result<Self, StorageError> {
+        let mut directory = Directory { path: path.to_owned(), tag: 0, had_damaged_identity: false, lock: None };
+        directory.tag = directory.read_tag()?;
+        Ok(directory)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -126,8 +133,9 @@ impl Directory {
             match file.read_exact_at(page, offset) {
                 Err(error) if is_bad_sector(&error) => {
                     // A read of another file could come from the page cache, so only a sync shows that the disk works.
-                    self.lock.set_len(0)?;
-                    self.lock.sync_all()?;
+                    let Some(lock) = &self.lock else { return Err(error) };
+                    lock.set_len(0)?;
+                    lock.sync_all()?;
                     page.fill(UNREADABLE_BYTE);
                     has_bad_sectors = true;
                 }
@@ -144,6 +152,11 @@ impl Directory {
     /// Creates the error for a store that cannot be trusted because `file` is damaged.
     pub(super) fn corrupt(&self, file: &Path, reason: String) -> StorageError {
         StorageError::CorruptStore { file: display_path(file), reason, directory: self.display_path() }
+    }
+
+    /// Creates the error for a file that has valid checksums, but cannot be decoded.
+    pub(super) fn undecodable(&self, name: &str) -> StorageError {
+        StorageError::UndecodableStore { file: display_path(&self.file(name)) }
     }
 
     pub(super) fn io_error(&self, error: io::Error) -> StorageError {
@@ -312,7 +325,7 @@ mod tests {
         assert_eq!((content.bytes, content.has_bad_sectors), (expected, true));
         assert!(read(Errno::NOMEM).is_err());
 
-        directory.lock = Box::new(BadSector(Errno::IO));
-        assert!(directory.read_despite_bad_sectors(&directory.lock).is_err());
+        directory.lock = Some(Box::new(BadSector(Errno::IO)));
+        assert!(directory.read_despite_bad_sectors(directory.lock.as_ref().unwrap()).is_err());
     }
 }

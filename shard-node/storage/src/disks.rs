@@ -1,7 +1,8 @@
 //! How a running node reaches its data directory. A simulator replaces the real disks by disks in memory.
 
 use super::os::DiskSpace;
-use crate::{Backend, DataDirectoryOwner, DiskBackend, DiskOptions, Notifier, StorageError};
+use crate::{Backend, DataDirectoryOwner, DiskBackend, DiskOptions, Notifier, StorageError, check_format};
+use fulcrum_os::private_directory;
 use std::cell::Cell;
 use std::io::{self, Write};
 use std::path::Path;
@@ -24,7 +25,8 @@ pub struct Callbacks {
 
 /// The disks of a machine. All methods may block.
 pub trait Disks: Sync {
-    /// Opens a data directory, as [`DiskBackend::open`] does. Also returns whether it was closed cleanly.
+    /// Opens a data directory, as [`DiskBackend::open`] does, unless it fails [`check_format`]. Takes the rights to it
+    /// from other users. Also returns whether it was closed cleanly.
     fn open(
         &self,
         path: &Path,
@@ -61,7 +63,9 @@ impl Disks for SystemDisks {
         options: DiskOptions,
         Callbacks { notifier, wake, on_throttle }: Callbacks,
     ) -> Result<(Box<dyn Backend>, bool), StorageError> {
+        check_format(path)?;
         let (backend, is_clean) = DiskBackend::open(path, owner, options, notifier, move || wake())?;
+        private_directory::close(path);
         backend.on_throttle(move || on_throttle());
         Ok((Box::new(backend), is_clean))
     }

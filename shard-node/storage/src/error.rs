@@ -7,9 +7,10 @@ use std::ops::RangeInclusive;
 
 /// Why a storage operation failed.
 ///
-/// [`StorageError::Unreadable`], [`StorageError::Corrupt`], [`StorageError::Damaged`] and [`StorageError::BadSnapshot`]
-/// concern one replica. The other failures concern the whole node, which must stop serving. Never retry a failed write
-/// without reopening the store, because the kernel may drop unwritten pages after a failed fsync.
+/// [`StorageError::Unreadable`], [`StorageError::Corrupt`], [`StorageError::Undecodable`],
+/// [`StorageError::Unsupported`] and [`StorageError::BadSnapshot`] concern one replica. The other failures concern the
+/// whole node, which must stop serving. Never retry a failed write without reopening the store, because the kernel may
+/// drop unwritten pages after a failed fsync.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// Another process, or another node in this process, uses the directory.
@@ -31,18 +32,26 @@ pub enum StorageError {
         /// The newest format that this program reads.
         supported: u64,
     },
-    /// An older release wrote the directory, in a format that this release does not read.
+    /// A build from before the first release wrote the directory.
     #[error(
-        "data directory {path} has format {found}, and this release reads only {supported}; export the data with the \
-         release that wrote it, and import it into a new data directory"
+        "data directory {path} has the format of a build before release 0.1.0 ({evidence}); it is not damaged, and \
+         nothing was changed; run that build again, make a backup with its `fulcrum backup create`, and restore the \
+         backup into a new cluster; see docs/guides/upgrades.md"
     )]
     OlderFormat {
         /// The directory.
         path: String,
-        /// The format of the stored data.
-        found: u64,
-        /// The only format that this program reads.
-        supported: u64,
+        /// What shows the format.
+        evidence: String,
+    },
+    /// The journal or the manifest has valid checksums, but cannot be decoded. A salvage would discard intact data.
+    #[error(
+        "{file} has a format that this release cannot decode; its checksums are valid, so it is not damaged, and \
+         nothing was changed; run the release that wrote it; see docs/runbooks/data-damaged.md"
+    )]
+    UndecodableStore {
+        /// The file.
+        file: String,
     },
     /// The log or the state of a group needs a newer release.
     #[error(transparent)]
@@ -113,11 +122,11 @@ pub enum StorageError {
         /// What is wrong.
         reason: String,
     },
-    /// The log or hard state of one group is damaged. The replica must be rebuilt from its peers with a new data id.
-    /// Other groups are not affected.
+    /// The log or hard state of one group is incomplete, or cannot be decoded. The replica must be rebuilt from its
+    /// peers with a new data id. Other groups are not affected.
     #[error(
-        "the data of group {group} is damaged (log index {index}: {reason}); the replica must be rebuilt from its \
-         peers"
+        "cannot read the log of group {group} (index {index}: {reason}); the replica stops and keeps its files; see \
+         docs/runbooks/data-damaged.md"
     )]
     Corrupt {
         /// The group.
@@ -135,9 +144,12 @@ pub enum StorageError {
         /// What is wrong.
         reason: String,
     },
-    /// A read found a record that cannot be decoded.
-    #[error("a record of the {space} is damaged ({reason}); the replica must be rebuilt from its peers")]
-    Damaged {
+    /// A record has a valid checksum, but cannot be decoded. The peers of the replica may have the same record.
+    #[error(
+        "cannot decode a record of the {space} ({reason}); the disk is not at fault; the replica stops and keeps its \
+         files; see docs/runbooks/data-damaged.md"
+    )]
+    Undecodable {
         /// The space of the record.
         space: Space,
         /// What is wrong.

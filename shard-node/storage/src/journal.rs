@@ -132,8 +132,7 @@ impl Journal {
                 if file != newest_file && last > checkpointed {
                     earlier = Some((std::mem::take(&mut changes), last));
                 }
-                decode(payload, &mut changes)
-                    .map_err(|error| directory.corrupt(&directory.file(FILES[file]), error.to_string()))?;
+                decode(payload, &mut changes).map_err(|_| directory.undecodable(FILES[file]))?;
                 last += 1;
                 newest_file = file;
             }
@@ -167,6 +166,21 @@ impl Journal {
             sync_file: |file| file.sync_data(),
         };
         Ok(Recovery { changes, earlier, has_dropped_tail, journal })
+    }
+
+    /// Returns the changes of the readable batches after batch `checkpointed`. Writes nothing, and leaves damage to
+    /// [`Journal::recover`].
+    pub(super) fn inspect(directory: &Directory, checkpointed: u64) -> Result<Batch, StorageError> {
+        let mut unread = FILES.map(|name| Bytes::from(os().read(&directory.file(name)).unwrap_or_default()));
+        let mut changes = Batch::default();
+        let mut last = checkpointed;
+        for file in READ_ORDER {
+            while let Some(payload) = take_frame(&mut unread[file], last + 1, directory.tag()) {
+                decode(payload, &mut changes).map_err(|_| directory.undecodable(FILES[file]))?;
+                last += 1;
+            }
+        }
+        Ok(changes)
     }
 
     /// Moves everything after the last readable batch into `folder`, and appends `record` as the next batch.

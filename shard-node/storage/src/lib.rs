@@ -59,6 +59,7 @@ pub mod disks;
 mod engine;
 mod error;
 mod fetch;
+mod format_check;
 mod gaps;
 mod group;
 mod health;
@@ -106,6 +107,7 @@ pub use disk_version::{
 pub use engine::DiskOptions;
 pub use error::StorageError;
 pub use fetch::Fetch;
+pub use format_check::check_format;
 pub use group::{GroupStore, KeptRecords, OpenedGroup};
 pub use health::{DiskLimits, Fullness, StorageCounts};
 pub use history::{AnnotatedEntry, HistoryPage};

@@ -42,13 +42,18 @@ pub(super) fn decode_record<T: DeserializeOwned>(record: &Bytes) -> Result<T, Ma
 /// Checks a record and returns its content.
 pub(super) fn strip_checksum(record: &Bytes) -> Result<Bytes, Malformed> {
     let ([format, checksum @ ..], content) = record.split_first_chunk::<HEADER_BYTES>().ok_or(Malformed::TooShort)?;
-    if *format != FORMAT {
-        return Err(Malformed::Format(*format));
-    }
     if crc32fast::hash(content).to_be_bytes() != *checksum {
         return Err(Malformed::Checksum);
     }
+    if *format != FORMAT {
+        return Err(Malformed::Format(*format));
+    }
     Ok(record.slice(HEADER_BYTES..))
+}
+
+/// Whether a record is as its writer has made it, in any format.
+pub(super) fn has_valid_checksum(record: &Bytes) -> bool {
+    matches!(strip_checksum(record), Ok(_) | Err(Malformed::Format(_)))
 }
 
 /// Computes the checksum of `content`. The checksum includes `tag`, which identifies the store, so records of another

@@ -24,8 +24,8 @@ pub(super) use block::Compression;
 pub(super) use file::{FileSummary, FileWriter};
 pub(super) use files::{Access, TableFiles};
 pub(super) use manifest::{Manifest, ManifestWriter};
-pub(super) use table::{BlockCursor, ReceivedBlock, Table, TablePiece, TableWriter};
-pub(super) use tree::{Run, Tree, walk_runs};
+pub(super) use table::{BlockCursor, Lookup, ReceivedBlock, Table, TablePiece, TableWriter};
+pub(super) use tree::{Run, Tree, find, walk_runs};
 
 use super::batch::Batch;
 use super::error::StorageError;
@@ -39,7 +39,6 @@ use fulcrum_types::{Direction, GroupId, KeyRange};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use table::Lookup;
 
 /// After a miss, the pool reads twice as far ahead as the walk has come, up to this many bytes.
 ///

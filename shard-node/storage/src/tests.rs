@@ -6,6 +6,7 @@ mod crash;
 mod damage;
 mod deleted;
 pub(crate) mod files;
+mod format_check;
 #[cfg(target_os = "linux")]
 mod full;
 mod mirror;

@@ -105,7 +105,11 @@ impl ReadPath<'_> {
             Some(Ok(Evaluation::Finished(result))) => result,
             // An unreadable table fails only the reads that need it.
             Some(Err(ReplicaFault::Unreadable(reason))) => ReadResult::rejected(RequestError::Stopped { reason }),
-            Some(Err(fault)) => return Err(fault),
+            // The read has left its table, so the stop of the replica would not answer it.
+            Some(Err(fault)) => {
+                node.reply(id, Err(RequestError::Stopped { reason: fault.to_string() }));
+                return Err(fault);
+            }
             // The read has reached its limit of work, or needs the disk.
             Some(Ok(Evaluation::OutOfWork)) | None => {
                 self.reads.add_work(node, store_work);

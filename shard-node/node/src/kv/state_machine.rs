@@ -48,6 +48,7 @@ mod prefetch;
 pub mod queries;
 mod quota;
 mod read;
+mod record_check;
 mod retry;
 mod splits;
 #[cfg(test)]
@@ -70,6 +71,7 @@ pub use limits::Limits;
 pub use outcome::{ApplyError, ApplyOutcome, ApplyRejection};
 pub use pinned::PinnedState;
 pub use read::Rows;
+pub(crate) use record_check::check_record;
 pub(crate) use retry::RetryClock;
 pub(crate) use transactions::Rank;
 pub use transactions::{
@@ -292,7 +294,7 @@ impl StateMachine {
         // If damage stops the entry halfway, record that, so that a restart does not continue from this state.
         let changes_before = store.changes();
         let outcome = store.deferring(|store| self.execute(store, entry, command.as_ref()));
-        let has_met_damage = matches!(outcome, Err(StorageError::Unreadable { .. } | StorageError::Damaged { .. }));
+        let has_met_damage = matches!(outcome, Err(StorageError::Unreadable { .. } | StorageError::Undecodable { .. }));
         if has_met_damage && store.changes() > changes_before {
             interruption::record(store, self.place);
         }
@@ -417,9 +419,9 @@ fn read_decoded<T: DeserializeOwned>(
     record_name: &str,
 ) -> Result<Option<T>, StorageError> {
     let record = reader.get(Space::State, key)?;
-    record.map(|record| codec::decode(&record)).transpose().map_err(|e| damaged(record_name, e))
+    record.map(|record| codec::decode(&record)).transpose().map_err(|e| undecodable(record_name, e))
 }
 
-fn damaged(what: &str, reason: impl ToString) -> StorageError {
-    StorageError::Damaged { space: Space::State, reason: format!("{what}: {}", reason.to_string()) }
+fn undecodable(what: &str, reason: impl ToString) -> StorageError {
+    StorageError::Undecodable { space: Space::State, reason: format!("{what}: {}", reason.to_string()) }
 }

@@ -87,14 +87,15 @@ impl NodeIo {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) enum ReplicaFault {
-    /// The replica's data is damaged. The replica stops and keeps its data. The node rebuilds it under a new data id
-    /// (rule "data id") once a peer is intact and the group works without it.
+    /// The log is incomplete, or a record cannot be decoded. The replica stops and keeps its data. The node rebuilds it
+    /// under a new data id (rule "data id") once the primary is intact and the group works without it.
     Damaged(String),
     /// A late fork or a received snapshot is invalid. The node rebuilds the replica at once, because a peer has a copy.
     BadSnapshot(String),
     /// A table of the replica is unreadable. The node repairs or rebuilds the replica from an intact peer.
     Unreadable(String),
-    /// The replica would diverge from its peers if it continued. It stops until an operator acts.
+    /// The replica would diverge from its peers if it continued, or needs a newer release. A rebuild would not help, so
+    /// it stops until an operator acts.
     Stopped(String),
     /// The node's storage failed. The node stops.
     Node(String),
@@ -113,9 +114,10 @@ impl ReplicaFault {
 impl From<StorageError> for ReplicaFault {
     fn from(error: StorageError) -> Self {
         match error {
-            StorageError::Corrupt { .. } | StorageError::Damaged { .. } => ReplicaFault::Damaged(error.to_string()),
+            StorageError::Corrupt { .. } | StorageError::Undecodable { .. } => ReplicaFault::Damaged(error.to_string()),
             StorageError::BadSnapshot { .. } => ReplicaFault::BadSnapshot(error.to_string()),
             StorageError::Unreadable { .. } => ReplicaFault::Unreadable(error.to_string()),
+            StorageError::Unsupported(_) => ReplicaFault::Stopped(error.to_string()),
             _ => ReplicaFault::Node(error.to_string()),
         }
     }

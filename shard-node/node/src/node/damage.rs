@@ -17,7 +17,8 @@
 //!    message and no request. To the group, this is a network partition.
 //! 2. When its lease and its promises not to campaign have ended, the node asks the group for a read that needs a
 //!    quorum.
-//! 3. If the group answers, the node rebuilds the replica. Otherwise it ends the isolation, and tries again later.
+//! 3. If the group answers, and its primary is intact, the node rebuilds the replica. Otherwise it ends the isolation,
+//!    and tries again later. A group thus keeps all its files if no replica can decode a committed entry.
 
 mod verification;
 
@@ -58,9 +59,9 @@ impl Repairs<'_> {
         }
     }
 
-    pub(super) fn note_intact_peer(&mut self, now: Mono, group: GroupId) {
+    pub(super) fn note_intact_peer(&mut self, now: Mono, group: GroupId, peer: NodeId) {
         if let Some(damage) = self.replicas.damage_mut(group) {
-            damage.note_intact_peer(now);
+            damage.note_intact_peer(now, peer);
         }
     }
 
@@ -87,8 +88,13 @@ impl Repairs<'_> {
 
     fn tick_verifications(&mut self, now: Now) {
         self.verifications.remove_obsolete(now.mono, |group| self.replicas.damaged().contains_key(&group));
-        if let Err((group, error)) = self.verifications.step(&self.node.io.store) {
-            self.replicas.note_damage(self.node, now, group, error.to_string());
+        match self.verifications.step(&self.node.io.store) {
+            Ok(()) => {}
+            // A repair would replace this state without a check of the primary, which may have the same record.
+            Err((group, error @ StorageError::Undecodable { .. })) if self.replicas.is_running(group) => {
+                self.replicas.on_fault(self.node, now, group, error.into());
+            }
+            Err((group, error)) => self.replicas.note_damage(self.node, now, group, error.to_string()),
         }
     }
 
@@ -219,10 +225,17 @@ impl Repairs<'_> {
     /// Rebuilds the replica if its group has answered without it.
     pub(super) fn on_quorum_probe(&mut self, now: Now, group: GroupId, result: &Result<Answered, RequestError>) {
         let Some(keyspace) = self.keyspace_of(group) else { return self.retry_later(now.mono, group) };
-        // In a group with a log, any answer proves a quorum, because the primary needs a lease for it.
-        let needed = if keyspace.is_leaderless() { keyspace.options.read_quorum as usize } else { 0 };
-        let has_quorum = result.as_ref().is_ok_and(|answered| answered.receipt.acknowledged_by.len() >= needed);
-        if !has_quorum || !self.has_intact_peer(now.mono, group) {
+        let (Ok(Answered { receipt, .. }), Some(damage)) = (result, self.replicas.damaged().get(&group)) else {
+            return self.retry_later(now.mono, group);
+        };
+
+        let has_good_source = if keyspace.is_leaderless() {
+            receipt.acknowledged_by.len() >= keyspace.options.read_quorum as usize && damage.has_intact_peer(now.mono)
+        } else {
+            // The answer proves that the primary has a lease, and has applied all committed entries. It sends the copy.
+            damage.is_peer_intact(now.mono, receipt.replica)
+        };
+        if !has_good_source {
             return self.retry_later(now.mono, group);
         }
 

@@ -289,9 +289,9 @@ impl Node {
             return Ok(None);
         };
 
-        let damaged = || StorageError::Damaged { space: Space::State, reason: "cannot decode an object".into() };
+        let undecodable = || StorageError::Undecodable { space: Space::State, reason: "object".into() };
         let records = service.table(&self.context.io.store, Table::Objects)?.into_iter();
-        let objects = records.map(|(key, record)| Ok((key, Object::decode(&record).ok_or_else(damaged)?)));
+        let objects = records.map(|(key, record)| Ok((key, Object::decode(&record).ok_or_else(undecodable)?)));
         objects.collect::<Result<_, _>>().map(Some)
     }
 

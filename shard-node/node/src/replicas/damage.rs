@@ -44,8 +44,8 @@ pub(crate) struct Damage {
     due: Mono,
     next_announcement: Mono,
     peers: BTreeMap<NodeId, PeerDamage>,
-    /// When the latest report of an intact peer expires.
-    intact_until: Mono,
+    /// When the latest report of each intact peer expires.
+    intact_until: BTreeMap<NodeId, Mono>,
     /// Until this time, the replica should be rebuilt, because the disk has no room for its repair.
     rebuild_until: Mono,
 }
@@ -58,7 +58,7 @@ impl Damage {
             due: now + CHECK_EVERY,
             next_announcement: now,
             peers: BTreeMap::new(),
-            intact_until: now,
+            intact_until: BTreeMap::new(),
             rebuild_until: now,
         }
     }
@@ -136,8 +136,8 @@ impl Damage {
         self.peers.insert(peer, PeerDamage { expires: now + REPORT_LIFETIME, is_halted });
     }
 
-    pub(crate) fn note_intact_peer(&mut self, now: Mono) {
-        self.intact_until = now + REPORT_LIFETIME;
+    pub(crate) fn note_intact_peer(&mut self, now: Mono, peer: NodeId) {
+        self.intact_until.insert(peer, now + REPORT_LIFETIME);
     }
 
     pub(crate) fn is_peer_damaged(&self, peer: NodeId) -> bool {
@@ -152,7 +152,11 @@ impl Damage {
     }
 
     pub(crate) fn has_intact_peer(&self, now: Mono) -> bool {
-        now < self.intact_until
+        self.intact_until.values().any(|until| now < *until)
+    }
+
+    pub(crate) fn is_peer_intact(&self, now: Mono, peer: NodeId) -> bool {
+        self.intact_until.get(&peer).is_some_and(|until| now < *until)
     }
 
     /// Two replicas that isolate themselves at once would stop the group, so the lowest damaged node goes first.

@@ -167,17 +167,17 @@ impl Replicas {
 /// Faults.
 impl Replicas {
     /// Stops or rebuilds a replica that cannot continue.
-    pub(super) fn on_fault(&mut self, node: &mut NodeContext, now: Now, id: GroupId, fault: ReplicaFault) {
+    pub(crate) fn on_fault(&mut self, node: &mut NodeContext, now: Now, id: GroupId, fault: ReplicaFault) {
         // The faults range from the whole node to one snapshot.
         match fault {
             ReplicaFault::Node(reason) => self.stop_node(node, reason),
             ReplicaFault::Stopped(reason) => {
-                self.stop(node, id, &reason);
-                self.stopped.insert(id, reason);
+                node.observe(Observation::Damaged { group: id, reason: reason.clone() });
+                self.keep_stopped(node, id, reason);
             }
             ReplicaFault::Unreadable(reason) => self.halt(node, now, id, reason),
             ReplicaFault::Damaged(reason) => {
-                self.on_fault(node, now, id, ReplicaFault::Stopped(reason.clone()));
+                self.keep_stopped(node, id, reason.clone());
                 self.note_damage(node, now, id, reason);
             }
             ReplicaFault::BadSnapshot(reason) => {
@@ -187,6 +187,12 @@ impl Replicas {
                 self.rebuild(node, now, id, keyspace, reason);
             }
         }
+    }
+
+    /// Stops a replica, and keeps its data.
+    fn keep_stopped(&mut self, node: &mut NodeContext, id: GroupId, reason: String) {
+        self.stop(node, id, &reason);
+        self.stopped.insert(id, reason);
     }
 
     /// Stops serving after a storage fault: fails all pending requests and acknowledges nothing more.
@@ -228,7 +234,7 @@ impl Replicas {
         if self.service(group).is_some() {
             self.with_service(node, now, group, |service, node| service.halt(node, now, reason.clone()));
         } else {
-            self.on_fault(node, now, group, ReplicaFault::Stopped(reason.clone()));
+            self.keep_stopped(node, group, reason.clone());
         }
         self.note_damage(node, now, group, reason);
     }

@@ -211,7 +211,8 @@ impl NodeMetrics {
             self.quota_used_ratio.with_label_values(&[keyspace]).set(*used_bytes as f64 / *max_bytes as f64);
         }
 
-        self.damaged_replicas.set(gauge(status.damaged.len()));
+        let only_stopped = status.stopped.keys().filter(|group| !status.damaged.contains_key(group));
+        self.damaged_replicas.set(gauge(status.damaged.len() + only_stopped.count()));
         self.damaged_files_kept.set(i64::from(has_set_aside_files));
         if status.storage.damaged_files > self.damaged_files_total.get() {
             *self.last_damage.lock() = Some(Instant::now());

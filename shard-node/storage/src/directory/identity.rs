@@ -88,34 +88,55 @@ impl Directory {
         }
     }
 
+    /// Checks the format in the first intact file, and returns its tag. Writes nothing.
+    pub(super) fn read_tag(&self) -> Result<u64, StorageError> {
+        for name in FILES {
+            if let Content::Intact(text) = Content::of(os().read(&self.file(name))) {
+                self.check_format_number(&text)?;
+                return self.number(&text, "tag");
+            }
+        }
+        Err(self.damaged_identity("neither it nor its copy is readable"))
+    }
+
     /// Checks the format and the owner in an intact text, and returns its tag.
     fn check_identity(&self, text: &str, owner: &DataDirectoryOwner) -> Result<u64, StorageError> {
-        let path = self.display_path();
-        let field = |name: &str| {
-            let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-            line.ok_or_else(|| self.damaged_identity(format!("the line '{name}' is missing")))
-        };
-
-        // This program supports exactly one format.
-        let found: u64 = field("format")?.parse().map_err(|error| self.damaged_identity(error))?;
-        if found > FORMAT {
-            return Err(StorageError::NewerFormat { path, found, supported: FORMAT });
-        }
-        if found < FORMAT {
-            return Err(StorageError::OlderFormat { path, found, supported: FORMAT });
-        }
+        self.check_format_number(text)?;
 
         // The directory must belong to this node of this cluster.
-        let cluster = field("cluster")?;
+        let path = self.display_path();
+        let cluster = self.field(text, "cluster")?;
         if cluster != owner.cluster {
             return Err(StorageError::OtherCluster { path, found: cluster.into(), expected: owner.cluster.clone() });
         }
-        let node = NodeId(field("node")?.parse().map_err(|error| self.damaged_identity(error))?);
+        let node = NodeId(self.number(text, "node")?);
         if node != owner.node {
             return Err(StorageError::OtherNode { path, found: node, expected: owner.node });
         }
 
-        field("tag")?.parse().map_err(|error| self.damaged_identity(error))
+        self.number(text, "tag")
+    }
+
+    /// This program supports exactly one format.
+    fn check_format_number(&self, text: &str) -> Result<(), StorageError> {
+        let path = self.display_path();
+        let found = self.number(text, "format")?;
+        if found > FORMAT {
+            return Err(StorageError::NewerFormat { path, found, supported: FORMAT });
+        }
+        if found < FORMAT {
+            return Err(StorageError::OlderFormat { path, evidence: format!("format {found}, not {FORMAT}") });
+        }
+        Ok(())
+    }
+
+    fn field<'a>(&self, text: &'a str, name: &str) -> Result<&'a str, StorageError> {
+        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        line.ok_or_else(|| self.damaged_identity(format!("the line '{name}' is missing")))
+    }
+
+    fn number(&self, text: &str, name: &str) -> Result<u64, StorageError> {
+        self.field(text, name)?.parse().map_err(|error| self.damaged_identity(error))
     }
 
     fn damaged_identity(&self, reason: impl Display) -> StorageError {
@@ -175,11 +196,12 @@ mod tests {
         let error_with = |format: u64| {
             let (folder, _) = used_directory();
             fs::write(folder.path().join(FILES[0]), with_checksum(&format!("format {format}\n"))).unwrap();
+            assert_eq!(crate::check_format(folder.path()), Err(error_of(folder.path())));
             error_of(folder.path())
         };
         assert!(matches!(error_with(FORMAT + 1), StorageError::NewerFormat { found, .. } if found == FORMAT + 1));
         let older = error_with(6).to_string();
-        assert!(older.contains("format 6") && older.contains("export the data"), "{older}");
+        assert!(older.contains("format 6") && older.contains("make a backup"), "{older}");
     }
 
     #[test]

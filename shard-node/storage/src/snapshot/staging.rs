@@ -6,7 +6,7 @@ use crate::error::StorageError;
 use crate::keys::{Generation, TreeId, generation_range};
 use crate::log::LogBase;
 use crate::reader::Record;
-use crate::record::strip_checksum;
+use crate::record::{has_valid_checksum, strip_checksum};
 use crate::space::Space;
 use crate::store::Store;
 use crate::transfer::{IncomingTables, Item, MARKER, StagingProgress};
@@ -64,8 +64,14 @@ impl Staging {
             return Err(bad_snapshot(group, "its last part arrived before its tables were stored".into()));
         }
 
-        self.store_part(store, chunk)
-            .map_err(|error| bad_snapshot(group, format!("part {}: {error}", chunk.number)))?;
+        self.store_part(store, chunk).map_err(|error| {
+            let reason = format!("part {} of a snapshot: {error}", chunk.number);
+            // The sender has made this part, so its copy may be worse than the state of this replica.
+            if has_valid_checksum(&chunk.data) {
+                return StorageError::Undecodable { space: Space::State, reason };
+            }
+            bad_snapshot(group, reason)
+        })?;
         self.next_number += 1;
         self.has_last_part = chunk.last.is_some();
         Ok(())

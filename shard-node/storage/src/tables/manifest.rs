@@ -19,7 +19,7 @@ use crate::directory::Directory;
 use crate::error::StorageError;
 use crate::os::{OpenMode, os, scaled};
 use crate::pins::PinId;
-use crate::record::{decode_record, encode_record};
+use crate::record::{decode_record, encode_record, has_valid_checksum};
 use bytes::Bytes;
 use fulcrum_types::codec;
 use log::DeltaLog;
@@ -94,10 +94,11 @@ impl Root {
         // Each half of the file is one copy. The first valid one counts.
         let middle = bytes.len() / 2;
         let copies = [bytes.slice(..middle), bytes.slice(middle..)];
-        copies
-            .iter()
-            .find_map(|copy| decode_record(copy).ok())
-            .ok_or_else(|| directory.corrupt(&path, "both copies of its content are invalid".into()))
+        match copies.iter().find_map(|copy| decode_record(copy).ok()) {
+            Some(root) => Ok(root),
+            None if copies.iter().all(has_valid_checksum) => Err(directory.undecodable(NAME)),
+            None => Err(directory.corrupt(&path, "both copies of its content are invalid".into())),
+        }
     }
 
     /// Durably replaces the file with this root and one more delta. Returns the new root.
@@ -136,8 +137,7 @@ impl ManifestWriter {
 
         let mut deltas = copy.map_err(|error| directory.io_error(error))?;
         deltas.extend_from_slice(&root.deltas);
-        let stored = Manifest::decode(deltas.into())
-            .ok_or_else(|| directory.corrupt(&Manifest::path(directory), "its content is malformed".into()))?;
+        let stored = Manifest::decode(deltas.into()).ok_or_else(|| directory.undecodable(NAME))?;
         Ok(Self { stored, root, rewrite_at_bytes: 0 })
     }
 

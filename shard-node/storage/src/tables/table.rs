@@ -52,7 +52,7 @@ const FIRST_KEY_BUFFER_BYTES: usize = 128;
 const KEY_BUFFER_BYTES: usize = 1024;
 
 /// The result of looking up a key.
-pub(super) enum Lookup {
+pub(crate) enum Lookup {
     /// The key has no record here. An older table may have one.
     Absent,
     /// The key is deleted, whatever older tables hold.

@@ -299,7 +299,7 @@ impl Tree {
 }
 
 /// Returns the newest record of a key.
-pub(super) fn find(runs: &[Run], files: &TableFiles, key: &[u8], access: Access) -> Result<Lookup, StorageError> {
+pub(crate) fn find(runs: &[Run], files: &TableFiles, key: &[u8], access: Access) -> Result<Lookup, StorageError> {
     for run in runs.iter().rev() {
         let Some(table) = run.tables_from(key).first() else { continue };
         if key < &table.keys.start[..] {

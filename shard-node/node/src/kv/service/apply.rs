@@ -12,7 +12,8 @@ impl From<ApplyError> for ReplicaFault {
     fn from(error: ApplyError) -> Self {
         match error {
             ApplyError::Storage(error) => error.into(),
-            other => ReplicaFault::Stopped(other.to_string()),
+            ApplyError::Command { .. } => ReplicaFault::Damaged(error.to_string()),
+            ApplyError::OutOfOrder { .. } => ReplicaFault::Stopped(error.to_string()),
         }
     }
 }

@@ -4,8 +4,8 @@
 //! An index entry is only a reminder: its record may have changed since, so the sweep reads the record before it acts.
 //! Each log entry sweeps a bounded number of index entries, the same number on every replica.
 
-use super::damaged;
 use super::place::Place;
+use super::undecodable;
 use bytes::{Buf, Bytes};
 use fulcrum_storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store};
 
@@ -128,7 +128,7 @@ impl DueIndex {
 impl DueEntry {
     fn decode(index_key: Bytes) -> Result<Self, StorageError> {
         if index_key.len() < STATE_PREFIX + size_of::<u64>() {
-            return Err(damaged("expiry index", "a key has the wrong length"));
+            return Err(undecodable("expiry index", "a key has the wrong length"));
         }
         let mut subject = index_key.slice(STATE_PREFIX..);
         let at_ms = subject.get_u64();

@@ -98,7 +98,10 @@ pub enum ApplyError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The command cannot be decoded.
-    #[error("cannot apply log entry {index}: {error}")]
+    #[error(
+        "cannot decode log entry {index} ({error}); the disk is not at fault; the replica stops and keeps its files; \
+         see docs/runbooks/data-damaged.md"
+    )]
     Command {
         /// The index of the entry.
         index: Index,

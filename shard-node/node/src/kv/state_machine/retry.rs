@@ -44,7 +44,7 @@ use super::limits::{Limits, millis};
 use super::ownership::Ownership;
 use super::place::Place;
 use super::writer::EntryWriter;
-use super::{ApplyRejection, damaged, read_decoded};
+use super::{ApplyRejection, read_decoded, undecodable};
 use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
 use fulcrum_types::{
@@ -341,7 +341,7 @@ impl RetryTable {
         client: &Client,
         sequence: u64,
     ) -> Result<Option<RequestOutcomes>, StorageError> {
-        let recent = client.recent.get(sequence).map_err(|e| damaged("recent outcome", e))?;
+        let recent = client.recent.get(sequence).map_err(|e| undecodable("recent outcome", e))?;
         if recent.is_some() || !client.stored.contains(&sequence) {
             return Ok(recent);
         }

@@ -13,8 +13,8 @@
 //! | [`TOMBSTONE`] | version, time of removal |
 //! | [`LARGE`] | version, length of the value, expiry time |
 
-use super::damaged;
 use super::place::Place;
+use super::undecodable;
 use bytes::{Buf, Bytes};
 use fulcrum_storage::{Reader, Space, StateKind, StorageError};
 use fulcrum_types::codec::{self, Malformed};
@@ -151,7 +151,7 @@ impl Summary {
 
     /// Like [`Summary::decode`], but omits the value.
     pub(super) fn decode_header(stored: &[u8]) -> Result<Self, StorageError> {
-        let (version, length, due_ms) = header_fields(stored).map_err(|e| damaged("value", e))?;
+        let (version, length, due_ms) = header_fields(stored).map_err(|e| undecodable("value", e))?;
         Ok(Self { version: Some(version), length, due_ms, small_value: None })
     }
 
@@ -220,7 +220,7 @@ impl Place {
     /// Decodes a record of the kind `Value`. Reads the value if it is large.
     pub(super) fn record(self, reader: &impl Reader, key: &[u8], stored: Bytes) -> Result<ValueRecord, StorageError> {
         if stored.first() != Some(&LARGE) {
-            return ValueRecord::decode(stored).map_err(|e| damaged("value", e));
+            return ValueRecord::decode(stored).map_err(|e| undecodable("value", e));
         }
 
         let summary = Summary::decode(stored)?;
@@ -238,7 +238,7 @@ impl Place {
             // The read will be repeated when the block is in memory, and this result is discarded. Continue with zeros
             // of the right length, so that the other values of a page are loaded in parallel.
             Err(StorageError::NotInMemory) => Ok(vec![0; summary.length.unwrap_or(0)].into()),
-            found => found?.ok_or_else(|| damaged("large value", "the record is missing")),
+            found => found?.ok_or_else(|| undecodable("large value", "the record is missing")),
         }
     }
 }

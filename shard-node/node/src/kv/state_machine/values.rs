@@ -12,7 +12,7 @@ use super::limits::Limits;
 use super::place::Place;
 use super::tombstone_sizes::TombstoneSizes;
 use super::value::{Content, LARGE_VALUE_BYTES, NO_EXPIRY, Summary, ValueRecord};
-use super::{damaged, read_decoded};
+use super::{read_decoded, undecodable};
 use bytes::Bytes;
 use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_storage::{KeptSlots, Reader, RecordIter, Space, StateKind, StorageError, Store};
@@ -62,7 +62,7 @@ impl Values {
             purged: purged.unwrap_or_default(),
             size,
             partitioning: limits.partitioning,
-            slot_sizes: SlotSizes::decode(&stored).map_err(|e| damaged("sizes of slots", e))?,
+            slot_sizes: SlotSizes::decode(&stored).map_err(|e| undecodable("sizes of slots", e))?,
             has_unstaged_sizes: false,
             tombstone_sizes: tombstone_sizes.unwrap_or_default(),
             has_unstaged_tombstone_sizes: false,

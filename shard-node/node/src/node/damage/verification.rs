@@ -2,13 +2,17 @@
 //! and a damaged primary prefers an intact successor.
 //!
 //! The peer repeats `Body::Damaged`. The first report starts a verification, which reads a bounded part in each tick.
-//! Once it has read everything, the node answers each report with `Body::Intact`. If a read fails, this replica counts
-//! as damaged too.
+//! Once it has read everything, the node answers each report with `Body::Intact`. If a read fails, or a record cannot
+//! be decoded, this replica counts as damaged too.
 //!
 //! The store's background scan for damage is too slow for this: it may not have reached this replica yet.
 
+use crate::kv::state_machine::check_record;
 use crate::timers::REPORT_LIFETIME;
-use fulcrum_storage::{BYTES_PER_WORK, Fetch, Reader, Space, StorageError, Store, group_range};
+use fulcrum_replication::leaderless::Object;
+use fulcrum_storage::{
+    BYTES_PER_WORK, Fetch, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, group_range,
+};
 use fulcrum_types::range::successor;
 use fulcrum_types::{GroupId, KeyRange, Mono};
 use std::collections::BTreeMap;
@@ -39,6 +43,7 @@ impl Verification {
             let mut work = 0;
             for record in store.records(Space::State, &unread.start, &unread.end) {
                 let record = record?;
+                check_decodable(&record)?;
                 work += record.work();
                 last_key = Some(record.key);
                 if work >= WORK_PER_TICK {
@@ -59,6 +64,20 @@ impl Verification {
             self.unread = None;
         }
         Ok(())
+    }
+}
+
+/// A valid checksum does not make a record usable, and all replicas may have stored the same bytes.
+fn check_decodable(record: &Record) -> Result<(), StorageError> {
+    let (Some(value), Some(([.., tag], key))) = (&record.value, record.key.split_first_chunk::<STATE_PREFIX>()) else {
+        return Ok(());
+    };
+    match StateKind::from_tag(*tag) {
+        Some(kind) => check_record(kind, key, value),
+        None if *tag == StateKind::Object as u8 && Object::decode(value).is_none() => {
+            Err(StorageError::Undecodable { space: Space::State, reason: "object".into() })
+        }
+        None => Ok(()),
     }
 }
 

@@ -21,6 +21,7 @@ mod starvation;
 mod storage;
 mod transactions;
 mod transfers;
+mod undecodable;
 mod voting;
 mod watches;
 mod weak_reads;
@@ -53,6 +54,10 @@ struct OneGroup {
     isolated: Option<NodeId>,
     /// All parts of snapshots are lost.
     loses_snapshots: bool,
+    /// The entries for this node arrive with commands that it cannot decode.
+    garbled: Option<NodeId>,
+    /// This node's reports that it is intact are lost.
+    unverified: Option<NodeId>,
     /// A node whose disk completes no write.
     stalled: Option<NodeId>,
     /// Number of messages between the group's replicas. Node heartbeats do not count.
@@ -74,8 +79,15 @@ impl Environment for OneGroup {
         world.configuration = proposal.stored_in(world.configuration.store_version().next());
     }
 
-    fn intercept(world: &mut World, from: NodeId, output: Output) {
+    fn intercept(world: &mut World, from: NodeId, mut output: Output) {
+        if let Output::Send { to, message, .. } = &mut output
+            && let Body::Append { entries, .. } = &mut message.body
+            && world.garbled == Some(*to)
+        {
+            entries.iter_mut().for_each(|entry| entry.payload = Payload::Command("unknown".into()));
+        }
         match output {
+            Output::Send { message, .. } if world.unverified == Some(from) && message.body == Body::Intact => {}
             Output::Send { to, .. } if world.isolated.is_some_and(|node| node == from || node == to) => {}
             Output::Send { message, .. } if world.loses_snapshots && matches!(message.body, Body::Snapshot { .. }) => {}
             Output::Send { group: GROUP, .. } => {
@@ -128,6 +140,8 @@ impl World {
             asked: Vec::new(),
             isolated: None,
             loses_snapshots: false,
+            garbled: None,
+            unverified: None,
             stalled: None,
             group_messages: 0,
             store_reads: 0,

@@ -13,7 +13,7 @@ use super::{OUTCOME_KEY_BYTES, RetryTable};
 use crate::kv::state_machine::due::{DueIndex, NEVER};
 use crate::kv::state_machine::place::Place;
 use crate::kv::state_machine::writer::EntryWriter;
-use crate::kv::state_machine::{damaged, key_numbers};
+use crate::kv::state_machine::{key_numbers, undecodable};
 use fulcrum_storage::{Reader, STATE_PREFIX, Space, StorageError, Store};
 use fulcrum_types::ClientId;
 
@@ -32,7 +32,7 @@ impl RetryTable {
         let mut budget = limit;
 
         for entry in self.visits.take(writer.store, now_ms, limit)? {
-            let [id] = key_numbers(&entry.subject).map_err(|e| damaged("client expiry index", e))?;
+            let [id] = key_numbers(&entry.subject).map_err(|e| undecodable("client expiry index", e))?;
             let visit = self.visit(writer, ClientId(id), entry.at_ms, &mut budget)?;
             if visit == Visit::OutOfBudget {
                 self.visits.rewind_to(&entry);
@@ -136,7 +136,7 @@ impl Client {
         let deleted = records.len();
         for (key, record) in records {
             *table_bytes = table_bytes.saturating_sub(OUTCOME_KEY_BYTES + record.len() as u64);
-            let [_, sequence] = key_numbers(&key[STATE_PREFIX..]).map_err(|e| damaged("outcome", e))?;
+            let [_, sequence] = key_numbers(&key[STATE_PREFIX..]).map_err(|e| undecodable("outcome", e))?;
             store.delete(Space::State, key);
             self.stored.start = sequence + 1;
         }

@@ -9,7 +9,7 @@ use super::Transactions;
 use super::keys::{ID_BYTES, id_from_key, id_key};
 use super::record::PreparedTransaction;
 use super::resolve::Ending;
-use crate::kv::state_machine::damaged;
+use crate::kv::state_machine::undecodable;
 use crate::kv::state_machine::value::{Summary, ValueRecord};
 use crate::kv::state_machine::values::Values;
 use crate::kv::state_machine::writer::{EntryWriter, effect_of};
@@ -57,7 +57,7 @@ impl Transactions {
             _ => Summary::default(),
         };
         let effect = effect_of(&write.mutation, &found, moment, writer.expiry_clock);
-        let (content, _) = effect.map_err(|_| damaged("counter", "it changed during a prepare"))?;
+        let (content, _) = effect.map_err(|_| undecodable("counter", "it changed during a prepare"))?;
 
         // `put_new` is safe, because the exclusive lock guarantees that the key has no other intent. With `put_new`,
         // an intent that is resolved before its batch is written never reaches the disk.
@@ -86,7 +86,7 @@ impl Transactions {
 
             let intent = writer.store.get(Space::State, &intent_key)?.map(decode_intent).transpose()?;
             let Some((_, record)) = intent.filter(|(owner, _)| *owner == id) else {
-                return Err(damaged("intent", "the record is missing"));
+                return Err(undecodable("intent", "the record is missing"));
             };
             writer.store.delete(Space::State, intent_key);
 
@@ -121,7 +121,7 @@ fn encode_intent(id: TransactionId, record: &ValueRecord) -> Bytes {
 }
 
 pub(crate) fn decode_intent(intent: Bytes) -> Result<(TransactionId, ValueRecord), StorageError> {
-    let id = id_from_key(intent.get(..ID_BYTES).unwrap_or_default()).map_err(|e| damaged("intent", e))?;
-    let record = ValueRecord::decode(intent.slice(ID_BYTES..)).map_err(|e| damaged("intent", e))?;
+    let id = id_from_key(intent.get(..ID_BYTES).unwrap_or_default()).map_err(|e| undecodable("intent", e))?;
+    let record = ValueRecord::decode(intent.slice(ID_BYTES..)).map_err(|e| undecodable("intent", e))?;
     Ok((id, record))
 }

@@ -3,7 +3,7 @@
 use super::intents::decode_intent;
 use crate::kv::state_machine::outcome::ApplyRejection;
 use crate::kv::state_machine::value::ValueRecord;
-use crate::kv::state_machine::{StateMachine, damaged};
+use crate::kv::state_machine::{StateMachine, undecodable};
 use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StorageError, Store};
 use fulcrum_types::{
@@ -52,7 +52,7 @@ impl StateMachine {
 
         let (id, record) = decode_intent(stored)?;
         let Some(prepared) = self.transactions.find_prepared(id) else {
-            return Err(damaged("intent", "its transaction is not prepared"));
+            return Err(undecodable("intent", "its transaction is not prepared"));
         };
         let becomes = observed(record, self.expiry_clock.now());
         Ok(Some(Intent { id, fingerprint: prepared.fingerprint, home: prepared.home, becomes }))

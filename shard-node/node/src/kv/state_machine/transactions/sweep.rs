@@ -7,8 +7,8 @@
 use super::Transactions;
 use super::keys::{id_from_key, id_key};
 use super::record::{CommitRecord, TransactionRecord};
-use crate::kv::state_machine::damaged;
 use crate::kv::state_machine::due::DueEntry;
+use crate::kv::state_machine::undecodable;
 use crate::kv::state_machine::writer::EntryWriter;
 use fulcrum_storage::{Space, StorageError, Store};
 use fulcrum_types::{ReplicatedTime, TransactionId};
@@ -90,5 +90,5 @@ impl Transactions {
 }
 
 fn transaction_of(entry: &DueEntry) -> Result<TransactionId, StorageError> {
-    id_from_key(&entry.subject).map_err(|e| damaged("transaction expiry index", e))
+    id_from_key(&entry.subject).map_err(|e| undecodable("transaction expiry index", e))
 }

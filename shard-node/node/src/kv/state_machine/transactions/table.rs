@@ -3,8 +3,8 @@
 use super::keys::{id_from_key, id_key};
 use super::locks::{LockMode, Locks};
 use super::record::{CommitRecord, PreparedTransaction, TransactionRecord};
-use crate::kv::state_machine::damaged;
 use crate::kv::state_machine::place::Place;
+use crate::kv::state_machine::undecodable;
 use bytes::Bytes;
 use fulcrum_cluster::Partitioning;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store, state_range};
@@ -30,13 +30,13 @@ impl OpenTransactions {
         let (start, end) = state_range(place.group, place.generation, StateKind::OpenTransaction);
         for record in reader.range(Space::State, &start, &end) {
             let (key, _) = record?;
-            let id = id_from_key(&key[start.len()..]).map_err(|e| damaged("open transaction", e))?;
+            let id = id_from_key(&key[start.len()..]).map_err(|e| undecodable("open transaction", e))?;
             match TransactionRecord::read(reader, place, id)? {
                 Some(TransactionRecord::Prepared(prepared)) => open.lock(id, prepared),
                 Some(TransactionRecord::Committed(commit)) if commit.unresolved => {
                     open.unresolved.insert(id, commit);
                 }
-                _ => return Err(damaged("open transaction", "its record is missing or closed")),
+                _ => return Err(undecodable("open transaction", "its record is missing or closed")),
             }
         }
         Ok(open)

@@ -6,10 +6,10 @@ use super::*;
 use bytes::Bytes;
 use fulcrum_storage::{Generation, LOST_WRITES, Space, StateKind, put_disk_version, state_key};
 
-const ORDERED_MODES: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
+pub(super) const ORDERED_MODES: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
 const VOTING_MODES: [Mode; 2] = [Mode::Raft, Mode::Paxos];
 
-fn others(node: NodeId) -> [NodeId; 2] {
+pub(super) fn others(node: NodeId) -> [NodeId; 2] {
     [NodeId(node.0 % 3 + 1), NodeId((node.0 + 1) % 3 + 1)]
 }
 
@@ -35,7 +35,7 @@ impl World {
         }
     }
 
-    fn rebuilt(&self) -> Vec<NodeId> {
+    pub(super) fn rebuilt(&self) -> Vec<NodeId> {
         let rebuilds = self.observed.iter().filter(|(_, seen)| matches!(seen, Observation::Rebuilding { .. }));
         rebuilds.map(|(node, _)| *node).collect()
     }
@@ -73,12 +73,12 @@ impl World {
         self.nodes[&node].replicas.service(GROUP).unwrap().log().is_halted()
     }
 
-    fn value_at(&mut self, node: NodeId, key: &'static str) -> Vec<u8> {
+    pub(super) fn value_at(&mut self, node: NodeId, key: &'static str) -> Vec<u8> {
         self.read(node, key, Level::Eventual).0.unwrap()
     }
 
     /// Checks that no damage is left, and that all replicas are in sync and have the same state.
-    fn assert_healed(&self) {
+    pub(super) fn assert_healed(&self) {
         let mode = self.options.mode;
         for (id, node) in &self.nodes {
             assert_eq!((self.disks[id].scrub(), node.status().damaged.len()), (0, 0), "{mode}: {id}");
