@@ -78,6 +78,9 @@ func (q requests) getBatch(ctx context.Context, keys []string, options *pb.ReadO
 
 // writeMany applies unconditional puts or deletes of different keys, in as many requests as they need.
 func (q requests) writeMany(ctx context.Context, writes []*pb.Write) error {
+	if err := checkOutsideTransaction(ctx); err != nil {
+		return err
+	}
 	q.batchHistory = newHistory()
 	var failures []error
 	for batch := range batches(writes, func(write *pb.Write) int { return proto.Size(write) }) {
@@ -185,6 +188,5 @@ func (q requests) batch(ctx context.Context, writes []*pb.Write) ([]*pb.BatchWri
 		return nil, nil, malformedResponse()
 	}
 	q.observe(ctx, answer.GetBatchWrite().Receipts...)
-	q.observePlainWrites(ctx, writes...)
 	return answer.GetBatchWrite().Items, r, nil
 }

@@ -197,13 +197,10 @@ func TestAnInnerTransactionJoinsTheOuterOne(t *testing.T) {
 	}
 
 	// The outer one fails, the outer one ignores a failure of the inner one, and a write fails unnoticed.
-	var leaked context.Context
 	equal(t, db.Transact(ctx, func(ctx context.Context, _ *fulcrum.Tx) error {
-		leaked = context.WithoutCancel(ctx)
 		check(db.Transact(ctx, put("nested/a", nil)))
 		return failure
 	}), failure)
-	fails(t, db.Transact(leaked, put("nested/b", nil)), fulcrum.ErrInvalid)
 	fails(t, db.Transact(ctx, func(ctx context.Context, _ *fulcrum.Tx) error {
 		_ = db.Transact(ctx, put("nested/c", failure))
 		return nil

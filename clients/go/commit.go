@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"sync"
 	"time"
 
 	pb "fulcrum.example/fulcrum/fulcrumpb"
@@ -20,27 +19,24 @@ const (
 	timeWithoutLocks     = 100 * time.Millisecond
 )
 
-// scope is a running function of a transaction. It is a value of that function's context.
-type scope struct {
-	tx *Tx
-	// Inner transactions run one at a time. Two that read and write one key would otherwise lose an update.
-	turn sync.Mutex
-}
-
-type scopeKey struct{ client *Client }
-
 // Transact runs work as a strictly serializable transaction, across any keyspaces except async and leaderless ones. It
 // runs work again after a conflict, so work must have no other effects. If work fails, Transact returns that error and
-// writes nothing. Only calls through [Keyspace.In] belong to the transaction.
+// writes nothing. Only calls through [Keyspace.In] belong to the transaction. Other writes with the context of work fail
+// with [ErrInvalid], unless they use [OutsideTransaction].
 //
 // With the context of another transaction's function, Transact joins that transaction, which commits both or neither.
 //
-// It fails with [ErrConditionFailed] if a condition, a bound or a fence does not hold, and with [ErrAborted] if conflicts
-// last until the time limit. After [ErrUnknownOutcome], [Error.LookUp] tells whether the transaction has committed.
+// It fails with [ErrConditionFailed] if a condition or a bound does not hold, with [ErrLeaseLost] if the lock of a fence
+// was lost, and with [ErrAborted] if conflicts last until the time limit. After [ErrUnknownOutcome], [Error.LookUp] tells
+// whether the transaction has committed.
 func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx *Tx) error) error {
-	if outer, ok := ctx.Value(scopeKey{c}).(*scope); ok && !outer.tx.isCommitted() {
-		return outer.join(ctx, work)
+	for outer := range enclosingScopes(ctx) {
+		if outer.tx.client == c {
+			return outer.join(ctx, work)
+		}
 	}
+	call := &outerCall{}
+	defer call.hasReturned.Store(true)
 
 	lookUpCtx, cancel := c.limit(ctx)
 	defer cancel()
@@ -55,10 +51,8 @@ func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx
 		if err != nil {
 			return err
 		}
+		tx.call = call
 		if err = tx.run(ctx, lookUpCtx, work); !canRestart(err) {
-			return err
-		}
-		if err := tx.reader.checkMayRetry(); err != nil {
 			return err
 		}
 
@@ -189,42 +183,6 @@ func canRestart(err error) bool {
 
 func abortKind(err error) pb.AbortCause_Kind { return asError(err).details.GetAbort().GetKind() }
 
-func (tx *Tx) isCommitted() bool {
-	tx.mu.Lock()
-	defer tx.mu.Unlock()
-	return tx.hasCommitted
-}
-
-func (tx *Tx) enter(ctx context.Context, work func(context.Context, *Tx) error) error {
-	return work(context.WithValue(ctx, scopeKey{tx.client}, &scope{tx: tx}), tx)
-}
-
-// join runs an inner transaction. It stays incomplete if it panics, or fails after a write.
-func (s *scope) join(ctx context.Context, work func(context.Context, *Tx) error) error {
-	tx := s.tx
-	tx.mu.Lock()
-	tx.incompleteCalls++
-	hasEnded := tx.hasEnded
-	tx.mu.Unlock()
-	if hasEnded {
-		return invalid("the outer transaction has ended; wait for its goroutines inside its function")
-	}
-
-	s.turn.Lock()
-	defer s.turn.Unlock()
-	tx.mu.Lock()
-	writesBefore := tx.writeCount
-	tx.mu.Unlock()
-
-	err := tx.enter(ctx, work)
-	tx.mu.Lock()
-	defer tx.mu.Unlock()
-	if err == nil || tx.writeCount == writesBefore {
-		tx.incompleteCalls--
-	}
-	return err
-}
-
 // end rejects further calls, so the state no longer needs the mutex. It returns the reason not to commit, if any.
 func (tx *Tx) end() error {
 	tx.mu.Lock()
@@ -263,11 +221,7 @@ func (tx *Tx) finish(ctx, lookUpCtx context.Context, workErr error) error {
 		return err
 	}
 
-	err = tx.commit(ctx, lookUpCtx, &pb.CommitRequest{Writes: writes, Conditions: tx.conditions, Fences: tx.fences})
-	tx.mu.Lock()
-	defer tx.mu.Unlock()
-	tx.hasCommitted = err == nil
-	return err
+	return tx.commit(ctx, lookUpCtx, &pb.CommitRequest{Writes: writes, Conditions: tx.conditions, Fences: tx.fences})
 }
 
 func (tx *Tx) combineWrites(ctx context.Context) ([]*pb.CommitRequest_KeyWrite, error) {
@@ -290,6 +244,11 @@ func (tx *Tx) combineWrites(ctx context.Context) ([]*pb.CommitRequest_KeyWrite, 
 
 // commit adds the ids and the reads to request, and sends it.
 func (tx *Tx) commit(ctx, lookUpCtx context.Context, request *pb.CommitRequest) error {
+	// A transaction of another client, or one from Begin, has not joined the enclosing one.
+	if err := checkOutsideTransaction(ctx); err != nil && len(request.Writes) > 0 {
+		return err
+	}
+
 	request.Id, request.FirstAttempt, request.Ranges = tx.reader.id, tx.reader.firstAttempt, tx.ranges
 	for name, state := range tx.keys {
 		if seen := state.observed; seen != nil {
@@ -320,6 +279,9 @@ func (tx *Tx) commit(ctx, lookUpCtx context.Context, request *pb.CommitRequest) 
 	tx.addToSessions(response.GetReceipts())
 	reportReceipts(ctx, response.GetReceipts())
 	if failed := response.GetConditionFailed(); failed != nil {
+		if failed.Fence {
+			return fenceFailed(failed.Key.GetKeyspace(), string(failed.Key.GetKey()))
+		}
 		return conditionFailed(failed.Key.GetKeyspace(), string(failed.Key.GetKey()), failed.GetCurrentVersion())
 	}
 	if response.GetCommitted() == nil {

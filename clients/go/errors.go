@@ -17,7 +17,7 @@ import (
 var (
 	// ErrNotFound means that the key has no value.
 	ErrNotFound = errors.New("the key has no value")
-	// ErrConditionFailed means that a condition, a lower bound or a fence did not hold.
+	// ErrConditionFailed means that a condition or a lower bound did not hold.
 	ErrConditionFailed = errors.New("a condition did not hold")
 	// ErrInvalid means that the request was rejected, and would fail again. [Error.Code] gives the reason.
 	ErrInvalid = errors.New("the request was rejected")
@@ -37,6 +37,7 @@ var (
 	// ErrIncomplete means that some writes of a batch failed, and that others may have been applied.
 	ErrIncomplete = errors.New("some writes failed")
 	// ErrLeaseLost means that a lease or a lock has ended without a release. Another client may hold its keys.
+	// A transaction whose fence fails with it has applied nothing.
 	ErrLeaseLost = errors.New("the lease was lost")
 )
 
@@ -45,9 +46,9 @@ var (
 type Error struct {
 	// Code is a short stable name, such as UNKNOWN_KEYSPACE.
 	Code string
-	// Keyspace is the keyspace whose condition has failed.
+	// Keyspace is the keyspace whose condition or fence has failed.
 	Keyspace string
-	// Key is the key whose condition or codec has failed.
+	// Key is the key whose condition or codec has failed, or the lock of a fence.
 	Key string
 	// CurrentVersion is the version of the key whose condition has failed. It is 0 if the key had no value.
 	CurrentVersion uint64
@@ -60,6 +61,7 @@ type Error struct {
 	cause   error
 	details *pb.Error
 	lookUp  func(context.Context) (bool, error)
+	isFence bool
 }
 
 // Error says what failed, whether the request was applied, and what to do next.
@@ -73,7 +75,7 @@ func (e *Error) Unwrap() error { return e.cause }
 
 // NothingApplied reports whether it is certain that the call has changed nothing.
 func (e *Error) NothingApplied() bool {
-	return e.kind != ErrUnknownOutcome && e.kind != ErrIncomplete && e.kind != ErrLeaseLost
+	return e.kind != ErrUnknownOutcome && e.kind != ErrIncomplete && (e.kind != ErrLeaseLost || e.isFence)
 }
 
 // LookUp reports whether a transaction with an unknown outcome has committed. It aborts an undecided one. It fails if
@@ -131,6 +133,13 @@ func conditionFailed(keyspace, key string, currentVersion uint64) *Error {
 	const format = "the condition on %q in %q does not hold; nothing was written"
 	failure := newError(ErrConditionFailed, "CONDITION_FAILED", format, key, keyspace)
 	failure.Keyspace, failure.Key, failure.CurrentVersion = keyspace, key, currentVersion
+	return failure
+}
+
+func fenceFailed(keyspace, name string) *Error {
+	const format = "the lock %q in %q was lost; the transaction was not applied; stop the work that it protects"
+	failure := newError(ErrLeaseLost, "LEASE_LOST", format, name, keyspace)
+	failure.Keyspace, failure.Key, failure.isFence = keyspace, name, true
 	return failure
 }
 

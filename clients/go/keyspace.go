@@ -246,6 +246,9 @@ func (k *Keyspace[V]) Touch(ctx context.Context, key string, ttl time.Duration) 
 
 // rewrite reads a key, and applies the write of change to exactly the values that it has read. A nil write ends it.
 func (q requests) rewrite(ctx context.Context, key string, change changeFunc) (Written, error) {
+	if err := checkOutsideTransaction(ctx); err != nil {
+		return Written{}, err
+	}
 	ctx, cancel := q.client.limit(ctx)
 	defer cancel()
 

@@ -146,7 +146,7 @@ func (l *lease) put(ctx context.Context, key string, value []byte, condition *pb
 		return Written{}, err
 	}
 	put := writeOptions{ttlMs: uint64(l.ttl.Milliseconds()), condition: condition}.put(key, value)
-	return l.add(key, func() (Written, error) { return l.apply(ctx, put) })
+	return l.add(key, func() (Written, error) { return l.apply(OutsideTransaction(ctx), put) })
 }
 
 // add sends the first write of a key or a lock, and renews it from then on.

@@ -37,8 +37,6 @@ type reader struct {
 	prefetchedReceipts []*Receipt
 	// releases has the requests that release the read locks.
 	releases []*pb.TransactionReadRequest
-	// selfWritten is a locked key that the function has written outside the transaction.
-	selfWritten string
 }
 
 // prefetch repeats the reads of an aborted attempt in one request. After a failure, the function sends its own.
@@ -122,43 +120,6 @@ func (r *reader) call(
 	call := &pb.TransactionCall{Call: &pb.TransactionCall_Read{Read: request}}
 	answer, err := r.client.callTransactions(ctx, h, &retries{}, call)
 	return answer.GetRead(), err
-}
-
-// observePlainWrites notes if a transaction's function has waited for a plain write until its own read lock expired.
-func (q requests) observePlainWrites(ctx context.Context, writes ...*pb.Write) {
-	running, _ := ctx.Value(scopeKey{q.client}).(*scope)
-	if running == nil {
-		return
-	}
-	tx := running.tx
-	tx.mu.Lock()
-	defer tx.mu.Unlock()
-	for _, write := range writes {
-		if !tx.hasEnded && tx.reader.hasLocked(q.name, string(write.Key)) {
-			tx.reader.selfWritten = string(write.Key)
-		}
-	}
-}
-
-// checkMayRetry fails after an abort that the function has caused itself, because each further attempt would too.
-func (r *reader) checkMayRetry() error {
-	if r.selfWritten == "" {
-		return nil
-	}
-	const format = "the function writes %q outside its transaction, which has read that key; " +
-		"the transaction was not applied, but the plain write of each attempt was; write through In(tx)"
-	return newError(ErrInvalid, "INVALID", format, r.selfWritten)
-}
-
-func (r *reader) hasLocked(keyspace, key string) bool {
-	isKey := func(read *pb.KeyRef) bool { return read.Keyspace == keyspace && string(read.Key) == key }
-	covers := func(read *pb.RangeRead) bool {
-		keys := Range{Prefix: string(read.Prefix), Start: string(read.Start), End: string(read.End)}
-		return read.Keyspace == keyspace && spanOf(keys).contains(key)
-	}
-	return slices.ContainsFunc(r.releases, func(locked *pb.TransactionReadRequest) bool {
-		return slices.ContainsFunc(locked.Keys, isKey) || slices.ContainsFunc(locked.Ranges, covers)
-	})
 }
 
 // releaseLocks releases the read locks in the background.

@@ -219,6 +219,9 @@ func (q requests) getLatest(ctx context.Context, key string) (*pb.GetResponse, e
 
 // write applies one write. A leaderless put or delete without a context gets the last known one, or reads it first.
 func (q requests) write(ctx context.Context, write *pb.Write) (*pb.WriteResponse, error) {
+	if err := checkOutsideTransaction(ctx); err != nil {
+		return nil, err
+	}
 	if write.Condition != nil || write.GetIncrement() != nil {
 		return q.writeOne(ctx, write, nil)
 	}
@@ -288,7 +291,6 @@ func (q requests) writeOne(ctx context.Context, write *pb.Write, causal []byte) 
 		return nil, malformedResponse()
 	}
 	q.observe(ctx, written.Receipt)
-	q.observePlainWrites(ctx, write)
 	if failed := written.Outcome.GetConditionFailed(); failed != nil {
 		return nil, conditionFailed(q.name, string(write.Key), failed.GetCurrentVersion())
 	}

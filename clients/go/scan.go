@@ -195,6 +195,9 @@ func (k *Keyspace[V]) DeleteAll(ctx context.Context) (Deleted, error) {
 }
 
 func (q requests) deleteRange(ctx context.Context, request *pb.DeleteRangeRequest) (total Deleted, _ error) {
+	if err := checkOutsideTransaction(ctx); err != nil {
+		return total, err
+	}
 	request.Keyspace, request.Session = q.name, q.session.token()
 	pages := resumable{lifetime: context.WithoutCancel(ctx), method: "Kv/DeleteRange", request: request}
 	pages.history = newHistory()
@@ -203,7 +206,8 @@ func (q requests) deleteRange(ctx context.Context, request *pb.DeleteRangeReques
 	for {
 		page := &pb.DeleteRangeProgress{}
 		err := q.nextPage(ctx, &pages, &retries{mayRepeat: always}, page)
-		if errors.Is(err, ErrInvalid) && total.Deleted == 0 {
+		// A page that counts 0 keys can be the retry of one whose response was lost.
+		if errors.Is(err, ErrInvalid) && len(request.ResumeToken) == 0 {
 			return total, err
 		}
 		if err != nil {

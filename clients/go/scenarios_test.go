@@ -133,8 +133,10 @@ func (s scenario) step(ctx context.Context, current step, tx *fulcrum.Tx) error 
 	switch {
 	case err != nil && (tx != nil || !isOurs):
 		return err
+	case errors.Is(err, fulcrum.ErrLeaseLost):
+		result = object{"applied": !failure.NothingApplied(), "lock_lost": true}
 	case errors.Is(err, fulcrum.ErrConditionFailed):
-		result = object{"applied": false}
+		result = object{"applied": false, "lock_lost": false}
 		if failure.CurrentVersion != 0 {
 			result["version"] = failure.CurrentVersion
 		}

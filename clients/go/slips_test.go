@@ -58,18 +58,6 @@ func TestATransactionSharesNoBytesWithItsFunction(t *testing.T) {
 	equal(t, must(plain(db).Get(ctx, "{shared}")).Value, "kept")
 }
 
-func TestAPlainWriteThatInvalidatesItsTransactionIsNamed(t *testing.T) {
-	t.Parallel()
-	err := db.Transact(ctx, func(ctx context.Context, tx *fulcrum.Tx) error {
-		_, _ = plain(db).In(tx).Get(ctx, "self-conflict")
-		if _, err := plain(db).Put(ctx, "self-conflict", ""); err != nil {
-			return err
-		}
-		return plain(db).In(tx).Put("self-conflict", "")
-	})
-	failsWith(t, err, "write through In(tx)")
-}
-
 func TestTheContextOfALockCannotWaitForThatLock(t *testing.T) {
 	t.Parallel()
 	lock := must(plain(db).Lock(ctx, "nested"))

@@ -19,6 +19,8 @@ const transactionMaxKeys = 1024
 // [ErrNotFound], and [ErrCodec] of a read, leave the attempt valid.
 type Tx struct {
 	client *Client
+	// call is nil unless [Client.Transact] has started the transaction.
+	call *outerCall
 
 	mu       sync.Mutex
 	reader   *reader
@@ -36,8 +38,8 @@ type Tx struct {
 	isExplicit bool
 	failure    error
 	// incompleteCalls counts inner transactions that are running, or have failed after a write.
-	incompleteCalls        int
-	hasEnded, hasCommitted bool
+	incompleteCalls int
+	hasEnded        bool
 
 	// version and receipt are the result of a commit on one group.
 	version uint64

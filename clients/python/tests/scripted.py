@@ -73,6 +73,7 @@ class Routers:
             "Transactions/Pipeline": (self._pipeline, txn.TransactionPipelineRequest, txn.TransactionPipelineResponse),
             "Transactions/GetOutcome": (self._single, txn.TransactionOutcomeRequest, txn.TransactionOutcomeResponse),
             "Kv/Scan": (self._single, kv.ScanRequest, kv.ScanPage),
+            "Kv/DeleteRange": (self._single, kv.DeleteRangeRequest, kv.DeleteRangeProgress),
             "Kv/Watch": (self._single, kv.WatchRequest, kv.WatchResponse),
             "Kv/Put": (self._single, kv.PutRequest, kv.WriteResponse),
             "Kv/OpenSession": (self._unscripted, kv.OpenSessionRequest, kv.OpenSessionResponse),

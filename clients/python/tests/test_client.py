@@ -127,7 +127,8 @@ async def test_an_exception_from_reads_of_different_moments_runs_the_transaction
         handles.append(t)
         first = await done(t.get(shared, prefix + "a"))
         if t.attempt == 1:
-            shared.put_many({prefix + "a": "1", prefix + "b": "1"})
+            with fulcrum.outside_transaction():
+                shared.put_many({prefix + "a": "1", prefix + "b": "1"})
         assert first.value == (await done(t.get(shared, prefix + "b"))).value
         t.put(shared, prefix + "c", "")
         raise KeyError

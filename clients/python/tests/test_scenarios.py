@@ -92,9 +92,9 @@ class Scenario:
         try:
             return await self.call(step, db, keyspace)
         except fulcrum.ConditionFailedError as error:
-            return {"applied": False, "version": error.current_version}
-        except fulcrum.LeaseLostError:
-            return {"applied": False}
+            return {"applied": False, "lock_lost": False, "version": error.current_version}
+        except fulcrum.LeaseLostError as error:
+            return {"applied": not error.nothing_applied, "lock_lost": True}
         except fulcrum.FulcrumError as error:
             return {"error": error.code, "nothing_applied": error.nothing_applied, "message": str(error)}
 
@@ -185,7 +185,8 @@ class Scenario:
         async def attempt(t: Any) -> Step:
             await self.run(step["steps"], t)
             if t.attempt == 1:
-                await self.run(step.get("meanwhile", []))
+                with fulcrum.outside_transaction():
+                    await self.run(step.get("meanwhile", []))
             return {"applied": True, "attempts": t.attempt}
 
         return dict(await transact(db, attempt))

@@ -100,16 +100,6 @@ async def test_a_running_range_delete_loses_no_put(runner: Any, fulcrum_router: 
             await db.transact(replace)
 
 
-def test_a_plain_write_that_invalidates_its_transaction_is_named(fulcrum_db: Any, fulcrum_keyspace: Any) -> None:
-    def edit(t: Any) -> None:
-        t.get(fulcrum_keyspace, "key")
-        fulcrum_keyspace.put("key", "")
-        t.put(fulcrum_keyspace, "key", "")
-
-    with pytest.raises(InvalidError, match="write through the transaction"):
-        fulcrum_db.transact(edit)
-
-
 def test_the_function_of_a_transaction_can_take_a_lock(fulcrum_db: Any, fulcrum_keyspace: Any) -> None:
     def edit(t: Any) -> None:
         with fulcrum_keyspace.lock("key"):

@@ -25,7 +25,8 @@ async def test_an_inner_call_commits_with_the_outer_one(connect: Any, shared: fu
         await done(t.get(shared, prefix + "stock"))
         await transact(db, charge)
         if t.attempt == 1:
-            shared.increment(prefix + "stock")
+            with fulcrum.outside_transaction():
+                shared.increment(prefix + "stock")
 
     async def fail(t: Any) -> None:
         await transact(db, charge)

@@ -86,6 +86,7 @@ pub use handles::keyspace::Keyspace;
 pub use requests::batch_write::BatchWrite;
 pub use requests::delete_range::{DeleteProgress, DeleteRange};
 pub use requests::get::{BatchGet, BatchGetSiblings, Get, GetSiblings};
+pub use requests::outside::outside_transaction;
 pub use requests::pipeline::{PendingResponse, Pipeline};
 pub use requests::scan::{Page, Range, Row, Scan};
 pub use requests::write::Write;

@@ -4,6 +4,7 @@ pub(crate) mod batch_write;
 pub(crate) mod causal;
 pub(crate) mod delete_range;
 pub(crate) mod get;
+pub(crate) mod outside;
 pub(crate) mod pipeline;
 pub(crate) mod scan;
 mod sent_write;

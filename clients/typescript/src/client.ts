@@ -165,8 +165,10 @@ export class Client implements AsyncDisposable {
   /**
    * Runs `work` as a strictly serializable transaction, and returns its result after the commit. `work` runs again
    * after a conflict, so it must have no other effects. If it throws, nothing is written.
-   * Inside another transaction of this client, the call joins that one, which commits both or neither.
-   * @throws {@link ConditionFailedError} if a condition, a bound or a fence does not hold.
+   * Inside another transaction of this client, the call joins that one, which commits both or neither. Other writes
+   * inside `work` throw an {@link InvalidError}, except in {@link outsideTransaction}.
+   * @throws {@link ConditionFailedError} if a condition or a bound does not hold.
+   * @throws {@link LeaseLostError} if the lock of a fence was lost.
    * @throws {@link TransactionAbortedError} if conflicts last until the time limit.
    * @throws {@link UnknownOutcomeError} if the transaction may have committed.
    * @throws {@link InvalidError}, {@link UnavailableError}, {@link AbortError}, or the error of `work`.

@@ -51,7 +51,7 @@ export class AbortError extends FulcrumError {
   }
 }
 
-/** A condition, a lower bound or a fence did not hold. */
+/** A condition or a lower bound did not hold. */
 export class ConditionFailedError extends FulcrumError {
   /** `currentVersion` is undefined if the key had no value. */
   constructor(
@@ -86,9 +86,11 @@ export class UnknownOutcomeError extends FulcrumError {
 
 /** A lease or a lock has ended without a release. Another client may hold its keys now. */
 export class LeaseLostError extends FulcrumError {
-  override readonly nothingApplied = false;
-
-  constructor(reason: string) {
+  /** `nothingApplied` is set if the fence of a transaction has noticed the loss. */
+  constructor(
+    reason: string,
+    override readonly nothingApplied = false,
+  ) {
     super('LEASE_LOST', `the lease was lost: ${reason}; stop the work that it protects`);
   }
 }

@@ -51,6 +51,7 @@ export type {
   ScanOptions,
   WriteOptions,
 } from './options.js';
+export { outsideTransaction } from './scope.js';
 export type { Snapshot, SnapshotOptions, SnapshotScanOptions } from './snapshot.js';
 export type { RangeOptions, Transaction } from './transaction.js';
 export {

@@ -12,6 +12,7 @@ import * as option from './options.js';
 import type { Deleted, DeleteOptions, DeleteRangeOptions, IncrementOptions, KeyRange } from './options.js';
 import type { ExpiryOptions, PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
 import type { Found, Requests, Write } from './requests.js';
+import { checkOutsideTransaction } from './scope.js';
 import { rewriteInTransaction } from './transaction.js';
 import {
   checkCodec,
@@ -78,6 +79,7 @@ function lastExpiry(values: v1.Value[]): number {
  * Beside the errors that its own description names, each call can throw these:
  * - `TypeError` or `RangeError` for a wrong argument, and the error of the codec's `encode`. Nothing was sent.
  * - {@link InvalidError} if the cluster rejects the request, for example with the code `UNKNOWN_KEYSPACE`.
+ * - {@link InvalidError} for a write inside a transaction's function. See {@link outsideTransaction}.
  * - {@link UnavailableError} if the cluster cannot serve it in time, and {@link AbortError} after its `signal`.
  */
 export class Keyspace<V = Buffer> {
@@ -149,6 +151,7 @@ export class Keyspace<V = Buffer> {
    */
   async put(key: Key, value: Input<V>, options: PutOptions<V> = NO_OPTIONS): Promise<Written> {
     options = checkOptions('put', options, option.PUT);
+    checkOutsideTransaction();
     const write = Object.assign(this.writeFields(key, options), { put: this.putToWire(value, options) });
     return (await this.requests.write(write, this.deadline(options), options)).written;
   }
@@ -159,6 +162,7 @@ export class Keyspace<V = Buffer> {
    */
   async delete(key: Key, options: DeleteOptions<V> = NO_OPTIONS): Promise<Written> {
     options = checkOptions('delete', options, option.DELETE);
+    checkOutsideTransaction();
     const write = Object.assign(this.writeFields(key, options), { delete: {} });
     return (await this.requests.write(write, this.deadline(options), options)).written;
   }
@@ -176,6 +180,7 @@ export class Keyspace<V = Buffer> {
   ): Promise<bigint> {
     check.integer(by, 'the amount in increment(key, by, options)');
     options = checkOptions('increment', options, option.INCREMENT);
+    checkOutsideTransaction();
     const write = { key: copyKey(key), increment: option.incrementToWire(by, options.ttlMs, options.atLeast) };
     const { outcome } = await this.requests.write(write, this.deadline(options), options);
     return wire.bigintOf(outcome.incremented!.value);
@@ -193,6 +198,7 @@ export class Keyspace<V = Buffer> {
   async update(key: Key, merge: Merge<V>, options: WriteOptions = NO_OPTIONS): Promise<Written> {
     check.callback(merge, 'the second argument of update');
     options = checkOptions('update', options, option.WRITE);
+    checkOutsideTransaction();
     const encoded = copyKey(key);
     const deadline = this.deadline(options);
     const begunAt = now();
@@ -229,6 +235,7 @@ export class Keyspace<V = Buffer> {
   async touch(key: Key, ttlMs: number, options: CallOptions = NO_OPTIONS): Promise<boolean> {
     check.duration(ttlMs, 'the time to live in touch(key, ttlMs)');
     options = checkOptions('touch', options, check.CALL);
+    checkOutsideTransaction();
     const encoded = copyKey(key);
     const deadline = this.deadline(options);
 
@@ -276,6 +283,7 @@ export class Keyspace<V = Buffer> {
   ): Promise<void> {
     entries(pairs, 'the first argument of putMany');
     options = checkOptions('putMany', options, option.PUT_MANY);
+    checkOutsideTransaction();
     const writes = [...pairs].map((each) => {
       pair(each, 'each item of putMany');
       return { key: copyKey(each[0]), put: this.putToWire(each[1], options) };
@@ -290,6 +298,7 @@ export class Keyspace<V = Buffer> {
   async deleteMany(keys: readonly Key[], options: CallOptions = NO_OPTIONS): Promise<void> {
     check.list(keys, 'the keys of deleteMany');
     options = checkOptions('deleteMany', options, check.CALL);
+    checkOutsideTransaction();
     const writes = [...keys].map((key) => ({ key: copyKey(key), delete: {} }));
     await this.requests.writeMany(writes, this.deadline(options), options);
   }
@@ -333,8 +342,10 @@ export class Keyspace<V = Buffer> {
   async deleteRange(options: DeleteRangeOptions): Promise<Deleted> {
     if (check.isObject(options)) option.checkBounds(options);
     options = checkOptions('deleteRange', options, option.DELETE_RANGE);
+    checkOutsideTransaction();
     const session = this.requests.session.token();
-    const request = { keyspace: this.name, ...option.rangeToWire(options), all: options.all, session };
+    const range = option.rangeToWire(options);
+    const request: v1.IDeleteRangeRequest = { keyspace: this.name, ...range, all: options.all, session };
     const total = { deleted: 0, skipped: 0 };
 
     try {
@@ -346,7 +357,8 @@ export class Keyspace<V = Buffer> {
       return total;
     } catch (cause) {
       if (!(cause instanceof errors.FulcrumError)) throw cause;
-      if (total.deleted === 0 && cause instanceof errors.InvalidError) throw cause;
+      // A page that counts 0 keys can be the retry of one whose response was lost.
+      if (!request.resumeToken && cause instanceof errors.InvalidError) throw cause;
 
       const reason = errors.reasonOf(cause);
       const message = `the range delete stopped after at least ${total.deleted} keys (${reason}); repeat it`;

@@ -1,11 +1,10 @@
 // The reads of one attempt. After an abort, they use a snapshot or read locks, so the transaction cannot starve.
 
-import { AsyncLocalStorage } from 'node:async_hooks';
 import { type Core, Retries } from './core.js';
 import { Deadline } from './deadline.js';
 import type { History } from './history.js';
-import { showKey, toBinary } from './keys.js';
-import { invalid, v1 } from './wire.js';
+import { toBinary } from './keys.js';
+import { v1 } from './wire.js';
 
 /** Time limit for releasing read locks. They also expire. */
 const RELEASE_MS = 1000;
@@ -25,13 +24,6 @@ interface PrefetchedReads {
 const nameOfKey = ({ keyspace, key }: Key) => `${keyspace}\0${toBinary(key)}`;
 const nameOfRange = (range: v1.IRangeRead) => JSON.stringify(range);
 
-/** The reader of the innermost running function of a transaction that takes read locks. */
-export const lockingReader = new AsyncLocalStorage<Reader>();
-
-function covers({ prefix, start, end }: v1.IRangeRead, key: Buffer): boolean {
-  return key.indexOf(prefix!) === 0 && key.compare(start!) >= 0 && (!end?.length || key.compare(end) < 0);
-}
-
 export class Reader {
   /** Whether all results came from one consistent read. */
   isSnapshot = false;
@@ -40,13 +32,12 @@ export class Reader {
   private prefetched?: PrefetchedReads;
   /** The requests that release the read locks of this attempt. */
   private readonly releases: v1.ITransactionReadRequest[] = [];
-  private selfWritten?: Buffer;
 
   constructor(
     private readonly core: Core,
     readonly ids: AttemptIds,
     private readonly deadline: Deadline,
-    readonly takesLocks: boolean,
+    private readonly takesLocks: boolean,
     readonly history: History,
   ) {}
 
@@ -79,24 +70,6 @@ export class Reader {
 
     this.isSnapshot = false;
     return this.send(keys, ranges);
-  }
-
-  /** Notes if the function has waited for a plain write until its own read lock expired. */
-  observePlainWrites({ core, keyspace }: { core: Core; keyspace: string }, writes: { key: Buffer }[]): void {
-    if (core !== this.core) return;
-    const keys = this.releases.flatMap(({ keys }) => keys!).filter((read) => read.keyspace === keyspace);
-    const ranges = this.releases.flatMap(({ ranges }) => ranges!).filter((read) => read.keyspace === keyspace);
-    const isLocked = (key: Buffer) =>
-      keys.some((read) => key.equals(read.key!)) || ranges.some((read) => covers(read, key));
-    this.selfWritten ??= writes.find(({ key }) => isLocked(key))?.key;
-  }
-
-  /** Throws after an abort that the function has caused itself, because each further attempt would too. */
-  checkMayRetry(): void {
-    if (!this.selfWritten) return;
-    const reason = `the function writes ${showKey(this.selfWritten)} outside its transaction, which has read that key`;
-    const effect = 'the transaction was not applied, but the plain write of each attempt was';
-    throw invalid(`${reason}; ${effect}; write through the transaction, as in t.put(keyspace, key, value)`);
   }
 
   /** Releases the read locks in the background. */

@@ -7,7 +7,6 @@ import { BatchError, type FulcrumError, UnavailableError, UnknownOutcomeError } 
 import { History } from './history.js';
 import { toBinary } from './keys.js';
 import { levelToWire, type ReadOptions } from './options.js';
-import { lockingReader } from './reader.js';
 import { Session } from './session.js';
 import { Written } from './values.js';
 import * as wire from './wire.js';
@@ -217,7 +216,6 @@ export class Requests {
   /** Sends writes in one request. Each item of the result has an outcome or an error. */
   async batch(writes: Write[], deadline: Deadline, options?: CallOptions, history = new History()) {
     const { answer, retries } = await this.send((fields) => ({ batchWrite: { writes, ...fields } }), deadline, history);
-    lockingReader.getStore()?.observePlainWrites(this, writes);
     for (const receipt of answer.batchWrite!.receipts) this.session.observe(receipt, options);
     return { items: answer.batchWrite!.items, retries };
   }
@@ -280,7 +278,6 @@ export class Requests {
       };
     };
     const { answer } = await this.send(operation, deadline, history);
-    lockingReader.getStore()?.observePlainWrites(this, [{ key }]);
 
     const { outcome, receipt: message } = answer.write!;
     const receipt = this.session.observe(message, options);

@@ -1,20 +1,20 @@
 // Transactions. The client buffers the writes, and the commit checks that no read has changed.
 
-import { AsyncLocalStorage } from 'node:async_hooks';
 import * as check from './arguments.js';
 import { checkOptions, NO_OPTIONS } from './arguments.js';
 import { AwaitedReads } from './awaited-reads.js';
 import { type CallOptions, type Core, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
-import { InvalidError, reasonOf, TransactionAbortedError, UnknownOutcomeError } from './errors.js';
+import { InvalidError, LeaseLostError, reasonOf, TransactionAbortedError, UnknownOutcomeError } from './errors.js';
 import { History } from './history.js';
 import { copyKey, type Key, showKey, toBinary } from './keys.js';
 import type { Keyspace } from './keyspace.js';
 import { Lock } from './lease.js';
 import * as option from './options.js';
-import { lockingReader, Reader } from './reader.js';
+import { Reader } from './reader.js';
 import type { Requests } from './requests.js';
 import { contains, fromBinary, RangeScan, ScannedRows, type Span } from './scanned.js';
+import { checkOutsideTransaction, currentScope, type OuterCall, runInScope, type Scope } from './scope.js';
 import { combineSteps, dependsOnStored, isDeleted, isIncrement, type KeyState, overlay, type Step } from './steps.js';
 import { encodeValue, type Input, Row, Written } from './values.js';
 import * as wire from './wire.js';
@@ -32,13 +32,6 @@ const WITHOUT_LOCKS_MS = 100;
 type Work<T> = (t: Transaction) => T | Promise<T>;
 /** Returns the write that replaces the values of a key. */
 type Change = (values: v1.Value[]) => Promise<v1.IWrite>;
-
-/** A running function of a transaction. The transactions that it starts with the same client join that one. */
-type Scope = { transaction: Transaction; core: Core; lastInnerCall?: Promise<unknown> };
-const scopes = new AsyncLocalStorage<Scope[]>();
-
-/** Innermost first. A timer inherits the scopes of its creator. After a failed attempt, it must not commit alone. */
-const uncommittedScopes = () => scopes.getStore()?.filter(({ transaction }) => !transaction.hasCommitted) ?? [];
 
 export interface RangeOptions extends option.ReadRange {
   /** Maximum number of rows. */
@@ -96,14 +89,13 @@ export class Transaction {
   private hasEnded = false;
   /** The result of a commit on one group. */
   private result?: { version?: v1.Value['version']; receipt?: v1.Receipt };
-  /** @internal */
-  hasCommitted = false;
 
   /** @internal */
   constructor(
     private readonly core: Core,
     private readonly reader: Reader,
     private readonly limits: { deadline: Deadline; lookUp: Deadline; options: CallOptions },
+    private readonly call: OuterCall = { hasReturned: false },
   ) {}
 
   /**
@@ -280,6 +272,12 @@ export class Transaction {
 
   /** @internal Runs inner calls one at a time. Two that read and write one key would otherwise lose an update. */
   join<T>(outer: Scope, work: Work<T>): Promise<T> {
+    if (this.hasEnded) {
+      const reason = 'the call comes from an ended attempt of a running transaction, and would escape it';
+      const advice = 'await it inside the function, or use outsideTransaction(() => ...)';
+      throw wire.invalid(`${reason}; nothing was applied; ${advice}`);
+    }
+
     this.incompleteCalls++;
     const run = async () => {
       const writesBefore = this.writeCount;
@@ -319,7 +317,6 @@ export class Transaction {
     }
 
     await this.commit(writes, this.conditions, this.fences);
-    this.hasCommitted = true;
     return result;
   }
 
@@ -349,8 +346,7 @@ export class Transaction {
   }
 
   private async enter<T>(work: Work<T>): Promise<T> {
-    const run = () => scopes.run([{ transaction: this, core: this.core }, ...uncommittedScopes()], work, this);
-    return this.reader.takesLocks ? lockingReader.run(this.reader, run) : run();
+    return runInScope({ transaction: this, core: this.core, call: this.call }, () => work(this));
   }
 
   /** Adds a keyspace to those whose sessions receive the receipts, and returns its name. */
@@ -452,6 +448,8 @@ export class Transaction {
     fences: v1.CommitRequest.IFence[] = [],
   ) {
     if (this.failure) throw this.failure;
+    // Only the transaction of another client can enclose this one.
+    if (writes.length > 0) checkOutsideTransaction();
     const reads = [...this.keys.values()].flatMap(({ keyspace, key, observed }) =>
       observed ? { keyspace, key, version: observed.version, exists: Boolean(observed.value) } : [],
     );
@@ -469,6 +467,10 @@ export class Transaction {
     });
 
     const failed = answer?.commit?.conditionFailed;
+    if (failed?.fence) {
+      const reason = `the lock ${showKey(copyKey(failed.key.key))} has expired or was released; nothing was applied`;
+      throw new LeaseLostError(reason, true);
+    }
     if (failed) throw wire.failedCondition(failed.key.keyspace, failed.key.key, failed);
   }
 
@@ -501,9 +503,18 @@ export class Transaction {
 
 /** Runs attempts of `work` until one commits. Inside another transaction of the client, it joins that one. */
 export async function transact<T>(core: Core, work: Work<T>, options: CallOptions) {
-  const outer = uncommittedScopes().find((scope) => scope.core === core);
+  const outer = currentScope(core);
   if (outer) return outer.transaction.join(outer, work);
 
+  const call = { hasReturned: false };
+  try {
+    return await runAttempts(core, work, options, call);
+  } finally {
+    call.hasReturned = true;
+  }
+}
+
+async function runAttempts<T>(core: Core, work: Work<T>, options: CallOptions, call: OuterCall): Promise<T> {
   const history = new History();
   const lookUp = core.deadline(options);
   const deadline = beforeLookUp(lookUp);
@@ -515,14 +526,13 @@ export async function transact<T>(core: Core, work: Work<T>, options: CallOption
     const id = (await core.clientId(deadline)).beginTransaction();
     const takesLocks = isStarving(count - 1, history.begunAt);
     const reader = new Reader(core, { id, firstAttempt }, deadline, takesLocks, history);
-    const transaction = new Transaction(core, reader, { deadline, lookUp, options });
+    const transaction = new Transaction(core, reader, { deadline, lookUp, options }, call);
     if (aborted && (takesLocks || aborted.isReadOnly)) await reader.prefetch(aborted.reader, aborted.isReadOnly);
 
     try {
       return await transaction.run(work).finally(() => reader.release());
     } catch (cause) {
       if (!canRestart(cause)) throw cause;
-      reader.checkMayRetry();
 
       // Older transactions win conflicts, so every attempt keeps the age of the first one.
       firstAttempt ??= id;

@@ -3,7 +3,14 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { AbortError, BatchError, ConditionFailedError, connect, LeaseLostError } from 'fulcrum-client';
+import {
+  AbortError,
+  BatchError,
+  ConditionFailedError,
+  connect,
+  LeaseLostError,
+  outsideTransaction,
+} from 'fulcrum-client';
 import type { Receipt, Transaction, Watch } from 'fulcrum-client';
 import { breakLock, cluster, db, PATIENT, plain, range, until } from './support.js';
 
@@ -113,7 +120,7 @@ describe('transactions', () => {
     for (const writes of [false, true]) {
       const difference = await db.transact(async (t) => {
         const first = Number((await t.get(plain, '{audit}'))?.value ?? 0);
-        increments.push(plain.increment('{audit}'));
+        increments.push(outsideTransaction(() => plain.increment('{audit}')));
         await Promise.race([increments.at(-1), sleep(300)]);
         if (writes) t.put(plain, '{audit}', `${first}`);
         return first - Number((await t.scan(plain, { prefix: '{audit}' }))[0]?.value ?? 0);
@@ -155,7 +162,7 @@ describe('transactions', () => {
     let attempts = 0;
     const result = await db.transact(async (t) => {
       const a = await t.get(plain, 'pair/a');
-      if (++attempts === 1) await setBoth('new');
+      if (++attempts === 1) await outsideTransaction(() => setBoth('new'));
       assert.deepEqual((await t.get(plain, 'pair/b'))?.value, a?.value);
       return `${a?.value}`;
     });

@@ -8,6 +8,7 @@ import './scenarios.test.js';
 import './calls.test.js';
 import './values.test.js';
 import './slips.test.js';
+import './scopes.test.js';
 import './session.test.js';
 import './faults.test.js';
 import './routers.test.js';

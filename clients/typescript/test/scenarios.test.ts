@@ -5,6 +5,7 @@ import { readFileSync } from 'node:fs';
 import { before, describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ConditionFailedError, connect, type Entry, FulcrumError, type Snapshot } from 'fulcrum-client';
+import { LeaseLostError, outsideTransaction } from 'fulcrum-client';
 import type { Keyspace, Lock, Row, ScanOptions, Transaction, Watch, WatchEvent, Written } from 'fulcrum-client';
 import { breakLock, cluster, db, PACKAGE, PATIENT } from './support.js';
 
@@ -160,7 +161,7 @@ class Scenario {
         let attempts = 0;
         await clients[(step.client ?? 1) - 1]!.transact(async (t) => {
           await this.run(step.steps, t);
-          if (++attempts === 1) await this.run(step.meanwhile ?? []);
+          if (++attempts === 1) await outsideTransaction(() => this.run(step.meanwhile ?? []));
         });
         return { applied: true, attempts };
       },
@@ -170,7 +171,10 @@ class Scenario {
 }
 
 function failure(error: unknown): Json {
-  if (error instanceof ConditionFailedError) return { applied: false, version: error.currentVersion ?? null };
+  if (error instanceof ConditionFailedError) {
+    return { applied: false, lock_lost: false, version: error.currentVersion ?? null };
+  }
+  if (error instanceof LeaseLostError) return { applied: !error.nothingApplied, lock_lost: true };
   if (error instanceof RangeError) return { error: 'INVALID', nothing_applied: true, message: error.message };
   if (!(error instanceof FulcrumError)) throw error;
   return { error: error.code, nothing_applied: error.nothingApplied, message: error.message };

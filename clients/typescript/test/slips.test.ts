@@ -107,15 +107,6 @@ describe('a transaction', () => {
     );
     await assert.rejects(call, /await the range delete first/);
   });
-
-  it('names a plain write that invalidates its own read', async () => {
-    const call = db.transact(async (t) => {
-      await t.get(plain, 'self-conflict');
-      await plain.put('self-conflict', '');
-      t.put(plain, 'self-conflict', '');
-    });
-    await assert.rejects(call, /write through the transaction/);
-  });
 });
 
 describe('the work of a lock', () => {

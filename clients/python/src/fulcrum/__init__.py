@@ -8,6 +8,7 @@ from fulcrum._codecs import BYTES, JSON, TEXT, Codec
 from fulcrum._keys import Key, Partition, decode_key, encode_key, partition
 from fulcrum._keyspace import DELETE_KEY, DeleteKey
 from fulcrum._results import Batch, Change, Counter, Deleted, Entry, HeldLock, Receipt, Row, Written
+from fulcrum._scope import outside_transaction
 from fulcrum._settings import Tls
 from fulcrum._sync import Client, Keyspace, Lease, Lock, Scan, Snapshot, Transaction, Watch, connect
 from fulcrum._wire import Condition, Range, ReadOptions, ScanOptions, SnapshotScanOptions, WriteOptions
@@ -28,7 +29,7 @@ from fulcrum.errors import (
 # The reference lists the names in this order.
 # fmt: off
 __all__ = [  # noqa: RUF022
-    "aio", "errors", "connect", "Tls",
+    "aio", "errors", "connect", "Tls", "outside_transaction",
     "Client", "Keyspace", "Transaction", "Snapshot", "Scan", "Watch", "Lease", "Lock",
     "Key", "partition", "Partition", "encode_key", "decode_key", "Codec", "BYTES", "TEXT", "JSON",
     "ReadOptions", "Range", "ScanOptions", "SnapshotScanOptions",

@@ -10,9 +10,9 @@ from fulcrum._codecs import BYTES, Codec
 from fulcrum._core import NEW_ID_CODES, Core, Retries, backoff
 from fulcrum._history import History
 from fulcrum._keys import shown
-from fulcrum._reader import running_reader
 from fulcrum._results import Batch, Entry, HeldLock, Row, Written, held_lock_of, values_of
 from fulcrum._runtime import Closing, now
+from fulcrum._scope import check_outside_transaction
 from fulcrum._session import Session
 from fulcrum._wire import Method, R, ReadOptions, ScanOptions, WriteOptions
 from fulcrum.errors import (
@@ -148,6 +148,7 @@ class Access:
         history: History | None = None,
     ) -> Written:
         """Sends a put or delete. In a `leaderless` keyspace, it replaces the values that this client has last seen."""
+        check_outside_transaction()
         history = history or History()
         is_put = isinstance(request, kv.PutRequest)
         if options:
@@ -256,6 +257,7 @@ class Access:
 
     async def write_many(self, request: kv.BatchWriteRequest, deadline: float) -> Batch[int]:
         """Sends puts or deletes in as many requests as they need, and returns their versions."""
+        check_outside_transaction()
         writes = request.writes
         requests = [request] if writes else []
         if len(writes) > wire.BATCH_MAX or request.ByteSize() > wire.CALL_BYTES_MAX:
@@ -361,12 +363,7 @@ class Access:
         client_id = await self.core.client_id(deadline)
         sequence = client_id.begin_write(request.idempotency)
         try:
-            response = await self.core.call(method, request, retries)
-            reader = running_reader.get()
-            if reader and not isinstance(request, kv.WriteLockRequest):
-                for write in request.writes if isinstance(request, kv.BatchWriteRequest) else [request]:
-                    reader.observe_plain_write(self.core, self.name, write.key)
-            return response, retries
+            return await self.core.call(method, request, retries), retries
         except InvalidError as error:
             # No attempt was in doubt, so the write can take a new id.
             if error.code not in NEW_ID_CODES or is_new_id:

@@ -93,7 +93,8 @@ class Client:
         """Runs `function` in a strictly serializable transaction, and returns its result after the commit.
 
         After a conflict, the function runs again, so it should have no other effects. Inside another transaction of
-        this client, the call joins that one, which commits both or neither.
+        this client, the call joins that one, which commits both or neither. Other writes inside `function` raise
+        `InvalidError`, except in `fulcrum.outside_transaction`.
 
         Raises the exceptions of `function`, `ConditionFailedError` and `LeaseLostError`. Nothing is applied then.
         After the timeout, raises `TransactionAbortedError`, `UnavailableError` or `UnknownOutcomeError`.

@@ -6,6 +6,7 @@ import random
 import sys
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import NoReturn
 
 from google.protobuf.message import Message
 
@@ -262,6 +263,12 @@ class Core:
         loops, self._loops = self._loops, {}
         for routers in list(loops.values()):
             routers.close()
+
+    def __reduce__(self) -> NoReturn:
+        """A handle stores its core before its other attributes, so that `pickle` and `deepcopy` end with this error."""
+        reason = "a Fulcrum client, or a handle such as a keyspace, lock or transaction, cannot be pickled or copied"
+        advice = "pass the name of the keyspace, and call `fulcrum.connect()` in the other process"
+        raise TypeError(f"{reason}, because it has connections and credentials; {advice}")
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         # While the interpreter ends, the modules may be gone. The system then closes the sockets.

@@ -14,6 +14,7 @@ from fulcrum._keys import OMITTED, Key, encode_key, encode_keys
 from fulcrum._lease import DEFAULT_TTL, Claim, Lease, Lock, acquire, holder_name, limit_if_nested, try_acquire
 from fulcrum._results import Batch, Counter, Deleted, Entry, HeldLock, Row, Written, held_lock_of, receipt_of, values_of
 from fulcrum._runtime import Opening, Pending, deferred, now
+from fulcrum._scope import check_outside_transaction
 from fulcrum._session import Session
 from fulcrum._transaction import rewrite_in_transaction
 from fulcrum._watch import STALL_TIMEOUT, Watch
@@ -43,13 +44,14 @@ class Keyspace(Generic[V]):
     """A handle of a keyspace, whose `codec` converts the values. Times are in seconds.
 
     A key is a tuple such as `("order", partition(customer), 7)`, bytes, or text that is encoded as UTF-8.
+    Inside a transaction's function, the writes of a handle raise `InvalidError`. See `fulcrum.outside_transaction`.
     """
 
     def __init__(self, access: Access) -> None:
-        self.name = access.name
-        self.codec: Codec[V] = access.codec
         self._core = access.core
         self._access = access
+        self.name = access.name
+        self.codec: Codec[V] = access.codec
 
     @overload
     def with_codec(self, codec: Codec[W]) -> "Keyspace[W]": ...
@@ -150,6 +152,7 @@ class Keyspace(Generic[V]):
         `ttl` applies only if the increment creates the key. Raises `ConditionFailedError` for a result below
         `at_least`, `InvalidError` with `NOT_INCREMENTED` if the value is no counter, and the errors of `put`.
         """
+        check_outside_transaction()
         request = kv.IncrementRequest(keyspace=self.name, key=encode_key(key), **wire.increment(by, ttl, at_least))
         response = await self._access.write(wire.INCREMENT, request, self._core.deadline(timeout))
 
@@ -163,6 +166,7 @@ class Keyspace(Generic[V]):
         It never shortens an expiry, and leaves a value without one alone. It writes the value again, so the version
         grows. Raises `ConflictError` if the key has siblings, and the errors of `update`.
         """
+        check_outside_transaction()
         encoded = encode_key(key)
         extension_ms = ttl_ms(wire.seconds("ttl", ttl))
         deadline = self._core.deadline(timeout)
@@ -203,6 +207,7 @@ class Keyspace(Generic[V]):
     async def _update(
         self, key: Key, change: Callable[[Row[V]], Awaitable[bytes | None]], ttl: Seconds, timeout: Seconds
     ) -> Written:
+        check_outside_transaction()
         encoded = encode_key(key)
         expiry = wire.expiry(ttl, keep_expiry=ttl is None)
         deadline = self._core.deadline(timeout)
@@ -322,6 +327,7 @@ class Keyspace(Generic[V]):
         Raises `InvalidError` for an empty prefix or bound, and for a bound outside the prefix. After the timeout,
         raises `UnavailableError`, or `UnknownOutcomeError` if some keys may have been deleted.
         """
+        check_outside_transaction()
         request = kv.DeleteRangeRequest(keyspace=self.name, session=self._access.session.token())
         request.all = wire.flag("all", all)
         for name, key in ("prefix", prefix), ("start", start), ("end", end):
@@ -338,7 +344,8 @@ class Keyspace(Generic[V]):
                 receipts = [receipt_of(receipt) for receipt in page.receipts]
                 total = Deleted(total.deleted + page.deleted, total.skipped + page.skipped, receipts)
         except errors.FulcrumError as error:
-            if not total.deleted:
+            # A page that counts 0 keys can be the retry of one whose response was lost.
+            if not request.resume_token:
                 raise
             reason = f"the range delete stopped after at least {total.deleted} keys ({error.code}); repeat the call"
             raise errors.UnknownOutcomeError(reason) from error

@@ -20,6 +20,7 @@ from typing import Any
 from fulcrum import _wire as wire
 from fulcrum._keys import encode_key, shown
 from fulcrum._results import Row
+from fulcrum._scope import outside_transaction
 from fulcrum._sync import Keyspace
 from fulcrum._threads import run
 from fulcrum.errors import DecodeError
@@ -50,7 +51,10 @@ class _Staged:
 
 
 class LargeValues:
-    """Reads and writes values of any size. The timeout applies to each request. Writing `None` deletes the key."""
+    """Reads and writes values of any size. The timeout applies to each request. Writing `None` deletes the key.
+
+    A framework knows no transactions, so the writes also work inside a transaction's function.
+    """
 
     def __init__(self, keyspace: Keyspace[bytes]) -> None:
         self.keyspace = keyspace
@@ -72,6 +76,7 @@ class LargeValues:
             row = current
         return row.value if row else None
 
+    @outside_transaction()
     def create(self, values: Mapping[TupleKey, bytes]) -> None:
         """Writes new keys of one partition key in their order. Up to 1,024 keys and chunks appear at once."""
         staged = []
@@ -81,6 +86,7 @@ class LargeValues:
             room -= 0 if staged[-1].chunks else len(value)
         self._publish(staged)
 
+    @outside_transaction()
     def replace(self, key: TupleKey, old: Row | None, value: bytes | None, ttl: float | None = None) -> bool:
         """Writes a key if it is still `old`, and returns whether it was."""
         staged = self._stage(key, value, ttl, CHUNK_BYTES)
@@ -90,12 +96,14 @@ class LargeValues:
             self._sweep([key])
         return outcome.HasField("applied")
 
+    @outside_transaction()
     def set(self, key: TupleKey, value: bytes | None, ttl: float | None = None) -> bool:
         """Writes a key, and returns whether it had a value. It needs no condition, so writers never conflict."""
         outcome = self._publish([self._stage(key, value, ttl, CHUNK_BYTES)])
         self._sweep([key])
         return outcome.applied.existed
 
+    @outside_transaction()
     def set_many(self, values: Mapping[TupleKey, bytes | None], ttl: float | None = None) -> None:
         """Like `set` for each key. Small values share their requests."""
         puts = {}
@@ -111,6 +119,7 @@ class LargeValues:
         self.keyspace.delete_many(deletes)
         self._sweep([*puts, *deletes])
 
+    @outside_transaction()
     def delete_rows(self, rows: Iterable[Row]) -> None:
         """Deletes rows of one partition key in their order. A row and its chunks share a request."""
         keys: list[bytes] = []
@@ -123,6 +132,7 @@ class LargeValues:
             keys += of_row
         self.keyspace.delete_many(keys)
 
+    @outside_transaction()
     def delete_prefix(self, prefix: TupleKey) -> None:
         """Deletes all keys with a prefix, and then their chunks."""
         self.keyspace.delete_prefix(prefix)

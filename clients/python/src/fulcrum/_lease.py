@@ -17,6 +17,7 @@ from fulcrum._core import Retries, backoff
 from fulcrum._keys import Key, encode_key, shown
 from fulcrum._results import Written
 from fulcrum._runtime import Pending, cancel, deferred, detach, now, spawn
+from fulcrum._scope import outside_transaction
 from fulcrum._wire import AWAIT_LOCK, BATCH_MAX, BATCH_WRITE, Condition, Seconds, WriteOptions, ttl_ms
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, UnavailableError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
@@ -105,7 +106,9 @@ class Lease:
             await self._check_can_add(key)
 
             sent = now()
-            written = await self._access.replace(request, cast(WriteOptions, condition), self._access.core.deadline())
+            deadline = self._access.core.deadline()
+            with outside_transaction():
+                written = await self._access.replace(request, cast(WriteOptions, condition), deadline)
             self._versions[key] = written.version
             await self._renew_from(sent)
 

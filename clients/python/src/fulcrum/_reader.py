@@ -1,24 +1,20 @@
 """The reads of one attempt. After an abort, they use a snapshot or read locks, so the transaction cannot starve."""
 
 import contextlib
-import contextvars
 from collections import defaultdict
 
 from fulcrum import _wire as wire
 from fulcrum._core import Core, Retries
 from fulcrum._history import History
-from fulcrum._keys import shown
 from fulcrum._runtime import spawn
 from fulcrum._session import Session
-from fulcrum.errors import FulcrumError, InvalidError
+from fulcrum.errors import FulcrumError
 from fulcrum.v1 import transactions_pb2 as txn
 
 Place = tuple[str, bytes]
 """The name of a keyspace, and a key in it."""
 # Seconds for releasing read locks. They also expire.
 RELEASE_TIMEOUT = 1.0
-# The reader of the innermost running function of a transaction.
-running_reader: contextvars.ContextVar["Reader | None"] = contextvars.ContextVar("running_reader", default=None)
 
 
 class Reader:
@@ -40,7 +36,6 @@ class Reader:
         self._prefetched_keys: dict[Place, txn.Observed] = {}
         self._prefetched_ranges: list[tuple[txn.RangeRead, txn.RangeRows]] = []
         self._releases: list[txn.TransactionReadRequest] = []
-        self._self_written = b""
 
     async def prefetch(self, aborted: "Reader", consistent: bool) -> None:
         """Repeats the reads of an aborted attempt in one request. After a failure, the function sends its own."""
@@ -67,22 +62,6 @@ class Reader:
             if prefetched == read:
                 return rows
         return (await self._send([], [read])).ranges[0]
-
-    def observe_plain_write(self, core: Core, name: str, key: bytes) -> None:
-        """Notes if the function has waited for a plain write until its own read lock expired."""
-        for locked in self._releases if core is self._core else ():
-            ranges = (read for read in locked.ranges if read.keyspace == name and key.startswith(read.prefix))
-            is_in_range = any(key >= read.start and (not read.end or key < read.end) for read in ranges)
-            if is_in_range or txn.KeyRef(keyspace=name, key=key) in locked.keys:
-                self._self_written = key
-
-    def check_may_retry(self) -> None:
-        """Raises after an abort that the function has caused itself, because each further attempt would too."""
-        if self._self_written:
-            reason = f"the function writes {shown(self._self_written)} outside its transaction, which has read that key"
-            effect = "the transaction was not applied, but the plain write of each attempt was"
-            advice = "write through the transaction, as in `t.put(keyspace, key, value)`"
-            raise InvalidError(f"{reason}; {effect}; {advice}")
 
     def release(self) -> None:
         """Releases the read locks in the background."""

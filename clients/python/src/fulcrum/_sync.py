@@ -16,8 +16,9 @@ from fulcrum._keys import OMITTED, Key
 from fulcrum._keyspace import DeleteKey, K
 from fulcrum._results import Batch, Change, Entry, HeldLock, Row, Written
 from fulcrum._runtime import Pending
+from fulcrum._scope import Scope
 from fulcrum._threads import in_caller, run
-from fulcrum._transaction import Handle, Scope
+from fulcrum._transaction import Handle
 from fulcrum._wire import Data, Range, ReadOptions, ScanOptions, Seconds, SnapshotScanOptions, WriteOptions
 
 P = ParamSpec("P")

@@ -2,13 +2,12 @@
 
 import asyncio
 import contextlib
-import contextvars
 import functools
 import inspect
 import itertools
-import threading
+import os
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire
@@ -18,10 +17,11 @@ from fulcrum._core import Core, Retries, backoff
 from fulcrum._history import History
 from fulcrum._increments import apply_increment, combine_increments
 from fulcrum._keys import OMITTED, Key, encode_key, encode_keys, shown
-from fulcrum._reader import Place, Reader, running_reader
+from fulcrum._reader import Place, Reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
 from fulcrum._runtime import Pending, deferred, now
 from fulcrum._scanned import RangeScan, ScannedRows, Span, contains
+from fulcrum._scope import OuterCall, Scope, check_outside_transaction
 from fulcrum._session import Session
 from fulcrum._wire import Condition, Data, Seconds
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, TransactionAbortedError, UnknownOutcomeError
@@ -37,9 +37,6 @@ LOOKUP_RESERVE = 1.0
 # A transaction takes read locks after this many attempts and seconds. Writers thus keep most of the time.
 ATTEMPTS_WITHOUT_LOCKS = 2
 TIME_WITHOUT_LOCKS = 0.1
-
-# The running functions of transactions, innermost first.
-_scopes: contextvars.ContextVar[tuple["Scope", ...]] = contextvars.ContextVar("scopes", default=())
 
 
 class Handle(Protocol[V]):
@@ -75,13 +72,16 @@ class Transaction:
     A handle supplies its codec and its session. After the function has ended, all calls raise `InvalidError`.
     """
 
-    def __init__(self, core: Core, request: txn.CommitRequest, reader: Reader, attempt: int, deadline: float) -> None:
+    def __init__(
+        self, core: Core, request: txn.CommitRequest, reader: Reader, attempt: int, deadline: float, call: OuterCall
+    ) -> None:
         self.attempt = attempt
         """The number of this attempt, from 1."""
         self.receipts: list[Receipt] = []
         """The receipts of the commit, after it has succeeded."""
 
         self._core = core
+        self._outer_call = call
         self._request = request
         self._deadline = deadline
         self._begun = now()
@@ -93,7 +93,6 @@ class Transaction:
         # The function may have continued without the result of a failed read, so the attempt must not commit.
         self._failure: FulcrumError | None = None
         self._has_ended = False
-        self._has_committed = False
         self._reader = reader
         self._write_count = 0
         # Inner calls that are running, or have failed after a write. A commit would apply a part of them.
@@ -275,6 +274,8 @@ class Transaction:
     def _place(self, keyspace: Handle[Any] | str, key: Key) -> Place:
         if self._has_ended:
             raise InvalidError("the transaction has ended; nothing was applied; use it only inside its function")
+        if self._outer_call.pid != os.getpid():
+            raise InvalidError("the transaction belongs to the parent process; nothing was applied; start a new one")
 
         if isinstance(keyspace, str):
             name = keyspace
@@ -354,6 +355,7 @@ class Transaction:
         try:
             with Scope(self).entered():
                 result = await function(self)
+            self._has_ended = True
             if self._incomplete_calls:
                 reason = "an inner transaction is still running, or failed after a write; nothing was applied"
                 raise InvalidError(f"{reason}; wait for it, and do not catch its exception")
@@ -373,7 +375,6 @@ class Transaction:
             raise
 
         await self._commit(lookup_deadline)
-        self._has_committed = True
         return result
 
     async def _commit(self, lookup_deadline: float) -> txn.CommitResponse:
@@ -381,6 +382,9 @@ class Transaction:
         self._has_ended = True
         if self._failure:
             raise self._failure
+        # Only the transaction of another client can enclose this one.
+        if self._writes:
+            check_outside_transaction()
 
         # A single read is consistent by itself.
         is_consistent = self._reader.is_snapshot or not (request.ranges or len(self._reads) > 1)
@@ -435,48 +439,6 @@ class Transaction:
         return txn.CommitResponse(committed={"versions": versions}, receipts=[outcome.receipt])
 
 
-class Scope:
-    """A running function of a transaction. The transactions that it starts with the same client join that one."""
-
-    def __init__(self, transaction: Transaction) -> None:
-        self.transaction = transaction
-        # Inner calls run one at a time. Two that read and write one key would otherwise lose an update.
-        self.inner_call = asyncio.Lock()
-        self.inner_sync_call = threading.Lock()
-
-    @staticmethod
-    def current(core: Core) -> "Scope | None":
-        """A task inherits the scopes of its creator. If it outlives a failed attempt, it must not commit alone."""
-        uncommitted = (scope for scope in _scopes.get() if not scope.transaction._has_committed)
-        return next((scope for scope in uncommitted if scope.transaction._core is core), None)
-
-    @contextlib.contextmanager
-    def entered(self) -> Iterator[None]:
-        token = _scopes.set((self, *(scope for scope in _scopes.get() if not scope.transaction._has_committed)))
-        reader_token = running_reader.set(self.transaction._reader)
-        try:
-            yield
-        finally:
-            # The garbage collector closes an abandoned coroutine in another context.
-            with contextlib.suppress(ValueError):
-                _scopes.reset(token)
-                running_reader.reset(reader_token)
-
-    @contextlib.contextmanager
-    def joined(self) -> Iterator[Transaction]:
-        """Surrounds an inner call."""
-        transaction = self.transaction
-        writes_before = transaction._write_count
-        transaction._incomplete_calls += 1
-        try:
-            yield transaction
-        except BaseException:
-            if transaction._write_count == writes_before:
-                transaction._incomplete_calls -= 1
-            raise
-        transaction._incomplete_calls -= 1
-
-
 def _codec_of(keyspace: Handle[Any] | str) -> Codec[Any]:
     return BYTES if isinstance(keyspace, str) else keyspace.codec
 
@@ -520,6 +482,16 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
             async with outer.inner_call:
                 return await function(transaction)
 
+    call = OuterCall()
+    try:
+        return await _run_attempts(core, function, timeout, call)
+    finally:
+        call.has_returned = True
+
+
+async def _run_attempts(
+    core: Core, function: Callable[[Transaction], Awaitable[T]], timeout: float | None, call: OuterCall
+) -> T:
     history = History()
     aborted: Transaction | None = None
     lookup_deadline = core.deadline(timeout)
@@ -537,7 +509,7 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
 
         takes_locks = _is_starving(attempt - 1, history.begun)
         reader = Reader(core, request, deadline, takes_locks, history)
-        transaction = Transaction(core, request, reader, attempt, deadline)
+        transaction = Transaction(core, request, reader, attempt, deadline, call)
 
         try:
             if aborted and (takes_locks or aborted._is_read_only()):
@@ -546,7 +518,6 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
         except FulcrumError as error:
             if not _may_run_again(error):
                 raise
-            reader.check_may_retry()
             pause = backoff(attempt)
             if now() + 2 * pause >= deadline:
                 reason = f"gave up at attempt {attempt} ({error}); nothing was applied; retry with a longer timeout"
@@ -577,7 +548,7 @@ async def rewrite_in_transaction(
         history.transaction_attempt += 1
         request = txn.CommitRequest(id=(await core.client_id(deadline)).begin_transaction(), first_attempt=first_id)
         reader = Reader(core, request, deadline, takes_locks, history)
-        transaction = Transaction(core, request, reader, history.transaction_attempt, deadline)
+        transaction = Transaction(core, request, reader, history.transaction_attempt, deadline, OuterCall())
         try:
             row = await transaction.get(keyspace, key)
             transaction._writes[keyspace._access.name, key] = await change(row or Row(key, (), keyspace.codec))

@@ -27,9 +27,9 @@ class Watch(Generic[V]):
     def __init__(
         self, core: Core, request: kv.WatchRequest, resume_token: str, codec: Codec[V], progress: bool
     ) -> None:
+        self._core = core
         self._reports_progress = progress
         self._codec = codec
-        self._core = core
         self._request = request
         self._owes_complete = request.include_current
 

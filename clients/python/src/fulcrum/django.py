@@ -137,7 +137,8 @@ class Cache(BaseCache):
             sums.append(_load(values[0]) + delta)
             return _dump(sums[-1])
 
-        self._store.keyspace.update(stored_key, add)
+        with fulcrum.outside_transaction():
+            self._store.keyspace.update(stored_key, add)
         return sums[-1]
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:

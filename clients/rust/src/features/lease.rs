@@ -12,6 +12,7 @@
 use crate::dispatch::backoff;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::Observers;
+use crate::requests::outside::outside_transaction;
 use crate::timers;
 use crate::values::answer::WriteResult;
 use crate::values::client_id::now;
@@ -155,7 +156,7 @@ impl Lease {
         let state = &self.state;
         state.prepare_put(&key, &condition)?;
         let put = state.keyspace.put(&key, value).only_if(condition).expires_in(state.ttl);
-        self.renew_after(key, put.send()).await
+        self.renew_after(key, outside_transaction(put.send())).await
     }
 
     /// Sends the first write of a key, and starts to renew the key if that write was applied.
@@ -347,7 +348,7 @@ impl LeaseState {
         if let Some(deadline) = deadline {
             request = request.within(deadline);
         }
-        Ok(request.await?.items)
+        Ok(outside_transaction(request).await?.items)
     }
 
     async fn write_lock(&self, name: &Bytes, action: Action, deadline: Option<Duration>) -> Result<WriteResult, Error> {

@@ -40,6 +40,7 @@ pub use scan::TransactionScan;
 pub use typed::TypedTransaction;
 
 use crate::handles::client::Client;
+use crate::requests::outside::check_outside_transaction;
 use crate::values::error::Error;
 use crate::values::session::Session;
 use attempt::FinishedAttempt;
@@ -158,7 +159,8 @@ impl Transactions {
     ///
     /// Inside the closure of another transaction of this client, in the same task, the call joins that transaction.
     /// So do [`Client::commit`] and [`Transactions::snapshot`]. The outer call's options apply, and only its result
-    /// tells whether the conditions held and the writes were committed.
+    /// tells whether the conditions held and the writes were committed. Other writes inside the closure fail with
+    /// [`RequestError::Invalid`], except in [`outside_transaction`](crate::outside_transaction).
     ///
     /// # Errors
     /// Returns the error of the closure. [`Error::GaveUp`] means that every attempt was aborted. After
@@ -286,6 +288,10 @@ impl Transactions {
         let Some(request) = finished.commit_request(controller.priority()) else {
             return finished.result_without_commit();
         };
+        // Only the transaction of another client can enclose this one.
+        if !request.writes.is_empty() {
+            check_outside_transaction()?;
+        }
         if let Some(error) = finished.past_max_age(Instant::now()) {
             return Err(CommitError::Retryable(error));
         }

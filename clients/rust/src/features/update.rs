@@ -2,6 +2,7 @@
 
 use crate::dispatch::backoff;
 use crate::handles::keyspace::Keyspace;
+use crate::requests::outside::check_outside_transaction;
 use crate::values::answer::WriteResult;
 use crate::values::error::Error;
 use crate::values::siblings::SiblingsResult;
@@ -69,6 +70,7 @@ impl Keyspace {
         ttl: Option<Duration>,
         mut merge: impl FnMut(&[Sibling]) -> Result<Bytes, Error>,
     ) -> Result<WriteResult, Error> {
+        check_outside_transaction()?;
         ttl.map(check_ttl).transpose()?;
         let mut attempts = Attempts::of(self);
         loop {
@@ -107,6 +109,7 @@ impl Keyspace {
     /// [`Error::Conflict`] if the key has siblings. [`RequestError::Invalid`] if `ttl` is 0. Otherwise as for
     /// [`Keyspace::update`].
     pub async fn touch(&self, key: impl IntoBytes, ttl: Duration) -> Result<bool, Error> {
+        check_outside_transaction()?;
         check_ttl(ttl)?;
         let key = key.into_bytes();
         let mut attempts = Attempts::of(self);

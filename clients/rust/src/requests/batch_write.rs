@@ -12,6 +12,7 @@
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::{RequestOptions, deadline_method, into_future, write_quorum_method};
 use crate::requests::causal::{check_ordered, context_read_options};
+use crate::requests::outside::check_outside_transaction;
 use crate::values::answer::{BatchSiblingsResult, BatchWriteResult};
 use crate::values::error::Error;
 use crate::values::ttl::check_ttl_of;
@@ -78,6 +79,7 @@ impl<'a> BatchWrite<'a> {
 
     /// Sends the batch in as many requests as it needs.
     async fn send(self) -> Result<BatchWriteResult, Error> {
+        check_outside_transaction()?;
         self.ops.iter().try_for_each(|op| check_ttl_of(&op.mutation))?;
         let until = self.keyspace.client.inner.until(self.options.deadline);
         if validate_batch(self.ops.len(), self.ops.iter().map(bytes_of).sum()).is_ok() {

@@ -6,6 +6,7 @@ use crate::connection::rpc::{self, Telemetry};
 use crate::dispatch::pages::Pages;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::RequestOptions;
+use crate::requests::outside::check_outside_transaction;
 use crate::requests::scan::Range;
 use crate::timers::TIME_LIMIT_MAX;
 use crate::values::answer::receipts;
@@ -161,7 +162,7 @@ impl ActiveDelete {
     /// Converts the error of a page to that of the whole delete, which must not claim that nothing was applied.
     fn explain(&self, error: Error) -> Error {
         let deleted = self.total.deleted;
-        if deleted == 0 {
+        if deleted == 0 && !self.total.is_lower_bound {
             return error;
         }
 
@@ -170,12 +171,13 @@ impl ActiveDelete {
             Error::Unreachable { reason } => reason,
             other => other.to_string(),
         };
-        let reason = format!("the range delete stopped after {deleted} keys, and can be repeated: {cause}");
+        let reason = format!("the range delete stopped after at least {deleted} keys, and can be repeated: {cause}");
         Error::Request(RequestError::Unknown { reason })
     }
 
     /// Adds the next page to the totals.
     async fn advance(&mut self) -> Result<(), Error> {
+        check_outside_transaction()?;
         let DeleteRange { keyspace, options, range, all, .. } = &self.delete;
         if range.has_empty_bound {
             return Err(Error::invalid(

@@ -12,6 +12,7 @@ mod wire;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::{RequestOptions, deadline_method, into_future, write_quorum_method};
 use crate::requests::causal::ContextPlan;
+use crate::requests::outside::check_outside_transaction;
 use crate::requests::pipeline::{PendingResponse, Pipeline, SentRequest};
 use crate::requests::sent_write::SentWrite;
 use crate::values::answer::WriteResult;
@@ -184,12 +185,13 @@ impl<'a> Write<'a> {
         Ok(reservation.submit(&self.op.key, &op, sent, |result, _| Ok(result.into_written())))
     }
 
-    /// Rejects options that do not fit the write.
+    /// Rejects options that do not fit the write, and a write inside a transaction's closure.
     fn check_options(&mut self) -> Result<(), Error> {
         if let Some(mistake) = self.mistake.take() {
             return Err(*mistake);
         }
         check_ttl_of(&self.op.mutation)?;
+        check_outside_transaction()?;
 
         let has_context = !self.op.context.is_empty();
         if self.op.is_increment() && (self.has_condition() || has_context) {

@@ -4,6 +4,7 @@
 mod contexts;
 mod increments;
 mod links;
+mod outside;
 mod pipeline;
 mod promises;
 mod shared_stream;

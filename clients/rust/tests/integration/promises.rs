@@ -158,7 +158,7 @@ async fn a_range_delete_resumes_after_a_broken_stream_and_never_hides_deleted_ke
     assert_eq!(counted().await, (30, false), "a router that rejects a page has reported all its deletes");
     fake.react([Reaction::Refuse(RequestError::NoDataLeft)]);
     let error = orders.delete_prefix("a").await.unwrap_err();
-    assert!(error.action() == ErrorAction::CheckOutcome && error.to_string().contains("after 10 keys"), "{error}");
+    assert!(error.action() == ErrorAction::CheckOutcome && error.to_string().contains("at least 10 keys"), "{error}");
 }
 
 #[fulcrum_simulator::test]

@@ -5,7 +5,7 @@ use crate::in_process::router_partitions::{block_only, is_ready, router_with_met
 use crate::in_process::support::{GROUPS, TIMEOUT, World, connect, create, key, put, start, timed, writes};
 use crate::in_process::zones::sum;
 use fulcrum_api::wire::{call_history, v1};
-use fulcrum_client::{Client, Config, Error, Range};
+use fulcrum_client::{Client, Config, Error, Range, outside_transaction};
 use fulcrum_test_support::eventually;
 use fulcrum_types::{Mutation, OutcomeRequest, WriteOp};
 use futures::future::LocalBoxFuture;
@@ -104,7 +104,7 @@ async fn a_transaction_is_one_call_whose_latency_includes_all_attempts() {
         futures::try_join!(transaction.get("stock", "tea"), transaction.get("stock", "milk"))?;
         if runs.fetch_add(1, Ordering::Relaxed) == 0 {
             tokio::time::sleep(WORK).await;
-            other_client.keyspace("stock").put("tea", "0").await?;
+            outside_transaction(other_client.keyspace("stock").put("tea", "0")).await?;
         }
         transaction.put("orders", "1", "tea");
         Ok::<_, Error>(())

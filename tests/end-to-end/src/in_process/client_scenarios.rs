@@ -6,6 +6,7 @@ use fulcrum_api::wire::v1::{self, kv_client::KvClient, write_lock_request::Actio
 use fulcrum_client::{
     BatchGet, ChangeKind, Client, Condition, Error, Get, Keyspace, Level, Lock, LockRequest, Mutation, Range, Row,
     Scan, Sibling, Snapshot, Transaction, Version, WatchEvent, WatchEvents, Write, WriteOp, WriteOutcome,
+    outside_transaction,
 };
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::wait::TIMEOUT;
@@ -203,12 +204,13 @@ impl Runner<'_> {
                 self.check(inner, self.call_in(&t, inner).await?);
             }
             for outer in meanwhile.take() {
-                self.check(outer, outcome(self.call(outer).await));
+                self.check(outer, outcome(outside_transaction(self.call(outer)).await));
             }
             Ok::<_, Error>(())
         };
         let done = self.clients[0].transaction(attempt).await?;
-        Ok(json!({"applied": done.committed(), "attempts": done.attempts}))
+        let lock_lost = done.outcome.as_ref().is_err_and(|failed| failed.is_fence);
+        Ok(json!({"applied": done.committed(), "lock_lost": lock_lost, "attempts": done.attempts}))
     }
 
     async fn call_in(&self, t: &Transaction, step: &Value) -> Result<Value, Error> {

@@ -5,6 +5,7 @@ use super::answer::{PhaseTimes, TransactionResult};
 use super::attempt::Attempt;
 use super::handle::Transaction;
 use crate::handles::client::Client;
+use crate::requests::outside::{inside_transaction, is_in_transaction};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -26,17 +27,24 @@ pub(super) struct Scope {
 impl Scope {
     /// Returns the innermost running closure of this client.
     pub(super) fn current(client: &Client) -> Option<Arc<Self>> {
-        let mut scope = CURRENT.try_with(Arc::clone).ok()?;
+        let mut scope = Self::innermost()?;
         while !scope.attempt.reader().belongs_to(client) {
             scope = scope.outer.clone()?;
         }
         Some(scope)
     }
 
+    fn innermost() -> Option<Arc<Self>> {
+        if is_in_transaction() { CURRENT.try_with(Arc::clone).ok() } else { None }
+    }
+
     /// Runs the future of a closure, so that inner calls find `attempt`.
-    pub(super) fn enter<F: Future>(attempt: &Arc<Attempt>, closure: F) -> TaskLocalFuture<Arc<Self>, F> {
-        let outer = CURRENT.try_with(Arc::clone).ok();
-        CURRENT.scope(Arc::new(Self { attempt: attempt.clone(), inner_call: Mutex::new(()), outer }), closure)
+    pub(super) fn enter<F: Future>(
+        attempt: &Arc<Attempt>,
+        closure: F,
+    ) -> TaskLocalFuture<Arc<Self>, TaskLocalFuture<bool, F>> {
+        let scope = Self { attempt: attempt.clone(), inner_call: Mutex::new(()), outer: Self::innermost() };
+        CURRENT.scope(Arc::new(scope), inside_transaction(closure))
     }
 
     pub(super) fn transaction(&self) -> Transaction {

@@ -1,0 +1,90 @@
+package fulcrum_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"fulcrum.example/fulcrum"
+)
+
+func addInTransaction(ctx context.Context, client *fulcrum.Client, key string) error {
+	return client.Transact(ctx, func(_ context.Context, tx *fulcrum.Tx) error {
+		return plain(client).In(tx).Increment(key, 1)
+	})
+}
+
+func TestEveryPlainWriteInsideATransactionIsRejected(t *testing.T) {
+	t.Parallel()
+	const key = "scope/rejected"
+	other := must(fulcrum.New(fulcrum.Config{Timeout: patience}))
+	defer other.Close()
+	must(plain(db).Put(ctx, key, "1"))
+
+	check(db.Transact(ctx, func(ctx context.Context, _ *fulcrum.Tx) error {
+		for _, keys := range []*fulcrum.Keyspace[string]{plain(db), plain(other)} {
+			begun := must(db.Begin(ctx))
+			check(plain(db).In(begun).Delete(key))
+			for _, err := range []error{
+				errOf(keys.Put(ctx, key, "2")), errOf(keys.Delete(ctx, key)), errOf(keys.Increment(ctx, key, 1)),
+				errOf(keys.Update(ctx, key, nil)), errOf(keys.Touch(ctx, key, time.Second)),
+				keys.PutMany(ctx, map[string]string{key: "2"}), keys.DeleteMany(ctx, []string{key}),
+				errOf(keys.DeleteRange(ctx, fulcrum.Range{Prefix: key})),
+				addInTransaction(ctx, other, key), begun.Commit(ctx),
+			} {
+				failsWith(t, err, "OutsideTransaction")
+			}
+		}
+		return nil
+	}))
+	equal(t, must(plain(db).Get(ctx, key)).Value, "1")
+}
+
+func TestExplicitWritesOutlastAFailedTransaction(t *testing.T) {
+	t.Parallel()
+	const key = "scope/explicit"
+	failure := errors.New("sold out")
+	err := db.Transact(ctx, func(ctx context.Context, _ *fulcrum.Tx) error {
+		must(plain(db).Increment(fulcrum.OutsideTransaction(ctx), key, 1))
+		check(addInTransaction(fulcrum.OutsideTransaction(ctx), db, key))
+		check(addInTransaction(ctx, db, key))
+		return failure
+	})
+	equal(t, []any{err, must(plain(db).Get(ctx, key)).Value}, []any{failure, "2"})
+}
+
+func TestLocksAndLeasesWorkInsideATransaction(t *testing.T) {
+	t.Parallel()
+	check(db.Transact(ctx, func(ctx context.Context, _ *fulcrum.Tx) error {
+		lock := must(plain(db).Lock(ctx, "scope/lock"))
+		lease := must(plain(db).Lease())
+		must(lease.Put(ctx, "scope/leased", ""))
+		return errors.Join(lease.Release(ctx), lock.Unlock(ctx))
+	}))
+	fails(t, errOf(plain(db).Get(ctx, "scope/leased")), fulcrum.ErrNotFound)
+}
+
+func TestTheContextOfAnEndedAttemptFailsUntilTheOuterCallReturns(t *testing.T) {
+	t.Parallel()
+	for index, ending := range []error{nil, errors.New("sold out")} {
+		key := fmt.Sprint("scope/ended/", index)
+		var ended context.Context
+		err := db.Transact(ctx, func(ctx context.Context, tx *fulcrum.Tx) error {
+			_, _ = plain(db).In(tx).Get(ctx, key+"/read")
+			_ = plain(db).In(tx).Put(key+"/read", "")
+			if ended == nil {
+				ended = context.WithoutCancel(ctx)
+				return errOf(plain(db).Put(fulcrum.OutsideTransaction(ctx), key+"/read", "conflict"))
+			}
+			failsWith(t, addInTransaction(ended, db, key), "would escape")
+			failsWith(t, errOf(plain(db).Increment(ended, key, 1)), "OutsideTransaction")
+			return ending
+		})
+		equal(t, err, ending)
+
+		check(addInTransaction(ended, db, key))
+		equal(t, must(plain(db).Increment(ended, key, 1)), 2)
+	}
+}
