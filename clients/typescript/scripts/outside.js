@@ -37,7 +37,7 @@ function test(program, flags, ...args) {
 }
 
 if (name === 'keyv') {
-  test('node_modules/vitest/vitest.mjs', '--omit=dev', 'run', '--testTimeout=60000', '--hookTimeout=60000', 'keyv');
+  test('node_modules/vitest/vitest.mjs', '--omit=dev', 'run', '--testTimeout=60000', '--hookTimeout=60000', '.mjs');
 } else if (name === 'jest') {
   test('node_modules/jest/bin/jest.js', '--include=dev', '--runInBand');
 } else if (name === 'reference' && out) {

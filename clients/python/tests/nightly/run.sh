@@ -11,5 +11,5 @@ venv=$PWD/../../target/clients/nightly-venv
 
 export PATH=$venv/bin:$programs:$PATH PIP_QUIET=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 [ -d "$venv" ] || python3 -m venv "$venv"
-pip install --no-compile -r tests/nightly/requirements.txt .
+pip install --no-compile -r tests/nightly/requirements.txt '.[django,langgraph]'
 pytest -rsP -o norecursedirs= tests "$@"
