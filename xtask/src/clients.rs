@@ -74,6 +74,8 @@ enum Part {
     Go,
     /// The commands and the code of the README, the tutorial, and the guides for other languages and for moving data
     Documents,
+    /// The installation of all four packages from a Git URL
+    Install,
     /// The style of the protocol buffers
     Protos,
     /// The workloads of all packages during faults, and the Rust examples
@@ -194,9 +196,9 @@ pub(crate) fn packages() -> Result<[PathBuf; 2]> {
     Ok(names.map(|name| out.join(name)))
 }
 
-const NEED_PYTHON: [Part; 3] = [Part::Python, Part::Documents, Part::Survival];
+const NEED_PYTHON: [Part; 4] = [Part::Python, Part::Documents, Part::Install, Part::Survival];
 const NEED_TYPESCRIPT: [Part; 2] = [Part::Typescript, Part::Survival];
-const NEED_GO: [Part; 2] = [Part::Go, Part::Survival];
+const NEED_GO: [Part; 3] = [Part::Go, Part::Install, Part::Survival];
 const NEED_BUF: [Part; 3] = [Part::Go, Part::Documents, Part::Protos];
 
 /// Installs the tools of the selected parts. Returns a message if this machine lacks one.
@@ -277,6 +279,10 @@ fn tests(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
         script(has_go && has(Part::Go), "go: tests", GO, &go_tests),
         script(has_go && has(Part::Go), "go: porcupine", PORCUPINE, &["go test -count 1"]),
         script(has(Part::Documents), "documents", INTEROP, &["pytest -q -ra -p no:cacheprovider"]),
+        script(has(Part::Install), "install: pip", "clients", &["./install-from-git.sh pip"]),
+        script(has(Part::Install), "install: npm", "clients", &["./install-from-git.sh npm"]),
+        script(has(Part::Install), "install: cargo", "clients", &["./install-from-git.sh cargo"]),
+        script(has_go && has(Part::Install), "install: go", "clients", &["./install-from-git.sh go"]),
         script(has(Part::Protos), "protos", ".", &["buf lint common/proto"]),
     ];
     scripts.into_iter().flatten().collect()

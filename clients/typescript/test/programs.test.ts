@@ -55,6 +55,16 @@ describe('programs', { concurrency: true }, () => {
     assert.deepEqual(await Promise.all([run('required.cjs', ...flags), run('bundle.mjs')]), ['true\n', 'true\n']);
   });
 
+  it('the manifest for the Git URL repeats that of the package', () => {
+    const own = JSON.parse(readFileSync(`${PACKAGE}/package.json`, 'utf8'));
+    const root = JSON.parse(
+      readFileSync(`${PACKAGE}/../../package.json`, 'utf8').replaceAll('clients/typescript/', ''),
+    );
+    const differing = ['description', 'devDependencies', 'imports', 'private', 'scripts', 'type'];
+    for (const field of differing) root[field] = own[field] = undefined;
+    assert.deepEqual(root, { ...own, files: [...own.files, 'package.json'] });
+  });
+
   it('the code of the README prints what its comments say', async () => {
     const blocks = [...readFileSync(`${PACKAGE}/README.md`, 'utf8').matchAll(/```js\n(.*?)```/gs)];
     const code = blocks.map(([, block]) => block).join('\n');

@@ -10,7 +10,8 @@ const MAP: &str = "ARCHITECTURE.md";
 const LEFTOVERS: [&str; 4] = [concat!("FIX", "ME"), concat!("TO", "DO"), concat!("XX", "X"), concat!("to", "do!")];
 
 /// The files that repeat the version of the workspace, each with the text that precedes the number.
-const VERSIONS: [(&str, &str); 9] = [
+const VERSIONS: [(&str, &str); 10] = [
+    ("package.json", "\n  \"version\": \""),
     ("clients/python/pyproject.toml", "\nversion = \""),
     ("clients/typescript/package.json", "\n  \"version\": \""),
     ("clients/typescript/package-lock.json", "\n  \"version\": \""),
