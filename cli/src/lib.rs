@@ -24,6 +24,7 @@ pub mod exit;
 mod ids;
 mod outage;
 mod stop_signals;
+mod text_input;
 mod timers;
 
 pub mod commands;

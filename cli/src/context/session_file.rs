@@ -1,7 +1,7 @@
 //! The file of `--session` carries a session token from one command to the next, so that reads see earlier writes.
 
 use crate::exit::{CliError, OrFail};
-use crate::output_file;
+use crate::{output_file, text_input};
 use fulcrum_client::{Keyspace, Session};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ impl SessionFile {
             return Ok(SessionFile { configured: None });
         };
 
-        let session = match std::fs::read_to_string(path) {
+        let session = match text_input::read(path) {
             // An empty file starts a new session, so that a file created by `mktemp` works.
             Ok(text) if text.is_empty() => Session::new(),
             Ok(text) => Session::import(&text).map_err(|why| {

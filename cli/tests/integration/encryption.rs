@@ -1,6 +1,7 @@
 //! Tests encryption as users set it up: certificates from `fulcrum cert dev`, a cluster that uses them, and the error
 //! messages for wrong certificates.
 
+use fulcrum_api::tls::pem;
 use fulcrum_cli::commands::cert::config_of;
 use fulcrum_client::{Client, Config, KeyspaceSpec, Tls};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
@@ -79,6 +80,15 @@ impl DevProcess {
             assert!(said.contains(word), "{flags:?}: '{word}' is not in: {said}");
         }
     }
+}
+
+#[test]
+fn a_byte_order_mark_hides_no_certificate() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let section = "\u{feff}-----BEGIN CERTIFICATE-----\r\nAAAA\r\n-----END CERTIFICATE-----\r\n";
+    std::fs::write(file.path(), section.repeat(2)).unwrap();
+    let text = pem::read("tls.ca", file.path(), pem::CERTIFICATE).unwrap();
+    assert_eq!(pem::certificates(&text).unwrap().len(), 2);
 }
 
 #[tokio::test]

@@ -2,18 +2,48 @@
 
 use crate::args::{set_option, show_option};
 use crate::exit::{CliError, OrFail};
+use crate::text_input;
 use anyhow::{anyhow, bail};
 use fulcrum_cluster::keyspace::{OPTIONS, validate_name};
 use fulcrum_cluster::{KeyspaceOptions, KeyspaceSpec};
-use serde::Deserialize;
+use serde::de::{Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::Path;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
-    keyspaces: BTreeMap<String, BTreeMap<String, Value>>,
+    keyspaces: UniqueMap<UniqueMap<Value>>,
+}
+
+/// A map that rejects a repeated name. A plain map would keep only the last entry of a JSON object.
+struct UniqueMap<V>(BTreeMap<String, V>);
+
+impl<'de, V: Deserialize<'de>> Visitor<'de> for UniqueMap<V> {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(name) = map.next_key::<String>()? {
+            if self.0.contains_key(&name) {
+                return Err(A::Error::custom(format!("duplicate key `{name}`")));
+            }
+            self.0.insert(name, map.next_value()?);
+        }
+        Ok(self)
+    }
+}
+
+impl<'de, V: Deserialize<'de>> Deserialize<'de> for UniqueMap<V> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(UniqueMap(BTreeMap::new()))
+    }
 }
 
 /// One keyspace of the file.
@@ -41,8 +71,8 @@ impl Declaration {
 /// Reads a file, or standard input if `path` is `-`.
 pub(super) fn read(path: &Path) -> Result<Vec<Declaration>, CliError> {
     let (name, text) = match path.to_str() {
-        Some("-") => ("standard input".to_owned(), std::io::read_to_string(std::io::stdin())),
-        _ => (path.display().to_string(), std::fs::read_to_string(path)),
+        Some("-") => ("standard input".to_owned(), std::io::read_to_string(text_input::decode(std::io::stdin()))),
+        _ => (path.display().to_string(), text_input::read(path)),
     };
     let text = text.or_fail(format!("cannot read {name}"))?;
     parse(&text)
@@ -55,7 +85,7 @@ pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Declaration>> {
         if text.trim_start().starts_with('{') { serde_json::from_str(text)? } else { toml::from_str(text)? };
 
     let mut declarations = Vec::new();
-    for (name, values) in file.keyspaces {
+    for (name, UniqueMap(values)) in file.keyspaces.0 {
         validate_name(&name)?;
         let spec = parse_options(values).map_err(|why| anyhow!("keyspace '{name}': {why}"))?;
         let options = spec.resolve().map_err(|error| anyhow!("keyspace '{name}': {error}"))?;

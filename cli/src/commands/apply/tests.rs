@@ -46,12 +46,27 @@ fn toml_and_json_declare_the_same() {
 }
 
 #[test]
+fn a_file_can_have_a_byte_order_mark_and_crlf() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for text in
+        ["\u{feff}{\"keyspaces\": {\"a\": {\"mode\": \"raft\"}}}\r\n", "\u{feff}[keyspaces.a]\r\nmode = 'raft'\r\n"]
+    {
+        for bytes in [text.into(), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))] {
+            std::fs::write(file.path(), bytes).unwrap();
+            assert_eq!(super::file::read(file.path()).unwrap()[0].options.mode, Mode::Raft);
+        }
+    }
+}
+
+#[test]
 fn an_invalid_file_is_rejected_with_the_reason() {
     for (text, reason) in [
         ("", "missing field `keyspaces`"),
         ("[keyspace.a]", "unknown field `keyspace`"),
         ("[keyspaces.a]\nreplicas = 3", "`replication_factor`"),
         (r#"{"keyspaces": {"a": {"group": 3}}}"#, "unknown field `group`"),
+        (r#"{"keyspaces": {"a": {"mode": "raft"}, "a": {"groups": 2}}}"#, "duplicate key `a` at line 1"),
+        (r#"{"keyspaces": {"a": {"mode": "raft", "mode": "async"}}}"#, "duplicate key `mode`"),
         ("[keyspaces.a]\nlease = '5'", "'5' is not a duration"),
         ("[keyspaces.Orders]", "use 'orders'"),
         ("[keyspaces.a]\nmode = 'raft'\nreplication_factor = 4", "keyspace 'a': mode = raft and replication_factor"),

@@ -1,8 +1,8 @@
 //! The folders that `fulcrum setup` writes. They contain secrets, so only their owner can read them.
 
 use crate::exit::{CliError, OrFail};
-use crate::output_file;
-use std::fs::{self, DirBuilder};
+use crate::{output_file, text_input};
+use std::fs::DirBuilder;
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -37,7 +37,7 @@ impl Folder {
 
     pub(super) fn read(&self, name: &str) -> Result<String, CliError> {
         let path = self.0.join(name);
-        fs::read_to_string(&path).map_err(|error| {
+        text_input::read(&path).map_err(|error| {
             CliError::file(format!("cannot read {}", path.display()), error)
                 .remedy("name a directory that `fulcrum setup create` has completed")
         })

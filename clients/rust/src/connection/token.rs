@@ -166,7 +166,7 @@ impl LoadedToken {
 
 /// Returns the `authorization` header for a text, if the text is a token.
 fn parse_header(text: &str) -> Option<HeaderValue> {
-    let text = text.trim();
+    let text = text.trim_start_matches('\u{feff}').trim();
     secret::parse(text)?;
 
     let mut header = HeaderValue::from_str(&format!("Bearer {text}")).ok()?;
@@ -215,7 +215,7 @@ mod tests {
         };
         replace(&text('a'), 1);
         let token = Token::from_file(&path).unwrap();
-        replace(&format!("{}\n", text('b')), 2);
+        replace(&format!("\u{feff}{}\r\n", text('b')), 2);
         assert!(
             token.header() == format!("Bearer {}", text('a')).as_str(),
             "the file is checked at most once per second"

@@ -21,7 +21,8 @@ pub fn read(setting: &str, file: &Path, marker: &str) -> Result<String, ConfigEr
     let text = std::fs::read_to_string(file)
         .map_err(|error| invalid(setting, format!("cannot read {}: {error}", file.display())))?;
     if text.contains(marker) {
-        Ok(text)
+        // The parser would skip a section after a byte order mark. A bundle of several files can have several.
+        Ok(text.replace('\u{feff}', ""))
     } else {
         let reason = format!("{} contains no '{marker}'; use a file in PEM format", file.display());
         Err(invalid(setting, reason))

@@ -35,7 +35,7 @@ fn read_lines<T>(
     parse_line: impl Fn(&str) -> Option<T>,
 ) -> Result<Vec<T>, StartError> {
     let text = std::fs::read_to_string(path).map_err(|error| StartError::file("read", path, error))?;
-    let parsed: Option<Vec<T>> = text.split_whitespace().map(parse_line).collect();
+    let parsed: Option<Vec<T>> = text.trim_start_matches('\u{feff}').split_whitespace().map(parse_line).collect();
     match parsed {
         Some(entries) if !entries.is_empty() => Ok(entries),
         _ => Err(StartError::Config(format!(
@@ -64,7 +64,7 @@ mod tests {
             std::fs::write(&path, text).unwrap();
             root_hashes(&path)
         };
-        let both = format!("{}\r\n\nsha256:{}\n", secret.to_text(ROOT), secret.hash().to_hex());
+        let both = format!("\u{feff}{}\r\n\nsha256:{}\n", secret.to_text(ROOT), secret.hash().to_hex());
         assert_eq!(hashed(&both).unwrap(), [secret.hash(); 2]);
         assert!(hashed("\n").is_err() && hashed(&format!("{both}x")).is_err());
         let other = secret.to_text(INTERNAL);
