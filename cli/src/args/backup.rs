@@ -5,7 +5,9 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand, ValueEnum, value_parser};
 use fulcrum_cluster::keyspace::ZoneList;
 use std::path::PathBuf;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
+use time::OffsetDateTime;
+use time::macros::format_description;
 
 /// End of `fulcrum backup create --help`.
 const CREATE_HELP: &str = "\
@@ -193,31 +195,17 @@ fn parse_time(text: &str) -> anyhow::Result<RestoreTime> {
 
 /// Parses RFC 3339, and the variants of it that `date` prints, into milliseconds since the Unix epoch.
 fn parse_timestamp(text: &str) -> Option<u64> {
-    let text = text.to_uppercase().replace(',', ".");
-    let (date, rest) = text.split_once(['T', ' '])?;
-    let (time, zone) = rest.split_at(rest.find(['Z', '+', '-'])?);
-    let time = time.trim_end();
-    let seconds = if time.len() == "14:31".len() { ":00" } else { "" };
-    let local = humantime::parse_rfc3339(&format!("{date}T{time}{seconds}Z")).ok()?;
-    let local_ms = local.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64;
-
-    match zone.split_at(1) {
-        ("Z", "") => Some(local_ms),
-        ("+", offset) => local_ms.checked_sub(parse_offset(offset)?),
-        ("-", offset) => local_ms.checked_add(parse_offset(offset)?),
-        _ => None,
+    let format = format_description!(
+        version = 2,
+        "[year]-[month]-[day][first [T][ ]][hour]:[minute][optional [:[second][optional [.[subsecond]]]]][optional [ ]]\
+         [offset_hour sign:mandatory][optional [[optional [:]][offset_minute]]]"
+    );
+    let text = text.to_uppercase().replace(',', ".").replace('Z', "+00:00");
+    let time = OffsetDateTime::parse(&text, format).ok()?;
+    if time.offset().whole_hours().abs() >= 24 {
+        return None;
     }
-}
-
-/// Parses `01:30`, `0130` or `01` into milliseconds.
-fn parse_offset(text: &str) -> Option<u64> {
-    let (hours, rest) = text.split_at_checked(2)?;
-    let minutes = if rest.is_empty() { "00" } else { rest.strip_prefix(':').unwrap_or(rest) };
-    let number = |digits: &str, end: u64| {
-        let is_valid = digits.len() == 2 && digits.bytes().all(|byte| byte.is_ascii_digit());
-        digits.parse::<u64>().ok().filter(|number| is_valid && *number < end)
-    };
-    Some((number(hours, 24)? * 60 + number(minutes, 60)?) * 60_000)
+    u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok()
 }
 
 #[cfg(test)]
