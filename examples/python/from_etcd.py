@@ -4,7 +4,6 @@ It reads the variables ETCDCTL_ENDPOINTS, _CACERT, _CERT, _KEY, _USER and _PASSW
 It exits with code 1 if it fails or leaves out a key.
 """
 
-import argparse
 import functools
 import http.client
 import json
@@ -16,7 +15,7 @@ from collections.abc import Iterator
 from os import getenv
 from typing import Any
 
-from import_file import EXPIRED, Omission, Record, text, write
+from import_file import EXPIRED, Omission, Record, text, wants_to_keep_going, write
 
 PAGE_KEYS = 1000
 PAGE_BYTES = 16 * 2**20
@@ -91,9 +90,9 @@ def records(etcd: Etcd) -> Iterator[Record | Omission]:
 
 
 if __name__ == "__main__":
-    argparse.ArgumentParser(description=__doc__).parse_args()
+    keep_going = wants_to_keep_going(__doc__)
     endpoint = getenv("ETCDCTL_ENDPOINTS", "127.0.0.1:2379").split(",")[0]
     try:
-        sys.exit(0 if write("etcd.jsonl.gz", records(Etcd(endpoint))) else 1)
+        sys.exit(0 if write("etcd.jsonl.gz", records(Etcd(endpoint)), keep_going) else 1)
     except (OSError, http.client.HTTPException) as error:
         sys.exit(f"cannot copy etcd at {endpoint}: {error}\netcd.jsonl.gz was not written; see --help for the settings")

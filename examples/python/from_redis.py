@@ -4,7 +4,6 @@ It needs `pip install redis`. The variable REDIS_URL names the server, or any no
 It exits with code 1 if it fails or leaves out a key.
 """
 
-import argparse
 import os
 import re
 import sys
@@ -17,7 +16,7 @@ from urllib.parse import unquote_to_bytes
 
 import redis
 
-from import_file import EXPIRED, MAX_VALUE_BYTES, Omission, Record, write
+from import_file import EXPIRED, MAX_VALUE_BYTES, Omission, Record, wants_to_keep_going, write
 
 PAGE = 500
 COLLECTIONS = {"hash": "hash fields", "set": "set members", "zset": "sorted set members", "list": "list elements"}
@@ -146,18 +145,18 @@ def databases(url: str) -> dict[int, list[Database]]:
     return parts
 
 
-def main() -> int:
+def main(keep_going: bool) -> int:
     found = databases(os.environ.get("REDIS_URL", "redis://127.0.0.1:6379"))
     print("databases with keys:", ", ".join(map(str, sorted(found))) or "none")
     is_complete = True
     for number, parts in sorted(found.items()):
-        is_complete &= write(f"redis-{number}.jsonl.gz", (record for part in parts for record in part.records()))
+        records = (record for part in parts for record in part.records())
+        is_complete &= write(f"redis-{number}.jsonl.gz", records, keep_going)
     return 0 if is_complete else 1
 
 
 if __name__ == "__main__":
-    argparse.ArgumentParser(description=__doc__).parse_args()
     try:
-        sys.exit(main())
+        sys.exit(main(wants_to_keep_going(__doc__)))
     except (OSError, ValueError, redis.RedisError, redis.exceptions.RedisClusterException) as error:
         sys.exit(f"cannot copy Redis: {error}\nno further file was written; check REDIS_URL, and run the program again")

@@ -1,5 +1,6 @@
 """Writes a file for `fulcrum import`, and reports what it has and lacks. `from_etcd.py` and `from_redis.py` use it."""
 
+import argparse
 import base64
 import gzip
 import json
@@ -37,8 +38,15 @@ def within_limits(record: Record) -> Record | Omission:
     return record
 
 
-def write(path: str, items: Iterable[Record | Omission]) -> bool:
-    """Returns whether the copy is complete. The file gets its name last, so no import finds an interrupted one."""
+def wants_to_keep_going(description: str | None) -> bool:
+    """Parses the command line."""
+    parser = argparse.ArgumentParser(description=description)
+    parser.add_argument("--keep-going", action="store_true", help="write a file even if it lacks keys")
+    return bool(parser.parse_args().keep_going)
+
+
+def write(path: str, items: Iterable[Record | Omission], keep_going: bool) -> bool:
+    """Returns whether the copy is complete. The file gets its name last, so no import finds an incomplete one."""
     copied: Counter[str] = Counter()
     omitted: Counter[str] = Counter()
     with gzip.open(f"{path}.part", "wt", compresslevel=1) as file:
@@ -52,13 +60,19 @@ def write(path: str, items: Iterable[Record | Omission]) -> bool:
                 case Omission(reason, key):
                     omitted[reason] += 1
                     print(f"{path}: left out {key!r:.200}: {reason}", file=sys.stderr)
-    os.replace(f"{path}.part", path)
 
     print(f"{path}: copied {copied.total():,}, left out {omitted.total():,}")
     for verb, counts in [("copied", copied), ("left out", omitted)]:
         for name, count in sorted(counts.items()):
             print(f"{count:>9,} {verb}: {name}")
-    return omitted.keys() <= {EXPIRED}
+
+    is_complete = omitted.keys() <= {EXPIRED}
+    if is_complete or keep_going:
+        os.replace(f"{path}.part", path)
+    else:
+        os.remove(f"{path}.part")
+        print(f"{path} was not written; add --keep-going to write it without these keys", file=sys.stderr)
+    return is_complete
 
 
 def text(data: bytes) -> str:

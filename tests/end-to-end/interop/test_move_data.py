@@ -51,9 +51,9 @@ def follow(file):
     return output
 
 
-def failure_of(script):
+def failure_of(script, *options):
     """Runs a script that must exit with code 1, and returns its output."""
-    done = subprocess.run(["python3", ROOT / "examples/python" / script], capture_output=True, text=True)
+    done = subprocess.run(["python3", ROOT / "examples/python" / script, *options], capture_output=True, text=True)
     assert done.returncode == 1 and "Traceback" not in done.stderr, done
     return done.stdout + done.stderr
 
@@ -133,6 +133,8 @@ def test_from_etcd(cluster, start, monkeypatch):
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", url)
     call("kv/put", key=b"huge", value=bytes(2**20 + 1))
     assert "left out b'huge': value is above 1 MiB" in failure_of("from_etcd.py")
+    assert not list(Path().glob("etcd.jsonl*"))
+    assert "was not written" not in failure_of("from_etcd.py", "--keep-going")
     call("kv/deleterange", key=b"huge")
     os.remove("etcd.jsonl.gz")
 
@@ -189,6 +191,7 @@ def test_the_report_names_each_database_and_omission(source):
     output = failure_of("from_redis.py")
     assert "redis-0.jsonl.gz: copied 2, left out 6" in output and "redis-11.jsonl.gz: copied 1, left out 0" in output
     assert all(f"left out b'{key}'" in output for key in ["events", "{h}#huge", "", "huge", "{h}#small"])
+    assert [path.name for path in Path().glob("redis-*")] == ["redis-11.jsonl.gz"]
 
 
 def test_hashes_share_round_trips(source):
