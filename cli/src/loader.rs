@@ -1,13 +1,14 @@
 //! Writes many records in concurrent batches and retries failed records.
 //!
-//! If several records have the same key, the last one wins, because a key is never in two concurrent batches. Another
+//! Records with the same key take effect in their order, because a key is never in two concurrent batches. Another
 //! thread produces the batches with a [`BatchSender`]. Its channel is bounded, which limits memory.
 //!
-//! In a leaderless keyspace, a record replaces all values of its key. [`LoadedValues`] describes siblings and counters.
+//! [`Overwrite`] describes which values a record replaces, and [`LoadedValues`] describes siblings and counters.
 //!
 //! Imports, restores and benchmarks call `load`. It schedules the batches, and `write_batch` writes each of them.
 
 mod batches;
+mod conflicts;
 mod requests;
 
 pub use batches::BatchSender;
@@ -60,6 +61,15 @@ pub enum Overwrite {
     /// In a leaderless keyspace: the values from before this time in milliseconds. The loader reads them first, so it
     /// can miss a concurrent write.
     BeforeTime(u64),
+    /// In an ordered keyspace: no value. A record whose key has a different value is a conflict.
+    NothingCompared,
+    /// In a leaderless keyspace: no value. The loader reads the keys first.
+    NothingRead {
+        /// Number of replicas that the read needs to overlap every write quorum.
+        quorum: u32,
+        /// Whether a record whose key has a different value is a conflict. Otherwise it counts as kept.
+        compares: bool,
+    },
 }
 
 /// How the loader stores records.
@@ -111,6 +121,8 @@ pub struct RejectedRecord {
     pub line: u64,
     /// The last error.
     pub error: Error,
+    /// Whether the reason is that the key has a different value.
+    pub is_conflict: bool,
 }
 
 /// Result of loading.
@@ -283,7 +295,10 @@ mod tests {
         finish(0, Vec::new());
         assert!(futures::poll!(&mut loading).is_pending());
         assert_eq!((started.borrow().len(), position.get()), (4, 4));
-        finish(2, vec![RejectedRecord { line: 6, error: Error::Request(RequestError::Overloaded) }]);
+        finish(
+            2,
+            vec![RejectedRecord { line: 6, error: Error::Request(RequestError::Overloaded), is_conflict: false }],
+        );
         finish(3, Vec::new());
         assert_eq!((loading.await.refused.len(), position.get()), (1, 4));
     }

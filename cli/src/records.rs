@@ -13,10 +13,10 @@
 //! detects from the first bytes. The reader reports a malformed line with its number and the reason, and continues with
 //! the next line. Written files read back byte for byte.
 
-mod binary;
 mod copy_rows;
 mod csv_file;
 mod csv_rows;
+mod dialect;
 mod json_array;
 mod json_lines;
 mod key_template;
@@ -136,6 +136,8 @@ impl Format {
 pub enum InputFormat {
     /// Tab-separated: `key<TAB>value`, or a table.
     Tsv,
+    /// `key<TAB>value` with escape sequences, even if no export would have written the file.
+    TsvExport,
     /// One JSON object per line, or one array of objects.
     #[value(alias = "jsonl")]
     Json,
@@ -158,6 +160,10 @@ impl From<Format> for InputFormat {
 /// Where a file has its keys and values. The default describes an export.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Layout {
+    /// File format: tsv, tsv-export (even if the file resembles a table), csv (backslashes are text), json (lines or
+    /// one array) or copy (of PostgreSQL) [default: detected from the file name, else from the first bytes]
+    #[arg(long, hide_possible_values = true)]
+    pub format: Option<InputFormat>,
     /// Build the keys from columns or fields: text such as `user/<_id.$oid>`, or a tuple such as
     /// `("order", <id>, "<name>")`, in which a field without quotes is an integer
     #[arg(long, value_name = "TEMPLATE", group = "keys", value_parser = KeyTemplate::parse)]
@@ -175,10 +181,10 @@ pub struct Layout {
     /// The first row is data, and the columns have these names, such as `id,name`
     #[arg(long, value_name = "NAMES", requires = "keys", value_delimiter = ',')]
     pub columns: Vec<String>,
-    /// Import this table from a dump of pg_dump
+    /// Import this table from a dump of pg_dump. For pg_dumpall, write `database.table`
     #[arg(long, value_name = "NAME", conflicts_with = "columns")]
     pub table: Option<String>,
-    /// The character between columns, such as `;` or `\t` [default: a comma in CSV, else a tab]
+    /// The character between columns, such as `;` or `\t` [default: a comma, semicolon or tab, as detected]
     #[arg(long, value_name = "CHARACTER", requires = "keys", value_parser = parse_delimiter)]
     pub delimiter: Option<u8>,
     /// Accept quotes in columns that are otherwise an error
@@ -188,8 +194,13 @@ pub struct Layout {
 
 impl Layout {
     /// Returns the template of the keys. An export needs none.
-    fn key(&self) -> Option<&KeyTemplate> {
+    pub(crate) fn key(&self) -> Option<&KeyTemplate> {
         self.key.as_ref().or(self.key_column.as_ref())
+    }
+
+    /// Returns the names of the columns that form the key and the value.
+    fn selected_names(&self) -> Vec<&str> {
+        self.key().into_iter().flat_map(KeyTemplate::names).chain(self.value_column.as_deref()).collect()
     }
 }
 
@@ -226,20 +237,18 @@ mod tests {
         Layout { key: Some(KeyTemplate::parse(template).unwrap()), ..Layout::default() }
     }
 
-    /// Describes each record and each error, and then each warning.
+    /// Describes each record and each error.
     pub(super) fn describe(text: &'static str, format: Option<InputFormat>, layout: Layout) -> Vec<String> {
-        let mut reader = match RecordReader::open(text.as_bytes(), format, layout) {
+        let reader = match RecordReader::open(text.as_bytes(), format, layout) {
             Ok(reader) => reader,
             Err(error) => return vec![error.to_string()],
         };
         let unit = reader.unit();
-        let mut rows = Vec::from_iter(reader.by_ref().map(|row| match row {
+        Vec::from_iter(reader.map(|row| match row {
             Ok(Ok(record)) => format!("{} = {}", show_key(&record.key), String::from_utf8_lossy(&record.value)),
             Ok(Err(LineError { line, reason })) => format!("{unit} {line}: {reason}"),
             Err(error) => error.to_string(),
-        }));
-        rows.extend(reader.warnings());
-        rows
+        }))
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Arguments of `fulcrum import` and `fulcrum export`.
 
 use super::ReadArgs;
-use crate::records::{Format, InputFormat, Layout};
+use crate::records::{Format, Layout};
 use clap::{Args, value_parser};
 use std::path::PathBuf;
 
@@ -12,11 +12,7 @@ pub struct ImportArgs {
     pub keyspace: String,
     /// File to import. `-` reads standard input
     pub file: PathBuf,
-    /// File format: tsv, csv, json (lines or one array) or copy (of PostgreSQL) [default: detected from the file name,
-    /// else from the first bytes]
-    #[arg(long, hide_possible_values = true)]
-    pub format: Option<InputFormat>,
-    /// Where the file has its keys and values
+    /// The format of the file, and where it has its keys and values
     #[command(flatten)]
     pub layout: Layout,
     /// Check the whole file and show its first keys, without contacting the cluster
@@ -25,10 +21,13 @@ pub struct ImportArgs {
     /// Skip malformed and rejected records instead of stopping at the first one
     #[arg(long)]
     pub keep_going: bool,
-    /// Write only the keys that have no value. Not in leaderless keyspaces
+    /// Replace different values. Of several records with one key, the last wins [default: stop at a different value]
+    #[arg(long, conflicts_with = "if_absent")]
+    pub replace: bool,
+    /// Write only the keys that have no value
     #[arg(long)]
     pub if_absent: bool,
-    /// Leaderless keyspaces: store consecutive records with the same key as siblings [default: the last record wins]
+    /// Leaderless keyspaces: store consecutive rows with the same key as siblings [default: only those of an export]
     #[arg(long)]
     pub siblings: bool,
     /// Records per batch [default: 1024, or 256 in a leaderless keyspace]

@@ -19,6 +19,9 @@ use serde_json::json;
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 
+/// Only the owner can read an export, because it bypasses the rights of the keyspace.
+const FILE_MODE: u32 = 0o600;
+
 /// Exports a keyspace.
 pub(crate) async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
@@ -62,7 +65,7 @@ pub(crate) async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     }
     if siblings > 0 {
         note(format!(
-            "{} belong to keys with siblings; `fulcrum import` keeps all of them only with --siblings",
+            "{} belong to keys with siblings; only a keyspace with `--conflicts siblings` can import all of them",
             number_of(siblings, "record")
         ));
     }
@@ -166,7 +169,7 @@ impl ExportWriter {
 
         let name = path.display().to_string();
         let what = format!("cannot write {name}");
-        let file = OutputFile::create(path, None).or_fail(&what)?;
+        let file = OutputFile::create(path, Some(FILE_MODE)).or_fail(&what)?;
         let output = file.writer().or_fail(what)?;
         if file.is_unfinished() && path.exists() {
             show_plan(format!("replace the file {name} when the export is complete"));

@@ -2,7 +2,10 @@
 //!
 //! Without `--keep-going`, the first malformed or rejected record stops the import. Records sent before that may have
 //! been written. With `--keep-going`, all other records are written, and the bad ones are listed with line number and
-//! reason. A repeated import overwrites the same keys again.
+//! reason.
+//!
+//! Only `--replace` replaces a different value. Without it, such a record is a conflict, and counts as rejected. An
+//! equal value is no conflict, so an interrupted import can be repeated.
 //!
 //! The import omits and counts records that have expired. Writing them would remove the live values of their keys.
 
@@ -12,7 +15,9 @@ use crate::args::ImportArgs;
 use crate::context::{CommandResult, Context, note, print, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::key::{key_fields, show_key};
-use crate::loader::{BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, load};
+use crate::loader::{
+    BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, RejectedRecord, load,
+};
 use crate::outage::OUTAGE;
 use crate::records::{Format, InputFormat, LineError, ReadError, RecordReader, Unit};
 use crate::render::{ProgressDisplay, Table, count, number_of, rate, shorten, span, visible};
@@ -36,24 +41,48 @@ const PROGRESS_RECORDS: u64 = 1000;
 const FALLBACK_BATCH: usize = 256;
 /// Batches queue behind each other, so their deadline grows with `--parallel`: one `--deadline` per this many batches.
 const BATCHES_PER_DEADLINE: u64 = 8;
+const CONFLICT_REMEDY: &str = "add --replace to replace the values, or --if-absent to keep them";
 
-/// What happens to records with the same key.
+/// What happens to a record whose key has a different value, in the keyspace or in an earlier record.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum RepeatRule {
-    LastWins,
-    FirstWins,
-    /// Consecutive records become siblings, and do not count as repeated.
-    Siblings,
+enum ConflictRule {
+    Stop,
+    Replace,
+    Keep,
 }
 
-impl RepeatRule {
+impl ConflictRule {
     fn of(args: &ImportArgs) -> Self {
-        match (args.if_absent, args.siblings) {
-            (true, _) => RepeatRule::FirstWins,
-            (false, true) => RepeatRule::Siblings,
-            (false, false) => RepeatRule::LastWins,
+        match (args.replace, args.if_absent) {
+            (true, _) => ConflictRule::Replace,
+            (false, true) => ConflictRule::Keep,
+            (false, false) => ConflictRule::Stop,
         }
     }
+
+    /// If the options are unknown, the writes get conditions. A leaderless keyspace rejects those.
+    fn overwrite(self, target: Option<&KeyspaceInfo>) -> Overwrite {
+        let leaderless = target.map(|keyspace| &keyspace.options).filter(|options| !options.mode.is_ordered());
+        match (self, leaderless) {
+            (ConflictRule::Replace, _) => Overwrite::All,
+            (ConflictRule::Keep, None) => Overwrite::Nothing,
+            (ConflictRule::Stop, None) => Overwrite::NothingCompared,
+            (_, Some(options)) => {
+                let overlapping = (options.replication_factor + 1).saturating_sub(options.write_quorum);
+                let quorum = overlapping.max(options.read_quorum);
+                Overwrite::NothingRead { quorum, compares: self == ConflictRule::Stop }
+            }
+        }
+    }
+}
+
+/// How [`read_records`] treats the records.
+#[derive(Clone, Copy)]
+struct ReadRules {
+    keep_going: bool,
+    conflicts: ConflictRule,
+    /// Whether consecutive records with the same key are siblings, and do not count as repeated.
+    has_siblings: bool,
 }
 
 /// What the input contained.
@@ -66,6 +95,10 @@ struct InputReport {
     malformed: u64,
     /// Number of records that the cluster rejected.
     refused: u64,
+    /// Number of the rejected records whose key has a different value.
+    conflicts: u64,
+    /// Number of records that have the key of the previous record, and are its siblings.
+    siblings: u64,
     /// Number of records that were omitted because they had expired.
     expired: u64,
     /// `None` if the keys could not be counted.
@@ -93,8 +126,13 @@ pub(crate) async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let retry_for = if is_reachable { OUTAGE } else { Duration::ZERO };
     let now_ms = cluster_clock(&client, is_reachable).await;
 
-    let action = if args.if_absent { "keep" } else { "overwrite" };
-    let plan = format!("write the records of {name} to keyspace '{}', and {action} keys that exist", args.keyspace);
+    let rule = ConflictRule::of(args);
+    let action = match rule {
+        ConflictRule::Stop => "reject those whose keys have different values",
+        ConflictRule::Replace => "overwrite keys that exist",
+        ConflictRule::Keep => "keep keys that exist",
+    };
+    let plan = format!("write the records of {name} to keyspace '{}', and {action}", args.keyspace);
     progress.display.hidden(|| show_plan(plan));
     let deadline = context.global.deadline.saturating_mul(args.parallel.div_ceil(BATCHES_PER_DEADLINE) as u32);
     let keyspace = session.attach(client.keyspace(&args.keyspace).within(deadline));
@@ -102,14 +140,13 @@ pub(crate) async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     // Another thread parses the input, while this task writes its batches.
     let (mut sender, source) = BatchSender::new(records_per_batch(args, &target), values);
     let keep_going = args.keep_going;
-    let rule = RepeatRule::of(args);
-    let reading = tokio::task::spawn_blocking(move || {
-        read_records(reader, keep_going, rule, now_ms, move |record| sender.send(record))
-    });
+    let rules = ReadRules { keep_going, conflicts: rule, has_siblings: values == LoadedValues::Siblings };
+    let reading =
+        tokio::task::spawn_blocking(move || read_records(reader, rules, now_ms, move |record| sender.send(record)));
     let options = LoadOptions {
         parallel: usize::try_from(args.parallel).unwrap_or(1),
         values,
-        overwrite: if args.if_absent { Overwrite::Nothing } else { Overwrite::All },
+        overwrite: rule.overwrite(target.as_ref().ok()),
         keep_going,
         retry_for,
     };
@@ -121,10 +158,14 @@ pub(crate) async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     // The summary also precedes an error, because it says how much was written.
     report.add_rejected(&loaded);
     let records = number_of(loaded.written, "record");
-    let summary = format!("imported {records} in {} ({}/s)", span(took), rate(loaded.written, took));
-    report.print(context, &name, &summary, json!({"imported": loaded.written, "seconds": took.as_secs_f64()}))?;
-    let first_refusal = loaded.refused.first().map(|bad| &bad.error);
-    exit_of_import(&name, keep_going, report.failed, first_refusal, report.malformed + report.refused)
+    let mut summary = format!("imported {records} in {} ({}/s)", span(took), rate(loaded.written, took));
+    if loaded.kept > 0 {
+        let kept = if rule == ConflictRule::Keep { "existing key" } else { "equal value" };
+        summary += &format!(", kept {}", number_of(loaded.kept, kept));
+    }
+    let totals = json!({"imported": loaded.written, "kept": loaded.kept, "seconds": took.as_secs_f64()});
+    report.print(context, &name, &summary, totals)?;
+    exit_of_import(&name, keep_going, report.failed, loaded.refused.first(), report.malformed + report.refused)
 }
 
 /// Checks the whole input, and shows its first records.
@@ -145,8 +186,16 @@ fn dry_run(context: &Context, args: &ImportArgs, input: ImportInput) -> CommandR
         }
         true
     };
-    let report = read_records(reader, true, RepeatRule::of(args), || now_ms, inspect);
+    let rules =
+        ReadRules { keep_going: true, conflicts: ConflictRule::of(args), has_siblings: may_have_siblings(args) };
+    let mut report = read_records(reader, rules, || now_ms, inspect);
     progress.display.finish();
+    if report.siblings > 0 && !args.siblings {
+        let records = number_of(report.siblings, "record");
+        report
+            .warnings
+            .push(format!("{records} with the previous key; only a keyspace with siblings keeps all values"));
+    }
 
     if !context.json() && !table.is_empty() {
         print(table.render(context.paint))?;
@@ -154,12 +203,24 @@ fn dry_run(context: &Context, args: &ImportArgs, input: ImportInput) -> CommandR
     let summary = format!("dry run, nothing was written: {}", number_of(valid, "valid record"));
     report.print(context, &name, &summary, json!({"imported": 0, "valid": valid, "first": first}))?;
     let what = format!("the check of {name} failed");
-    match report.failed {
-        Some(error) => Err(CliError::file(what, error)),
-        None if report.malformed == 0 => Ok(Exit::Ok),
-        None => Err(CliError::new(Exit::Failed, "MALFORMED", what, number_of(report.malformed, "malformed record"))
-            .remedy("correct the file, or import the other records with --keep-going")),
+    if let Some(error) = report.failed {
+        return Err(CliError::file(what, error));
     }
+    if report.malformed > 0 {
+        return Err(CliError::new(Exit::Failed, "MALFORMED", what, number_of(report.malformed, "malformed record"))
+            .remedy("correct the file, or import the other records with --keep-going"));
+    }
+    match report.keys {
+        None => Err(CliError::file(what, "repeated keys were not counted")),
+        Some(keys) if keys.first_conflict.is_some() && rules.conflicts == ConflictRule::Stop => {
+            Err(conflict_error(what, "records have the same key and different values"))
+        }
+        Some(_) => Ok(Exit::Ok),
+    }
+}
+
+fn conflict_error(what: String, why: &str) -> CliError {
+    CliError::new(Exit::ConditionFailed, "DIFFERENT_VALUE", what, why).remedy(CONFLICT_REMEDY)
 }
 
 /// Returns a clock that shows the cluster's time in milliseconds, by which values expire. It shows the local time if
@@ -187,14 +248,11 @@ impl InputReport {
         self.bad.sort_by_key(|bad| bad.line);
         self.bad.truncate(LISTED_MAX);
         self.refused = loaded.refused.len() as u64;
-        if loaded.kept > 0 {
-            self.warnings.push(format!("kept {}", number_of(loaded.kept, "existing key")));
-        }
+        self.conflicts = loaded.refused.iter().filter(|bad| bad.is_conflict).count() as u64;
     }
 
     /// Adds the warnings about expired records and repeated keys.
-    fn add_warnings(&mut self, keys: io::Result<KeyCounts>, rule: RepeatRule, remedy: Option<&str>) {
-        let winner = if rule == RepeatRule::FirstWins { "first" } else { "last" };
+    fn add_warnings(&mut self, keys: io::Result<KeyCounts>, rule: ConflictRule, remedy: Option<&str>) {
         let unit = self.unit;
         if self.expired > 0 {
             let expired = number_of(self.expired, "expired record");
@@ -202,13 +260,21 @@ impl InputReport {
         }
         match &keys {
             Ok(KeyCounts { first_repeat: None, .. }) => {}
-            Ok(KeyCounts { distinct, repeated, first_repeat: Some((line, earlier)) }) => self.warnings.push(format!(
-                "{} with a repeated key, leaving {}; {unit} {line} repeats the key of {unit} {earlier}; the \
-                 {winner} record of a key wins{}",
-                number_of(*repeated, "record"),
-                number_of(*distinct, "distinct key"),
-                remedy.map(|remedy| format!("; {remedy}")).unwrap_or_default()
-            )),
+            Ok(KeyCounts { distinct, repeated, first_repeat: Some(first_repeat), first_conflict }) => {
+                let (line, earlier) = first_conflict.unwrap_or(*first_repeat);
+                let outcome = match rule {
+                    _ if first_conflict.is_none() => " with the same value",
+                    ConflictRule::Stop => " with a different value",
+                    ConflictRule::Replace => "; the last record of a key wins",
+                    ConflictRule::Keep => "; the first record of a key wins",
+                };
+                self.warnings.push(format!(
+                    "{} with a repeated key, leaving {}; {unit} {line} repeats the key of {unit} {earlier}{outcome}{}",
+                    number_of(*repeated, "record"),
+                    number_of(*distinct, "distinct key"),
+                    remedy.map(|remedy| format!("; {remedy}")).unwrap_or_default()
+                ));
+            }
             Err(error) => self
                 .warnings
                 .push(format!("cannot check for repeated keys: {error}; set TMPDIR to a folder with free space")),
@@ -222,6 +288,7 @@ impl InputReport {
             totals["malformed"] = json!(self.malformed);
             totals["expired"] = json!(self.expired);
             totals["refused"] = json!(self.refused);
+            totals["conflicts"] = json!(self.conflicts);
             totals["unit"] = json!(self.unit.to_string());
             totals["bad"] = json!(self.bad);
             totals["keys"] = json!(self.keys);
@@ -249,10 +316,20 @@ impl InputReport {
     }
 }
 
+/// Returns whether consecutive records with the same key can be siblings. An export writes them that way.
+fn may_have_siblings(args: &ImportArgs) -> bool {
+    args.siblings || args.layout.key().is_none()
+}
+
 /// Returns how the keyspace stores the records. If the options cannot be read, the writes report the error.
 fn loaded_values(target: &Result<KeyspaceInfo, Error>, args: &ImportArgs) -> Result<LoadedValues, CliError> {
     if !args.siblings {
         return match target {
+            Ok(keyspace)
+                if may_have_siblings(args) && LoadedValues::of(&keyspace.options) == LoadedValues::Siblings =>
+            {
+                Ok(LoadedValues::Siblings)
+            }
             Ok(keyspace) => Ok(LoadedValues::without_siblings(&keyspace.options)),
             Err(_) => Ok(LoadedValues::Single),
         };
@@ -262,18 +339,20 @@ fn loaded_values(target: &Result<KeyspaceInfo, Error>, args: &ImportArgs) -> Res
     let keyspace = target.as_ref().map_err(|error| CliError::client(&what, error))?;
     if LoadedValues::of(&keyspace.options) != LoadedValues::Siblings {
         let why = "only a leaderless keyspace with `--conflicts siblings` stores siblings; nothing was imported";
-        return Err(CliError::usage(what, why).remedy("omit --siblings, so that the last record of each key wins"));
+        return Err(
+            CliError::usage(what, why).remedy("omit --siblings; with --replace, the last record of each key wins")
+        );
     }
     Ok(LoadedValues::Siblings)
 }
 
-/// Returns how the command ends. `failed` has ended the input early, `refused` is the error of the first rejected
+/// Returns how the command ends. `failed` has ended the input early, `refused` is the first rejected
 /// record, and `bad` counts the malformed and rejected records.
 fn exit_of_import(
     name: &str,
     keep_going: bool,
     failed: Option<ReadError>,
-    refused: Option<&Error>,
+    refused: Option<&RejectedRecord>,
     bad: u64,
 ) -> CommandResult {
     let what = format!("the import of {name} is not complete");
@@ -286,13 +365,16 @@ fn exit_of_import(
         return Ok(if bad == 0 { Exit::Ok } else { Exit::Partial });
     }
 
-    if let Some(error) = refused {
-        return Err(CliError::client(what, error));
+    if let Some(refused) = refused {
+        if refused.is_conflict {
+            return Err(conflict_error(what, "a key has a different value than its record; no value was replaced"));
+        }
+        return Err(CliError::client(what, &refused.error));
     }
     match bad {
         0 => Ok(Exit::Ok),
         _ => Err(CliError::new(Exit::Failed, "MALFORMED", what, "a record is malformed")
-            .remedy("correct the record, or add --keep-going; a repeated import overwrites the earlier keys again")),
+            .remedy("correct the record, or add --keep-going, and repeat the import")),
     }
 }
 
@@ -331,7 +413,7 @@ impl ImportInput {
             (Box::new(file), name, second)
         };
 
-        let format = args.format.or_else(|| Format::of_name(&args.file).map(InputFormat::from));
+        let format = Format::of_name(&args.file).map(InputFormat::from);
         let reader = RecordReader::open(bytes, format, args.layout.clone())
             .map_err(|error| CliError::file(format!("nothing was imported from {name}"), error.source))?;
         let metadata = file.as_ref().and_then(|file| file.metadata().ok()).filter(std::fs::Metadata::is_file);
@@ -341,12 +423,11 @@ impl ImportInput {
     }
 }
 
-/// Passes the valid records to `send`, until it returns false or the input ends. Without `keep_going`, also stops at
+/// Passes the valid records to `send`, until it returns false or the input ends. Without `--keep-going`, also stops at
 /// the first malformed line.
 fn read_records(
     mut reader: RecordReader,
-    keep_going: bool,
-    rule: RepeatRule,
+    rules: ReadRules,
     now_ms: impl Fn() -> u64,
     mut send: impl FnMut(NumberedRecord) -> bool,
 ) -> InputReport {
@@ -357,10 +438,12 @@ fn read_records(
         match item {
             Ok(Ok(record)) if record.has_expired(now_ms()) => report.expired += 1,
             Ok(Ok(record)) => {
-                let is_sibling = rule == RepeatRule::Siblings
-                    && previous_key.replace(record.key.clone()).as_ref() == Some(&record.key);
-                if !is_sibling {
-                    keys.add(&record.key, reader.line());
+                let is_sibling =
+                    rules.has_siblings && previous_key.replace(record.key.clone()).as_ref() == Some(&record.key);
+                if is_sibling {
+                    report.siblings += 1;
+                } else {
+                    keys.add(&record.key, &record.value, reader.line());
                 }
                 if !send(NumberedRecord { line: reader.line(), record }) {
                     break;
@@ -371,7 +454,7 @@ fn read_records(
                 if report.bad.len() < LISTED_MAX {
                     report.bad.push(bad);
                 }
-                if !keep_going {
+                if !rules.keep_going {
                     break;
                 }
             }
@@ -381,8 +464,7 @@ fn read_records(
 
     // This sends the last batch, which need not wait for the count.
     drop(send);
-    report.warnings.extend(reader.warnings());
-    report.add_warnings(keys.finish(), rule, reader.remedy_for_repeats());
+    report.add_warnings(keys.finish(), rules.conflicts, reader.remedy_for_repeats());
     report
 }
 
@@ -398,18 +480,20 @@ mod tests {
     fn read_all(text: &'static str, keep_going: bool) -> (Vec<u64>, InputReport) {
         let (mut sender, mut source) = BatchSender::new(100, LoadedValues::Single);
         let send = move |record| sender.send(record);
-        let report = read_records(reader(text), keep_going, RepeatRule::LastWins, || 1_766_000_000_000, send);
+        let rules = ReadRules { keep_going, conflicts: ConflictRule::Stop, has_siblings: false };
+        let report = read_records(reader(text), rules, || 1_766_000_000_000, send);
         (source.blocking_recv().unwrap().iter().map(|numbered| numbered.line).collect(), report)
     }
 
     #[test]
     fn the_warning_names_the_first_repeat_and_the_record_that_wins() {
-        for (rule, warning) in [
-            (RepeatRule::LastWins, "line 2 repeats the key of line 1; the last record"),
-            (RepeatRule::FirstWins, "line 2 repeats the key of line 1; the first record"),
-            (RepeatRule::Siblings, "line 4 repeats"),
+        for (conflicts, has_siblings, warning) in [
+            (ConflictRule::Replace, false, "line 2 repeats the key of line 1; the last record"),
+            (ConflictRule::Keep, false, "line 2 repeats the key of line 1; the first record"),
+            (ConflictRule::Stop, true, "line 4 repeats the key of line 1 with a different value"),
         ] {
-            let report = read_records(reader("a\t1\na\t2\nb\t3\na\t4\n"), false, rule, || 0, |_| true);
+            let rules = ReadRules { keep_going: false, conflicts, has_siblings };
+            let report = read_records(reader("a\t1\na\t2\nb\t3\na\t4\n"), rules, || 0, |_| true);
             assert!(report.warnings[0].contains(warning), "{:?}", report.warnings);
         }
     }
@@ -419,7 +503,7 @@ mod tests {
         let text = "a\t1\nbroken\nb\t2\n\nc\t3\n";
         let (lines, errors) = read_all(text, true);
         assert_eq!(lines, [1, 3, 5]);
-        assert_eq!(errors.malformed, 2);
+        assert_eq!(errors.malformed, 1);
         let (lines, errors) = read_all(text, false);
         assert_eq!(lines, [1]);
         assert_eq!(errors.bad[0].line, 2);
@@ -437,7 +521,8 @@ mod tests {
         assert_eq!(exit_of_import("f", true, None, None, 0), Ok(Exit::Ok));
         assert_eq!(exit_of_import("f", true, None, None, 3), Ok(Exit::Partial));
         assert_eq!(exit_of_import("f", false, None, None, 1).unwrap_err().code, "MALFORMED");
-        let gone = Error::Unreachable { reason: "refused".into() };
+        let gone =
+            RejectedRecord { line: 1, error: Error::Unreachable { reason: "refused".into() }, is_conflict: false };
         assert_eq!(exit_of_import("f", false, None, Some(&gone), 1).unwrap_err().exit, Exit::Unreachable);
     }
 }

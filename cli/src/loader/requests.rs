@@ -7,6 +7,7 @@
 //! - A counter cannot be put. The attempt reads it, and increments it by the difference.
 //! - There are no conditional writes. To keep newer values, the attempt first reads the keys and omits those records.
 
+use super::conflicts;
 use super::{LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, RejectedRecord};
 use crate::outage::{RETRY_PAUSE, RetryTimer};
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use fulcrum_types::{Condition, Level, Mutation, RequestError, Sibling, Version, 
 use std::collections::{HashMap, HashSet};
 
 /// A record, with the result of its last attempt.
-type AttemptedRecord = (NumberedRecord, Result<WriteOutcome, Error>);
+pub(super) type AttemptedRecord = (NumberedRecord, Result<WriteOutcome, Error>);
 
 /// Writes a batch, and retries its failed keys for [`LoadOptions::retry_for`].
 pub(crate) async fn write_batch(
@@ -39,7 +40,7 @@ pub(crate) async fn write_batch(
             match outcome {
                 Ok(WriteOutcome::ConditionFailed { .. }) => result.kept += 1,
                 Ok(_) => result.written += 1,
-                Err(error) => result.refused.push(RejectedRecord { line, error }),
+                Err(error) => result.refused.push(RejectedRecord { line, error, is_conflict: false }),
             }
         }
     }
@@ -69,20 +70,34 @@ async fn attempt(
     }
     result.kept += (records - batch.len()) as u64;
 
+    let mut attempted = Vec::with_capacity(batch.len());
+    let has_read = matches!(options.overwrite, Overwrite::NothingRead { .. });
+    if let Overwrite::NothingRead { quorum, compares } = options.overwrite {
+        if options.values == LoadedValues::Counters {
+            batch = valid_counters(batch, &mut result.refused);
+        }
+        let sorted = conflicts::read_first(keyspace, batch, options.values, quorum, compares).await;
+        batch = sorted.missing;
+        attempted = sorted.settled;
+        result.refused.extend(sorted.conflicts);
+    }
+
     // An ordered keyspace protects them by a condition on each put.
     let replace = |record: &NumberedRecord| match options.overwrite {
         Overwrite::UpToVersion(version) => WriteOp { condition: Condition::UnchangedSince(version), ..put_of(record) },
-        Overwrite::Nothing => WriteOp { condition: Condition::Absent, ..put_of(record) },
-        Overwrite::All | Overwrite::BeforeTime(_) => put_of(record),
+        Overwrite::Nothing | Overwrite::NothingCompared => WriteOp { condition: Condition::Absent, ..put_of(record) },
+        Overwrite::All | Overwrite::BeforeTime(_) | Overwrite::NothingRead { .. } => put_of(record),
     };
 
     // Send the requests one after another, because the first one replaces what the later ones add to.
-    let mut attempted = Vec::with_capacity(batch.len());
     for (kind, records) in split_into_requests(batch, options.values, &mut result.refused) {
         if records.is_empty() {
             continue;
         }
         let answer = match kind {
+            // These keys had no other value. A write that replaces nothing keeps what has arrived since the read.
+            WriteKind::Replace if has_read => add_siblings(keyspace, &records).await,
+            WriteKind::SetCounters if has_read => keyspace.batch_write(records.iter().map(increment_of)).await,
             WriteKind::Replace => keyspace.batch_write(records.iter().map(replace)).await,
             WriteKind::AddSiblings => add_siblings(keyspace, &records).await,
             WriteKind::SetCounters => set_counters(keyspace, &records).await,
@@ -95,6 +110,9 @@ async fn attempt(
                 .extend(records.zip(answer.items).map(|(numbered, item)| (numbered, item.map_err(Error::Request)))),
             Err(error) => attempted.extend(records.map(|numbered| (numbered, Err(error.clone())))),
         }
+    }
+    if options.overwrite == Overwrite::NothingCompared {
+        return conflicts::compare_kept(keyspace, attempted, &mut result.refused).await;
     }
     attempted
 }
@@ -172,13 +190,13 @@ fn valid_counters(batch: Vec<NumberedRecord>, refused: &mut Vec<RejectedRecord>)
             counters.push(numbered);
         } else {
             let error = Error::Request(RequestError::Invalid { reason: reason.into() });
-            refused.push(RejectedRecord { line: numbered.line, error });
+            refused.push(RejectedRecord { line: numbered.line, error, is_conflict: false });
         }
     }
     counters
 }
 
-fn parse_counter(value: &[u8]) -> Option<i64> {
+pub(super) fn parse_counter(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
@@ -223,6 +241,11 @@ async fn add_siblings(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<B
         };
     }
     Ok(written)
+}
+
+/// Converts a valid counter to the increment that leads to it from 0.
+fn increment_of(NumberedRecord { record, .. }: &NumberedRecord) -> WriteOp {
+    WriteOp::new(record.key.clone(), Mutation::increment(parse_counter(&record.value).unwrap_or(0)))
 }
 
 /// Converts a record to a put. An expiry time of 0 means never.

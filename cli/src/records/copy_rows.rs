@@ -1,7 +1,8 @@
 //! Splits the text format of PostgreSQL's `COPY` into rows and fields.
 //!
 //! Each line is a row. `\N` is NULL, a backslash begins an escape sequence, and the line `\.` ends the rows. In a
-//! dump of `pg_dump`, the rows of each table follow a statement `COPY table (columns) FROM stdin;`.
+//! dump of `pg_dump`, the rows of each table follow a statement `COPY table (columns) FROM stdin;`. A dump of
+//! `pg_dumpall` has several databases, whose tables can have the same names.
 
 use super::csv_rows::Row;
 use super::reader::next_line;
@@ -18,6 +19,8 @@ const LISTED_TABLES: usize = 100;
 /// A statement `COPY table (columns) FROM stdin;`.
 #[derive(PartialEq)]
 struct Statement {
+    /// The name in the last `\connect`, or empty.
+    database: String,
     table: String,
     columns: Vec<String>,
 }
@@ -30,24 +33,42 @@ pub(super) struct CopyReader {
     line: u64,
     /// The statement of the selected table. `None` if the input has only rows.
     statement: Option<Statement>,
+    /// The name in the last `\connect`, or empty.
+    database: String,
+    /// Whether the input is from `pg_dumpall`.
+    has_databases: bool,
+    /// Whether another dump or database has begun since the selected statement.
+    has_left_dump: bool,
 }
 
 impl CopyReader {
     pub(super) fn new(input: Input, delimiter: u8) -> Self {
-        CopyReader { input, delimiter, line: 0, statement: None }
+        CopyReader {
+            input,
+            delimiter,
+            line: 0,
+            statement: None,
+            database: String::new(),
+            has_databases: false,
+            has_left_dump: false,
+        }
     }
 
     /// Skips to the rows of a table in a dump, and returns the names of its columns.
     ///
     /// Even a dump of one table needs the name. A second table would appear only after the first was imported.
+    /// For the same reason, a table of `pg_dumpall` needs the name of its database.
     pub(super) fn select_table(&mut self, wanted: Option<&str>) -> io::Result<Vec<String>> {
         let mut others = Vec::new();
         while let Some(statement) = self.next_statement()? {
-            if wanted.is_some_and(|name| statement.table == name || statement.table == format!("public.{name}")) {
+            let database = if self.has_databases { format!("{}.", statement.database) } else { String::new() };
+            let name = wanted.and_then(|name| name.strip_prefix(&database));
+            if name.is_some_and(|name| statement.table == name || statement.table == format!("public.{name}")) {
+                self.has_left_dump = false;
                 return Ok(self.statement.insert(statement).columns.clone());
             }
             if others.len() < LISTED_TABLES {
-                others.push(statement.table);
+                others.push(database + &statement.table);
             }
             self.skip_rows()?;
         }
@@ -88,23 +109,36 @@ impl CopyReader {
             return Ok(false);
         };
         while let Some(statement) = self.next_statement()? {
-            if statement == selected {
-                self.statement = Some(selected);
-                return Ok(true);
+            if statement.table != selected.table || (self.has_databases && statement.database != selected.database) {
+                self.skip_rows()?;
+                continue;
             }
-            if statement.table == selected.table {
-                return Err(io::Error::other(format!("on line {}, the table continues with other columns", self.line)));
+            let line = self.line;
+            if self.has_left_dump {
+                let why = format!("on line {line}, another database has a table of this name; dump only one database");
+                return Err(io::Error::other(why));
             }
-            self.skip_rows()?;
+            if statement != selected {
+                return Err(io::Error::other(format!("on line {line}, the table continues with other columns")));
+            }
+            self.statement = Some(selected);
+            return Ok(true);
         }
         Ok(false)
     }
 
     fn next_statement(&mut self) -> io::Result<Option<Statement>> {
         while let Some(line) = self.next_line()? {
-            if let Some(statement) = line.ok().and_then(|line| parse_statement(&line)) {
-                return Ok(Some(statement));
+            let Ok(line) = line else { continue };
+            if let Some(statement) = parse_statement(&line) {
+                return Ok(Some(Statement { database: self.database.clone(), ..statement }));
             }
+            if let Some(database) = parse_connect(&line) {
+                self.has_left_dump |= database != self.database;
+                self.database = database;
+            }
+            self.has_left_dump |= line == b"-- PostgreSQL database dump";
+            self.has_databases |= line == b"-- PostgreSQL database cluster dump";
         }
         Ok(None)
     }
@@ -117,7 +151,11 @@ impl CopyReader {
 
     fn next_line(&mut self) -> io::Result<Option<anyhow::Result<Vec<u8>>>> {
         self.line += 1;
-        next_line(&mut self.input)
+        let mut line = next_line(&mut self.input)?;
+        if let Some(Ok(text)) = &mut line {
+            text.pop_if(|last| *last == b'\r');
+        }
+        Ok(line)
     }
 }
 
@@ -132,8 +170,12 @@ pub(super) fn is_marker(field: &[u8]) -> bool {
     field == NULL || field == END
 }
 
-/// Returns whether a field has backslashes, and `COPY` could have written all of them.
+/// Returns whether a field has backslashes, and `COPY` could have written all of them. A path such as `C:\temp` does
+/// not count.
 pub(super) fn has_escapes(field: &[u8]) -> bool {
+    if matches!(field, [drive, b':', b'\\', next, ..] if drive.is_ascii_alphabetic() && *next != b'\\') {
+        return false;
+    }
     let mut bytes = field.iter();
     while bytes.any(|byte| *byte == b'\\') {
         if !bytes.next().is_some_and(|letter| br"\bfnrtv".contains(letter)) {
@@ -158,7 +200,14 @@ fn parse_statement(line: &[u8]) -> Option<Statement> {
             _ => names.last_mut()?.push(letter),
         }
     }
-    Some(Statement { table: names.remove(0), columns: names })
+    Some(Statement { database: String::new(), table: names.remove(0), columns: names })
+}
+
+/// Returns the database of a line `\connect name`. An unusual name has the form `-reuse-previous=on "dbname='name'"`.
+fn parse_connect(line: &[u8]) -> Option<String> {
+    let text = String::from_utf8_lossy(line.strip_prefix(br"\connect ")?);
+    let name = text.split_once("dbname=").map_or(&*text, |(_, name)| name);
+    Some(name.trim_matches(['"', '\'']).to_owned())
 }
 
 /// Adds the fields of a line to `row`.
@@ -248,6 +297,22 @@ mod tests {
     }
 
     #[test]
+    fn tables_of_different_databases_are_never_mixed() {
+        const ALL: &str = "-- PostgreSQL database cluster dump\n\
+                           \\connect shop\nCOPY public.t (id) FROM stdin;\n1\n\\.\n\
+                           \\connect -reuse-previous=on \"dbname='a-b'\"\nCOPY public.t (id) FROM stdin;\n2\n\\.\n";
+        assert!(describe(ALL, None, table("t"))[0].ends_with(r#"one of "shop.public.t", "a-b.public.t""#));
+        assert_eq!(describe(ALL, None, table("shop.t")), [r#"1 = {"id":"1"}"#]);
+        assert_eq!(describe(ALL, None, table("a-b.public.t")), [r#"2 = {"id":"2"}"#]);
+
+        let joined = "COPY t (id) FROM stdin;\n1\n\\.\n-- PostgreSQL database dump\nCOPY t (id) FROM stdin;\n2\n\\.\n";
+        for text in [ALL.split_once('\n').unwrap().1, joined] {
+            let rows = describe(text, None, table("t"));
+            assert!(rows.len() == 2 && rows[1].contains("another database"), "{rows:?}");
+        }
+    }
+
+    #[test]
     fn a_dump_needs_a_table_that_is_whole() {
         for (text, layout, why) in [
             (DUMP, Layout::default(), r#"set --table to one of "public.notes", "public.users", "old.users""#),
@@ -269,10 +334,11 @@ mod tests {
             let rows = describe("1\t\\N\n\\.\n", None, layout);
             assert!(rows.iter().all(|row| row.starts_with("line ") && row.contains("--format copy")), "{rows:?}");
         }
-        for (text, warns) in [("1\ta\\nb", true), ("1,\\N", true), ("1\tC:\\new\\docs", false), ("1,a\\nb", false)] {
+        for (text, stops) in [("1\ta\\nb", true), ("1,\\N", true), ("1\tC:\\temp\\new", false), ("1,a\\nb", false)] {
             let rows = describe(text, None, numbered());
-            assert!(rows[0].starts_with("1 = "), "{rows:?}");
-            assert_eq!(rows.get(1).is_some_and(|warning| warning.contains("--format copy")), warns, "{text}");
+            assert!(rows.len() == 1 && rows[0].contains("--format copy") == stops, "{rows:?}");
+            let as_text = describe(text, None, Layout { format: Some(InputFormat::Csv), ..numbered() });
+            assert!(as_text[0].starts_with("1 = ") && as_text[0].contains(r"\\"), "{as_text:?}");
         }
     }
 }

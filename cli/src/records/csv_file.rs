@@ -1,4 +1,7 @@
 //! An export in CSV (RFC 4180). It has the columns of [`HEADER`], and its keys have the same forms as in arguments.
+//!
+//! No cell begins a formula of a spreadsheet. Such a key has the form `b"..."`, and such a value is in base64. Base64
+//! that begins with `+` follows an apostrophe.
 
 use super::{KeyValueRecord, ParsedRecord};
 use crate::key::{is_literal, show_key};
@@ -12,7 +15,9 @@ pub(super) const HEADER: &str = "key,value,value_base64,expires_at_ms";
 pub(super) fn parse_exported(key: Vec<u8>, value: &str, base64: &str, expiry: &str) -> ParsedRecord {
     let value = match (value, base64) {
         (text, "") => text.into(),
-        ("", base64) => Encoding::Base64.decode(base64).map_err(|why| anyhow!("value_base64: {why}"))?,
+        ("", base64) => {
+            Encoding::Base64.decode(base64.trim_start_matches('\'')).map_err(|why| anyhow!("value_base64: {why}"))?
+        }
         _ => bail!("both value and value_base64 are set; use only one of them"),
     };
     let expires_at_ms = match expiry {
@@ -29,14 +34,40 @@ pub(super) fn write(record: &KeyValueRecord, is_first: bool, line: &mut Vec<u8>)
     }
 
     let key = as_text(&record.key).filter(|text| is_literal(text));
-    let value = as_text(&record.value);
+    let key = key.map_or_else(|| show_key(&record.key), str::to_owned);
+    let value = as_text(&record.value).filter(|text| !has_formula(text));
     let fields = [
-        key.map_or_else(|| quoted(&show_key(&record.key)), quoted),
+        quoted(&if has_formula(&key) { as_bytes(&record.key) } else { key }),
         quoted(value.unwrap_or_default()),
-        if value.is_some() { String::new() } else { Encoding::Base64.encode(&record.value) },
+        if value.is_some() { String::new() } else { as_base64(&record.value) },
         if record.expires_at_ms == 0 { String::new() } else { record.expires_at_ms.to_string() },
     ];
     line.extend_from_slice(fields.join(",").as_bytes());
+}
+
+/// Returns whether a spreadsheet could find a formula in a field. In many languages, it begins a cell after each
+/// semicolon and line break, because it then does not recognise the quotes of the field.
+fn has_formula(text: &str) -> bool {
+    text.split([';', '\t', '\n']).any(|cell| {
+        let cell = cell.trim_start_matches(|letter: char| letter.is_whitespace() || letter == '"');
+        let digits = cell.strip_prefix(['+', '-']).unwrap_or_default().replacen('.', "", 1);
+        let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+        cell.starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']) && !is_number
+    })
+}
+
+/// Returns a key in the form `b"..."`, without a character that could end its cell.
+fn as_bytes(key: &[u8]) -> String {
+    let spell = |byte: &u8| match byte {
+        b' '..=b'~' if !b"\\\";".contains(byte) => char::from(*byte).to_string(),
+        _ => format!("\\x{byte:02x}"),
+    };
+    format!("b\"{}\"", String::from_iter(key.iter().map(spell)))
+}
+
+fn as_base64(value: &[u8]) -> String {
+    let base64 = Encoding::Base64.encode(value);
+    if base64.starts_with('+') { format!("'{base64}") } else { base64 }
 }
 
 /// Encloses a field in quotes if it needs them.
@@ -96,7 +127,7 @@ mod tests {
     fn a_wrong_header_or_an_open_quote_ends_the_input() {
         for (text, layout, why) in [
             ("id,v\n1,a\n", Layout::default(), r#"the columns are "id", "v""#),
-            ("id;v\n1;a\n", by_id(), "--delimiter"),
+            ("id|v\n1|a\n", by_id(), "--delimiter"),
             ("id,v,v\n1,a,b\n", by_id(), "two columns"),
             ("id,v\n1,a\n2,\"b\n3,c\n", by_id(), "the quote on line 3 lacks its closing quote"),
             ("id,v\r1,\"a\r2,b\r3,\"c\"\r", by_id(), "the quote on line 2 ends in the middle of a field on line 4"),
@@ -141,9 +172,8 @@ mod tests {
         assert_eq!(read(many, Layout { quoting: Some(Quoting::Multiline), ..by_id() }).unwrap().len(), 1);
 
         for (inner, is_suspect) in [("", true), ("2,Item,5\n", true), ("ordinary text\n", false)] {
-            let mut reader = RecordReader::open(file(inner), None, by_id()).unwrap();
-            assert!(reader.next().unwrap().unwrap().is_ok());
-            assert_eq!(!reader.warnings().is_empty(), is_suspect, "{inner}");
+            assert_eq!(read(file(inner), by_id()).is_err(), is_suspect, "{inner}");
         }
+        assert_eq!(read(&b"id,address\n1,\"5 Elm St, Flat 2\nLeeds, UK\"\n"[..], by_id()).unwrap().len(), 1);
     }
 }

@@ -4,12 +4,11 @@
 //! A fault in a row of one line concerns only that row. A fault in a longer row ends the input, because the start of
 //! the next row is then unknown.
 
+use super::dialect::Dialect;
 use super::{Input, MAX_LINE_BYTES, Quoting};
 use anyhow::bail;
 use std::io;
 
-/// So many whole rows in one field are an error. Fewer are only suspect, because an address can resemble rows.
-const ENCLOSED_ROWS_LIMIT: usize = 8;
 const REMEDY: &str = "correct the quotes, or add `--quoting none` if all quotes are ordinary text";
 const INNER_REMEDY: &str = "correct the quotes, or add `--quoting inner` if it is ordinary text";
 
@@ -23,6 +22,13 @@ pub(super) struct Row {
     pub(super) nulls: Vec<usize>,
     /// The first fault of its quoting or escapes.
     pub(super) fault: Option<String>,
+}
+
+impl Row {
+    /// Returns whether all fields are empty or white space, as in an unused row of a spreadsheet.
+    pub(super) fn is_blank(&self) -> bool {
+        self.fields.iter().all(|field| field.trim_ascii().is_empty())
+    }
 }
 
 /// The position of the parser in a field.
@@ -39,24 +45,25 @@ enum State {
 /// Reads rows, and skips empty lines. A line ends with LF, CRLF or CR.
 pub(super) struct RowReader {
     input: io::Bytes<io::BufReader<Input>>,
-    delimiter: u8,
+    dialect: Dialect,
     quoting: Option<Quoting>,
     /// Number of the line that has the next byte.
     line: u64,
     previous: u8,
-    /// The first line of the first well-formed row that may have two stray quotes, and the number of such rows.
-    pub(super) suspects: Option<(u64, u64)>,
 }
 
 impl RowReader {
-    pub(super) fn new(input: Input, delimiter: u8, quoting: Option<Quoting>) -> Self {
+    pub(super) fn new(input: Input, dialect: Dialect, quoting: Option<Quoting>) -> Self {
         // This buffer saves a dynamic call for each byte.
         let input = io::Read::bytes(io::BufReader::new(input));
-        RowReader { input, delimiter, quoting, line: 1, previous: 0, suspects: None }
+        RowReader { input, dialect, quoting, line: 1, previous: 0 }
     }
 
     pub(super) fn next_row(&mut self) -> io::Result<Option<Row>> {
         let Some(row) = self.split()? else { return Ok(None) };
+        if row.first_line == 1 && self.dialect.has_sep_line {
+            return self.next_row();
+        }
         if row.first_line == row.last_line {
             return Ok(Some(row));
         }
@@ -92,10 +99,11 @@ impl RowReader {
                     row.fields.push(field);
                     return Ok(Some(Row { last_line: line, ..row }));
                 }
-                (_, Some(byte)) if byte == self.delimiter => {
+                (_, Some(byte)) if byte == self.dialect.delimiter => {
                     row.fields.push(std::mem::take(&mut field));
                     State::Start
                 }
+                (State::Start, Some(b' ')) if self.dialect.skips_spaces && !row.fields.is_empty() => State::Start,
                 (_, Some(byte)) => {
                     if row.fault.is_none() && (byte == b'"' || matches!(state, State::Closed(_))) {
                         row.fault = self.fault_in(state);
@@ -124,7 +132,7 @@ impl RowReader {
         let fault = match state {
             State::Closed(opened) if opened == line => format!("text follows a closing quote on line {line}"),
             State::Closed(opened) => format!("the quote on line {opened} ends in the middle of a field on line {line}"),
-            _ if self.delimiter == b'\t' || matches!(self.quoting, Some(Quoting::None | Quoting::Inner)) => {
+            _ if self.dialect.delimiter == b'\t' || matches!(self.quoting, Some(Quoting::None | Quoting::Inner)) => {
                 return None;
             }
             _ => return Some(format!("an unquoted field on line {line} contains a quote; {INNER_REMEDY}")),
@@ -132,34 +140,35 @@ impl RowReader {
         Some(format!("{fault}; {REMEDY}"))
     }
 
+    /// Returns whether a space follows each delimiter in a field, as in an address, although none does between fields.
+    fn is_prose(&self, field: &[u8]) -> bool {
+        let mut rests = field.split(|byte| *byte == self.dialect.delimiter).skip(1).peekable();
+        !self.dialect.skips_spaces && rests.peek().is_some() && rests.all(|rest| rest.starts_with(b" "))
+    }
+
     /// Looks for a field whose lines would be rows without its quotes. Two stray quotes in one column are well-formed,
     /// so only the number of delimiters in each line reveals them.
-    fn check_stray_pairs(&mut self, row: &Row) -> anyhow::Result<()> {
+    fn check_stray_pairs(&self, row: &Row) -> anyhow::Result<()> {
         let per_row = row.fields.len() - 1;
-        let delimiters = |line: &[u8]| memchr::memchr_iter(self.delimiter, line).count();
-        let mut is_suspect = false;
+        let delimiters = |line: &[u8]| memchr::memchr_iter(self.dialect.delimiter, line).count();
         for (column, field) in row.fields.iter().enumerate() {
             let mut lines = field.split(|byte| matches!(byte, b'\r' | b'\n'));
             let (Some(first), Some(last)) = (lines.next(), lines.next_back()) else { continue };
-            if delimiters(first) < per_row - column || delimiters(last) < column {
+            if delimiters(first) < per_row - column || delimiters(last) < column || self.is_prose(field) {
                 continue;
             }
 
             let inner = lines.filter(|line| !line.is_empty());
             let rows = inner.clone().filter(|line| delimiters(line) == per_row).count();
             let others = inner.count() - rows;
-            if rows >= ENCLOSED_ROWS_LIMIT && others == 0 {
+            if rows >= others {
                 bail!(
-                    "quotes from line {} to line {} enclose {rows} whole rows; correct the quotes, or add \
+                    "quotes from line {} to line {} enclose lines that resemble rows; correct the quotes, or add \
                      `--quoting multiline` if these lines are one field",
                     row.first_line,
                     row.last_line
                 );
             }
-            is_suspect |= rows >= others;
-        }
-        if is_suspect {
-            self.suspects.get_or_insert((row.first_line, 0)).1 += 1;
         }
         Ok(())
     }

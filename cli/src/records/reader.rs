@@ -1,13 +1,14 @@
 //! Reads records from a file or from standard input with limited memory. Decompresses gzip.
 //!
-//! The input passes through these layers: a buffer, gzip if the first bytes show it, the split into lines, rows or
-//! elements, and the parser of the format. A malformed line is reported, and reading continues with the next one.
+//! The input passes through these layers: a buffer, gzip if the first bytes show it, the decoding of text, the split
+//! into lines, rows or elements, and the parser of the format. A malformed line is reported, and reading continues with
+//! the next one.
 
-use super::binary::{NOT_UTF_8, check_text, has_wide_separator};
 use super::json_array::ArrayReader;
 use super::table::TableReader;
 use super::{Input, InputFormat, KeyTemplate, KeyValueRecord, Layout, LineError, MAX_LINE_BYTES, ParsedRecord};
 use super::{copy_rows, csv_file, json_lines, tsv};
+use crate::text_input;
 use anyhow::anyhow;
 use flate2::read::MultiGzDecoder;
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
@@ -17,11 +18,11 @@ use thiserror::Error;
 
 const BUFFER_BYTES: usize = 64 * 1024;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-/// Byte order mark that some programs write before UTF-8 text. It is not part of the first key.
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// So many bytes determine encoding and format. One line is not enough, because a character of UTF-16 can contain the
-/// byte of a tab or a line break.
-const START_BYTES: usize = 2 * MAX_KEY_BYTES + 2;
+/// No format allows a zero byte. An export escapes it.
+const NOT_TEXT: &str = "it has zero bytes, as in a workbook, an archive or UTF-16 without a byte order mark; save the \
+                        data as CSV or JSON Lines in UTF-8";
+/// So many bytes determine the format and the dialect.
+pub(super) const START_BYTES: usize = 2 * MAX_KEY_BYTES + 2;
 
 /// What the numbers of the records count. All elements of an array can be on one line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,8 +74,8 @@ enum Parser {
 }
 
 impl RecordReader {
-    /// Opens the input. Detects gzip compression from the first bytes. If `format` is `None`, detects the format from
-    /// the first bytes too.
+    /// Opens the input. Detects gzip compression from the first bytes. The format is that of the layout, else
+    /// `format`, else that of the first bytes.
     pub fn open(
         input: impl Read + Send + 'static,
         format: Option<InputFormat>,
@@ -83,29 +84,29 @@ impl RecordReader {
         let read_error = |source| ReadError { unit: Unit::Line, line: 0, source };
         let raw = BufReader::with_capacity(BUFFER_BYTES, input);
         let (magic, raw) = peek(raw, GZIP_MAGIC.len()).map_err(read_error)?;
-        let text: Input = if magic == GZIP_MAGIC {
-            Box::new(BufReader::with_capacity(BUFFER_BYTES, MultiGzDecoder::new(raw)))
-        } else {
-            raw
-        };
+        let bytes: Box<dyn Read + Send> = if magic == GZIP_MAGIC { Box::new(MultiGzDecoder::new(raw)) } else { raw };
+        let text = BufReader::with_capacity(BUFFER_BYTES, text_input::decode(bytes));
+        let (start, input) = peek(text, START_BYTES).map_err(read_error)?;
+        if start.contains(&0) {
+            return Err(read_error(io::Error::other(NOT_TEXT)));
+        }
 
-        // The first bytes of the uncompressed text show its encoding and format.
-        let (start, mut input) = peek(text, START_BYTES).map_err(read_error)?;
-        check_text(&start).map_err(io::Error::other).map_err(read_error)?;
-        let unmarked = start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&start);
-        input.read_exact(&mut vec![0; start.len() - unmarked.len()]).map_err(read_error)?;
-
-        let format = format.unwrap_or_else(|| detect_format(unmarked, &layout));
+        let format = layout.format.or(format).unwrap_or_else(|| detect_format(&start, &layout));
         let is_tabular = matches!(format, InputFormat::Tsv | InputFormat::Copy);
-        let is_dump = layout.table.is_some() || (is_tabular && copy_rows::is_dump(unmarked));
+        let is_dump = layout.table.is_some() || (is_tabular && copy_rows::is_dump(&start));
         let parser = match if is_dump { InputFormat::Copy } else { format } {
-            InputFormat::Json if unmarked.trim_ascii_start().starts_with(b"[") => {
+            InputFormat::Json if start.trim_ascii_start().starts_with(b"[") => {
                 Parser::JsonArray(ArrayReader::new(input))
             }
             InputFormat::Json => Parser::JsonLines(input),
-            InputFormat::Tsv if layout.key().is_none() => Parser::Tsv(input),
+            InputFormat::TsvExport if layout.key().is_none() => Parser::Tsv(input),
+            InputFormat::Tsv if layout.key().is_none() => {
+                tsv::check_start(&start).map_err(io::Error::other).map_err(read_error)?;
+                Parser::Tsv(input)
+            }
             format => {
-                Parser::Table(Box::new(TableReader::open(input, format, is_dump, layout.clone()).map_err(read_error)?))
+                let table = TableReader::open(input, &start, format, is_dump, layout.clone()).map_err(read_error)?;
+                Parser::Table(Box::new(table))
             }
         };
         Ok(RecordReader { parser, layout, line: 0, failed: false })
@@ -121,12 +122,6 @@ impl RecordReader {
     #[must_use]
     pub fn unit(&self) -> Unit {
         if matches!(self.parser, Parser::JsonArray(_)) { Unit::Element } else { Unit::Line }
-    }
-
-    /// Returns the warnings about well-formed rows so far that may have been misread.
-    #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
-        if let Parser::Table(reader) = &self.parser { reader.warnings() } else { Vec::new() }
     }
 
     /// Returns what to do if records have the same key, unless the input is an export.
@@ -152,7 +147,14 @@ impl RecordReader {
                 (Err(reason), _) => Err(reason),
                 (Ok(line), Parser::JsonLines(_)) if line.trim_ascii().is_empty() => continue,
                 (Ok(line), Parser::JsonLines(_)) => self.parse_json(&line),
-                (Ok(line), _) => tsv::parse(&line),
+                (Ok(line), _) if tsv::is_blank(&line) => continue,
+                (Ok(line), _) if self.layout.format == Some(InputFormat::TsvExport) => {
+                    tsv::parse(line.strip_suffix(b"\r").unwrap_or(&line))
+                }
+                (Ok(line), _) => {
+                    tsv::check_line_ends(&line).map_err(io::Error::other)?;
+                    tsv::parse(&line)
+                }
             };
             return Ok(Some((self.line, parsed)));
         }
@@ -166,7 +168,7 @@ impl RecordReader {
     }
 }
 
-/// Returns a line without its line break, or the reason why it is malformed.
+/// Returns a line without its line feed, or the reason why it is malformed.
 pub(super) fn next_line(input: &mut impl BufRead) -> io::Result<Option<anyhow::Result<Vec<u8>>>> {
     // Read one byte more than the maximum, to detect a longer line without holding all of it.
     let mut line = Vec::new();
@@ -182,11 +184,10 @@ pub(super) fn next_line(input: &mut impl BufRead) -> io::Result<Option<anyhow::R
     }
 
     // Some shells append UTF-16 to a file in UTF-8.
-    if has_wide_separator(&line) {
-        return Ok(Some(Err(anyhow!(NOT_UTF_8))));
+    if line.contains(&0) {
+        return Ok(Some(Err(anyhow!(NOT_TEXT))));
     }
     line.pop_if(|last| *last == b'\n');
-    line.pop_if(|last| *last == b'\r');
     Ok(Some(Ok(line)))
 }
 
@@ -201,11 +202,11 @@ fn peek(mut input: impl BufRead + Send + 'static, count: usize) -> io::Result<(V
     Ok((start, whole))
 }
 
-/// Returns whether `RecordReader` would detect input that starts with these bytes as uncompressed tab-separated
-/// records.
+/// Returns whether `RecordReader` would accept input that starts with this line as tab-separated records.
 pub(super) fn is_plain_tsv(start: &[u8]) -> bool {
-    let is_marked = start.starts_with(&GZIP_MAGIC) || start.starts_with(BYTE_ORDER_MARK);
-    !is_marked && check_text(start).is_ok() && detect_format(start, &Layout::default()) == InputFormat::Tsv
+    let mut decoded = Vec::new();
+    let is_unmarked = text_input::decode(start).read_to_end(&mut decoded).is_ok() && decoded == start;
+    is_unmarked && tsv::check_start(start).is_ok() && detect_format(start, &Layout::default()) == InputFormat::Tsv
 }
 
 /// Detects the format from the first characters that are not white space. JSON starts with `{"`, `{}` or `[{`, which is
@@ -268,9 +269,9 @@ mod tests {
 
     #[test]
     fn malformed_lines_are_reported_by_number_and_skipped() {
-        let lines = read(b"a\t1\nbroken\n\nb\t2\r\nc\t3".to_vec(), None);
+        let lines = read(b"a\t1\nbroken\n\nb\t2\n\t\n \nc\t3".to_vec(), None);
         let numbers: Vec<u64> = lines.iter().filter_map(|l| l.as_ref().err().map(|e| e.line)).collect();
-        assert_eq!(numbers, [2, 3]);
+        assert_eq!(numbers, [2]);
         let values: Vec<Bytes> = lines.into_iter().flatten().map(|record| record.value).collect();
         assert_eq!(values, ["1", "2", "3"]);
     }
@@ -285,33 +286,22 @@ mod tests {
     }
 
     #[test]
-    fn a_byte_order_mark_is_not_part_of_the_first_key() {
-        for text in ["k\tv\n", "{\"key\":\"k\",\"value\":\"v\"}\n"] {
-            let marked = [BYTE_ORDER_MARK, text.as_bytes()].concat();
-            for bytes in [gzip(&marked), marked] {
-                assert_eq!(read(bytes, None)[0].as_ref().unwrap().key, "k");
+    fn a_byte_order_mark_selects_the_encoding() {
+        for text in ["\u{feff}中\tv\n", "\u{feff}{\"key\":\"中\",\"value\":\"v\"}\r\n"] {
+            let wide = |unit: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(unit));
+            for bytes in [gzip(&wide(u16::to_le_bytes)), wide(u16::to_be_bytes), text.into()] {
+                let record = KeyValueRecord { key: "中".into(), value: "v".into(), expires_at_ms: 0 };
+                assert_eq!(read(bytes, None), [Ok(record)]);
             }
         }
     }
 
     #[test]
-    fn utf_16_and_utf_32_are_rejected_before_the_first_record() {
-        // In UTF-16LE, the second key begins with the bytes of a whole record.
-        for text in ["k\tv\r\nl\tw\r\n", "中三上\t值", "{\"key\":\"k\",\"value\":\"v\"}"] {
-            for text in [text.to_owned(), format!("\u{feff}{text}")] {
-                let encodings: [Vec<u8>; 4] = [
-                    text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-                    text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
-                    text.chars().map(u32::from).flat_map(u32::to_le_bytes).collect(),
-                    text.chars().map(u32::from).flat_map(u32::to_be_bytes).collect(),
-                ];
-                for bytes in encodings.into_iter().flat_map(|bytes| [gzip(&bytes), bytes]) {
-                    let error = RecordReader::open(Cursor::new(bytes), None, Layout::default()).err().unwrap();
-                    assert!(error.to_string().contains("iconv"), "{error}");
-                }
-            }
+    fn input_with_zero_bytes_is_rejected_before_the_first_record() {
+        for bytes in [&b"k\0\t\0v\0\n\0"[..], b"\xff\xfe\0\0k\0\0\0\t\0\0\0", b"PK\x03\x04\x14\0"] {
+            let error = RecordReader::open(bytes, None, Layout::default()).err().unwrap();
+            assert!(error.to_string().contains("zero bytes"), "{error}");
         }
-        assert_eq!(read(b"k\0l\tv\0w\n".to_vec(), None)[0].as_ref().unwrap().value, "v\0w");
     }
 
     #[test]
@@ -322,7 +312,7 @@ mod tests {
 
     #[test]
     fn a_truncated_compressed_file_is_an_error() {
-        let mut bytes = gzip(&b"key\tvalue\n".repeat(10_000));
+        let mut bytes = gzip(&b"one\tvalue\n".repeat(10_000));
         bytes.truncate(bytes.len() - 20);
         let reader = RecordReader::open(Cursor::new(bytes), None, Layout::default()).unwrap();
         assert!(reader.last().unwrap().is_err());

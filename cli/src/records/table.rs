@@ -1,14 +1,14 @@
 //! Turns the rows of a table into records. A table is CSV, TSV with a [`Layout`], or the output of `COPY`.
 //!
 //! The names of its columns come from `--columns`, from the statement in a dump, or from the first row. Without a
-//! header, columns also have numbers, from 1.
+//! header, columns also have numbers, from 1. Blank rows, and empty cells in columns without a name, are no data.
 
 use super::copy_rows::{self, CopyReader, USE_COPY};
 use super::csv_file::{HEADER, parse_exported};
 use super::csv_rows::{Row, RowReader};
+use super::dialect::{Dialect, is_same_name};
 use super::{Input, InputFormat, KeyTemplate, KeyValueRecord, Layout, ParsedRecord, Quoting, quoted_names};
 use crate::key::parse_key;
-use crate::render::number_of;
 use crate::value::Encoding;
 use anyhow::{Context, anyhow, bail};
 use serde::Serializer;
@@ -27,25 +27,27 @@ pub(super) struct TableReader {
     rows: Rows,
     layout: Layout,
     format: InputFormat,
-    delimiter: u8,
     /// The names of the columns, or else their numbers.
     names: Vec<String>,
     has_names: bool,
     has_header: bool,
     /// The first row, if it is data and was not yet returned.
     first_row: Option<Row>,
-    /// The first line of CSV or TSV whose backslashes resemble those of `COPY`.
-    first_escape: Option<u64>,
 }
 
 impl TableReader {
-    /// Reads the first row, and finds the columns of the layout.
-    pub(super) fn open(input: Input, format: InputFormat, is_dump: bool, layout: Layout) -> io::Result<Self> {
-        let delimiter = layout.delimiter.unwrap_or(if format == InputFormat::Csv { b',' } else { b'\t' });
+    /// Reads the first row, and finds the columns of the layout. `start` has the first bytes of the input.
+    pub(super) fn open(
+        input: Input,
+        start: &[u8],
+        format: InputFormat,
+        is_dump: bool,
+        layout: Layout,
+    ) -> io::Result<Self> {
         let mut names = layout.columns.clone();
         let mut has_header = names.is_empty() && !layout.no_header && !is_dump;
         let rows = if format == InputFormat::Copy {
-            let mut rows = CopyReader::new(input, delimiter);
+            let mut rows = CopyReader::new(input, layout.delimiter.unwrap_or(b'\t'));
             if is_dump {
                 names = rows.select_table(layout.table.as_deref())?;
             }
@@ -55,21 +57,12 @@ impl TableReader {
         } else {
             // The values of an export can contain any text.
             let quoting = if layout.key().is_some() { layout.quoting } else { Some(Quoting::Multiline) };
-            Rows::Csv(RowReader::new(input, delimiter, quoting))
+            let dialect = Dialect::detect(start, format, &layout).map_err(io::Error::other)?;
+            Rows::Csv(RowReader::new(input, dialect, quoting))
         };
 
         let has_names = has_header || !names.is_empty();
-        let mut reader = TableReader {
-            rows,
-            layout,
-            format,
-            delimiter,
-            names,
-            has_names,
-            has_header,
-            first_row: None,
-            first_escape: None,
-        };
+        let mut reader = TableReader { rows, layout, format, names, has_names, has_header, first_row: None };
         if let Some(row) = reader.next_row()? {
             reader.name_columns(row).and_then(|()| reader.check_columns()).map_err(io::Error::other)?;
         }
@@ -78,7 +71,7 @@ impl TableReader {
 
     fn name_columns(&mut self, first: Row) -> anyhow::Result<()> {
         if self.has_header {
-            self.names = text_of(first)?.into_iter().map(Option::unwrap_or_default).collect();
+            self.names = text_of(first)?.into_iter().map(|name| name.unwrap_or_default().trim().to_owned()).collect();
             return Ok(());
         }
         if !self.layout.columns.is_empty() && self.names.iter().map(String::as_bytes).eq(&first.fields) {
@@ -92,6 +85,9 @@ impl TableReader {
             }
             self.names = (1..=first.fields.len()).map(|number| number.to_string()).collect();
         }
+        if matches!(self.rows, Rows::Csv(_)) && first.fields.iter().skip(self.names.len()).all(Vec::is_empty) {
+            self.names.resize(self.names.len().max(first.fields.len()), String::new());
+        }
         self.first_row = Some(first);
         Ok(())
     }
@@ -100,7 +96,8 @@ impl TableReader {
         let names = quoted_names(&self.names);
         let if_data = if self.has_header { format!("; {NO_HEADER}") } else { String::new() };
         let Some(key) = self.layout.key() else {
-            if self.format == InputFormat::Csv && self.names.iter().eq(HEADER.split(',')) {
+            let named = self.names.iter().filter(|name| !name.is_empty()).map(|name| name.to_ascii_lowercase());
+            if self.format == InputFormat::Csv && named.eq(HEADER.split(',')) {
                 return Ok(());
             }
             bail!("the key is unknown; add --key, as in --key 'user/<id>'; the columns are {names}{if_data}");
@@ -110,12 +107,13 @@ impl TableReader {
         if let Some(number) = key.position().filter(|number| self.has_header && self.column(number).is_some()) {
             bail!("{number} can be a name or a position; {NO_HEADER}; if it is a header, write --key '<\"{number}\">'");
         }
-        let selected = Vec::from_iter(key.names().chain(self.layout.value_column.as_deref()));
+        let selected = self.layout.selected_names();
         if let Some(name) = selected.iter().find(|name| self.column(name).is_none()) {
             bail!("no column {name:?} among {names}; check the name and --delimiter{if_data}");
         }
-        let mut used =
-            self.names.iter().filter(|name| self.layout.value_column.is_none() || selected.contains(&name.as_str()));
+        let is_selected = |name: &str| selected.iter().any(|wanted| wanted.trim() == name);
+        let is_used = |name: &&String| is_selected(name) || (self.layout.value_column.is_none() && !name.is_empty());
+        let mut used = self.names.iter().filter(is_used);
         let mut seen = BTreeSet::new();
         if let Some(name) = used.find(|name| !seen.insert(*name)) {
             bail!("two columns have the name {name:?}; rename one{if_data}");
@@ -123,9 +121,12 @@ impl TableReader {
         Ok(())
     }
 
-    /// Returns the index of the column with this name or number.
+    /// Returns the index of the column with this name or number. The letter case matters only if several names fit.
     fn column(&self, wanted: &str) -> Option<usize> {
-        let index = self.names.iter().position(|name| name == wanted);
+        let index = self.names.iter().position(|name| name == wanted).or_else(|| {
+            let mut similar = (0..self.names.len()).filter(|index| is_same_name(&self.names[*index], wanted));
+            similar.next().xor(similar.next())
+        });
         if index.is_some() || self.has_header {
             return index;
         }
@@ -135,7 +136,14 @@ impl TableReader {
     fn next_row(&mut self) -> io::Result<Option<Row>> {
         match (self.first_row.take(), &mut self.rows) {
             (Some(row), _) => Ok(Some(row)),
-            (None, Rows::Csv(rows)) => rows.next_row(),
+            (None, Rows::Csv(rows)) => loop {
+                let Some(row) = rows.next_row()? else { return Ok(None) };
+                // In an export, spaces can be a key.
+                let has_key = self.layout.key().is_none() && row.fields.len() > 1 && !row.fields[0].is_empty();
+                if has_key || !row.is_blank() {
+                    return Ok(Some(row));
+                }
+            },
             (None, Rows::Copy(rows)) => rows.next_row(),
         }
     }
@@ -151,29 +159,32 @@ impl TableReader {
         Ok(Some((first_line, record)))
     }
 
-    /// Detects rows of `COPY` in another format. Escape sequences only cause a warning, because text such as `C:\temp`
-    /// resembles them.
-    fn check_backslashes(&mut self, row: &Row) -> anyhow::Result<()> {
-        if self.format == InputFormat::Copy || self.layout.key().is_none() {
+    /// Detects rows of `COPY` in another format, whose NULLs and escape sequences would be stored as text.
+    fn check_backslashes(&self, row: &Row) -> anyhow::Result<()> {
+        let is_text = self.layout.format == Some(InputFormat::Csv);
+        if is_text || self.format == InputFormat::Copy || self.layout.key().is_none() {
             return Ok(());
         }
-        let has_marker = row.fields.iter().any(|field| copy_rows::is_marker(field));
-        if has_marker && self.format == InputFormat::Tsv {
-            bail!(r"a field is \N or \.; {USE_COPY}; to keep it as text, add `--format csv --delimiter '\t'`");
-        }
-        if has_marker || (self.delimiter != b',' && row.fields.iter().any(|field| copy_rows::has_escapes(field))) {
-            self.first_escape.get_or_insert(row.first_line);
+        let may_escape = self.layout.delimiter.map_or(self.format != InputFormat::Csv, |delimiter| delimiter != b',');
+        if row.fields.iter().any(|field| copy_rows::is_marker(field) || (may_escape && copy_rows::has_escapes(field))) {
+            bail!(r"a field has a sequence such as \N or \t; {USE_COPY}; to keep it as text, add `--format csv`");
         }
         Ok(())
     }
 
     fn record_of(&self, row: &[Option<String>]) -> ParsedRecord {
-        if row.len() != self.names.len() {
+        // A row can lack the unused columns at its end.
+        if !self.names.get(row.len()..).is_some_and(|rest| rest.iter().all(String::is_empty)) {
             let source = if self.has_header { "the header" } else { "the table" };
             bail!("{source} has {} fields, but this row has {}", self.names.len(), row.len());
         }
+        let cells = self.names.iter().zip(row);
+        let is_name = |(name, text): (&String, &Option<String>)| text.as_deref().map(str::trim) == Some(name);
+        if self.has_header && row.len() > 1 && cells.clone().all(is_name) {
+            bail!("the row repeats the header; remove it");
+        }
         let field = |name: &str| {
-            let text = self.column(name).and_then(|index| row[index].as_deref());
+            let text = self.column(name).and_then(|index| row.get(index)?.as_deref());
             text.with_context(|| format!("{name:?} is NULL, which is neither a key nor a value"))
         };
         let Some(template) = self.layout.key() else {
@@ -185,8 +196,13 @@ impl TableReader {
         let value = match &self.layout.value_column {
             Some(name) => field(name)?.into(),
             None if self.has_names => {
+                let is_blank = |text: &Option<String>| text.as_ref().is_some_and(|text| text.trim().is_empty());
+                let used = cells.filter(|(name, text)| !name.is_empty() || !is_blank(text));
+                if used.clone().filter(|(name, _)| name.is_empty()).count() > 1 {
+                    bail!("several columns without a name have text in this row; name them in the header");
+                }
                 let mut json = serde_json::Serializer::new(Vec::new());
-                json.collect_map(self.names.iter().zip(row))?;
+                json.collect_map(used)?;
                 json.into_inner()
             }
             None => serde_json::to_vec(row)?,
@@ -205,22 +221,6 @@ impl TableReader {
             return readable_key(str::from_utf8(&key)?);
         }
         Ok(key)
-    }
-
-    /// Returns the warnings about well-formed rows that may have been misread.
-    pub(super) fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if let Rows::Csv(RowReader { suspects: Some((line, rows)), .. }) = self.rows {
-            warnings.push(format!(
-                "in {}, first on line {line}, quotes enclose lines that resemble rows; these lines count as one field, \
-                 so check for stray quotes",
-                number_of(rows, "record")
-            ));
-        }
-        if let Some(line) = self.first_escape {
-            warnings.push(format!(r"sequences such as \N or \t count as text, first on line {line}; {USE_COPY}"));
-        }
-        warnings
     }
 }
 
@@ -288,7 +288,10 @@ mod tests {
     #[test]
     fn options_that_do_not_fit_the_first_row_end_the_input() {
         for (text, layout, why) in [
-            ("1;Ada\n", numbered("<1>"), "set --delimiter"),
+            ("1|Ada\n", numbered("<1>"), "set --delimiter"),
+            ("Id,ID\n1,2\n", keyed("<id>"), r#"no column "id" among "Id", "ID""#),
+            ("id,,\n1,a,b\n", keyed("<id>"), "without a name"),
+            ("id,v\nid,v\n", keyed("<id>"), "repeats the header"),
             ("1,Ada\n", numbered("<0>"), r#"no column "0" among "1", "2""#),
             ("1,Ada\n", named("<3>"), r#"no column "3" among "id", "name""#),
             ("id,name\n1,Ada\n", named("<id>"), "omit --columns"),

@@ -4,9 +4,13 @@
 //! third field: `expires_at_ms=` and the time in milliseconds since the Unix epoch.
 //!
 //! A tuple key has its readable form, without further escapes. A plain key that resembles one begins with `\x28`.
+//!
+//! A table of two columns resembles this format, but its header is no record and its backslashes are text. An export
+//! has no CR and is sorted by key, which reveals most tables.
 
 use super::KeyValueRecord;
 use super::copy_rows::{USE_COPY, is_marker};
+use super::reader::START_BYTES;
 use crate::key::{parse_tuple, resembles_tuple};
 use anyhow::{Context, anyhow, bail};
 use fulcrum_client::TupleKey;
@@ -39,11 +43,70 @@ fn split(line: &[u8]) -> anyhow::Result<KeyValueRecord> {
         return Err(too_many_tabs());
     }
 
-    let key = match tuple_text(key) {
-        Some(text) => parse_tuple(text).map_err(|why| anyhow!("the key is {why}; in a plain key, write ( as \\x28"))?,
-        None => unescape(key)?,
-    };
-    KeyValueRecord::checked(key, unescape(value)?, expires_at_ms)
+    KeyValueRecord::checked(parse_key(key)?, unescape(value)?, expires_at_ms)
+}
+
+fn parse_key(field: &[u8]) -> anyhow::Result<Vec<u8>> {
+    match tuple_text(field) {
+        Some(text) => parse_tuple(text).map_err(|why| anyhow!("the key is {why}; in a plain key, write ( as \\x28")),
+        None => Ok(unescape(field)?),
+    }
+}
+
+/// Returns whether a line has no data. Spaces before a tab are a key.
+pub(super) fn is_blank(line: &[u8]) -> bool {
+    line.trim_ascii().is_empty() && !(line.contains(&b' ') && line.contains(&b'\t'))
+}
+
+/// Fails if the first bytes of the input show a table that would be misread as an export.
+pub(super) fn check_start(start: &[u8]) -> anyhow::Result<()> {
+    check_line_ends(start)?;
+    let lines = start.split(|byte| *byte == b'\n').filter(|line| !is_blank(line));
+    let rows = Vec::from_iter(lines.map(|line| Vec::from_iter(fields(line))).filter(|row| row.len() > 1));
+    let keys = Vec::from_iter(rows.iter().filter_map(|row| parse_key(row[0]).ok()));
+
+    if let Some([key, value]) = rows.first().map(Vec::as_slice) {
+        let is_named = |field: &[u8], name: &[u8]| field.trim_ascii().eq_ignore_ascii_case(name);
+        let precedes_smaller_key = !keys.iter().take(2).is_sorted();
+        if (is_named(key, b"key") && is_named(value, b"value"))
+            || (precedes_smaller_key && is_name(key) && is_name(value))
+        {
+            return Err(not_an_export("its first line resembles a header"));
+        }
+        if value.is_empty() && rows.len() > 1 && start.split(|byte| *byte == b'\n').nth(1).is_some_and(is_blank) {
+            return Err(not_an_export("its first line resembles a title"));
+        }
+    }
+
+    // The last line can end inside an escape sequence.
+    let whole_rows = &rows[..rows.len().saturating_sub(usize::from(start.len() >= START_BYTES))];
+    let mut escaped = whole_rows.iter().map(|row| row[1]).filter(|value| value.contains(&b'\\') && !is_marker(value));
+    if !keys.is_sorted() && escaped.clone().next().is_some() {
+        return Err(not_an_export("it has backslashes, and its keys are not sorted"));
+    }
+    if escaped.any(|value| unescape(value).is_err()) {
+        return Err(not_an_export("it has a backslash that begins no escape sequence"));
+    }
+    Ok(())
+}
+
+/// Fails if the text has a CR, which an export escapes.
+pub(super) fn check_line_ends(text: &[u8]) -> anyhow::Result<()> {
+    if text.contains(&b'\r') { Err(not_an_export("it has CRLF or CR as a line end")) } else { Ok(()) }
+}
+
+/// Returns whether a field resembles the name of a column.
+fn is_name(field: &[u8]) -> bool {
+    let is_part = |letter: char| letter.is_alphabetic() || " _-\"".contains(letter);
+    str::from_utf8(field).is_ok_and(|text| text.len() > 1 && text.chars().all(is_part))
+}
+
+fn not_an_export(why: &str) -> anyhow::Error {
+    anyhow!(
+        "the file can be a table or an export: {why}; for a table, add `--key-column NAME --value-column NAME`, or \
+         `--no-header --key-column 1 --value-column 2`; for key<TAB>value with escape sequences, add \
+         `--format tsv-export`"
+    )
 }
 
 /// Returns the field of a key as text, if it stands for a tuple.
@@ -113,6 +176,28 @@ fn escape(field: &[u8], line: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::records::tests::describe;
+    use crate::records::{InputFormat, Layout};
+
+    #[test]
+    fn a_table_of_two_columns_is_not_read_as_an_export() {
+        for (text, why) in [
+            ("a\t1\r\n", "CRLF"),
+            ("a\t1\rb\t2\r", "CR as a line end"),
+            ("Key\tValue\nz\t1\n", "header"),
+            ("\u{feff}id\tfull name\n1\tAda\n", "header"),
+            ("Prices\t\n\t\nid\tname\n", "title"),
+            ("2\tC:\\temp\n1\tD:\n", "not sorted"),
+            ("code\tfolder\nde\tC:\\Users", "no escape sequence"),
+        ] {
+            let rows = describe(text, None, Layout::default());
+            let names_all = [why, "--key-column", "--format tsv-export"].iter().all(|part| rows[0].contains(part));
+            assert!(rows.len() == 1 && names_all, "{rows:?}");
+        }
+        let export = Layout { format: Some(InputFormat::TsvExport), ..Layout::default() };
+        assert_eq!(describe("key\tvalue\r\na\t\\x41\r\n", None, export), ["key = value", "a = A"]);
+        assert_eq!(describe(" \t\nid\tname\nz\t\\x41\n", None, Layout::default()), ["b\" \" = ", "id = name", "z = A"]);
+    }
 
     #[test]
     fn escape_sequences_and_expiry_times_are_parsed() {

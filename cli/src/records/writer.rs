@@ -107,10 +107,54 @@ mod tests {
             value: pair[0].slice(1..),
             expires_at_ms: pair[0].len() as u64 % 2 * 1_766_000_000_123,
         };
-        let records: Vec<KeyValueRecord> = odd_keys().windows(2).map(record).collect();
+        let mut records: Vec<KeyValueRecord> = odd_keys().windows(2).map(record).collect();
+        records.sort_by(|one, next| one.key.cmp(&next.key));
         for format in ["tsv", "jsonl", "csv"] {
             assert!(read(written(&records, format, false)) == records, "{format}");
             assert!(read(written(&records, format, true)) == records, "{format} with gzip");
+        }
+    }
+
+    #[test]
+    fn no_cell_of_csv_begins_a_formula() {
+        for (text, line) in [
+            (&b"=1+2"[..], r#""b""=1+2""",,PTErMg==,"#),
+            (b" @a", r#""b"" @a""",,IEBh,"#),
+            (b"a;-b", r#""b""a\x3b-b""",,YTstYg==,"#),
+            (b"\xf8\0\0", r#""b""\xf8\x00\x00""",,'+AAA,"#),
+            (b"-1.5", "-1.5,-1.5,,"),
+            (b"a=b-c", "a=b-c,a=b-c,,"),
+        ] {
+            let records = [KeyValueRecord { key: text.into(), value: text.into(), expires_at_ms: 0 }];
+            let file = written(&records, "csv", false);
+            assert_eq!(str::from_utf8(&file).unwrap().lines().last(), Some(line));
+            assert_eq!(read(file), records);
+        }
+    }
+
+    /// The command of release 0.1.0 has written these files, from one keyspace.
+    #[test]
+    fn exports_of_the_first_release_read_back() {
+        let expected: [(&[u8], &[u8], u64); 9] = [
+            (b" ", b"", 0),
+            (b"(7)", b"C:\\temp\\new", 0),
+            (b"=1+2", b"@a;b", 0),
+            (b"id", b"name", 0),
+            (b"lease", b" v ", 4_102_444_800_000),
+            (b"lines", b"a,b\n\"c\",d\r\n\t", 0),
+            (b"sep=;", b"\\N", 0),
+            (b"\xff\xfe\0", b"\xf8\0\0", 0),
+            (&("order", 7).into_bytes(), "té".as_bytes(), 0),
+        ];
+        let mut expected = expected.map(|(key, value, expires_at_ms)| KeyValueRecord {
+            key: Bytes::copy_from_slice(key),
+            value: Bytes::copy_from_slice(value),
+            expires_at_ms,
+        });
+        expected.sort_by(|one, next| one.key.cmp(&next.key));
+        for format in ["tsv", "jsonl", "csv"] {
+            let path = format!("{}/tests/exports/0.1.0.{format}.gz", env!("CARGO_MANIFEST_DIR"));
+            assert_eq!(read(std::fs::read(path).unwrap()), expected, "{format}");
         }
     }
 
@@ -130,8 +174,8 @@ mod tests {
     fn a_first_key_that_looks_like_another_format_reads_back() {
         let keys: [&[u8]; 8] =
             [b"{\"a\":1}", b" {}", b"{tag}", b"\x1f\x8b", b"\xef\xbb\xbfk", b"\xff\xfek", b"\xfe\xffk", b"plain"];
-        for key in keys.into_iter().chain([csv_file::HEADER.as_bytes()]) {
-            let records = [KeyValueRecord { key: Bytes::from_static(key), value: "v".into(), expires_at_ms: 0 }];
+        for key in keys.into_iter().chain([csv_file::HEADER.as_bytes(), b"key"]) {
+            let records = [KeyValueRecord { key: Bytes::from_static(key), value: "value".into(), expires_at_ms: 0 }];
             assert_eq!(read(written(&records, "tsv", false)), records);
         }
     }

@@ -4,7 +4,7 @@
 use crate::support::{DevProcess, fulcrum, text};
 use serde_json::json;
 use std::fs;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 
@@ -23,6 +23,43 @@ fn records_are_unchanged_after_export_and_import() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn an_import_replaces_a_different_value_only_on_request() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = DevProcess::start(&folder.path().join("data"));
+    let ordered = ["sync", "async", "raft"].map(|mode| (mode, vec!["--mode", mode]));
+    let leaderless = ["siblings", "last_writer_wins", "counter"]
+        .map(|name| (name, vec!["--mode", "leaderless", "--conflicts", name]));
+    for (name, options) in ordered.into_iter().chain(leaderless) {
+        dev.ok(&[&["keyspace", "create", name, "--groups", "1"], &options[..]].concat());
+        let import = |rows: &str, flags: &[&str], code| {
+            let arguments = ["import", name, "-", "--no-header", "--key-column", "1", "--value-column", "2"];
+            let output = fulcrum(&dev.router, &[&arguments, flags].concat(), rows.as_bytes());
+            assert_eq!(output.status.code(), Some(code), "{name}: {output:?}");
+            text(&output.stderr)
+        };
+        import("a,1\n", &[], 0);
+        let repeated = import("a,1\nb,2\nb,2\n", &[], 0);
+        assert!(repeated.contains("imported 1 record") && repeated.contains("kept 2 equal values"), "{repeated}");
+
+        let stopped = import("a,9\nc,3\nc,9\n", &[], 4);
+        for part in ["line 1: the key a has a different", "line 3: the key c", "imported 1 record", "--replace"] {
+            assert!(stopped.contains(part), "{name}: {stopped}");
+        }
+        import("a,9\nd,4\n", &["--keep-going", "--batch", "1", "--parallel", "1"], 7);
+        import("a,9\ne,5\n", &["--if-absent"], 0);
+        import("b,7\nb,8\n", &["--replace"], 0);
+        assert_eq!(dev.ok(&["export", name]), "a\t1\nb\t8\nc\t3\nd\t4\ne\t5\n", "{name}");
+    }
+}
+
+#[test]
+fn a_script_can_have_a_byte_order_mark_and_crlf() {
+    let checked = fulcrum("127.0.0.1:1", &["txn", "run", "-", "--dry-run"], "\u{feff}put a k v\r\n".as_bytes());
+    assert!(checked.status.success(), "{checked:?}");
+}
+
+#[test]
 fn a_dry_run_checks_the_whole_input_without_a_cluster() {
     let arguments = ["import", "users", "-", "--key-column", "id", "--dry-run"];
     let checked = fulcrum("127.0.0.1:1", &arguments, b"{\"id\":\"ada\"}\n\n{}\n{\"id\":\"ada\"}\n{\"id\":null}\n");
@@ -37,6 +74,7 @@ fn a_dry_run_checks_the_whole_input_without_a_cluster() {
 fn a_dry_run_reports_elements_whose_fields_join_to_the_same_key() {
     let array = br#"[{"a":"x/y","b":{"c":"z"}}, {"a":"x","b":{"c":"y/z"}}]"#;
     let check = |key| fulcrum("127.0.0.1:1", &["import", "users", "-", "--key", key, "--dry-run"], array);
+    assert_eq!(check("<a>/<b.c>").status.code(), Some(4));
     let joined = text(&check("<a>/<b.c>").stderr);
     assert!(joined.contains("element 2 repeats the key of element 1") && joined.contains("use a tuple"), "{joined}");
     let tuples = check(r#"("<a>", "<b.c>")"#);
@@ -69,6 +107,7 @@ fn exports_can_be_imported(dev: &DevProcess, folder: &Path) {
     for name in ["x.tsv", "x.jsonl", "x.csv", "x.tsv.gz"] {
         let (before, after) = (folder.join(name), folder.join(format!("again-{name}")));
         dev.ok(&["export", "from", before.to_str().unwrap()]);
+        assert_eq!(fs::metadata(&before).unwrap().permissions().mode() & 0o077, 0);
         dev.ok(&["import", "to", before.to_str().unwrap()]);
         dev.ok(&["export", "to", after.to_str().unwrap()]);
         assert!(fs::read(&before).unwrap() == fs::read(&after).unwrap(), "{name}");
@@ -95,7 +134,9 @@ fn values_are_imported_unchanged(dev: &DevProcess) {
     assert_eq!(dev.ok(&["get", "to", "n"]), "12345678901234567890.10\n");
 
     let lines: String = (0..500).map(|n| format!("same\t{n}\nother{n}\t{n}\n")).collect();
-    let repeated = import(&lines);
+    assert_eq!(import(&lines).status.code(), Some(4));
+    assert_eq!(dev.ok(&["get", "to", "same"]), "0\n");
+    let repeated = fulcrum(&dev.router, &["import", "to", "-", "--batch", "2", "--replace"], lines.as_bytes());
     assert!(repeated.status.success() && text(&repeated.stderr).contains("501 distinct keys"), "{repeated:?}");
     assert_eq!(dev.ok(&["get", "to", "same"]), "499\n", "the last line wins");
 }

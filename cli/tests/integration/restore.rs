@@ -228,7 +228,7 @@ fn export_and_import_lead_to_and_from_leaderless() {
     assert_eq!(run("export second"), exported);
     run("put second b newer --blind");
     run("keyspace create third --groups 1");
-    import(&dev, "import third -", &run("export second"));
+    import(&dev, "import third - --replace", &run("export second"));
     assert_eq!(run("export third"), exported.replace("b\t2", "b\tnewer"));
     let expiry = |keyspace| dev.json(&["get", keyspace, "a"])["expires_at_ms"].as_u64().unwrap();
     assert_eq!(expiry("third"), expiry("first"));

@@ -37,7 +37,7 @@ fn leaderless_keyspaces_work_with_all_commands() {
     }
     assert_eq!(siblings(&dev, "carts", "bob").len(), 3);
     a_restore_keeps_siblings_counters_and_options(&dev, folder.path());
-    an_import_keeps_siblings_only_on_request(&dev);
+    an_import_keeps_the_siblings_of_an_export(&dev);
     the_benchmark_replaces_siblings(&dev);
 }
 
@@ -111,16 +111,21 @@ fn a_restore_keeps_siblings_counters_and_options(dev: &DevProcess, folder: &Path
     assert_eq!(json!(restored), json!(["counter", 3, 1]));
 }
 
-fn an_import_keeps_siblings_only_on_request(dev: &DevProcess) {
+fn an_import_keeps_the_siblings_of_an_export(dev: &DevProcess) {
     let import = |line: &str, input: &[u8]| fulcrum(&dev.router, &words(line), input).status.code();
     let exported = dev.run(&words("export carts"));
-    assert!(text(&exported.stderr).contains("--siblings"), "{exported:?}");
-    assert_eq!(import("import carts2 -", b"bob\t1\nbob\t2\n"), Some(0));
-    assert_eq!(dev.ok(&words("get carts2 bob")), "2\n");
-    assert_eq!(import("import carts2 - --siblings", &exported.stdout), Some(0));
-    assert_eq!(siblings(dev, "carts2", "bob"), siblings(dev, "carts", "bob"));
+    assert!(text(&exported.stderr).contains("keys with siblings"), "{exported:?}");
+    assert_eq!(import("import orders2 -", &exported.stdout), Some(4));
+
+    // An interrupted import has written one sibling. Each repeated import leaves all of them, once.
+    assert_eq!(import("import carts2 - --replace", b"bob\tjam\n"), Some(0));
+    assert_eq!(dev.ok(&words("get carts2 bob")), "jam\n");
+    for line in ["import carts2 -", "import carts2 -", "import carts2 - --replace", "import carts2 - --siblings"] {
+        assert_eq!(import(line, &exported.stdout), Some(0));
+        assert_eq!(siblings(dev, "carts2", "bob"), siblings(dev, "carts", "bob"));
+    }
     assert_eq!(import("import orders2 - --siblings", b""), Some(2));
-    assert_eq!(import("import stock2 - --keep-going", b"apples\t40\npears\tmany\n"), Some(7));
+    assert_eq!(import("import stock2 - --keep-going --replace", b"apples\t40\npears\tmany\n"), Some(7));
     assert_eq!(dev.ok(&words("get stock2 apples")), "40\n");
 }
 

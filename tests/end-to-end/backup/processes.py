@@ -160,7 +160,7 @@ class Cluster(Processes):
         with (self.folder / "records.jsonl").open("w") as file:
             file.writelines(json.dumps(record) + "\n" for record in records)
         self.run(f"keyspace create {keyspace} {options}")
-        self.run(f"import {keyspace} records.jsonl" + (" --siblings" if "leaderless" in options else ""))
+        self.run(f"import {keyspace} records.jsonl")
 
     def records(self, keyspace):
         return sorted(self.run(f"export {keyspace} --format jsonl").stdout.splitlines())

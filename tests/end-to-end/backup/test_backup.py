@@ -515,7 +515,7 @@ class Rates(WithCluster):
         folder.mkdir()
         self.series = f"{folder}/"
         before = self.follow("")
-        self.cluster.run("import data records.jsonl")
+        self.cluster.run("import data records.jsonl --replace")
         self.await_moment()
         stored = sum(file.stat().st_size for file in folder.glob("*/increments/*"))
         print(f"\nthe increments have {stored / keys / 1011:.3f} times the size of the changes")

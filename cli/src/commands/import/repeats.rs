@@ -9,17 +9,20 @@ use std::collections::BinaryHeap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 /// Entries per sorted run.
 const RUN_ENTRIES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 /// Entries that the merge reads from a run at once.
 const BLOCK_ENTRIES: usize = 256;
-/// The bits of an entry that hold its line. The other 88 are the hash, so a billion keys collide with a probability
-/// of 2 in a billion.
-const LINE_MASK: u128 = (1 << 40) - 1;
+/// The low bits of an entry are a hash of its value. They miss one difference in 65,536, which only a dry run relies on.
+const VALUE_BITS: u32 = 16;
+/// The next bits hold its line.
+const LINE_BITS: u32 = 36;
+/// The other 76 bits are the hash of its key, so a billion keys collide with a probability of 7 in a million.
+const KEY_SHIFT: u32 = VALUE_BITS + LINE_BITS;
 
-/// The hash of a key and its line, as the bytes of a `u128`.
+/// The hashes of a record and its line, as the bytes of a `u128`.
 type Entry = [u8; 16];
 
 /// How often the keys of an input repeat.
@@ -30,6 +33,8 @@ pub(super) struct KeyCounts {
     pub(super) repeated: u64,
     /// The line of the first such record, and the line of the earlier record.
     pub(super) first_repeat: Option<(u64, u64)>,
+    /// The same for the first record whose value differs from that of the earlier one.
+    pub(super) first_conflict: Option<(u64, u64)>,
 }
 
 /// Collects the keys of an input.
@@ -44,8 +49,9 @@ pub(super) struct KeyCounter {
 }
 
 impl KeyCounter {
-    pub(super) fn add(&mut self, key: &[u8], line: u64) {
-        self.open_run.push((xxh3_128(key) & !LINE_MASK | u128::from(line)).to_ne_bytes());
+    pub(super) fn add(&mut self, key: &[u8], value: &[u8], line: u64) {
+        let entry = xxh3_128(key) << KEY_SHIFT | u128::from(line) << VALUE_BITS | u128::from(xxh3_64(value) as u16);
+        self.open_run.push(entry.to_ne_bytes());
         if self.open_run.len() == RUN_ENTRIES {
             self.error = self.error.take().or_else(|| self.write_run().err());
             self.open_run.clear();
@@ -78,9 +84,13 @@ impl KeyCounter {
         let mut previous: Option<u128> = None;
         while let Some(Reverse((entry, position))) = heads.pop() {
             match previous.replace(entry) {
-                Some(earlier) if earlier & !LINE_MASK == entry & !LINE_MASK => {
-                    let lines = ((entry & LINE_MASK) as u64, (earlier & LINE_MASK) as u64);
-                    counts.first_repeat = Some(counts.first_repeat.map_or(lines, |first| first.min(lines)));
+                Some(earlier) if earlier >> KEY_SHIFT == entry >> KEY_SHIFT => {
+                    let lines = (line_of(entry), line_of(earlier));
+                    let first = |known: Option<(u64, u64)>| Some(known.map_or(lines, |known| known.min(lines)));
+                    counts.first_repeat = first(counts.first_repeat);
+                    if entry as u16 != earlier as u16 {
+                        counts.first_conflict = first(counts.first_conflict);
+                    }
                     counts.repeated += 1;
                 }
                 _ => counts.distinct += 1,
@@ -105,6 +115,10 @@ impl KeyCounter {
     }
 }
 
+fn line_of(entry: u128) -> u64 {
+    (entry >> VALUE_BITS) as u64 & ((1 << LINE_BITS) - 1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -115,11 +129,12 @@ mod tests {
         for (distinct, repeated) in [(0, 0), (1, 1574), (3 * run, 0), (5 * run + 7, 1), (run - 1, 3 * run)] {
             let mut counter = KeyCounter::default();
             for line in 1..=distinct + repeated {
-                counter.add(&(line % distinct).to_le_bytes(), line);
+                counter.add(&(line % distinct).to_le_bytes(), &[u8::from(line > distinct + 1)], line);
             }
             assert!(counter.open_run.capacity() <= RUN_ENTRIES);
             let first_repeat = (repeated > 0).then_some((distinct + 1, 1));
-            assert_eq!(counter.finish().unwrap(), KeyCounts { distinct, repeated, first_repeat });
+            let first_conflict = (repeated > 1).then_some((distinct + 2, 2));
+            assert_eq!(counter.finish().unwrap(), KeyCounts { distinct, repeated, first_repeat, first_conflict });
         }
     }
 }
