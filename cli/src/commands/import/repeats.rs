@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 const RUN_ENTRIES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 /// Entries that the merge reads from a run at once.
 const BLOCK_ENTRIES: usize = 256;
-/// The low bits of an entry are a hash of its value. They miss one difference in 65,536, which only a dry run relies on.
+/// The low bits of an entry are a hash of its value. They miss one difference in 65,536; only a dry run needs them.
 const VALUE_BITS: u32 = 16;
 /// The next bits hold its line.
 const LINE_BITS: u32 = 36;
