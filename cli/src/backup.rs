@@ -19,6 +19,7 @@
 pub mod chain;
 pub mod check;
 pub mod file;
+mod format_5;
 pub mod increment;
 pub mod local;
 pub mod manifest;

@@ -9,7 +9,8 @@ pub use rolling_check::RollingCheck;
 
 use super::check::{ANOTHER_COPY, Backup, Problem, ProblemKind, REMOVE, read_whole_file, regular_file_size};
 use super::file::{self, Block, Damage, HEADER_BYTES};
-use super::increment::{Increment, IncrementName, StoredChange};
+use super::format_5;
+use super::increment::{Increment, IncrementName, StoredChange, checked_json};
 use super::manifest::{FileEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, Moment, OlderKeyspace, checksum};
 use super::series::{is_named_after_time, show_time};
 use super::storage::{Directory, INCREMENTS, Listing, PARALLEL_REQUESTS, in_parallel, list_if_present};
@@ -62,6 +63,14 @@ pub fn open_all(location: &Directory) -> Result<Vec<OpenedChain>, Problem> {
     Ok(if finished.is_empty() { unfinished } else { finished })
 }
 
+/// Returns the time of the newest moment in the names of a backup's increments. It needs no manifest.
+#[must_use]
+pub fn last_listed_ms(backup: &Directory) -> Option<u64> {
+    let listing = backup.child(INCREMENTS).list().ok()?;
+    let parse = |name: &String| IncrementName::parse(name).or_else(|| format_5::parse_name(name, &listing));
+    Some(listing.keys().filter_map(parse).map(|name| name.moment).max()?.time_ms)
+}
+
 /// A directory, and the result of opening it.
 pub type OpenedChain = (Directory, Result<Chain, Problem>);
 
@@ -87,10 +96,17 @@ impl Chain {
     /// Lists the increments up to a sequence.
     fn list(&mut self, last_sequence: u64) -> Result<(), Problem> {
         self.listing = list_if_present(&self.directory).map_err(|error| Problem::unreadable(INCREMENTS, error))?;
-        let names = self.listing.keys().filter_map(|name| IncrementName::parse(name));
+        let is_format_5 = self.is_format_5();
+        let names = self.listing.keys().filter_map(|name| {
+            if is_format_5 { format_5::parse_name(name, &self.listing) } else { IncrementName::parse(name) }
+        });
         let names = names.filter(|name| name.is_idle || name.moment.sequence <= last_sequence);
         self.increments = names.map(|name| (name.moment, name)).collect();
         Ok(())
+    }
+
+    fn is_format_5(&self) -> bool {
+        self.backup.manifest.format == format_5::FORMAT
     }
 
     /// The moment of the full backup.
@@ -119,13 +135,14 @@ impl Chain {
         self.increments.keys().next_back().map_or(self.first(), |last| self.first().max(*last))
     }
 
-    /// Returns the keyspaces whose data is older than a moment. It reads at most one description.
+    /// Returns the keyspaces whose data is older than a moment. It reads one description, or in format 5 a path.
     ///
     /// # Errors
     /// That description is missing or damaged.
     pub fn older_at(&self, moment: Moment) -> Result<Vec<OlderKeyspace>, Problem> {
         let moment = self.last_change(moment);
         match self.increments.get(&moment) {
+            Some(_) if self.is_format_5() => Ok(self.manifest_after(&self.path(moment)?).older),
             Some(name) => Ok(self.read(*name)?.1.older),
             None if moment == self.first() => Ok(self.backup.manifest.older.clone()),
             None => Err(missing(moment)),
@@ -183,9 +200,7 @@ impl Chain {
 
     /// Whether the data files of an increment have the size that its name states.
     fn has_files(&self, name: &IncrementName) -> bool {
-        let sizes =
-            (1..).map_while(|number| regular_file_size(&self.listing, &file::name(name.moment.id, number)).ok());
-        sizes.fold(0, u64::saturating_add) == name.data_bytes
+        listed_data_bytes(&self.listing, name.moment) == name.data_bytes
     }
 
     fn has(&self, moment: Moment) -> bool {
@@ -216,6 +231,9 @@ impl Chain {
             }
             path.push(link?);
         }
+        if self.is_format_5() {
+            format_5::add_older(&self.backup.manifest, &mut path);
+        }
         if start == self.first() { Ok(path) } else { Err(missing(start)) }
     }
 
@@ -231,14 +249,19 @@ impl Chain {
     }
 
     fn read(&self, name: IncrementName) -> Result<Link, Problem> {
-        let file = name.to_string();
+        let file = if self.is_format_5() { format_5::file_name(name) } else { name.to_string() };
         let content = read_whole_file(&self.directory, &self.listing, &file).map_err(in_increments)?;
         let damaged = |reason: &str, remedy| in_increments(Problem::damaged(&file, reason, remedy));
 
-        let increment = Increment::decode(name, &content);
-        let increment = increment.ok_or_else(|| damaged("the file does not match its checksum", ANOTHER_COPY))?;
+        let json = checked_json(&file, &content);
+        let json = json.ok_or_else(|| damaged("the file does not match its checksum", ANOTHER_COPY))?;
+        let decoded = if self.is_format_5() { format_5::decode_increment(json) } else { serde_json::from_str(json) };
+        let increment = decoded.map_err(|error| in_increments(Problem::unknown_format(&file, error)))?;
         if increment.backup != self.backup.manifest.cut {
             return Err(damaged("the increment belongs to another backup", REMOVE));
+        }
+        if self.is_format_5() && increment.data_bytes() != name.data_bytes {
+            return Err(incomplete(name.moment));
         }
         Ok((name, increment))
     }
@@ -247,10 +270,7 @@ impl Chain {
     #[must_use]
     pub fn first_problem_of_listing(&self, moment: Moment) -> Option<Problem> {
         let (start, names) = self.names_up_to(moment);
-        let incomplete = names.iter().find(|name| !self.has_files(name)).map(|name| {
-            let files = format!("group-{}-*.data", name.moment.id);
-            in_increments(Problem::damaged(&files, "a file is missing or truncated", ANOTHER_COPY))
-        });
+        let incomplete = names.iter().find(|name| !self.has_files(name)).map(|name| incomplete(name.moment));
         let without_start = (start != self.first()).then(|| missing(start));
         self.backup.first_problem_of_listing().or(without_start).or(incomplete)
     }
@@ -327,7 +347,7 @@ impl Chain {
         let mut problems = BTreeMap::new();
         for names in names.chunks(PARALLEL_REQUESTS) {
             self.check_some(names, &mut problems);
-            if let Some(failure) = problems.values().find(|problem| problem.kind == ProblemKind::Unreadable) {
+            if let Some(failure) = problems.values().find(|problem| problem.is_of_storage()) {
                 return (vec![failure.clone()], BTreeSet::new());
             }
         }
@@ -376,9 +396,20 @@ impl ChangeFile {
     }
 }
 
+/// The total size of the data files that the increment of a moment has in a listing.
+pub(super) fn listed_data_bytes(listing: &Listing, moment: Moment) -> u64 {
+    let sizes = (1..).map_while(|number| regular_file_size(listing, &file::name(moment.id, number)).ok());
+    sizes.fold(0, u64::saturating_add)
+}
+
+fn incomplete(moment: Moment) -> Problem {
+    let files = format!("group-{}-*.data", moment.id);
+    in_increments(Problem::damaged(&files, "a file is missing or truncated", ANOTHER_COPY))
+}
+
 fn missing(moment: Moment) -> Problem {
     let reason = format!("the increment of {} is missing", show_time(moment.time_ms));
-    in_increments(Problem::damaged(&format!("{moment}_*.changes"), reason, ANOTHER_COPY))
+    in_increments(Problem::damaged(&format!("{}-*.changes", moment.time_ms), reason, ANOTHER_COPY))
 }
 
 fn in_increments(problem: Problem) -> Problem {

@@ -8,6 +8,7 @@
 
 use super::KeyValueRecord;
 use super::file::{self, Damage};
+use super::format_5;
 use super::local::PARTIAL;
 use super::manifest::{FORMAT, FileEntry, GroupEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
 use super::reader::{DataFile, FileReader};
@@ -15,6 +16,7 @@ use super::storage::{CLAIM, Directory, Entry, INCREMENTS, Listing};
 use crate::key::show_key;
 use anyhow::bail;
 use bytes::Bytes;
+use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read};
 
@@ -41,10 +43,14 @@ pub enum ProblemKind {
     Absent,
     /// The backup is being written or removed, or one of both was interrupted.
     Unfinished,
-    /// The backup was changed after it was complete, or has another format.
+    /// The backup was changed after it was complete.
     Damaged,
+    /// Another release has written the backup, and this one cannot decode it. It may be intact.
+    UnknownFormat,
     /// The storage has failed. The backup may be intact.
     Unreadable,
+    /// The storage works, but a lifecycle rule has moved the backup to its archive. The backup may be intact.
+    Archived,
 }
 
 // The remedies of problems.
@@ -64,12 +70,27 @@ impl Problem {
         }
     }
 
+    pub(super) fn unknown_format(file: &str, reason: impl ToString) -> Self {
+        let remedy = "use the release of fulcrum that wrote the backup, or a later one";
+        Self { kind: ProblemKind::UnknownFormat, ..Self::damaged(file, reason, remedy) }
+    }
+
     /// Converts the error of a file's reader.
     pub(super) fn of_damage(file: &str, damage: Damage) -> Self {
         match damage {
             Damage::Io(reason) => Self::unreadable(file, reason),
+            Damage::Archived(reason) => {
+                let remedy = "restore the objects from the archive of the bucket, and repeat the command";
+                Self { kind: ProblemKind::Archived, ..Self::damaged(file, reason, remedy) }
+            }
             damage => Self::damaged(file, damage, ANOTHER_COPY),
         }
+    }
+
+    /// Whether the storage has not returned the file, so that nothing is known about its content.
+    #[must_use]
+    pub fn is_of_storage(&self) -> bool {
+        matches!(self.kind, ProblemKind::Unreadable | ProblemKind::Archived)
     }
 }
 
@@ -174,7 +195,7 @@ impl Backup {
 
 /// Whether the check must stop. It stops at the first unreadable file, so only the last problem can be one.
 fn storage_has_failed(problems: &[Problem]) -> bool {
-    problems.last().is_some_and(|last| last.kind == ProblemKind::Unreadable)
+    problems.last().is_some_and(Problem::is_of_storage)
 }
 
 /// Whether the files have the names that a writer gives them, numbered from 1.
@@ -194,20 +215,28 @@ pub(super) fn read_whole_file(directory: &Directory, listing: &Listing, name: &s
 
 /// Checks the manifest `text` against `sum`, the content of its checksum file, and decodes it.
 fn decode_manifest(text: &[u8], sum: &[u8]) -> Result<Manifest, Problem> {
+    #[derive(Deserialize)]
+    struct Header {
+        format: u32,
+    }
+
+    // The format comes first, because another one can have another kind of checksum.
+    let format = serde_json::from_slice(text).map_or(FORMAT, |header: Header| header.format);
+    let decoded = match format {
+        FORMAT => serde_json::from_slice(text),
+        format_5::FORMAT => format_5::decode_manifest(text),
+        _ => {
+            let reason = format!("it has format {format}, but this program reads {} to {FORMAT}", format_5::FORMAT);
+            return Err(Problem::unknown_format(MANIFEST, reason));
+        }
+    };
+
     if sum != format!("{}\n", checksum(text)).as_bytes() {
         let reason =
             format!("the manifest does not match its checksum in {MANIFEST_SUM}; one of the two files was changed");
         return Err(Problem::damaged(MANIFEST, reason, ANOTHER_COPY));
     }
-
-    let remedy = "use the release of fulcrum that wrote it";
-    let manifest: Manifest = serde_json::from_slice(text)
-        .map_err(|error| Problem::damaged(MANIFEST, format!("cannot decode the manifest: {error}"), remedy))?;
-    if manifest.format != FORMAT {
-        let reason = format!("the backup has format {}, but this program reads format {FORMAT}", manifest.format);
-        return Err(Problem::damaged(MANIFEST, reason, remedy));
-    }
-    Ok(manifest)
+    decoded.map_err(|error| Problem::unknown_format(MANIFEST, format!("cannot decode the manifest: {error}")))
 }
 
 /// Returns the size of a regular file. Rejects links and special files without opening them: a link can lead out of the

@@ -38,6 +38,9 @@ const RECORDS: u8 = 1;
 const END: u8 = 2;
 const COMPRESSED_RECORDS: u8 = 3;
 
+/// The kind of the error for a read of an archived object.
+pub const ARCHIVED: io::ErrorKind = io::ErrorKind::ResourceBusy;
+
 /// Damage found in a data file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
@@ -70,6 +73,9 @@ pub enum Damage {
     /// The storage has failed. The file itself may be intact.
     #[error("cannot read the file: {0}")]
     Io(String),
+    /// The storage has moved the file to its archive. The file may be intact.
+    #[error("cannot read the file: {0}")]
+    Archived(String),
 }
 
 /// Returns the name of a group's file. Numbers start at 1.
@@ -204,6 +210,7 @@ impl From<io::Error> for Damage {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => Damage::Truncated,
             io::ErrorKind::NotFound => Damage::Missing,
+            ARCHIVED => Damage::Archived(error.to_string()),
             _ => Damage::Io(error.to_string()),
         }
     }

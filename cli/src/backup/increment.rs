@@ -122,14 +122,15 @@ impl Increment {
         let json = serde_json::to_string(self).expect("a description has no map with other keys than texts");
         format!("{json}\n{}", checksum_line(name, &json)).into()
     }
-
-    pub(super) fn decode(name: IncrementName, content: &[u8]) -> Option<Self> {
-        let (json, last_line) = str::from_utf8(content).ok()?.split_once('\n')?;
-        if last_line == checksum_line(name, json) { serde_json::from_str(json).ok() } else { None }
-    }
 }
 
-fn checksum_line(name: IncrementName, json: &str) -> String {
+/// Returns the line of JSON in the description with this file name, if it matches its checksum.
+pub(super) fn checked_json<'a>(name: &str, content: &'a [u8]) -> Option<&'a str> {
+    let (json, last_line) = str::from_utf8(content).ok()?.split_once('\n')?;
+    (last_line == checksum_line(name, json)).then_some(json)
+}
+
+fn checksum_line(name: impl fmt::Display, json: &str) -> String {
     checksum(format!("{name}{json}").as_bytes()) + "\n"
 }
 

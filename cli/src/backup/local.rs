@@ -215,5 +215,7 @@ mod tests {
         backup.publish().unwrap();
         assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o700);
         assert_eq!(path.join("file").metadata().unwrap().mode() & 0o777, 0o600);
+        backup.child("increments").create().unwrap();
+        assert_eq!(path.join("increments").metadata().unwrap().mode() & 0o777, 0o700);
     }
 }

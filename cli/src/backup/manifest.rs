@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_128;
 pub const MANIFEST: &str = "MANIFEST.json";
 /// File name of the manifest's checksum.
 pub const MANIFEST_SUM: &str = "MANIFEST.sum";
-/// Version of the backup format that this program reads and writes.
+/// Version of the backup format that this program writes.
 pub const FORMAT: u32 = 6;
 
 /// Description of a backup, stored as JSON.
@@ -195,9 +195,11 @@ impl Manifest {
     }
 
     /// Whether both backups are from the same cluster instance, and either of all keyspaces or of the same selection.
+    /// No cluster has kept its data across a change of the format, even if it has kept its etcd.
     #[must_use]
     pub fn has_source_of(&self, other: &Self) -> bool {
-        self.cluster_id == other.cluster_id
+        self.format == other.format
+            && self.cluster_id == other.cluster_id
             && self.metadata.instance == other.metadata.instance
             && self.selection() == other.selection()
     }

@@ -8,6 +8,7 @@
 
 mod retries;
 
+use super::file::ARCHIVED;
 use super::storage::{CLAIM, Directory, Entry, Listing, Storage, already_exists};
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
@@ -22,7 +23,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use std::{fmt, future, thread};
+use std::{env, fmt, future, thread};
 use tokio::runtime::{Builder, Handle};
 
 /// The client repeats a failed request for this long, so that a backup survives a restart of the server. Each
@@ -78,6 +79,7 @@ fn build_client(bucket: &str) -> anyhow::Result<AmazonS3> {
         // A bucket with Object Lock rejects uploads without a checksum.
         .with_checksum_algorithm(Checksum::SHA256)
         .with_http_connector(ReclassifyingConnector);
+    check_profile(&builder)?;
 
     // The endpoint's scheme decides whether the client needs certificate authorities.
     let is_plain_http = match builder.get_config_value(&AmazonS3ConfigKey::Endpoint) {
@@ -93,6 +95,29 @@ fn build_client(bucket: &str) -> anyhow::Result<AmazonS3> {
         client = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true").build();
     }
     client.map_err(|error| anyhow!("{}; check the AWS_* variables", describe(&error)))
+}
+
+/// Fails if the client would ignore a profile, and take the role of the pod or machine. That role can belong to another
+/// account. Keys in the variables take precedence over a profile, as in Amazon's own tools.
+fn check_profile(builder: &AmazonS3Builder) -> anyhow::Result<()> {
+    if builder.get_config_value(&AmazonS3ConfigKey::AccessKeyId).is_some() || is_unsigned(builder) {
+        return Ok(());
+    }
+    for variable in ["AWS_PROFILE", "AWS_DEFAULT_PROFILE"] {
+        if env::var_os(variable).is_some_and(|profile| !profile.is_empty()) {
+            bail!(
+                "{variable} is set, but this command reads no profiles; no request was sent; set the profile's keys \
+                 with `eval \"$(aws configure export-credentials --format env)\"`, or unset {variable} to use the \
+                 role of the pod or machine"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Whether the requests need no credentials.
+fn is_unsigned(builder: &AmazonS3Builder) -> bool {
+    builder.get_config_value(&AmazonS3ConfigKey::SkipSignature).as_deref() == Some("true")
 }
 
 /// Describes an error with its root cause, which the HTTP client omits. Adds the remedy for a wrong TLS setting.
@@ -130,9 +155,7 @@ fn explain_wrong_setting(bucket: &str, error: &object_store::Error) -> Option<St
 
 /// Checks that the variables, the pod or the machine provide credentials.
 async fn check_credentials(store: &AmazonS3) -> anyhow::Result<()> {
-    // Unsigned requests need no credentials.
-    let skip_signature = AmazonS3Builder::from_env().get_config_value(&AmazonS3ConfigKey::SkipSignature);
-    if skip_signature.as_deref() == Some("true") {
+    if is_unsigned(&AmazonS3Builder::from_env()) {
         return Ok(());
     }
 
@@ -170,9 +193,13 @@ impl Prefix {
             if let Some(explanation) = explain_wrong_setting(&self.bucket, &error) {
                 return io::Error::other(explanation);
             }
+            let reason = describe(&error);
+            if reason.contains("<Code>InvalidObjectState</Code>") {
+                return io::Error::new(ARCHIVED, format!("{self}/{name}: the object is archived"));
+            }
             let is_missing = matches!(error, object_store::Error::NotFound { .. });
             let kind = if is_missing { ErrorKind::NotFound } else { ErrorKind::Other };
-            io::Error::new(kind, format!("{self}/{name}: {}", describe(&error)))
+            io::Error::new(kind, format!("{self}/{name}: {reason}"))
         })
     }
 

@@ -72,16 +72,20 @@ pub fn manifest_if_complete(directory: &Directory) -> Result<Manifest, Problem> 
     }
 }
 
-/// Returns the highest sequence of these chains, which are in the order of their names.
+/// Returns the highest sequence of these chains or a higher one. They are in the order of their names.
 ///
 /// # Errors
 /// The storage has failed at the last one, which probably has that sequence.
 pub fn highest_sequence(chains: &[OpenedChain]) -> Result<u64, Problem> {
-    if let Some((_, Err(problem @ Problem { kind: ProblemKind::Unreadable, .. }))) = chains.last() {
-        return Err(problem.clone());
-    }
+    let hidden = match chains.last() {
+        Some((_, Err(problem @ Problem { kind: ProblemKind::Unreadable, .. }))) => return Err(problem.clone()),
+        // This backup can become readable again, and must then count as older. A sequence rises by at most 1 per
+        // millisecond, so it has not passed the time.
+        Some((_, Err(Problem { kind: ProblemKind::Archived, .. }))) => SystemClock.now().wall_ms,
+        _ => 0,
+    };
     let opened = chains.iter().filter_map(|(_, chain)| chain.as_ref().ok());
-    Ok(opened.map(|chain| chain.last_moment().sequence).max().unwrap_or(0))
+    Ok(opened.map(|chain| chain.last_moment().sequence).fold(hidden, u64::max))
 }
 
 /// The source of a continuous backup's sequences: a Lamport clock that also advances with the monotonic clock. The
@@ -200,7 +204,9 @@ fn complete_backups(
                     }
                 }
                 ProblemKind::Unreadable => return Err(io::Error::other(problem.reason)),
-                ProblemKind::Damaged => report.ignored.push((name, format!("{}: {}", problem.file, problem.reason))),
+                ProblemKind::Damaged | ProblemKind::UnknownFormat | ProblemKind::Archived => {
+                    report.ignored.push((name, format!("{}: {}", problem.file, problem.reason)));
+                }
             },
         }
     }

@@ -105,8 +105,15 @@ fn sort_key(row: &Row) -> SortKey<'_> {
 
 /// Builds the error for a backup that has failed its check.
 fn rejection(directory: &Directory, problems: &[Problem]) -> CliError {
-    if let [only @ Problem { kind: ProblemKind::Unreadable, .. }] = problems {
+    if let [only] = problems
+        && only.is_of_storage()
+    {
         return CliError::file(format!("cannot read the backup {directory}"), &only.reason).remedy(only.remedy);
+    }
+    if let Some(first) = problems.iter().find(|problem| problem.kind == ProblemKind::UnknownFormat) {
+        let what = format!("{directory} has a format that this release cannot read");
+        let why = format!("{}: {}", first.file, first.reason);
+        return CliError::new(Exit::Failed, "UNKNOWN_FORMAT", what, why).remedy(first.remedy);
     }
 
     let line = |problem: &Problem| format!("\n  {}: {}\n    try: {}", problem.file, problem.reason, problem.remedy);
@@ -120,6 +127,9 @@ fn rejection(directory: &Directory, problems: &[Problem]) -> CliError {
 /// Like [`rejection`], for a chain whose full backup is intact.
 fn chain_rejection(directory: &Directory, problems: &[Problem], last_good: Option<&Moment>) -> CliError {
     let failure = rejection(directory, problems);
+    if failure.code != DAMAGED {
+        return failure;
+    }
     let Some(time) = last_good.map(|moment| show_time(moment.time_ms)) else { return failure };
 
     let what = format!("{directory} has damaged increments; the last good moment is {time}");
@@ -137,7 +147,7 @@ fn warn_of_modes<'a>(keyspaces: impl IntoIterator<Item = &'a KeyspaceEntry>) {
 fn describe_older(keyspace: &OlderKeyspace, moment_ms: u64) -> String {
     let name = &keyspace.name;
     let Some(Moment { time_ms, .. }) = keyspace.moment else {
-        return format!("keyspace '{name}' is not saved, because it was unavailable");
+        return format!("keyspace '{name}' is not saved, because it was unavailable or too new");
     };
     let age = span(Duration::from_millis(moment_ms.saturating_sub(time_ms)));
     format!("keyspace '{name}' is {age} older: its data is from {}", show_time(time_ms))

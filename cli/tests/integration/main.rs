@@ -3,6 +3,8 @@
 mod advise;
 mod apply;
 mod backup;
+#[cfg(feature = "s3")]
+mod backup_storage;
 mod backup_trouble;
 #[cfg(target_os = "linux")]
 mod continuous_backup;

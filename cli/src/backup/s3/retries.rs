@@ -1,11 +1,12 @@
 //! Decides which failed requests to the object storage are retried.
 //!
-//! `object_store` retries a request according to the kind of its error. This module corrects two kinds:
+//! `object_store` retries a request according to the kind of its error. This module corrects three kinds:
 //!
 //! | failure | the library's rule | the rule for backups |
 //! | --- | --- | --- |
 //! | untrusted certificate | retry, like any failure to connect | fail at once |
 //! | timeout or reset | retry reads and puts, but no deletes | always retry |
+//! | `RequestTimeout`, with status 400 | fail at once | retry |
 //!
 //! Every request is safe to repeat: a put has the same content again, and deleting a missing object succeeds.
 //!
@@ -46,8 +47,21 @@ impl HttpService for ReclassifyingClient {
         if wants_range && response.status() == StatusCode::OK {
             mark_as_range(&mut response);
         }
+        if response.status() == StatusCode::BAD_REQUEST {
+            return mark_timeout(response).await;
+        }
         Ok(response)
     }
+}
+
+/// Gives status 408 to Amazon's response to an upload that has stalled.
+async fn mark_timeout(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    let (mut head, body) = response.into_parts();
+    let body = body.bytes().await.map_err(reclassify)?;
+    if String::from_utf8_lossy(&body).contains("<Code>RequestTimeout</Code>") {
+        head.status = StatusCode::REQUEST_TIMEOUT;
+    }
+    Ok(HttpResponse::from_parts(head, body.into()))
 }
 
 /// Gives status 206 to the response to a range request. Some servers, such as rclone, answer with status 200. The

@@ -99,6 +99,16 @@ fn the_last_backup_of_an_unavailable_keyspace_stays() {
 }
 
 #[test]
+fn a_backup_of_an_unknown_format_stays() {
+    let parent = tempfile::tempdir().unwrap();
+    let series = LocalDirectory::at(parent.path());
+    backup_at(parent.path(), 1, |_| {});
+    backup_at(parent.path(), 2, |manifest| manifest.format += 1);
+    let (_, newest) = backup_at(parent.path(), 3, |_| {});
+    assert_eq!(prune(&series, &newest, keep(1), |_| {}).unwrap().removed, at(&[1]));
+}
+
+#[test]
 fn a_backup_cannot_be_a_series() {
     let parent = tempfile::tempdir().unwrap();
     let (backup, _) = backup_at(parent.path(), 1, |_| {});

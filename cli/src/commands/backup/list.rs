@@ -120,6 +120,8 @@ fn list_backups(directory: &Directory) -> io::Result<Vec<ListedBackup>> {
                 ProblemKind::Absent => continue,
                 ProblemKind::Unfinished => ListedBackup::unusable(name, "unfinished"),
                 ProblemKind::Damaged => ListedBackup::unusable(name, "damaged"),
+                ProblemKind::UnknownFormat => ListedBackup::unusable(name, "unknown format"),
+                ProblemKind::Archived => ListedBackup::unusable(name, "archived"),
                 ProblemKind::Unreadable => ListedBackup::unusable(name, "unreadable"),
             },
         };

@@ -9,7 +9,7 @@ use super::{BackupStart, WrittenBackup, selected_names, write_backup};
 use crate::args::BackupCreateArgs;
 use crate::backup::chain::{OpenedChain, open_all};
 use crate::backup::check::ProblemKind;
-use crate::backup::manifest::{KeyspaceEntry, Moment, OlderKeyspace};
+use crate::backup::manifest::{FORMAT, KeyspaceEntry, Moment, OlderKeyspace};
 use crate::backup::series::{SeriesClock, highest_sequence, name_at, show_time};
 use crate::backup::storage::Directory;
 use crate::backup::{Manifest, Problem, writer};
@@ -278,11 +278,14 @@ fn newest_chain(
     after: u64,
 ) -> Result<Option<ChainWriter>, Problem> {
     let is_usable = |manifest: &Manifest| {
-        manifest.sequence > after
+        manifest.format == FORMAT
+            && manifest.sequence > after
             && manifest.continuous.as_ref().is_some_and(|continuous| continuous.selection == *names)
     };
     // A restore does not pass a last backup that it cannot open, so an older chain must not continue.
-    if let Some((_, Err(problem @ Problem { kind: ProblemKind::Damaged, .. }))) = opened.last() {
+    if let Some((_, Err(problem))) = opened.last()
+        && !matches!(problem.kind, ProblemKind::Absent | ProblemKind::Unfinished)
+    {
         return Err(problem.clone());
     }
 

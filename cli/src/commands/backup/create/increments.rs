@@ -12,7 +12,6 @@ use super::cut_guard::CutGuard;
 use super::{BackgroundTasks, BackupError, is_omitted, keyspace_entry, moment_of, read_metadata, storage_error};
 use crate::backup::Manifest;
 use crate::backup::chain::{Link, RollingCheck};
-use crate::backup::check::ProblemKind;
 use crate::backup::increment::{Increment, IncrementName};
 use crate::backup::manifest::{KeyspaceEntry, MANIFEST_SUM, Moment, OlderKeyspace};
 use crate::backup::series::SeriesClock;
@@ -171,7 +170,7 @@ impl ChainWriter {
 
         match checked {
             Ok(newest) => clock.observe(newest.sequence),
-            Err(problem) if problem.kind == ProblemKind::Unreadable => {
+            Err(problem) if problem.is_of_storage() => {
                 return Err(IncrementError::Temporary(CliError::file("cannot check the chain", problem.reason)));
             }
             Err(problem) => {
