@@ -102,15 +102,15 @@ pub struct BackupRestoreArgs {
     /// Directory of a backup or of several ones, or s3://BUCKET/PREFIX
     pub directory: PathBuf,
     /// Restore the last moment up to this time: 2027-01-02T14:31:00Z, 2027-01-02T15:31:00+01:00, '5m ago' or -5m. A
-    /// time after the newest moment is refused
+    /// time inside a gap or after the newest moment is refused
     #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "newest", allow_hyphen_values = true)]
     pub at: RestoreTime,
     /// Write only the absent keys with this prefix into one existing keyspace, and report the others. '' selects all
-    /// keys
+    /// keys (may be repeated)
     #[arg(long, allow_negative_numbers = true)]
     #[arg(conflicts_with_all = ["groups", "replication_factor", "zones", "over_existing", "absent_keys"])]
     #[arg(conflicts_with_all = ["metadata", "no_verify"])]
-    pub prefix: Option<String>,
+    pub prefix: Vec<String>,
     /// Restore only this keyspace (may be repeated)
     #[arg(long, value_name = "NAME")]
     pub keyspace: Vec<String>,
@@ -129,7 +129,7 @@ pub struct BackupRestoreArgs {
     /// Also restore into named keyspaces that contain data. Keys in the backup are overwritten, other keys stay
     #[arg(long)]
     pub over_existing: bool,
-    /// Do not ask for confirmation. Required without a terminal, if the restore overwrites data
+    /// Do not ask for confirmation. Required without a terminal, if the restore can overwrite data or omits tokens
     #[arg(long)]
     pub yes: bool,
     /// What a continued restore does with absent keys that it may have written before, and that clients may have deleted

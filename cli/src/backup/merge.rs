@@ -42,8 +42,14 @@ pub enum MergeError {
 pub struct Selection<'a> {
     /// The ids of their keyspaces.
     pub keyspaces: BTreeSet<u64>,
-    /// Their prefix, which can be empty.
-    pub prefix: &'a [u8],
+    /// Each key has one of these prefixes. An empty list selects all keys.
+    pub prefixes: &'a [Bytes],
+}
+
+impl Selection<'_> {
+    fn has_prefix(&self, key: &[u8]) -> bool {
+        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
 }
 
 /// Writes the selected keys at the end of a path to `target`. Returns the selected keyspaces with their new files.
@@ -78,7 +84,7 @@ pub fn merge(
         let mut writer = unsorted.remove(&keyspace.id).unwrap_or_else(|| new_writer(keyspace).1);
         let values = GroupRecords::of_keyspace(&chain.backup.directory, keyspace);
         combine(values, &sorter.runs, keyspace.id, |key, change| {
-            if key.starts_with(wanted.prefix) { write_value(&mut writer, key, change) } else { Ok(()) }
+            if wanted.has_prefix(&key) { write_value(&mut writer, key, change) } else { Ok(()) }
         })?;
         on_records(keyspace.keys);
 
@@ -116,8 +122,7 @@ fn read_changes(
         for block in file.map_err(MergeError::Increment)?.blocks() {
             let mut changes = block.map_err(MergeError::Increment)?;
             on_records(changes.len() as u64);
-            changes
-                .retain(|change| wanted.keyspaces.contains(&change.keyspace) && change.key.starts_with(wanted.prefix));
+            changes.retain(|change| wanted.keyspaces.contains(&change.keyspace) && wanted.has_prefix(&change.key));
             changes.retain(|change| copied_at.get(&change.keyspace).is_none_or(|copy| *copy <= moment));
             changes.retain(|change| !incomplete.contains(&(change.keyspace, moment)));
             visit(changes)?;

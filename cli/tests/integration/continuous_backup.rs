@@ -82,6 +82,14 @@ impl Followed {
         (records, output)
     }
 
+    /// Returns the `--at` to which a refused restore of a keyspace refers.
+    fn offered(&self, keyspace: &str, flags: &str) -> String {
+        let output = self.ends(1, format!("backup restore SERIES --as {keyspace}=copy {flags}").trim_end());
+        self.ends(1, "keyspace show copy");
+        let (_, rest) = output.split_once("pass `").unwrap_or_else(|| panic!("{output}"));
+        rest.split_once('`').unwrap().0.to_owned()
+    }
+
     fn log(&self) -> String {
         fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
@@ -238,8 +246,11 @@ async fn a_damaged_chain_gives_way_to_a_newer_backup() {
     world.damage();
     assert!(world.ends(1, "backup restore SERIES --as orders=no").contains("the last good moment is"));
     fs::rename(aside, one_off).unwrap();
-    let (records, output) = world.restored("orders", "");
-    assert!(records == saved && output.contains("is lost"), "{records}{output}");
+    assert_eq!(world.restored("orders", &world.offered("orders", "")).0, saved);
+
+    // A chain without its manifest still shows that it has the newest changes.
+    fs::write(world.chains()[1].join(MANIFEST), "damaged").unwrap();
+    assert_eq!(world.restored("orders", &world.offered("orders", "")).0, saved);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -294,7 +305,7 @@ async fn unavailable_caches_hold_back_only_themselves() {
             fs::remove_file(path).unwrap();
         }
     }
-    let (records, output) = world.restored("cache", "");
+    let (records, output) = world.restored("cache", &world.offered("cache", ""));
     assert!(records.is_empty() && output.contains("older: its data is from"), "{records}{output}");
 
     // Without the old chain, a restore must not succeed.
@@ -330,8 +341,17 @@ async fn a_prefix_returns_into_a_live_keyspace_and_replaces_nothing() {
         );
         assert_eq!(world.records(name), "a/absent\tsaved\na/changed\tlive\na/same\tsaved\n");
         assert_eq!(world.json(&format!("keyspace show {name}"))["options"], options);
-        assert!(world.ends(1, &format!("{restore}none")).contains("has no key with the prefix"));
+
+        assert!(world.ends(1, &format!("{restore} --prefix b/ --prefix c/")).contains("no key with the prefix 'c/'"));
+        world.run(&format!("delete {name} a/absent"));
+        assert!(world.run(&format!("{restore} --prefix b/")).contains("restored 2 keys"));
     }
+    world.create("latest --mode leaderless --conflicts last_writer_wins");
+    world.run("put latest key saved");
+    world.run("backup create SERIES");
+    world.run("delete latest key");
+    assert!(world.ends(2, "backup restore SERIES --keyspace latest --prefix k").contains("concurrent writes"));
+    assert!(world.run("backup restore SERIES --keyspace latest --prefix k --yes").contains("restored 1 key"));
     assert!(world.ends(2, "backup restore SERIES --prefix a/").contains("exactly one keyspace"));
 
     world.run("delete orders a/absent");
@@ -397,8 +417,7 @@ async fn a_restore_passes_no_gap_no_wrong_time_and_no_damaged_manifest_in_silenc
         world.rewrite(|manifest| manifest.moment_ms = manifest.moment_ms + ahead_hours * HOUR_MS - 2 * HOUR_MS);
     }
     assert_eq!(world.restored("orders", "").0, "key\tnewest\n");
-    let (records, output) = world.restored("orders", "--at -1h");
-    assert!(records == "key\tearly\n" && output.contains("no backup has the last"), "{records}{output}");
+    assert_eq!(world.restored("orders", &world.offered("orders", "--at -1h")).0, "key\tearly\n");
 
     fs::write(world.chains().pop().unwrap().join(MANIFEST), "damaged").unwrap();
     assert!(world.ends(1, "backup restore SERIES --as orders=no").contains("the backup before it is"));

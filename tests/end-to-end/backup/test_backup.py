@@ -83,6 +83,10 @@ class WithCluster(unittest.TestCase):
         self.cluster.run("keyspace drop restored --yes")
         return records
 
+    def offered(self, flags):
+        """Returns the `--at` to which a refused restore refers."""
+        return re.search("pass `(.*)`", self.cluster.run(f"backup restore {self.series} {flags}", 1).stderr)[1]
+
     def begin_slowly(self, rate, flags=""):
         """Starts a backup, and returns its process and its name after its first data file."""
         self.storage.call(f"{self.prefix}/not-a-backup", "PUT", b"text")
@@ -211,6 +215,8 @@ class PointInTime(WithCluster):
             self.assertIn("the last good moment is", run(f"backup {command}", 1).stderr)
 
         self.assertIn("'users' is async", run(f"backup restore {self.series} --as users=old --at {before}").stderr)
+        older = self.offered(f"--as carts=no --at {before}")
+        self.assertEqual(self.restored("carts", older), self.cluster.records("carts"))
         self.assertEqual(self.cluster.records("old"), old)
         self.assertEqual(self.cluster.json("keyspace show old")["options"]["max_bytes"], 10)
 
@@ -268,6 +274,7 @@ class ContinuousFaults(WithCluster):
         self.assertEqual(len(self.states()), 2)
         self.assertIn("gap of", run(f"backup list {self.series}").stdout.splitlines()[-2])
         records, before = self.cluster.records("orders"), self.await_moment()
+        self.await_moment()
 
         self.cluster.destroy()
         self.cluster = self.new_cluster("second")

@@ -62,11 +62,11 @@ impl TestChain {
     }
 
     /// Each block becomes a run of its own.
-    fn merge(&self, at_ms: u64, prefix: &str) -> anyhow::Result<(KeyspaceEntry, Vec<KeyValueRecord>)> {
+    fn merge(&self, at_ms: u64, prefixes: &[Bytes]) -> anyhow::Result<(KeyspaceEntry, Vec<KeyValueRecord>)> {
         let chain = self.open();
         let moment = Timeline::of([&chain]).before(at_ms).unwrap().moment;
         let path = chain.path(moment).map_err(|problem| anyhow!(problem.reason))?;
-        let wanted = Selection { keyspaces: [1].into(), prefix: prefix.as_bytes() };
+        let wanted = Selection { keyspaces: [1].into(), prefixes };
         let directory = scratch::create()?;
         let keyspace = merge(&chain, &path, &wanted, &directory, 1, |_| {})?.remove(0);
 
@@ -77,7 +77,7 @@ impl TestChain {
     }
 
     fn restore(&self, at_ms: u64) -> anyhow::Result<Vec<KeyValueRecord>> {
-        Ok(self.merge(at_ms, "")?.1)
+        Ok(self.merge(at_ms, &[])?.1)
     }
 
     fn check_step(&self, check: &mut RollingCheck, last: Moment, second: u64) -> Result<Moment, Problem> {
@@ -153,7 +153,7 @@ fn a_moment_has_the_highest_version_of_all_its_increments() {
         last = chain
             .append_with(last, time_ms, &[(1, KeyChange::Delete)], |increment| increment.highest_version = version);
     }
-    let highest = |at_ms| chain.merge(at_ms, "").unwrap().0.groups[0].highest_version;
+    let highest = |at_ms| chain.merge(at_ms, &[]).unwrap().0.groups[0].highest_version;
     assert_eq!([2_000, 3_000, 4_000].map(highest), [70, 90, 90]);
 }
 
@@ -213,10 +213,11 @@ fn a_renewal_brings_no_deleted_key_back() {
 }
 
 #[test]
-fn a_merge_keeps_only_its_prefix() {
+fn a_merge_keeps_only_its_prefixes() {
     let chain = TestChain::new();
     chain.append(chain.first(), 2_000, &[(10, KeyChange::Delete), put(30)]);
-    assert_eq!(chain.merge(2_000, "key 001").unwrap().1, Vec::from_iter((11..20).map(record)));
+    let prefixes = ["key 003", "key 001", "key 0012"].map(Bytes::from);
+    assert_eq!(chain.merge(2_000, &prefixes).unwrap().1, Vec::from_iter((11..20).chain([30]).map(record)));
 }
 
 #[test]

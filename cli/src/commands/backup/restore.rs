@@ -9,6 +9,7 @@
 //!
 //! Tokens come last, so that applications cannot use the cluster before its data is complete.
 
+mod absent;
 mod input;
 mod last_batches;
 mod prefix;
@@ -24,11 +25,11 @@ use super::versions;
 use crate::args::BackupRestoreArgs;
 use crate::backup::Manifest;
 use crate::backup::storage::Directory;
-use crate::context::{CommandResult, Context, note, show_plan};
+use crate::context::{CommandResult, Context, confirm, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::LoadResult;
 use crate::outage::retry;
-use crate::render::number_of;
+use crate::render::{number_of, visible, words};
 use crate::stop_signals::StopSignals;
 use fulcrum_client::{Admin, Client, Error, PlacementChange, RequestError, v1};
 use fulcrum_os::clock::{Clock, SystemClock};
@@ -111,7 +112,7 @@ async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interrupt
         let repeat = interruption.repeat.get_or_init(|| format!("repeat the command with --at {time}"));
         note(format!("the same command can select a newer moment later; after an interruption, {repeat}"));
     }
-    if args.prefix.is_some() {
+    if !args.prefix.is_empty() {
         return prefix::run(context, args, &input, &interruption.has_begun).await;
     }
 
@@ -134,8 +135,9 @@ async fn restore_keyspaces(
     let client = context.client().await?;
     let mut targets = plan::make(context, &client, args, manifest).await?;
     let steps: Vec<Value> = targets.iter().map(|target| target.show(args)).collect();
+    let mut displaced = Vec::new();
     if args.metadata {
-        check_metadata_access(&client.admin(), manifest).await?;
+        displaced = displaced_tokens(&client.admin(), manifest).await?;
         let tokens = number_of(manifest.metadata.tokens.len() as u64, "token");
         show_plan(format!("overwrite the placement settings, and add {tokens}, even if revoked since the backup"));
     }
@@ -144,6 +146,10 @@ async fn restore_keyspaces(
         return context.show(plan, "nothing was changed\n");
     }
     plan::confirm_overwrites(args.yes, &targets, &[]).await?;
+    if !displaced.is_empty() {
+        let names = visible(words(&displaced).as_bytes());
+        confirm(args.yes, &format!("Omit the saved tokens {names}, because other tokens have their names?")).await?;
+    }
 
     // An interrupted restore has checked the backup already, and reading a block checks it again.
     let was_checked = *is_complete && targets.iter().all(Target::is_continued);
@@ -243,14 +249,17 @@ async fn restore_all(
     Err(first)
 }
 
-/// Fails before the first write if `--metadata` would fail after the last one.
-async fn check_metadata_access(admin: &Admin, manifest: &Manifest) -> Result<(), CliError> {
+/// Returns the names that belong to a saved token, and to another one in the cluster. Fails before the first write if
+/// `--metadata` would fail after the last one.
+async fn displaced_tokens(admin: &Admin, manifest: &Manifest) -> Result<Vec<String>, CliError> {
     let what = "cannot restore the tokens, and nothing was written";
     if !manifest.all_keyspaces {
         return Err(CliError::usage(what, "a backup with --keyspace has no tokens").remedy("omit --metadata"));
     }
     // Listing tokens needs the same right as restoring them.
-    admin.list_tokens().await.map(drop).or_fail(what)
+    let mut live = admin.list_tokens().await.or_fail(what)?;
+    live.retain(|live| manifest.metadata.tokens.iter().any(|saved| saved.name == live.name && saved.id != live.id));
+    Ok(live.into_iter().map(|live| live.name).collect())
 }
 
 async fn restore_metadata(admin: &Admin, saved: &v1::BackupMetadata) -> Result<v1::RestoreTokensResponse, CliError> {

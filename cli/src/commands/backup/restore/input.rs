@@ -7,7 +7,7 @@ use crate::backup::Manifest;
 use crate::backup::series::show_time;
 use crate::backup::storage::Directory;
 use crate::commands::backup::{blocking, open, plan, warn_of_modes};
-use crate::context::{Context, key_from};
+use crate::context::Context;
 use crate::exit::CliError;
 use fulcrum_os::clock::{Clock, SystemClock};
 use std::collections::BTreeSet;
@@ -39,14 +39,8 @@ pub(super) async fn open_input(context: &Context, args: &BackupRestoreArgs) -> R
         }
     };
 
-    // Each further attempt has one chain less.
-    let mut series = Arc::new(blocking(move || Series::find(&location, at_ms)).await?);
-    loop {
-        match open_moment(context, args, &series).await {
-            Ok(input) => return Ok(input),
-            Err(error) => series = Arc::new(series.replace_damaged(error)?),
-        }
-    }
+    let series = Arc::new(blocking(move || Series::find(&location, at_ms)).await?);
+    open_moment(context, args, &series).await.map_err(|error| series.explain(error))
 }
 
 async fn open_moment(
@@ -66,7 +60,7 @@ async fn open_moment(
 
     let shared = series.clone();
     let wanted = ids.clone();
-    let names = !plan::selects_all(args) || args.prefix.is_some();
+    let names = !plan::selects_all(args) || !args.prefix.is_empty();
     let mut source = blocking(move || shared.complete(&mut source, &wanted, names).map(|()| source)).await?;
     let unsaved = Vec::from_iter(source.manifest.older.extract_if(.., |older| older.moment.is_none()));
     source.manifest.keyspaces.retain(|entry| unsaved.iter().all(|older| older.id != entry.id));
@@ -81,18 +75,18 @@ async fn open_moment(
         is_checked: false,
         is_complete: source.chain().backup.first_problem_of_listing().is_none(),
     };
-    if source.is_full_backup() && args.prefix.is_none() {
+    if source.is_full_backup() && args.prefix.is_empty() {
         return Ok(input);
     }
 
     // The merge can take minutes, so mistakes in the arguments come first.
     let client = context.client().await?;
-    let prefix = key_from(args.prefix.as_deref().unwrap_or_default(), false)?;
-    if args.prefix.is_some() {
-        prefix::find_target(context, &client, args, &input.manifest).await?;
-    } else {
+    let prefixes = prefix::parse(args)?;
+    if prefixes.is_empty() {
         plan::make(context, &client, args, &input.manifest).await?;
+    } else {
+        prefix::find_target(context, &client, args, &input.manifest).await?;
     }
-    let (directory, manifest) = blocking(move || source.merge(ids, &prefix)).await?;
+    let (directory, manifest) = blocking(move || source.merge(ids, &prefixes)).await?;
     Ok(RestoreInput { directory, manifest, is_checked: true, is_complete: true, ..input })
 }

@@ -1,23 +1,25 @@
-//! `fulcrum backup restore --prefix`: writes the absent keys of one prefix into a live keyspace.
+//! `fulcrum backup restore --prefix`: writes the absent keys of some prefixes into a live keyspace.
 //!
 //! It acts like any other client. It stores no progress and changes no option, and the quota applies to its puts. After
 //! an interruption, the same command finds the written keys, and continues with the others.
 
+use super::absent;
 use super::input::RestoreInput;
 use super::last_batches::are_stored;
 use crate::args::BackupRestoreArgs;
 use crate::backup::manifest::KeyspaceEntry;
 use crate::backup::{Manifest, order};
 use crate::commands::backup::{LISTED_MAX, blocking, page_deadline, plan};
-use crate::context::{CommandResult, Context, note, show_plan};
+use crate::context::{CommandResult, Context, confirm, key_from, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::key::show_key;
-use crate::loader::{BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, write_batch};
-use crate::outage::{OUTAGE, retry};
+use crate::loader::{BatchSender, LoadResult, LoadedValues, NumberedRecord};
+use crate::outage::retry;
 use crate::render::{ProgressDisplay, count, number_of};
+use bytes::Bytes;
 use fulcrum_client::{Client, Error, Keyspace, KeyspaceOptions, RequestError};
 use fulcrum_os::clock::{Clock, SystemClock};
-use fulcrum_types::Level;
+use fulcrum_types::{Conflicts, Level};
 use futures::{StreamExt, stream};
 use serde::Serialize;
 use std::cell::{Cell, OnceCell};
@@ -50,6 +52,11 @@ struct BatchResult {
     /// The keys that existed, each with whether it has its saved values.
     existing: Vec<(String, bool)>,
     loaded: LoadResult,
+}
+
+/// Decodes the values of `--prefix`.
+pub(super) fn parse(args: &BackupRestoreArgs) -> Result<Vec<Bytes>, CliError> {
+    args.prefix.iter().map(|prefix| key_from(prefix, false)).collect()
 }
 
 /// Finds the live keyspace by its name, so it can be a new one with other options.
@@ -85,7 +92,7 @@ pub(super) async fn find_target<'a>(
     Ok(PrefixTarget { entry, keyspace: client.keyspace(&name).at(level).within(page_deadline(context)), options })
 }
 
-/// Restores the prefix to which `input` was merged. Sets `has_begun` before the first write.
+/// Restores the prefixes to which `input` was merged. Sets `has_begun` before the first write.
 pub(super) async fn run(
     context: &Context,
     args: &BackupRestoreArgs,
@@ -95,17 +102,17 @@ pub(super) async fn run(
     let client = context.client().await?;
     let target = find_target(context, &client, args, &input.manifest).await?;
     let name = target.keyspace.name();
-    let prefix = args.prefix.as_deref().unwrap_or_default();
-    if target.entry.keys == 0 {
-        let what =
-            format!("keyspace '{}' has no key with the prefix '{prefix}' at {}", target.entry.name, input.moment);
-        let failure = CliError::new(Exit::Failed, "NO_KEYS", what, "nothing was changed");
-        return Err(failure.remedy("check the prefix, and give --at a time before the delete"));
-    }
+    target.check_prefixes(parse(args)?, input).await?;
     let keys = number_of(target.entry.keys, "key");
+    let prefixes = args.prefix.join("' or '");
     show_plan(format!(
-        "write the absent ones of {keys} with the prefix '{prefix}' to keyspace '{name}'; existing keys stay"
+        "write the absent ones of {keys} with the prefix '{prefixes}' to keyspace '{name}'; existing keys stay"
     ));
+    if !args.dry_run && !target.options.mode.is_ordered() && target.options.conflicts == Conflicts::LastWriterWins {
+        let question =
+            "With last_writer_wins, the restore can replace concurrent writes. Have those of these keys stopped?";
+        confirm(args.yes, question).await?;
+    }
 
     has_begun.set(!args.dry_run);
     let report = target.write_all(context, args, &client, input).await?;
@@ -122,6 +129,26 @@ pub(super) async fn run(
 }
 
 impl PrefixTarget<'_> {
+    /// Fails if a prefix has no saved key. A mistyped one would otherwise leave records without their index.
+    async fn check_prefixes(&self, mut unused: Vec<Bytes>, input: &RestoreInput) -> Result<(), CliError> {
+        let directory = input.directory.clone();
+        let groups = self.entry.groups.clone();
+        let unused = blocking(move || {
+            let read = order::read(&directory, &groups, 0, |_, record| {
+                unused.retain(|prefix| !record.key.starts_with(prefix));
+                !unused.is_empty()
+            });
+            read.map(|()| unused)
+        });
+        let unused =
+            unused.await.map_err(|why| CliError::file("cannot read the keys, and nothing was changed", why))?;
+        let Some(prefix) = unused.first().map(|prefix| show_key(prefix)) else { return Ok(()) };
+
+        let what = format!("keyspace '{}' has no key with the prefix '{prefix}' at {}", self.entry.name, input.moment);
+        let failure = CliError::new(Exit::Failed, "NO_KEYS", what, "nothing was changed");
+        Err(failure.remedy("check the prefix, and give --at a time before the delete"))
+    }
+
     /// Stops at the first key that cannot be written.
     async fn write_all(
         &self,
@@ -196,24 +223,19 @@ impl PrefixTarget<'_> {
         };
 
         let mut result = BatchResult::default();
-        let mut absent = Vec::new();
+        let mut absent_keys = Vec::new();
         for (records, found) in by_key.iter().zip(retry(read_all).await?) {
             if found.values.is_empty() {
-                absent.extend_from_slice(records);
+                absent_keys.push(*records);
             } else {
                 result.existing.push((show_key(&records[0].record.key), are_stored(records, &found.values)));
             }
         }
         if is_dry_run {
-            result.loaded.written = absent.len() as u64;
+            result.loaded.written = absent_keys.iter().map(|records| records.len() as u64).sum();
             return Ok(result);
         }
-
-        // A leaderless keyspace has no conditions, so the loader reads the keys again before each attempt.
-        let overwrite = if options.mode.is_ordered() { Overwrite::Nothing } else { Overwrite::BeforeTime(0) };
-        let values = LoadedValues::of(options);
-        let options = LoadOptions { parallel: 1, values, overwrite, keep_going: false, retry_for: OUTAGE };
-        Ok(BatchResult { loaded: write_batch(&self.keyspace, absent, options).await, ..result })
+        Ok(BatchResult { loaded: absent::write(&self.keyspace, options, &absent_keys).await?, ..result })
     }
 }
 

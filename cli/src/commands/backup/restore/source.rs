@@ -1,8 +1,11 @@
 //! Finds the moment that a restore asks for, and provides it as the files of one full backup.
 //!
 //! A keyspace can be older than its moment. It then comes from the chain that has its newest data up to that moment.
+//!
+//! The restore never takes older data than it was asked for, because that data goes live. Inside a gap or after damage
+//! it fails, and names the moment that it can restore. The exact time of a moment asks for that moment as it is.
 
-use crate::backup::chain::{Chain, Link, open_all};
+use crate::backup::chain::{Chain, Link, last_listed_ms, open_all};
 use crate::backup::manifest::{Moment, OlderKeyspace};
 use crate::backup::merge::{MergeError, SORT_BYTES, Selection, merge};
 use crate::backup::series::{name_at, show_time};
@@ -13,15 +16,15 @@ use crate::commands::backup::verify::check_files;
 use crate::commands::backup::{DAMAGED, chain_rejection, describe_older, rejection};
 use crate::context::{note, show_plan};
 use crate::exit::{CliError, Exit};
-use crate::render::{ProgressDisplay, span};
+use crate::render::ProgressDisplay;
+use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Why a moment cannot be restored.
 pub(super) struct SourceError {
     pub(super) failure: CliError,
-    /// If its chain is damaged: another backup can replace it with a moment after this one.
+    /// If its chain is damaged: a moment of another backup is a better choice if it follows this one.
     replaced_after: Option<Box<Moment>>,
 }
 
@@ -54,23 +57,31 @@ impl Series {
         Ok(series)
     }
 
-    /// Selects a moment of another backup, if the damaged chain has no newer good one. Otherwise returns the failure.
-    pub(super) fn replace_damaged(&self, error: SourceError) -> Result<Self, CliError> {
-        let Some(last_good) = error.replaced_after else { return Err(error.failure) };
-        let mut chains = self.chains.clone();
-        let damaged = chains.remove(self.selected.chain);
-        chains.retain(|chain| chain.backup.manifest.has_source_of(&damaged.backup.manifest));
+    /// Returns the error of the command. It names a moment of another backup, if a damaged chain has no newer good one.
+    pub(super) fn explain(&self, error: SourceError) -> CliError {
+        let Some(last_good) = error.replaced_after else { return error.failure };
+        let timeline = Timeline::of(self.other_chains().map(Arc::as_ref));
+        let other = self.at_ms.map_or(timeline.newest(), |at_ms| timeline.before(at_ms));
+        let Some(other) = other.filter(|point| point.moment > *last_good) else { return error.failure };
 
-        let timeline = Timeline::of(chains.iter().map(Arc::as_ref));
-        let selected = self.at_ms.map_or(timeline.newest(), |at_ms| timeline.before(at_ms));
-        let Some(selected) = selected.filter(|point| point.moment > *last_good) else { return Err(error.failure) };
+        let time = show_time(other.last_change.time_ms);
+        error.failure.remedy(format!("another backup has a newer good moment; to restore it, pass `--at {time}`"))
+    }
 
-        let CliError { what, why, .. } = error.failure;
-        let wanted = show_time(self.selected.moment.time_ms);
-        note(format!(
-            "warning: {what}: {why}\nwarning: the moment {wanted} is lost; the restore takes the newest good one"
-        ));
-        Ok(Self { location: self.location.clone(), chains, at_ms: self.at_ms, selected })
+    /// The chains with the source of the selected one, without it.
+    fn other_chains(&self) -> impl Iterator<Item = &Arc<Chain>> {
+        self.chains.iter().filter(|chain| {
+            !Arc::ptr_eq(chain, self.chain()) && chain.backup.manifest.has_source_of(&self.chain().backup.manifest)
+        })
+    }
+
+    fn has_exact_time(&self) -> bool {
+        self.at_ms == Some(self.selected.moment.time_ms)
+    }
+
+    /// The remedy if a keyspace is older than the command allows.
+    fn accept_older(&self) -> String {
+        format!("to restore the moment with the older data, pass `--at {}`", show_time(self.selected.moment.time_ms))
     }
 
     fn chain(&self) -> &Arc<Chain> {
@@ -98,69 +109,70 @@ impl Series {
     }
 
     /// Takes each of these keyspaces from the chain with its newest data, and warns of those that are still older.
-    /// Fails if the command `names` a keyspace that has no data for its time.
+    /// Fails if the command `names` a keyspace that has no data.
     pub(super) fn complete(&self, source: &mut Source, ids: &BTreeSet<u64>, names: bool) -> Result<(), CliError> {
         source.manifest.older.retain(|keyspace| ids.contains(&keyspace.id));
         for keyspace in &mut source.manifest.older {
-            if let Some((moment, part)) = self.newer_data(keyspace) {
+            if let Some((moment, part)) = self.newer_data(keyspace)? {
                 keyspace.moment = Some(moment);
                 source.others.push((keyspace.id, part));
             }
-            if names {
-                self.check_has_data(keyspace)?;
-            }
+            self.check_has_data(keyspace, names)?;
             note(format!("warning: {}", describe_older(keyspace, self.selected.moment.time_ms)));
         }
         Ok(())
     }
 
     /// Looks for newer data of a keyspace in the other chains, up to the selected moment.
-    fn newer_data(&self, keyspace: &OlderKeyspace) -> Option<(Moment, Part)> {
-        let is_other = |chain: &&Arc<Chain>| {
-            !Arc::ptr_eq(chain, self.chain()) && chain.backup.manifest.has_source_of(&self.chain().backup.manifest)
-        };
-        let candidates = self.chains.iter().filter(is_other).filter_map(|chain| {
-            let last = *chain.complete_moments().range(..=self.selected.moment).next_back()?;
-            let older = chain.older_at(last).ok()?;
+    fn newer_data(&self, keyspace: &OlderKeyspace) -> Result<Option<(Moment, Part)>, CliError> {
+        let candidates = self.other_chains().filter_map(|chain| {
+            let moments = if self.has_exact_time() { chain.complete_moments() } else { chain.moments() };
+            let last = *moments.range(..=self.selected.moment).next_back()?;
+            // A moment with a damaged description may have the newest data.
+            let older = chain.older_at(last).unwrap_or_default();
             let data = older.iter().find(|older| older.id == keyspace.id).map_or(Some(last), |older| older.moment)?;
             (Some(data) > keyspace.moment).then_some((data, chain, last))
         });
         let mut candidates = Vec::from_iter(candidates);
         candidates.sort_by_key(|(data, ..)| *data);
 
-        candidates.into_iter().rev().find_map(|(data, chain, last)| {
-            let Some(part) = Part::open_complete(chain, last) else {
-                let directory = &chain.backup.directory;
-                note(format!(
-                    "warning: {directory} is damaged, so the restore cannot take '{}' from it",
-                    keyspace.name
-                ));
-                return None;
-            };
-            let manifest = chain.manifest_after(&part.path);
-            manifest.keyspaces.iter().any(|found| found.id == keyspace.id).then_some((data, part))
-        })
-    }
-
-    /// Fails if an older keyspace has no data, or if `--at` is after its own newest moment.
-    fn check_has_data(&self, keyspace: &OlderKeyspace) -> Result<(), CliError> {
-        let subject = format!("keyspace '{}'", keyspace.name);
-        let Some(data) = keyspace.moment else {
-            let why = "it was unavailable in every backup up to the moment; nothing was changed";
-            return Err(CliError::new(Exit::Failed, "NO_MOMENT", format!("{subject} is not saved"), why));
-        };
-        // The exact time of a moment asks for that moment as it is.
-        let Some(at_ms) = self.at_ms.filter(|at_ms| *at_ms != self.selected.moment.time_ms) else { return Ok(()) };
-
-        let newest = self.chains.iter().max_by_key(|chain| chain.last_moment());
-        let older = newest.and_then(|chain| chain.older_at(chain.last_moment()).ok()).unwrap_or_default();
-        if older.iter().any(|newest| newest.id == keyspace.id && newest.moment <= Some(data)) {
-            return Err(no_moment_error(subject, at_ms, NoMoment::TooLate(data)));
+        for (data, chain, last) in candidates.into_iter().rev() {
+            match Part::open_complete(chain, last) {
+                Ok(part) if chain.manifest_after(&part.path).keyspaces.iter().any(|found| found.id == keyspace.id) => {
+                    return Ok(Some((data, part)));
+                }
+                Ok(_) => {}
+                Err(problem) => {
+                    let directory = &chain.backup.directory;
+                    let what = format!("cannot take the newest data of '{}' from {directory}", keyspace.name);
+                    if !self.has_exact_time() {
+                        return Err(CliError { what, ..rejection(directory, &[problem]) }.remedy(self.accept_older()));
+                    }
+                    note(format!("warning: {what}: {}: {}", problem.file, problem.reason));
+                }
+            }
         }
-        Ok(())
+        Ok(None)
     }
 
-    /// Prints the moment, and how far it is from the requested time.
+    /// Fails if an older keyspace has no data for `--at`, or none at all although the command names it.
+    fn check_has_data(&self, keyspace: &OlderKeyspace, is_named: bool) -> Result<(), CliError> {
+        let name = &keyspace.name;
+        match (keyspace.moment, self.at_ms) {
+            (None, _) if is_named => {
+                let why = "no backup up to the moment has its data; nothing was changed";
+                Err(CliError::new(Exit::Failed, "NO_MOMENT", format!("keyspace '{name}' is not saved"), why))
+            }
+            (Some(data), Some(at_ms)) if !self.has_exact_time() => {
+                let what = format!("keyspace '{name}' has no moment for {}", show_time(at_ms));
+                let why = format!("its data is from {}; nothing was changed", show_time(data.time_ms));
+                Err(CliError::new(Exit::Failed, "NO_MOMENT", what, why).remedy(self.accept_older()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Prints the moment.
     pub(super) fn show(&self) {
         let chain = self.chain();
         let moment = self.selected.moment;
@@ -170,11 +182,6 @@ impl Series {
             plan += &format!("; nothing changed until {}", show_time(known_ms));
         }
         show_plan(plan);
-
-        let gap_ms = self.at_ms.unwrap_or(0).saturating_sub(known_ms);
-        if gap_ms > chain.step_max_ms() {
-            note(format!("warning: no backup has the last {} before --at", span(Duration::from_millis(gap_ms))));
-        }
     }
 
     /// The selected moment, and the earliest one with the same state. A continuous backup never replaces the latter.
@@ -202,18 +209,18 @@ impl Source {
         self.main.path.is_empty() && self.others.is_empty()
     }
 
-    /// Checks every byte, and merges the keys with a prefix of these keyspaces into a temporary directory.
+    /// Checks every byte, and merges the keys with these prefixes of these keyspaces into a temporary directory.
     pub(super) fn merge(
         mut self,
         mut keyspaces: BTreeSet<u64>,
-        prefix: &[u8],
+        prefixes: &[Bytes],
     ) -> Result<(Directory, Manifest), SourceError> {
         let target = scratch::create().map_err(|error| merge_error(error.into()))?;
         keyspaces.retain(|id| self.others.iter().all(|(other, _)| other != id));
-        self.main.merge(&Selection { keyspaces, prefix }, &target, &mut self.manifest)?;
+        self.main.merge(&Selection { keyspaces, prefixes }, &target, &mut self.manifest)?;
 
         for (id, part) in &self.others {
-            let merged = part.merge(&Selection { keyspaces: [*id].into(), prefix }, &target, &mut self.manifest);
+            let merged = part.merge(&Selection { keyspaces: [*id].into(), prefixes }, &target, &mut self.manifest);
             merged.map_err(|error| error.failure)?;
         }
         Ok((target, self.manifest))
@@ -233,12 +240,12 @@ impl Part {
         Ok(Self { chain: chain.clone(), moment, path })
     }
 
-    /// Returns `None` if a file of the moment is missing, or a description is damaged.
-    fn open_complete(chain: &Arc<Chain>, moment: Moment) -> Option<Self> {
-        if chain.first_problem_of_listing(moment).is_some() {
-            return None;
+    /// Fails if a file of the moment is missing, or a description is damaged.
+    fn open_complete(chain: &Arc<Chain>, moment: Moment) -> Result<Self, Problem> {
+        if let Some(problem) = chain.first_problem_of_listing(moment) {
+            return Err(problem);
         }
-        Self::open(chain, moment).ok()
+        Ok(Self { chain: chain.clone(), moment, path: chain.path(chain.last_change(moment))? })
     }
 
     /// Writes the selected keys to `target`, and enters their files in `manifest`.
@@ -268,11 +275,13 @@ impl Part {
 }
 
 /// Opens the chains. Fails if the backup with the last name up to `at_ms` cannot be opened, since it has no sequence.
+/// Without `at_ms`, it also fails if another such backup has the newest increment.
 fn open_chains(location: &Directory, at_ms: Option<u64>) -> Result<Vec<Arc<Chain>>, CliError> {
     let last_name = at_ms.map(|at_ms| location.child(&name_at(at_ms)).to_string());
     let mut chains = Vec::new();
     let mut failure = None;
     let mut earlier = None;
+    let mut unopened = Vec::new();
 
     for (directory, chain) in open_all(location).map_err(|problem| rejection(location, &[problem]))? {
         let is_later = last_name.as_ref().is_some_and(|last| directory.to_string() > *last);
@@ -280,29 +289,46 @@ fn open_chains(location: &Directory, at_ms: Option<u64>) -> Result<Vec<Arc<Chain
             Ok(chain) if is_later => chains.push(Arc::new(chain)),
             Ok(chain) => {
                 let time = show_time(chain.last_moment().time_ms);
-                earlier = Some(format!("the backup before it is {directory}, and reaches {time}"));
+                earlier = Some(format!("the backup before it is {directory}, and reaches {time}: restore from there"));
                 failure = None;
                 chains.push(Arc::new(chain));
             }
             Err(_) if is_later => {}
-            Err(problem) => failure = Some(rejection(&directory, &[problem])),
+            Err(problem) => {
+                failure = Some(rejection(&directory, std::slice::from_ref(&problem)));
+                unopened.push((directory, problem));
+            }
         }
     }
 
     if let Some(failure) = failure {
         return Err(CliError { remedy: earlier.or(failure.remedy), ..failure });
     }
+    if let (None, Some(newest)) = (at_ms, chains.iter().map(|chain| chain.last_moment()).max()) {
+        // Only the times compare, because the later backups may have begun without its sequence.
+        let later = unopened.into_iter().find(|(directory, _)| last_listed_ms(directory) > Some(newest.time_ms));
+        if let Some((directory, problem)) = later {
+            let time = show_time(newest.time_ms);
+            let remedy = format!("it has the newest changes; to restore the last good moment, pass `--at {time}`");
+            return Err(rejection(&directory, &[problem]).remedy(remedy));
+        }
+    }
     chains.sort_by_key(|chain| chain.first());
     Ok(chains)
 }
 
-fn no_moment_error(subject: impl std::fmt::Display, at_ms: u64, cause: NoMoment) -> CliError {
+fn no_moment_error(location: &Directory, at_ms: u64, cause: NoMoment) -> CliError {
     let time = |moment: Moment| show_time(moment.time_ms);
     let (why, remedy) = match cause {
-        NoMoment::TooEarly => ("its backups are later".to_owned(), "see `fulcrum backup list`"),
+        NoMoment::TooEarly => ("its backups are later".to_owned(), "see `fulcrum backup list`".to_owned()),
         NoMoment::TooLate(newest) => (
             format!("that time is after its newest moment, {}", time(newest)),
-            "check the offset of the time, wait for the next moment, or ask for the newest one with `--at newest`",
+            "check the offset of the time, wait for the next moment, or ask for the newest one with `--at newest`"
+                .to_owned(),
+        ),
+        NoMoment::InGap(before) => (
+            format!("that time is inside a gap, and no backup has the changes between {} and it", time(before)),
+            format!("to restore the last moment before the gap, pass `--at {}`", time(before)),
         ),
         NoMoment::Ambiguous(first, second) => (
             format!(
@@ -310,10 +336,10 @@ fn no_moment_error(subject: impl std::fmt::Display, at_ms: u64, cause: NoMoment)
                 time(first),
                 time(second)
             ),
-            "give --at the exact time of one of these moments",
+            "give --at the exact time of one of these moments".to_owned(),
         ),
     };
-    let what = format!("{subject} has no moment for {}", show_time(at_ms));
+    let what = format!("{location} has no moment for {}", show_time(at_ms));
     CliError::new(Exit::Failed, "NO_MOMENT", what, format!("{why}; nothing was changed")).remedy(remedy)
 }
 
