@@ -123,7 +123,9 @@ fn lay_out(tree: &Path, programs: &Path) -> Result<()> {
     let notices = licences::notices(&Metadata::load()?)?;
     write(&tree.join("share/doc/fulcrum/THIRD-PARTY-LICENSES"), &notices)?;
     // File permissions must not depend on the umask.
-    succeeds(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(tree))
+    succeeds(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(tree))?;
+    // This file gets the keys of the object storage. systemd reads it as root.
+    succeeds(Command::new("chmod").arg("600").arg(tree.join("etc/fulcrum/backup.env")))
 }
 
 /// Moves the contents of the archive into a Debian package.

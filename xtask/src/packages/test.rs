@@ -46,6 +46,7 @@ for service in "shard-node --node 1" router coordinator; do
   fulcrum-$service --config "/etc/fulcrum/${service%% *}.toml" --tls-cert none 2>&1 | grep tls.key
 done
 test -s /etc/fulcrum/backup.env
+test "$(stat -c %a /etc/fulcrum/backup.env)" = 600
 id fulcrum
 echo '# changed' >> /etc/fulcrum/router.toml
 install -D /dev/null /var/lib/fulcrum/shard-node/data"#;
