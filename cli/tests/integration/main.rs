@@ -3,6 +3,7 @@
 mod advise;
 mod apply;
 mod backup;
+mod backup_formats;
 #[cfg(feature = "s3")]
 mod backup_storage;
 mod backup_trouble;
