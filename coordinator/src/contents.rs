@@ -5,37 +5,17 @@
 //! For example, a read of the keys a, b and c can become the parts `[a, c]` and `[b]`. [`Positions`] then remembers
 //! that c is key 1 of part 0. For a commit, [`Contents`] derives the same from the cluster map.
 
-use fulcrum_cluster::key::{validate_key, validate_range_count};
+use fulcrum_cluster::key::validate_range_count;
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_keys::validate_bounds;
 use fulcrum_routing::local_reads::transaction_allows;
-use fulcrum_two_phase::{PlannedRead, plan_range, range_rows, session_position};
+use fulcrum_two_phase::{PlannedRead, keyspace_of, place, plan_range, range_rows, session_position};
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, CommittedPart, Direction, GroupId, InKeyspace, KeyWrite, Locking,
-    NamedKey, Observations, Participant, Receipt, RequestError, Slot, TransactionRead, TransactionValues, Version,
+    NamedKey, Observations, Participant, Receipt, RequestError, TransactionRead, TransactionValues, Version,
 };
 use std::collections::BTreeMap;
-
-/// Finds a keyspace that takes part in a transaction.
-fn keyspace_of<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Keyspace, RequestError> {
-    let keyspace = map.keyspace_by_name(name).ok_or_else(|| map.missing_keyspace(name))?;
-    if !keyspace.may_hold_transactions() {
-        return Err(RequestError::NoTransactions { keyspace: keyspace.name.clone(), mode: keyspace.options.mode });
-    }
-    Ok(keyspace)
-}
-
-/// Finds the group and the slot of a key that takes part in a transaction.
-///
-/// # Errors
-/// The keyspace is unknown or has always been `async`, or the key exceeds a limit.
-pub(crate) fn place(map: &ClusterMap, key: &NamedKey) -> Result<(Participant, Slot), RequestError> {
-    let keyspace = keyspace_of(map, &key.keyspace)?;
-    validate_key(&key.what)?;
-    let slot = keyspace.slot_of(&key.what);
-    Ok((Participant::new(keyspace.id, keyspace.slots.group_of(slot)), slot))
-}
 
 /// The place of a key or a range in a read that is split by group.
 #[derive(Debug)]

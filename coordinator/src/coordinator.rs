@@ -17,7 +17,6 @@ use crate::lock_rights::{LockRights, is_limited, limited_priority};
 use crate::memory::CallMemory;
 use crate::metrics::Metrics;
 use crate::read_locks::ReadLocks;
-use crate::rejections::{depends_on_map, precedes_lookup};
 use crate::stopped_groups::BlockedTransactions;
 use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;
@@ -30,8 +29,8 @@ use fulcrum_server::pools::Account;
 use fulcrum_server::threads::PerThread;
 use fulcrum_server::timers::PARALLEL_VOTES_FROM;
 use fulcrum_two_phase::{
-    HashedKey, InternalAttempts, KeyQueues, Options, Plan, PlannedRead, Reply, RequestId, Schedules, Ticket, TwoPhase,
-    WrittenKeys, plan,
+    Admission, HashedKey, InternalAttempts, KeyQueues, Options, Plan, PlannedRead, Rejection, Reply, RequestId,
+    Schedules, Ticket, TwoPhase, WrittenKeys, admit,
 };
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, Committed, CommittedPart, GroupId, Locking, MapVersion, Participant,
@@ -314,11 +313,9 @@ impl Coordinator {
         let mut memory = CallMemory::default();
 
         let reply = loop {
-            let mut plan = match plan(&map, request.clone()) {
-                Err(error) if depends_on_map(&map, &error) => {
-                    break Box::pin(self.earlier_commit_or(error, &map, &request, until)).await?;
-                }
-                plan => plan?,
+            let mut plan = match admit(&map, &request)? {
+                Admission::Run(plan) => plan,
+                Admission::Reject(rejection) => break Box::pin(self.earlier_commit_or(rejection, until)).await?,
             };
             for planned in plan.parts.iter_mut().filter(|planned| planned.part.writes.is_empty()) {
                 planned.is_limited = is_limited(rights, &map, planned.participant);
@@ -350,10 +347,11 @@ impl Coordinator {
             queued.end_commit(&written, &reply);
             match reply {
                 Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
-                Err(error) if precedes_lookup(&error) => {
-                    break Box::pin(self.earlier_commit_or(error, &map, &request, until)).await?;
+                Err(error) => {
+                    let rejection = Rejection::by_group(error, &map, &request)?;
+                    break Box::pin(self.earlier_commit_or(rejection, until)).await?;
                 }
-                reply => break reply?,
+                Ok(reply) => break reply,
             }
         };
 

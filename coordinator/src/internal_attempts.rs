@@ -6,7 +6,7 @@ use crate::lock_rights::LIMITED_LOCKS_FROM;
 use fulcrum_api::task;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_two_phase::{AfterAttempt, InternalAttempts, Plan, Reply, unknown_outcome};
-use fulcrum_types::{AbortCause, Operation, Receipt, RequestError, TraceContext, TransactionOperation};
+use fulcrum_types::{AbortCause, Operation, RequestError, TraceContext, TransactionOperation};
 use tokio::time::{Instant, sleep};
 
 impl Coordinator {
@@ -44,21 +44,19 @@ impl Coordinator {
     ) -> Result<Reply, RequestError> {
         let Plan { id, home, home_slot, .. } = *attempts.plan();
         let abort = ClientOperation::LookUp { id, places: vec![home], home_slot, settle: Some(cause) };
-        let mut reply = attempts.after_abort(self.ask(abort, until, trace).await)?;
-        if let Reply::Committed { receipts, .. } = &mut reply {
-            self.add_current_receipts(attempts.plan(), receipts, until).await.map_err(unknown_outcome)?;
-        }
-        Ok(reply)
+        let reply = attempts.after_abort(self.ask(abort, until, trace).await)?;
+        self.with_current_receipts(attempts.plan(), reply, until).await
     }
 
-    /// Completes the receipt of the home group, so that `receipts` cover the writes of an earlier request. Each
-    /// other participant answers the lookup from its record, or with a linearizable read.
-    pub(crate) async fn add_current_receipts(
+    /// Completes the commit of an earlier request, which has only the receipt of the home group, so that its receipts
+    /// cover all writes. Each other participant answers the lookup from its record, or with a linearizable read.
+    pub(crate) async fn with_current_receipts(
         &self,
         plan: &Plan,
-        receipts: &mut Vec<Receipt>,
+        mut reply: Reply,
         until: Instant,
-    ) -> Result<(), RequestError> {
+    ) -> Result<Reply, RequestError> {
+        let Reply::Committed { receipts, .. } = &mut reply else { return Ok(reply) };
         let groups = self.groups();
         let time_left = until.saturating_duration_since(Instant::now());
         let look_up = Operation::Transaction(TransactionOperation::LookUp(plan.id));
@@ -66,8 +64,8 @@ impl Coordinator {
         let others = plan.parts.iter().filter(|planned| Some(planned.participant.group) != home);
         let lookups = others.map(|planned| groups.ask(planned.participant, look_up.clone(), time_left));
 
-        let answers = task::try_join_all(lookups).await?;
+        let answers = task::try_join_all(lookups).await.map_err(unknown_outcome)?;
         receipts.splice(..0, answers.into_iter().map(|answered| answered.receipt));
-        Ok(())
+        Ok(reply)
     }
 }

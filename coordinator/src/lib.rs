@@ -35,7 +35,6 @@ mod lost_home;
 mod memory;
 mod metrics;
 mod read_locks;
-mod rejections;
 mod server;
 mod service;
 mod stopped_groups;

@@ -10,11 +10,10 @@
 //! | unverified | ask the owner of its slot | find the home group among all groups, and abort there |
 //! | missing | ask all groups | find the home group among all groups, and abort there |
 
-use crate::contents::place;
 use crate::coordinator::{Coordinator, unexpected_reply, with_lookup_hint};
 use crate::event::ClientOperation;
 use crate::timers::LOOK_BEFORE_RESOLVE;
-use fulcrum_two_phase::Reply;
+use fulcrum_two_phase::{Rejection, Reply, place};
 use fulcrum_types::{
     AbortCause, OutcomeRequest, OutcomeResponse, Participant, RequestError, ResolveRequest, Slot, TransactionId,
     TransactionOutcome,
@@ -53,6 +52,18 @@ impl Coordinator {
             Err(RequestError::Invalid { .. }) => self.find_home_and_abort(id, home, until).await,
             result => result,
         }
+    }
+
+    /// Returns the commit of an earlier request with the same id, or else the error of `rejection`.
+    pub(crate) async fn earlier_commit_or(
+        &self,
+        rejection: Box<Rejection>,
+        until: Instant,
+    ) -> Result<Reply, RequestError> {
+        let Rejection { id, group, slot, settle, .. } = *rejection;
+        let look_up = ClientOperation::LookUp { id, places: vec![group], home_slot: Some(slot), settle };
+        let (plan, reply) = rejection.after_look_up(self.ask(look_up, until, None).await)?;
+        self.with_current_receipts(&plan, reply, until).await
     }
 
     /// Looks up a transaction whose client names no key. With `settle`, it aborts an undecided one.

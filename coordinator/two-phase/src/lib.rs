@@ -21,7 +21,7 @@
 //! `core::resolve` notifies the participants. `transaction` is the state of one transaction. `reads` handles read-only
 //! transactions, and `look_up` finds the outcome of earlier ones. All share the `context`, with its `timers` and its
 //! `outbox`. `cut` makes the consistent cuts. `internal_attempts` repeats commits of increments. `planning` has
-//! [`plan()`], which splits a client's request by group.
+//! [`plan()`], which splits a client's request by group. `repeated_commits` has the rules for a commit that is rejected.
 //! `key_queues` orders the transactions on contended keys before their reads reach the core. `schedules` selects the
 //! schedule of each commit.
 //!
@@ -38,6 +38,7 @@ mod look_up;
 mod outbox;
 mod planning;
 mod reads;
+mod repeated_commits;
 mod responses;
 mod schedules;
 mod timers;
@@ -47,6 +48,7 @@ pub use contract::*;
 pub use core::TwoPhase;
 pub use internal_attempts::{AfterAttempt, InternalAttempts, unknown_outcome};
 pub use key_queues::{HashedKey, KeyQueues, Ticket, WrittenKeys};
-pub use planning::{plan, plan_of_earlier_commit, plan_range, range_rows, session_position};
+pub use planning::{keyspace_of, place, plan, plan_range, range_rows, session_position};
+pub use repeated_commits::{Admission, Rejection, admit};
 pub use responses::is_final;
 pub use schedules::{ScheduledCommit, Schedules};

@@ -1,4 +1,4 @@
-//! Splits a client's request by group into a plan. No other module of this crate knows the cluster map.
+//! Splits a client's request by group into a plan, so that the protocol needs no cluster map.
 //!
 //! The plan also names the *home group*, which keeps the outcome, and has a *fingerprint*: a hash of all reads,
 //! conditions and writes. Groups use it to tell a retry from another transaction with the same id. Every coordinator
@@ -15,7 +15,7 @@ use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_T
 use fulcrum_cluster::{ClusterMap, Keyspace, locks};
 use fulcrum_types::{
     CommitRequest, Condition, Fence, Fingerprint, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, LogPosition,
-    Mutation, Part, Participant, ReadCheck, RequestError, SessionToken, Slot, codec,
+    Mutation, NamedKey, Part, Participant, ReadCheck, RequestError, SessionToken, Slot, codec,
 };
 use ranges::CheckedRanges;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,10 +35,7 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
 
 /// Like [`plan`], but accepts a keyspace that has changed to `async`. The plan serves only to recognize a recorded
 /// commit, and must not be run.
-///
-/// # Errors
-/// Those of [`plan`].
-pub fn plan_of_earlier_commit(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestError> {
+pub(crate) fn plan_of_earlier_commit(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestError> {
     build_plan(PlanBuilder::new(map, Keyspace::may_hold_transactions), request)
 }
 
@@ -95,6 +92,29 @@ fn build_plan(mut builder: PlanBuilder<'_>, request: CommitRequest) -> Result<Pl
         parts,
         schedule: Schedule::default(),
     })
+}
+
+/// Finds a keyspace that takes part in a transaction.
+///
+/// # Errors
+/// The keyspace is unknown or has always been `async`.
+pub fn keyspace_of<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Keyspace, RequestError> {
+    let keyspace = map.keyspace_by_name(name).ok_or_else(|| map.missing_keyspace(name))?;
+    if !keyspace.may_hold_transactions() {
+        return Err(RequestError::NoTransactions { keyspace: keyspace.name.clone(), mode: keyspace.options.mode });
+    }
+    Ok(keyspace)
+}
+
+/// Finds the group and the slot of a key that takes part in a transaction.
+///
+/// # Errors
+/// The keyspace is unknown or has always been `async`, or the key exceeds a limit.
+pub fn place(map: &ClusterMap, key: &NamedKey) -> Result<(Participant, Slot), RequestError> {
+    let keyspace = keyspace_of(map, &key.keyspace)?;
+    validate_key(&key.what)?;
+    let slot = keyspace.slot_of(&key.what);
+    Ok((Participant::new(keyspace.id, keyspace.slots.group_of(slot)), slot))
 }
 
 /// Returns the position that the history of a participant must contain for a session.
