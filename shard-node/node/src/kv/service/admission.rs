@@ -11,8 +11,8 @@ use crate::kv::state_machine::{Command, encode_writes};
 use crate::kv::transactions::knows_decision;
 use crate::log::ReplicaFault;
 use fulcrum_types::{
-    Answer, Answered, CutAnswer, CutOperation, CutRead, CutStep, GroupRequest, Level, Mono, Now, Operation, Query,
-    ReadRequest, RequestError, TransactionOperation, WriteRequest,
+    Answer, Answered, CutAnswer, CutOperation, CutRead, CutStep, GroupRequest, Level, Mono, Mutation, Now, Operation,
+    Query, ReadRequest, RequestError, TransactionOperation, WriteRequest,
 };
 
 impl KeyValueService {
@@ -75,7 +75,14 @@ impl KeyValueService {
         arrival: &Arrival,
         requests: &[WriteRequest],
     ) -> Result<(), ReplicaFault> {
-        if let Err(error) = self.replica.check_write_requests(node, requests) {
+        // A repeated request only gets its stored outcome, so a full disk accepts it as it accepts a delete.
+        let mut checked = self.replica.check_write_requests(node, requests);
+        if let (Err(RequestError::DiskFull { .. }), [request]) = (&checked, requests)
+            && !self.replica.machine.is_new(&node.io.store, request)?
+        {
+            checked = self.replica.check_room(node, [&Mutation::Delete].into_iter());
+        }
+        if let Err(error) = checked {
             return arrival.reject(node, error);
         }
 

@@ -165,11 +165,18 @@ fn a_full_member_stays_if_the_group_needs_it() {
     for mode in [Mode::Sync, Mode::Raft, Mode::Paxos] {
         let (mut world, primary) = stored(mode);
         let full = NodeId(primary.0 % 3 + 1);
+        let keyed = |sequence| {
+            let key = IdempotencyKey { sequence: Sequence(sequence), ..IdempotencyKey::default() };
+            Operation::Write(vec![WriteRequest::new(Some(key), vec![put("c", "3")])])
+        };
+        let first = world.ask(primary, keyed(1)).unwrap().answer;
         world.kill(NodeId(6 - primary.0 - full.0));
         world.disks[&full].set_fullness(Fullness::Full);
         world.pass(3_000);
 
         assert_eq!(world.put_large(0).unwrap_err(), RequestError::DiskFull { node: full }, "{mode}");
+        assert_eq!(world.ask(primary, keyed(2)).unwrap_err(), RequestError::DiskFull { node: full }, "{mode}");
+        assert_eq!(world.ask(primary, keyed(1)).unwrap().answer, first, "{mode}: a repeated write");
         world.mutate(0, Mutation::Delete).unwrap();
     }
 }
