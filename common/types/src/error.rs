@@ -1,7 +1,8 @@
 //! Request errors, and what the caller should do about each one.
 //!
 //! An error means that the request was not applied, except for [`RequestError::Unknown`] and
-//! [`RequestError::Unfinished`].
+//! [`RequestError::Unfinished`]. An earlier request with the same idempotency key or transaction id may have been. Only
+//! a stored outcome, such as [`RequestError::Aborted`], may therefore speak of the whole write or transaction.
 
 use crate::entry::LogPosition;
 use crate::ids::{GroupId, Index, MapVersion, NodeId};
@@ -533,7 +534,7 @@ impl fmt::Display for RequestError {
                 "the request was not applied; retry (see `fulcrum status` if retries fail)"
             }
             RequestError::NotEnoughReplicas { .. } => {
-                "the write was not applied; restart the missing replicas (see `fulcrum status`)"
+                "the request was not applied; restart the missing replicas (see `fulcrum status`)"
             }
             RequestError::AwaitsNodes { .. } => {
                 "the request was not applied; start these nodes, or run `fulcrum failover force --all` if they are lost"
@@ -569,7 +570,7 @@ impl fmt::Display for RequestError {
                 "the request was not applied; remove the causal context and the quorum, or use a leaderless keyspace"
             }
             RequestError::TooManySiblings => {
-                "the write was not applied; read the key, merge its siblings, and write the result with their context"
+                "the request was not applied; read the key, merge its siblings, and write the result with their context"
             }
             RequestError::NotIncremented { .. } => {
                 "the increment was not applied, nor any transaction with it; read the key to see its value"
@@ -593,22 +594,18 @@ impl fmt::Display for RequestError {
                 "it has ended or expired, a disk was filling, or the replicas were replaced; start again with a new one"
             }
             RequestError::QuotaExceeded { .. } => {
-                "the write was not applied; delete data, or ask an administrator to raise the limit with \
+                "the request was not applied; delete data, or ask an administrator to raise the limit with \
                  `fulcrum keyspace alter --max-bytes`; if the data is smaller, the size counts tombstones, stored \
                  outcomes or history: write less until they expire"
             }
             RequestError::DiskFull { .. } => {
-                "the write was not applied; delete data, enlarge the volumes or start stopped nodes, and writes resume"
+                "the request was not applied; delete data, enlarge the volumes or start stopped nodes, and writes resume"
             }
             RequestError::TooManySnapshots { .. } => {
                 "none was started; retry when one of those has ended (abandoned ones expire within 1 minute)"
             }
-            RequestError::TransactionIdReused { .. } => {
-                "this transaction was not applied; use a new id for each attempt"
-            }
-            RequestError::NoTransactions { .. } => {
-                "the transaction was not applied; use a sync, raft or paxos keyspace"
-            }
+            RequestError::TransactionIdReused { .. } => "the request was not applied; use a new id for each attempt",
+            RequestError::NoTransactions { .. } => "the request was not applied; use a sync, raft or paxos keyspace",
             RequestError::Unauthenticated => {
                 "the request was not applied, unless the token became invalid mid-request; send a valid token \
                  as `authorization: Bearer <token>`"
