@@ -13,7 +13,7 @@ use fulcrum_routing::local_reads::transaction_allows;
 use fulcrum_two_phase::{PlannedRead, keyspace_of, place, plan_range, range_rows, session_position};
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, CommittedPart, Direction, GroupId, InKeyspace, KeyWrite, Locking,
-    NamedKey, Observations, Participant, Receipt, RequestError, TransactionRead, TransactionValues, Version,
+    Observations, Participant, Receipt, RequestError, TransactionRead, TransactionValues, Version,
 };
 use std::collections::BTreeMap;
 

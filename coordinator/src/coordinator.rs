@@ -313,7 +313,7 @@ impl Coordinator {
         let mut memory = CallMemory::default();
 
         let reply = loop {
-            let mut plan = match admit(&map, &request)? {
+            let mut plan = match admit(&map, &request, self.now_ms())? {
                 Admission::Run(plan) => plan,
                 Admission::Reject(rejection) => break Box::pin(self.earlier_commit_or(rejection, until)).await?,
             };
@@ -430,8 +430,8 @@ impl Coordinator {
         if id.begun_at_ms > self.0.clock.now().wall_ms.saturating_add(max_age) {
             return Err(RequestError::Invalid {
                 reason: format!(
-                    "`begun_at_ms` of {id} is more than {} s ahead of the cluster's clock; nothing was applied; \
-                     set it to `issued_at_ms` from `OpenSession` plus the time since that call",
+                    "`begun_at_ms` of {id} is more than {} s ahead of the cluster's clock; the request was not \
+                     applied; set it to `issued_at_ms` from `OpenSession` plus the time since that call",
                     MAX_TRANSACTION_AGE.as_secs()
                 ),
             });
@@ -465,7 +465,7 @@ impl Coordinator {
     }
 
     /// The groups' replicated time, in milliseconds since the Unix epoch.
-    fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         self.0.clock.now().wall_ms
     }
 

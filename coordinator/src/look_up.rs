@@ -8,12 +8,13 @@
 //! | --- | --- | --- |
 //! | verified | ask the owner of its slot | abort at that owner |
 //! | unverified | ask the owner of its slot | find the home group among all groups, and abort there |
+//! | in a recreated keyspace | ask the owner of its slot, which can prove no abort | as the lookup |
 //! | missing | ask all groups | find the home group among all groups, and abort there |
 
 use crate::coordinator::{Coordinator, unexpected_reply, with_lookup_hint};
 use crate::event::ClientOperation;
 use crate::timers::LOOK_BEFORE_RESOLVE;
-use fulcrum_two_phase::{Rejection, Reply, place};
+use fulcrum_two_phase::{Rejection, Reply, is_recreated, keyspace_of, outcome_in_recreated, place};
 use fulcrum_types::{
     AbortCause, OutcomeRequest, OutcomeResponse, Participant, RequestError, ResolveRequest, Slot, TransactionId,
     TransactionOutcome,
@@ -40,6 +41,10 @@ impl Coordinator {
         };
 
         let (home, slot) = place(&map, key)?;
+        if is_recreated(keyspace_of(&map, &key.keyspace)?, id, self.now_ms()) {
+            let found = self.look_up_at(id, vec![home], Some(slot), None, until).await?;
+            return Ok(OutcomeResponse { outcome: outcome_in_recreated(found.outcome), ..found });
+        }
         if !request.settle {
             return self.look_up_at(id, vec![home], Some(slot), None, until).await;
         }

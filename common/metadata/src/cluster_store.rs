@@ -298,7 +298,7 @@ impl ClusterStore {
         self.create_keyspace_at(name, options, 0, &NodeSurvey::default()).await
     }
 
-    /// Creates a keyspace with all its groups at the wall clock time `now_ms`. Returns its id and the new map.
+    /// Creates a keyspace with all its groups at the groups' time `now_ms`. Returns its id and the new map.
     pub async fn create_keyspace_at(
         &self,
         name: &str,

@@ -42,12 +42,12 @@ async fn a_group_without_room_rejects_only_a_commit_that_it_has_not_applied() {
 }
 
 #[tokio::test]
-async fn a_commit_with_an_unknown_keyspace_aborts_its_id_only_at_the_home_group() {
-    for (unknown, closes) in [(0, 0), (1, 1)] {
+async fn a_commit_with_an_unknown_keyspace_aborts_its_id_in_a_written_group() {
+    for unknown in [0, 1] {
         let groups = FakeGroups::new(true);
         let mut request = write_of(&["a", "b"]);
         request.writes[unknown].keyspace = "none".into();
         let error = coordinator_with(groups.clone(), map()).commit(request, ANYONE, until(), None).await.unwrap_err();
-        assert_eq!((error.code(), groups.count("close")), ("UNKNOWN_KEYSPACE", closes));
+        assert_eq!((error.code(), groups.count("close")), ("UNKNOWN_KEYSPACE", 1));
     }
 }

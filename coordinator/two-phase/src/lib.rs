@@ -49,6 +49,6 @@ pub use core::TwoPhase;
 pub use internal_attempts::{AfterAttempt, InternalAttempts, unknown_outcome};
 pub use key_queues::{HashedKey, KeyQueues, Ticket, WrittenKeys};
 pub use planning::{keyspace_of, place, plan, plan_range, range_rows, session_position};
-pub use repeated_commits::{Admission, Rejection, admit};
+pub use repeated_commits::{Admission, Rejection, admit, is_recreated, outcome_in_recreated};
 pub use responses::is_final;
 pub use schedules::{ScheduledCommit, Schedules};

@@ -62,7 +62,9 @@ impl v1::admin_server::Admin for AdminService {
             let survey = self.survey_before(until).await.map_err(store_error)?;
             drop(reserved_memory);
 
-            let created = self.store.create_keyspace_at(name, options, self.clock.now().wall_ms, &survey);
+            // Coordinators compare this time with transaction ids, so it must come from their clock.
+            let now_ms = self.dispatch.key_issuer.clock().now().wall_ms;
+            let created = self.store.create_keyspace_at(name, options, now_ms, &survey);
             let (id, created) = created.await.map_err(store_error)?;
             self.wait_for_map(created.version(), until).await;
 

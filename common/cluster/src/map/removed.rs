@@ -124,12 +124,22 @@ impl ClusterMap {
         }
     }
 
+    /// Whether a dropped keyspace may have had this name, and no keyspace has it now.
+    #[must_use]
+    pub fn is_dropped(&self, name: &str) -> bool {
+        let was_used = self.was_used(name) || self.dropping_keyspaces().any(|keyspace| keyspace.name == name);
+        was_used && self.keyspace_by_name(name).is_none()
+    }
+
+    fn was_used(&self, name: &str) -> bool {
+        self.dropped_names.len() >= DROPPED_NAMES_MAX || self.dropped_names.contains(name)
+    }
+
     /// Lets the versions of a new keyspace start above those of dropped keyspaces with the same name. Clients can still
-    /// hold those versions, and their conditions must fail.
+    /// hold those versions, and their conditions must fail. Coordinators read `now_ms` back from the version base.
     pub fn continue_versions(&mut self, id: KeyspaceId, now_ms: u64) {
-        let names = &self.dropped_names;
-        if let Some(keyspace) = self.keyspaces.get_mut(&id)
-            && (names.len() >= DROPPED_NAMES_MAX || names.contains(&keyspace.name))
+        if self.keyspace(id).is_some_and(|keyspace| self.was_used(&keyspace.name))
+            && let Some(keyspace) = self.keyspaces.get_mut(&id)
         {
             Arc::make_mut(keyspace).version_base = Version::bound_at(now_ms).0;
         }

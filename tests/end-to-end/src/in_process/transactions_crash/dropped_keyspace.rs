@@ -70,6 +70,46 @@ async fn a_commit_that_is_repeated_after_a_drop_is_not_reported_as_unapplied() {
     }
 }
 
+#[fulcrum_simulator::test]
+async fn a_commit_that_is_repeated_in_a_recreated_keyspace_is_neither_applied_again_nor_reported_as_unapplied() {
+    let world = World::new().await;
+    let add = |name: &str, key: &'static str| InKeyspace {
+        keyspace: name.into(),
+        what: KeyWrite::new(key, Mutation::increment(1)),
+    };
+    let mut requests = Vec::new();
+    for names in [["accounts", "stock"], ["stock", "accounts"]] {
+        requests.push(writes(names.map(|name| put(name, &format!("put/{}", names[0]), "1")).into()));
+        requests.push(writes(names.map(|name| add(name, "counter")).into()));
+    }
+    let read = key("accounts", "read");
+    world.client.keyspace("accounts").put("read", "1").await.unwrap();
+    let seen = world.transactions.consistent(std::slice::from_ref(&read)).await;
+    let reads = vec![check(&read, &seen[0])];
+    requests.push(as_retry(CommitRequest { reads, ..writes(vec![put("stock", "copy", "1")]) }));
+    for request in &requests {
+        world.transactions.commit(request.clone()).await.unwrap();
+    }
+    let unsent = || writes(vec![put("accounts", "unsent", "1"), put("stock", "unsent", "1")]);
+    let delayed = unsent();
+
+    world.client.admin().drop_keyspace("accounts").await.unwrap();
+    create(&world.client, "accounts", "sync", 1).await;
+    for request in requests {
+        let error = world.transactions.commit(request.clone()).await.unwrap_err();
+        assert!(error.code() == "UNKNOWN" && !error.to_string().contains("not applied"), "{error}");
+        match (request.writes[0].keyspace.as_str(), world.transactions.settle(&request).await.unwrap().outcome) {
+            ("stock", TransactionOutcome::Committed(_)) | ("accounts", TransactionOutcome::Expired) => {}
+            other => panic!("{other:?}"),
+        }
+    }
+    assert_eq!(world.client.keyspace("stock").get("counter").await.unwrap().value.unwrap().value, "2");
+
+    let error = world.transactions.commit(delayed).await.unwrap_err();
+    assert_eq!(error.action(), ErrorAction::RestartTransaction, "{error}");
+    world.transactions.commit(unsent()).await.unwrap();
+}
+
 /// A coordinator with an old map prepares transactions after their home group was removed.
 #[fulcrum_simulator::test]
 async fn a_transaction_without_its_home_group_is_aborted() {
