@@ -5,27 +5,26 @@
 //!
 //! | subject | state | logic |
 //! | --- | --- | --- |
-//! | a commit with writes or conditions | `transactions` | [`votes`], [`home`], [`resolve`] |
+//! | a commit with writes or conditions | `transactions` | [`Step`], and the [`Stage`] of the transaction |
 //! | a read, or a read-only commit | `reads` | [`Reader`] |
 //! | a lookup of an outcome | `look_ups` | [`OutcomeFinder`] |
 
-mod home;
 mod invariants;
-mod resolve;
-mod votes;
 
 use crate::context::{Context, Request, Subject};
 use crate::contract::{
-    BrokenInvariant, CallId, Coordinate, Effect, Ending, Input, Options, Plan, RequestId, Status, TransactionKey,
+    BrokenInvariant, CallId, Coordinate, Effect, Input, Options, Plan, RequestId, Status, TransactionKey,
 };
 use crate::look_up::{OutcomeFinder, PendingLookUp};
 use crate::outbox::PendingCall;
 use crate::reads::{MultiGroupRead, Reader};
-use crate::responses::transaction_response;
+use crate::resolve_queues::ResolveQueues;
+use crate::responses::{GroupResponse, transaction_response};
 use crate::timers::Timer;
-use crate::transaction::{Stage, Transaction};
-use fulcrum_types::{Answered, Mono, Participant, RequestError, TransactionId, TransactionOperation};
-use resolve::ResolveQueue;
+use crate::transaction::{Attempt, Event, Next, Stage, Step, Transaction, Voting};
+use fulcrum_types::{
+    Answered, Mono, Participant, RequestError, TransactionAnswer, TransactionId, TransactionOperation, Verdict,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The two-phase commit coordinator.
@@ -33,8 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct TwoPhase {
     context: Context,
     transactions: BTreeMap<TransactionKey, Transaction>,
-    /// `Resolve` and `Forget` operations queued for each group.
-    resolve_queues: BTreeMap<Participant, ResolveQueue>,
+    resolve_queues: ResolveQueues,
     reads: BTreeMap<RequestId, MultiGroupRead>,
     look_ups: BTreeMap<RequestId, PendingLookUp>,
     next_heartbeat: Mono,
@@ -50,7 +48,7 @@ impl TwoPhase {
             transactions: BTreeMap::new(),
             reads: BTreeMap::new(),
             look_ups: BTreeMap::new(),
-            resolve_queues: BTreeMap::new(),
+            resolve_queues: ResolveQueues::default(),
             next_heartbeat: Mono::default(),
             next_forget: Mono::default(),
         }
@@ -96,6 +94,32 @@ impl TwoPhase {
         }
     }
 
+    /// Starts a transaction. If the same attempt is already in flight, the request joins it.
+    fn begin_commit(&mut self, request: RequestId, plan: Plan, deadline: Mono) {
+        if self.transactions.contains_key(&plan.key()) {
+            return self.advance(plan.key(), Event::Joined(request, deadline));
+        }
+        let attempt = Attempt::new(&plan, request, self.context.now);
+        self.run_step(attempt, |step| Voting::begin(step, plan, deadline));
+    }
+
+    /// Passes an event to its transaction.
+    fn advance(&mut self, key: TransactionKey, event: Event) {
+        let Transaction { attempt, stage } =
+            self.transactions.remove(&key).expect("a transaction outlives its callers, calls and timers");
+        self.run_step(attempt, |step| step.handle(stage, event));
+    }
+
+    /// Runs one step of a transaction, and keeps it unless it has ended.
+    fn run_step(&mut self, mut attempt: Attempt, run: impl FnOnce(&mut Step<'_>) -> Next) {
+        let Self { context, resolve_queues, reads, .. } = self;
+        if let Some(stage) = run(&mut Step { attempt: &mut attempt, context, resolve_queues, reads }) {
+            let transaction = Transaction { attempt, stage };
+            invariants::enforce_for(&transaction);
+            self.transactions.insert(transaction.attempt.key, transaction);
+        }
+    }
+
     /// Registers a request and calls `begin`, or answers the request with an error.
     fn admit(&mut self, request: RequestId, subject: Subject, deadline: Mono, begin: impl FnOnce(&mut Self)) {
         if deadline <= self.context.now {
@@ -121,16 +145,12 @@ impl TwoPhase {
 
         let result = transaction_response(result);
         match pending {
-            PendingCall::Vote(key, part) => {
-                self.on_vote_response(key, part, result);
-                invariants::enforce_for(self, key);
+            PendingCall::Vote(key, part) => self.advance(key, Event::Voted(part, result)),
+            PendingCall::Close(key, group) => self.advance(key, Event::Closed(group, result)),
+            PendingCall::Resolve(to, batch) => self.on_resolve_response(to, call, batch, result),
+            PendingCall::Forget(to, batch) => {
+                self.resolve_queues.on_forget_response(self.context.now, to, batch, &result)
             }
-            PendingCall::Close(key, group) => {
-                self.on_close_response(key, group, result);
-                invariants::enforce_for(self, key);
-            }
-            PendingCall::Resolve(to, batch) => self.on_resolve_response(to, call, &batch, result),
-            PendingCall::Forget(to, batch) => self.on_forget_response(to, batch, &result),
             PendingCall::Heartbeat(_) => {}
             PendingCall::Read(request, part) => self.reader().on_read_response(request, part, result),
             PendingCall::Intent(request, part, id, from) => {
@@ -141,10 +161,36 @@ impl TwoPhase {
         }
     }
 
+    /// Handles the response to a `Resolve`. It confirms all decisions of its batch, or none.
+    fn on_resolve_response(
+        &mut self,
+        to: Participant,
+        call: CallId,
+        mut batch: Vec<(TransactionKey, Verdict)>,
+        result: GroupResponse,
+    ) {
+        // The coordinator may have abandoned some of the transactions meanwhile.
+        let sent = batch.len();
+        batch.retain(|(key, verdict)| match self.transactions.get(key).map(|transaction| &transaction.stage) {
+            Some(Stage::Resolving(resolving)) => resolving.verdict == *verdict && resolving.unresolved.contains(&to),
+            _ => false,
+        });
+
+        match result {
+            Ok((TransactionAnswer::Resolved(found), receipt)) if found.len() == sent => {
+                for (key, _) in batch {
+                    self.advance(key, Event::Resolved(to, receipt.clone()));
+                }
+                self.resolve_queues.on_resolve_confirmed(&mut self.context, to, call);
+            }
+            _ => self.resolve_queues.on_resolve_failed(&mut self.context, to, call, batch),
+        }
+    }
+
     fn on_cancelled(&mut self, request: RequestId) {
         let Some(closed) = self.context.close_request(request) else { return };
         match closed.subject {
-            Subject::Transaction(key) => self.remove_caller(key, request, Ending::Cancelled),
+            Subject::Transaction(key) => self.advance(key, Event::Cancelled(request)),
             Subject::Read => self.reader().drop_read(request),
             Subject::LookUp => self.outcome_finder().drop_look_up(request),
         }
@@ -155,11 +201,11 @@ impl TwoPhase {
         while let Some(timer) = self.context.timers.pop_due(self.context.now) {
             match timer {
                 Timer::Deadline(request) => self.on_deadline(request),
-                Timer::Votes(key) => self.on_vote_timeout(key),
-                Timer::Vote(key, part) => self.request_vote(key, part),
-                Timer::Close(key, group) => self.call_close(key, group),
-                Timer::Abandon(key) => self.abandon(key),
-                Timer::Resolve(group) => self.retry_resolve(group),
+                Timer::Votes(key) => self.advance(key, Event::VotesTimedOut),
+                Timer::Vote(key, part) => self.advance(key, Event::VoteDue(part)),
+                Timer::Close(key, group) => self.advance(key, Event::CloseDue(group)),
+                Timer::Abandon(key) => self.advance(key, Event::Abandoned),
+                Timer::Resolve(group) => self.resolve_queues.retry_resolve(&mut self.context, group),
                 Timer::Read(request, part) => self.reader().call_read(request, part),
                 Timer::LookUp(request, place) => self.outcome_finder().call_candidate(request, place),
             }
@@ -171,14 +217,14 @@ impl TwoPhase {
         }
         if self.context.now >= self.next_forget {
             self.next_forget = self.context.now + self.context.options.forget_every;
-            self.send_all_forgets();
+            self.resolve_queues.send_all_forgets(&mut self.context);
         }
     }
 
     fn on_deadline(&mut self, request: RequestId) {
         let Some(open) = self.context.requests.get(&request) else { return };
         match open.subject {
-            Subject::Transaction(key) => self.on_caller_deadline(key, request),
+            Subject::Transaction(key) => self.advance(key, Event::Deadline(request)),
             Subject::Read => self.reader().on_read_deadline(request),
             Subject::LookUp => self.outcome_finder().on_look_up_deadline(request),
         }
@@ -188,13 +234,9 @@ impl TwoPhase {
     fn send_heartbeats(&mut self) {
         let mut prepared: BTreeMap<Participant, BTreeSet<TransactionId>> = BTreeMap::new();
         for (key, transaction) in &self.transactions {
-            if !transaction.collects_votes() {
-                continue;
-            }
-            for (participant, vote_state) in transaction.participants().zip(&transaction.votes) {
-                if vote_state.yes.is_some() {
-                    prepared.entry(participant).or_default().insert(key.id);
-                }
+            let Stage::Voting(voting) = &transaction.stage else { continue };
+            for vote in voting.yes_votes() {
+                prepared.entry(vote.participant).or_default().insert(key.id);
             }
         }
 
@@ -218,14 +260,14 @@ impl Coordinate for TwoPhase {
 
     fn status(&self) -> Status {
         let mut status = Status { reading: self.reads.len() + self.look_ups.len(), ..Status::default() };
-        for transaction in self.transactions.values() {
-            match transaction.stage {
-                Stage::Preparing => status.preparing += 1,
-                Stage::Deciding | Stage::Closing { .. } => status.deciding += 1,
-                Stage::Resolving => status.resolving += 1,
+        for Transaction { attempt, stage } in self.transactions.values() {
+            match stage {
+                Stage::Voting(Voting { deciding_since: None, .. }) => status.preparing += 1,
+                Stage::Voting(_) | Stage::Closing(_) => status.deciding += 1,
+                Stage::Resolving(_) => status.resolving += 1,
             }
-            if transaction.is_undecided() {
-                status.oldest_undecided = status.oldest_undecided.max(self.context.now.since(transaction.began));
+            if !matches!(stage, Stage::Resolving(_)) {
+                status.oldest_undecided = status.oldest_undecided.max(self.context.now.since(attempt.began));
             }
         }
         status

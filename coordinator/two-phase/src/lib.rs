@@ -17,11 +17,11 @@
 //! core therefore closes that slot's current owner. If a group no longer owns a key, the core aborts the
 //! attempt. If nothing can have been applied, it returns `WrongGroup` instead, and the caller plans again.
 //!
-//! **Files.** `core` dispatches the inputs. `core::votes` collects the votes, `core::home` decides, and
-//! `core::resolve` notifies the participants. `transaction` is the state of one transaction. `reads` handles read-only
-//! transactions, and `look_up` finds the outcome of earlier ones. All share the `context`, with its `timers` and its
-//! `outbox`. `cut` makes the consistent cuts. `internal_attempts` repeats commits of increments. `planning` has
-//! [`plan()`], which splits a client's request by group. `repeated_commits` has the rules for a commit that is rejected.
+//! **Files.** `core` dispatches the inputs. `transaction` has the stages of a commit, and `resolve_queues` notifies the
+//! participants. `reads` handles read-only transactions, and `look_up` finds the outcome of earlier ones. All share the
+//! `context`, with its `timers` and its `outbox`. `cut` makes the consistent cuts. `internal_attempts` repeats commits
+//! of increments. `planning` has [`plan()`], which splits a client's request by group. `repeated_commits` has the rules
+//! for a commit that is rejected.
 //! `key_queues` orders the transactions on contended keys before their reads reach the core. `schedules` selects the
 //! schedule of each commit.
 //!
@@ -39,6 +39,7 @@ mod outbox;
 mod planning;
 mod reads;
 mod repeated_commits;
+mod resolve_queues;
 mod responses;
 mod schedules;
 mod timers;

@@ -4,13 +4,13 @@
 //! in flight.
 
 use super::TwoPhase;
-use super::resolve::ResolveQueue;
 use crate::context::Subject;
 use crate::contract::{BrokenInvariant, CallId, Effect, RequestId, TransactionKey, ensure};
 use crate::outbox::PendingCall;
 use crate::reads::ReadPart;
+use crate::resolve_queues::ResolveQueue;
 use crate::timers::{Timer, Wait};
-use crate::transaction::{Evidence, Outcome, Stage, Transaction};
+use crate::transaction::{Evidence, Outcome, Resolving, Stage, Transaction, Voting};
 use fulcrum_types::{RequestError, Verdict};
 use std::collections::BTreeSet;
 
@@ -19,11 +19,9 @@ pub(super) fn enforce(core: &TwoPhase) {
     panic_if_broken(if cfg!(debug_assertions) { check(core) } else { counts_match(core) });
 }
 
-/// The same for the decision of one transaction, after a group's response has changed it.
-pub(super) fn enforce_for(core: &TwoPhase, key: TransactionKey) {
-    if let Some(transaction) = core.transactions.get(&key) {
-        panic_if_broken(decisions_are_proved(transaction));
-    }
+/// The same for the decision of one transaction, after an event has changed it.
+pub(super) fn enforce_for(transaction: &Transaction) {
+    panic_if_broken(decisions_are_proved(transaction));
 }
 
 fn panic_if_broken(result: Result<(), BrokenInvariant>) {
@@ -63,7 +61,7 @@ fn every_request_has_one_owner(core: &TwoPhase) -> Result<(), BrokenInvariant> {
     for (request, open) in &core.context.requests {
         let belongs = match open.subject {
             Subject::Transaction(key) => {
-                core.transactions.get(&key).is_some_and(|transaction| transaction.callers.contains(request))
+                core.transactions.get(&key).is_some_and(|transaction| transaction.attempt.callers.contains(request))
             }
             Subject::Read => core.reads.contains_key(request),
             Subject::LookUp => core.look_ups.contains_key(request),
@@ -73,7 +71,7 @@ fn every_request_has_one_owner(core: &TwoPhase) -> Result<(), BrokenInvariant> {
     }
 
     // Each request has an owner, so equal numbers show that no owner has a request that is closed.
-    let callers: usize = core.transactions.values().map(|transaction| transaction.callers.len()).sum();
+    let callers: usize = core.transactions.values().map(|transaction| transaction.attempt.callers.len()).sum();
     let owners = callers + core.reads.len() + core.look_ups.len();
     ensure!(owners == core.context.requests.len(), "{owners} owners for {} requests", core.context.requests.len());
     Ok(())
@@ -95,7 +93,7 @@ fn is_waited_for(core: &TwoPhase, call: CallId, pending: &PendingCall) -> bool {
         PendingCall::Read(request, part) => wait_of(core, Timer::Read(request, part)) == wait,
         PendingCall::LookUp(request, candidate) => wait_of(core, Timer::LookUp(request, candidate)) == wait,
         PendingCall::Resolve(group, _) | PendingCall::Forget(group, _) => {
-            core.resolve_queues.get(&group).is_some_and(|queue| queue.awaits(call))
+            core.resolve_queues.get(group).is_some_and(|queue| queue.awaits(call))
         }
         PendingCall::Intent(request, part, ..) | PendingCall::ResolveIntent(request, part) => {
             read_part(core, request, part).is_some_and(|part| part.intent_calls.contains(&call))
@@ -108,11 +106,16 @@ fn is_waited_for(core: &TwoPhase, call: CallId, pending: &PendingCall) -> bool {
 fn wait_of(core: &TwoPhase, timer: Timer) -> Option<Wait> {
     Some(match timer {
         Timer::Deadline(request) => Wait::Until(core.context.deadline_of(request)?),
-        Timer::Votes(key) => Wait::Until(core.transactions.get(&key)?.votes_until),
-        Timer::Vote(key, part) => core.transactions.get(&key)?.votes.get(part)?.wait,
-        Timer::Close(key, group) => *core.transactions.get(&key)?.closes.get(&group)?,
-        Timer::Abandon(key) => Wait::Until(core.transactions.get(&key)?.abandon_at?),
-        Timer::Resolve(group) => Wait::Until(core.resolve_queues.get(&group)?.paused_until()?),
+        Timer::Votes(key) | Timer::Vote(key, _) | Timer::Close(key, _) => {
+            match (timer, &core.transactions.get(&key)?.stage) {
+                (Timer::Votes(_), Stage::Voting(voting)) => Wait::Until(voting.until),
+                (Timer::Vote(_, part), Stage::Voting(voting)) => voting.voters.get(part)?.wait,
+                (Timer::Close(_, group), Stage::Closing(closing)) => *closing.closes.get(&group)?,
+                _ => return None,
+            }
+        }
+        Timer::Abandon(key) => Wait::Until(core.transactions.get(&key)?.attempt.abandon_at?),
+        Timer::Resolve(group) => Wait::Until(core.resolve_queues.get(group)?.paused_until()?),
         Timer::Read(request, part) => read_part(core, request, part)?.wait,
         Timer::LookUp(request, candidate) => core.look_ups.get(&request)?.candidates.get(candidate)?.wait,
     })
@@ -131,14 +134,10 @@ fn every_timer_is_waited_for(core: &TwoPhase) -> Result<(), BrokenInvariant> {
 
 /// Checks that everything in flight has a pending call or timer, so that nothing can get stuck.
 fn nothing_is_stuck(core: &TwoPhase) -> Result<(), BrokenInvariant> {
-    for (key, transaction) in &core.transactions {
-        let id = transaction.plan.id;
-        ensure!(
-            can_advance(core, *key, transaction),
-            "{id} is stuck in {:?}: no timer or call advances it",
-            transaction.stage
-        );
-        let will_end = !transaction.callers.is_empty() || transaction.abandon_at.is_some();
+    for (key, Transaction { attempt, stage }) in &core.transactions {
+        let id = key.id;
+        ensure!(can_advance(core, *key, stage), "{id} is stuck in {stage:?}: no timer or call advances it");
+        let will_end = !attempt.callers.is_empty() || attempt.abandon_at.is_some();
         ensure!(will_end, "{id} has no clients and no timer that removes it");
     }
 
@@ -160,52 +159,51 @@ fn nothing_is_stuck(core: &TwoPhase) -> Result<(), BrokenInvariant> {
 }
 
 /// Whether a call or a timer drives the transaction's stage, and each unresolved participant is being notified.
-fn can_advance(core: &TwoPhase, key: TransactionKey, transaction: &Transaction) -> bool {
-    let stage_advances = match transaction.stage {
-        Stage::Preparing | Stage::Deciding => {
-            core.context.timers.has(transaction.votes_until, Timer::Votes(key)) && awaits_missing_votes(transaction)
+fn can_advance(core: &TwoPhase, key: TransactionKey, stage: &Stage) -> bool {
+    let is_being_notified = |group: &_| core.resolve_queues.get(*group).is_some_and(ResolveQueue::is_resolving);
+    match stage {
+        Stage::Voting(voting) => {
+            core.context.timers.has(voting.until, Timer::Votes(key)) && awaits_missing_votes(voting)
         }
-        Stage::Closing { .. } => !transaction.closes.is_empty(),
-        Stage::Resolving => !transaction.unresolved.is_empty(),
-    };
-    let is_being_notified = |group| core.resolve_queues.get(group).is_some_and(ResolveQueue::is_resolving);
-    stage_advances && transaction.unresolved.iter().all(is_being_notified)
+        Stage::Closing(closing) => !closing.closes.is_empty(),
+        Stage::Resolving(Resolving { unresolved, .. }) => {
+            !unresolved.is_empty() && unresolved.iter().all(is_being_notified)
+        }
+    }
 }
 
 /// Whether each missing vote has a call or a timer. A home group that votes last is not asked before.
-fn awaits_missing_votes(transaction: &Transaction) -> bool {
-    transaction.votes.iter().enumerate().all(|(part, vote)| {
-        let votes_later = transaction.stage == Stage::Preparing && transaction.last_part() == Some(part);
-        vote.yes.is_some() || vote.wait != Wait::Nothing || votes_later
+fn awaits_missing_votes(voting: &Voting) -> bool {
+    voting.voters.iter().enumerate().all(|(part, voter)| {
+        let votes_later = voting.deciding_since.is_none() && voting.last_part == Some(part);
+        voter.yes.is_some() || voter.wait != Wait::Nothing || votes_later
     })
 }
 
 /// Checks that a requested commit has all votes, that an abort has evidence, and that the outcome matches the evidence.
 fn decisions_are_proved(transaction: &Transaction) -> Result<(), BrokenInvariant> {
-    let id = transaction.plan.id;
-
-    // What the coordinator has sent must be justified.
-    let has_votes = transaction.stage != Stage::Deciding || transaction.has_first_votes();
-    ensure!(has_votes, "{id} requests the commit without the votes of all other participants");
-    let abort_is_sent = matches!(transaction.verdict, Some(Verdict::Abort { .. }));
-    ensure!(
-        !abort_is_sent || transaction.evidence.is_some(),
-        "{id}: participants received an abort without evidence for it"
-    );
-
-    // So must the outcome that it reports. An abort needs a no vote.
-    let matches_evidence = match &transaction.outcome {
-        None => {
-            transaction.verdict.is_none() && transaction.evidence.is_none() && transaction.stage != Stage::Resolving
+    let id = transaction.attempt.key.id;
+    match &transaction.stage {
+        Stage::Voting(voting) => {
+            let has_votes = voting.deciding_since.is_none() || voting.has_first_votes();
+            ensure!(has_votes, "{id} requests the commit without the votes of all other participants");
         }
-        Some(Outcome::Committed(_)) => transaction.evidence.is_none() && transaction.stage == Stage::Resolving,
-        Some(Outcome::Aborted { .. } | Outcome::Rejected(RequestError::Aborted { .. })) => {
-            transaction.evidence == Some(Evidence::NoVote)
+        Stage::Closing(_) => {}
+        Stage::Resolving(Resolving { outcome, evidence, verdict, .. }) => {
+            let is_proved = !matches!(verdict, Verdict::Abort { .. }) || evidence.is_some();
+            ensure!(is_proved, "{id}: participants received an abort without evidence for it");
+
+            // A reported abort needs a no vote.
+            let matches_evidence = match outcome {
+                Outcome::Committed(_) => evidence.is_none(),
+                Outcome::Aborted { .. } | Outcome::Rejected(RequestError::Aborted { .. }) => {
+                    *evidence == Some(Evidence::NoVote)
+                }
+                Outcome::Rejected(_) => evidence.is_some(),
+            };
+            ensure!(matches_evidence, "{id}: outcome {outcome:?} does not match the evidence {evidence:?}");
         }
-        Some(Outcome::Rejected(_)) => transaction.evidence.is_some(),
-    };
-    let Transaction { outcome, stage, evidence, .. } = transaction;
-    ensure!(matches_evidence, "{id}: outcome {outcome:?} in stage {stage:?} does not match the evidence {evidence:?}");
+    }
     Ok(())
 }
 
