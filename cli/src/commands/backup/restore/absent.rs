@@ -7,84 +7,35 @@
 //! | `counter` | an increment by the saved value | adds to it |
 //! | `last_writer_wins` | a put | can be replaced, so the user must confirm the restore |
 
-use crate::backup::KeyValueRecord;
 use crate::loader::{LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, write_batch};
-use crate::outage::{OUTAGE, RETRY_PAUSE, RetryTimer, is_temporary};
-use fulcrum_client::{Error, Keyspace, KeyspaceOptions, RequestError};
-use fulcrum_types::{Mutation, Version, WriteOp, WriteOutcome};
+use crate::outage::OUTAGE;
+use fulcrum_client::{Keyspace, KeyspaceOptions};
+
+/// The number of replicas with which a leaderless read overlaps every write quorum.
+pub(super) fn overlapping_quorum(options: &KeyspaceOptions) -> u32 {
+    (options.replication_factor + 1).saturating_sub(options.write_quorum).max(options.read_quorum)
+}
+
+/// The rule of the loader that replaces no value.
+pub(super) fn overwrite_nothing(options: &KeyspaceOptions) -> Overwrite {
+    if options.mode.is_ordered() {
+        return Overwrite::Nothing;
+    }
+    Overwrite::NothingRead { quorum: overlapping_quorum(options), compares: false }
+}
 
 /// Each item of `keys` has the records of one key.
-pub(super) async fn write(
-    keyspace: &Keyspace,
-    options: &KeyspaceOptions,
-    keys: &[&[NumberedRecord]],
-) -> Result<LoadResult, Error> {
+pub(super) async fn write(keyspace: &Keyspace, options: &KeyspaceOptions, keys: &[&[NumberedRecord]]) -> LoadResult {
     let values = LoadedValues::of(options);
-    if options.mode.is_ordered() {
-        let options =
-            LoadOptions { parallel: 1, values, overwrite: Overwrite::Nothing, keep_going: false, retry_for: OUTAGE };
-        return Ok(write_batch(keyspace, keys.concat(), options).await);
-    }
-
-    // The siblings of a key need separate requests, because a group stores one sibling per idempotency key.
-    let mut result = LoadResult::default();
-    for sibling in 0..keys.iter().map(|records| records.len()).max().unwrap_or(0) {
-        let records = keys.iter().filter_map(|records| records.get(sibling));
-        let writes = records.map(|numbered| write_of(&numbered.record, values)).collect::<Result<Vec<_>, _>>()?;
-        result.written += writes.len() as u64;
-        send_blind(keyspace, writes).await?;
-    }
-    Ok(result)
-}
-
-fn write_of(record: &KeyValueRecord, values: LoadedValues) -> Result<WriteOp, Error> {
-    let value = record.value.clone();
-    let mutation = match (values, record.expires_at_ms) {
-        (LoadedValues::Counters, _) => {
-            Mutation::increment(String::from_utf8_lossy(&value).parse().map_err(|_| invalid_counter())?)
-        }
-        (_, 0) => Mutation::Put { value, ttl: None },
-        (_, expires_at_ms) => Mutation::PutUntil { value, expires_at_ms },
-    };
-    Ok(WriteOp::new(record.key.clone(), mutation))
-}
-
-fn invalid_counter() -> Error {
-    Error::Request(RequestError::Invalid { reason: "a counter would be no 64-bit integer; it was not written".into() })
-}
-
-/// Repeats only the writes that were not applied. Any other one could take effect twice.
-async fn send_blind(keyspace: &Keyspace, mut writes: Vec<WriteOp>) -> Result<(), Error> {
-    let timer = RetryTimer::start(OUTAGE);
-    loop {
-        let outcomes = match keyspace.batch_write(writes.clone()).blind().await {
-            Ok(written) => Vec::from_iter(written.items.into_iter().map(|item| item.map_err(Error::Request))),
-            Err(error) => vec![Err(error); writes.len()],
-        };
-        for (write, outcome) in std::mem::take(&mut writes).into_iter().zip(outcomes) {
-            match outcome {
-                Ok(WriteOutcome::NotIncremented { .. }) => return Err(invalid_counter()),
-                Ok(_) => {}
-                // This context lifts the limit, but needs the right `admin`.
-                Err(Error::Request(RequestError::TooManySiblings)) if !write.is_restore() => {
-                    writes.push(write.with_context(WriteOp::restore_context(Version(0))));
-                }
-                Err(error) if is_temporary(&error) && error.nothing_applied() && timer.has_time_left() => {
-                    writes.push(write);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        if writes.is_empty() {
-            return Ok(());
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
-    }
+    let overwrite = overwrite_nothing(options);
+    let options = LoadOptions { parallel: 1, values, overwrite, keep_going: false, retry_for: OUTAGE };
+    write_batch(keyspace, keys.concat(), options).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backup::KeyValueRecord;
     use fulcrum_client::{Client, Config, KeyspaceSpec};
     use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
     use fulcrum_types::{Conflicts, Mode};
@@ -96,8 +47,8 @@ mod tests {
         let leaderless = KeyspaceOptions::of(Mode::Leaderless, 1);
         let cases: [(&str, KeyspaceOptions, &[&str], &[&str]); 3] = [
             ("ordered", KeyspaceOptions::of(Mode::Sync, 1), &["40"], &["2"]),
-            ("siblings", leaderless.clone(), &["40", "41"], &["2", "40", "41"]),
-            ("counter", KeyspaceOptions { conflicts: Conflicts::Counter, ..leaderless }, &["40"], &["42"]),
+            ("siblings", leaderless.clone(), &["40", "41"], &["2"]),
+            ("counter", KeyspaceOptions { conflicts: Conflicts::Counter, ..leaderless }, &["40"], &["2"]),
         ];
         for (name, options, saved, expected) in cases {
             let spec = KeyspaceSpec::from(fulcrum_client::v1::KeyspaceSpec::from(&options));
@@ -105,11 +56,11 @@ mod tests {
             let keyspace = client.keyspace(name).within(OUTAGE);
             let record =
                 |value: &str| KeyValueRecord { key: "key".into(), value: value.to_owned().into(), expires_at_ms: 0 };
-            let live = write_of(&record("2"), LoadedValues::of(&options)).unwrap();
-            send_blind(&keyspace, vec![live]).await.unwrap();
+            let live = [NumberedRecord { line: 1, record: record("2") }];
+            assert_eq!(write(&keyspace, &options, &[&live]).await.written, 1);
 
             let records = Vec::from_iter(saved.iter().map(|value| NumberedRecord { line: 1, record: record(value) }));
-            assert!(write(&keyspace, &options, &[&records]).await.unwrap().refused.is_empty());
+            assert!(write(&keyspace, &options, &[&records]).await.refused.is_empty());
             let found = keyspace.get("key").siblings().await.unwrap().values;
             let mut found = Vec::from_iter(found.into_iter().map(|sibling| sibling.value));
             found.sort();

@@ -214,10 +214,7 @@ impl PrefixTarget<'_> {
         let read_all = || async {
             let mut read = self.keyspace.batch_get(by_key.iter().map(|records| &records[0].record.key));
             if !options.mode.is_ordered() {
-                // The read must overlap every write quorum.
-                read = read.quorum(
-                    (options.replication_factor + 1).saturating_sub(options.write_quorum).max(options.read_quorum),
-                );
+                read = read.quorum(absent::overlapping_quorum(options));
             }
             read.siblings().await?.items.into_iter().collect::<Result<Vec<_>, _>>().map_err(Error::Request)
         };
@@ -235,7 +232,7 @@ impl PrefixTarget<'_> {
             result.loaded.written = absent_keys.iter().map(|records| records.len() as u64).sum();
             return Ok(result);
         }
-        Ok(BatchResult { loaded: absent::write(&self.keyspace, options, &absent_keys).await?, ..result })
+        Ok(BatchResult { loaded: absent::write(&self.keyspace, options, &absent_keys).await, ..result })
     }
 }
 

@@ -51,6 +51,8 @@ pub(super) async fn write_records(
     // Keep what clients have written since the restore began.
     let overwrite = if target.options.mode.is_ordered() {
         Overwrite::UpToVersion(Version(progress.start))
+    } else if progress.start == 0 {
+        super::absent::overwrite_nothing(&target.options)
     } else {
         Overwrite::BeforeTime(progress.start)
     };
