@@ -162,8 +162,8 @@ async fn dev_opens_the_folder_of_each_release() {
     for fixture in Fixture::all() {
         let dev = DevProcess::start(&fixture.path("dev"));
         let client = Client::new(Config::new(&dev.router).deadline(TIMEOUT)).unwrap();
-        finalize(&client).await;
         check_contents(&client, &fixture.answers.dev).await;
+        finalize(&client).await;
         check_writes(&client, &fixture.answers.dev).await;
     }
 }
