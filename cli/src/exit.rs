@@ -164,6 +164,12 @@ impl CliError {
         }
     }
 
+    /// Creates the error that follows a result to which the nodes or groups in `silent` have not contributed.
+    pub fn incomplete(what: &str, silent: &str) -> Self {
+        Self::new(Exit::Unreachable, "INCOMPLETE", what, format!("no response from {silent}"))
+            .remedy("repeat the command when `fulcrum status` shows that they respond")
+    }
+
     /// Creates the error for a command that Ctrl-C or SIGTERM stopped.
     pub fn interrupted(what: impl Into<String>, why: impl ToString) -> Self {
         Self::new(Exit::Interrupted, "INTERRUPTED", what, why)

@@ -8,7 +8,7 @@
 mod force_all;
 
 use crate::args::FailoverCommand;
-use crate::context::{CommandResult, Context, note, show_plan};
+use crate::context::{CommandResult, Context, show_plan};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::ids::{group_id, node_id};
 use crate::key::{key_fields, show_key};
@@ -41,8 +41,8 @@ async fn report(context: &Context, group: Option<&str>, entries: bool) -> Comman
     let report = admin.failover_report(group, entries).await.or_fail("cannot report failovers")?;
 
     context.show(as_json(&report), render(context, &report, entries))?;
-    if !report.unreachable.is_empty() && !context.json() {
-        note(format!("these nodes did not respond, so the report can be incomplete: {}", words(&report.unreachable)));
+    if !report.unreachable.is_empty() {
+        return Err(CliError::incomplete("the report can lack losses", &words(&report.unreachable)));
     }
     Ok(Exit::Ok)
 }

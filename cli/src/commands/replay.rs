@@ -42,6 +42,8 @@ struct ReplayCounts {
     written_since: Vec<LostKey>,
     /// The keys with the outcome [`KeyOutcome::Absent`].
     absent: Vec<LostKey>,
+    /// The keys with the outcome [`KeyOutcome::Unverified`].
+    unverified: Vec<LostKey>,
     /// Number of lost writes whose outcome records have expired. The replay cannot tell whether another attempt of such
     /// a write survived the failover.
     expired_outcomes: u64,
@@ -59,6 +61,8 @@ enum KeyOutcome {
     WrittenSince,
     /// The key has no value, and may have been deleted or have expired. Only `--absent` restores it.
     Absent,
+    /// A lost increment of the key may have been applied already. Only `--unverified` restores it.
+    Unverified,
 }
 
 /// How much of a loss certificate a command needs.
@@ -71,9 +75,18 @@ enum Detail {
 /// Replays lost writes, or shows what a replay would do.
 pub(crate) async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
     let mut counts = ReplayCounts::default();
+    let mut unfinished = Vec::new();
     for group in &args.groups {
         // Replay the newest certificate first. Its lost writes are based on the state that survived the older failovers.
         for certificate in certificates_of(context, group, args.epoch, Detail::WithEntries).await? {
+            // A part of the lost writes can lead to outdated values, which would block a replay of all of them.
+            let epoch = certificate.new_epoch.0;
+            if args.yes && !certificate.extent_known && !args.unverified {
+                unfinished
+                    .push(format!("the loss of {group} in epoch {epoch} has an unknown extent; add --unverified"));
+                break;
+            }
+
             let restorable_before = counts.still_restorable();
             replay_certificate(context, args, &certificate, &mut counts).await?;
             if !args.yes || !is_open(&certificate) {
@@ -82,10 +95,9 @@ pub(crate) async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
 
             // A loss stays open while another replay could restore more of it.
             if replay_start(&certificate).is_none() || counts.still_restorable() > restorable_before {
-                note(format!(
-                    "the loss of {group} in epoch {0} stays open; to accept it, run \
-                     `fulcrum failover dismiss {group} --epoch {0}`",
-                    certificate.new_epoch.0
+                unfinished.push(format!(
+                    "the loss of {group} in epoch {epoch} stays open; to accept it, run \
+                     `fulcrum failover dismiss {group} --epoch {epoch}`"
                 ));
             } else if let Err(error) = close_loss(context, &certificate).await {
                 note(format!("the writes were replayed, but their alert continues: {error}"));
@@ -96,7 +108,12 @@ pub(crate) async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
     show(context, args, &counts)?;
 
     // A failed key does not stop the others. It fails the command after the summary.
-    let Some((lost, error)) = counts.failed.first() else { return Ok(Exit::Ok) };
+    let Some((lost, error)) = counts.failed.first() else {
+        if unfinished.is_empty() {
+            return Ok(Exit::Ok);
+        }
+        return Err(CliError::new(Exit::Failed, "INCOMPLETE", "the replay is not complete", unfinished.join("\n  ")));
+    };
     let keys = number_of(counts.failed.len() as u64, "key");
     let what = format!("{keys} could not be restored; the first one is '{}'", show_key(&lost.key));
     Err(CliError::client(what, error).remedy("repeat the command; keys that are already restored do not change"))
@@ -248,7 +265,9 @@ impl ReplayJob<'_> {
             Ok(expired_outcomes) => expired_outcomes,
             Err(error) => return KeyReplay { lost, outcome: Err(error), expired_outcomes: 0 },
         };
-        let outcome = self.restore_key(&lost).await;
+        // A repeated put or delete only takes effect as late as its client learned of it. An increment counts twice.
+        let may_count_twice = expired_outcomes > 0 && lost.writes.iter().any(|write| write.op.is_increment());
+        let outcome = self.restore_key(&lost, may_count_twice).await;
         KeyReplay { lost, outcome, expired_outcomes }
     }
 
@@ -275,7 +294,7 @@ impl ReplayJob<'_> {
     }
 
     /// Gives a key the value that its lost writes lead to. Without `--yes`, it only reads.
-    async fn restore_key(&self, lost: &LostKey) -> Result<KeyOutcome, Error> {
+    async fn restore_key(&self, lost: &LostKey, may_count_twice: bool) -> Result<KeyOutcome, Error> {
         let present = self.keyspace.get(&lost.key).at(FRESH).await?.value;
         let now_ms = self.client.time_ms().await?;
         let action = match lost.action(present.as_ref(), now_ms, self.tombstone_retention) {
@@ -294,6 +313,9 @@ impl ReplayJob<'_> {
             }
         };
 
+        if may_count_twice && !self.args.unverified {
+            return Ok(KeyOutcome::Unverified);
+        }
         if !self.args.yes {
             return Ok(outcome);
         }
@@ -307,7 +329,7 @@ impl ReplayJob<'_> {
 impl ReplayCounts {
     /// Number of keys that another replay could still restore.
     fn still_restorable(&self) -> usize {
-        self.absent.len() + self.failed.len()
+        self.absent.len() + self.unverified.len() + self.failed.len()
     }
 
     /// Counts the outcome of one key.
@@ -319,6 +341,7 @@ impl ReplayCounts {
             Ok(KeyOutcome::Same) => self.same += 1,
             Ok(KeyOutcome::WrittenSince) => self.written_since.push(lost),
             Ok(KeyOutcome::Absent) => self.absent.push(lost),
+            Ok(KeyOutcome::Unverified) => self.unverified.push(lost),
             Err(error) => self.failed.push((lost, error)),
         }
     }
@@ -350,6 +373,8 @@ fn show(context: &Context, args: &ReplayArgs, counts: &ReplayCounts) -> Result<(
             "written_since_keys": first_keys(&counts.written_since),
             "absent": counts.absent.len(),
             "absent_keys": first_keys(&counts.absent),
+            "unverified": counts.unverified.len(),
+            "unverified_keys": first_keys(&counts.unverified),
             "outcome_expired": counts.expired_outcomes,
             "failed": counts.failed.len(),
         }));
@@ -371,6 +396,8 @@ fn show(context: &Context, args: &ReplayArgs, counts: &ReplayCounts) -> Result<(
         &counts.absent,
         "absent and possibly deleted or expired since the failover (restore them with --absent)",
     );
+    text +=
+        &unchanged_line(&counts.unverified, "with increments that could count twice (restore them with --unverified)");
     print(text)?;
 
     // Warn of writes that the replay may apply a second time.

@@ -1,6 +1,7 @@
 //! Tests `fulcrum failover replay`. A failover loses acknowledged writes of an `async` keyspace. The command reapplies
 //! them, except to keys that have newer writes.
 
+use crate::support::text;
 use fulcrum_client::{Certificate, Client, Config, Keyspace, KeyspaceSpec};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_types::{GroupId, Level, NodeId};
@@ -20,10 +21,15 @@ struct World {
 }
 
 impl World {
-    async fn new() -> Self {
+    async fn new(idempotency_retention: Option<Duration>) -> Self {
         let cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
         let client = Client::connect(Config::new(cluster.router_address().to_string())).await.unwrap();
-        let spec = KeyspaceSpec { mode: Some("async".into()), groups: Some(1), ..KeyspaceSpec::default() };
+        let spec = KeyspaceSpec {
+            mode: Some("async".into()),
+            groups: Some(1),
+            idempotency_retention,
+            ..KeyspaceSpec::default()
+        };
         let made = client.admin().create_keyspace("carts", spec).await.unwrap();
         let keyspace = client.keyspace("carts").at(Level::Bounded(Duration::from_millis(500)));
         World { cluster, client, keyspace, group: made.groups[0] }
@@ -57,6 +63,23 @@ impl World {
         panic!("no other primary in time");
     }
 
+    /// Cuts off the primary, and returns its node.
+    async fn silence_primary(&self) -> NodeId {
+        let primary = self.leader(None).await;
+        // Before the primary is partitioned, wait until the other replicas have the preceding writes.
+        for _ in 0..TRIES {
+            let status = self.client.admin().status(Some("carts")).await.unwrap();
+            if status.groups[0].in_sync.len() == 3 {
+                break;
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+
+        self.cluster.silence_node(primary);
+        primary
+    }
+
     /// Waits until the extent of the newest loss certificate is known, and returns the certificate.
     async fn certificate(&self) -> Certificate {
         for _ in 0..TRIES {
@@ -81,9 +104,13 @@ impl World {
     }
 
     async fn replay(&self, flags: &[&str]) -> Output {
+        self.failover("replay", flags).await
+    }
+
+    async fn failover(&self, action: &str, flags: &[&str]) -> Output {
         let mut command = Command::new(FULCRUM);
         command
-            .args(["failover", "replay", &self.group.to_string(), "--deadline", "20s"])
+            .args(["failover", action, &self.group.to_string(), "--deadline", "20s"])
             .args(flags)
             .env("FULCRUM_ROUTER", self.cluster.router_address().to_string());
         tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
@@ -99,24 +126,13 @@ impl World {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn lost_writes_are_restored_unless_the_key_was_written_since() {
-    let mut world = World::new().await;
+    let mut world = World::new(None).await;
     let output = world.replay(&[]).await;
     assert_eq!(output.status.code(), Some(3), "there is nothing to replay without a failover: {output:?}");
     for key in ["kept", "taken", "gone", "changed"] {
         world.put(key, "old").await;
     }
-    let primary = world.leader(None).await;
-    // Before the primary is partitioned, wait until the other replicas have the preceding writes.
-    for _ in 0..TRIES {
-        let status = world.client.admin().status(Some("carts")).await.unwrap();
-        if status.groups[0].in_sync.len() == 3 {
-            break;
-        }
-        tokio::time::sleep(POLL).await;
-    }
-    tokio::time::sleep(Duration::from_secs(1)).await;
-
-    world.cluster.silence_node(primary);
+    let primary = world.silence_primary().await;
     let lost = async {
         world.keyspace.put("kept", "lost").await?;
         world.keyspace.put("new", "lost").await?;
@@ -166,4 +182,41 @@ async fn lost_writes_are_restored_unless_the_key_was_written_since() {
     let kept = world.certificate().await;
     assert_eq!((kept.acknowledged_lost, kept.closed), (certificate.acknowledged_lost, true));
     assert_eq!(world.gauges(), [certificate.acknowledged_lost, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_replay_that_cannot_be_verified_needs_an_option() {
+    let mut world = World::new(Some(Duration::from_secs(5))).await;
+    world.put("key", "1").await;
+    let primary = world.silence_primary().await;
+    world.keyspace.increment("key", 1).await.expect("the primary's lease is still valid");
+    world.leader(Some(primary)).await;
+    world.cluster.crash_node(primary).await;
+
+    let mut unknown = world.replay(&["--yes"]).await;
+    for _ in 0..TRIES {
+        if unknown.status.code() != Some(3) {
+            break;
+        }
+        tokio::time::sleep(POLL).await;
+        unknown = world.replay(&["--yes"]).await;
+    }
+    assert!(unknown.status.code() == Some(1) && text(&unknown.stderr).contains("unknown extent"), "{unknown:?}");
+    let report = world.failover("report", &[]).await;
+    assert!(report.status.code() == Some(6) && text(&report.stdout).contains("carts"), "{report:?}");
+
+    world.cluster.heal_network();
+    world.cluster.restart_node(primary).await.unwrap();
+    world.certificate().await;
+    for _ in 0..TRIES {
+        if world.reported(&[]).await["unverified"] == 1 {
+            break;
+        }
+        world.put("other", "advances the time of the group").await;
+        tokio::time::sleep(POLL).await;
+    }
+    let expired = world.replay(&["--yes"]).await;
+    assert!(expired.status.code() == Some(1) && text(&expired.stdout).contains("--unverified"), "{expired:?}");
+    assert_eq!(world.reported(&["--yes", "--unverified"]).await["put"], 1);
 }

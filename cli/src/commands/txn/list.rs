@@ -4,8 +4,8 @@
 //! in a group that keeps its commit, until the other participants no longer need that record.
 
 use crate::args::{TxnListArgs, TxnState};
-use crate::context::{CommandResult, Context, note};
-use crate::exit::OrFail;
+use crate::context::{CommandResult, Context};
+use crate::exit::{CliError, OrFail};
 use crate::render::{Table, span, words};
 use fulcrum_api::wire::types::millis;
 use fulcrum_client::{GroupId, InDoubt, ListInDoubt, PendingTransaction, TransactionInfo};
@@ -17,10 +17,11 @@ pub(super) async fn run(context: &Context, args: &TxnListArgs) -> CommandResult 
     let mut listed = context.admin().await?.in_doubt(request).await.or_fail("cannot list transactions")?;
     listed.transactions.retain(|(_, info)| is_wanted(info, args.state));
 
-    if !listed.silent.is_empty() && !context.json() {
-        note(format!("the list lacks the transactions of groups that did not respond: {}", words(&listed.silent)));
+    let exit = context.show(as_json(&listed), render(context, &listed))?;
+    if !listed.silent.is_empty() {
+        return Err(CliError::incomplete("the list lacks the transactions of some groups", &words(&listed.silent)));
     }
-    context.show(as_json(&listed), render(context, &listed))
+    Ok(exit)
 }
 
 /// Whether `--state` selects this transaction.
