@@ -123,6 +123,7 @@ mod tests {
         keyspace.options.history_bytes = 2;
         keyspace.options.max_bytes = 3;
         keyspace.former_nodes.insert(fulcrum_types::NodeId(4));
+        keyspace.initial_cluster_version = Some(fulcrum_types::ClusterVersion::SECOND);
 
         let set = serde_json::to_value(&keyspace).unwrap();
         let mut golden = fulcrum_test_support::encodings::Encodings::default();

@@ -73,9 +73,11 @@ fn a_data_directory_keeps_its_bytes() {
     store.persisted(batch);
 
     let snapshot = SnapshotSource::new(&store, GROUP, group.generation()).next_part().unwrap().unwrap();
+    // Release 0.1.0 has no such field, because all its groups begin in version 1. Another default would change the line.
+    let limits = format!("{:?}", Limits::default()).replace(" initial_version: ClusterVersion(1),", "");
     let mut golden = Encodings::default()
         .with_text("identity", &identity)
-        .with_text("limits", &format!("{:?}, sweep: {SWEEP_PER_ENTRY}", Limits::default()))
+        .with_text("limits", &format!("{limits}, sweep: {SWEEP_PER_ENTRY}"))
         .with_bytes("journal", &without_padding(fs::read(path.join("journal-0")).unwrap()))
         .with_bytes("snapshot", &snapshot.data);
     let written = records(&store);
