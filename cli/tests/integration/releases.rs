@@ -162,8 +162,9 @@ async fn dev_opens_the_folder_of_each_release() {
     for fixture in Fixture::all() {
         let dev = DevProcess::start(&fixture.path("dev"));
         let client = Client::new(Config::new(&dev.router).deadline(TIMEOUT)).unwrap();
-        check_contents(&client, &fixture.answers.dev).await;
+        // Unlike in the test of the cluster, the groups have no primaries yet, and get no requests.
         finalize(&client).await;
+        check_contents(&client, &fixture.answers.dev).await;
         check_writes(&client, &fixture.answers.dev).await;
     }
 }

@@ -199,7 +199,10 @@ impl NodeHeartbeats<'_> {
     fn has_tasks(&self, now: Now, group: GroupId, idle: &Idle) -> bool {
         // A primary must not be quiescent when a record expires. The margin covers late ticks and clock corrections.
         let expiry_within = self.node.settings.resume_every + Duration::from_secs(1);
-        let service = self.replicas.service(group);
-        idle.needs_ticks || service.is_none_or(|service| service.has_tasks(now.mono, expiry_within))
+        let Some(service) = self.replicas.service(group) else { return true };
+        // Only a tick proposes the upgrade, so a quiescent group would keep its version until it resumes.
+        let version = service.machine().cluster_version();
+        let is_outdated = self.node.map.as_ref().is_some_and(|map| version < map.cluster_version);
+        idle.needs_ticks || is_outdated || service.has_tasks(now.mono, expiry_within)
     }
 }
