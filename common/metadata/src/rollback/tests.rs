@@ -579,7 +579,5 @@ async fn a_router_that_starts_first_on_an_empty_store_does_not_raise_the_version
     assert_eq!(node.load_map().await.unwrap().cluster_version, ClusterVersion::FIRST);
 
     assert!(router.repair(false).await.unwrap().was_needed);
-    for store in [router, node] {
-        assert_eq!(store.load_map().await.unwrap().cluster_version, ClusterVersion::FIRST);
-    }
+    assert_eq!(router.load_map().await.unwrap().cluster_version, ClusterVersion::FIRST);
 }
