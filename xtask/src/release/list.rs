@@ -51,6 +51,13 @@ impl Released {
     pub(crate) fn programs(&self) -> Result<PathBuf> {
         Commit(&self.commit).programs()
     }
+
+    /// Returns the folder that contains both `source` and `programs`.
+    pub(crate) fn built(&self) -> Result<PathBuf> {
+        self.source()?;
+        self.programs()?;
+        Ok(Commit(&self.commit).cache())
+    }
 }
 
 /// The full hash of a commit, which need not be in the list yet.
@@ -92,13 +99,6 @@ impl Commit<'_> {
         fs::rename(&partial, &programs).with_context(|| format!("cannot create {}", programs.display()))?;
         remove_folder(&build_folder)?;
         Ok(programs)
-    }
-
-    /// Returns the folder that contains both `source` and `programs`.
-    pub(crate) fn built(&self) -> Result<PathBuf> {
-        self.source()?;
-        self.programs()?;
-        Ok(self.cache())
     }
 
     fn cache(&self) -> PathBuf {
