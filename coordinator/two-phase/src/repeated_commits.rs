@@ -174,7 +174,8 @@ impl Rejection {
 
         let home = request.writes[0].keyspace.as_str();
         let is_home_gone = recreated.contains(home) || map.is_dropped(home);
-        if keyspace != home && is_home_gone && has_internal_attempts(request) {
+        let lacks_record = keyspace != home && is_home_gone && has_internal_attempts(request);
+        if lacks_record || recreated.contains(keyspace) {
             return Err(cause.unknown("may have committed"));
         }
 
@@ -212,7 +213,7 @@ impl Rejection {
             (TransactionState::Expired, _) => Err(RequestError::OutcomeExpired),
             (TransactionState::Decided(Decision::Aborted(_)) | TransactionState::NotSeen, _) => Err(match self.cause {
                 Cause::Error(error) => error,
-                // The next attempt begins after the creation.
+                // A later attempt begins after the creation.
                 Cause::Recreated(_) => {
                     RequestError::aborted(self.id, AbortCause::NotPrepared { group: self.group.group })
                 }
