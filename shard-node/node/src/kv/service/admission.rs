@@ -77,8 +77,9 @@ impl KeyValueService {
     ) -> Result<(), ReplicaFault> {
         // A repeated request only gets its stored outcome, so a full disk accepts it as it accepts a delete.
         let mut checked = self.replica.check_write_requests(node, requests);
+        // An unreadable outcome leaves the rejection as it is, because no table would answer this request after a halt.
         if let (Err(RequestError::DiskFull { .. }), [request]) = (&checked, requests)
-            && !self.replica.machine.is_new(&node.io.store, request)?
+            && self.replica.machine.is_new(&node.io.store, request) == Ok(false)
         {
             checked = self.replica.check_room(node, [&Mutation::Delete].into_iter());
         }
