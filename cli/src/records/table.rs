@@ -74,7 +74,8 @@ impl TableReader {
             self.names = text_of(first)?.into_iter().map(|name| name.unwrap_or_default().trim().to_owned()).collect();
             return Ok(());
         }
-        if !self.layout.columns.is_empty() && self.names.iter().map(String::as_bytes).eq(&first.fields) {
+        let is_name = |(field, name): (&Vec<u8>, &String)| is_same_name(&String::from_utf8_lossy(field), name);
+        if !self.layout.columns.is_empty() && first.fields.iter().zip(&self.names).all(is_name) {
             bail!("the first row is a header; omit --columns");
         }
         if !self.has_names {
@@ -179,7 +180,10 @@ impl TableReader {
             bail!("{source} has {} fields, but this row has {}", self.names.len(), row.len());
         }
         let cells = self.names.iter().zip(row);
-        let is_name = |(name, text): (&String, &Option<String>)| text.as_deref().map(str::trim) == Some(name);
+        // Each part of a joined file can begin with a byte order mark.
+        let is_name = |(name, text): (&String, &Option<String>)| {
+            text.as_ref().is_some_and(|text| is_same_name(text.trim_start_matches('\u{feff}'), name))
+        };
         if self.has_header && row.len() > 1 && cells.clone().all(is_name) {
             bail!("the row repeats the header; remove it");
         }
@@ -292,6 +296,8 @@ mod tests {
             ("Id,ID\n1,2\n", keyed("<id>"), r#"no column "id" among "Id", "ID""#),
             ("id,,\n1,a,b\n", keyed("<id>"), "without a name"),
             ("id,v\nid,v\n", keyed("<id>"), "repeats the header"),
+            ("id,v\n\u{feff}ID,v\n", keyed("<id>"), "repeats the header"),
+            ("ID, Name\n1,Ada\n", named("<id>"), "omit --columns"),
             ("1,Ada\n", numbered("<0>"), r#"no column "0" among "1", "2""#),
             ("1,Ada\n", named("<3>"), r#"no column "3" among "id", "name""#),
             ("id,name\n1,Ada\n", named("<id>"), "omit --columns"),

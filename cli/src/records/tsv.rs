@@ -67,10 +67,8 @@ pub(super) fn check_start(start: &[u8]) -> anyhow::Result<()> {
 
     if let Some([key, value]) = rows.first().map(Vec::as_slice) {
         let is_named = |field: &[u8], name: &[u8]| field.trim_ascii().eq_ignore_ascii_case(name);
-        let precedes_smaller_key = !keys.iter().take(2).is_sorted();
-        if (is_named(key, b"key") && is_named(value, b"value"))
-            || (precedes_smaller_key && is_name(key) && is_name(value))
-        {
+        let has_names = is_name(key) && is_name(value);
+        if (is_named(key, b"key") && is_named(value, b"value")) || (has_names && !keys.is_sorted()) {
             return Err(not_an_export("its first line resembles a header"));
         }
         if value.is_empty() && rows.len() > 1 && start.split(|byte| *byte == b'\n').nth(1).is_some_and(is_blank) {
@@ -186,6 +184,7 @@ mod tests {
             ("a\t1\rb\t2\r", "CR as a line end"),
             ("Key\tValue\nz\t1\n", "header"),
             ("\u{feff}id\tfull name\n1\tAda\n", "header"),
+            ("id\tname\nu2\tBob\nu1\tAda\n", "header"),
             ("Prices\t\n\t\nid\tname\n", "title"),
             ("2\tC:\\temp\n1\tD:\n", "not sorted"),
             ("code\tfolder\nde\tC:\\Users", "no escape sequence"),
