@@ -1,4 +1,5 @@
-//! Writes keys that a read has found absent, and keeps what clients have written since that read.
+//! Writes keys that a read has found absent, and keeps what clients have written since that read. The loader reads a
+//! leaderless key once more, and skips it if it exists by then.
 //!
 //! | keyspace | write | a concurrent write |
 //! | --- | --- | --- |
@@ -65,6 +66,16 @@ mod tests {
             let mut found = Vec::from_iter(found.into_iter().map(|sibling| sibling.value));
             found.sort();
             assert_eq!(found, expected, "{name}");
+
+            // Both reads leave before either write, so each of the two finds its key absent.
+            let records = ["1", "2"].map(|value| {
+                [NumberedRecord { line: 1, record: KeyValueRecord { key: "race".into(), ..record(value) } }]
+            });
+            let keys = records.each_ref().map(|records| [&records[..]]);
+            let (one, two) = tokio::join!(write(&keyspace, &options, &keys[0]), write(&keyspace, &options, &keys[1]));
+            let found = keyspace.get("race").siblings().await.unwrap().values;
+            let numbers = found.iter().map(|sibling| str::from_utf8(&sibling.value).unwrap().parse::<u64>().unwrap());
+            assert_eq!(numbers.sum::<u64>(), one.written + 2 * two.written, "{name}");
         }
     }
 }
