@@ -27,7 +27,8 @@ def without_trust_bundle() -> Iterator[str]:
     """A pod that trusts only the authority in its own secret rejects its peers after that authority is renewed."""
     bundle = {"configMap": {"name": "fulcrum-authorities", "items": [{"key": "bundle.pem", "path": "ca.crt"}]}}
     for component, pod in _pods("tls-cert-manager-values.yaml", "unattended.yaml"):
-        sources = [source for volume in pod.get("volumes", []) for source in volume.get("projected", {}).get("sources", [])]
+        projected = [volume["projected"] for volume in pod.get("volumes", []) if "projected" in volume]
+        sources = [source for volume in projected for source in volume["sources"]]
         if component != "etcd" and bundle not in sources:
             yield f"{component} ignores tls.trustBundle"
 

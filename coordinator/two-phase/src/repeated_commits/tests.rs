@@ -1,3 +1,5 @@
+//! Tests which commits run beside a dropped or recreated keyspace, and which group the others ask.
+
 use super::*;
 use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
 use fulcrum_types::{Mode, NodeId, ReadCheck};
