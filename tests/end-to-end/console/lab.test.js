@@ -35,7 +35,7 @@ test("the page equals fulcrum status, and hides the key from its address", async
   assert.equal(new URL(page.url()).hash, "");
 });
 
-test("the first screen shows the nodes, the requests, and how to kill a node or cut a link", async () => {
+test("the first screen shows the nodes, the requests, and how to kill a node or cut a link", NEEDS_IDLE, async () => {
   await page.setViewportSize({ width: 1280, height: 720 });
   for (const selector of ['[data-node="5"] .kill', "#timeline .chart", ".links"]) await isInView(page, selector);
   await picture(page, "first-screen");
