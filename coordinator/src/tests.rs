@@ -85,6 +85,8 @@ fn receipt(group: GroupId, index: u64) -> Receipt {
         rounds: 1,
         elapsed: Duration::ZERO,
         quorum: None,
+        is_whole: false,
+        last_transaction: None,
     }
 }
 

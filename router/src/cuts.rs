@@ -8,10 +8,14 @@
 
 mod homes;
 mod keyspace;
+mod reader;
 mod snapshots;
 
-pub(crate) use keyspace::{decode_with_map, names_snapshot, owner_at, owners_at, request_at, snapshot_of};
-pub(crate) use snapshots::Snapshots;
+pub(crate) use keyspace::{
+    decode_charged, decode_with_map, names_snapshot, owner_at, owners_at, request_at, snapshot_of,
+};
+pub(crate) use reader::{Farewell, Reader};
+pub(crate) use snapshots::{PendingReader, Snapshots};
 
 use crate::calls::{GROUP_BYTES, charge_call};
 use crate::replies::unexpected_answer;
@@ -91,19 +95,19 @@ impl Cutter {
         (wait, silent)
     }
 
-    /// Makes one attempt to cut these keyspaces. Returns the cut, and a map that has exactly its groups. The first
-    /// round also pauses the expected `homes`.
+    /// Makes one attempt to cut the groups that `groups_in` finds in a map. Returns the cut, and a map that has exactly
+    /// its groups. The first round also pauses the expected `homes`.
     pub(crate) async fn cut(
         &self,
         mut map: Arc<ClusterMap>,
-        keyspaces: &BTreeSet<KeyspaceId>,
+        groups_in: impl Fn(&ClusterMap) -> Vec<Participant>,
         homes: Vec<Participant>,
         pause: CutPause,
     ) -> Result<(Cut, Arc<ClusterMap>), CutFailure> {
         debug_assert!(pause.duration <= CUT_PAUSE_MAX, "a long pause would make transactions fail");
         debug_assert!(!pause.readers.is_empty(), "a cut without readers pins nothing");
         let id = pause.id;
-        let (mut attempt, mut requests) = CutAttempt::new(pause, groups_of(&map, keyspaces));
+        let (mut attempt, mut requests) = CutAttempt::new(pause, groups_in(&map));
         requests.extend(attempt.add(homes));
         let send = |(at, operation)| self.ask(at, operation, CUT_STEP_TIMEOUT);
         let mut in_flight: FuturesUnordered<_> = requests.into_iter().map(send).collect();
@@ -124,7 +128,7 @@ impl Cutter {
                     return Err(CutFailure::NoMap);
                 };
                 map = newest;
-                let pauses = attempt.add(groups_of(&map, keyspaces));
+                let pauses = attempt.add(groups_in(&map));
                 if !pauses.is_empty() {
                     progress.requests = pauses;
                 }
@@ -133,7 +137,7 @@ impl Cutter {
         }
 
         // A backup of only leaderless keyspaces has no group to pause.
-        debug_assert!(groups_of(&map, keyspaces).is_empty(), "an attempt has neither a result nor a step in flight");
+        debug_assert!(groups_in(&map).is_empty(), "an attempt has neither a result nor a step in flight");
         Ok((Cut { id, ..Cut::default() }, map))
     }
 
@@ -190,7 +194,10 @@ impl Cutter {
     fn send_without_waiting(&self, requests: impl IntoIterator<Item = (Participant, CutOperation)>) {
         for (to, operation) in requests {
             debug_assert!(
-                matches!(operation, CutOperation::Step(CutStep::End { .. } | CutStep::Release { .. })),
+                matches!(
+                    operation,
+                    CutOperation::Step(CutStep::End { .. } | CutStep::Release { .. } | CutStep::Leave { .. })
+                ),
                 "only the end of a pause or pin may be lost"
             );
             let call = GroupCall { to, operation: Operation::Cut(operation), deadline: PIN_STEP_TIMEOUT, trace: None };

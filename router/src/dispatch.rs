@@ -10,11 +10,13 @@
 pub(crate) mod key_issuer;
 
 mod admission;
+mod applied;
 mod levels;
 mod proof;
 mod released;
 mod requester;
 
+pub(crate) use applied::KnownPositions;
 pub(crate) use fulcrum_routing::{RoutedRequest, find_keyspace, validate_bound};
 
 use crate::metrics::{CompletedRequest, Metrics};
@@ -43,6 +45,7 @@ pub(crate) struct Dispatch {
     pub(crate) key_issuer: Arc<KeyIssuer>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) sampler: Arc<Sampler>,
+    pub(crate) positions: Arc<KnownPositions>,
     /// Makes the attempts, with `table` and `backends`.
     groups: StreamedGroupClient,
     admission: Admission,
@@ -86,6 +89,7 @@ impl Dispatch {
             key_issuer,
             metrics: Arc::new(metrics),
             sampler: Arc::default(),
+            positions: Arc::default(),
             local_reads: true,
             rotation: AtomicU64::new(0),
             read_history: Mutex::default(),

@@ -119,6 +119,8 @@ impl Inspector for RouterInspector {
         if let (Some(key), Ok(keyspace)) = (after, self.admin.dispatch.keyspace(&request.keyspace)) {
             request.resume_token = crate::kv::scan::resume_token::after(keyspace.id, &key);
         }
+        // Browsing must not pause transactions.
+        request.options.get_or_insert_default().allow_torn = true;
         let kv = self.kv.clone();
         let request = request_from(caller, request, CONSOLE_DEADLINE);
 

@@ -4,6 +4,7 @@
 //! - [`batch`] splits batches by group and merges the responses.
 //! - [`scan`] merges the groups' keys in order, and [`delete_range`] deletes them.
 //! - [`snapshot_gets`] reads keys from a snapshot.
+//! - [`whole`] keeps batches and scans from showing a part of a transaction.
 //! - [`watch`] follows the groups' logs.
 //! - [`locks`] reads and writes locks, and wakes the clients that wait for one.
 //! - [`counting`] records each call in the metrics.
@@ -20,6 +21,7 @@ mod methods;
 mod pipeline;
 mod snapshot_gets;
 mod watch;
+mod whole;
 
 use crate::cuts::{Cutter, Snapshots};
 use crate::dispatch::Dispatch;
@@ -30,6 +32,7 @@ use locks::Locks;
 use std::sync::Arc;
 use std::time::Duration;
 use watch::Watches;
+use whole::Reads;
 
 /// The gRPC service `Kv`. Clones share their state.
 #[derive(Clone)]
@@ -70,5 +73,9 @@ impl KvService {
             lifecycle,
             audit,
         }
+    }
+
+    fn reads(&self) -> Reads {
+        Reads { dispatch: self.dispatch.clone(), snapshots: self.snapshots.clone() }
     }
 }

@@ -28,6 +28,9 @@ fulcrum_server::declare_metrics! {
             "Reads that got a weaker level which they accept, by reason: distance, silence or lag.",
         extra_reads_total: IntCounterVec[keyspace, mode] =
             "Reads at further levels that the router sent for reads that accept several: hedges and probes.",
+        pub(crate) whole_reads_total: IntCounterVec[keyspace, way] =
+            "Batches and scans at `linearizable`, by the way to whole transactions: one_round, repeated, snapshot, or \
+             failed.",
         range_deleted_keys_total: IntCounterVec[keyspace] = "Keys that range deletes have deleted.",
         watches: IntGaugeVec[keyspace] = "Open watches.",
         watch_lag_seconds: GaugeVec[keyspace] =

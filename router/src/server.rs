@@ -67,7 +67,7 @@ impl Router {
 /// Creates the gRPC services, and starts their background tasks.
 fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, RouterInspector) {
     let dispatch = start_dispatch(config, &context);
-    let groups = Arc::new(SampledGroups::new(context.groups.clone(), dispatch.sampler.clone()));
+    let groups = Arc::new(SampledGroups::new(context.groups.clone(), &dispatch));
     let usage = TransactionUsage { usage: dispatch.metrics.usage().clone(), table: context.table.clone() };
     let transactions = TransactionsService::start(&context, groups, &config.server()).with_observer(Arc::new(usage));
     let backup = start_backup(&context, &dispatch);
@@ -109,7 +109,11 @@ fn start_dispatch(config: &RouterConfig, context: &ServerContext) -> Arc<Dispatc
     let metrics = dispatch.metrics.clone();
     task::spawn(metrics.clone().refresh_gauges(context.table.clone()));
     task::spawn(Measurement::new(context, dispatch.metrics.clone()).run(dispatch.sampler.clone()));
-    context.follow_metadata(move |map| metrics.follow(map));
+    let positions = dispatch.positions.clone();
+    context.follow_metadata(move |map| {
+        metrics.follow(map);
+        positions.follow(map);
+    });
     dispatch
 }
 

@@ -59,8 +59,14 @@ pub(crate) const CUT_PAUSE_MAX: Duration = Duration::from_secs(2);
 pub(crate) const CUT_STEP_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The shortest time limit of a pause for snapshots.
 pub(crate) const SNAPSHOT_PAUSE_MIN: Duration = Duration::from_millis(400);
-/// A router collects readers for this time between two cuts of the same keyspaces, and between two releases.
-pub(crate) const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(250);
+/// Between two cuts of the same keyspaces, a router collects readers for this many times the duration of the first. The
+/// groups then hardly ever have to ask for more rest.
+pub(crate) const SNAPSHOT_REST_PER_CUT: u32 = 4;
+/// The limits of that rest. The longest one also follows a failed cut.
+pub(crate) const SNAPSHOT_REST_MIN: Duration = Duration::from_millis(10);
+pub(crate) const SNAPSHOT_REST_MAX: Duration = Duration::from_millis(250);
+/// A router collects the readers that have ended for this time. Their pins take memory meanwhile.
+pub(crate) const SNAPSHOT_RELEASE_AFTER: Duration = Duration::from_millis(50);
 
 const _: () = {
     assert!(CUT_STEP_TIMEOUT.as_millis() < CUT_PAUSE_MAX.as_millis(), "the pauses must outlast a slow step");

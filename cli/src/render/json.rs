@@ -180,6 +180,8 @@ pub(crate) mod tests {
             rounds: 0,
             elapsed: Duration::from_micros(120),
             quorum: None,
+            is_whole: false,
+            last_transaction: None,
         }
     }
 

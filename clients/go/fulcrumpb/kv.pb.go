@@ -471,7 +471,11 @@ type ReadOptions struct {
 	// can arrive by then. A missed target is no error. 0 means the deadline. Ignored without `acceptable`.
 	WithinUs uint64 `protobuf:"varint,5,opt,name=within_us,json=withinUs,proto3" json:"within_us,omitempty"`
 	// A token from BeginSnapshot. The read returns the values of that snapshot, and ignores the other options.
-	Snapshot      []byte `protobuf:"bytes,6,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	Snapshot []byte `protobuf:"bytes,6,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	// At `linearizable`, a batch of gets or a scan is whole: it has exactly the transactions of one moment during the call.
+	// With this option, it reads each group on its own, and can show a part of a transaction. It then never needs a
+	// snapshot, and never fails with `NOT_WHOLE`.
+	AllowTorn     bool `protobuf:"varint,7,opt,name=allow_torn,json=allowTorn,proto3" json:"allow_torn,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -546,6 +550,13 @@ func (x *ReadOptions) GetSnapshot() []byte {
 		return x.Snapshot
 	}
 	return nil
+}
+
+func (x *ReadOptions) GetAllowTorn() bool {
+	if x != nil {
+		return x.AllowTorn
+	}
+	return false
 }
 
 type GetRequest struct {
@@ -1063,10 +1074,14 @@ func (x *WriteResponse) GetReceipt() *Receipt {
 }
 
 type BatchGetRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace      string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	Keys          [][]byte               `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
-	Options       *ReadOptions           `protobuf:"bytes,3,opt,name=options,proto3" json:"options,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	Keys     [][]byte               `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	Options  *ReadOptions           `protobuf:"bytes,3,opt,name=options,proto3" json:"options,omitempty"`
+	// Set it if a further call continues this batch. The response then has a `moment`, if it is whole.
+	HasMore bool `protobuf:"varint,4,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
+	// The `moment` of the batch's first response. The values of this call are whole together with those.
+	Moment        []byte `protobuf:"bytes,5,opt,name=moment,proto3" json:"moment,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1122,12 +1137,28 @@ func (x *BatchGetRequest) GetOptions() *ReadOptions {
 	return nil
 }
 
+func (x *BatchGetRequest) GetHasMore() bool {
+	if x != nil {
+		return x.HasMore
+	}
+	return false
+}
+
+func (x *BatchGetRequest) GetMoment() []byte {
+	if x != nil {
+		return x.Moment
+	}
+	return nil
+}
+
 type BatchGetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One result per key, in the order of the request.
 	Items []*BatchGetResponse_Item `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
 	// One receipt per group. A split during the batch can add further ones.
-	Receipts      []*Receipt `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
+	Receipts []*Receipt `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
+	// For the calls that continue a whole batch: after `has_more`, or with the keys whose values did not fit.
+	Moment        []byte `protobuf:"bytes,3,opt,name=moment,proto3" json:"moment,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1172,6 +1203,13 @@ func (x *BatchGetResponse) GetItems() []*BatchGetResponse_Item {
 func (x *BatchGetResponse) GetReceipts() []*Receipt {
 	if x != nil {
 		return x.Receipts
+	}
+	return nil
+}
+
+func (x *BatchGetResponse) GetMoment() []byte {
+	if x != nil {
+		return x.Moment
 	}
 	return nil
 }
@@ -3591,7 +3629,7 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\fissued_at_ms\x18\x02 \x01(\x04R\n" +
 	"issuedAtMs\x12\x1b\n" +
 	"\tnot_ready\x18\x03 \x01(\bR\bnotReady\x12\"\n" +
-	"\rretires_in_ms\x18\x04 \x01(\x04R\vretiresInMs\"\x8f\x02\n" +
+	"\rretires_in_ms\x18\x04 \x01(\x04R\vretiresInMs\"\xae\x02\n" +
 	"\vReadOptions\x129\n" +
 	"\vconsistency\x18\x01 \x01(\v2\x17.fulcrum.v1.ConsistencyR\vconsistency\x127\n" +
 	"\n" +
@@ -3601,7 +3639,9 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\vread_quorum\x18\x04 \x01(\rR\n" +
 	"readQuorum\x12\x1b\n" +
 	"\twithin_us\x18\x05 \x01(\x04R\bwithinUs\x12\x1a\n" +
-	"\bsnapshot\x18\x06 \x01(\fR\bsnapshot\"m\n" +
+	"\bsnapshot\x18\x06 \x01(\fR\bsnapshot\x12\x1d\n" +
+	"\n" +
+	"allow_torn\x18\a \x01(\bR\tallowTorn\"m\n" +
 	"\n" +
 	"GetRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
@@ -3647,14 +3687,17 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\t_at_least\"r\n" +
 	"\rWriteResponse\x122\n" +
 	"\aoutcome\x18\x01 \x01(\v2\x18.fulcrum.v1.WriteOutcomeR\aoutcome\x12-\n" +
-	"\areceipt\x18\x02 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\"t\n" +
+	"\areceipt\x18\x02 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\"\xa7\x01\n" +
 	"\x0fBatchGetRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\fR\x04keys\x121\n" +
-	"\aoptions\x18\x03 \x01(\v2\x17.fulcrum.v1.ReadOptionsR\aoptions\"\xc8\x03\n" +
+	"\aoptions\x18\x03 \x01(\v2\x17.fulcrum.v1.ReadOptionsR\aoptions\x12\x19\n" +
+	"\bhas_more\x18\x04 \x01(\bR\ahasMore\x12\x16\n" +
+	"\x06moment\x18\x05 \x01(\fR\x06moment\"\xe0\x03\n" +
 	"\x10BatchGetResponse\x127\n" +
 	"\x05items\x18\x01 \x03(\v2!.fulcrum.v1.BatchGetResponse.ItemR\x05items\x12/\n" +
-	"\breceipts\x18\x02 \x03(\v2\x13.fulcrum.v1.ReceiptR\breceipts\x1a\x87\x02\n" +
+	"\breceipts\x18\x02 \x03(\v2\x13.fulcrum.v1.ReceiptR\breceipts\x12\x16\n" +
+	"\x06moment\x18\x03 \x01(\fR\x06moment\x1a\x87\x02\n" +
 	"\x04Item\x12)\n" +
 	"\x05value\x18\x01 \x01(\v2\x11.fulcrum.v1.ValueH\x00R\x05value\x12@\n" +
 	"\amissing\x18\x02 \x01(\v2$.fulcrum.v1.BatchGetResponse.MissingH\x00R\amissing\x12)\n" +

@@ -266,6 +266,7 @@ const (
 	// The primary's lease was still valid after the read was evaluated.
 	StalenessBasis_STALENESS_BASIS_LEASE StalenessBasis = 1
 	// After the read arrived, every in-sync replica confirmed the primary. In `raft` and `paxos`, a majority did.
+	// If a whole read has needed a snapshot, that round has begun the snapshot, and any replica can respond.
 	StalenessBasis_STALENESS_BASIS_CONFIRMING_ROUND StalenessBasis = 2
 	// This replica sent its own clock reading to the primary. The primary returned the reading in a heartbeat while the
 	// primary's lease was valid.
@@ -983,7 +984,10 @@ type Receipt struct {
 	// The zone of the shard-node that answered. Empty if the node has no zone.
 	Zone string `protobuf:"bytes,17,opt,name=zone,proto3" json:"zone,omitempty"`
 	// Why `achieved` is not `asked`.
-	Lowered       LoweredBy `protobuf:"varint,18,opt,name=lowered,proto3,enum=fulcrum.v1.LoweredBy" json:"lowered,omitempty"`
+	Lowered LoweredBy `protobuf:"varint,18,opt,name=lowered,proto3,enum=fulcrum.v1.LoweredBy" json:"lowered,omitempty"`
+	// For a batch of gets or a scan: the result has exactly the transactions of one moment, each completely. A result of
+	// several messages is whole if all their receipts say so. Other calls never set it.
+	Whole         bool `protobuf:"varint,19,opt,name=whole,proto3" json:"whole,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1142,6 +1146,13 @@ func (x *Receipt) GetLowered() LoweredBy {
 		return x.Lowered
 	}
 	return LoweredBy_LOWERED_BY_UNSPECIFIED
+}
+
+func (x *Receipt) GetWhole() bool {
+	if x != nil {
+		return x.Whole
+	}
+	return false
 }
 
 // The part of a receipt that only `leaderless` groups state.
@@ -3609,7 +3620,7 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x05actor\x18\x01 \x01(\x06R\x05actor\x12\x18\n" +
 	"\acounter\x18\x02 \x01(\x04R\acounter\"4\n" +
 	"\rVersionVector\x12#\n" +
-	"\x04dots\x18\x01 \x03(\v2\x0f.fulcrum.v1.DotR\x04dots\"\x93\x05\n" +
+	"\x04dots\x18\x01 \x03(\v2\x0f.fulcrum.v1.DotR\x04dots\"\xa9\x05\n" +
 	"\aReceipt\x12$\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x10.fulcrum.v1.ModeR\x04mode\x12-\n" +
 	"\x05asked\x18\x02 \x01(\v2\x17.fulcrum.v1.ConsistencyR\x05asked\x123\n" +
@@ -3631,7 +3642,8 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"elapsed_us\x18\x0f \x01(\x04R\telapsedUs\x121\n" +
 	"\x06quorum\x18\x10 \x01(\v2\x19.fulcrum.v1.QuorumReceiptR\x06quorum\x12\x12\n" +
 	"\x04zone\x18\x11 \x01(\tR\x04zone\x12/\n" +
-	"\alowered\x18\x12 \x01(\x0e2\x15.fulcrum.v1.LoweredByR\aloweredB\x0f\n" +
+	"\alowered\x18\x12 \x01(\x0e2\x15.fulcrum.v1.LoweredByR\alowered\x12\x14\n" +
+	"\x05whole\x18\x13 \x01(\bR\x05wholeB\x0f\n" +
 	"\r_staleness_us\"n\n" +
 	"\rQuorumReceipt\x12\x1a\n" +
 	"\brequired\x18\x01 \x01(\rR\brequired\x12\x1a\n" +

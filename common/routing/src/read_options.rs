@@ -32,6 +32,8 @@ pub struct ReadConsistency {
     pub session: Option<SessionToken>,
     /// See [`ReadRequest::quorum`].
     pub quorum: u32,
+    /// Whether a batch or a scan may show a part of a transaction. Only routers use it.
+    pub allows_torn: bool,
 }
 
 impl ReadConsistency {
@@ -56,7 +58,14 @@ impl ReadConsistency {
             fallback: Fallback::decode(level, options.acceptable, options.within_us)?.map(Arc::new),
             session: options.session.map(Into::into),
             quorum: options.read_quorum,
+            allows_torn: options.allow_torn,
         })
+    }
+
+    /// Whether a batch or a scan with these options asks for whole transactions.
+    #[must_use]
+    pub fn wants_whole(&self) -> bool {
+        self.level == Level::Linearizable && !self.allows_torn
     }
 
     /// Returns the read operation for one group.

@@ -20,6 +20,8 @@ pub struct BatchGetCollector {
     response: BatchGetResponse,
     /// Size of all items that have arrived, including the dropped ones.
     arrived_bytes: usize,
+    /// Whether a group has left out values.
+    has_omitted: bool,
     charge: Charge,
 }
 
@@ -28,8 +30,9 @@ impl BatchGetCollector {
     #[must_use]
     pub fn new(keys: usize) -> Self {
         Self {
-            response: BatchGetResponse { items: vec![Item::default(); keys], receipts: Vec::new() },
+            response: BatchGetResponse { items: vec![Item::default(); keys], ..BatchGetResponse::default() },
             arrived_bytes: 0,
+            has_omitted: false,
             charge: Account::current().take(Pool::Responses, 0),
         }
     }
@@ -39,6 +42,7 @@ impl BatchGetCollector {
         let items = match result {
             Ok((mut items, receipt)) => {
                 self.response.receipts.push(receipt);
+                self.has_omitted |= items.len() < positions.len();
                 items.resize_with(positions.len(), does_not_fit);
                 items
             }
@@ -63,6 +67,24 @@ impl BatchGetCollector {
         }
 
         self.charge.renew(self.arrived_bytes.min(MAX_MESSAGE_BYTES), Awaits::Cluster);
+    }
+
+    /// Whether the client may need a further call for values that do not fit.
+    #[must_use]
+    pub fn may_omit_values(&self) -> bool {
+        // The margin covers all other fields of the response.
+        self.has_omitted || self.arrived_bytes > MAX_MESSAGE_BYTES / 4 * 3
+    }
+
+    /// Returns the positions that have no result yet.
+    #[must_use]
+    pub fn missing_positions(&self) -> Vec<usize> {
+        (0..self.response.items.len()).filter(|position| self.response.items[*position].result.is_none()).collect()
+    }
+
+    /// Gives access to the other fields of the response, before its size is limited.
+    pub fn response_mut(&mut self) -> &mut BatchGetResponse {
+        &mut self.response
     }
 
     /// Returns the response, with the receipts in the order of their groups.
@@ -111,7 +133,11 @@ mod tests {
             result: Some(ItemResult::Value(v1::Value { value: vec![b'x'; size].into(), ..v1::Value::default() })),
             ..Item::default()
         };
-        BatchGetResponse { items: sizes.into_iter().map(item).collect(), receipts: vec![v1::Receipt::default(); 8] }
+        BatchGetResponse {
+            items: sizes.into_iter().map(item).collect(),
+            receipts: vec![v1::Receipt::default(); 8],
+            ..Default::default()
+        }
     }
 
     fn values(response: &BatchGetResponse) -> Vec<bool> {

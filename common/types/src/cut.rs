@@ -26,6 +26,11 @@ pub const PIN_LEASE: Duration = Duration::from_secs(60);
 /// How often a reader renews its cut. The pins then survive two failed renewals.
 pub const KEEP_EVERY: Duration = Duration::from_secs(PIN_LEASE.as_secs() / 4);
 
+/// How long a replica keeps the pin of a whole read after its last use. A client can pause a scan for this long.
+pub const READ_PIN_LEASE: Duration = Duration::from_secs(10 * 60);
+/// How often a router renews the cut of an open scan.
+pub const READ_KEEP_EVERY: Duration = Duration::from_secs(60);
+
 /// Identifies one attempt to make a cut, or one of its readers. It is random, and never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CutId(pub u64);
@@ -191,6 +196,16 @@ pub enum CutRetention {
     StateAndHistory,
     /// Only the changes. Such a cut begins or ends a watch, and cannot be read.
     History,
+    /// Only the state, for batches and scans that must be whole. Such a pin gives way to all others.
+    WholeReads,
+}
+
+impl CutRetention {
+    /// Whether the cut has asked for the later changes.
+    #[must_use]
+    pub const fn asks_for_history(self) -> bool {
+        matches!(self, Self::StateAndHistory | Self::History)
+    }
 }
 
 impl CutPause {
@@ -230,6 +245,12 @@ pub enum CutStep {
     },
     /// Shows that the group can commit entries. The response is [`CutAnswer::Resting`].
     Probe,
+    /// Marks readers of [`CutRetention::WholeReads`] that will probably not return. A pin with only such readers is
+    /// the first to give way. The response is [`CutAnswer::Done`].
+    Leave {
+        /// Ids of the readers.
+        readers: Vec<CutId>,
+    },
 }
 
 /// A read of a pin. Its response is that of an ordinary read.
@@ -264,7 +285,7 @@ impl CutOperation {
             CutOperation::Step(CutStep::Pause(_)) => "cut_pause",
             CutOperation::Step(CutStep::Resume { .. }) => "cut_resume",
             CutOperation::Step(CutStep::Keep { .. }) => "cut_keep",
-            CutOperation::Step(CutStep::End { .. } | CutStep::Release { .. }) => "cut_end",
+            CutOperation::Step(CutStep::End { .. } | CutStep::Release { .. } | CutStep::Leave { .. }) => "cut_end",
             CutOperation::Step(CutStep::Probe) => "cut_probe",
             CutOperation::Read(_) => "cut_read",
         }

@@ -246,6 +246,11 @@ pub enum RequestError {
         /// Its limit.
         max_bytes: u64,
     },
+    /// A batch or a scan cannot show the transactions of one moment. What it has returned so far is whole.
+    NotWhole {
+        /// The whole message.
+        reason: String,
+    },
 }
 
 impl RequestError {
@@ -296,6 +301,7 @@ impl RequestError {
             RequestError::HistoryLost { .. }
             | RequestError::Compacted { .. }
             | RequestError::SnapshotLost { .. }
+            | RequestError::NotWhole { .. }
             | RequestError::TooManySnapshots { .. }
             | RequestError::IllegalLevel { .. }
             | RequestError::NotInMode { .. }
@@ -354,6 +360,7 @@ impl RequestError {
             RequestError::Locked { .. } => "LOCKED",
             RequestError::TransactionsPaused => "TRANSACTIONS_PAUSED",
             RequestError::SnapshotLost { .. } => "SNAPSHOT_LOST",
+            RequestError::NotWhole { .. } => "NOT_WHOLE",
             RequestError::TooManySnapshots { .. } => "TOO_MANY_SNAPSHOTS",
             RequestError::TransactionIdReused { .. } => "TRANSACTION_ID_REUSED",
             RequestError::IdempotencyKeyReused => "IDEMPOTENCY_KEY_REUSED",
@@ -471,6 +478,7 @@ impl fmt::Display for Cause<'_> {
             RequestError::Invalid { reason }
             | RequestError::Unknown { reason }
             | RequestError::Unfinished { reason }
+            | RequestError::NotWhole { reason }
             | RequestError::Unreachable { reason } => f.write_str(reason),
             RequestError::Stopped { reason } => write!(f, "the server cannot serve the request: {reason}"),
             RequestError::NoDataLeft => f.write_str("no replica is known to have all of the group's data"),
@@ -511,6 +519,7 @@ impl fmt::Display for RequestError {
             // In these variants, `reason` is already the complete message.
             RequestError::Invalid { reason }
             | RequestError::Unreachable { reason }
+            | RequestError::NotWhole { reason }
             | RequestError::Unfinished { reason } => return f.write_str(reason),
             RequestError::Unknown { reason } => {
                 return write!(

@@ -22,6 +22,7 @@
 //! - [`transaction_request`] - transactions as clients see them, without groups.
 //! - [`in_doubt`] - how long groups wait for a coordinator.
 //! - [`range_read`] - range reads in transactions.
+//! - [`whole_read`] - the proof that a batch or a scan shows no part of a transaction.
 //! - [`window`] - the congestion window of floods, scans and rebuilds.
 //! - [`budget`] - a limit on the bytes in a queue.
 //! - [`codec`] - the binary encoding of all these types.
@@ -64,6 +65,7 @@ pub mod transaction;
 pub mod transaction_request;
 pub mod watch;
 mod watch_state;
+pub mod whole_read;
 pub mod window;
 pub mod write;
 mod write_fingerprint;
@@ -112,5 +114,6 @@ pub use transaction_request::{
 };
 pub use watch::{Change, ChangeKind, Cursor, KeyFilter, Selection, SelectionHash, SelectionIndex, WatchPosition};
 pub use watch_state::WatchState;
+pub use whole_read::{AppliedPositions, LastTransaction, ReadMoment, WholeRead};
 pub use write::{Condition, Mutation, Version, VersionedValue, WriteOp, WriteOutcome};
 pub use write_fingerprint::WriteFingerprint;

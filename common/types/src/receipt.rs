@@ -4,6 +4,7 @@ use crate::causal::VersionVector;
 use crate::entry::LogPosition;
 use crate::ids::{Epoch, GroupId, Index, MapVersion, NodeId};
 use crate::mode::{Level, Mode};
+use crate::whole_read::LastTransaction;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -41,7 +42,7 @@ pub enum StalenessBasis {
     /// newer write.
     Lease,
     /// After the read arrived, every in-sync replica confirmed that this replica is still the primary. In `raft` and
-    /// `paxos`, a majority confirmed it.
+    /// `paxos`, a majority confirmed it. If a whole read has used a cut, that round has committed the pause.
     ConfirmingRound,
     /// The primary, while holding a valid lease, sent a heartbeat that echoed an earlier clock reading of this replica.
     /// The staleness bound counts from that reading. A primary without a lease counts from the end of its last one.
@@ -131,6 +132,14 @@ pub struct Receipt {
     pub elapsed: Duration,
     /// Set if a `leaderless` group answered. Such a group has no log, so `epoch` and `index` are 0.
     pub quorum: Option<Box<QuorumReceipt>>,
+    /// For a batch of gets or a page of a scan: whether the result has exactly the transactions of one moment.
+    #[serde(skip)]
+    pub is_whole: bool,
+    /// What a replica tells the router about a linearizable read. It travels in the envelope of the response, which a
+    /// router of cluster version 1 can read too. Clients never get it.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub last_transaction: Option<LastTransaction>,
 }
 
 /// The part of a receipt that only `leaderless` groups state.

@@ -154,6 +154,8 @@ mod tests {
             rounds: 1,
             elapsed: Duration::ZERO,
             quorum: None,
+            is_whole: false,
+            last_transaction: None,
         };
 
         // With the position 66@e2, all entries of epoch 1 from index 66 on would count as lost.

@@ -29,7 +29,7 @@ pub(crate) fn snapshot_of(options: &mut Option<v1::ReadOptions>) -> Result<Optio
 }
 
 /// Decodes a token, and charges its memory to the current call.
-fn decode_charged(encoded: &[u8]) -> Result<SnapshotToken, RequestError> {
+pub(crate) fn decode_charged(encoded: &[u8]) -> Result<SnapshotToken, RequestError> {
     let token = SnapshotToken::decode(encoded)?;
     let bytes: usize = token.groups.values().map(|cut| TOKEN_GROUP_BYTES + size_of_val(cut.committed.as_slice())).sum();
     // The reads in flight hold a second copy.

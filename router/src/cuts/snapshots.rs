@@ -2,13 +2,17 @@
 //!
 //! The clients that want the same keyspaces wait in one queue, and share its next cut. That cut begins after their
 //! calls, so it has all writes that they know of. Each client becomes a *reader* with a random id of its own.
+//! Whole reads have queues of their own. Their cuts pause only the owners of the slots that the waiting reads need.
 //!
 //! Routers do not coordinate. The groups limit the time of the pauses, and tell all routers when to pause next.
 
 use super::homes::ExpectedHomes;
-use super::{CutFailure, Cutter, groups_of};
+use super::{CutFailure, Cutter, Farewell, Reader, groups_of};
 use crate::dispatch::find_keyspace;
-use crate::timers::{CUT_PAUSE_MAX, SNAPSHOT_INTERVAL, SNAPSHOT_PAUSE_MIN};
+use crate::timers::{
+    CUT_PAUSE_MAX, SNAPSHOT_PAUSE_MIN, SNAPSHOT_RELEASE_AFTER, SNAPSHOT_REST_MAX, SNAPSHOT_REST_MIN,
+    SNAPSHOT_REST_PER_CUT,
+};
 use fulcrum_api::task;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::ClusterMap;
@@ -17,7 +21,7 @@ use fulcrum_server::auth::Caller;
 use fulcrum_two_phase::cut::CutError;
 use fulcrum_types::cut::KEEP_EVERY;
 use fulcrum_types::{
-    Cut, CutId, CutOperation, CutPause, CutRetention, CutStep, Feature, KeyspaceId, Participant, RequestError,
+    Cut, CutId, CutOperation, CutPause, CutRetention, CutStep, Feature, KeyspaceId, Participant, RequestError, SlotSet,
     SnapshotToken,
 };
 use futures::future::{TryFutureExt, try_join};
@@ -39,11 +43,23 @@ const PAUSE_PER_PROBE: u32 = 6;
 const ADVICE: &str = "no snapshot was taken; try again, and see `fulcrum status`";
 
 type Keyspaces = BTreeSet<KeyspaceId>;
+/// The result of one attempt to make a cut. Dropping it withdraws the request.
+pub(crate) type PendingReader = oneshot::Receiver<Result<Reader, RequestError>>;
+
+/// What the readers of one queue have in common.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Subject {
+    keyspaces: Keyspaces,
+    is_for_whole_reads: bool,
+}
+
 /// A future reader.
 struct Waiter {
     reader: CutId,
-    keeps_history: bool,
-    token: oneshot::Sender<Result<SnapshotToken, RequestError>>,
+    retention: CutRetention,
+    /// The slots that it reads.
+    slots: SlotSet,
+    result: oneshot::Sender<Result<Reader, RequestError>>,
 }
 
 /// The snapshots that a router is about to begin or to end.
@@ -51,9 +67,9 @@ pub(crate) struct Snapshots {
     cutter: Cutter,
     homes: ExpectedHomes,
     /// Each queue has a task.
-    queues: Mutex<BTreeMap<Keyspaces, Vec<Waiter>>>,
+    queues: Mutex<BTreeMap<Subject, Vec<Waiter>>>,
     /// The readers that each group will release with one entry. A task runs unless this is empty.
-    ended: Mutex<BTreeMap<Participant, Vec<CutId>>>,
+    ended: Mutex<BTreeMap<(Participant, Farewell), Vec<CutId>>>,
 }
 
 impl Snapshots {
@@ -70,17 +86,38 @@ impl Snapshots {
     ) -> Result<v1::BeginSnapshotResponse, RequestError> {
         let reason = format!("the groups did not allow a pause of their transactions in time; {ADVICE}");
         let mut last_error = RequestError::Unreachable { reason };
-        while let Ok(Ok(result)) = timeout_at(until, self.enqueue(caller, request)?).await {
+        while let Ok(Ok(result)) = timeout_at(until, self.enqueue_client(caller, request)?).await {
             match result {
-                Ok(token) => {
+                Ok(mut reader) => {
+                    reader.farewell = None;
                     let keep_every_ms = KEEP_EVERY.as_millis() as u32;
-                    return Ok(v1::BeginSnapshotResponse { snapshot: token.encode(), keep_every_ms });
+                    return Ok(v1::BeginSnapshotResponse { snapshot: reader.token.encode(), keep_every_ms });
                 }
                 Err(error @ RequestError::Unreachable { .. }) => last_error = error,
                 Err(error) => return Err(error),
             }
         }
         Err(last_error)
+    }
+
+    /// Asks for a cut of these slots, for a whole read.
+    pub(crate) fn begin_for_read(
+        self: &Arc<Self>,
+        keyspace: KeyspaceId,
+        slots: SlotSet,
+    ) -> Result<PendingReader, RequestError> {
+        self.enqueue([keyspace].into(), CutId(random_u64()), CutRetention::WholeReads, slots)
+    }
+
+    /// Returns the reader of a whole read that a client continues. A forged token reaches no other keyspace.
+    pub(crate) fn resume(self: &Arc<Self>, keyspace: KeyspaceId, token: SnapshotToken) -> Reader {
+        let view = self.cutter.table.view();
+        let groups = view.map.participants_of(keyspace).filter(|at| token.groups.contains_key(&at.group)).collect();
+        Reader { snapshots: self.clone(), groups, token, farewell: None }
+    }
+
+    pub(super) fn cutter(&self) -> &Cutter {
+        &self.cutter
     }
 
     /// Serves `Kv.KeepSnapshot`.
@@ -92,7 +129,7 @@ impl Snapshots {
     /// Serves `Kv.EndSnapshot`.
     pub(crate) fn end(self: &Arc<Self>, caller: &Caller, token: &[u8]) -> Result<(), RequestError> {
         let token = SnapshotToken::decode(token)?;
-        self.release(token.id, self.cutter.readable_groups(caller, token.groups.into_keys())?);
+        self.send_soon(Farewell::Release, token.id, self.cutter.readable_groups(caller, token.groups.into_keys())?);
         Ok(())
     }
 
@@ -108,44 +145,61 @@ impl Snapshots {
         names.iter().map(find).collect()
     }
 
-    fn enqueue(
+    fn enqueue_client(
         self: &Arc<Self>,
         caller: &Caller,
         request: &v1::BeginSnapshotRequest,
-    ) -> Result<oneshot::Receiver<Result<SnapshotToken, RequestError>>, RequestError> {
-        let keyspaces = self.find_keyspaces(&request.keyspaces)?;
+    ) -> Result<PendingReader, RequestError> {
+        let reader = CutId(random_u64()).with_token_id(caller.short_id());
+        let retention = if request.keep_history { CutRetention::StateAndHistory } else { CutRetention::State };
+        self.enqueue(self.find_keyspaces(&request.keyspaces)?, reader, retention, SlotSet::ALL)
+    }
+
+    fn enqueue(
+        self: &Arc<Self>,
+        keyspaces: Keyspaces,
+        reader: CutId,
+        retention: CutRetention,
+        slots: SlotSet,
+    ) -> Result<PendingReader, RequestError> {
+        let subject = Subject { keyspaces, is_for_whole_reads: retention == CutRetention::WholeReads };
         let mut queues = self.queues.lock();
-        if queues.get(&keyspaces).map_or(queues.len() >= QUEUES_MAX, |queue| queue.len() >= READERS_MAX) {
+        // A flood of whole reads must not keep clients from their snapshots.
+        let similar = || queues.keys().filter(|other| other.is_for_whole_reads == subject.is_for_whole_reads).count();
+        if queues.get(&subject).map_or_else(|| similar() >= QUEUES_MAX, |queue| queue.len() >= READERS_MAX) {
             return Err(RequestError::Overloaded);
         }
-        if !queues.contains_key(&keyspaces) {
-            task::spawn(self.clone().serve_queue(keyspaces.clone()));
+        if !queues.contains_key(&subject) {
+            task::spawn(self.clone().serve_queue(subject.clone()));
         }
 
-        let (token, result) = oneshot::channel();
-        let reader = CutId(random_u64()).with_token_id(caller.short_id());
-        queues.entry(keyspaces).or_default().push(Waiter { reader, keeps_history: request.keep_history, token });
-        Ok(result)
+        let (result, pending) = oneshot::channel();
+        queues.entry(subject).or_default().push(Waiter { reader, retention, slots, result });
+        Ok(pending)
     }
 
     /// Makes cuts while clients wait. A cut continues if they disconnect, so that no group stays paused.
-    async fn serve_queue(self: Arc<Self>, keyspaces: Keyspaces) {
+    async fn serve_queue(self: Arc<Self>, subject: Subject) {
+        let keyspaces = &subject.keyspaces;
         let mut home = None;
-        while self.keeps_queue(&keyspaces) {
-            let turn = self.await_turn(&keyspaces, home).await;
+        while let Some(slots) = self.wanted_slots(&subject) {
+            let turn = self.await_turn(keyspaces, slots, home).await;
             if turn.is_ok() {
                 home = None;
             }
-            let waiters = self.queues.lock().get_mut(&keyspaces).map(std::mem::take).unwrap_or_default();
-            debug_assert!((1..=READERS_MAX).contains(&waiters.len()), "a queue has lost its readers, or is overfull");
-            let result = async { self.cut(&keyspaces, turn?, &waiters).await }.await;
+            let waiters = self.take_waiters(&subject, slots);
+            if waiters.is_empty() {
+                continue;
+            }
+            let began = Instant::now();
+            let result = async { self.cut(keyspaces, slots, turn?, &waiters).await }.await;
 
             // A failed group that the cut may not need must not prevent it. The readers retry without such groups.
             let has_failed = !matches!(result, Ok(_) | Err(CutFailure::Attempt(CutError::Resting { .. })));
-            if has_failed && self.homes.forget(&keyspaces) {
+            if has_failed && self.homes.forget(keyspaces) {
                 let reason = format!("a group was not paused; {ADVICE}");
                 for waiter in waiters {
-                    drop(waiter.token.send(Err(RequestError::Unreachable { reason: reason.clone() })));
+                    drop(waiter.result.send(Err(RequestError::Unreachable { reason: reason.clone() })));
                 }
                 continue;
             }
@@ -154,47 +208,62 @@ impl Snapshots {
             if let Err(CutFailure::Attempt(CutError::Resting { at } | CutError::Rejected { at, .. })) = &result {
                 home = Some(*at);
             }
-            for Waiter { reader, token, .. } in waiters {
-                match &result {
-                    Ok((cut, map)) => {
-                        if token.send(Ok(cut.token(reader, map.version()))).is_err() {
-                            self.release(reader, cut.points.keys().copied());
-                        }
-                    }
-                    Err(failure) => drop(token.send(Err(failure.clone().into_error(ADVICE)))),
-                }
+            let rest = if result.is_ok() { SNAPSHOT_REST_PER_CUT * began.elapsed() } else { SNAPSHOT_REST_MAX };
+            let advice = if subject.is_for_whole_reads { "see `fulcrum status`" } else { ADVICE };
+            for waiter in waiters {
+                let reader = result.as_ref().map(|(cut, map)| Reader {
+                    snapshots: self.clone(),
+                    groups: cut.points.keys().copied().collect(),
+                    token: cut.token(waiter.reader, map.version()),
+                    farewell: Some(Farewell::Release),
+                });
+                drop(waiter.result.send(reader.map_err(|failure| failure.clone().into_error(advice))));
             }
-            sleep(SNAPSHOT_INTERVAL).await;
+            sleep(rest.clamp(SNAPSHOT_REST_MIN, SNAPSHOT_REST_MAX)).await;
         }
     }
 
-    /// Returns whether a client still waits. Otherwise removes the queue.
-    fn keeps_queue(&self, keyspaces: &Keyspaces) -> bool {
+    /// Returns the slots that the waiting clients need. Removes the queue if none waits.
+    fn wanted_slots(&self, subject: &Subject) -> Option<SlotSet> {
         let mut queues = self.queues.lock();
-        debug_assert!(queues.contains_key(keyspaces), "only its own task removes a queue");
-        let is_needed = queues.get(keyspaces).is_some_and(|queue| queue.iter().any(|waiter| !waiter.token.is_closed()));
-        if !is_needed {
-            queues.remove(keyspaces);
+        let queue = queues.get_mut(subject).expect("only its own task removes a queue");
+        queue.retain(|waiter| !waiter.result.is_closed());
+        let slots = queue.iter().map(|waiter| waiter.slots).reduce(|all, slots| all | slots);
+        if slots.is_none() {
+            queues.remove(subject);
         }
-        is_needed
+        slots
+    }
+
+    /// Takes the clients that still wait, and that a cut of these slots serves.
+    fn take_waiters(&self, subject: &Subject, slots: SlotSet) -> Vec<Waiter> {
+        let mut queues = self.queues.lock();
+        let queue = queues.get_mut(subject).expect("only its own task removes a queue");
+        queue.extract_if(.., |waiter| waiter.slots.is_subset(&slots) && !waiter.result.is_closed()).collect()
     }
 
     /// Waits until the groups allow a pause, and returns its time limit. A short limit matters if this router dies.
-    async fn await_turn(&self, keyspaces: &Keyspaces, home: Option<Participant>) -> Result<Duration, CutFailure> {
+    async fn await_turn(
+        &self,
+        keyspaces: &Keyspaces,
+        slots: SlotSet,
+        home: Option<Participant>,
+    ) -> Result<Duration, CutFailure> {
         let mut probes = 0;
         loop {
             let map = self.cutter.table.view().map.clone();
-            let home = home.filter(|at| !keyspaces.contains(&at.keyspace) && !map.is_removed(at.group));
+            let groups = owners_of(&map, keyspaces, slots);
+            let home = home.filter(|at| !groups.contains(at) && !map.is_removed(at.group));
             let mut homes = self.expected_homes(&map, keyspaces);
             homes.extend(home);
             let sent = Instant::now();
-            let waits = try_join(self.cutter.probe(groups_of(&map, keyspaces)), self.probe_homes(homes)).await?;
+            let waits = try_join(self.cutter.probe(groups), self.probe_homes(homes)).await?;
             let wait = waits.0.max(waits.1);
             let took = sent.elapsed();
             probes += 1;
 
             // After a long wait, the responses would be outdated. Probe again shortly before its end.
-            let margin = took + SNAPSHOT_INTERVAL;
+            let margin = took + SNAPSHOT_REST_MAX;
             if wait > 2 * margin && probes < PROBES_MAX {
                 sleep_until(sent + (wait - margin)).await;
                 continue;
@@ -226,41 +295,60 @@ impl Snapshots {
     async fn cut(
         &self,
         keyspaces: &Keyspaces,
+        slots: SlotSet,
         duration: Duration,
         waiters: &[Waiter],
     ) -> Result<(Cut, Arc<ClusterMap>), CutFailure> {
         let readers = waiters.iter().map(|waiter| waiter.reader).collect();
-        let keeps_history = waiters.iter().any(|waiter| waiter.keeps_history);
-        let retention = if keeps_history { CutRetention::StateAndHistory } else { CutRetention::State };
+        let retention = waiters.iter().map(|waiter| waiter.retention).max_by_key(|kept| kept.asks_for_history());
+        let retention = retention.expect("a cut has a reader");
         let pause = CutPause { id: CutId(random_u64()), duration, readers, is_limited: true, retention };
 
         let map = self.cutter.table.view().map.clone();
         let homes = self.expected_homes(&map, keyspaces);
         let began = Instant::now();
-        let (cut, map) = self.cutter.cut(map, keyspaces, homes, pause).await?;
+        let (cut, map) = self.cutter.cut(map, |map| owners_of(map, keyspaces, slots), homes, pause).await?;
         self.homes.learn(keyspaces, &cut.home_keyspaces, began.elapsed());
         Ok((cut, map))
     }
 
-    /// Releases a reader soon, together with others. If there are too many, its pins expire instead.
-    fn release(self: &Arc<Self>, reader: CutId, groups: impl IntoIterator<Item = Participant>) {
+    /// Tells the groups soon that a reader has ended, together with others. If there are too many, its pins expire.
+    pub(super) fn send_soon(
+        self: &Arc<Self>,
+        farewell: Farewell,
+        reader: CutId,
+        groups: impl IntoIterator<Item = Participant>,
+    ) {
         let mut ended = self.ended.lock();
         for group in groups {
             if ended.is_empty() {
-                task::spawn(self.clone().send_releases());
+                task::spawn(self.clone().send_farewells());
             }
-            let readers = ended.entry(group).or_default();
+            let readers = ended.entry((group, farewell)).or_default();
             if readers.len() < READERS_MAX {
                 readers.push(reader);
             }
         }
     }
 
-    async fn send_releases(self: Arc<Self>) {
-        sleep(SNAPSHOT_INTERVAL).await;
+    async fn send_farewells(self: Arc<Self>) {
+        sleep(SNAPSHOT_RELEASE_AFTER).await;
         let ended = std::mem::take(&mut *self.ended.lock());
         debug_assert!(!ended.is_empty(), "only one task sends the releases");
-        let releases = ended.into_iter().map(|(at, readers)| (at, CutOperation::Step(CutStep::Release { readers })));
-        self.cutter.send_without_waiting(releases);
+        let steps = ended.into_iter().map(|((at, farewell), readers)| match farewell {
+            Farewell::Release => (at, CutOperation::Step(CutStep::Release { readers })),
+            Farewell::Leave => (at, CutOperation::Step(CutStep::Leave { readers })),
+        });
+        self.cutter.send_without_waiting(steps);
     }
+}
+
+/// Returns the groups of these keyspaces that own one of the slots.
+fn owners_of(map: &ClusterMap, keyspaces: &Keyspaces, slots: SlotSet) -> Vec<Participant> {
+    let mut groups = groups_of(map, keyspaces);
+    if slots != SlotSet::ALL {
+        let owned = |at: &Participant| map.keyspace(at.keyspace).map(|keyspace| keyspace.slots.set_of(at.group));
+        groups.retain(|at| owned(at).is_some_and(|owned| !(owned & slots).is_empty()));
+    }
+    groups
 }

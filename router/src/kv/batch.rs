@@ -7,21 +7,21 @@
 //! At a router that is cut off, the whole call fails instead of its items. Clients repeat a failed call at another
 //! router under the same idempotency key, but they take the result of an item as final.
 
-use crate::calls::{read_map_version, session_map_version};
-use crate::cuts::names_snapshot;
+mod get;
+
+pub(crate) use get::get;
+
+use crate::calls::session_map_version;
 use crate::dispatch::{Dispatch, PartResult, RoutedRequest};
-use crate::kv::snapshot_gets;
-use crate::replies::{read_items, write_outcomes};
+use crate::replies::write_outcomes;
 use crate::usage::{Round, Sample, call_of};
 use bytes::Bytes;
 use fulcrum_advice::{Access, Request};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{bytes_of, validate_batch};
-use fulcrum_routing::{Purpose, ReadConsistency, RequestKind};
-use fulcrum_server::batch_get::BatchGetCollector;
 use fulcrum_types::{
-    Answered, ErrorAction, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext,
+    Answered, ErrorAction, GroupId, IdempotencyKey, Operation, RequestError, SessionToken, TraceContext,
     WriteFingerprint, WriteOp, WriteRequest,
 };
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -46,12 +46,13 @@ fn by_group(keyspace: &Keyspace, keys: &[Bytes], positions: &[usize]) -> BTreeMa
     groups
 }
 
-/// Sends one request per group, which `create_request` makes from the positions of the group's keys. Passes each result
+/// Sends one request per group of `parts`, which `create_request` makes from the positions of the group's keys. Passes each result
 /// to `on_result` as it arrives, with these positions.
 async fn run_parts(
     dispatch: &Arc<Dispatch>,
     keyspace: &Keyspace,
     keys: &[Bytes],
+    parts: BTreeMap<GroupId, Vec<usize>>,
     trace: Option<TraceContext>,
     create_request: impl Fn(&Keyspace, GroupId, &[usize]) -> RoutedRequest,
     mut on_result: impl FnMut(Vec<usize>, Result<Answered, RequestError>),
@@ -65,9 +66,8 @@ async fn run_parts(
     let usage = dispatch.metrics.usage();
     let began = Instant::now();
     let mut round = Round::new();
-    let all_positions: Vec<usize> = (0..keys.len()).collect();
     let mut in_flight = FuturesUnordered::new();
-    for (group, positions) in by_group(keyspace, keys, &all_positions) {
+    for (group, positions) in parts {
         let request = create_request(keyspace, group, &positions);
         if usage.is_on() {
             round.push(call_of(&request));
@@ -115,48 +115,6 @@ pub(super) fn cut_off_error(dispatch: &Dispatch, result: &Result<Answered, Reque
     let error = result.as_ref().err()?;
     let lacks_response = matches!(error, RequestError::Unreachable { .. } | RequestError::Unknown { .. });
     (lacks_response && dispatch.backends.contact().is_cut_off()).then(|| error.clone())
-}
-
-/// Serves `Kv.BatchGet`.
-pub(crate) async fn get(
-    dispatch: &Arc<Dispatch>,
-    request: v1::BatchGetRequest,
-    until: Instant,
-    trace: Option<TraceContext>,
-) -> Result<v1::BatchGetResponse, RequestError> {
-    validate_batch(request.keys.len(), request.keys.iter().map(Bytes::len).sum())?;
-    if names_snapshot(request.options.as_ref()) {
-        return snapshot_gets::batch_get(dispatch, request, until, trace).await;
-    }
-
-    // The routing table must be at least as new as the map that the client's session has seen.
-    dispatch.catch_up(read_map_version(request.options.as_ref()), until).await?;
-    let keyspace = dispatch.keyspace(&request.keyspace)?;
-    let consistency = ReadConsistency::decode(&keyspace, request.options)?;
-
-    // Each group gets one read of its keys.
-    let session = consistency.session.clone().map(Arc::new);
-    let create_request = |newest: &Keyspace, group, positions: &[usize]| {
-        let keys = positions.iter().map(|position| request.keys[*position].clone());
-        let operation = consistency.request(newest, group, Query::get(keys.collect()));
-        let kind = RequestKind::of(&operation);
-        RoutedRequest {
-            session: session.clone(),
-            may_be_local: consistency.may_be_local(group),
-            fallback: consistency.fallback.clone(),
-            ..RoutedRequest::new(Purpose::BatchGet, kind, keyspace.clone(), group, operation, until)
-        }
-    };
-
-    // The collector puts the values back into the requested order.
-    let mut collector = BatchGetCollector::new(request.keys.len());
-    let mut cut_off = None;
-    let on_result = |positions: Vec<usize>, result: Result<Answered, RequestError>| {
-        cut_off = cut_off.take().or_else(|| cut_off_error(dispatch, &result));
-        collector.add(&positions, result.and_then(|answered| read_items(answered, positions.len())));
-    };
-    run_parts(dispatch, &keyspace, &request.keys, trace, create_request, on_result).await;
-    cut_off.map_or_else(|| Ok(collector.finish()), Err)
 }
 
 /// Serves `Kv.BatchWrite`.
@@ -234,7 +192,8 @@ pub(crate) async fn write_items(
     };
 
     let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
-    run_parts(dispatch, &keyspace, &keys, trace, create_request, on_result).await;
+    let parts = by_group(&keyspace, &keys, &Vec::from_iter(0..keys.len()));
+    run_parts(dispatch, &keyspace, &keys, parts, trace, create_request, on_result).await;
     receipts.sort_by_key(|receipt| receipt.group);
 
     // If the client must not repeat the batch, the items tell it more.
@@ -275,8 +234,9 @@ mod tests {
             RoutedRequest::write(keyspace.clone(), group, operation, until)
         };
         let mut results = Vec::new();
-        run_parts(&dispatch, &before, &keys, None, create_request, |positions, _| results.push(positions)).await;
         let all: Vec<usize> = (0..keys.len()).collect();
+        let parts = by_group(&before, &keys, &all);
+        run_parts(&dispatch, &before, &keys, parts, None, create_request, |positions, _| results.push(positions)).await;
         let owners = by_group(&keyspace, &keys, &all);
         assert!(owners.len() > 1);
         assert!(results.len() == owners.len() && owners.values().all(|positions| results.contains(positions)));

@@ -126,7 +126,7 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/BatchGet", &request);
         let until = self.unary_deadline(&request);
         let (request, counter) = self.accept(request)?;
-        let result = batch::get(&self.dispatch, request, until, span.context()).await;
+        let result = batch::get(&self.reads(), request, until, span.context()).await;
         counter.end(&result);
         end(span, result)
     }
@@ -150,7 +150,7 @@ impl v1::kv_server::Kv for KvService {
         let until = deadline_of(&request, self.default_deadline);
         let page_time = timeout::asked(&request).is_none().then_some(self.default_deadline);
         let (request, mut counter) = self.accept(request)?;
-        let scan = match scan::Scan::new(self.dispatch.clone(), request) {
+        let scan = match scan::ScanCall::new(self.reads(), request) {
             Ok(scan) => scan,
             Err(error) => {
                 counter.record(Some(&error));
@@ -252,7 +252,7 @@ impl v1::kv_server::Kv for KvService {
         let messages = StreamMessages::of(&request);
         let retirement = ConnectionInfo::retirement_of(&request);
         let requests = messages.requests(request.into_inner());
-        let pipeline = pipeline::Pipeline::new(self.dispatch.clone(), self.default_deadline, caller);
+        let pipeline = pipeline::Pipeline::new(self.reads(), self.default_deadline, caller);
         Account::current().spawn(pipeline::serve(pipeline, retirement, requests, answers));
         Ok(Response::new(messages.responses(ReceiverStream::new(stream))))
     }

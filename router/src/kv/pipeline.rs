@@ -14,7 +14,9 @@ mod coalesce;
 mod outbox;
 mod submission;
 
+use crate::cuts::Snapshots;
 use crate::dispatch::Dispatch;
+use crate::kv::whole::Reads;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::{status, trace, v1};
 use fulcrum_cluster::limits;
@@ -42,6 +44,7 @@ const IN_FLIGHT_MAX_IF_CROWDED: usize = 64;
 /// What the task of a stream shares with its operations in flight.
 pub(super) struct Pipeline {
     dispatch: Arc<Dispatch>,
+    snapshots: Arc<Snapshots>,
     /// Deadline of operations that specify none.
     default_deadline: Duration,
     caller: Caller,
@@ -101,8 +104,20 @@ pub(super) async fn serve(
 }
 
 impl Pipeline {
-    pub(super) fn new(dispatch: Arc<Dispatch>, default_deadline: Duration, caller: Caller) -> Arc<Self> {
-        Arc::new(Self { dispatch, default_deadline, caller, outbox: Outbox::new(), ended: CancellationToken::new() })
+    pub(super) fn new(reads: Reads, default_deadline: Duration, caller: Caller) -> Arc<Self> {
+        let Reads { dispatch, snapshots } = reads;
+        Arc::new(Self {
+            dispatch,
+            snapshots,
+            default_deadline,
+            caller,
+            outbox: Outbox::new(),
+            ended: CancellationToken::new(),
+        })
+    }
+
+    fn reads(&self) -> Reads {
+        Reads { dispatch: self.dispatch.clone(), snapshots: self.snapshots.clone() }
     }
 
     fn in_flight_max(&self) -> usize {

@@ -3,6 +3,7 @@
 //! Keys are distributed over the groups by hash, so a scan reads all groups side by side. A range within one partition
 //! key needs only the owner of its slot. [`merge`] plans the reads and buffers their rows. [`requests`] combines the
 //! reads of the groups on each node. The resume token is a key, so any router can continue the scan.
+//! [`call`] adds the moment of a whole scan to it.
 //!
 //! A count reads keys without their values. It still merges them, so that its resume token is one key too.
 //!
@@ -11,27 +12,27 @@
 //!
 //! A *boundary* separates the keys that the scan has covered from the rest of its range.
 
+mod call;
 mod merge;
 mod requests;
 pub(crate) mod resume_token;
 
+pub(crate) use call::ScanCall;
+
 use crate::calls::{GROUP_BYTES, charge_call};
 use crate::cuts::{owner_at, owners_at, snapshot_of};
 use crate::dispatch::{Dispatch, validate_bound};
-use crate::kv::counting::CallCounter;
 use crate::replies::unexpected_answer;
 use crate::usage::{Round, Sample, access_of};
 use bytes::Bytes;
 use fulcrum_advice::Request;
-use fulcrum_api::trace::Span;
-use fulcrum_api::wire::{status, v1};
+use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_keys::validate_bounds;
 use fulcrum_routing::{FailedAttempt, ReadConsistency, RoutingView, ends_scan, other_history};
-use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{
     Answer, Answered, Direction, GroupId, KeyRange, KeyspaceId, Level, MapVersion, NodeId, Receipt, RequestError,
-    Siblings, Slot, SnapshotToken, StalenessBasis, TraceContext, VersionedValue,
+    Siblings, Slot, SlotSet, SnapshotToken, StalenessBasis, TraceContext, VersionedValue, WholeRead,
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -41,9 +42,7 @@ use std::collections::BTreeMap;
 use std::iter::once;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tonic::Status;
 
 /// After this many rounds of reads, the scan sends a short or empty page. Its token saves the progress over deleted
 /// keys.
@@ -56,9 +55,6 @@ const ROUNDS_TRACED: u64 = 8;
 const UNRESERVED_ROWS: u64 = 24;
 /// Estimated memory of one such row.
 const DECODED_ROW_BYTES: usize = 256;
-
-/// Channel for the pages, or for the error that ends the scan.
-type PageSender = mpsc::Sender<Result<v1::ScanPage, Status>>;
 
 /// What the client wants to know about the rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,7 +89,11 @@ pub(crate) struct Scan {
     content: PageContent,
     /// Maximum number of rows in a page.
     page_rows: usize,
+    /// Maximum number of rows in all pages.
+    limit: u64,
     merge: Merge,
+    /// Collects the receipts of a scan that must be whole without a snapshot.
+    proof: Option<WholeRead>,
     /// The map version by which the slots in `merge` are assigned.
     assigned_map: Option<MapVersion>,
     /// The receipt of each group's latest read.
@@ -133,6 +133,8 @@ impl Scan {
             consistency,
             snapshot,
             merge: Merge::new(&range, direction, limit),
+            limit,
+            proof: None,
             range,
             direction,
             slot,
@@ -149,41 +151,35 @@ impl Scan {
         Self { page_rows, ..self }
     }
 
-    /// Sends all pages. The span ends with the scan. With a `page_time`, each further page gets a new deadline.
-    pub(crate) async fn run(
-        mut self,
-        mut until: Instant,
-        page_time: Option<Duration>,
-        span: Span,
-        mut counter: CallCounter,
-        pages: PageSender,
-    ) {
-        let seen = self.consistency.session.as_ref().map_or(MapVersion::ZERO, |token| token.map_version);
-        if let Err(error) = self.dispatch.catch_up(seen, until).await {
-            counter.record(Some(&error));
-            return send_last_page(span, 0, Err(error), &pages).await;
+    /// Drops all progress, so that the scan reads its first page again.
+    fn restart(&mut self, snapshot: Option<SnapshotToken>) {
+        self.merge = Merge::new(&self.range, self.direction, self.limit);
+        self.assigned_map = None;
+        self.receipts.clear();
+        if snapshot.is_some() {
+            // A snapshot replaces all other options.
+            self.consistency.fallback = None;
         }
+        self.snapshot = snapshot;
+    }
 
-        for pages_sent in 0.. {
-            if pages_sent > 0
-                && let Some(page_time) = page_time
-            {
-                until = Instant::now() + page_time;
-            }
+    /// The slots that can have rows of the range.
+    fn slots(&self) -> SlotSet {
+        self.slot.map_or(SlotSet::ALL, |slot| once(slot).collect())
+    }
 
-            let page = self.next_page(until, span.context()).await;
-            counter.record(page.as_ref().err());
-            match page {
-                Ok(page) if !self.merge.is_finished() => {
-                    // A failed send means that the client cancelled the scan. The span records the cancellation when it
-                    // is dropped.
-                    if pages.send(Ok(page)).await.is_err() {
-                        return;
-                    }
-                }
-                last => return send_last_page(span, pages_sent + 1, last, &pages).await,
-            }
-        }
+    /// The groups that own these slots now.
+    fn groups(&self) -> Vec<GroupId> {
+        let view = self.dispatch.table.view();
+        let slots = &view.map.keyspace(self.keyspace.id).unwrap_or(&self.keyspace).slots;
+        self.slot.map_or_else(|| slots.sets().keys().copied().collect(), |slot| vec![slots.group_of(slot)])
+    }
+
+    /// Whether a page should be sent. A whole scan that ends within its first page needs no cut, so that page is large
+    /// if the keyspace has transactions.
+    fn is_ready(&self, page: &Page) -> bool {
+        let holds_back = self.proof.as_ref().is_some_and(|proof| proof.has_transactions() && !proof.is_continued());
+        if holds_back { page.is_large() } else { page.is_ready() }
     }
 
     /// Returns the next page. Its resume token is empty at the end of the range.
@@ -199,7 +195,7 @@ impl Scan {
         for _ in 0..ROUNDS_PER_PAGE {
             // A merge without groups would look finished.
             let is_finished = self.assigned_map.is_some() && self.merge.is_finished();
-            if page.is_ready() || is_finished {
+            if self.is_ready(&page) || is_finished {
                 break;
             }
             let round = self.read_round(until, trace).await?;
@@ -359,6 +355,10 @@ impl Scan {
             return Err(unexpected_answer(&Answer::Rows { rows: Vec::new(), next }));
         }
         self.merge.add(read, rows, next);
+        if let Some(proof) = &mut self.proof {
+            proof.add(&receipt);
+            self.dispatch.positions.learn(&receipt);
+        }
 
         // The latest receipt also stands for earlier rows, which can come from sealed slots.
         let had_no_bound = || self.receipts.get(&read.group).is_some_and(|earlier| earlier.staleness.is_none());
@@ -383,15 +383,6 @@ impl Scan {
         }
         Ok(())
     }
-}
-
-/// Ends a scan by sending the last page or an error. Ends the scan's span before sending, because the caller's span
-/// may end as soon as the response arrives.
-async fn send_last_page(span: Span, page_count: u64, last: Result<v1::ScanPage, RequestError>, pages: &PageSender) {
-    span.set_number("fulcrum.pages", page_count);
-    span.end(last.as_ref().err());
-    // The client may have disconnected.
-    let _ = pages.send(last.map_err(|error| status::error_to_status(&error))).await;
 }
 
 /// Returns the response to a request, with the reads that it carries and the node of a node scan.
@@ -451,6 +442,8 @@ mod tests {
         fulcrum_test_support::encodings::Encodings::default()
             .with_bytes("after a key", &resume_token::after(KeyspaceId(7), b"k"))
             .with_bytes("at a boundary", &resume_token::at(KeyspaceId(7), b"k"))
+            .with_bytes("with a moment", &resume_token::with_moment(&resume_token::after(KeyspaceId(7), b"k"), b"m"))
+            .with::<fulcrum_types::ReadMoment>("ReadMoment")
             .assert_golden(env!("CARGO_MANIFEST_DIR"), "scan-tokens");
     }
 
@@ -462,6 +455,10 @@ mod tests {
             assert_eq!(resume_at(&resume_token::at(id, b"k"), id, direction).unwrap(), "k");
             assert_eq!(resume_at(&"another form".into(), id, direction).unwrap_err().code(), "INVALID");
             assert_eq!(resume_at(&resume_token::after(KeyspaceId(8), b"k"), id, direction), Err(other_history()));
+            let with_moment = resume_token::with_moment(&resume_token::after(id, b"k"), b"moment");
+            assert_eq!(resume_at(&with_moment, id, direction).unwrap(), after_k);
+            assert_eq!(resume_token::moment(&with_moment).unwrap(), "moment");
+            assert_eq!(resume_token::moment(&resume_token::after(id, b"k")), None);
             assert_eq!(resume_at(&Bytes::new(), id, direction).unwrap(), "");
         }
     }

@@ -2,8 +2,11 @@
 //!
 //! A home group that votes last applies its writes at once. All other participants apply theirs with the resolution,
 //! which the coordinator sends when it answers its client.
+//!
+//! The same responses tell whole reads that these writes are applied.
 
 use super::Sampler;
+use crate::dispatch::{Dispatch, KnownPositions};
 use async_trait::async_trait;
 use fulcrum_routing::{GroupCall, GroupClient, ResponseCallback, StreamedGroupClient};
 use fulcrum_types::{
@@ -17,11 +20,12 @@ use tokio::time::Instant;
 pub(crate) struct SampledGroups {
     groups: Arc<StreamedGroupClient>,
     sampler: Arc<Sampler>,
+    positions: Arc<KnownPositions>,
 }
 
 impl SampledGroups {
-    pub(crate) fn new(groups: Arc<StreamedGroupClient>, sampler: Arc<Sampler>) -> Self {
-        Self { groups, sampler }
+    pub(crate) fn new(groups: Arc<StreamedGroupClient>, dispatch: &Dispatch) -> Self {
+        Self { groups, sampler: dispatch.sampler.clone(), positions: dispatch.positions.clone() }
     }
 }
 
@@ -33,11 +37,12 @@ impl GroupClient for SampledGroups {
 
     fn submit(self: Arc<Self>, call: GroupCall, callback: ResponseCallback) {
         let groups = self.groups.clone();
-        let samples = self.sampler.pick_writes(call.to.keyspace, commits_in(&call.operation));
-        if samples == 0 {
+        let commits = commits_in(&call.operation);
+        if commits == 0 {
             return groups.submit(call, callback);
         }
 
+        let samples = self.sampler.pick_writes(call.to.keyspace, commits);
         let sent = Instant::now();
         let sample = move |result: Result<Answered, RequestError>| {
             let Ok(Answered { answer: Answer::Transaction(answer), receipt }) = &result else {
@@ -48,6 +53,7 @@ impl GroupClient for SampledGroups {
                 TransactionAnswer::Resolved(_) => Some(sent),
                 _ => return callback(result),
             };
+            self.positions.learn(receipt);
             (0..samples).for_each(|_| self.sampler.add_write(receipt, earlier));
             callback(result);
         };

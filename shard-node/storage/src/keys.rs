@@ -86,11 +86,13 @@ pub enum StateKind {
     Leases = 24,
     /// The highest version of a purged tombstone. Absent until the first purge.
     Purged = 25,
+    /// Present once the group has had a transaction. Absent in cluster version 1.
+    HadTransaction = 26,
 }
 
 impl StateKind {
     /// All kinds of an ordered group, in order.
-    pub const ALL: [StateKind; 18] = [
+    pub const ALL: [StateKind; 19] = [
         StateKind::KeptSlots,
         StateKind::Applied,
         StateKind::Value,
@@ -109,6 +111,7 @@ impl StateKind {
         StateKind::ClusterVersion,
         StateKind::Leases,
         StateKind::Purged,
+        StateKind::HadTransaction,
     ];
 
     /// Returns the kind of an ordered group with this tag.

@@ -217,7 +217,7 @@ async fn reads_and_writes(calls: &TokenClients, read: Option<&str>, write: Optio
 
 async fn batches(calls: &TokenClients, read: Option<&str>, write: Option<&str>, conditional: Option<&str>) {
     let mut kv = calls.kv.clone();
-    let many = v1::BatchGetRequest { keyspace: "a".into(), keys: vec!["k".into()], options: None };
+    let many = v1::BatchGetRequest { keyspace: "a".into(), keys: vec!["k".into()], ..Default::default() };
     assert_eq!(pipelined(calls, Op::BatchGet(many.clone())).await.as_deref(), read);
     assert_eq!(pipelined(calls, Op::BatchWrite(batch("a", None))).await.as_deref(), write);
     assert_eq!(said(kv.batch_get(many).await).as_deref(), read);

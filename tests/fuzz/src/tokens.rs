@@ -11,7 +11,7 @@ use fulcrum_api::watch_token::WatchToken;
 use fulcrum_api::wire::v1;
 use fulcrum_client::Session;
 use fulcrum_replication::leaderless::context_entries;
-use fulcrum_types::{Direction, KeyRange, KeyspaceId, SessionToken};
+use fulcrum_types::{Direction, KeyRange, KeyspaceId, ReadMoment, SessionToken, WholeRead};
 use prost::Message;
 
 const RECORDS: &str = include_str!("../../../shard-node/replication/tests/leaderless-records.txt");
@@ -50,6 +50,8 @@ pub(crate) fn samples() -> Vec<Vec<u8>> {
         v1::SessionToken::from(&session.token()).encode_to_vec(),
         resume_token::after(KeyspaceId(7), b"key").into(),
         resume_token::at(KeyspaceId(7), b"key").into(),
+        resume_token::with_moment(&resume_token::at(KeyspaceId(7), b"key"), &WholeRead::default().moment().encode())
+            .into(),
     ];
     samples.extend(golden_bytes(RECORDS, "context: "));
     samples
@@ -66,6 +68,11 @@ fn check_scan(input: &[u8], direction: Direction) -> bool {
     let Some((keyspace, boundary)) = resume_token::decode(&Bytes::copy_from_slice(input), direction) else {
         return false;
     };
+
+    let moment = resume_token::moment(&Bytes::copy_from_slice(input));
+    if let Some(Ok(moment)) = moment.map(|moment| ReadMoment::decode(&moment)) {
+        assert_eq!(ReadMoment::decode(&moment.encode()), Ok(moment));
+    }
 
     let range = KeyRange::prefix(b"k");
     let rest = range.rest(direction, boundary.clone());

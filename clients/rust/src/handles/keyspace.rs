@@ -50,6 +50,7 @@ impl Keyspace {
             level: None,
             acceptable: Vec::new(),
             latency_target: None,
+            allows_torn: false,
             session: None,
             snapshot: None,
             deadline: None,

@@ -28,6 +28,8 @@ pub(crate) struct RequestOptions {
     pub(crate) latency_target: Option<Duration>,
     pub(crate) session: Option<Session>,
     pub(crate) snapshot: Option<Arc<OpenSnapshot>>,
+    /// Whether a batch or a scan may show a part of a transaction.
+    pub(crate) allows_torn: bool,
     pub(crate) deadline: Option<Duration>,
     /// 0 selects the keyspace's quorum.
     pub(crate) read_quorum: u32,
@@ -40,7 +42,7 @@ pub(crate) struct RequestOptions {
 impl RequestOptions {
     /// Returns `None` if the keyspace's defaults apply.
     pub(crate) fn read_options(&self) -> Option<v1::ReadOptions> {
-        let has_levels = self.level.is_some() || !self.acceptable.is_empty();
+        let has_levels = self.level.is_some() || !self.acceptable.is_empty() || self.allows_torn;
         if !has_levels && self.session.is_none() && self.read_quorum == 0 && self.snapshot.is_none() {
             return None;
         }
@@ -52,6 +54,7 @@ impl RequestOptions {
             session: self.session_token(),
             read_quorum: self.read_quorum,
             snapshot: self.snapshot.as_ref().map(|snapshot| snapshot.token.clone()).unwrap_or_default(),
+            allow_torn: self.allows_torn,
         })
     }
 
@@ -160,6 +163,18 @@ macro_rules! level_methods {
     };
 }
 
+/// Adds `allow_torn` to a batch or a scan that has the field `options`.
+macro_rules! allow_torn_method {
+    () => {
+        /// Reads each group on its own, so that the result can show a part of a transaction. The read then never
+        /// needs a snapshot, which a cluster that cannot write does not give.
+        pub fn allow_torn(mut self) -> Self {
+            self.options.allows_torn = true;
+            self
+        }
+    };
+}
+
 /// Makes awaiting a request call its method `send`.
 macro_rules! into_future {
     ($request:ident -> $answer:ty) => {
@@ -174,4 +189,4 @@ macro_rules! into_future {
     };
 }
 
-pub(crate) use {deadline_method, into_future, level_methods, write_quorum_method};
+pub(crate) use {allow_torn_method, deadline_method, into_future, level_methods, write_quorum_method};

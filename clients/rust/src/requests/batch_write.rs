@@ -179,6 +179,7 @@ impl<'a> BatchWrite<'a> {
             keyspace: self.keyspace.name.clone(),
             keys: keys.to_vec(),
             options: Some(context_read_options(self.options.session_token())),
+            ..v1::BatchGetRequest::default()
         };
         let answer = self.keyspace.client.inner.call(&request, until).await?;
         BatchSiblingsResult::from_wire(answer, keys.len())

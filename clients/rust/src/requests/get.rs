@@ -3,7 +3,9 @@
 use crate::dispatch::history::CallHistory;
 use crate::dispatch::retry::Retries;
 use crate::handles::keyspace::Keyspace;
-use crate::handles::options::{Observers, RequestOptions, deadline_method, into_future, level_methods};
+use crate::handles::options::{
+    Observers, RequestOptions, allow_torn_method, deadline_method, into_future, level_methods,
+};
 use crate::requests::pipeline::{BuildResult, KeyResult, PendingResponse, Pipeline, Reservation, SentRequest};
 use crate::values::answer::{BatchGetResult, BatchSiblingsResult, GetResult, receipt};
 use crate::values::error::Error;
@@ -149,6 +151,7 @@ pub struct BatchGet<'a> {
 impl<'a> BatchGet<'a> {
     level_methods!();
     deadline_method!();
+    allow_torn_method!();
 
     pub(crate) fn new(keyspace: &'a Keyspace, keys: Vec<Bytes>) -> Self {
         Self { keyspace, options: keyspace.options.clone(), keys }
@@ -183,7 +186,7 @@ impl<'a> BatchGet<'a> {
     async fn fetch_all(&self) -> Result<v1::BatchGetResponse, Error> {
         let until = self.until();
         let history = CallHistory::new();
-        let mut answer = self.fetch(&self.keys, until, &history).await?;
+        let mut answer = self.fetch(&self.keys, Bytes::new(), until, &history).await?;
         let mut asked = self.keys.len();
         loop {
             let omitted: Vec<_> =
@@ -194,7 +197,7 @@ impl<'a> BatchGet<'a> {
 
             asked = omitted.len();
             let keys: Vec<Bytes> = omitted.iter().map(|(key, _)| Bytes::clone(key)).collect();
-            let rest = self.fetch(&keys, until, &history).await?;
+            let rest = self.fetch(&keys, answer.moment.clone(), until, &history).await?;
             for ((_, item), found) in omitted.into_iter().zip(rest.items) {
                 *item = found;
             }
@@ -202,23 +205,31 @@ impl<'a> BatchGet<'a> {
         }
     }
 
+    /// Reads keys in as many calls as they need. The first whole response names the `moment` for all later calls.
     async fn fetch(
         &self,
         keys: &[Bytes],
+        moment: Bytes,
         until: Instant,
         history: &CallHistory,
     ) -> Result<v1::BatchGetResponse, Error> {
         let inner = &self.keyspace.client.inner;
-        let mut answer = v1::BatchGetResponse::default();
-        for keys in keys.chunks(MAX_BATCH_OPS) {
+        let mut answer = v1::BatchGetResponse { moment, ..v1::BatchGetResponse::default() };
+        let mut chunks = keys.chunks(MAX_BATCH_OPS).peekable();
+        while let Some(keys) = chunks.next() {
             let request = v1::BatchGetRequest {
                 keyspace: self.keyspace.name.clone(),
                 keys: keys.to_vec(),
                 options: self.options.read_options(),
+                has_more: chunks.peek().is_some(),
+                moment: answer.moment.clone(),
             };
             let part = inner.call_with(&request, until, Retries::for_read(), history).await?;
             if part.items.iter().any(has_failed) {
                 history.fail_for_good();
+            }
+            if answer.moment.is_empty() {
+                answer.moment = part.moment;
             }
             answer.items.extend(part.items);
             answer.receipts.extend(part.receipts);
@@ -251,7 +262,7 @@ pub struct BatchGetSiblings<'a>(BatchGet<'a>);
 
 impl BatchGetSiblings<'_> {
     async fn send(self) -> Result<BatchSiblingsResult, Error> {
-        let answer = self.0.fetch(&self.0.keys, self.0.until(), &CallHistory::new()).await?;
+        let answer = self.0.fetch(&self.0.keys, Bytes::new(), self.0.until(), &CallHistory::new()).await?;
         let result = BatchSiblingsResult::from_wire(answer, self.0.keys.len())?;
         self.0.options.observe_all(&result.receipts);
         Ok(result)

@@ -1,14 +1,15 @@
 //! Scans: read the keys of a keyspace in order, across all its groups, page by page.
 //!
-//! Each page carries a resume token, which is valid at any router and at any time. If a stream breaks, the client
-//! resumes the scan with it. A caller can also store the token and resume in another process.
+//! Each page carries a resume token, which is valid at any router. If a stream breaks, the client resumes the scan
+//! with it. A caller can also store the token and resume in another process.
 //!
-//! Each group is read at the requested consistency level. A scan is not a snapshot.
+//! At `linearizable`, a scan is whole: it has exactly the transactions of one moment. That moment can end after 10
+//! minutes without use. A token then needs [`Scan::allow_torn`].
 
 use crate::connection::rpc::{self, Telemetry};
 use crate::dispatch::pages::Pages;
 use crate::handles::keyspace::Keyspace;
-use crate::handles::options::{RequestOptions, deadline_method, level_methods};
+use crate::handles::options::{RequestOptions, allow_torn_method, deadline_method, level_methods};
 use crate::values::answer::receipts;
 use crate::values::error::Error;
 use bytes::Bytes;
@@ -203,6 +204,7 @@ pub struct Scan {
 impl Scan {
     level_methods!();
     deadline_method!();
+    allow_torn_method!();
 
     pub(crate) fn new(keyspace: Keyspace, range: Range) -> Self {
         Self {
@@ -256,8 +258,7 @@ impl Scan {
         bounds_after(&self.range.prefix, bounds, &self.after_key, Direction::reverse_if(self.reverse))
     }
 
-    /// Counts the keys, up to the [`limit`](Scan::limit). The count is not a snapshot. The deadline applies to each
-    /// page.
+    /// Counts the keys, up to the [`limit`](Scan::limit). The deadline applies to each page.
     ///
     /// # Errors
     /// [`Error::Request`] if the keyspace does not exist, or if a group does not answer before the deadline.

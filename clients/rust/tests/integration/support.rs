@@ -161,6 +161,8 @@ impl FakeServer {
             rounds: 0,
             elapsed: Duration::from_micros(5),
             quorum: None,
+            is_whole: false,
+            last_transaction: None,
         };
         receipt.into()
     }

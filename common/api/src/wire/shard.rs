@@ -5,7 +5,8 @@
 use super::batch::BatchBuilder;
 use super::types::check_idempotency;
 use super::{Malformed, internal};
-use fulcrum_types::{Answered, GroupRequest, Operation, RequestError, TraceContext, codec};
+use bytes::Bytes;
+use fulcrum_types::{Answer, Answered, GroupRequest, LastTransaction, Operation, RequestError, TraceContext, codec};
 use std::time::Duration;
 
 /// Adds a request to a batch under the sender's request id `id`.
@@ -60,11 +61,36 @@ pub fn request_from_wire(wire: internal::Request) -> Result<GroupRequest, Malfor
 #[must_use]
 pub fn response_to_wire(id: u64, mut result: Result<Answered, RequestError>) -> internal::Response {
     let mut strings = Vec::new();
+    let mut last_transactions = Bytes::new();
     if let Ok(answered) = &mut result {
         answered.answer.for_each_string(|string| strings.push(std::mem::take(string)));
+        last_transactions = encode_last_transactions(answered);
     }
 
-    internal::Response { id, result: codec::encode_versioned(&result), strings }
+    internal::Response { id, result: codec::encode_versioned(&result), strings, last_transactions }
+}
+
+/// Encodes the last transaction of each page of a node scan, or else that of the receipt. Empty if there is none.
+fn encode_last_transactions(answered: &Answered) -> Bytes {
+    match (&answered.answer, answered.receipt.last_transaction) {
+        (Answer::Pages(pages), _) if pages.iter().any(|page| page.last_transaction.is_some()) => {
+            codec::encode(&Vec::from_iter(pages.iter().map(|page| page.last_transaction)))
+        }
+        (Answer::Pages(_), _) | (_, None) => Bytes::new(),
+        (_, Some(last)) => codec::encode(&last),
+    }
+}
+
+fn decode_last_transactions(encoded: &[u8], answered: &mut Answered) -> Result<(), Malformed> {
+    match &mut answered.answer {
+        _ if encoded.is_empty() => {}
+        Answer::Pages(pages) => {
+            let lasts: Vec<Option<LastTransaction>> = codec::decode(encoded)?;
+            pages.iter_mut().zip(lasts).for_each(|(page, last)| page.last_transaction = last);
+        }
+        _ => answered.receipt.last_transaction = Some(codec::decode(encoded)?),
+    }
+    Ok(())
 }
 
 /// The response of a shard-node. It is boxed, because many functions pass it on.
@@ -86,6 +112,7 @@ pub fn response_from_wire(wire: internal::Response) -> Result<Result<Reply, Requ
             *string = strings.next().unwrap_or_default();
             expected += 1;
         });
+        decode_last_transactions(&wire.last_transactions, answered)?;
     }
 
     if found != expected {

@@ -44,7 +44,9 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::NoDataLeft
         | RequestError::ReceiptViolated { .. }
         | RequestError::Unreachable { .. } => Code::Unavailable,
-        RequestError::TooManySiblings | RequestError::NotIncremented { .. } => Code::FailedPrecondition,
+        RequestError::TooManySiblings | RequestError::NotIncremented { .. } | RequestError::NotWhole { .. } => {
+            Code::FailedPrecondition
+        }
 
         RequestError::Overloaded
         | RequestError::Throttled { .. }
@@ -187,6 +189,7 @@ fn add_details(wire: &mut v1::Error, error: &RequestError) {
         RequestError::Invalid { reason }
         | RequestError::Unknown { reason }
         | RequestError::Unfinished { reason }
+        | RequestError::NotWhole { reason }
         | RequestError::Stopped { reason }
         | RequestError::ReceiptViolated { reason }
         | RequestError::Unreachable { reason } => wire.message.clone_from(reason),
@@ -300,6 +303,7 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
         "STOPPED" => RequestError::Stopped { reason: error.message },
         "RECEIPT_VIOLATED" => RequestError::ReceiptViolated { reason: error.message },
         "UNREACHABLE" => RequestError::Unreachable { reason: error.message },
+        "NOT_WHOLE" => RequestError::NotWhole { reason: error.message },
         "INVALID" => RequestError::Invalid { reason: error.message },
         "UNKNOWN" => RequestError::Unknown { reason: error.message },
         "UNFINISHED" => RequestError::Unfinished { reason: error.message },
@@ -410,6 +414,7 @@ mod tests {
             RequestError::SlotMoving,
             RequestError::ReceiptViolated { reason: reason() },
             RequestError::SnapshotLost { group: GroupId(4) },
+            RequestError::NotWhole { reason: reason() },
             RequestError::DiskFull { node: NodeId(2) },
             RequestError::QuotaExceeded { keyspace: "orders".into(), used_bytes: 11, max_bytes: 10 },
             RequestError::TooManySnapshots { group: GroupId(4), most: 4 },

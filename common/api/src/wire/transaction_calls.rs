@@ -489,6 +489,8 @@ mod tests {
             rounds: 1,
             elapsed: Duration::from_micros(6),
             quorum: None,
+            is_whole: false,
+            last_transaction: None,
         }
     }
 

@@ -258,6 +258,7 @@ impl From<Receipt> for v1::Receipt {
             rounds: receipt.rounds,
             elapsed_us: micros(receipt.elapsed),
             quorum: receipt.quorum.map(|quorum| Box::new((*quorum).into())),
+            whole: receipt.is_whole,
         }
     }
 }
@@ -284,6 +285,8 @@ impl TryFrom<v1::Receipt> for Receipt {
             rounds: wire.rounds,
             elapsed: Duration::from_micros(wire.elapsed_us),
             quorum: wire.quorum.map(|quorum| Box::new((*quorum).into())),
+            is_whole: wire.whole,
+            last_transaction: None,
         })
     }
 }

@@ -84,7 +84,7 @@ impl Cause {
             RequestError::ReceiptViolated { .. } => Self::ReceiptViolated,
             RequestError::Locked { .. } => Self::Locked,
             RequestError::DiskFull { .. } => Self::DiskFull,
-            RequestError::TransactionsPaused => Self::TransactionsPaused,
+            RequestError::TransactionsPaused | RequestError::NotWhole { .. } => Self::TransactionsPaused,
 
             // An abort counts as a conflict only if no timeout and no unavailable participant has caused it.
             RequestError::Aborted { cause: AbortCause::OutOfTime, .. } => Self::Deadline,

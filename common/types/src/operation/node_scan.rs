@@ -12,6 +12,7 @@ use crate::mode::Level;
 use crate::query::{Query, ScanQuery};
 use crate::receipt::Receipt;
 use crate::slots::SlotSet;
+use crate::whole_read::LastTransaction;
 use crate::write::VersionedValue;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -118,6 +119,9 @@ pub struct GroupPage {
     staleness: Option<Duration>,
     /// The other fields of the group's receipt, unless they equal those in the receipt of the whole response.
     own_receipt: Option<Box<Receipt>>,
+    /// See [`Receipt::last_transaction`].
+    #[serde(skip)]
+    pub last_transaction: Option<LastTransaction>,
 }
 
 impl GroupPage {
@@ -138,8 +142,9 @@ impl GroupPage {
         receipt.elapsed = shared.elapsed;
         let group = std::mem::replace(&mut receipt.group, shared.group);
         let staleness = std::mem::replace(&mut receipt.staleness, shared.staleness);
+        let last_transaction = std::mem::replace(&mut receipt.last_transaction, shared.last_transaction);
         let own_receipt = if receipt == *shared { None } else { Some(Box::new(receipt)) };
-        Some(Self { group, rows, object_rows, next, position, staleness, own_receipt })
+        Some(Self { group, rows, object_rows, next, position, staleness, own_receipt, last_transaction })
     }
 
     /// Returns the receipt of the group. `shared` is the receipt of the whole response.
@@ -151,6 +156,7 @@ impl GroupPage {
             index: self.position.index,
             staleness: self.staleness,
             elapsed: shared.elapsed,
+            last_transaction: self.last_transaction,
             ..self.own_receipt.as_deref().unwrap_or(shared).clone()
         }
     }

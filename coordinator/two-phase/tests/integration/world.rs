@@ -437,5 +437,7 @@ fn receipt(group: u64, index: u64) -> Receipt {
         rounds: 0,
         elapsed: Duration::ZERO,
         quorum: None,
+        is_whole: false,
+        last_transaction: None,
     }
 }

@@ -119,7 +119,7 @@ impl BackupService {
         // Each further attempt has one keyspace less.
         loop {
             let pause = CutPause { retention: retention(request), ..CutPause::of_backup(id, CUT_PAUSE_MAX) };
-            match cutter.cut(map.clone(), &keyspaces, Vec::new(), pause).await {
+            match cutter.cut(map.clone(), |map| groups_of(map, &keyspaces), Vec::new(), pause).await {
                 Err(CutFailure::Attempt(CutError::Rejected { at, .. } | CutError::Lapsed { at }))
                     if may_omit(at) && keyspaces.remove(&at.keyspace) => {}
                 ended => return ended,

@@ -144,6 +144,8 @@ pub(crate) fn receipt(group: GroupId) -> Receipt {
         rounds: 0,
         elapsed: Duration::ZERO,
         quorum: None,
+        is_whole: false,
+        last_transaction: None,
     }
 }
 

@@ -77,6 +77,8 @@ fn receipt(group: GroupId, achieved: Level) -> Receipt {
         rounds: 0,
         elapsed: Duration::ZERO,
         quorum: None,
+        is_whole: false,
+        last_transaction: None,
     }
 }
 

@@ -15,7 +15,7 @@ use crate::cuts::names_snapshot;
 use crate::dispatch::key_issuer::IdempotencyKeyGuard;
 use crate::dispatch::{RoutedRequest, find_keyspace};
 use crate::kv::counting::{CallCounter, CallKind, Counted};
-use crate::kv::scan::Scan;
+use crate::kv::scan::ScanCall;
 use crate::kv::{batch, locks, snapshot_gets};
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::kv::SingleKeyWrite;
@@ -251,10 +251,10 @@ impl<'a> Submission<'a> {
 
     /// The batch has its own account, because it keeps the values of some groups while it waits for others.
     fn spawn_batch_get(&self, call: PipelinedCall, request: v1::BatchGetRequest, until: Instant, span: Span) {
-        let dispatch = self.pipeline.dispatch.clone();
+        let reads = self.pipeline.reads();
         let trace = span.context();
         let responder = Responder::new(self.pipeline, call, &request, span);
-        let work = async move { batch::get(&dispatch, request, until, trace).await.map(Answer::BatchGet) };
+        let work = async move { batch::get(&reads, request, until, trace).await.map(Answer::BatchGet) };
         Account::current().for_nested_call().enter(|| responder.spawn(work));
     }
 
@@ -270,7 +270,7 @@ impl<'a> Submission<'a> {
     fn spawn_first_page(&self, call: PipelinedCall, request: v1::ScanRequest, until: Instant, span: Span) {
         let trace = span.context();
         let responder = Responder::new(self.pipeline, call, &request, span);
-        Account::current().for_nested_call().enter(|| match Scan::new(self.pipeline.dispatch.clone(), request) {
+        Account::current().for_nested_call().enter(|| match ScanCall::new(self.pipeline.reads(), request) {
             Ok(mut scan) => responder.spawn(async move { scan.next_page(until, trace).await.map(Answer::Scan) }),
             Err(error) => responder.respond(Err(error)),
         });

@@ -106,6 +106,11 @@ impl Page {
     pub(super) fn is_ready(&self) -> bool {
         self.is_full || self.rows.len() >= PAGE_ROWS || self.bytes >= PAGE_BYTES / 3
     }
+
+    /// Whether the page has as many rows as a scan reads ahead.
+    pub(super) fn is_large(&self) -> bool {
+        self.is_full || self.rows.len() as u64 >= ROUND_ROWS
+    }
 }
 
 /// The rows of one group that the scan has read and not returned yet.

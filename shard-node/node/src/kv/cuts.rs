@@ -4,12 +4,14 @@
 //! its last reader, or [`PIN_LEASE`] after the last `Keep` entry, because it keeps overwritten data on the disk. A
 //! primary without room for a pin rejects the pause. Replicas pin an accepted pause up to twice the limits,
 //! because other pauses can precede it in the log. Beyond that, readers use other replicas. At the limit of
-//! pins, a snapshot displaces only one that seems abandoned, or one of the access token that has most of them.
+//! pins, a snapshot displaces only one that seems abandoned, or one of the access token that has most of them. [`read_pins`] has the limits for whole reads.
 //! `node/disk_space/priorities.rs` decides which pins end on a filling disk.
 //!
 //! **Protocol.** The steps of a cut are log entries, so that all replicas have the same pins. `state_machine/cut.rs`
 //! describes their effect on the group. A read carries the id of its reader and the position of the pause, so it never
 //! sees another cut. Pins survive a restart, which renews their lease.
+
+pub(crate) mod read_pins;
 
 use super::replica::{LocalReplica, invalid, scan_bounds};
 use super::state_machine::{Command, PinnedState};
@@ -18,7 +20,7 @@ use crate::log::ReplicatedLog;
 use crate::timers::{ABANDONED_AFTER, KEEP_SHARED_FOR, PAUSE_MAX, SNAPSHOT_AGE_MAX, SNAPSHOT_WRITTEN_AFTER};
 use fulcrum_cluster::key::validate_keys;
 use fulcrum_storage::{Generation, PinId, PinRoom, StorageError, Store, StoreSnapshot};
-use fulcrum_types::cut::PIN_LEASE;
+use fulcrum_types::cut::{PIN_LEASE, READ_KEEP_EVERY, READ_PIN_LEASE};
 use fulcrum_types::{
     Answer, CutAnswer, CutId, CutPause, CutPoint, CutRead, CutRetention, CutStep, Entry, GroupId, Index, Level, Mono,
     PAUSE_FOREVER, Payload, Query, ReplicatedTime, RequestError, ScanQuery, codec,
@@ -32,6 +34,9 @@ pub(crate) const BACKUPS_MAX: usize = 4;
 const RESTRICTED_BACKUPS_MAX: usize = 2;
 /// Maximum number of pins for snapshots. Many snapshots can share each of them.
 pub(crate) const SNAPSHOT_PINS_MAX: usize = 256;
+/// From this number on, routers wait [`CROWDED_REST`] before each cut, so that more snapshots share it.
+const CROWDED_PINS: usize = SNAPSHOT_PINS_MAX / 2;
+const CROWDED_REST: Duration = Duration::from_millis(250);
 /// Maximum number of verdicts that one entry reads.
 const VERDICTS_MAX: usize = 16_384;
 /// A primary proposes the `Keep` or `End` of one unknown reader in this time, on average.
@@ -86,6 +91,9 @@ pub(crate) struct PinnedCut {
     kept_at: Mono,
     /// When the last `Keep` entry was applied. Unlike a read, it renews the pins of all replicas.
     keep_applied_at: Option<Mono>,
+    read_at: Mono,
+    /// The readers that have left. See [`read_pins`].
+    left: BTreeSet<CutId>,
 }
 
 impl PinnedCut {
@@ -103,6 +111,8 @@ impl PinnedCut {
             pinned_at: now,
             kept_at: now,
             keep_applied_at: None,
+            read_at: now,
+            left: BTreeSet::new(),
         })
     }
 
@@ -162,7 +172,7 @@ impl Cuts {
         let unpinned = self.unpinned.iter().filter(|cut| !cut.is_over(now)).map(|cut| (&cut.pause, cut.time));
 
         let protects = |pause: &CutPause| {
-            (pause.is_limited || pause.retention != CutRetention::State) && (!exceeds_quota || serves_operator(pause))
+            (is_snapshot(pause) || pause.retention.asks_for_history()) && (!exceeds_quota || serves_operator(pause))
         };
         pinned.chain(unpinned).filter(|(pause, _)| protects(pause)).map(|(_, time)| time).min()
     }
@@ -177,11 +187,16 @@ impl Cuts {
 
     /// The index of the oldest cut that has lasted long enough to be written.
     pub(super) fn oldest_written(&self) -> Option<Index> {
-        self.pins.iter().filter(|pin| pin.is_written).map(|pin| pin.point.position.index).min()
+        self.pins.iter().filter(|pin| pin.is_written && !pin.is_left()).map(|pin| pin.point.position.index).min()
     }
 
     fn snapshots(&self) -> impl Iterator<Item = &PinnedCut> {
-        self.pins.iter().filter(|pin| pin.pause.is_limited)
+        self.pins.iter().filter(|pin| is_snapshot(&pin.pause))
+    }
+
+    /// The least time that a router should wait before its next cut.
+    pub(super) fn least_rest(&self) -> Duration {
+        if self.snapshots().count() >= CROWDED_PINS { CROWDED_REST } else { Duration::ZERO }
     }
 
     /// Takes over the pins that the replica had before its start.
@@ -214,7 +229,7 @@ impl Cuts {
             {
                 return self.admit_reader(*id, now);
             }
-            CutStep::Release { readers } => {
+            CutStep::Release { readers } | CutStep::Leave { readers } => {
                 self.limit_release(readers);
                 return Ok(());
             }
@@ -235,6 +250,9 @@ impl Cuts {
         if node.rejects_reader_pins && !serves_operator(pause) {
             return Err(invalid("the disk of its primary is almost full".into()));
         }
+        if pause.retention == CutRetention::WholeReads {
+            return self.check_read_room(node.io.store.pin_room());
+        }
         if !serves_operator(pause) && !self.has_memory_for(pause, node.io.store.pin_room()) {
             // A retry would keep the other groups paused.
             return Err(invalid("other snapshots use the memory of its primary".into()));
@@ -252,7 +270,8 @@ impl Cuts {
     /// Scarce memory belongs to the access tokens that use none of it here, so that no token excludes the others.
     /// All restricted backups have the same token id.
     fn has_memory_for(&self, pause: &CutPause, room: PinRoom) -> bool {
-        let unwritten = self.pins.iter().filter(|pin| !pin.is_written && !pin.serves_operator());
+        let unwritten =
+            self.pins.iter().filter(|pin| !pin.is_written && !pin.serves_operator() && !pin.serves_whole_reads());
         let uses_memory = |token_id: u16| unwritten.clone().any(|pin| pin.token_ids.contains(&token_id));
         room == PinRoom::Ample || (room == PinRoom::Scarce && !token_ids(pause).into_iter().all(uses_memory))
     }
@@ -260,7 +279,8 @@ impl Cuts {
     /// Removes most unknown readers from a `Release`, so that forged ids cannot fill the log. Real ones expire.
     fn limit_release(&self, readers: &mut Vec<CutId>) {
         let mut unknown = BTreeSet::from_iter(std::mem::take(readers));
-        readers.extend(self.snapshots().flat_map(|pin| &pin.pause.readers).filter_map(|reader| unknown.take(reader)));
+        let limited = self.pins.iter().filter(|pin| pin.pause.is_limited);
+        readers.extend(limited.flat_map(|pin| &pin.pause.readers).filter_map(|reader| unknown.take(reader)));
         readers.extend(unknown.into_iter().take(UNKNOWN_RELEASES_MAX));
     }
 
@@ -281,7 +301,8 @@ impl Cuts {
     pub(super) fn is_redundant(&self, step: &CutStep, now: Mono) -> bool {
         let CutStep::Keep { id } = step else { return false };
         self.pins.iter().any(|pin| {
-            let is_renewed = pin.keep_applied_at.is_some_and(|at| now < at + KEEP_SHARED_FOR);
+            let shared_for = if pin.serves_whole_reads() { READ_KEEP_EVERY / 2 } else { KEEP_SHARED_FOR };
+            let is_renewed = pin.keep_applied_at.is_some_and(|at| now < at + shared_for) && !pin.left.contains(id);
             is_renewed && pin.pause.is_limited && pin.pause.readers.contains(id)
         })
     }
@@ -343,7 +364,7 @@ impl Cuts {
                 if pause.readers.is_empty() {
                     return;
                 }
-                if pause.retention != CutRetention::State {
+                if pause.retention.asks_for_history() {
                     self.history_asked_at = Some(now);
                 }
                 match pause.retention {
@@ -355,6 +376,7 @@ impl Cuts {
                 for pin in self.pins.iter_mut().filter(|pin| pin.pause.readers.contains(&id)) {
                     pin.kept_at = now;
                     pin.keep_applied_at = Some(now);
+                    pin.left.remove(&id);
                 }
                 self.unpinned.iter_mut().filter(|cut| cut.pause.id == id).for_each(|cut| cut.kept_at = now);
             }
@@ -373,6 +395,7 @@ impl Cuts {
                 }
                 self.release(store, |pin| pin.pause.readers.is_empty());
             }
+            (CutStep::Leave { readers }, _) => self.leave(store, readers),
             (CutStep::Pause(_) | CutStep::Resume { .. } | CutStep::Probe, _) => {}
         }
     }
@@ -400,10 +423,13 @@ impl Cuts {
 
     /// Returns whether the replica can pin a pause that its primary has accepted.
     fn make_room(&mut self, store: &mut Store, group: GroupId, now: Mono, pause: &CutPause) -> bool {
+        if pause.retention == CutRetention::WholeReads {
+            return self.make_read_room(store);
+        }
         if !pause.is_limited {
             // A restricted backup must not take the room of the others.
             let may_exceed = self.needs_pin(pause) && !pause.id.is_restricted();
-            let backups = self.len() - self.snapshots().count();
+            let backups = self.pins.iter().filter(|pin| !pin.pause.is_limited).count();
             return self.check_backup_room(group, pause).is_ok() || (may_exceed && backups < 2 * BACKUPS_MAX);
         }
         if let Some(displaced) = self.displaced_by(pause, now) {
@@ -434,14 +460,17 @@ impl Cuts {
         if pin.pause.is_limited {
             pin.kept_at = now;
         }
+        pin.read_at = now;
+        pin.left.remove(&read.reader);
         pin.read(replica, read)
     }
 
     /// Releases the pins that have expired, and frees the memory of written ones.
     pub(super) fn tick(&mut self, store: &mut Store, now: Mono) {
         self.release(store, |pin| pin.is_over(now));
+        self.free_scarce_memory(store);
         self.unpinned.retain(|cut| !cut.is_over(now));
-        if !self.unpinned.is_empty() || self.pins.iter().any(|pin| pin.pause.retention != CutRetention::State) {
+        if !self.unpinned.is_empty() || self.pins.iter().any(|pin| pin.pause.retention.asks_for_history()) {
             self.history_asked_at = Some(now);
         }
 
@@ -461,7 +490,8 @@ impl Cuts {
 }
 
 fn is_over(pause: &CutPause, began_at: Mono, kept_at: Mono, now: Mono) -> bool {
-    now >= kept_at + PIN_LEASE || (!serves_operator(pause) && now >= began_at + SNAPSHOT_AGE_MAX)
+    let lease = if pause.retention == CutRetention::WholeReads { READ_PIN_LEASE } else { PIN_LEASE };
+    now >= kept_at + lease || (!serves_operator(pause) && now >= began_at + SNAPSHOT_AGE_MAX)
 }
 
 fn check_count(group: GroupId, count: usize, most: usize) -> Result<(), RequestError> {
@@ -481,6 +511,11 @@ pub(crate) fn is_operator_pin(id: &PinId) -> bool {
 /// Whether a cut is the backup of a client that can read all keyspaces.
 fn serves_operator(pause: &CutPause) -> bool {
     !pause.is_limited && !pause.id.is_restricted()
+}
+
+/// Whether a cut serves snapshots that clients have asked for.
+fn is_snapshot(pause: &CutPause) -> bool {
+    pause.is_limited && pause.retention != CutRetention::WholeReads
 }
 
 fn token_ids(pause: &CutPause) -> BTreeSet<u16> {

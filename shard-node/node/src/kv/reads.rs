@@ -21,7 +21,7 @@ use crate::log::ReplicaFault;
 use evaluation::Evaluation;
 use fulcrum_replication::{ReadAnswer, ReadError, ReadPermit};
 use fulcrum_storage::BYTES_PER_WORK;
-use fulcrum_types::{Answer, Answered, Level, LogPosition, Mono, Now, Query, RequestError, StalenessBasis};
+use fulcrum_types::{Answer, Answered, Level, LogPosition, Mono, Now, Query, Receipt, RequestError, StalenessBasis};
 use std::time::Duration;
 
 /// Evaluates the permitted reads of a replica, and answers them.
@@ -163,8 +163,19 @@ impl ReadPath<'_> {
 
         // `release_reads` checks the lease again and sends the answer.
         let role = self.replica.log.last_status().role;
-        let evaluated =
-            EvaluatedRead { id, read, permit, answer, position, role, intents, is_lease_checked: false, _share: share };
+        let last_transaction = answer.as_ref().ok().and_then(|answer| self.replica.last_transaction(&read, answer));
+        let evaluated = EvaluatedRead {
+            id,
+            read,
+            permit,
+            answer,
+            position,
+            role,
+            intents,
+            last_transaction,
+            is_lease_checked: false,
+            _share: share,
+        };
         self.reads.push_evaluated(evaluated);
     }
 
@@ -197,7 +208,7 @@ impl ReadPath<'_> {
 
     /// Sends the answer with its receipt. Retries the read instead if it has become too stale while it waited.
     fn answer_read(&mut self, node: &mut NodeContext, now: Now, evaluated: EvaluatedRead) {
-        let EvaluatedRead { id, read, permit, answer, position, role, .. } = evaluated;
+        let EvaluatedRead { id, read, permit, answer, position, role, last_transaction, .. } = evaluated;
         let staleness = staleness(&permit, now.mono);
         if let Level::Bounded(bound) = read.level
             && staleness.is_none_or(|staleness| staleness > bound)
@@ -212,7 +223,7 @@ impl ReadPath<'_> {
             let served =
                 ServedRequest::Read { level: read.level, role, staleness, basis: permit.basis, rounds: read.rounds };
             let receipt = self.replica.receipt(node, served, position, read.arrived, now.mono);
-            Answered { answer, receipt }
+            Answered { answer, receipt: Receipt { last_transaction, ..receipt } }
         });
         node.reply(id, result);
     }

@@ -25,6 +25,7 @@
 //! | `Ownership` | the slots that the group owns, and the seal of a split |
 //! | `RetryTable` | the outcomes of past writes |
 //! | `Transactions` | locks, intents and decisions |
+//! | `RecentTransactions` | the keys that transactions have written lately |
 //! | `Pauses` | the pauses of consistent cuts |
 //!
 //! **Out of scope.** The replication core decides when a replica may serve a read. Limits on keys and values are
@@ -48,6 +49,7 @@ mod prefetch;
 pub mod queries;
 mod quota;
 mod read;
+mod recent_transactions;
 mod record_check;
 mod retry;
 mod splits;
@@ -91,6 +93,7 @@ use fulcrum_types::{
 };
 use ownership::Ownership;
 use place::Place;
+use recent_transactions::RecentTransactions;
 use retry::RetryTable;
 use serde::de::DeserializeOwned;
 use values::Values;
@@ -139,6 +142,8 @@ pub struct StateMachine {
     ownership: Ownership,
     retries: RetryTable,
     transactions: Transactions,
+    /// `None` in cluster version 1.
+    recent_transactions: Option<RecentTransactions>,
     pauses: Pauses,
     /// The last applied requests. The next entry reuses their memory, until [`StateMachine::stage_applied`] frees it.
     spare_requests: Vec<WriteRequest>,
@@ -162,6 +167,7 @@ impl StateMachine {
         let applied = Applied::read(store, group, generation)?;
 
         // Each part loads its own records.
+        let load_recent = || RecentTransactions::load(store, place, limits.initial_version, applied.position.index);
         Ok(StateMachine {
             place,
             cluster_version,
@@ -171,6 +177,7 @@ impl StateMachine {
             retries: RetryTable::load(store, place, &limits, applied.retry_bytes)?,
             values: Values::load(store, place, &limits, applied.size, cache_bytes)?,
             transactions: Transactions::load(store, place, &limits, applied.transaction_bytes)?,
+            recent_transactions: (cluster_version >= ClusterVersion::SECOND).then(load_recent).transpose()?,
             pauses: Pauses::load(store, place)?,
             ownership: Ownership::load(store, place, &limits)?,
             restoring_until: ReplicatedTime(0),
@@ -376,9 +383,17 @@ impl StateMachine {
             }
             Some(Command::Upgrade(version)) => {
                 self.cluster_version = upgrade::raise(writer.store, self.place, self.cluster_version, *version)?;
+                if self.cluster_version >= ClusterVersion::SECOND && self.recent_transactions.is_none() {
+                    let recent = RecentTransactions::after_upgrade(writer.store, self.place, entry, transactions);
+                    self.recent_transactions = Some(recent);
+                }
                 ApplyOutcome::Noop
             }
         };
+
+        if let Some(recent) = &mut self.recent_transactions {
+            recent.apply(writer.store, entry, &writer.transaction_keys);
+        }
 
         // Only entries remove old records, so that all replicas remove the same ones.
         let sweep_limits = SweepLimits::of(command, outcome.writes());

@@ -130,6 +130,8 @@ impl LeaderlessService {
             rounds: reply.rounds,
             elapsed: now.since(request.arrived),
             quorum: Some(Box::new(reply.quorum)),
+            is_whole: false,
+            last_transaction: None,
         };
         Answered { answer: reply.answer, receipt }
     }

@@ -212,6 +212,8 @@ fn answer_write(traces: &mut Traces, acknowledged_by: &[u64]) {
         rounds: 1,
         elapsed: Duration::ZERO,
         quorum: None,
+        is_whole: false,
+        last_transaction: None,
     };
     traces.request_answered(RequestId(1), |_| "orders", &Ok(Answered { answer: Answer::Values(Vec::new()), receipt }));
 }

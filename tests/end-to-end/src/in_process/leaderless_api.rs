@@ -151,7 +151,7 @@ async fn every_read_returns_siblings_and_a_context_that_replaces_them() {
         let got = ok(node.get(timed(get(key))).await);
         assert_eq!(&(texts(&got.value), texts(&got.siblings)), expected);
     }
-    let many = v1::BatchGetRequest { keyspace: NAME.into(), keys: keys.map(Bytes::from).into(), options: None };
+    let many = v1::BatchGetRequest { keyspace: NAME.into(), keys: keys.map(Bytes::from).into(), ..Default::default() };
     let items = ok(kv.batch_get(timed(many)).await).items;
     let results: Vec<_> = items.iter().flat_map(|item| &item.result).collect();
     use batch_get_response::item::Result::{Missing, Siblings, Value};

@@ -326,7 +326,7 @@ async fn batches_have_the_results_of_their_unary_calls(kv: &mut Kv, idempotency:
     };
     let writes = keys[..20].iter().map(delete).collect();
     let write = v1::BatchWriteRequest { keyspace: "accounts".into(), writes, idempotency, ..Default::default() };
-    let read = v1::BatchGetRequest { keyspace: "accounts".into(), keys, options: None };
+    let read = v1::BatchGetRequest { keyspace: "accounts".into(), keys, ..Default::default() };
     let misdirected = v1::BatchGetRequest { keyspace: "nowhere".into(), ..read.clone() };
     let seen = pipelined(kv, &[Some(Op::BatchWrite(write.clone())), Some(Op::BatchGet(misdirected))]).await;
     let Answer::BatchWrite(written) = &seen[&0] else { panic!("{seen:?}") };

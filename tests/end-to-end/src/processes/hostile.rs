@@ -108,7 +108,8 @@ async fn never_reads(address: &str, method: &str, calls: u32, request: impl Mess
 async fn hold_memory(world: &World, coordinator: &str) -> Vec<TcpStream> {
     let (router, node) = (&world.router_address, world.node_address(world.primary().unwrap()));
     let large = get("attacked", "large");
-    let batch = v1::BatchGetRequest { keyspace: "attacked".into(), keys: vec!["large".into(); 7], options: None };
+    let batch =
+        v1::BatchGetRequest { keyspace: "attacked".into(), keys: vec!["large".into(); 7], ..Default::default() };
     let issued = connect(router).open_session(v1::OpenSessionRequest {}).await;
     let issued = issued.unwrap().into_inner();
     let key = v1::KeyRef { keyspace: "attacked".into(), key: "large".into() };

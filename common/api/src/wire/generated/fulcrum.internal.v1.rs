@@ -29,6 +29,9 @@ pub struct Response {
     /// Those keys and values, in order. The receiver uses them without a copy.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub strings: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// For a linearizable read in cluster version 2: its `LastTransaction`, or a list with one for each page.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub last_transactions: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeRequest {}

@@ -122,6 +122,10 @@ pub struct Receipt {
     /// Why `achieved` is not `asked`.
     #[prost(enumeration = "LoweredBy", tag = "18")]
     pub lowered: i32,
+    /// For a batch of gets or a scan: the result has exactly the transactions of one moment, each completely. A result of
+    /// several messages is whole if all their receipts say so. Other calls never set it.
+    #[prost(bool, tag = "19")]
+    pub whole: bool,
 }
 /// The part of a receipt that only `leaderless` groups state.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -887,6 +891,7 @@ pub enum StalenessBasis {
     /// The primary's lease was still valid after the read was evaluated.
     Lease = 1,
     /// After the read arrived, every in-sync replica confirmed the primary. In `raft` and `paxos`, a majority did.
+    /// If a whole read has needed a snapshot, that round has begun the snapshot, and any replica can respond.
     ConfirmingRound = 2,
     /// This replica sent its own clock reading to the primary. The primary returned the reading in a heartbeat while the
     /// primary's lease was valid.
@@ -1090,6 +1095,11 @@ pub struct ReadOptions {
     /// A token from BeginSnapshot. The read returns the values of that snapshot, and ignores the other options.
     #[prost(bytes = "bytes", tag = "6")]
     pub snapshot: ::prost::bytes::Bytes,
+    /// At `linearizable`, a batch of gets or a scan is whole: it has exactly the transactions of one moment during the call.
+    /// With this option, it reads each group on its own, and can show a part of a transaction. It then never needs a
+    /// snapshot, and never fails with `NOT_WHOLE`.
+    #[prost(bool, tag = "7")]
+    pub allow_torn: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetRequest {
@@ -1205,6 +1215,12 @@ pub struct BatchGetRequest {
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(message, optional, tag = "3")]
     pub options: ::core::option::Option<ReadOptions>,
+    /// Set it if a further call continues this batch. The response then has a `moment`, if it is whole.
+    #[prost(bool, tag = "4")]
+    pub has_more: bool,
+    /// The `moment` of the batch's first response. The values of this call are whole together with those.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub moment: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchGetResponse {
@@ -1214,6 +1230,9 @@ pub struct BatchGetResponse {
     /// One receipt per group. A split during the batch can add further ones.
     #[prost(message, repeated, tag = "2")]
     pub receipts: ::prost::alloc::vec::Vec<Receipt>,
+    /// For the calls that continue a whole batch: after `has_more`, or with the keys whose values did not fit.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub moment: ::prost::bytes::Bytes,
 }
 /// Nested message and enum types in `BatchGetResponse`.
 pub mod batch_get_response {
@@ -1905,7 +1924,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("fulcrum.v1.Kv", "Increment"));
             crate::wire::unary::call(&mut self.inner, req, path, codec).await
         }
-        /// Reads many keys. Each key has its own result. Values from different groups are not read at the same moment.
+        /// Reads many keys. Each key has its own result. At `linearizable`, the values show no part of a transaction.
         pub async fn batch_get(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchGetRequest>,
@@ -2277,7 +2296,7 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::IncrementRequest>,
         ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
-        /// Reads many keys. Each key has its own result. Values from different groups are not read at the same moment.
+        /// Reads many keys. Each key has its own result. At `linearizable`, the values show no part of a transaction.
         async fn batch_get(
             &self,
             request: tonic::Request<super::BatchGetRequest>,

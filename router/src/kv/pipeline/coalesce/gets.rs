@@ -128,7 +128,7 @@ mod tests {
         for id in 0..GETS {
             let level = [Level::Linearizable, Level::Eventual][usize::from(id % 3 == 0)];
             let until = now + Duration::from_secs(id / 300);
-            let consistency = ReadConsistency { level, fallback: None, session: None, quorum: 0 };
+            let consistency = ReadConsistency { level, fallback: None, session: None, quorum: 0, allows_torn: false };
             requests.extend(coalescer.add(call(id), &keyspace, format!("key {id}").into(), consistency, until));
         }
         assert!(!requests.is_empty(), "some requests must be full");

@@ -12,7 +12,9 @@ use crate::log::ReplicaFault;
 use bytes::Bytes;
 use fulcrum_cluster::limits::MAX_BATCH_BYTES;
 use fulcrum_storage::{StorageError, Store};
-use fulcrum_types::{Answer, Index, Level, LogPosition, Query, RecordedOutcome, RequestError, ScanQuery, WriteOutcome};
+use fulcrum_types::{
+    Answer, Index, LastTransaction, Level, LogPosition, Query, RecordedOutcome, RequestError, ScanQuery, WriteOutcome,
+};
 use std::cmp::Ordering;
 
 /// How an evaluation has ended.
@@ -140,6 +142,19 @@ impl LocalReplica {
             page.defer_oversized_row(scan);
         }
         Ok(Answer::Rows { rows: page.rows, next: page.next })
+    }
+
+    /// Returns the last transaction in the keys or the range that an answer covers, if the read can be part of a whole
+    /// one. Call it in the same step as the evaluation.
+    pub(crate) fn last_transaction(&self, read: &Read, answer: &Answer) -> Option<LastTransaction> {
+        match (&read.kind, answer) {
+            _ if read.level != Level::Linearizable => None,
+            (ReadKind::Query(Query::Get { keys, coalesced: false }), _) => self.machine.last_transaction_in_keys(keys),
+            (ReadKind::Query(Query::Scan(scan)), Answer::Rows { next, .. }) => {
+                self.machine.last_transaction_in_range(&scan.range.covered(scan.direction, next.as_ref()))
+            }
+            _ => None,
+        }
     }
 
     /// The position for the receipt of a read. The outcome of an earlier write gets that write's position, if its

@@ -80,6 +80,8 @@ impl LocalReplica {
             rounds: 0,
             elapsed: now.since(arrived),
             quorum: None,
+            is_whole: false,
+            last_transaction: None,
         }
     }
 }

@@ -22,8 +22,8 @@ use fulcrum_replication::{ReadId, ReadPermit, ReadWanted};
 use fulcrum_storage::Fetch;
 use fulcrum_types::budget::Share;
 use fulcrum_types::{
-    Answer, IdempotencyKey, Index, Level, LogPosition, Mono, Query, RangeCheck, RangeQuery, ReadCheck, RequestError,
-    Role, Slot, SlotSet, TransactionId,
+    Answer, IdempotencyKey, Index, LastTransaction, Level, LogPosition, Mono, Query, RangeCheck, RangeQuery, ReadCheck,
+    RequestError, Role, Slot, SlotSet, TransactionId,
 };
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -138,6 +138,8 @@ pub(crate) struct EvaluatedRead {
     pub(crate) role: Role,
     /// Intents that can affect the answer. The read is answered only after their decisions are known.
     pub(crate) intents: Vec<FoundIntent>,
+    /// For the receipt.
+    pub(crate) last_transaction: Option<LastTransaction>,
     /// Whether the lease check for this read has already passed. The check is not repeated after the read has waited
     /// for transaction decisions.
     pub(crate) is_lease_checked: bool,

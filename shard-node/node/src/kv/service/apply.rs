@@ -6,7 +6,7 @@ use crate::event::Observation;
 use crate::kv::replica::open_machine;
 use crate::kv::state_machine::{ApplyError, ApplyOutcome};
 use crate::log::ReplicaFault;
-use fulcrum_types::{Entry, Index, LogPosition, Now, RequestError};
+use fulcrum_types::{CutAnswer, Entry, Index, LogPosition, Now, RequestError};
 
 impl From<ApplyError> for ReplicaFault {
     fn from(error: ApplyError) -> Self {
@@ -67,10 +67,13 @@ impl KeyValueService {
     }
 
     /// Passes the effects of an applied entry to the parts of the service that wait for them.
-    fn on_entry_applied(&mut self, node: &mut NodeContext, now: Now, entry: &Entry, outcome: ApplyOutcome) {
+    fn on_entry_applied(&mut self, node: &mut NodeContext, now: Now, entry: &Entry, mut outcome: ApplyOutcome) {
         debug_assert!(self.replica.applied() == entry.position, "pins and forks need the state right after the entry");
-        match &outcome {
+        match &mut outcome {
             ApplyOutcome::Cut(answer) => {
+                if let CutAnswer::Resting(rest) = answer {
+                    *rest = self.cuts.least_rest().max(*rest);
+                }
                 self.cuts.on_applied(&self.replica.log, &mut node.io.store, now.mono, entry, answer);
                 self.change_history().apply_retention(node, now.mono);
                 self.write_path().queue_after_pause(now.mono);

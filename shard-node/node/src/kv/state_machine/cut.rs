@@ -110,7 +110,9 @@ impl Pauses {
     ) -> Result<ApplyOutcome, StorageError> {
         let now = writer.moment.time;
         let answer = match step {
-            CutStep::Keep { .. } | CutStep::Release { .. } => return Ok(ApplyOutcome::Cut(CutAnswer::Done)),
+            CutStep::Keep { .. } | CutStep::Release { .. } | CutStep::Leave { .. } => {
+                return Ok(ApplyOutcome::Cut(CutAnswer::Done));
+            }
             CutStep::Probe => return Ok(ApplyOutcome::Cut(self.resting(now))),
             CutStep::Pause(request) => self.pause(writer, transactions, request),
             CutStep::Resume { id, transactions: ids } => self.resume(writer, transactions, *id, ids)?,

@@ -14,8 +14,8 @@ use fulcrum_storage::{
     BYTES_PER_WORK, Reader, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
 };
 use fulcrum_types::{
-    DataSize, Direction, IdempotencyKey, KeyRange, RecordedOutcome, ReplicatedTime, ScanQuery, Slot, SlotSet,
-    VersionedValue, WriteRequest,
+    DataSize, Direction, IdempotencyKey, KeyRange, LastTransaction, RecordedOutcome, ReplicatedTime, ScanQuery, Slot,
+    SlotSet, VersionedValue, WriteRequest,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -94,6 +94,16 @@ impl StateMachine {
     /// Returns the recorded outcome of a request. It covers the request's writes in this group.
     pub fn outcome(&self, store: &Store, key: &IdempotencyKey, slot: Slot) -> Result<RecordedOutcome, StorageError> {
         self.retries.outcome(store, &self.ownership, key, slot, self.time)
+    }
+
+    /// Returns the last transaction that has written one of these keys. `None` in cluster version 1.
+    pub(crate) fn last_transaction_in_keys(&self, keys: &[Bytes]) -> Option<LastTransaction> {
+        Some(self.recent_transactions.as_ref()?.in_keys(keys))
+    }
+
+    /// Returns the last transaction that has written in a range. `None` in cluster version 1.
+    pub(crate) fn last_transaction_in_range(&self, range: &KeyRange) -> Option<LastTransaction> {
+        Some(self.recent_transactions.as_ref()?.in_range(range))
     }
 
     /// Returns the value of a key.

@@ -25,6 +25,8 @@ pub(crate) struct EntryWriter<'a> {
     pub(super) expiry_clock: &'a mut ExpiryClock,
     pub(super) moment: Moment,
     pub(super) annotation: EntryAnnotation,
+    /// The keys in which this entry has made the write of a transaction visible.
+    pub(super) transaction_keys: Vec<Bytes>,
 }
 
 impl<'a> EntryWriter<'a> {
@@ -38,7 +40,15 @@ impl<'a> EntryWriter<'a> {
         let LogPosition { epoch, index } = entry.position;
         let version = ownership.version_bases().version_at(index);
         let moment = Moment { epoch, index, time: entry.time, expiry_time: expiry_clock.now(), version };
-        Self { store, values, ownership, expiry_clock, moment, annotation: EntryAnnotation::default() }
+        Self {
+            store,
+            values,
+            ownership,
+            expiry_clock,
+            moment,
+            annotation: EntryAnnotation::default(),
+            transaction_keys: Vec::new(),
+        }
     }
 
     /// Stores the annotation, if the entry needs one. Call it after the last change.
@@ -131,6 +141,7 @@ impl<'a> EntryWriter<'a> {
         let now = self.moment.expiry_time;
         let replaced = self.values.read_header(self.store, key)?;
         self.replace(key, &replaced, &record);
+        self.transaction_keys.push(key.clone());
 
         // An increment or a put can keep the expiry time of the old value. If that time has passed, watches must see
         // only the expiry of the new value.

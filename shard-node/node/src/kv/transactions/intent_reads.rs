@@ -34,7 +34,8 @@ use crate::kv::replica::LocalReplica;
 use crate::kv::requests::{EvaluatedRead, FoundIntent, IntentTarget, Read, ReadKind, Reads, TransactionRead};
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Answer, Query, ScanQuery, Tally, TransactionAnswer, TransactionId, Verdict, VersionedValue,
+    AbortCause, Answer, LastTransaction, Query, ScanQuery, Tally, TransactionAnswer, TransactionId, Verdict,
+    VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,6 +128,10 @@ impl IntentReads<'_> {
             return None;
         }
 
+        // The other transactions had not committed when the read began, so a whole read must lack them.
+        if !committed.is_empty() && evaluated.last_transaction.is_some() {
+            evaluated.last_transaction = Some(LastTransaction::Unresolved);
+        }
         if let Ok(answer) = &mut evaluated.answer {
             merge_intents(answer, &evaluated.read.kind, committed);
         }

@@ -37,6 +37,8 @@ pub(super) enum PinOwner {
         keyspace: KeyspaceId,
         token_id: Option<u16>,
     },
+    /// Batches and scans, which give way before all snapshots.
+    WholeReads,
     /// Any reader of a replica that is not running.
     ReaderOfStoppedReplica,
     Operator,
@@ -204,7 +206,10 @@ impl<'a> PinClass<'a> {
             BTreeMap::from_iter(spaces_by_owner.iter().map(|(owner, spaces)| (*owner, self.cost_of(spaces))));
 
         let mut pins = Vec::from_iter(self.pins.iter().copied().filter(|pin| self.cost_of(all[*pin].spaces) > 0));
-        pins.sort_by_cached_key(|pin| Reverse((by_owner[&all[*pin].owner], self.cost_of(all[*pin].spaces))));
+        pins.sort_by_cached_key(|pin| {
+            let CostlyPin { owner, spaces } = all[*pin];
+            Reverse((owner == PinOwner::WholeReads, by_owner[&owner], self.cost_of(spaces)))
+        });
         pins
     }
 

@@ -137,7 +137,13 @@ fn costly_pins<'a>(store: &Store, replicas: &Replicas, costs: &'a PinCosts) -> V
         for cut in service.cuts().pins() {
             let Some((id, spaces)) = costs.by_pin.get_key_value(cut.id()) else { continue };
             let reader = PinOwner::Reader { keyspace, token_id: cut.sole_token_id() };
-            let owner = if cut.serves_operator() { PinOwner::Operator } else { reader };
+            let owner = if cut.serves_operator() {
+                PinOwner::Operator
+            } else if cut.serves_whole_reads() {
+                PinOwner::WholeReads
+            } else {
+                reader
+            };
             pins.push((id, CostlyPin { owner, spaces }));
         }
     }

@@ -38,6 +38,7 @@ fn encodings_match_the_golden_file() {
         .with::<TombstoneSizes>("TombstoneSizes")
         .with::<crate::kv::BackfillMessage>("BackfillMessage")
         .with::<crate::context::ReplicaSize>("ReplicaSize")
+        .with::<fulcrum_types::LastTransaction>("LastTransaction")
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
 }
 

@@ -224,6 +224,7 @@ impl Transactions {
         writer.annotation.has_no_effect = false;
         for (number, op) in (0..).zip(writes_of(part)) {
             writer.write(number, &op)?;
+            writer.transaction_keys.push(op.key);
         }
 
         let decision = commit.decision();

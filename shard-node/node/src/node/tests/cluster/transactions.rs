@@ -44,6 +44,8 @@ fn answer_of_other(answer: TransactionAnswer) -> Result<Answered, RequestError> 
         rounds: 1,
         elapsed: Duration::ZERO,
         quorum: None,
+        is_whole: false,
+        last_transaction: None,
     };
     let answer = Answer::Transaction(answer);
     Ok(Answered { answer, receipt })
