@@ -7,7 +7,6 @@
 //! if writers make that validation fail repeatedly. It then takes read locks, and tries again.
 
 use crate::contents::{Contents, knows_groups, split_read};
-use crate::counter_queues::CounterQueues;
 use crate::effects::Effects;
 use crate::event::{ClientOperation, ClientRequest, Event};
 use crate::event_loop::EventLoop;
@@ -18,6 +17,7 @@ use crate::memory::CallMemory;
 use crate::metrics::Metrics;
 use crate::read_locks::ReadLocks;
 use crate::stopped_groups::BlockedTransactions;
+use crate::timers::COUNTER_WAIT_MAX;
 use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
@@ -29,14 +29,13 @@ use fulcrum_server::pools::Account;
 use fulcrum_server::threads::PerThread;
 use fulcrum_server::timers::PARALLEL_VOTES_FROM;
 use fulcrum_two_phase::{
-    Admission, HashedKey, InternalAttempts, KeyQueues, Options, Plan, PlannedRead, Rejection, Reply, RequestId,
-    Schedules, Ticket, TwoPhase, WrittenKeys, admit,
+    Admission, HashedKey, InternalAttempts, KeyQueues, Options, Plan, PlannedRead, QueuedCommit, Rejection, Reply,
+    RequestId, Ticket, TwoPhase, admit,
 };
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, Committed, CommittedPart, GroupId, Locking, MapVersion, Participant,
     Priority, Receipt, RequestError, SessionToken, TraceContext, TransactionId, TransactionRead, TransactionValues,
 };
-use parking_lot::Mutex;
 use std::panic::Location;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -78,8 +77,6 @@ struct Inner {
     lists: Semaphore,
     /// Limits the calls for read locks, which bypass the event loops.
     lock_calls: Arc<Semaphore>,
-    counters: CounterQueues,
-    schedules: Mutex<Schedules>,
     key_queues: Arc<SharedKeyQueues>,
     blocked: BlockedTransactions,
     metrics: Arc<Metrics>,
@@ -128,6 +125,7 @@ impl Coordinator {
         let load = Arc::<Load>::default();
         let metrics = Arc::new(metrics);
         let key_queues = Arc::new(SharedKeyQueues::new(clock.clone()));
+        key_queues.update(|queues, _| queues.long_round = PARALLEL_VOTES_FROM);
 
         // Each serving thread starts a loop with a core of its own. The loops share the load, and thus its limits.
         let start_loop = {
@@ -158,8 +156,6 @@ impl Coordinator {
             clock,
             lists: Semaphore::new(CONCURRENT_LISTS),
             lock_calls: Arc::new(Semaphore::new(calls_max.clamp(MAX_PARTICIPANTS, Semaphore::MAX_PERMITS))),
-            counters: CounterQueues::default(),
-            schedules: Mutex::new(Schedules::new(PARALLEL_VOTES_FROM)),
             key_queues,
             blocked: BlockedTransactions::default(),
             metrics,
@@ -170,7 +166,7 @@ impl Coordinator {
 
     /// Sets the duration of a round of replication from which commits ask for all votes at once.
     pub fn set_parallel_votes_from(&self, round: Duration) {
-        *self.0.schedules.lock() = Schedules::new(round);
+        self.0.key_queues.update(|queues, _| queues.long_round = round);
     }
 
     /// Reads keys and ranges, and returns their values with versions. `trace` is the parent span, if the request is
@@ -260,15 +256,16 @@ impl Coordinator {
         until: Instant,
     ) -> Option<QueuedRequest<'_>> {
         if read.consistent || read.locking == Locking::Release {
-            self.0.key_queues.keep_at_primaries(parts);
+            self.0.key_queues.update(|queues, now| queues.keep_at_primaries(now, parts));
             return None;
         }
         let ticket = Ticket { priority: Priority(read.first_attempt.unwrap_or(read.id)), request: self.next_request() };
         let keys = HashedKey::of_read(parts, |group| !is_limited(rights, map, group));
         let takes_locks = read.locking == Locking::Acquire;
-        let queued = self.0.key_queues.begin_read(ticket, &keys, takes_locks, until).await;
-
-        queued.add_reservations(KeyQueues::wait_limit(until.saturating_duration_since(Instant::now())), parts);
+        let wait_limit = || KeyQueues::wait_limit(until.saturating_duration_since(Instant::now()));
+        let begin = |queues: &mut KeyQueues, now| queues.begin_read(now, ticket, &keys, takes_locks);
+        let queued = self.0.key_queues.enter(ticket, wait_limit(), begin).await;
+        queued.add_reservations(wait_limit(), parts);
 
         // The holder at a primary must not meet the locks of this read, so a read without locks waits for the turn.
         if takes_locks && parts.iter().any(|part| part.reservation.is_some()) {
@@ -330,21 +327,7 @@ impl Coordinator {
             }
 
             memory.reserve_commit(&plan, until).await?;
-            let written = WrittenKeys::of(&plan);
-            let queued =
-                self.0.key_queues.begin_commit(Ticket { priority: plan.priority, request: self.next_request() });
-
-            // Commits on the same counter start in sequence.
-            let _permits = self.0.counters.enter(&plan, until).await;
-            if self.stopped_group(&plan).is_some() {
-                continue;
-            }
-            let reply = if InternalAttempts::are_needed(&plan) {
-                Box::pin(self.run_internal_attempts(plan, until, trace)).await
-            } else {
-                self.run_commit(plan, until, trace).await
-            };
-            queued.end_commit(&written, &reply);
+            let Some(reply) = self.commit_in_turn(plan, until, trace).await else { continue };
             match reply {
                 Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
                 Err(error) => {
@@ -358,20 +341,33 @@ impl Coordinator {
         self.commit_result(&map, &request, reply).await
     }
 
-    /// Passes a commit to the core, with the schedule that suits its groups and keys.
-    async fn run_commit(
+    /// Waits for the earlier commits on the counters of a plan, and runs it with the schedule that suits its groups and
+    /// keys. Returns `None` if one of its groups has stopped meanwhile.
+    async fn commit_in_turn(
         &self,
         mut plan: Plan,
         until: Instant,
         trace: Option<TraceContext>,
-    ) -> Result<Reply, RequestError> {
-        let Inner { schedules, clock, .. } = &*self.0;
-        let scheduled = plan.allows_parallel().then(|| schedules.lock().begin(clock.now().mono, &mut plan));
-        let reply = self.ask(ClientOperation::Commit(plan), until, trace).await;
-        if let Some(scheduled) = scheduled {
-            schedules.lock().end(clock.now().mono, scheduled, &reply);
+    ) -> Option<Result<Reply, RequestError>> {
+        let key_queues = &self.0.key_queues;
+        let ticket = Ticket { priority: plan.priority, request: self.next_request() };
+        let commit = QueuedCommit::of(&plan);
+        let limit = COUNTER_WAIT_MAX.min(until.saturating_duration_since(Instant::now()) / 2);
+        let _queued = key_queues.enter(ticket, limit, |queues, now| queues.begin_commit(now, ticket, commit)).await;
+        if self.stopped_group(&plan).is_some() {
+            return None;
         }
-        reply
+
+        if plan.allows_parallel() {
+            key_queues.update(|queues, now| queues.schedule(now, ticket, &mut plan));
+        }
+        let reply = if InternalAttempts::are_needed(&plan) {
+            Box::pin(self.run_internal_attempts(plan, until, trace)).await
+        } else {
+            self.ask(ClientOperation::Commit(plan), until, trace).await
+        };
+        key_queues.update(|queues, now| queues.on_commit_result(now, ticket, &reply));
+        Some(reply)
     }
 
     /// Converts the core's reply, which names groups, to a result that names the keys of `request`.

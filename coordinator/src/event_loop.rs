@@ -5,7 +5,7 @@ use crate::event::Event;
 use crate::key_queues::SharedKeyQueues;
 use crate::timers::TICK;
 use fulcrum_os::Clock;
-use fulcrum_two_phase::{Coordinate, Effect, Input, TwoPhase};
+use fulcrum_two_phase::{Coordinate, Effect, Input, KeyQueues, TwoPhase};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
@@ -61,7 +61,7 @@ impl EventLoop {
             self.effects.run(now, effect);
         }
         if is_tick {
-            self.key_queues.tick();
+            self.key_queues.update(KeyQueues::tick);
             self.effects.report(now, self.core.status());
         }
     }

@@ -21,7 +21,6 @@
 
 mod contents;
 mod coordinator;
-mod counter_queues;
 mod effects;
 mod event;
 mod event_loop;

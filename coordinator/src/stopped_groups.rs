@@ -42,10 +42,7 @@ impl BlockedTransactions {
     /// Whether a commit is a later attempt with reads, which this coordinator may have granted read locks. Its earlier
     /// attempts can have met the stopped group at another one.
     fn may_hold_locks(&self, plan: &Plan) -> bool {
-        let has_reads =
-            plan.parts.iter().any(|planned| !planned.part.reads.is_empty() || !planned.part.ranges.is_empty());
-        let is_retry = plan.priority.0 != plan.id;
-        has_reads && is_retry && !self.0.lock().contains_key(&plan.priority)
+        plan.may_hold_read_locks() && !self.0.lock().contains_key(&plan.priority)
     }
 
     /// Whether a read may take read locks. They would block writers in vain if its transaction needs a stopped group.

@@ -1,4 +1,4 @@
-//! Tests of the reads of contended keys. Reservations never expire here, because the coordinator's clock stands still.
+//! Tests of the waits for busy keys. Reservations never expire here, because the coordinator's clock stands still.
 
 use super::read_locks::WriterOf;
 use super::*;
@@ -66,4 +66,25 @@ async fn a_read_waits_only_if_a_write_can_follow_and_for_half_of_its_time() {
     let of_other_client = TransactionRead { id: TransactionId::new(0, 2, 1), ..read_by(1) };
     assert_eq!(wait_of(&coordinator, of_other_client, ANYONE).await, Duration::ZERO);
     assert_eq!(wait_of(&coordinator, read_by(5), ANYONE).await, (until() - Instant::now()) / 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_increment_waits_for_the_earlier_commit_and_for_half_of_its_time() {
+    let groups = FakeGroups::new(false);
+    let (coordinator, _) = coordinator(groups.clone(), TRANSACTIONS_MAX);
+    let increment = |sequence, time| {
+        let mut request = CommitRequest { id: attempt(sequence), ..write_of(&NAMES) };
+        request.writes.iter_mut().for_each(|write| write.what.mutation = Mutation::increment(1));
+        coordinator.commit(request, ANYONE, Instant::now() + time, None)
+    };
+    let watch = async {
+        tokio::time::sleep(SOON / 20).await;
+        let of_first = groups.count("prepare");
+        tokio::time::sleep(SOON / 10).await;
+        assert_eq!(groups.count("prepare"), 2 * of_first);
+        groups.open.send_replace(true);
+    };
+    let (first, second, third, ()) =
+        tokio::join!(increment(1, SOON), increment(2, SOON / 5), increment(3, SOON), watch);
+    assert!(first.is_ok() && second.is_ok() && third.is_ok());
 }

@@ -1,4 +1,8 @@
-//! Runs the transactions of one coordinator on a contended key in sequence, so that they do not abort each other.
+//! Lets the transactions of one coordinator take turns on busy keys, so that they do not abort each other.
+//!
+//! Each busy key has one [`Queue`]. A request enters the queues of its keys under a [`Ticket`], and waits until it is
+//! admitted. This file queues the reads, and [`commits`] the commits. No outcome depends on the queues: the groups
+//! still lock and validate, so a request may stop waiting at any time.
 //!
 //! A key becomes **contended** when a commit that has read and written it loses a conflict. A read then **reserves**
 //! the key for its transaction until the commit ends, and the reads of other transactions wait. A read reserves all its
@@ -9,19 +13,19 @@
 //!
 //! The read takes its reservations to the primaries, where it waits for the transactions of other coordinators.
 //!
-//! Reservations only avoid conflicts. The groups still validate each commit, so a read may stop waiting at any time. A
-//! client need not commit, so reservations expire. Their lifetime follows the client's recent transactions.
+//! A client need not commit, so reservations expire. Their lifetime follows the client's recent transactions.
 
+mod commits;
 mod key;
 mod queue;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use key::KEYS_MAX;
-pub use key::{HashedKey, WrittenKeys};
+pub use commits::QueuedCommit;
+pub use key::HashedKey;
 
-use crate::contract::{BrokenInvariant, PlannedRead, Reply, RequestId, ensure};
-use fulcrum_types::{AbortCause, ClientId, Mono, Priority, RequestError, Reservation};
+use crate::contract::{BrokenInvariant, PlannedRead, RequestId, ensure};
+use fulcrum_types::{ClientId, GroupId, Mono, Priority, Reservation};
 use queue::Queue;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,7 +39,9 @@ const WAIT_MAX: Duration = Duration::from_secs(4);
 /// Younger reads may take the free keys of a waiting read this often. A strict order would leave many keys idle.
 const OVERTAKES_MAX: u32 = 4;
 /// Maximum number of contended keys.
-const QUEUES_MAX: usize = 4_096;
+const CONTENDED_MAX: usize = 4_096;
+/// A near group without commits is forgotten after this time, because it may have been removed.
+const GROUP_KEPT_FOR: Duration = Duration::from_secs(3_600);
 /// How long the reads of a client are queued after its last update of a contended key.
 const WRITER_FOR: Duration = Duration::from_secs(10);
 /// Maximum number of such clients.
@@ -58,14 +64,21 @@ pub struct Ticket {
     pub request: RequestId,
 }
 
-/// The queues of the contended keys. Each request that begins here must end with [`Self::end_request`].
+/// The queues of the busy keys. Each request that begins here must end with [`Self::end_request`].
 #[derive(Debug, Default)]
 pub struct KeyQueues {
     queues: BTreeMap<HashedKey, Queue>,
+    /// The number of queues that order reads.
+    contended: usize,
     writers: BTreeMap<ClientId, Writer>,
     contenders: BTreeMap<Priority, Contender>,
     waiting: BTreeMap<Ticket, WaitingRead>,
+    commits: BTreeMap<RequestId, QueuedCommit>,
     admitted: Vec<RequestId>,
+    /// Commits prefer `Parallel` where a round of replication takes at least this time, with the way to the primary.
+    pub long_round: Duration,
+    /// The near groups, each with the time of its last short round.
+    near: BTreeMap<GroupId, Mono>,
 }
 
 /// A client that has lately tried to update a contended key. Its durations are maximums that decay.
@@ -173,16 +186,10 @@ impl KeyQueues {
 
     /// Forbids the local reads of parts with a contended key, which a backup would mostly find dirty.
     pub fn keep_at_primaries(&self, now: Mono, parts: &mut [PlannedRead]) {
-        for part in parts.iter_mut().filter(|part| part.may_be_local && !self.queues.is_empty()) {
+        for part in parts.iter_mut().filter(|part| part.may_be_local && self.contended > 0) {
             part.may_be_local =
                 !part.keys.iter().any(|key| self.is_contended(now, HashedKey::new(part.participant, key)));
         }
-    }
-
-    /// Begins a commit.
-    pub fn begin_commit(&mut self, now: Mono, ticket: Ticket) {
-        self.contenders.entry(ticket.priority).and_modify(|contender| contender.commit_began = now);
-        self.begin_request(ticket);
     }
 
     /// Begins a request that reserves nothing. Its transaction is not idle until it ends.
@@ -192,49 +199,30 @@ impl KeyQueues {
         }
     }
 
-    /// Removes a read from its queues, if it still waits. It gets no reservations.
+    /// Removes a request from the queues in which it still waits. A read gets no reservations.
     pub fn stop_waiting(&mut self, now: Mono, ticket: Ticket) {
+        self.leave_awaited_counter(ticket.request);
         let keys = self.dequeue(ticket);
         self.admit_reads_on(now, keys);
     }
 
-    /// Passes the keys of a transaction to the next reads after its commit. A lost conflict makes keys contended.
-    pub fn on_commit_result(
-        &mut self,
-        now: Mono,
-        priority: Priority,
-        written: &WrittenKeys,
-        result: &Result<Reply, RequestError>,
-    ) {
-        if is_lost_conflict(result) {
-            for key in written.also_read() {
-                if self.queues.len() < QUEUES_MAX || self.queues.contains_key(&key) {
-                    self.queues.entry(key).or_default().note_contention(now);
-                }
-            }
+    /// Records that a transaction has tried to update a contended key, and how long it took.
+    fn note_writer(&mut self, now: Mono, priority: Priority) {
+        if self.writers.len() >= WRITERS_MAX && !self.writers.contains_key(&priority.0.client) {
+            return;
         }
-
-        let client = priority.0.client;
-        let has_room = self.writers.len() < WRITERS_MAX || self.writers.contains_key(&client);
-        if has_room && written.also_read().any(|key| self.queues.contains_key(&key)) {
-            let writer = self.writers.entry(client).or_default();
-            writer.updated = now;
-            if let Some(&Contender { first_response: Some(read_at), commit_began, .. }) = self.contenders.get(&priority)
-            {
-                writer.work = commit_began.since(read_at).max(writer.work * 7 / 8);
-                writer.hold = now.since(read_at).max(writer.hold * 7 / 8);
-            }
-        }
-
-        self.release(now, priority, written);
-        if !self.has_reservations(priority) {
-            self.contenders.remove(&priority);
+        let writer = self.writers.entry(priority.0.client).or_default();
+        writer.updated = now;
+        if let Some(&Contender { first_response: Some(read_at), commit_began, .. }) = self.contenders.get(&priority) {
+            writer.work = commit_began.since(read_at).max(writer.work * 7 / 8);
+            writer.hold = now.since(read_at).max(writer.hold * 7 / 8);
         }
     }
 
     /// Ends a request that was answered or cancelled.
     pub fn end_request(&mut self, now: Mono, ticket: Ticket) {
         self.stop_waiting(now, ticket);
+        self.remove_commit(ticket.request);
         if let Some(contender) = self.contenders.get_mut(&ticket.priority) {
             contender.in_flight.remove(&ticket.request);
             if contender.first_response.is_none() {
@@ -246,20 +234,22 @@ impl KeyQueues {
         }
     }
 
-    /// Ends the expired reservations, and forgets the keys that are no longer contended.
+    /// Ends the expired reservations, and forgets the keys that are no longer busy.
     pub fn tick(&mut self, now: Mono) {
         let expired = self.contenders.iter().filter(|(_, contender)| contender.has_expired(now));
         let expired: Vec<_> = expired.map(|(priority, _)| *priority).collect();
         for priority in expired {
-            self.release(now, priority, &WrittenKeys::default());
+            self.release(now, priority, &[]);
         }
 
         self.contenders.retain(|_, contender| contender.is_needed(now));
-        self.queues.retain(|_, queue| queue.is_needed(now));
+        self.queues.retain(|_, queue| queue.sweep(now));
+        self.contended = self.queues.values().filter(|queue| queue.orders_reads).count();
+        self.near.retain(|_, short_at| now.since(*short_at) <= GROUP_KEPT_FOR);
         self.writers.retain(|_, writer| now.since(writer.updated) < WRITER_FOR);
     }
 
-    /// Returns the reads that have waited and may start now. Call it after each other method.
+    /// Returns the requests that have waited and may start now. Call it after each other method.
     pub fn take_admitted(&mut self) -> Vec<RequestId> {
         std::mem::take(&mut self.admitted)
     }
@@ -283,8 +273,12 @@ impl KeyQueues {
         self.queues.get(&key).is_some_and(|queue| queue.is_contended(now))
     }
 
+    fn orders_reads(&self, key: HashedKey) -> bool {
+        self.queues.get(&key).is_some_and(|queue| queue.orders_reads)
+    }
+
     fn queue_mut(&mut self, key: HashedKey) -> &mut Queue {
-        self.queues.get_mut(&key).expect("a queue outlives its holders and waiting reads")
+        self.queues.get_mut(&key).expect("a queue outlives its holders and waiting requests")
     }
 
     fn waiting_reads_of(&self, priority: Priority) -> impl Iterator<Item = (&Ticket, &WaitingRead)> {
@@ -363,13 +357,14 @@ impl KeyQueues {
         }
     }
 
-    fn release(&mut self, now: Mono, priority: Priority, written: &WrittenKeys) {
+    /// Ends the reservations of a transaction. `written` is sorted.
+    fn release(&mut self, now: Mono, priority: Priority, written: &[HashedKey]) {
         let Some(contender) = self.contenders.get_mut(&priority) else { return };
         let reserved = std::mem::take(&mut contender.reserved);
         for (&key, &since) in &reserved {
             let queue = self.queue_mut(key);
             queue.holders.remove(&priority);
-            if written.contains(key) {
+            if written.binary_search(&key).is_ok() {
                 // Even with an empty queue, the reads of other coordinators can be waiting.
                 queue.note_contention(now);
             } else {
@@ -415,9 +410,4 @@ impl KeyQueues {
         self.reserve(now, ticket, &keys);
         self.admitted.push(ticket.request);
     }
-}
-
-pub(crate) fn is_lost_conflict(result: &Result<Reply, RequestError>) -> bool {
-    let Err(RequestError::Aborted { cause, .. }) = result else { return false };
-    matches!(cause, AbortCause::Conflict { .. } | AbortCause::ReadInvalidated { .. })
 }

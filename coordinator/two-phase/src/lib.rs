@@ -22,8 +22,7 @@
 //! `context`, with its `timers` and its `outbox`. `cut` makes the consistent cuts. `internal_attempts` repeats commits
 //! of increments. `planning` has [`plan()`], which splits a client's request by group. `repeated_commits` has the rules
 //! for a commit that is rejected.
-//! `key_queues` orders the transactions on contended keys before their reads reach the core. `schedules` selects the
-//! schedule of each commit.
+//! `key_queues` lets the requests on busy keys take turns before they reach the core, and selects each schedule.
 //!
 //! **Out of scope.** The plan names the group of each key, and the caller's routing finds the group's primary. The core
 //! has no durable state.
@@ -41,15 +40,13 @@ mod reads;
 mod repeated_commits;
 mod resolve_queues;
 mod responses;
-mod schedules;
 mod timers;
 mod transaction;
 
 pub use contract::*;
 pub use core::TwoPhase;
 pub use internal_attempts::{AfterAttempt, InternalAttempts, unknown_outcome};
-pub use key_queues::{HashedKey, KeyQueues, Ticket, WrittenKeys};
+pub use key_queues::{HashedKey, KeyQueues, QueuedCommit, Ticket};
 pub use planning::{keyspace_of, place, plan, plan_range, range_rows, session_position};
 pub use repeated_commits::{Admission, Rejection, admit, is_recreated, outcome_in_recreated};
 pub use responses::is_final;
-pub use schedules::{ScheduledCommit, Schedules};

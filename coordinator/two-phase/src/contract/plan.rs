@@ -148,6 +148,18 @@ impl Plan {
         self.shape() == Shape::ReadOnly
     }
 
+    /// Returns whether an earlier attempt preceded this one.
+    pub(crate) fn is_retry(&self) -> bool {
+        self.priority.0 != self.id
+    }
+
+    /// Returns whether the client may hold read locks, which only a later attempt with reads takes.
+    #[must_use]
+    pub fn may_hold_read_locks(&self) -> bool {
+        let has_reads = |planned: &PlannedPart| !planned.part.reads.is_empty() || !planned.part.ranges.is_empty();
+        self.is_retry() && self.parts.iter().any(has_reads)
+    }
+
     /// Returns whether the plan increments a counter.
     pub(crate) fn has_increments(&self) -> bool {
         let mut writes = self.parts.iter().flat_map(|planned| &planned.part.writes);

@@ -1,9 +1,11 @@
 //! Tests of the queues. A number names a transaction, and each letter of a string is a key.
 
 use super::*;
-use crate::contract::{Plan, PlannedPart, PlannedRead};
+use crate::contract::{Plan, PlannedPart, PlannedRead, Reply};
 use bytes::Bytes;
-use fulcrum_types::{Fingerprint, KeyWrite, Mutation, Observed, Part, Participant, TransactionId};
+use fulcrum_types::{
+    AbortCause, Fingerprint, KeyWrite, Mutation, Observed, Part, Participant, RequestError, TransactionId,
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 const NONE: [u64; 0] = [];
@@ -36,13 +38,16 @@ fn part(letters: &str) -> PlannedRead {
     }
 }
 
-fn written(letters: &str) -> WrittenKeys {
-    let part = Part {
+fn update(letters: &str) -> Part {
+    Part {
         reads: keys(letters).map(|key| Observed::default().check(key)).collect(),
         writes: keys(letters).map(|key| KeyWrite::new(key, Mutation::Delete)).collect(),
         ..Part::default()
-    };
-    WrittenKeys::of(&Plan {
+    }
+}
+
+fn commit_of(part: Part) -> QueuedCommit {
+    QueuedCommit::of(&Plan {
         schedule: crate::Schedule::HomeLast,
         id: TransactionId::default(),
         priority: Priority::default(),
@@ -66,10 +71,21 @@ impl Driver {
         driver
     }
 
+    fn begin_commit(&mut self, number: u64, part: Part) -> Ticket {
+        let ticket = Ticket { priority: priority(number), request: RequestId(u64::MAX) };
+        assert!(self.queues.begin_commit(self.now, ticket, commit_of(part)));
+        ticket
+    }
+
     fn lose_conflict(&mut self, letters: &str) {
+        self.lose_conflict_with(update(letters));
+    }
+
+    fn lose_conflict_with(&mut self, part: Part) {
         let id = priority(0).0;
         let abort = Err(RequestError::Aborted { id, cause: AbortCause::Conflict { with: id } });
-        self.queues.on_commit_result(self.now, Priority(id), &written(letters), &abort);
+        let ticket = self.begin_commit(0, part);
+        self.queues.on_commit_result(self.now, ticket, &abort);
     }
 
     /// Begins a read that stays in flight. Returns whether it starts at once.
@@ -102,7 +118,8 @@ impl Driver {
 
     fn commit(&mut self, number: u64, letters: &str) -> Vec<u64> {
         let committed = Ok(Reply::Committed { parts: Vec::new(), receipts: Vec::new(), rounds: 1 });
-        self.queues.on_commit_result(self.now, priority(number), &written(letters), &committed);
+        let ticket = self.begin_commit(number, update(letters));
+        self.queues.on_commit_result(self.now, ticket, &committed);
         self.admitted()
     }
 
@@ -177,7 +194,6 @@ fn a_reservation_lasts_twice_as_long_as_its_client_has_lately_worked() {
     let mut driver = Driver::with_contended("a");
     assert!(driver.read(1, "a"));
     driver.pass(work);
-    driver.queues.begin_commit(driver.now, driver.reads[0]);
     driver.commit(1, "a");
 
     assert!(driver.read(2, "a") && !driver.read(3, "a"));
@@ -191,7 +207,7 @@ fn a_wait_at_the_primary_does_not_shorten_a_reservation() {
     assert!(driver.begin(1, "a", false) && !driver.read(2, "a"));
     driver.pass(RESERVATION_MAX * 2 / 3);
     driver.queues.end_request(driver.now, driver.reads[0]);
-    driver.queues.begin_commit(driver.now, driver.reads[0]);
+    driver.begin_commit(1, update("a"));
     assert_eq!(driver.pass(RESERVATION_MAX * 2 / 3), NONE);
 }
 
@@ -204,6 +220,18 @@ fn keys_of_several_reads_are_not_reserved_at_their_primaries() {
         driver.queues.add_reservations(driver.now, 7, priority(1), WAIT_MAX, &mut parts);
         assert_eq!(parts[0].reservation.is_some(), reaches_primary, "{letters}");
     }
+}
+
+#[test]
+fn the_number_of_contended_keys_is_limited() {
+    let mut driver = Driver::with_contended("a");
+    driver.queues.contended = CONTENDED_MAX;
+    driver.lose_conflict("b");
+    assert!(driver.read(1, "b") && driver.read(2, "b"));
+    driver.pass(Duration::ZERO);
+    driver.lose_conflict("b");
+    assert!(driver.read(3, "b") && !driver.read(4, "b"));
+    assert_eq!(driver.queues.contended, 2);
 }
 
 #[test]

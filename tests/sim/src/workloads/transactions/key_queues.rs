@@ -10,7 +10,7 @@ use crate::environment::time::Time;
 use crate::plan::features::Feature;
 use crate::run::situations::Situation;
 use crate::world::World;
-use fulcrum_two_phase::{HashedKey, Input, KeyQueues, Plan, Reply, RequestId, Ticket, WrittenKeys};
+use fulcrum_two_phase::{HashedKey, Input, KeyQueues, Plan, QueuedCommit, Reply, RequestId, Ticket};
 use fulcrum_types::{Mono, RequestError};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use std::time::Duration;
 pub(super) enum QueuedCall {
     WaitingRead(Ticket),
     Read(Ticket),
-    Commit(Ticket, WrittenKeys),
+    Commit(Ticket),
 }
 
 impl World {
@@ -61,8 +61,12 @@ impl World {
             && let Some(open) = coordinator.requests.get_mut(&request)
         {
             let ticket = Ticket { priority: plan.priority, request };
-            open.queued = Some(QueuedCall::Commit(ticket, WrittenKeys::of(plan)));
-            self.update_key_queues(number, |queues, now| queues.begin_commit(now, ticket));
+            open.queued = Some(QueuedCall::Commit(ticket));
+            self.update_key_queues(number, |queues, now| {
+                // Increments do not wait here, so that they meet in the groups.
+                queues.begin_commit(now, ticket, QueuedCommit::of(plan));
+                queues.stop_waiting(now, ticket);
+            });
         }
     }
 
@@ -74,10 +78,10 @@ impl World {
         result: Option<&Result<Reply, RequestError>>,
     ) {
         let Some(queued) = &open.queued else { return };
-        let (QueuedCall::WaitingRead(ticket) | QueuedCall::Read(ticket) | QueuedCall::Commit(ticket, _)) = queued;
+        let (QueuedCall::WaitingRead(ticket) | QueuedCall::Read(ticket) | QueuedCall::Commit(ticket)) = queued;
         self.update_key_queues(number, |queues, now| {
-            if let (QueuedCall::Commit(_, written), Some(result)) = (queued, result) {
-                queues.on_commit_result(now, ticket.priority, written, result);
+            if let Some(result) = result {
+                queues.on_commit_result(now, *ticket, result);
             }
             queues.end_request(now, *ticket);
         });
