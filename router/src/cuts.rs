@@ -28,7 +28,7 @@ use fulcrum_server::auth::Caller;
 use fulcrum_two_phase::cut::{CutAttempt, CutError};
 use fulcrum_types::{
     Answer, Cut, CutAnswer, CutId, CutOperation, CutPause, CutStep, GroupId, KeyspaceId, Operation, Participant,
-    RequestError, Right,
+    RequestError, Right, SlotSet,
 };
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
@@ -44,7 +44,7 @@ const PIN_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) enum CutFailure {
     /// No group was paused.
     #[error("{group} has no primary that responds ({})", error.why())]
-    Silent { group: String, error: RequestError },
+    Silent { at: Participant, group: String, error: RequestError },
     #[error("a group is splitting, and the metadata store did not return the cluster map in time")]
     NoMap,
     #[error(transparent)]
@@ -52,6 +52,14 @@ pub(crate) enum CutFailure {
 }
 
 impl CutFailure {
+    /// The group that has prevented the cut, if a further attempt would probably fail there too.
+    fn failed_group(&self) -> Option<Participant> {
+        match self {
+            Self::Silent { at, .. } | Self::Attempt(CutError::Rejected { at, .. }) => Some(*at),
+            Self::NoMap | Self::Attempt(_) => None,
+        }
+    }
+
     /// Returns the error for the client. It is retryable, unless a group has too many pins.
     pub(crate) fn into_error(self, advice: &str) -> RequestError {
         match self {
@@ -88,7 +96,10 @@ impl Cutter {
                 Ok(CutAnswer::Resting(rest)) => wait = wait.max(rest),
                 Ok(_) => {}
                 Err(error) => {
-                    silent.push((at, CutFailure::Silent { group: describe_group(&self.table.view().map, at), error }));
+                    silent.push((
+                        at,
+                        CutFailure::Silent { at, group: describe_group(&self.table.view().map, at), error },
+                    ));
                 }
             }
         }
@@ -121,7 +132,7 @@ impl Cutter {
             }
 
             // Only the metadata store knows whether a sealed child has begun to serve.
-            if attempt.is_paused() && attempt.has_split(|at| mapped_slots(&map, at)) {
+            if attempt.is_paused() && attempt.has_split(|at| slots_of(&map, at).len()) {
                 debug_assert!(in_flight.is_empty(), "all groups count as paused while a step is in flight");
                 let Some(newest) = self.stored_map().await else {
                     self.send_without_waiting(attempt.abandon());
@@ -225,8 +236,8 @@ pub(crate) fn groups_of(map: &ClusterMap, keyspaces: &BTreeSet<KeyspaceId>) -> V
     keyspaces.iter().flat_map(|keyspace| map.participants_of(*keyspace)).collect()
 }
 
-fn mapped_slots(map: &ClusterMap, at: Participant) -> usize {
-    map.keyspace(at.keyspace).map_or(0, |keyspace| keyspace.slots.set_of(at.group).len())
+fn slots_of(map: &ClusterMap, at: Participant) -> SlotSet {
+    map.keyspace(at.keyspace).map_or(SlotSet::EMPTY, |keyspace| keyspace.slots.set_of(at.group))
 }
 
 fn describe_group(map: &ClusterMap, at: Participant) -> String {

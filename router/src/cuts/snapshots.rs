@@ -7,7 +7,7 @@
 //! Routers do not coordinate. The groups limit the time of the pauses, and tell all routers when to pause next.
 
 use super::homes::ExpectedHomes;
-use super::{CutFailure, Cutter, Farewell, Reader, groups_of};
+use super::{CutFailure, Cutter, Farewell, Reader, groups_of, slots_of};
 use crate::dispatch::find_keyspace;
 use crate::timers::{
     CUT_PAUSE_MAX, SNAPSHOT_PAUSE_MIN, SNAPSHOT_RELEASE_AFTER, SNAPSHOT_REST_MAX, SNAPSHOT_REST_MIN,
@@ -27,6 +27,7 @@ use fulcrum_types::{
 use futures::future::{TryFutureExt, try_join};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::BitOr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -182,7 +183,8 @@ impl Snapshots {
     async fn serve_queue(self: Arc<Self>, subject: Subject) {
         let keyspaces = &subject.keyspaces;
         let mut home = None;
-        while let Some(slots) = self.wanted_slots(&subject) {
+        let mut failed_slots = SlotSet::EMPTY;
+        while let Some(slots) = self.wanted_slots(&subject, failed_slots) {
             let turn = self.await_turn(keyspaces, slots, home).await;
             if turn.is_ok() {
                 home = None;
@@ -193,6 +195,8 @@ impl Snapshots {
             }
             let began = Instant::now();
             let result = async { self.cut(keyspaces, slots, turn?, &waiters).await }.await;
+            let failed = result.as_ref().err().and_then(CutFailure::failed_group);
+            failed_slots = failed.map_or(SlotSet::EMPTY, |at| slots_of(&self.cutter.table.view().map, at));
 
             // A failed group that the cut may not need must not prevent it. The readers retry without such groups.
             let has_failed = !matches!(result, Ok(_) | Err(CutFailure::Attempt(CutError::Resting { .. })));
@@ -205,7 +209,9 @@ impl Snapshots {
             }
 
             // A home group can be in another keyspace, so the next turns probe it until it responds.
-            if let Err(CutFailure::Attempt(CutError::Resting { at } | CutError::Rejected { at, .. })) = &result {
+            if let Err(CutFailure::Attempt(CutError::Resting { at } | CutError::Rejected { at, .. })) = &result
+                && !keyspaces.contains(&at.keyspace)
+            {
                 home = Some(*at);
             }
             let rest = if result.is_ok() { SNAPSHOT_REST_PER_CUT * began.elapsed() } else { SNAPSHOT_REST_MAX };
@@ -223,12 +229,15 @@ impl Snapshots {
         }
     }
 
-    /// Returns the slots that the waiting clients need. Removes the queue if none waits.
-    fn wanted_slots(&self, subject: &Subject) -> Option<SlotSet> {
+    /// Returns the slots that the waiting clients need. Those that can do without the slots of the group that
+    /// has just failed go first. Removes the queue if no client waits.
+    fn wanted_slots(&self, subject: &Subject, failed: SlotSet) -> Option<SlotSet> {
         let mut queues = self.queues.lock();
         let queue = queues.get_mut(subject).expect("only its own task removes a queue");
         queue.retain(|waiter| !waiter.result.is_closed());
-        let slots = queue.iter().map(|waiter| waiter.slots).reduce(|all, slots| all | slots);
+        let wanted = queue.iter().map(|waiter| waiter.slots);
+        let unaffected = wanted.clone().filter(|slots| (*slots & failed).is_empty());
+        let slots = unaffected.reduce(SlotSet::bitor).or_else(|| wanted.reduce(SlotSet::bitor));
         if slots.is_none() {
             queues.remove(subject);
         }
@@ -252,12 +261,11 @@ impl Snapshots {
         let mut probes = 0;
         loop {
             let map = self.cutter.table.view().map.clone();
-            let groups = owners_of(&map, keyspaces, slots);
-            let home = home.filter(|at| !groups.contains(at) && !map.is_removed(at.group));
+            let home = home.filter(|at| !map.is_removed(at.group));
             let mut homes = self.expected_homes(&map, keyspaces);
             homes.extend(home);
             let sent = Instant::now();
-            let waits = try_join(self.cutter.probe(groups), self.probe_homes(homes)).await?;
+            let waits = try_join(self.cutter.probe(owners_of(&map, keyspaces, slots)), self.probe_homes(homes)).await?;
             let wait = waits.0.max(waits.1);
             let took = sent.elapsed();
             probes += 1;
@@ -284,7 +292,9 @@ impl Snapshots {
     async fn probe_homes(&self, homes: Vec<Participant>) -> Result<Duration, CutFailure> {
         let probe = |at: Participant| {
             self.cutter.probe(vec![at]).map_err(move |failure| match failure {
-                CutFailure::Silent { error, .. } => CutFailure::Silent { group: format!("group {}", at.group), error },
+                CutFailure::Silent { error, .. } => {
+                    CutFailure::Silent { at, group: format!("group {}", at.group), error }
+                }
                 other => other,
             })
         };
@@ -347,8 +357,7 @@ impl Snapshots {
 fn owners_of(map: &ClusterMap, keyspaces: &Keyspaces, slots: SlotSet) -> Vec<Participant> {
     let mut groups = groups_of(map, keyspaces);
     if slots != SlotSet::ALL {
-        let owned = |at: &Participant| map.keyspace(at.keyspace).map(|keyspace| keyspace.slots.set_of(at.group));
-        groups.retain(|at| owned(at).is_some_and(|owned| !(owned & slots).is_empty()));
+        groups.retain(|at| !(slots_of(map, *at) & slots).is_empty());
     }
     groups
 }

@@ -156,10 +156,6 @@ impl Scan {
         self.merge = Merge::new(&self.range, self.direction, self.limit);
         self.assigned_map = None;
         self.receipts.clear();
-        if snapshot.is_some() {
-            // A snapshot replaces all other options.
-            self.consistency.fallback = None;
-        }
         self.snapshot = snapshot;
     }
 

@@ -19,6 +19,8 @@ use tokio::time::{Instant, timeout_at};
 const ROUNDS_BEFORE_CUT: u32 = 4;
 /// While it waits for the cut, it makes a further round after this time. A cut across regions can take seconds.
 const ROUND_EVERY: Duration = Duration::from_millis(100);
+/// A long read that is whole so far waits at most this long for a cut. A full disk, for example, never gives one.
+const CUT_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// What batches and scans need.
 #[derive(Clone)]
@@ -113,6 +115,7 @@ impl Claim {
 pub(super) struct Escalation<'a> {
     reads: &'a Reads,
     keyspace: KeyspaceId,
+    began: Instant,
     until: Instant,
     /// The rounds that have failed.
     pub(super) repeats: u32,
@@ -129,28 +132,35 @@ impl<'a> Escalation<'a> {
         let time = until.saturating_duration_since(now) * 7 / 8;
         let target = consistency.fallback.as_ref().and_then(|fallback| fallback.within);
         let until = now + target.map_or(time, |target| target.min(time));
-        Self { reads, keyspace, until, repeats: 0, pending: None, failure: None }
+        Self { reads, keyspace, began: now, until, repeats: 0, pending: None, failure: None }
     }
 
-    /// Returns a cut of these slots, or `None` if the read should make a further round.
-    pub(super) async fn next(&mut self, slots: SlotSet) -> Result<Option<Reader>, RequestError> {
+    /// Returns a cut of these slots, or `None` if the read should make a further round. A result of several parts
+    /// `needs_cut` if its keyspace has transactions, however its rounds end.
+    pub(super) async fn next(&mut self, slots: SlotSet, needs_cut: bool) -> Result<Option<Reader>, RequestError> {
         self.check_time()?;
         self.repeats += 1;
+        if needs_cut {
+            return self.await_cut(slots, self.until.min(Instant::now() + CUT_WAIT_MAX)).await;
+        }
         if self.repeats < ROUNDS_BEFORE_CUT {
             return Ok(None);
         }
-        self.await_cut(slots, Instant::now() + ROUND_EVERY).await
+        self.await_cut(slots, self.until.min(Instant::now() + ROUND_EVERY)).await
     }
 
-    /// Waits for a cut of these slots. A result of several parts needs one, however its first round has ended.
-    pub(super) async fn cut(&mut self, slots: SlotSet) -> Result<Reader, RequestError> {
-        self.repeats += 1;
-        loop {
-            self.check_time()?;
-            if let Some(reader) = self.await_cut(slots, self.until).await? {
-                return Ok(reader);
-            }
+    /// Whether a whole first part should go on without a cut, until a transaction overtakes it.
+    pub(super) fn has_waited_enough(&self) -> bool {
+        Instant::now() >= self.until.min(self.began + CUT_WAIT_MAX)
+    }
+
+    /// Returns the result of the first read of a cut, or `None` if the replicas have lost that cut.
+    pub(super) fn unless_lost<T>(&mut self, result: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
+        if let Err(lost @ RequestError::SnapshotLost { .. }) = result {
+            self.failure = Some(lost);
+            return Ok(None);
         }
+        result.map(Some)
     }
 
     fn check_time(&self) -> Result<(), RequestError> {
@@ -167,7 +177,7 @@ impl<'a> Escalation<'a> {
             Some((asked, pending)) if asked == slots => pending,
             _ => self.reads.snapshots.begin_for_read(self.keyspace, slots)?,
         };
-        let wait = async { Ok(timeout_at(until.min(self.until), &mut pending).await) };
+        let wait = async { Ok(timeout_at(until, &mut pending).await) };
         match self.reads.dispatch.backends.contact().read_until_cut_off(wait).await? {
             Ok(Ok(Ok(reader))) => return Ok(Some(reader)),
             Ok(Ok(Err(failure))) => self.failure = Some(failure),
@@ -195,9 +205,9 @@ pub(super) fn overtaken() -> RequestError {
 /// Explains the loss of a cut that the client has not asked for.
 pub(super) fn explain_lost_cut(error: RequestError) -> RequestError {
     match error {
-        RequestError::SnapshotLost { .. } => {
-            not_whole("its snapshot was unused for 10 minutes, has given way to others, or a disk was filling")
-        }
+        RequestError::SnapshotLost { .. } => not_whole(
+            "its snapshot was unused for 10 minutes, is 24 hours old, has given way to others, or a disk was filling",
+        ),
         error => error,
     }
 }

@@ -38,4 +38,5 @@ pub mod support;
 mod transactions;
 mod transactions_crash;
 mod watch;
+mod whole_reads;
 mod zones;

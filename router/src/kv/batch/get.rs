@@ -13,7 +13,7 @@ use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::validate_batch;
-use fulcrum_routing::{Purpose, ReadConsistency, RequestKind};
+use fulcrum_routing::{Purpose, ReadConsistency, RequestKind, other_history};
 use fulcrum_server::batch_get::BatchGetCollector;
 use fulcrum_types::{Answered, GroupId, Query, ReadMoment, RequestError, SlotSet, TraceContext, WholeRead};
 use std::collections::BTreeMap;
@@ -45,7 +45,7 @@ pub(crate) async fn get(
     let mut batch = Batch { reads, keyspace, keys, consistency, has_more, positions, failed: Vec::new(), until, trace };
 
     if !moment.is_empty() && batch.consistency.wants_whole() {
-        return Box::pin(batch.continue_at(ReadMoment::decode(&moment)?)).await;
+        return Box::pin(batch.continue_at(&moment)).await;
     }
     if !must_be_whole {
         return Ok(batch.round(batch.parts(), None).await?.values.finish());
@@ -101,37 +101,40 @@ impl Batch<'_> {
                 return Ok((values.finish(), Claim::Torn));
             } else if !is_part && proof.is_whole() {
                 return Ok((finish(values, claim, Bytes::new()), claim));
-            } else if is_part && proof.is_whole_part() && !proof.has_transactions() {
-                return Ok((finish(values, claim, proof.moment().encode()), claim));
+            }
+            let needs_cut = is_part && proof.has_transactions();
+            if is_part && proof.is_whole_part() && (!needs_cut || escalation.has_waited_enough()) {
+                return Ok((finish(values, claim, self.encode(&proof.moment())), claim));
             }
 
-            // A batch of several calls goes on without a cut if it gets none, until a transaction overtakes it.
             slots = self.slots_of(&groups);
-            let cut = if is_part && proof.has_transactions() {
-                Box::pin(escalation.cut(slots)).await.map(Some)
-            } else {
-                Box::pin(escalation.next(slots)).await
-            };
-            match cut {
-                Ok(None) => self.follow_splits(),
-                Ok(Some(reader)) => {
-                    drop(values);
-                    self.follow_splits();
-                    let claim = Claim::Cut { repeats: escalation.repeats };
-                    return Ok((Box::pin(self.read_cut(reader, slots, claim)).await?, claim));
-                }
-                Err(_) if proof.is_whole_part() => return Ok((finish(values, claim, proof.moment().encode()), claim)),
+            let cut = match Box::pin(escalation.next(slots, needs_cut)).await {
+                Ok(cut) => cut,
                 Err(error) => {
                     let claim = Claim::lowered_or(&self.consistency, error)?;
                     return Ok((finish(values, claim, Bytes::new()), claim));
+                }
+            };
+            drop(values);
+            self.follow_splits();
+            if let Some(reader) = cut {
+                let claim = Claim::Cut { repeats: escalation.repeats };
+                if let Some(response) = escalation.unless_lost(Box::pin(self.read_cut(reader, slots, claim)).await)? {
+                    return Ok((response, claim));
                 }
             }
         }
     }
 
+    /// Encodes a moment. It begins with the id of the keyspace, because the name can pass to another one.
+    fn encode(&self, moment: &ReadMoment) -> Bytes {
+        [&self.keyspace.id.0.to_be_bytes()[..], &moment.encode()].concat().into()
+    }
+
     /// Reads a later call of a whole batch.
-    async fn continue_at(&mut self, moment: ReadMoment) -> Result<v1::BatchGetResponse, RequestError> {
-        let mut proof = match moment {
+    async fn continue_at(&mut self, moment: &[u8]) -> Result<v1::BatchGetResponse, RequestError> {
+        let moment = moment.strip_prefix(&self.keyspace.id.0.to_be_bytes()).ok_or_else(other_history)?;
+        let mut proof = match ReadMoment::decode(moment)? {
             ReadMoment::Begin(applied) => WholeRead::begin(applied),
             ReadMoment::Cut { slots, snapshot } => {
                 let reader = self.reads.resume(self.keyspace.id, &snapshot, self.until).await?;
@@ -140,7 +143,7 @@ impl Batch<'_> {
                 let (pinned, others) = self.positions.iter().copied().partition(is_pinned);
                 self.positions = pinned;
                 self.failed.push((others, silent_group()));
-                return self.read_cut(reader, *slots, Claim::Cut { repeats: 0 }).await;
+                return self.read_cut(reader, *slots, Claim::Cut { repeats: 0 }).await.map_err(explain_lost_cut);
             }
         };
 
@@ -165,11 +168,14 @@ impl Batch<'_> {
         by_group(&self.keyspace, &self.keys, &self.positions)
     }
 
-    /// Returns the slots of the keys that have not failed, and those of these groups.
+    /// Returns the slots of these groups, and of those whose keys have not failed. The child of a split can have
+    /// responded for its parent.
     fn slots_of(&self, groups: &[GroupId]) -> SlotSet {
-        let of_keys: SlotSet =
-            self.positions.iter().map(|position| self.keyspace.slot_of(&self.keys[*position])).collect();
-        groups.iter().fold(of_keys, |slots, group| slots | self.keyspace.slots.set_of(*group))
+        let parts = self.parts();
+        groups
+            .iter()
+            .chain(parts.keys())
+            .fold(SlotSet::EMPTY, |slots, group| slots | self.keyspace.slots.set_of(*group))
     }
 
     /// Starts a response with the errors of earlier rounds.
@@ -205,6 +211,7 @@ impl Batch<'_> {
         let may_repeat = proof.as_ref().is_some_and(|proof| !proof.is_continued());
         let mut round = Round { values: self.new_collector(), proof: proof.unwrap_or_default(), groups: Vec::new() };
         let mut failed = Vec::new();
+        let mut keys_left = self.positions.len();
         let mut cut_off = None;
         let needs_time = Notify::new();
         let on_result = |positions: Vec<usize>, result: Result<Answered, RequestError>| {
@@ -220,8 +227,9 @@ impl Batch<'_> {
                 Err(error) => failed.push((positions.clone(), error.clone())),
             }
             round.values.add(&positions, result.and_then(|answered| read_items(answered, positions.len())));
-            let is_final = round.proof.is_lowered() || (round.proof.is_whole_part() && !self.has_more);
-            if may_repeat && !is_final {
+            keys_left -= positions.len();
+            let has_more_work = self.has_more && (keys_left == 0 || round.proof.has_transactions());
+            if may_repeat && !round.proof.is_lowered() && (has_more_work || !round.proof.is_whole_part()) {
                 needs_time.notify_one();
             }
         };
@@ -229,7 +237,7 @@ impl Batch<'_> {
         // A silent group must not take the time that the others need for a further round or call.
         let give_up = async {
             needs_time.notified().await;
-            sleep(until.saturating_duration_since(Instant::now()) / 2).await;
+            sleep(until.saturating_duration_since(Instant::now()) * 3 / 4).await;
         };
         tokio::select! {
             biased;
@@ -266,7 +274,7 @@ impl Batch<'_> {
         )?;
         let mut values = self.new_collector();
         let is_lost = |error: &RequestError| matches!(error, RequestError::SnapshotLost { .. });
-        snapshot_gets::collect(dispatch, parts, &mut values, is_lost, self.trace).await.map_err(explain_lost_cut)?;
+        snapshot_gets::collect(dispatch, parts, &mut values, is_lost, self.trace).await?;
 
         if !self.has_more && !values.may_omit_values() {
             reader.farewell = reader.farewell.or(Some(Farewell::Leave));
@@ -274,7 +282,7 @@ impl Batch<'_> {
         }
         reader.farewell = None;
         let moment = ReadMoment::Cut { slots: Box::new(slots), snapshot: reader.token.encode() };
-        Ok(finish(values, claim, moment.encode()))
+        Ok(finish(values, claim, self.encode(&moment)))
     }
 }
 

@@ -40,7 +40,9 @@ enum Stage {
     AtBegin(Bytes),
     /// A cut of the router.
     AtCut(Reader, Bytes),
-    /// The client has chosen a snapshot, or gets no common moment.
+    /// The scan has fallen back to a weaker level. Its tokens have an empty moment, so that no later page claims more.
+    Lowered(Claim),
+    /// The client has chosen a snapshot, or has asked for no common moment.
     Fixed(Claim),
 }
 
@@ -58,6 +60,7 @@ impl ScanCall {
         let scan = Scan::new(reads.dispatch.clone(), request)?;
         let stage = match moment {
             _ if scan.snapshot.is_some() => Stage::Fixed(Claim::Whole { repeats: 0 }),
+            Some(moment) if moment.is_empty() => Stage::Lowered(Claim::Torn),
             // This router may not know yet that the upgrade is final.
             Some(moment) if scan.consistency.wants_whole() => Stage::Resuming(ReadMoment::decode(&moment)?),
             _ if reads.promises(&scan.consistency) => Stage::Choosing,
@@ -138,9 +141,12 @@ impl ScanCall {
         if let Stage::AtCut(reader, _) = &mut self.stage {
             reader.farewell = None;
         }
-        if let Stage::AtBegin(moment) | Stage::AtCut(_, moment) = &self.stage {
-            page.resume_token = resume_token::with_moment(&page.resume_token, moment);
-        }
+        let moment = match &self.stage {
+            Stage::AtBegin(moment) | Stage::AtCut(_, moment) => &moment[..],
+            Stage::Lowered(_) => &[],
+            Stage::Choosing | Stage::Resuming(_) | Stage::Fixed(_) => return Ok(page),
+        };
+        page.resume_token = resume_token::with_moment(&page.resume_token, moment);
         Ok(page)
     }
 
@@ -160,40 +166,35 @@ impl ScanCall {
 
             let claim = Claim::Whole { repeats: escalation.repeats };
             if proof.is_lowered() {
-                self.stage = Stage::Fixed(Claim::Torn);
+                self.stage = Stage::Lowered(Claim::Torn);
                 return Ok((page, Claim::Torn));
             } else if !is_part && proof.is_whole() {
                 return Ok((page, claim));
-            } else if is_part && proof.is_whole_part() && !proof.has_transactions() {
+            }
+            let needs_cut = is_part && proof.has_transactions();
+            if is_part && proof.is_whole_part() && (!needs_cut || escalation.has_waited_enough()) {
                 self.continue_at_begin(proof);
                 return Ok((page, claim));
             }
 
-            // A long scan goes on without a cut if it gets none, until a transaction overtakes it.
             let slots = self.scan.slots();
-            let cut = if is_part && proof.has_transactions() {
-                Box::pin(escalation.cut(slots)).await.map(Some)
-            } else {
-                Box::pin(escalation.next(slots)).await
-            };
-            match cut {
-                Ok(None) => self.scan.restart(None),
-                Ok(Some(reader)) => {
-                    drop(page);
-                    self.read_cut(reader, slots);
-                    let page = self.scan.next_page(until, trace).await.map_err(explain_lost_cut)?;
-                    return Ok((page, Claim::Cut { repeats: escalation.repeats }));
-                }
-                Err(_) if proof.is_whole_part() => {
-                    self.continue_at_begin(proof);
-                    return Ok((page, claim));
-                }
+            let cut = match Box::pin(escalation.next(slots, needs_cut)).await {
+                Ok(cut) => cut,
                 Err(error) => {
                     let claim = Claim::lowered_or(&self.scan.consistency, error)?;
-                    self.stage = Stage::Fixed(claim);
+                    self.stage = Stage::Lowered(claim);
                     return Ok((page, claim));
                 }
+            };
+            drop(page);
+            if let Some(reader) = cut {
+                self.read_cut(reader, slots);
+                if let Some(page) = escalation.unless_lost(self.scan.next_page(until, trace).await)? {
+                    return Ok((page, Claim::Cut { repeats: escalation.repeats }));
+                }
+                self.stage = Stage::Choosing;
             }
+            self.scan.restart(None);
         }
     }
 
@@ -209,7 +210,7 @@ impl ScanCall {
         let page = self.scan.next_page(until, trace).await;
 
         let claim = match &self.stage {
-            Stage::Fixed(claim) => *claim,
+            Stage::Fixed(claim) | Stage::Lowered(claim) => *claim,
             Stage::AtCut(..) => return Ok((page.map_err(explain_lost_cut)?, Claim::Cut { repeats: 0 })),
             _ if page.is_err() || self.scan.proof.as_ref().is_some_and(WholeRead::is_whole_part) => {
                 Claim::Whole { repeats: 0 }
@@ -217,7 +218,7 @@ impl ScanCall {
             _ => {
                 let claim = Claim::lowered_or(&self.scan.consistency, overtaken());
                 self.reads.count(&self.scan.keyspace, claim.as_ref().copied());
-                self.stage = Stage::Fixed(claim.clone()?);
+                self.stage = Stage::Lowered(claim.clone()?);
                 claim?
             }
         };

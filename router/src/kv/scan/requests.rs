@@ -29,7 +29,7 @@ impl Scan {
         until: Instant,
     ) -> Vec<ScanRequest<'a>> {
         // With acceptable levels, each group chooses its own level and replicas.
-        let may_share = reads.len() > 1 && self.consistency.fallback.is_none();
+        let may_share = reads.len() > 1 && self.acceptable_levels().is_none();
         let mut requests = Vec::new();
         let mut by_node: BTreeMap<NodeId, Vec<&Read>> = BTreeMap::new();
         for read in reads {
@@ -92,6 +92,11 @@ impl Scan {
         (RoutedRequest { only_node: Some(node), ..request }, reads.to_vec())
     }
 
+    /// A snapshot replaces all other options.
+    fn acceptable_levels(&self) -> Option<&Fallback> {
+        if self.snapshot.is_some() { None } else { self.consistency.fallback.as_deref() }
+    }
+
     fn level(&self) -> Level {
         if self.snapshot.is_some() { Level::Snapshot } else { self.consistency.level }
     }
@@ -127,7 +132,7 @@ impl Scan {
     /// A group stays at the level to which it was lowered, so that its latest receipt holds for all its rows. A read
     /// waits at most a third of the remaining time for a level, because further reads may follow.
     fn fallback(&self, group: GroupId, until: Instant) -> Option<Arc<Fallback>> {
-        let asked = self.consistency.fallback.as_ref()?;
+        let asked = self.acceptable_levels()?;
         let longest = until.saturating_duration_since(Instant::now()) / 3;
         let within = asked.within.unwrap_or(longest).min(longest);
         let lowered_to = match self.receipts.get(&group).map(Box::as_ref) {

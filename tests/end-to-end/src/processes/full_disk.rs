@@ -1,8 +1,10 @@
 //! Another program fills the disk of one of three nodes.
 
-use crate::processes::support::{World, on_small_disk};
+use crate::processes::support::{World, announced, on_small_disk};
+use fulcrum_client::{Client, Config, Range};
 use fulcrum_test_support::process::wrapped;
 use fulcrum_test_support::wait::{TIMEOUT, until};
+use futures::TryStreamExt;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::process::Command;
@@ -61,4 +63,32 @@ fn all_modes_continue_without_a_full_node_and_it_returns_with_its_space() {
 
     std::fs::remove_file(filler).unwrap();
     until(TIMEOUT, || keys_on(&world, FULL_NODE) == 150 && world.all_ready()).expect("the node catches up");
+}
+
+/// The node refuses the pin of a snapshot. No transaction can overtake the scan either, so it needs none.
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn a_long_scan_of_a_full_disk_is_whole() {
+    let mut world = World::new();
+    let mounts = wrapped(&on_small_disk(&world.data_dir(1)), Command::new("true")).output();
+    if !mounts.is_ok_and(|output| output.status.success()) {
+        return fulcrum_test_support::skip::report("mounts", "cannot create a mount namespace on this machine");
+    }
+    world.small_disk = Some(1);
+    world.start(1);
+    world.ok(&["keyspace", "create", "k", "--replication-factor", "1", "--groups", "2"]);
+    let client = Client::connect(Config::new(world.router_address.clone())).await.unwrap();
+    for key in 0..8 {
+        client.commit().put("k", key.to_string(), vec![1; 1 << 19]).send().await.unwrap();
+    }
+
+    let filler = format!("/proc/{}/root{}/filler", world.node(1).pid(), world.data_dir(1).display());
+    std::io::copy(&mut std::io::repeat(1), &mut File::create(&filler).unwrap()).unwrap_err();
+    until(CONTINUES_WITHIN, || world.ok(&["status"])["nodes"][0]["disk_full"] == true).expect("the disk is full");
+    // A new router knows no positions.
+    let router = world.other_router();
+    let client = Client::connect(Config::new(announced(&router, "address"))).await.unwrap();
+    let pages: Vec<_> = client.keyspace("k").scan(Range::all()).pages().try_collect().await.unwrap();
+    assert!(pages.len() > 1 && pages.iter().flat_map(|page| &page.receipts).all(|receipt| receipt.is_whole));
+    assert_eq!(pages.iter().map(|page| page.keys).sum::<u64>(), 8);
 }

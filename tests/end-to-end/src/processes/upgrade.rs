@@ -12,7 +12,9 @@ mod replicas;
 use cluster::Release::{New, Old};
 use cluster::{Cluster, Release};
 use feed::FEED;
+use fulcrum_client::Range;
 use fulcrum_types::Mode;
+use futures::TryStreamExt;
 use load::{BANK, Load};
 use old_command::Backup;
 use tokio::time::Instant;
@@ -79,7 +81,9 @@ async fn upgrade(order: Order) {
     let backup = Backup::create(&cluster.world, &load);
     old_command::assert_locks_exclude(&cluster.world);
     cluster.client.admin().scale_keyspace(BANK, 4).await.unwrap();
+    assert!(!claims_whole_reads(&cluster).await);
     cluster.finalize().await;
+    fulcrum_test_support::eventually!("reads are whole", claims_whole_reads(&cluster).await);
     cluster.split(BANK, 4).await;
     old_command::assert_locks_exclude(&cluster.world);
     cluster.assert_replicas_are_equal(1).await;
@@ -91,6 +95,12 @@ async fn upgrade(order: Order) {
     drop(cluster);
     backup.assert_old_release_restores().await;
     passed("the old release restored the backup");
+}
+
+/// Reads all accounts. Returns whether the receipts say that the result is whole.
+async fn claims_whole_reads(cluster: &Cluster) -> bool {
+    let pages: Vec<_> = cluster.client.keyspace(BANK).scan(Range::all()).pages().try_collect().await.unwrap();
+    pages.iter().flat_map(|page| &page.receipts).all(|receipt| receipt.is_whole)
 }
 
 /// Gives one node after the other this release. While the releases are mixed, replicas fail over, split and are copied.
