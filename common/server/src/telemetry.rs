@@ -3,6 +3,7 @@
 //! Completed spans wait in a bounded queue. A separate thread sends them by OTLP. If the queue is full, spans are
 //! dropped. A slow or missing collector does not affect the service.
 
+mod export;
 mod log_lines;
 mod spans;
 
@@ -10,13 +11,13 @@ pub(crate) use log_lines::replace_current_trace;
 pub use log_lines::{WithTrace, current_trace, in_trace, with_trace};
 pub use spans::{SpanAttributes, span_layer};
 
+use export::{EXPORT_DEADLINE, collector, exporter};
 use fulcrum_api::config::{ConfigError, Validate, invalid};
 use fulcrum_metadata::error::StartError;
 use fulcrum_os::entropy::random_u64;
 use opentelemetry::KeyValue;
-use opentelemetry_otlp::{SpanExporter, WithExportConfig};
 use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SdkTracerProvider};
+use opentelemetry_sdk::trace::SdkTracerProvider;
 use serde::{Deserialize, Serialize};
 use std::io::IsTerminal;
 use std::sync::OnceLock;
@@ -25,12 +26,6 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Time limit for sending one batch of spans.
-const EXPORT_DEADLINE: Duration = Duration::from_secs(3);
-/// Interval between two batches.
-const EXPORT_EVERY: Duration = Duration::from_secs(1);
-/// Maximum number of spans that wait to be sent.
-const QUEUE_SPANS: usize = 8192;
 /// Default sampling ratio for traces that start in this process.
 const DEFAULT_TRACE_RATIO: f64 = 0.01;
 
@@ -58,6 +53,7 @@ fulcrum_api::declare_section! {
         /// The format of log lines: `human` or `json`.
         pub format: LogFormat,
         /// The OTLP endpoint for traces (gRPC), for example `http://127.0.0.1:4317`. If unset, no traces are sent.
+        /// With `https`, the process trusts the authorities of the system, or those in the variable `SSL_CERT_FILE`.
         pub otlp_endpoint: Option<String>,
         /// The sampling ratio for traces that start in this process, from 0 to 1. A request that already belongs to a
         /// trace keeps its sender's sampling decision.
@@ -90,11 +86,7 @@ impl Validate for TelemetryConfig {
     fn validate(&self) -> Result<(), ConfigError> {
         self.targets()?;
         if let Some(endpoint) = &self.otlp_endpoint {
-            let uri: Result<http::Uri, _> = endpoint.parse();
-            if !uri.is_ok_and(|uri| uri.scheme().is_some() && uri.authority().is_some()) {
-                let reason = format!("'{endpoint}' is not an address; use for example http://127.0.0.1:4317");
-                return Err(invalid("telemetry.otlp_endpoint", reason));
-            }
+            collector(endpoint)?;
         }
         if !(0.0..=1.0).contains(&self.trace_ratio) {
             return Err(invalid("telemetry.trace_ratio", format!("{} is out of range; use 0 to 1", self.trace_ratio)));
@@ -160,15 +152,6 @@ pub fn init(service: &'static str, config: &TelemetryConfig) -> Result<Telemetry
 /// The share of requests without a trace context that start a trace.
 pub(crate) fn trace_ratio() -> f64 {
     TRACE_RATIO.get().copied().unwrap_or(0.0)
-}
-
-/// Creates the queue of spans and the thread that sends them to `endpoint`.
-fn exporter(endpoint: &str) -> Result<BatchSpanProcessor, StartError> {
-    let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).with_timeout(EXPORT_DEADLINE).build();
-    let exporter = exporter.map_err(|error| invalid("telemetry.otlp_endpoint", error.to_string()))?;
-    let batches =
-        BatchConfigBuilder::default().with_max_queue_size(QUEUE_SPANS).with_scheduled_delay(EXPORT_EVERY).build();
-    Ok(BatchSpanProcessor::builder(exporter).with_batch_config(batches).build())
 }
 
 /// Tells the collector which process the spans come from.

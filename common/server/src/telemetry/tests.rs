@@ -75,6 +75,7 @@ fn errors_about_invalid_settings_name_the_key() {
     assert_eq!(TelemetryConfig::default().validate(), Ok(()));
     refused(|c| c.filter = "fulcrum=loudly".to_owned(), "telemetry.filter");
     refused(|c| c.otlp_endpoint = Some("nowhere".to_owned()), "telemetry.otlp_endpoint");
+    refused(|c| c.otlp_endpoint = Some("ftp://collector".to_owned()), "telemetry.otlp_endpoint");
     refused(|c| c.trace_ratio = 1.5, "telemetry.trace_ratio");
     refused(|c| c.trace_ratio = f64::NAN, "telemetry.trace_ratio");
 }
