@@ -363,6 +363,7 @@ impl SharedParts {
             incarnations: PeerIncarnations::default(),
             map: self.map.clone(),
             metrics: self.metrics.clone(),
+            log_limiters: Default::default(),
         }
     }
 }

@@ -14,6 +14,7 @@ use fulcrum_api::wire::internal::peer_server::Peer;
 use fulcrum_api::wire::internal::{LinkClosed, PeerBatch, PeerMessage};
 use fulcrum_api::wire::trace;
 use fulcrum_cluster::ClusterMap;
+use fulcrum_server::log_rate_limiter::LogRateLimiters;
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{BootId, GroupId, Index, NodeId, Release};
 use parking_lot::Mutex;
@@ -34,6 +35,8 @@ pub(crate) struct PeerService {
     pub(crate) incarnations: PeerIncarnations,
     pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
     pub(crate) metrics: Arc<NodeMetrics>,
+    /// A rejected peer keeps trying, so the log lines need a limit.
+    pub(crate) log_limiters: LogRateLimiters,
 }
 
 /// The latest incarnation of each peer.
@@ -155,7 +158,9 @@ impl Peer for PeerService {
             return Ok(Response::new(LinkClosed { reason: "the sender closed the link without a message".to_owned() }));
         };
         let (from, boot) = self.accept_hello(first.hello.take()).inspect_err(|status| {
-            tracing::warn!(%status, "rejected a link from a peer");
+            if let Some(suppressed) = self.log_limiters.admits("rejected") {
+                tracing::warn!(%status, suppressed, "rejected a link from a peer");
+            }
         })?;
         self.deliver(from, first);
 
@@ -163,7 +168,9 @@ impl Peer for PeerService {
         let mut delayed = VecDeque::new();
         while let Some(batch) = self.next_batch(from, &mut batches, &mut delayed).await? {
             self.incarnations.check(from, boot).inspect_err(|status| {
-                tracing::warn!(%from, %status, "closing a link from a peer");
+                if let Some(suppressed) = self.log_limiters.admits("closed") {
+                    tracing::warn!(%from, %status, suppressed, "closing a link from a peer");
+                }
             })?;
             self.deliver(from, batch);
         }
