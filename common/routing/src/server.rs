@@ -295,9 +295,7 @@ impl ServerContext {
         let guard = Guard::open(&config.auth, clock.clone(), &metrics)?;
         guard.learn(&tokens);
         guard.warn_if_open(config.listen);
-        if config.auth.required {
-            withhold_untrusted_tokens(&guard, &store).await;
-        }
+        withhold_untrusted_tokens(&guard, &store, config.auth.required || !tokens.tokens.is_empty()).await;
 
         // Routing to the shard-nodes, which authenticate this process by its internal secret.
         let table = Arc::new(RoutingTable::new(map));
@@ -339,12 +337,13 @@ async fn follow_distance(table: Arc<RoutingTable>, calls: Arc<CallMetrics>) {
     }
 }
 
-/// Makes the guard reject stored tokens until the shard-nodes have vouched for them. Waits briefly for that, so that an
-/// ordinary restart rejects no client. The server then starts in any case, because a recovery needs it.
-async fn withhold_untrusted_tokens(guard: &Arc<Guard>, store: &ClusterStore) {
+/// Makes the guard reject stored tokens until the shard-nodes have vouched for them. If the cluster uses tokens, waits
+/// briefly for that, so that an ordinary restart rejects no client. The server then starts in any case, because a
+/// recovery needs it.
+async fn withhold_untrusted_tokens(guard: &Arc<Guard>, store: &ClusterStore, uses_tokens: bool) {
     let Some(metadata) = store.untyped().guarded() else { return };
     let admitted = task::spawn(guard.clone().withhold_tokens(metadata));
-    if tokio::time::timeout(FIRST_TRUST_TIMEOUT, admitted).await.is_err() {
+    if uses_tokens && tokio::time::timeout(FIRST_TRUST_TIMEOUT, admitted).await.is_err() {
         tracing::warn!("accepting only the root token until a majority of the shard-nodes vouches for the metadata");
     }
 }

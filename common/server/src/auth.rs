@@ -1,8 +1,8 @@
 //! Authentication and authorization: tokens, their rights, and the layer that checks them.
 //!
 //! # Guarantees
-//! If tokens are required, a client call has no effect unless its token is valid and has the required right in every
-//! keyspace that the call names. Unauthenticated clients learn nothing. Every invalid token gets the same error, and
+//! A call with a token has no effect unless the token is valid and has the required right in every keyspace that the
+//! call names. If tokens are required, a client without one learns nothing. Every invalid token gets the same error, and
 //! the error for a missing right repeats only what was requested. A rejected call costs one hash and a lookup in
 //! memory. It never reaches the metadata store.
 //!

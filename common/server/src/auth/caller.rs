@@ -60,7 +60,9 @@ pub struct Caller {
 #[derive(Clone, Debug)]
 enum CallerKind {
     /// An unauthenticated caller of a service that does not require tokens.
-    Anyone,
+    Anyone {
+        manages_tokens: bool,
+    },
     Root,
     Token(Arc<ActiveToken>),
 }
@@ -71,7 +73,13 @@ impl Caller {
     /// An unauthenticated caller with all rights, for services that do not require tokens.
     #[must_use]
     pub const fn anyone() -> Self {
-        Self { kind: CallerKind::Anyone, metered: None }
+        Self { kind: CallerKind::Anyone { manages_tokens: true }, metered: None }
+    }
+
+    /// Like [`Self::anyone`], for a service with a root token. Otherwise, this caller could create a token that keeps
+    /// its rights after tokens have become required.
+    pub(super) const fn anyone_below_root() -> Self {
+        Self { kind: CallerKind::Anyone { manages_tokens: false }, metered: None }
     }
 
     pub(super) const fn root() -> Self {
@@ -97,7 +105,7 @@ impl Caller {
     /// The name of the token. `None` for an unauthenticated caller.
     pub(super) fn token_name(&self) -> Option<&str> {
         match &self.kind {
-            CallerKind::Anyone => None,
+            CallerKind::Anyone { .. } => None,
             CallerKind::Root => Some("root"),
             CallerKind::Token(token) => Some(&token.record.name),
         }
@@ -135,6 +143,9 @@ impl Caller {
     /// # Errors
     /// If the right is missing.
     pub fn authorize_verb(&self, verb: Verb, keyspace: Option<&str>) -> Result<(), RequestError> {
+        if verb.manages_tokens() && matches!(self.kind, CallerKind::Anyone { manages_tokens: false }) {
+            return Err(RequestError::Unauthenticated);
+        }
         match verb.requirement() {
             Requirement::InKeyspace(right) => self.authorize(right, keyspace.unwrap_or(Scope::ALL)),
             Requirement::InAll(right) => self.authorize(right, Scope::ALL),
@@ -182,7 +193,7 @@ impl Caller {
     #[must_use]
     pub fn token(&self) -> (Option<String>, &str) {
         match &self.kind {
-            CallerKind::Anyone => (None, "anyone"),
+            CallerKind::Anyone { .. } => (None, "anyone"),
             CallerKind::Root => (Some(fulcrum_api::secret::ROOT.to_owned()), "root"),
             CallerKind::Token(token) => (Some(token.id.to_string()), &token.record.name),
         }
@@ -192,14 +203,14 @@ impl Caller {
     #[must_use]
     pub fn short_id(&self) -> u16 {
         match &self.kind {
-            CallerKind::Anyone | CallerKind::Root => 0,
+            CallerKind::Anyone { .. } | CallerKind::Root => 0,
             CallerKind::Token(token) => token.id.0 as u16,
         }
     }
 
     fn grants(&self) -> &[Grant] {
         match &self.kind {
-            CallerKind::Anyone | CallerKind::Root => ALL_RIGHTS,
+            CallerKind::Anyone { .. } | CallerKind::Root => ALL_RIGHTS,
             CallerKind::Token(token) => &token.record.grants,
         }
     }
@@ -208,7 +219,7 @@ impl Caller {
     /// for the root token and for unauthenticated callers.
     pub(super) fn cancellation(&self) -> Option<&CancellationToken> {
         match &self.kind {
-            CallerKind::Anyone | CallerKind::Root => None,
+            CallerKind::Anyone { .. } | CallerKind::Root => None,
             CallerKind::Token(token) => Some(&token.cancellation),
         }
     }

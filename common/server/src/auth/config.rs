@@ -10,10 +10,11 @@ fulcrum_api::declare_section! {
     #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
     #[serde(deny_unknown_fields, default)]
     pub struct AuthConfig {
-        /// Requires clients to send a token. If `false`, all clients have all rights, and tokens are ignored.
+        /// Requires clients to send a token. If `false`, a call without one has all rights. A token that a client sends
+        /// is always checked.
         pub required: bool,
         /// File with the root token or its hash (`sha256:...`). The root token has all rights. Use it to create the
-        /// first tokens. The file can have several, one per line.
+        /// first tokens, which calls without a token then cannot manage. The file can have several, one per line.
         pub root_token_file: Option<PathBuf>,
         /// File with the secret that services use to authenticate each other. All services of a cluster need the same
         /// secret. `required` needs this file. With several lines, a service sends the first and accepts all.

@@ -105,6 +105,14 @@ pub(super) struct Credentials<'a> {
     pub(super) path: &'a str,
 }
 
+impl Credentials<'_> {
+    /// Whether the call has a token, even a damaged one. A proxy can add credentials of its own, such as a password
+    /// for the console. Ignoring those gives a caller no more rights than omitting the header does.
+    fn has_token(&self) -> bool {
+        self.authorization.is_some_and(|header| String::from_utf8_lossy(header).contains(secret::PREFIX))
+    }
+}
+
 impl Guard {
     /// Creates a guard and reads the secret files from `config`. The guard counts rejected calls in `metrics`.
     ///
@@ -294,7 +302,7 @@ impl Guard {
     /// [`AuthenticationCheck`](super::AuthenticationCheck). A long response must end with [`Caller::ended`].
     ///
     /// # Errors
-    /// If tokens are required and the request has no valid one. The error is counted and logged.
+    /// If the request has an invalid token, or lacks a required one. The error is counted and logged.
     pub fn http_client<B>(&self, request: &http::Request<B>, peer: SocketAddr) -> Result<Caller, RequestError> {
         let authorization = request.headers().get(http::header::AUTHORIZATION);
         self.client(&Credentials {
@@ -306,8 +314,8 @@ impl Guard {
 
     /// Authenticates the caller of a client request.
     pub(super) fn client(&self, credentials: &Credentials<'_>) -> Result<Caller, RequestError> {
-        if !self.required {
-            return Ok(Caller::anyone());
+        if !self.required && !credentials.has_token() {
+            return Ok(if self.root.is_empty() { Caller::anyone() } else { Caller::anyone_below_root() });
         }
         let (id, secret) = self.parse_header(credentials)?;
         self.verify_token(id, &secret).map_err(|reason| self.reject(reason, Some(id), credentials))
@@ -315,12 +323,13 @@ impl Guard {
 
     /// Checks that the caller is another service of the cluster.
     pub(super) fn service(&self, credentials: &Credentials<'_>) -> Result<(), RequestError> {
-        if !self.required {
+        if !self.required && !credentials.has_token() {
             return Ok(());
         }
 
         let (id, secret) = self.parse_header(credentials)?;
-        if is_among(&self.internal, &secret) && id == INTERNAL {
+        // The services of a running cluster receive the secret one at a time, so one without it accepts any.
+        if (is_among(&self.internal, &secret) || self.internal.is_empty()) && id == INTERNAL {
             Ok(())
         } else {
             Err(self.reject(Reason::NotInternal, Some(id), credentials))

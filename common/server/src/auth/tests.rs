@@ -205,13 +205,54 @@ fn admin_in_one_keyspace_does_not_allow_cluster_actions() {
 }
 
 #[tokio::test]
-async fn tokens_are_ignored_if_they_are_not_required() {
+async fn a_call_without_an_optional_token_may_do_all_but_manage_tokens() {
     let mut world = World::new(false);
-    for shown in [None, Some("Bearer nonsense")] {
+    for shown in [None, Some("Basic cHJveHk6c2VjcmV0"), Some("Bearer of.a.proxy")] {
         assert_eq!(world.reported(shown).await, None);
         let caller = world.calls.recv().await.unwrap().unwrap();
         assert!(caller.authorize(Right::Admin, Scope::ALL).is_ok());
+        for verb in Verb::ALL {
+            assert_eq!(caller.authorize_verb(*verb, None).is_err(), verb.name().starts_with("token."), "{verb:?}");
+        }
     }
+}
+
+#[tokio::test]
+async fn an_optional_token_is_checked() {
+    let mut world = World::new(false);
+    world.learn(1, &["orders:read"], None);
+    let app = world.bearer();
+    assert_eq!(world.reported(Some(&app)).await, None);
+    assert!(world.calls.recv().await.unwrap().unwrap().authorize(Right::Write, "orders").is_err());
+
+    world.guard.learn(&TokenTable { revision: Revision(2), ..TokenTable::default() });
+    for shown in [&app, &app[..30], &app[7..]] {
+        assert_eq!(world.reported(Some(shown)).await.unwrap().0, Code::Unauthenticated, "{shown}");
+    }
+}
+
+#[test]
+fn only_a_service_without_secrets_ignores_an_internal_secret_and_lets_anyone_manage_tokens() {
+    let world = World::new(false);
+    let without_secrets = Guard::open(&AuthConfig::default(), world.clock.clone(), &Metrics::new()).unwrap();
+    let bearer = |secret: &Secret| Some(format!("Bearer {}", secret.to_text(INTERNAL)));
+    for (shown, expected) in [
+        (None, [true, true]),
+        (bearer(&world.internal), [true, true]),
+        (bearer(&world.app), [false, true]),
+        (Some(world.bearer()), [false, false]),
+    ] {
+        let credentials =
+            guard::Credentials { authorization: shown.as_deref().map(str::as_bytes), peer: None, path: "/" };
+        assert_eq!(
+            [&world.guard, &without_secrets].map(|guard| guard.service(&credentials).is_ok()),
+            expected,
+            "{shown:?}"
+        );
+    }
+
+    let anyone = without_secrets.client(&guard::Credentials { authorization: None, peer: None, path: "/" }).unwrap();
+    assert_eq!(anyone.authorize_verb(Verb::CreateToken, None), Ok(()));
 }
 
 #[test]

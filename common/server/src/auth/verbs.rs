@@ -104,6 +104,13 @@ impl Verb {
         }
     }
 
+    pub(super) const fn manages_tokens(self) -> bool {
+        matches!(
+            self,
+            Verb::RestoreTokens | Verb::CreateToken | Verb::ListTokens | Verb::SetTokenRights | Verb::RevokeToken
+        )
+    }
+
     /// Returns what a caller needs for this action.
     pub(super) const fn requirement(self) -> Requirement {
         match self {
