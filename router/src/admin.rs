@@ -41,6 +41,7 @@ use fulcrum_routing::{NodeClient, RoutingView};
 use fulcrum_server::audit::Audit;
 use fulcrum_server::auth::Guard;
 use fulcrum_server::lifecycle::Lifecycle;
+use fulcrum_server::tls::Tls;
 use fulcrum_types::{GroupId, NodeId, RequestError};
 use losses::LossLedger;
 use std::sync::Arc;
@@ -63,6 +64,7 @@ pub(crate) struct AdminService {
     /// This router, as a status lists it.
     pub(crate) router: Arc<v1::status_response::Router>,
     pub(crate) guard: Arc<Guard>,
+    pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) audit: Audit,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) default_deadline: Duration,

@@ -22,7 +22,7 @@ use fulcrum_console::Inspector;
 use fulcrum_metadata::PlacementView;
 use fulcrum_routing::{IsolatedNodes, RoutingView};
 use fulcrum_server::auth::{Caller, Guard};
-use fulcrum_server::tls::{Acceptor, Port, Tls};
+use fulcrum_server::tls::{Acceptor, Port};
 use fulcrum_types::{NodeId, RequestError};
 use futures::FutureExt;
 use futures::StreamExt;
@@ -38,7 +38,6 @@ pub struct RouterInspector {
     pub(crate) runtime: Handle,
     pub(crate) admin: AdminService,
     pub(crate) kv: KvService,
-    pub(crate) tls: Option<Arc<Tls>>,
 }
 
 #[async_trait]
@@ -48,7 +47,7 @@ impl Inspector for RouterInspector {
     }
 
     fn acceptor(&self) -> Option<Acceptor> {
-        self.tls.as_ref().map(|tls| tls.acceptor(Port::Console))
+        self.admin.tls.as_ref().map(|tls| tls.acceptor(Port::Console))
     }
 
     fn wall_ms(&self) -> u64 {

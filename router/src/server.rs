@@ -92,7 +92,7 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, Ro
         .add_service(AuthenticationCheck::for_clients(&guard, AdminServer::new(admin.clone())))
         .add_service(AuthenticationCheck::for_clients(&guard, backup_server));
 
-    let inspector = RouterInspector { runtime: Handle::current(), admin, kv, tls: context.tls };
+    let inspector = RouterInspector { runtime: Handle::current(), admin, kv };
     (routes, inspector)
 }
 
@@ -153,9 +153,12 @@ fn start_admin(
             address,
             host: machine::host_name().unwrap_or_default(),
             zone: config.zone.clone().unwrap_or_default(),
+            tls_transition: context.tls.as_ref().map(|tls| tls.transition()).unwrap_or_default(),
+            are_tokens_optional: !config.auth.required,
             ..Default::default()
         }),
         guard: context.guard.clone(),
+        tls: context.tls.clone(),
         audit: context.audit.clone(),
         clock: context.clock.clone(),
         default_deadline: config.default_deadline,

@@ -100,6 +100,7 @@ impl Validate for ShardNodeSettings {
         self.auth.validate()?;
         self.tls.validate()?;
         in_section("shard_node", self.shard_node()?.validate())?;
+        self.tls.check_etcd_endpoints(&self.etcd.endpoints)?;
         self.etcd.validate()?;
         self.telemetry.validate()
     }

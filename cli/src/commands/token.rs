@@ -5,7 +5,7 @@ use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{Table, span, visible, words};
 use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
-use fulcrum_client::{Error, Grant, RequestError, TokenInfo};
+use fulcrum_client::{Admin, Error, Grant, RequestError, TokenInfo};
 use fulcrum_os::{Clock, SystemClock};
 use serde_json::json;
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub(crate) async fn run(context: &Context, command: &TokenCommand) -> CommandRes
 
 async fn create(context: &Context, args: &TokenCreateArgs) -> CommandResult {
     let admin = context.admin().await?;
-    let token = admin.create_token(&args.name, &args.rights, args.expires).await;
+    let token = with_warning(&admin, admin.create_token(&args.name, &args.rights, args.expires)).await;
     let token = token.map_err(|error| creation_error(&args.name, &error))?;
 
     if !context.json() {
@@ -35,6 +35,17 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> CommandResult {
     let mut document = json!(token.info);
     document["text"] = json!(token.text);
     context.show(document, token.text + "\n")
+}
+
+/// Makes a change of the tokens, and warns if a client can evade it by sending no token.
+async fn with_warning<T>(admin: &Admin, change: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    // The status comes first, because the change can revoke the caller's own token. It must not prevent the change.
+    let (status, changed) = tokio::join!(biased; admin.status(None), change);
+    let routers = status.map(|status| status.routers).unwrap_or_default();
+    if changed.is_ok() && routers.iter().any(|router| router.are_tokens_optional && router.silent_ms.is_none()) {
+        note("warning: calls without a token still have all rights; set auth.required (see docs/guides/security.md)");
+    }
+    changed
 }
 
 /// Builds the error for a failed token creation. If the response was lost, the new token's secret is lost too, and
@@ -65,8 +76,7 @@ async fn list(context: &Context) -> CommandResult {
 
 async fn change(context: &Context, token: &str, rights: &[Grant]) -> CommandResult {
     let admin = context.admin().await?;
-    let changed = admin
-        .set_token_rights(token, rights)
+    let changed = with_warning(&admin, admin.set_token_rights(token, rights))
         .await
         .map_err(|error| change_error(&format!("change the rights of token '{token}'"), &error))?;
     context.show(&changed, format!("token '{}' now has these rights: {}\n", changed.name, words(&changed.rights)))
@@ -74,8 +84,9 @@ async fn change(context: &Context, token: &str, rights: &[Grant]) -> CommandResu
 
 async fn revoke(context: &Context, token: &str) -> CommandResult {
     let admin = context.admin().await?;
-    let id =
-        admin.revoke_token(token).await.map_err(|error| change_error(&format!("revoke token '{token}'"), &error))?;
+    let id = with_warning(&admin, admin.revoke_token(token))
+        .await
+        .map_err(|error| change_error(&format!("revoke token '{token}'"), &error))?;
     context.show(json!({"id": id, "revoked": true}), format!("revoked token {id}\n"))
 }
 

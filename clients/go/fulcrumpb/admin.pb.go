@@ -1151,7 +1151,11 @@ type StatusResponse struct {
 	// The highest size that a node compares with each of these quotas. It lacks a keyspace until a node has reported it.
 	QuotaUsedBytes map[string]uint64 `protobuf:"bytes,22,rep,name=quota_used_bytes,json=quotaUsedBytes,proto3" json:"quota_used_bytes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Which zones may fail, by the name of the keyspace. Empty if the nodes name fewer than two zones.
-	Survival      map[string]*StatusResponse_Survival `protobuf:"bytes,23,rep,name=survival,proto3" json:"survival,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Survival map[string]*StatusResponse_Survival `protobuf:"bytes,23,rep,name=survival,proto3" json:"survival,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Whether `metadata_space` is absent because etcd denies its size to the router's user.
+	IsMetadataSpaceDenied bool `protobuf:"varint,40,opt,name=is_metadata_space_denied,json=isMetadataSpaceDenied,proto3" json:"is_metadata_space_denied,omitempty"`
+	// The peers that need an operator's attention. Absent unless the caller has the admin right for all keyspaces.
+	TlsPeers      *StatusResponse_TlsPeers `protobuf:"bytes,41,opt,name=tls_peers,json=tlsPeers,proto3" json:"tls_peers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1315,6 +1319,20 @@ func (x *StatusResponse) GetQuotaUsedBytes() map[string]uint64 {
 func (x *StatusResponse) GetSurvival() map[string]*StatusResponse_Survival {
 	if x != nil {
 		return x.Survival
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetIsMetadataSpaceDenied() bool {
+	if x != nil {
+		return x.IsMetadataSpaceDenied
+	}
+	return false
+}
+
+func (x *StatusResponse) GetTlsPeers() *StatusResponse_TlsPeers {
+	if x != nil {
+		return x.TlsPeers
 	}
 	return nil
 }
@@ -3251,6 +3269,124 @@ func (x *AdviseResponse) GetJson() string {
 	return ""
 }
 
+// Clients and processes that are connected, or were within the last minute.
+type StatusResponse_TlsPeers struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The IP addresses that use plain text at a port with `tls.transition`. At most 8.
+	PlainTextAddresses []string `protobuf:"bytes,1,rep,name=plain_text_addresses,json=plainTextAddresses,proto3" json:"plain_text_addresses,omitempty"`
+	// The certificates of clients that expire within `tls.warn_before`, earliest first. At most 4.
+	ExpiringCertificates []*StatusResponse_ClientCertificate `protobuf:"bytes,2,rep,name=expiring_certificates,json=expiringCertificates,proto3" json:"expiring_certificates,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
+}
+
+func (x *StatusResponse_TlsPeers) Reset() {
+	*x = StatusResponse_TlsPeers{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_TlsPeers) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_TlsPeers) ProtoMessage() {}
+
+func (x *StatusResponse_TlsPeers) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_TlsPeers.ProtoReflect.Descriptor instead.
+func (*StatusResponse_TlsPeers) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3}
+}
+
+func (x *StatusResponse_TlsPeers) GetPlainTextAddresses() []string {
+	if x != nil {
+		return x.PlainTextAddresses
+	}
+	return nil
+}
+
+func (x *StatusResponse_TlsPeers) GetExpiringCertificates() []*StatusResponse_ClientCertificate {
+	if x != nil {
+		return x.ExpiringCertificates
+	}
+	return nil
+}
+
+type StatusResponse_ClientCertificate struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In Unix time.
+	ExpiresSeconds uint64 `protobuf:"varint,1,opt,name=expires_seconds,json=expiresSeconds,proto3" json:"expires_seconds,omitempty"`
+	// At most the first 64 characters.
+	Subject string `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`
+	// The IP address of the client.
+	Address       string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatusResponse_ClientCertificate) Reset() {
+	*x = StatusResponse_ClientCertificate{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_ClientCertificate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_ClientCertificate) ProtoMessage() {}
+
+func (x *StatusResponse_ClientCertificate) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_ClientCertificate.ProtoReflect.Descriptor instead.
+func (*StatusResponse_ClientCertificate) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
+}
+
+func (x *StatusResponse_ClientCertificate) GetExpiresSeconds() uint64 {
+	if x != nil {
+		return x.ExpiresSeconds
+	}
+	return 0
+}
+
+func (x *StatusResponse_ClientCertificate) GetSubject() string {
+	if x != nil {
+		return x.Subject
+	}
+	return ""
+}
+
+func (x *StatusResponse_ClientCertificate) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
 // What the loss of one zone would do to the writes of a keyspace, judged by the live members of its groups.
 type StatusResponse_Survival struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3272,7 +3408,7 @@ type StatusResponse_Survival struct {
 
 func (x *StatusResponse_Survival) Reset() {
 	*x = StatusResponse_Survival{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3284,7 +3420,7 @@ func (x *StatusResponse_Survival) String() string {
 func (*StatusResponse_Survival) ProtoMessage() {}
 
 func (x *StatusResponse_Survival) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3297,7 +3433,7 @@ func (x *StatusResponse_Survival) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Survival.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Survival) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
 }
 
 func (x *StatusResponse_Survival) GetSurvivedZones() []string {
@@ -3356,7 +3492,7 @@ type StatusResponse_Verdict struct {
 
 func (x *StatusResponse_Verdict) Reset() {
 	*x = StatusResponse_Verdict{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3368,7 +3504,7 @@ func (x *StatusResponse_Verdict) String() string {
 func (*StatusResponse_Verdict) ProtoMessage() {}
 
 func (x *StatusResponse_Verdict) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3381,7 +3517,7 @@ func (x *StatusResponse_Verdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Verdict.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Verdict) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
 }
 
 func (x *StatusResponse_Verdict) GetLevel() string {
@@ -3427,7 +3563,7 @@ type StatusResponse_Problem struct {
 
 func (x *StatusResponse_Problem) Reset() {
 	*x = StatusResponse_Problem{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3439,7 +3575,7 @@ func (x *StatusResponse_Problem) String() string {
 func (*StatusResponse_Problem) ProtoMessage() {}
 
 func (x *StatusResponse_Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3452,7 +3588,7 @@ func (x *StatusResponse_Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Problem.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Problem) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
 }
 
 func (x *StatusResponse_Problem) GetId() string {
@@ -3525,13 +3661,17 @@ type StatusResponse_Router struct {
 	Crashes uint32 `protobuf:"varint,6,opt,name=crashes,proto3" json:"crashes,omitempty"`
 	// The newest restorable moment that a continuous backup has reported to it, in Unix time. 0 before the first one.
 	RestorableSeconds uint64 `protobuf:"varint,7,opt,name=restorable_seconds,json=restorableSeconds,proto3" json:"restorable_seconds,omitempty"`
+	// Its setting `tls.transition`. Empty without TLS.
+	TlsTransition string `protobuf:"bytes,20,opt,name=tls_transition,json=tlsTransition,proto3" json:"tls_transition,omitempty"`
+	// Whether it serves calls without a token.
+	AreTokensOptional bool `protobuf:"varint,21,opt,name=are_tokens_optional,json=areTokensOptional,proto3" json:"are_tokens_optional,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
 
 func (x *StatusResponse_Router) Reset() {
 	*x = StatusResponse_Router{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3543,7 +3683,7 @@ func (x *StatusResponse_Router) String() string {
 func (*StatusResponse_Router) ProtoMessage() {}
 
 func (x *StatusResponse_Router) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3556,7 +3696,7 @@ func (x *StatusResponse_Router) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Router.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Router) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 8}
 }
 
 func (x *StatusResponse_Router) GetAddress() string {
@@ -3608,6 +3748,20 @@ func (x *StatusResponse_Router) GetRestorableSeconds() uint64 {
 	return 0
 }
 
+func (x *StatusResponse_Router) GetTlsTransition() string {
+	if x != nil {
+		return x.TlsTransition
+	}
+	return ""
+}
+
+func (x *StatusResponse_Router) GetAreTokensOptional() bool {
+	if x != nil {
+		return x.AreTokensOptional
+	}
+	return false
+}
+
 // The senders of the most requests, busiest first. The rates are estimates from samples of about 20 s.
 type StatusResponse_Clients struct {
 	state         protoimpl.MessageState   `protogen:"open.v1"`
@@ -3619,7 +3773,7 @@ type StatusResponse_Clients struct {
 
 func (x *StatusResponse_Clients) Reset() {
 	*x = StatusResponse_Clients{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3631,7 +3785,7 @@ func (x *StatusResponse_Clients) String() string {
 func (*StatusResponse_Clients) ProtoMessage() {}
 
 func (x *StatusResponse_Clients) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3644,7 +3798,7 @@ func (x *StatusResponse_Clients) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Clients.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Clients) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9}
 }
 
 func (x *StatusResponse_Clients) GetTokens() []*StatusResponse_Client {
@@ -3673,7 +3827,7 @@ type StatusResponse_Client struct {
 
 func (x *StatusResponse_Client) Reset() {
 	*x = StatusResponse_Client{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3685,7 +3839,7 @@ func (x *StatusResponse_Client) String() string {
 func (*StatusResponse_Client) ProtoMessage() {}
 
 func (x *StatusResponse_Client) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3698,7 +3852,7 @@ func (x *StatusResponse_Client) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Client.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Client) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 8}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10}
 }
 
 func (x *StatusResponse_Client) GetName() string {
@@ -3730,7 +3884,7 @@ type StatusResponse_HotKey struct {
 
 func (x *StatusResponse_HotKey) Reset() {
 	*x = StatusResponse_HotKey{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3742,7 +3896,7 @@ func (x *StatusResponse_HotKey) String() string {
 func (*StatusResponse_HotKey) ProtoMessage() {}
 
 func (x *StatusResponse_HotKey) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3755,7 +3909,7 @@ func (x *StatusResponse_HotKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_HotKey.ProtoReflect.Descriptor instead.
 func (*StatusResponse_HotKey) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11}
 }
 
 func (x *StatusResponse_HotKey) GetKeyspace() string {
@@ -3805,7 +3959,7 @@ type StatusResponse_MetadataMember struct {
 
 func (x *StatusResponse_MetadataMember) Reset() {
 	*x = StatusResponse_MetadataMember{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3817,7 +3971,7 @@ func (x *StatusResponse_MetadataMember) String() string {
 func (*StatusResponse_MetadataMember) ProtoMessage() {}
 
 func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3830,7 +3984,7 @@ func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_MetadataMember.ProtoReflect.Descriptor instead.
 func (*StatusResponse_MetadataMember) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 12}
 }
 
 func (x *StatusResponse_MetadataMember) GetName() string {
@@ -3865,7 +4019,7 @@ type StatusResponse_Process struct {
 
 func (x *StatusResponse_Process) Reset() {
 	*x = StatusResponse_Process{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3877,7 +4031,7 @@ func (x *StatusResponse_Process) String() string {
 func (*StatusResponse_Process) ProtoMessage() {}
 
 func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3890,7 +4044,7 @@ func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Process.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Process) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13}
 }
 
 func (x *StatusResponse_Process) GetName() string {
@@ -3918,7 +4072,7 @@ type StatusResponse_UnreadableKeyspace struct {
 
 func (x *StatusResponse_UnreadableKeyspace) Reset() {
 	*x = StatusResponse_UnreadableKeyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3930,7 +4084,7 @@ func (x *StatusResponse_UnreadableKeyspace) String() string {
 func (*StatusResponse_UnreadableKeyspace) ProtoMessage() {}
 
 func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3943,7 +4097,7 @@ func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_UnreadableKeyspace.ProtoReflect.Descriptor instead.
 func (*StatusResponse_UnreadableKeyspace) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 12}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 14}
 }
 
 func (x *StatusResponse_UnreadableKeyspace) GetName() string {
@@ -3995,7 +4149,7 @@ type StatusResponse_Placement struct {
 
 func (x *StatusResponse_Placement) Reset() {
 	*x = StatusResponse_Placement{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4007,7 +4161,7 @@ func (x *StatusResponse_Placement) String() string {
 func (*StatusResponse_Placement) ProtoMessage() {}
 
 func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4020,7 +4174,7 @@ func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 15}
 }
 
 func (x *StatusResponse_Placement) GetActing() uint64 {
@@ -4140,7 +4294,7 @@ type StatusResponse_DiskUse struct {
 
 func (x *StatusResponse_DiskUse) Reset() {
 	*x = StatusResponse_DiskUse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4152,7 +4306,7 @@ func (x *StatusResponse_DiskUse) String() string {
 func (*StatusResponse_DiskUse) ProtoMessage() {}
 
 func (x *StatusResponse_DiskUse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4165,7 +4319,7 @@ func (x *StatusResponse_DiskUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_DiskUse.ProtoReflect.Descriptor instead.
 func (*StatusResponse_DiskUse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 14}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 16}
 }
 
 func (x *StatusResponse_DiskUse) GetSurplusHistoryBytes() uint64 {
@@ -4252,13 +4406,15 @@ type StatusResponse_Node struct {
 	HasDamagedFiles bool `protobuf:"varint,34,opt,name=has_damaged_files,json=hasDamagedFiles,proto3" json:"has_damaged_files,omitempty"`
 	// Whether its scrub has found a difference between replicas within the last day.
 	HasScrubDifferences bool `protobuf:"varint,35,opt,name=has_scrub_differences,json=hasScrubDifferences,proto3" json:"has_scrub_differences,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// Its setting `tls.transition`. Empty without TLS.
+	TlsTransition string `protobuf:"bytes,50,opt,name=tls_transition,json=tlsTransition,proto3" json:"tls_transition,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusResponse_Node) Reset() {
 	*x = StatusResponse_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4270,7 +4426,7 @@ func (x *StatusResponse_Node) String() string {
 func (*StatusResponse_Node) ProtoMessage() {}
 
 func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4283,7 +4439,7 @@ func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Node.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Node) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 15}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 17}
 }
 
 func (x *StatusResponse_Node) GetId() uint64 {
@@ -4461,6 +4617,13 @@ func (x *StatusResponse_Node) GetHasScrubDifferences() bool {
 	return false
 }
 
+func (x *StatusResponse_Node) GetTlsTransition() string {
+	if x != nil {
+		return x.TlsTransition
+	}
+	return ""
+}
+
 type StatusResponse_Group struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Id       uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -4503,7 +4666,7 @@ type StatusResponse_Group struct {
 
 func (x *StatusResponse_Group) Reset() {
 	*x = StatusResponse_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4515,7 +4678,7 @@ func (x *StatusResponse_Group) String() string {
 func (*StatusResponse_Group) ProtoMessage() {}
 
 func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4528,7 +4691,7 @@ func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Group.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Group) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 16}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 18}
 }
 
 func (x *StatusResponse_Group) GetId() uint64 {
@@ -4703,7 +4866,7 @@ type StatusResponse_Replica struct {
 
 func (x *StatusResponse_Replica) Reset() {
 	*x = StatusResponse_Replica{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4715,7 +4878,7 @@ func (x *StatusResponse_Replica) String() string {
 func (*StatusResponse_Replica) ProtoMessage() {}
 
 func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4728,7 +4891,7 @@ func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Replica.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Replica) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 17}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 19}
 }
 
 func (x *StatusResponse_Replica) GetNode() uint64 {
@@ -4883,7 +5046,7 @@ type StatusResponse_History struct {
 
 func (x *StatusResponse_History) Reset() {
 	*x = StatusResponse_History{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4895,7 +5058,7 @@ func (x *StatusResponse_History) String() string {
 func (*StatusResponse_History) ProtoMessage() {}
 
 func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4908,7 +5071,7 @@ func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_History.ProtoReflect.Descriptor instead.
 func (*StatusResponse_History) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 18}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 20}
 }
 
 func (x *StatusResponse_History) GetKeptAfter() uint64 {
@@ -4969,7 +5132,7 @@ type StatusResponse_Placement_Move struct {
 
 func (x *StatusResponse_Placement_Move) Reset() {
 	*x = StatusResponse_Placement_Move{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4981,7 +5144,7 @@ func (x *StatusResponse_Placement_Move) String() string {
 func (*StatusResponse_Placement_Move) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Move) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4994,7 +5157,7 @@ func (x *StatusResponse_Placement_Move) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Move.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Move) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 15, 0}
 }
 
 func (x *StatusResponse_Placement_Move) GetKeyspace() string {
@@ -5067,7 +5230,7 @@ type StatusResponse_Placement_Scale struct {
 
 func (x *StatusResponse_Placement_Scale) Reset() {
 	*x = StatusResponse_Placement_Scale{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5079,7 +5242,7 @@ func (x *StatusResponse_Placement_Scale) String() string {
 func (*StatusResponse_Placement_Scale) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5092,7 +5255,7 @@ func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Scale.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Scale) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 15, 1}
 }
 
 func (x *StatusResponse_Placement_Scale) GetKeyspace() string {
@@ -5133,7 +5296,7 @@ type StatusResponse_Placement_Rebuild struct {
 
 func (x *StatusResponse_Placement_Rebuild) Reset() {
 	*x = StatusResponse_Placement_Rebuild{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5145,7 +5308,7 @@ func (x *StatusResponse_Placement_Rebuild) String() string {
 func (*StatusResponse_Placement_Rebuild) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5158,7 +5321,7 @@ func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Rebuild.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Rebuild) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 15, 2}
 }
 
 func (x *StatusResponse_Placement_Rebuild) GetGroup() uint64 {
@@ -5187,7 +5350,7 @@ type StatusResponse_Placement_Draining struct {
 
 func (x *StatusResponse_Placement_Draining) Reset() {
 	*x = StatusResponse_Placement_Draining{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5199,7 +5362,7 @@ func (x *StatusResponse_Placement_Draining) String() string {
 func (*StatusResponse_Placement_Draining) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[70]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5212,7 +5375,7 @@ func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_Placement_Draining.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Draining) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13, 3}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 15, 3}
 }
 
 func (x *StatusResponse_Placement_Draining) GetNode() uint64 {
@@ -5247,7 +5410,7 @@ type Traffic_Slot struct {
 
 func (x *Traffic_Slot) Reset() {
 	*x = Traffic_Slot{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5259,7 +5422,7 @@ func (x *Traffic_Slot) String() string {
 func (*Traffic_Slot) ProtoMessage() {}
 
 func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[71]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5307,7 +5470,7 @@ type ClusterMap_Node struct {
 
 func (x *ClusterMap_Node) Reset() {
 	*x = ClusterMap_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5319,7 +5482,7 @@ func (x *ClusterMap_Node) String() string {
 func (*ClusterMap_Node) ProtoMessage() {}
 
 func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[72]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5369,7 +5532,7 @@ type ClusterMap_Keyspace struct {
 
 func (x *ClusterMap_Keyspace) Reset() {
 	*x = ClusterMap_Keyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5381,7 +5544,7 @@ func (x *ClusterMap_Keyspace) String() string {
 func (*ClusterMap_Keyspace) ProtoMessage() {}
 
 func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[73]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5439,7 +5602,7 @@ type ClusterMap_Group struct {
 
 func (x *ClusterMap_Group) Reset() {
 	*x = ClusterMap_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[74]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5451,7 +5614,7 @@ func (x *ClusterMap_Group) String() string {
 func (*ClusterMap_Group) ProtoMessage() {}
 
 func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[74]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5535,7 +5698,7 @@ type FailoverReportResponse_Certificate struct {
 
 func (x *FailoverReportResponse_Certificate) Reset() {
 	*x = FailoverReportResponse_Certificate{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[75]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5547,7 +5710,7 @@ func (x *FailoverReportResponse_Certificate) String() string {
 func (*FailoverReportResponse_Certificate) ProtoMessage() {}
 
 func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[75]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5676,7 +5839,7 @@ type FailoverReportResponse_LostEntry struct {
 
 func (x *FailoverReportResponse_LostEntry) Reset() {
 	*x = FailoverReportResponse_LostEntry{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[76]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5688,7 +5851,7 @@ func (x *FailoverReportResponse_LostEntry) String() string {
 func (*FailoverReportResponse_LostEntry) ProtoMessage() {}
 
 func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[76]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5857,7 +6020,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x14DropKeyspaceResponse\"N\n" +
 	"\rStatusRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12!\n" +
-	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\x8e6\n" +
+	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\x9b:\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -5880,7 +6043,9 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\bhot_keys\x18\x14 \x03(\v2!.fulcrum.v1.StatusResponse.HotKeyR\ahotKeys\x12>\n" +
 	"\x06quotas\x18\x15 \x03(\v2&.fulcrum.v1.StatusResponse.QuotasEntryR\x06quotas\x12X\n" +
 	"\x10quota_used_bytes\x18\x16 \x03(\v2..fulcrum.v1.StatusResponse.QuotaUsedBytesEntryR\x0equotaUsedBytes\x12D\n" +
-	"\bsurvival\x18\x17 \x03(\v2(.fulcrum.v1.StatusResponse.SurvivalEntryR\bsurvival\x1a9\n" +
+	"\bsurvival\x18\x17 \x03(\v2(.fulcrum.v1.StatusResponse.SurvivalEntryR\bsurvival\x127\n" +
+	"\x18is_metadata_space_denied\x18( \x01(\bR\x15isMetadataSpaceDenied\x12@\n" +
+	"\ttls_peers\x18) \x01(\v2#.fulcrum.v1.StatusResponse.TlsPeersR\btlsPeers\x1a9\n" +
 	"\vQuotasEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aA\n" +
@@ -5889,7 +6054,14 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a`\n" +
 	"\rSurvivalEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x129\n" +
-	"\x05value\x18\x02 \x01(\v2#.fulcrum.v1.StatusResponse.SurvivalR\x05value:\x028\x01\x1a\xde\x01\n" +
+	"\x05value\x18\x02 \x01(\v2#.fulcrum.v1.StatusResponse.SurvivalR\x05value:\x028\x01\x1a\x9f\x01\n" +
+	"\bTlsPeers\x120\n" +
+	"\x14plain_text_addresses\x18\x01 \x03(\tR\x12plainTextAddresses\x12a\n" +
+	"\x15expiring_certificates\x18\x02 \x03(\v2,.fulcrum.v1.StatusResponse.ClientCertificateR\x14expiringCertificates\x1ap\n" +
+	"\x11ClientCertificate\x12'\n" +
+	"\x0fexpires_seconds\x18\x01 \x01(\x04R\x0eexpiresSeconds\x12\x18\n" +
+	"\asubject\x18\x02 \x01(\tR\asubject\x12\x18\n" +
+	"\aaddress\x18\x03 \x01(\tR\aaddress\x1a\xde\x01\n" +
 	"\bSurvival\x12%\n" +
 	"\x0esurvived_zones\x18\x01 \x03(\tR\rsurvivedZones\x12\x1f\n" +
 	"\vfatal_zones\x18\x02 \x03(\tR\n" +
@@ -5913,7 +6085,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\acommand\x18\x05 \x01(\tR\acommand\x12\x18\n" +
 	"\arunbook\x18\x06 \x01(\tR\arunbook\x12\x16\n" +
 	"\x06groups\x18\a \x03(\x04R\x06groups\x12\x1a\n" +
-	"\bkeyspace\x18\b \x01(\tR\bkeyspace\x1a\x90\x02\n" +
+	"\bkeyspace\x18\b \x01(\tR\bkeyspace\x1a\xe7\x02\n" +
 	"\x06Router\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04host\x18\x02 \x01(\tR\x04host\x12\x12\n" +
@@ -5921,7 +6093,9 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\tsilent_ms\x18\x04 \x01(\x04H\x00R\bsilentMs\x88\x01\x01\x123\n" +
 	"\x13requests_per_second\x18\x05 \x01(\x04H\x01R\x11requestsPerSecond\x88\x01\x01\x12\x18\n" +
 	"\acrashes\x18\x06 \x01(\rR\acrashes\x12-\n" +
-	"\x12restorable_seconds\x18\a \x01(\x04R\x11restorableSecondsB\f\n" +
+	"\x12restorable_seconds\x18\a \x01(\x04R\x11restorableSeconds\x12%\n" +
+	"\x0etls_transition\x18\x14 \x01(\tR\rtlsTransition\x12.\n" +
+	"\x13are_tokens_optional\x18\x15 \x01(\bR\x11areTokensOptionalB\f\n" +
 	"\n" +
 	"_silent_msB\x16\n" +
 	"\x14_requests_per_second\x1a\x85\x01\n" +
@@ -5999,7 +6173,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\rhistory_bytes\x18\x03 \x01(\x04R\fhistoryBytes\x12(\n" +
 	"\x10backup_pin_bytes\x18\x04 \x01(\x04R\x0ebackupPinBytes\x12\x1f\n" +
 	"\vstate_bytes\x18\x05 \x01(\x04R\n" +
-	"stateBytes\x1a\x9f\b\n" +
+	"stateBytes\x1a\xc6\b\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -6026,7 +6200,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x14clock_offset_seconds\x18  \x01(\x12R\x12clockOffsetSeconds\x12C\n" +
 	"\x1bcertificate_expires_seconds\x18! \x01(\x04H\x06R\x19certificateExpiresSeconds\x88\x01\x01\x12*\n" +
 	"\x11has_damaged_files\x18\" \x01(\bR\x0fhasDamagedFiles\x122\n" +
-	"\x15has_scrub_differences\x18# \x01(\bR\x13hasScrubDifferencesB\b\n" +
+	"\x15has_scrub_differences\x18# \x01(\bR\x13hasScrubDifferences\x12%\n" +
+	"\x0etls_transition\x182 \x01(\tR\rtlsTransitionB\b\n" +
 	"\x06_errorB\t\n" +
 	"\a_leasedB\x0f\n" +
 	"\r_disk_healthyB\x13\n" +
@@ -6327,7 +6502,7 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
+var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 79)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(GroupState)(0),                            // 0: fulcrum.v1.GroupState
 	(*KeyspaceOptions)(nil),                    // 1: fulcrum.v1.KeyspaceOptions
@@ -6381,154 +6556,158 @@ var file_fulcrum_v1_admin_proto_goTypes = []any{
 	nil,                                        // 49: fulcrum.v1.StatusResponse.QuotasEntry
 	nil,                                        // 50: fulcrum.v1.StatusResponse.QuotaUsedBytesEntry
 	nil,                                        // 51: fulcrum.v1.StatusResponse.SurvivalEntry
-	(*StatusResponse_Survival)(nil),            // 52: fulcrum.v1.StatusResponse.Survival
-	(*StatusResponse_Verdict)(nil),             // 53: fulcrum.v1.StatusResponse.Verdict
-	(*StatusResponse_Problem)(nil),             // 54: fulcrum.v1.StatusResponse.Problem
-	(*StatusResponse_Router)(nil),              // 55: fulcrum.v1.StatusResponse.Router
-	(*StatusResponse_Clients)(nil),             // 56: fulcrum.v1.StatusResponse.Clients
-	(*StatusResponse_Client)(nil),              // 57: fulcrum.v1.StatusResponse.Client
-	(*StatusResponse_HotKey)(nil),              // 58: fulcrum.v1.StatusResponse.HotKey
-	(*StatusResponse_MetadataMember)(nil),      // 59: fulcrum.v1.StatusResponse.MetadataMember
-	(*StatusResponse_Process)(nil),             // 60: fulcrum.v1.StatusResponse.Process
-	(*StatusResponse_UnreadableKeyspace)(nil),  // 61: fulcrum.v1.StatusResponse.UnreadableKeyspace
-	(*StatusResponse_Placement)(nil),           // 62: fulcrum.v1.StatusResponse.Placement
-	(*StatusResponse_DiskUse)(nil),             // 63: fulcrum.v1.StatusResponse.DiskUse
-	(*StatusResponse_Node)(nil),                // 64: fulcrum.v1.StatusResponse.Node
-	(*StatusResponse_Group)(nil),               // 65: fulcrum.v1.StatusResponse.Group
-	(*StatusResponse_Replica)(nil),             // 66: fulcrum.v1.StatusResponse.Replica
-	(*StatusResponse_History)(nil),             // 67: fulcrum.v1.StatusResponse.History
-	(*StatusResponse_Placement_Move)(nil),      // 68: fulcrum.v1.StatusResponse.Placement.Move
-	(*StatusResponse_Placement_Scale)(nil),     // 69: fulcrum.v1.StatusResponse.Placement.Scale
-	(*StatusResponse_Placement_Rebuild)(nil),   // 70: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 71: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 72: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 73: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 74: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Group)(nil),                   // 75: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 76: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 77: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 78: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 79: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 80: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 81: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 82: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 83: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 84: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 85: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 86: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 87: fulcrum.v1.IdempotencyKey
+	(*StatusResponse_TlsPeers)(nil),            // 52: fulcrum.v1.StatusResponse.TlsPeers
+	(*StatusResponse_ClientCertificate)(nil),   // 53: fulcrum.v1.StatusResponse.ClientCertificate
+	(*StatusResponse_Survival)(nil),            // 54: fulcrum.v1.StatusResponse.Survival
+	(*StatusResponse_Verdict)(nil),             // 55: fulcrum.v1.StatusResponse.Verdict
+	(*StatusResponse_Problem)(nil),             // 56: fulcrum.v1.StatusResponse.Problem
+	(*StatusResponse_Router)(nil),              // 57: fulcrum.v1.StatusResponse.Router
+	(*StatusResponse_Clients)(nil),             // 58: fulcrum.v1.StatusResponse.Clients
+	(*StatusResponse_Client)(nil),              // 59: fulcrum.v1.StatusResponse.Client
+	(*StatusResponse_HotKey)(nil),              // 60: fulcrum.v1.StatusResponse.HotKey
+	(*StatusResponse_MetadataMember)(nil),      // 61: fulcrum.v1.StatusResponse.MetadataMember
+	(*StatusResponse_Process)(nil),             // 62: fulcrum.v1.StatusResponse.Process
+	(*StatusResponse_UnreadableKeyspace)(nil),  // 63: fulcrum.v1.StatusResponse.UnreadableKeyspace
+	(*StatusResponse_Placement)(nil),           // 64: fulcrum.v1.StatusResponse.Placement
+	(*StatusResponse_DiskUse)(nil),             // 65: fulcrum.v1.StatusResponse.DiskUse
+	(*StatusResponse_Node)(nil),                // 66: fulcrum.v1.StatusResponse.Node
+	(*StatusResponse_Group)(nil),               // 67: fulcrum.v1.StatusResponse.Group
+	(*StatusResponse_Replica)(nil),             // 68: fulcrum.v1.StatusResponse.Replica
+	(*StatusResponse_History)(nil),             // 69: fulcrum.v1.StatusResponse.History
+	(*StatusResponse_Placement_Move)(nil),      // 70: fulcrum.v1.StatusResponse.Placement.Move
+	(*StatusResponse_Placement_Scale)(nil),     // 71: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 72: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 73: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 74: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 75: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 76: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 77: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 78: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 79: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 80: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 81: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 82: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 83: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 84: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 85: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 86: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 87: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 88: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 89: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	78, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	79, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
-	80, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	81, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	80, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	81, // 1: fulcrum.v1.KeyspaceOptions.default_level:type_name -> fulcrum.v1.Consistency
+	82, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	83, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
 	1,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
 	1,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
 	2,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	2,  // 7: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	3,  // 8: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
-	64, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
-	65, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
-	62, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	82, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
-	61, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
-	60, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	83, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
-	59, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
-	53, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
-	55, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
-	56, // 19: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
-	58, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
+	66, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
+	67, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
+	64, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
+	84, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	63, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
+	62, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
+	85, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	61, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
+	55, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
+	57, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
+	58, // 19: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
+	60, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
 	49, // 21: fulcrum.v1.StatusResponse.quotas:type_name -> fulcrum.v1.StatusResponse.QuotasEntry
 	50, // 22: fulcrum.v1.StatusResponse.quota_used_bytes:type_name -> fulcrum.v1.StatusResponse.QuotaUsedBytesEntry
 	51, // 23: fulcrum.v1.StatusResponse.survival:type_name -> fulcrum.v1.StatusResponse.SurvivalEntry
-	72, // 24: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	73, // 25: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	74, // 26: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	75, // 27: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	76, // 28: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
-	39, // 29: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
-	39, // 30: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
-	38, // 31: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
-	38, // 32: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
-	39, // 33: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
-	52, // 34: fulcrum.v1.StatusResponse.SurvivalEntry.value:type_name -> fulcrum.v1.StatusResponse.Survival
-	54, // 35: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
-	57, // 36: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
-	57, // 37: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
-	25, // 38: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	70, // 39: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	71, // 40: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	69, // 41: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	68, // 42: fulcrum.v1.StatusResponse.Placement.moves:type_name -> fulcrum.v1.StatusResponse.Placement.Move
-	83, // 43: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
-	63, // 44: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
-	25, // 45: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	78, // 46: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	66, // 47: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	0,  // 48: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
-	84, // 49: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
-	14, // 50: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	67, // 51: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
-	1,  // 52: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	85, // 53: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	77, // 54: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	85, // 55: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	85, // 56: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	86, // 57: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	87, // 58: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	5,  // 59: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
-	7,  // 60: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
-	9,  // 61: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
-	6,  // 62: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
-	4,  // 63: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
-	10, // 64: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
-	12, // 65: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	47, // 66: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
-	28, // 67: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	30, // 68: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	32, // 69: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	34, // 70: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	36, // 71: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	15, // 72: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	17, // 73: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	19, // 74: fulcrum.v1.Admin.ReserveStop:input_type -> fulcrum.v1.ReserveStopRequest
-	21, // 75: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	23, // 76: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	26, // 77: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	40, // 78: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	42, // 79: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	44, // 80: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	45, // 81: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	3,  // 82: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	8,  // 83: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	3,  // 84: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 85: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 86: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	11, // 87: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	13, // 88: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	48, // 89: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
-	29, // 90: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	31, // 91: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	33, // 92: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	35, // 93: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	37, // 94: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	16, // 95: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	18, // 96: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	20, // 97: fulcrum.v1.Admin.ReserveStop:output_type -> fulcrum.v1.ReserveStopResponse
-	22, // 98: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	24, // 99: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	27, // 100: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	41, // 101: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	43, // 102: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	38, // 103: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	46, // 104: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	82, // [82:105] is the sub-list for method output_type
-	59, // [59:82] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	52, // 24: fulcrum.v1.StatusResponse.tls_peers:type_name -> fulcrum.v1.StatusResponse.TlsPeers
+	74, // 25: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	75, // 26: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	76, // 27: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	77, // 28: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	78, // 29: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	39, // 30: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
+	39, // 31: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
+	38, // 32: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
+	38, // 33: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
+	39, // 34: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
+	54, // 35: fulcrum.v1.StatusResponse.SurvivalEntry.value:type_name -> fulcrum.v1.StatusResponse.Survival
+	53, // 36: fulcrum.v1.StatusResponse.TlsPeers.expiring_certificates:type_name -> fulcrum.v1.StatusResponse.ClientCertificate
+	56, // 37: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
+	59, // 38: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
+	59, // 39: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
+	25, // 40: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
+	72, // 41: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	73, // 42: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	71, // 43: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	70, // 44: fulcrum.v1.StatusResponse.Placement.moves:type_name -> fulcrum.v1.StatusResponse.Placement.Move
+	85, // 45: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	65, // 46: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
+	25, // 47: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
+	80, // 48: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	68, // 49: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	0,  // 50: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
+	86, // 51: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	14, // 52: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
+	69, // 53: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
+	1,  // 54: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	87, // 55: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	79, // 56: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	87, // 57: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	87, // 58: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	88, // 59: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	89, // 60: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	5,  // 61: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
+	7,  // 62: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
+	9,  // 63: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
+	6,  // 64: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
+	4,  // 65: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
+	10, // 66: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
+	12, // 67: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
+	47, // 68: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	28, // 69: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	30, // 70: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	32, // 71: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	34, // 72: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	36, // 73: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	15, // 74: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	17, // 75: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	19, // 76: fulcrum.v1.Admin.ReserveStop:input_type -> fulcrum.v1.ReserveStopRequest
+	21, // 77: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	23, // 78: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	26, // 79: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	40, // 80: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	42, // 81: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	44, // 82: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	45, // 83: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	3,  // 84: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	8,  // 85: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	3,  // 86: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 87: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 88: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	11, // 89: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	13, // 90: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	48, // 91: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	29, // 92: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	31, // 93: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	33, // 94: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	35, // 95: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	37, // 96: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	16, // 97: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	18, // 98: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	20, // 99: fulcrum.v1.Admin.ReserveStop:output_type -> fulcrum.v1.ReserveStopResponse
+	22, // 100: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	24, // 101: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	27, // 102: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	41, // 103: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	43, // 104: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	38, // 105: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	46, // 106: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	84, // [84:107] is the sub-list for method output_type
+	61, // [61:84] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_admin_proto_init() }
@@ -6545,22 +6724,22 @@ func file_fulcrum_v1_admin_proto_init() {
 	file_fulcrum_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[39].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[46].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[58].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[63].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[64].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[66].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[67].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[68].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[69].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[70].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   77,
+			NumMessages:   79,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -3,7 +3,7 @@
 //!
 //! Unlike `axum::serve`, this module limits the number of connections, and closes those that stall.
 
-use crate::tls::Acceptor;
+use crate::tls::{Acceptor, Negotiated};
 use axum::Router;
 use fulcrum_api::platform::{Listener, Socket};
 use fulcrum_api::sockets::ReservedPort;
@@ -22,7 +22,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
-use tokio_util::either::Either;
 
 /// Pause after a failed accept, for example while the process has no free file descriptor.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);
@@ -146,11 +145,11 @@ async fn serve_connection(
 ) {
     // The acceptor itself logs a failed handshake.
     let peer = client.peer;
-    let socket = match acceptor {
-        Some(acceptor) => acceptor.handshake(stream, peer).await.map(Either::Right),
-        None => Some(Either::Left(stream)),
+    let negotiated = match acceptor {
+        Some(acceptor) => acceptor.negotiate(stream, peer).await,
+        None => Some(Negotiated::plain(stream)),
     };
-    let Some(socket) = socket else { return };
+    let Some(Negotiated { transport, listed: _listed, .. }) = negotiated else { return };
 
     // Each request carries its `Client`, so that handlers can report progress and authentication.
     let routes = TowerToHyperService::new(routes);
@@ -161,7 +160,7 @@ async fn serve_connection(
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(limits.header_deadline)
-        .serve_connection(TokioIo::new(socket), service);
+        .serve_connection(TokioIo::new(transport), service);
 
     tokio::select! {
         served = serving => if let Err(error) = served {

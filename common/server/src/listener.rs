@@ -19,6 +19,7 @@ mod trace_layer;
 pub use connection_limits::{CLIENT_WINDOW_BYTES, ConnectionLimits, ConnectionPermit, ConnectionsConfig};
 pub use deadline_layer::DeadlineLayer;
 pub use memory_layer::MemoryLayer;
+pub(crate) use preface::PREFACE_TIMEOUT;
 pub use preface::PrefaceTimeout;
 pub use retirement::{Retirement, RetirementPolicy, StreamEnd, end_retired_pipeline};
 pub use stream_messages::{Batches, StreamMessages};

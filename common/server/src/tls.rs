@@ -5,6 +5,8 @@
 //! is no fallback to plain text or to older versions. Without `[tls]`, connections use plain text. A service then
 //! listens only on the loopback interface unless the operator explicitly allows other addresses.
 //!
+//! A [`Transition`] suspends these guarantees, so that a running cluster can move from one to the other.
+//!
 //! # Modules
 //! - `config`: the settings.
 //! - `material`: creates rustls configurations from the files and rejects files that would not work.
@@ -12,6 +14,7 @@
 //! - `serve`: accepts connections. A slow client cannot block others.
 //! - `connect`: opens connections. [`fulcrum_api::tls`] does the same for client programs.
 //! - `role`: recognises the cluster's own processes by a name in their certificates.
+//! - `peers`: remembers the peers that use plain text, or a certificate that expires soon.
 //! - `handshake_failures`: counts and logs rejected connections.
 //!
 //! # Limitations
@@ -23,13 +26,15 @@ mod connect;
 mod handshake_failures;
 mod live;
 mod material;
+mod peers;
 mod role;
 mod serve;
 
-pub use config::{ClientCertificates, TlsConfig};
+pub use config::{ClientCertificates, TlsConfig, Transition};
 pub use connect::{Detour, Dialer};
 pub use live::Tls;
 pub use material::Port;
+pub use peers::merge_peers;
 pub use role::{ConnectionInfo, OnlyServices, PeerRole};
 pub use serve::{Acceptor, Connection};
-pub(crate) use serve::{accepted, connections};
+pub(crate) use serve::{Negotiated, accepted, connections};

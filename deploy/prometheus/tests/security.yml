@@ -6,6 +6,26 @@ rule_files:
 evaluation_interval: 1m
 
 tests:
+  - name: fires for a transition that lasts 30 minutes, but not for a finished one
+    interval: 1m
+    input_series:
+      - series: fulcrum_tls_accepts_plain_text{cluster="c",service="router",instance="r"}
+        values: "1x40"
+      - series: fulcrum_tls_accepts_plain_text{cluster="c",service="shard-node",instance="n"}
+        values: "1x40"
+      - series: fulcrum_tls_accepts_plain_text{cluster="closed",service="router",instance="r"}
+        values: "1x20 0x19"
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: FulcrumPlainTextAccepted
+      - eval_time: 31m
+        alertname: FulcrumPlainTextAccepted
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c }
+            exp_annotations:
+              summary: "2 processes of c accept plain text: finish closing the cluster, or choose an open one"
+              runbook_url: docs/runbooks/plain-text-accepted.md
+
   - name: fires for certificates that expire within 14 days or 2 days, but not after a renewal
     interval: 1m
     input_series:

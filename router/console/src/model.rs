@@ -21,7 +21,10 @@ pub(crate) struct Snapshot {
     pub(crate) metadata_rollback: Option<String>,
     /// The quota and the members of etcd. Only a verdict has them, because polls are too frequent to ask each member.
     pub(crate) metadata_space: Option<DiskSpace>,
+    pub(crate) is_metadata_space_denied: bool,
     pub(crate) metadata_members: Vec<status_response::MetadataMember>,
+    /// Only a verdict has them, because not every token that sees a poll may see the addresses of clients.
+    pub(crate) tls_peers: status_response::TlsPeers,
     /// Whether the cluster lacks space that no relocation can provide.
     pub(crate) needs_disks: bool,
     /// The groups with two replicas on one machine.

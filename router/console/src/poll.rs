@@ -182,6 +182,7 @@ impl Poller {
             moves: status.placement.iter().flat_map(|placement| placement.moves.clone()).collect(),
             metadata_rollback: status.metadata_rollback.clone(),
             metadata_space: status.metadata_space,
+            is_metadata_space_denied: status.is_metadata_space_denied,
             metadata_members: status.metadata_members.clone(),
             unreadable: status.unreadable_keyspaces.iter().map(|keyspace| keyspace.name.clone()).collect(),
             ..Snapshot::default()

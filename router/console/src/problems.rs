@@ -4,6 +4,7 @@
 //! problem appears at once. `docs/reference/problems.md` names the problem of each alert and error.
 
 mod data;
+mod encryption;
 mod groups;
 mod machines;
 mod processes;
@@ -167,6 +168,8 @@ pub(crate) fn of_router(view: &View<'_>) -> Vec<Problem> {
 /// The problems that have no effect on clients yet.
 fn risks(view: &View<'_>) -> Vec<Problem> {
     let mut problems = processes::expiring_nodes(view);
+    problems.extend(encryption::expiring_clients(view));
+    problems.extend(encryption::transition(view));
     problems.extend(space::filling_disks(view));
     problems.extend(space::filling_quotas(view));
     problems.extend(groups::sharing_machine(view));
@@ -252,12 +255,15 @@ impl From<Problem> for wire::Problem {
 
 /// Names groups or nodes in a sentence: "g1", "g1 and g2", or "g1, g2, g3 and 9 more".
 fn names(prefix: char, ids: impl IntoIterator<Item = u64>) -> String {
-    let ids: BTreeSet<u64> = ids.into_iter().collect();
+    listed(BTreeSet::from_iter(ids).iter().map(|id| format!("{prefix}{id}")).collect())
+}
+
+/// Joins names in a sentence, and counts those that exceed the limit.
+fn listed(mut names: Vec<String>) -> String {
     // The count of the others takes the place of the last name.
-    let named = if ids.len() > NAMED { NAMED - 1 } else { NAMED };
-    let mut names: Vec<String> = ids.iter().take(named).map(|id| format!("{prefix}{id}")).collect();
-    if ids.len() > NAMED {
-        names.push(format!("{} more", ids.len() - named));
+    if names.len() > NAMED {
+        let others = names.split_off(NAMED - 1);
+        names.push(format!("{} more", others.len()));
     }
 
     match names.split_last() {

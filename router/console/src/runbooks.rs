@@ -30,6 +30,7 @@ const RUNBOOKS: &[(&str, &str)] = runbooks![
     "metadata-rolled-back",
     "metadata-unreachable",
     "nodes-unbalanced",
+    "plain-text-accepted",
     "process-down",
     "quota-almost-full",
     "receipt-violated",

@@ -204,7 +204,9 @@ impl v1::admin_server::Admin for AdminService {
         response.placement =
             placement.map(|(isolated, stored)| placement_status(stored, &isolated, &answers, &mut response.nodes));
         response.processes = processes;
-        response.metadata_space = metadata_space;
+        response.is_metadata_space_denied = metadata_space.is_err();
+        response.metadata_space = metadata_space.unwrap_or_default();
+        response.tls_peers = Some(self.tls_peers(&answers));
         response.metadata_members = metadata_members;
         response.metadata_rollback = self.store.rollback();
         routers::add_own(&mut response.routers, &self.router);

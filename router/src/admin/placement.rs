@@ -77,13 +77,18 @@ impl AdminService {
             .collect()
     }
 
-    /// Returns how full the metadata store is. Returns `None` if it has no quota or does not answer.
-    pub(crate) async fn metadata_space(&self) -> Option<v1::DiskSpace> {
-        let Ok(Ok(Some(space))) = tokio::time::timeout(STORE_TIMEOUT, self.store.space()).await else { return None };
-        Some(v1::DiskSpace {
-            free_bytes: space.quota_bytes.saturating_sub(space.used_bytes),
-            size_bytes: space.quota_bytes,
-        })
+    /// Returns how full the metadata store is. Returns `None` if it has no quota or does not answer. Fails if it
+    /// denies its size to this user.
+    pub(crate) async fn metadata_space(&self) -> Result<Option<v1::DiskSpace>, StoreError> {
+        match tokio::time::timeout(STORE_TIMEOUT, self.store.space()).await {
+            Ok(Ok(Some(space))) => Ok(Some(v1::DiskSpace {
+                free_bytes: space.quota_bytes.saturating_sub(space.used_bytes),
+                size_bytes: space.quota_bytes,
+            })),
+            // A node can relay the call, and only the text of etcd's error survives that.
+            Ok(Err(error)) if error.to_string().contains("permission denied") => Err(error),
+            _ => Ok(None),
+        }
     }
 
     /// Returns the voting members of the metadata store.

@@ -9,9 +9,10 @@ use fulcrum_api::task;
 use fulcrum_api::wire::NodeAnswers;
 use fulcrum_api::wire::internal::RouterReport;
 use fulcrum_api::wire::types::millis;
-use fulcrum_api::wire::v1::status_response::{Client, Clients, Problem, Router};
+use fulcrum_api::wire::v1::status_response::{Client, Clients, Problem, Router, TlsPeers};
 use fulcrum_console::RouterFindings;
 use fulcrum_server::auth::ClientMeter;
+use fulcrum_server::tls::merge_peers;
 use fulcrum_types::NodeId;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -55,10 +56,20 @@ impl AdminService {
                 clients: Some(clients),
                 started_ms,
                 problems,
+                tls_peers: self.tls.as_ref().map(|tls| tls.peers()),
                 ..Default::default()
             };
             tokio::join!(self.send_to_nodes(&report, failures), sleep(ROUTER_REPORT_EVERY));
         }
+    }
+
+    /// Combines the peers of this router, of the other running routers, and of the nodes.
+    pub(super) fn tls_peers(&self, answers: &NodeAnswers) -> TlsPeers {
+        let own = self.tls.as_ref().map(|tls| tls.peers());
+        let running = newest_reports(answers).into_iter().filter(|(_, report)| !is_silent(report));
+        let of_routers = running.flat_map(|(_, report)| &report.tls_peers);
+        let of_nodes = answers.values().flatten().flat_map(|status| &status.tls_peers);
+        merge_peers(own.iter().chain(of_routers).chain(of_nodes))
     }
 
     /// Sends a report to the nodes whose last failure is longest ago.
@@ -133,7 +144,11 @@ pub(super) fn merge(answers: &NodeAnswers) -> (Vec<Router>, Clients) {
 /// Lists the answering router as running, even if no node has a recent report of it.
 pub(super) fn add_own(routers: &mut Vec<Router>, own: &Router) {
     match routers.iter_mut().find(|router| router.address == own.address && router.host == own.host) {
-        Some(router) => router.silent_ms = None,
+        Some(router) => {
+            // A report can predate a restart with other settings, and an older node drops the fields it does not know.
+            let Router { requests_per_second, crashes, restorable_seconds, .. } = *router;
+            *router = Router { requests_per_second, crashes, restorable_seconds, ..own.clone() };
+        }
         None => routers.push(own.clone()),
     }
 }
@@ -166,6 +181,7 @@ mod tests {
             age_ms,
             started_ms: 0,
             problems: vec![Problem { what: host.into(), ..Problem::default() }],
+            tls_peers: None,
         };
         let old = ["a", "crashed", "stopped"].map(|host| report(host, 60_000, false));
         let new = [report("a", 100, false), report("b", 100, false), report("stopped", 30_000, true)];

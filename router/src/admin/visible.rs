@@ -34,6 +34,7 @@ pub(crate) fn filter_status(caller: &Caller, map: &ClusterMap, response: &mut v1
     // The clients and the load of the routers belong to all tenants.
     if !caller.has_right(Right::Admin, Scope::ALL) {
         response.clients = None;
+        response.tls_peers = None;
         response.routers.iter_mut().for_each(|router| router.requests_per_second = None);
     }
 

@@ -15,7 +15,7 @@ use tonic::Status;
 const LIFETIME: Duration = Duration::from_secs(600);
 /// Above this number of routers, the oldest report gives way.
 const ROUTERS_MAX: usize = 512;
-const REPORT_BYTES_MAX: usize = 4096;
+const REPORT_BYTES_MAX: usize = 8192;
 
 /// The host and the address of a router. They stay the same after a restart.
 type RouterName = (String, String);
@@ -35,7 +35,7 @@ impl RouterReports {
     /// Replaces the report of a router. A restart without a last report counts as a crash.
     pub(super) fn store(&self, report: RouterReport, wall_ms: u64) -> Result<(), Status> {
         let Some(router) = report.router.as_ref().filter(|_| report.encoded_len() <= REPORT_BYTES_MAX) else {
-            return Err(Status::invalid_argument("the report names no router, or exceeds 4 KiB; it was not stored"));
+            return Err(Status::invalid_argument("the report names no router, or exceeds 8 KiB; it was not stored"));
         };
         let mut reports = self.0.lock();
         let name = (router.host.clone(), router.address.clone());

@@ -38,6 +38,7 @@ pub(super) fn status_to_wire(
             metadata_problem: context.metadata.as_ref().and_then(|metadata| metadata.connection_problem()),
             crashes: context.crashes.recent(wall_ms),
             certificate_expires_seconds: context.tls.as_ref().and_then(|tls| tls.expires()),
+            tls_transition: context.tls.as_ref().map(|tls| tls.transition()).unwrap_or_default(),
             ..node_to_wire(node, groups, health)
         }),
         groups: running.chain(stopped).collect(),
@@ -50,6 +51,7 @@ pub(super) fn status_to_wire(
         in_doubt_ms: groups.iter().map(|group| millis(group.transactions.oldest)).max().unwrap_or(0),
         routers: context.routers.list(wall_ms),
         hot_keys: hot_keys_to_wire(groups),
+        tls_peers: context.tls.as_ref().map(|tls| tls.peers()),
         wall_ms,
         quota_used_bytes: node.quotas.iter().map(|(name, (used_bytes, _))| (name.clone(), *used_bytes)).collect(),
     }

@@ -9,14 +9,15 @@ use std::time::Duration;
 use tonic::transport::Endpoint;
 
 const PLAIN: &str = "http://";
-const ENCRYPTED: &str = "https://";
+pub(super) const ENCRYPTED: &str = "https://";
 
 fulcrum_api::declare_section! {
     /// Connection settings for etcd.
     #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(default, deny_unknown_fields)]
     pub struct EtcdConfig {
-        /// Client URLs of etcd's members. Accepts a list or a comma-separated string.
+        /// Client URLs of etcd's members. Accepts a list or a comma-separated string. Mixing `https` and `http` needs
+        /// `tls.transition`.
         #[serde(deserialize_with = "list")]
         pub endpoints: Vec<String>,
         /// Prefix of every key, for an etcd that is shared with other applications. The keys of a cluster are
@@ -94,7 +95,7 @@ impl EtcdConfig {
         self.endpoints.iter().any(|endpoint| endpoint.starts_with(ENCRYPTED))
     }
 
-    /// Checks that there are endpoints, that each is a URL, and that all have the same scheme.
+    /// Checks that there are endpoints, and that each is a URL.
     fn validate_endpoints(&self) -> Result<(), ConfigError> {
         if self.endpoints.is_empty() {
             return Err(invalid("etcd.endpoints", "no endpoint; set one, for example http://127.0.0.1:2379"));
@@ -106,11 +107,6 @@ impl EtcdConfig {
                 let reason = format!("'{endpoint}' is not a valid URL; use the form http://127.0.0.1:2379");
                 return Err(invalid("etcd.endpoints", reason));
             }
-        }
-
-        if self.is_encrypted() && self.endpoints.iter().any(|endpoint| endpoint.starts_with(PLAIN)) {
-            let reason = "http:// and https:// are mixed; use https:// for all endpoints";
-            return Err(invalid("etcd.endpoints", reason));
         }
         Ok(())
     }
@@ -183,13 +179,6 @@ mod tests {
         refused(|c| c.endpoints.clear(), "etcd.endpoints");
         refused(|c| c.endpoints = vec!["a:1".into()], "etcd.endpoints");
         refused(|c| c.endpoints = vec!["https://a:1".into()], "etcd.ca_file");
-        refused(
-            |c| {
-                c.endpoints = vec!["https://a:1".into(), "http://b:1".into()];
-                c.ca_file = Some("ca.pem".into());
-            },
-            "etcd.endpoints",
-        );
         refused(|c| c.ca_file = Some("ca.pem".into()), "etcd.ca_file");
         refused(|c| c.server_name = Some("etcd".into()), "etcd.server_name");
         refused(

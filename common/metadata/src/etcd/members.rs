@@ -8,7 +8,7 @@
 //! A frozen member fails a call only after `request_timeout`. A primary cannot wait that long to remove a backup on the
 //! same machine. An overdue call therefore looks for a member that responds, and later calls use that one.
 
-use crate::etcd::config::EtcdConfig;
+use crate::etcd::config::{ENCRYPTED, EtcdConfig};
 use crate::etcd::errors::{ErrorClass, classify, explained, for_read, for_write, is_stale_token};
 use crate::etcd::tls;
 use crate::timers::{OVERDUE_AFTER, PING_EVERY, PONG_WITHIN, SILENT_FOR};
@@ -127,15 +127,16 @@ impl Members {
             return Ok(connection.clone());
         }
 
+        let url = &self.config.endpoints[endpoint];
         let connection = Arc::new(Connection {
-            client: Client::connect([&self.config.endpoints[endpoint]], Some(self.options()?)).await?,
+            client: Client::connect([url], Some(self.options(url)?)).await?,
             renewals: Mutex::new(0),
         });
         *slot = Some(connection.clone());
         Ok(connection)
     }
 
-    fn options(&self) -> Result<ConnectOptions, Error> {
+    fn options(&self, url: &str) -> Result<ConnectOptions, Error> {
         let config = &self.config;
         let mut options = ConnectOptions::new()
             .with_connect_timeout(config.connect_timeout)
@@ -147,6 +148,9 @@ impl Members {
             options = options.with_user(user, password);
         }
 
+        if !url.starts_with(ENCRYPTED) {
+            return Ok(options);
+        }
         match tls::options(config) {
             Ok(Some(tls)) => options = options.with_tls(tls),
             Ok(None) => {}
@@ -159,7 +163,7 @@ impl Members {
 
     /// Drops a TLS connection after a failure, so that the next request reads the certificate files again.
     async fn drop_tls_connection(&self, endpoint: usize, connection: &Arc<Connection>) {
-        if self.config.ca_file.is_none() {
+        if !self.config.endpoints[endpoint].starts_with(ENCRYPTED) {
             return;
         }
         let mut slot = self.members[endpoint].connection.lock().await;

@@ -50,6 +50,7 @@ macro_rules! declare_settings {
                 self.auth.validate()?;
                 self.tls.validate()?;
                 in_section(stringify!($section), self.$section().validate())?;
+                self.tls.check_etcd_endpoints(&self.etcd.endpoints)?;
                 self.etcd.validate()?;
                 self.telemetry.validate()
             }

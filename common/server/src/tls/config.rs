@@ -22,6 +22,9 @@ fulcrum_api::declare_section! {
         /// Certificate of the authority that signs certificates for servers, services and clients (PEM). The file can
         /// contain several authorities during a CA rotation.
         pub ca: Option<PathBuf>,
+        /// The step of closing a running cluster: `accept`, then `connect`, then `off`. Before `off`, every port also
+        /// accepts plain text. With `accept`, this process also calls the others in plain text.
+        pub transition: Transition,
         /// Whether clients of a router must present a certificate: `required`, `optional` (checked if present) or
         /// `none`.
         pub client_certificates: ClientCertificates,
@@ -37,7 +40,7 @@ fulcrum_api::declare_section! {
         /// Interval at which the files are checked for changes.
         #[serde(with = "duration")]
         pub reload_every: Duration,
-        /// How long before the expiry of its own certificate this process starts to log warnings.
+        /// How long before their expiry this process warns of its own certificate, and reports those of its clients.
         #[serde(with = "duration")]
         pub warn_before: Duration,
     }
@@ -56,12 +59,27 @@ pub enum ClientCertificates {
     None,
 }
 
+/// A step between plain text and TLS. Processes in neighbouring steps can call each other.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum Transition {
+    /// Ports accept only TLS.
+    #[default]
+    Off,
+    /// Ports accept plain text and TLS. The process calls others in plain text.
+    Accept,
+    /// Ports accept plain text and TLS. The process calls others with TLS.
+    Connect,
+}
+
 impl Default for TlsConfig {
     fn default() -> Self {
         Self {
             cert: None,
             key: None,
             ca: None,
+            transition: Transition::Off,
             client_certificates: ClientCertificates::default(),
             direct_clients: false,
             service_name: "fulcrum-service".to_owned(),
@@ -79,6 +97,25 @@ impl TlsConfig {
     pub fn is_on(&self) -> bool {
         self.cert.is_some()
     }
+
+    /// Whether the ports accept plain text beside TLS.
+    #[must_use]
+    pub fn is_in_transition(&self) -> bool {
+        self.transition != Transition::Off
+    }
+
+    /// Rejects a mix of encrypted and plain endpoints of etcd, except during a transition.
+    ///
+    /// # Errors
+    /// If the process could fall back to plain text, and no problem in the status would show that.
+    pub fn check_etcd_endpoints(&self, endpoints: &[String]) -> Result<(), ConfigError> {
+        let uses = |scheme| endpoints.iter().any(|endpoint| endpoint.starts_with(scheme));
+        if uses("http://") && uses("https://") && !self.is_in_transition() {
+            let reason = "http:// and https:// are mixed; use https:// for all endpoints, or set tls.transition";
+            return Err(invalid("etcd.endpoints", reason));
+        }
+        Ok(())
+    }
 }
 
 impl Validate for TlsConfig {
@@ -92,8 +129,10 @@ impl Validate for TlsConfig {
         }
 
         // Options without files show that the operator expects TLS.
-        let has_options =
-            self.direct_clients || self.metrics || self.client_certificates != ClientCertificates::default();
+        let has_options = self.direct_clients
+            || self.metrics
+            || self.is_in_transition()
+            || self.client_certificates != ClientCertificates::default();
         if has_options && !has_files {
             let reason = "TLS options are set, but TLS is disabled; set tls.cert, tls.key and tls.ca to enable it";
             return Err(invalid("tls", reason));
@@ -138,6 +177,17 @@ mod tests {
             },
             &["tls", "TLS is disabled"],
         );
+    }
+
+    #[test]
+    fn a_transition_needs_certificates_and_allows_mixed_endpoints_of_etcd() {
+        let accepting = TlsConfig { transition: Transition::Accept, ..TlsConfig::default() };
+        assert!(accepting.validate().unwrap_err().to_string().contains("TLS is disabled"));
+
+        let mixed = ["https://a:1".to_owned(), "http://a:1".to_owned()];
+        assert_eq!(accepting.check_etcd_endpoints(&mixed), Ok(()));
+        assert_eq!(TlsConfig::default().check_etcd_endpoints(&mixed[..1]), Ok(()));
+        assert!(TlsConfig::default().check_etcd_endpoints(&mixed).unwrap_err().to_string().contains("mixed"));
     }
 
     #[test]

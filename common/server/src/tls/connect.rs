@@ -1,5 +1,6 @@
-//! Outgoing connections. With `[tls]` they are always encrypted, without a fallback to plain text.
+//! Outgoing connections. The settings alone decide whether they are encrypted: there is no fallback to plain text.
 
+use super::config::Transition;
 use super::live::Tls;
 use fulcrum_api::error::{Unreachable, chain_of};
 use fulcrum_api::platform::Socket;
@@ -46,10 +47,10 @@ impl Dialer {
         Arc::new(move |endpoint| dialer.lazy(endpoint))
     }
 
-    /// Uses TLS if `tls` is set.
+    /// Uses TLS if `tls` is set, except in the first step of a transition, in which other processes may lack TLS.
     #[must_use]
     pub fn of(tls: Option<&Arc<Tls>>) -> Self {
-        Self { tls: tls.cloned(), detour: None }
+        Self { tls: tls.filter(|tls| tls.config.transition != Transition::Accept).cloned(), detour: None }
     }
 
     /// Opens unencrypted connections through `detour`, if it is set. TLS connections never use it.
@@ -168,26 +169,58 @@ mod tests {
     use fulcrum_api::task;
     use fulcrum_test_support::certificates::{Authority, Holds};
     use tonic::service::Routes;
+    use tonic_health::pb::HealthCheckRequest;
+    use tonic_health::pb::health_client::HealthClient;
 
     /// Returns the `Tls` of a process whose certificate contains the DNS name `role`.
     fn process(authority: &Authority, role: &str) -> Arc<Tls> {
+        process_in(Transition::Off, authority, role)
+    }
+
+    fn process_in(transition: Transition, authority: &Authority, role: &str) -> Arc<Tls> {
         let own = authority.sign(role, &[role, "127.0.0.1"], Holds::Now);
         let (cert, key, ca) = (Some(own.certificate), Some(own.key), Some(authority.file()));
-        let config = TlsConfig { cert, key, ca, service_name: role.to_owned(), ..TlsConfig::default() };
+        let config = TlsConfig { cert, key, ca, transition, service_name: role.to_owned(), ..TlsConfig::default() };
         Tls::open(&config, &Metrics::new()).unwrap().unwrap()
     }
 
     /// Runs a server that accepts every client with a CA-signed certificate. Returns its endpoint.
-    async fn serving(tls: &Arc<Tls>) -> Endpoint {
+    async fn serving(tls: Option<&Arc<Tls>>) -> Endpoint {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap())).unwrap();
         let config = ConnectionsConfig::default();
         let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new());
         let (_health, service) = Health::serving(&[]).await;
-        let incoming = connections(accepted(Box::new(listener), limits), Some(tls.acceptor(Port::Clients)), 1);
+        let incoming = connections(accepted(Box::new(listener), limits), tls.map(|tls| tls.acceptor(Port::Clients)), 1);
         let routes = Routes::new(service).prepare();
         task::spawn(config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming));
         endpoint
+    }
+
+    #[tokio::test]
+    async fn processes_in_neighbouring_steps_of_a_transition_reach_each_other() {
+        let folder = tempfile::tempdir().unwrap();
+        let authority = Authority::new(folder.path());
+        let steps = [None, Some(Transition::Accept), Some(Transition::Connect), Some(Transition::Off)];
+        let process = |step: Option<Transition>| step.map(|step| process_in(step, &authority, "fulcrum-service"));
+
+        let mut outcomes = Vec::new();
+        for caller in steps.map(process) {
+            let mut row = Vec::new();
+            for server in steps.map(process) {
+                let channel = Dialer::of(caller.as_ref()).lazy(&serving(server.as_ref()).await);
+                let answer = HealthClient::new(channel).check(HealthCheckRequest::default()).await;
+                row.push(match (answer, server.map(|server| server.peers().plain_text_addresses)) {
+                    (Err(_), _) => "fails",
+                    (Ok(_), Some(listed)) if listed == ["127.0.0.1"] => "listed",
+                    (Ok(_), _) => "works",
+                });
+            }
+            outcomes.push(row.join(" "));
+        }
+        let plain = "works listed listed fails";
+        let encrypted = "fails works works works";
+        assert_eq!(outcomes, [plain, plain, encrypted, encrypted]);
     }
 
     #[tokio::test]
@@ -196,9 +229,9 @@ mod tests {
         let authority = Authority::new(folder.path());
         let own = process(&authority, "fulcrum-service");
         let dialer = Dialer::of(Some(&own));
-        let peer = serving(&process(&authority, "fulcrum-service")).await;
+        let peer = serving(Some(&process(&authority, "fulcrum-service"))).await;
         dialer.now(&peer).await.unwrap();
-        let stranger = serving(&process(&authority, "another-service")).await;
+        let stranger = serving(Some(&process(&authority, "another-service"))).await;
         let refused = dialer.now(&stranger).await.map(drop).unwrap_err();
         assert!(refused.0.contains("tls.service_name"), "{refused}");
     }

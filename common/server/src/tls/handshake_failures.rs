@@ -10,6 +10,7 @@ crate::declare_metrics! {
     pub(super) struct HandshakeFailures("fulcrum_tls_") {
         refused_total: IntCounterVec[reason] = "Connections rejected during the TLS handshake, by reason.",
         certificate_expires_seconds: IntGauge = "Expiry of this process's certificate, as a Unix time in seconds.",
+        accepts_plain_text: IntGauge = "1 while `tls.transition` lets the ports of this process accept plain text.",
     }
     with(_registry) {
         log_limiters: LogRateLimiters = LogRateLimiters::default(),
@@ -19,6 +20,10 @@ crate::declare_metrics! {
 impl HandshakeFailures {
     pub(super) fn set_certificate_expiry(&self, not_after: Option<u64>) {
         self.certificate_expires_seconds.set(not_after.map_or(i64::MAX, gauge));
+    }
+
+    pub(super) fn set_accepts_plain_text(&self, accepts: bool) {
+        self.accepts_plain_text.set(accepts.into());
     }
 
     pub(super) fn record(&self, peer: SocketAddr, failure: HandshakeFailure, error: &dyn std::fmt::Display) {

@@ -8,6 +8,7 @@
 use super::config::TlsConfig;
 use super::handshake_failures::HandshakeFailures;
 use super::material::{Material, Port};
+use super::peers::Peers;
 use super::role::RoleName;
 use crate::log_rate_limiter::LogRateLimiters;
 use crate::metrics::Metrics;
@@ -16,6 +17,7 @@ use fulcrum_api::platform;
 use fulcrum_api::task;
 use fulcrum_api::tls::material::{Contents, wall};
 use fulcrum_api::tls::name_of;
+use fulcrum_api::wire::v1::status_response::TlsPeers;
 use fulcrum_metadata::secret_files::warn_if_open;
 use parking_lot::{Mutex, RwLock};
 use rustls::pki_types::ServerName;
@@ -40,6 +42,7 @@ pub struct Tls {
     /// When this process last warned that its certificate expires.
     warned_at: Mutex<Option<Instant>>,
     pub(super) handshake_failures: HandshakeFailures,
+    pub(super) peers: Peers,
     /// Rate limit for log lines about failed connection attempts.
     pub(super) dialling: LogRateLimiters,
 }
@@ -71,8 +74,10 @@ impl Tls {
             material: RwLock::new(Arc::new(material)),
             warned_at: Mutex::default(),
             handshake_failures: HandshakeFailures::new(metrics),
+            peers: Peers::default(),
             dialling: LogRateLimiters::default(),
         });
+        tls.handshake_failures.set_accepts_plain_text(config.is_in_transition());
 
         // The task holds only a weak reference, so it ends with the `Tls`.
         tls.report_expiry();
@@ -98,6 +103,18 @@ impl Tls {
     #[must_use]
     pub fn expires(&self) -> Option<u64> {
         self.material().not_after
+    }
+
+    /// The value of `tls.transition`.
+    #[must_use]
+    pub fn transition(&self) -> String {
+        <&str>::from(self.config.transition).to_owned()
+    }
+
+    /// The peers that use plain text, and the clients whose certificates expire soon.
+    #[must_use]
+    pub fn peers(&self) -> TlsPeers {
+        self.peers.report(wall().as_secs().saturating_add(self.config.warn_before.as_secs()))
     }
 
     pub(super) fn role(&self) -> &RoleName {

@@ -56,7 +56,7 @@ impl ConnectionInfo {
 }
 
 /// An interceptor that rejects calls unless they come from the cluster's own processes. It protects internal services
-/// that share a port with the client API. It allows all calls on unencrypted connections.
+/// that share a port with the client API. It allows all calls on unencrypted connections, also in a transition.
 #[derive(Clone, Debug)]
 pub struct OnlyServices {
     encrypted: bool,
@@ -75,8 +75,8 @@ impl OnlyServices {
 impl Interceptor for OnlyServices {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         let from = request.extensions().get::<ConnectionInfo>();
-        let is_service = from.is_some_and(|from| from.role == PeerRole::Service);
-        if self.encrypted && !is_service {
+        let is_allowed = from.is_some_and(|from| matches!(from.role, PeerRole::Service | PeerRole::Unencrypted));
+        if self.encrypted && !is_allowed {
             if self.log_limiters.admits("not_for_clients").is_some() {
                 let peer = from.and_then(|from| from.peer).map(|peer| peer.to_string());
                 let peer = peer.unwrap_or_default();

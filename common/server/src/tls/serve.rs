@@ -2,15 +2,16 @@
 //!
 //! Handshakes run concurrently, with a time limit of 5 s. A silent client cannot block others. The serving threads
 //! share a limit of 512 handshakes equally. A thread at its limit drops its oldest one for each new one. A rejected
-//! client receives only a TLS alert.
+//! client receives only a TLS alert. During a transition, the client's first byte tells TLS from plain text.
 //!
 //! One thread runs [`accepted`], which enforces the connection limit. Each serving thread passes its share of the
 //! sockets to [`connections`], which runs the handshakes and yields a [`Connection`] for tonic.
 
 use super::live::Tls;
 use super::material::Port;
+use super::peers::ListedPeer;
 use super::role::{ConnectionInfo, PeerRole};
-use crate::listener::{ConnectionLimits, ConnectionPermit, PrefaceTimeout, Retirement};
+use crate::listener::{ConnectionLimits, ConnectionPermit, PREFACE_TIMEOUT, PrefaceTimeout, Retirement};
 use crate::pools::TICK;
 use fulcrum_api::platform::{Accepted, Listener, Socket};
 use fulcrum_api::tls::explain::{self, CROWDED_OUT, TOO_SLOW};
@@ -23,7 +24,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Interval, MissedTickBehavior};
@@ -40,6 +41,8 @@ const HANDSHAKES_MAX: usize = 512;
 const ALERT_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of reads while draining the socket of a rejected client.
 const ALERT_READS_MAX: usize = 64;
+/// The first byte of a TLS handshake (RFC 8446, section 5.1). No HTTP request begins with it.
+const HANDSHAKE_RECORD: u8 = 22;
 const PAUSE_AFTER_ACCEPT_ERROR: Duration = Duration::from_millis(20);
 
 /// Performs the TLS handshakes of a port.
@@ -63,9 +66,50 @@ impl Tls {
     }
 }
 
+/// A socket that is ready for HTTP.
+pub(crate) struct Negotiated {
+    pub(crate) transport: Transport,
+    role: PeerRole,
+    /// Keep it as long as the transport.
+    pub(crate) listed: Option<ListedPeer>,
+}
+
+impl Negotiated {
+    /// A socket of a port without TLS.
+    pub(crate) fn plain(stream: Socket) -> Self {
+        Self { transport: Either::Left(stream), role: PeerRole::Unencrypted, listed: None }
+    }
+}
+
 impl Acceptor {
+    /// Sets up encryption, unless a transition lets the client do without. The client's certificate determines its
+    /// role. Returns `None` if the client is rejected.
+    pub(crate) async fn negotiate(&self, mut stream: Socket, peer: SocketAddr) -> Option<Negotiated> {
+        if self.tls.config.is_in_transition() {
+            // Later reads bypass a buffer of one byte.
+            let mut buffered = BufReader::with_capacity(1, stream);
+            let first = *tokio::time::timeout(PREFACE_TIMEOUT, buffered.fill_buf()).await.ok()?.ok()?.first()?;
+            stream = Box::new(buffered);
+            if first != HANDSHAKE_RECORD {
+                return Some(Negotiated {
+                    listed: Some(self.tls.peers.add_plain_text(peer)),
+                    ..Negotiated::plain(stream)
+                });
+            }
+        }
+
+        let stream = self.handshake(stream, peer).await?;
+        let certificates = stream.get_ref().1.peer_certificates();
+        let role = self.tls.role().role_of_peer(certificates);
+        let listed = match (role, certificates) {
+            (PeerRole::Client, Some([own, ..])) => self.tls.peers.add_client(peer, own),
+            _ => None,
+        };
+        Some(Negotiated { transport: Either::Right(stream), role, listed })
+    }
+
     /// Performs a handshake. If it fails, counts and logs the reason and returns `None`.
-    pub(crate) async fn handshake(&self, stream: Socket, peer: SocketAddr) -> Option<Box<TlsStream<Socket>>> {
+    async fn handshake(&self, stream: Socket, peer: SocketAddr) -> Option<Box<TlsStream<Socket>>> {
         let acceptor = TlsAcceptor::from(self.tls.server(self.port));
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream).into_fallible()).await {
             Ok(Ok(stream)) => Some(Box::new(stream)),
@@ -105,6 +149,7 @@ pub struct Connection {
     socket: PrefaceTimeout<Transport>,
     peer: SocketAddr,
     role: PeerRole,
+    _listed: Option<ListedPeer>,
     permit: ConnectionPermit,
     retirement: Retirement,
     /// Dropping it reports that the connection has closed.
@@ -191,7 +236,7 @@ impl Handshaker {
                     let AcceptedSocket { accepted: Accepted { peer, open, .. }, permit } = accepted?;
                     let Ok(stream) = open() else { continue };
                     match self.acceptor.clone() {
-                        None => return Some(Connection::new(Either::Left(stream), peer, PeerRole::Unencrypted, permit)),
+                        None => return Some(Connection::new(Negotiated::plain(stream), peer, permit)),
                         Some(acceptor) => self.spawn_handshake(acceptor, stream, peer, permit),
                     }
                 }
@@ -202,14 +247,10 @@ impl Handshaker {
         }
     }
 
-    /// Starts a handshake in a task of its own. The client's certificate determines the role of the connection.
+    /// Starts a handshake in a task of its own.
     fn spawn_handshake(&mut self, acceptor: Acceptor, stream: Socket, peer: SocketAddr, permit: ConnectionPermit) {
         self.make_room(&acceptor);
-        let handshake = async move {
-            let stream = acceptor.handshake(stream, peer).await?;
-            let role = acceptor.tls.role().role_of_peer(stream.get_ref().1.peer_certificates());
-            Some(Connection::new(Either::Right(stream), peer, role, permit))
-        };
+        let handshake = async move { Some(Connection::new(acceptor.negotiate(stream, peer).await?, peer, permit)) };
         let task = self.handshakes.spawn(handshake);
         self.oldest_first.push_back(Handshake { peer, task });
     }
@@ -231,8 +272,9 @@ impl Handshaker {
 }
 
 impl Connection {
-    fn new(socket: Transport, peer: SocketAddr, role: PeerRole, permit: ConnectionPermit) -> Self {
-        Self { socket: PrefaceTimeout::new(socket), peer, role, permit, retirement: Retirement::default(), _open: None }
+    fn new(Negotiated { transport, role, listed }: Negotiated, peer: SocketAddr, permit: ConnectionPermit) -> Self {
+        let socket = PrefaceTimeout::new(transport);
+        Self { socket, peer, role, _listed: listed, permit, retirement: Retirement::default(), _open: None }
     }
 
     /// Shows `retirement` to the calls of this connection. The result completes when the connection has closed.

@@ -25,7 +25,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 const READ_EVERY: Duration = Duration::from_secs(10);
-/// So many problems fit into the 4 KiB of a router's report.
+/// So many problems fit into a router's report.
 const REPORTED_MAX: usize = 6;
 
 /// Returns the router's time of day, in milliseconds since the Unix epoch.
@@ -130,7 +130,8 @@ impl Verdicts {
         poller.history.note_failovers(&status.failovers, time_ms);
         poller.history.note_certificates(&certificates);
         let in_doubt = old_transactions(map, &in_doubt);
-        let mut snapshot = Snapshot { traffic, in_doubt, ..poller.describe(map, status, time_ms) };
+        let tls_peers = status.tls_peers.clone().unwrap_or_default();
+        let mut snapshot = Snapshot { traffic, in_doubt, tls_peers, ..poller.describe(map, status, time_ms) };
         snapshot.cluster.router.clone_from(&self.router);
         problems::verdict(&View::of(&snapshot, sees), reported)
     }

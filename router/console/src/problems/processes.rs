@@ -68,7 +68,7 @@ pub(super) fn silent_routers(view: &View<'_>) -> Option<Problem> {
     Some(Problem::new("router-silent", Warning, what, effect).runbook("process-down"))
 }
 
-/// An etcd that answers, but is more than half full or lacks members.
+/// An etcd that answers, but is more than half full, hides its size or lacks members.
 pub(super) fn etcd(view: &View<'_>) -> Vec<Problem> {
     let snapshot = view.snapshot;
     let mut problems = Vec::new();
@@ -78,6 +78,11 @@ pub(super) fn etcd(view: &View<'_>) -> Vec<Problem> {
             _ => (Warning, "The metadata store is more than half full."),
         };
         problems.push(Problem::new("metadata-fills-up", severity, what, "A full store blocks failovers."));
+    }
+    if snapshot.is_metadata_space_denied {
+        let what = "The size of the metadata store is unknown, because etcd denies it to etcd.user.";
+        let effect = "No problem or alert warns before it is full, and a full store blocks failovers.";
+        problems.push(Problem::new("metadata-size-unknown", Warning, what, effect).runbook("metadata-fills-up"));
     }
 
     let silent = snapshot.metadata_members.iter().filter(|member| member.reachable == Some(false)).count();

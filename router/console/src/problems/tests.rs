@@ -298,6 +298,44 @@ fn the_findings_of_nodes_routers_and_placement_are_problems() {
 }
 
 #[test]
+fn a_transition_is_a_problem_that_names_the_users_of_plain_text() {
+    let with_steps = |steps: [&str; 3]| {
+        let mut recording = Recording::healthy();
+        for (node, step) in recording.status.nodes.iter_mut().zip(steps) {
+            node.tls_transition = step.to_owned();
+        }
+        recording.snapshot()
+    };
+    assert_eq!(ids(&with_steps([""; 3])), [""; 0]);
+    assert_eq!(ids(&with_steps(["off"; 3])), [""; 0]);
+    assert_eq!(look(&with_steps(["off", "connect", "off"])).1[0].what, "The ports of n2 accept plain text.");
+
+    let mut snapshot = with_steps(["", "accept", "connect"]);
+    snapshot.routers = vec![wire::Router { address: "r:1".into(), ..Default::default() }];
+    let member =
+        |name: &str, url: &str| wire::MetadataMember { name: name.into(), peer_url: url.into(), reachable: None };
+    snapshot.metadata_members = vec![member("a", "https://a"), member("b", "http://b")];
+    snapshot.tls_peers.plain_text_addresses = vec!["10.0.0.7".into()];
+    assert_eq!(
+        look(&snapshot).1[0].what,
+        "The ports of n2 and n3 accept plain text. Processes that call in plain text: n1, n2 and the router r:1. \
+         Members of etcd without TLS: b. Addresses that have used it in the last minute: 10.0.0.7."
+    );
+}
+
+#[test]
+fn a_hidden_size_of_etcd_and_an_expiring_client_are_problems() {
+    let mut recording = Recording::healthy();
+    recording.status.is_metadata_space_denied = true;
+    let mut snapshot = recording.snapshot();
+    let expires_seconds = Recording::NOW_MS / 1000 + 5 * 86_400;
+    snapshot.tls_peers.expiring_certificates =
+        vec![wire::ClientCertificate { expires_seconds, subject: "CN=shop".into(), address: "10.0.0.7".into() }];
+    assert_eq!(ids(&snapshot), ["metadata-size-unknown", "client-certificate-expires"]);
+    assert_eq!(look(&snapshot).1[1].what, "The certificate 'CN=shop' of the client at 10.0.0.7 expires in 5 days.");
+}
+
+#[test]
 fn a_wrong_clock_names_its_node_and_also_the_router_if_the_nodes_outvote_it() {
     let texts = |offsets: [i64; 3]| {
         let mut recording = Recording::healthy();
@@ -361,6 +399,7 @@ fn the_reference_has_a_row_for_each_alert_and_names_each_error() {
 fn each_row_of_the_reference_names_existing_problems_or_gives_a_reason() {
     let sources = [
         include_str!("data.rs"),
+        include_str!("encryption.rs"),
         include_str!("groups.rs"),
         include_str!("machines.rs"),
         include_str!("processes.rs"),

@@ -4,6 +4,7 @@
 use crate::processes::support::handshake::{PREFACE, handshake, is_closed_by_server, old_handshake};
 use crate::processes::support::{announced, lonely_node, probe, tls_flags};
 use fulcrum_api::wire::batch::RequestBatch;
+use fulcrum_api::wire::internal::PeerBatch;
 use fulcrum_api::wire::internal::peer_client::PeerClient;
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::v1;
@@ -16,6 +17,7 @@ use fulcrum_test_support::process::Process;
 use rustls::version::{TLS12, TLS13};
 use std::path::Path;
 use std::process::Command;
+use std::time::Instant;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
@@ -162,6 +164,39 @@ async fn settings_allow_direct_clients_and_encrypt_metrics() {
     reaches_only_the_client_api(&world, &node).await;
     assert!(handshake(&node.address, None, &TLS13).await.is_err(), "accepted a client without a certificate");
     is_closed_by_server(&node.probed, b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").await;
+}
+
+#[tokio::test]
+#[ignore = "builds and starts the programs"]
+async fn a_transition_admits_plain_text_but_gives_a_client_certificate_no_more_rights() {
+    let mut world = World::new();
+    world.own = world.authority.sign("node", &[ROLE, HERE, INTRUDER], Holds::Now);
+    let node = world.start(&[
+        ("FULCRUM__TLS__TRANSITION", "connect"),
+        ("FULCRUM__TLS__DIRECT_CLIENTS", "true"),
+        ("FULCRUM__TLS__METRICS", "true"),
+    ]);
+    reaches_only_the_client_api(&world, &node).await;
+    assert!(handshake(&node.address, None, &TLS13).await.is_err(), "accepted TLS without a certificate");
+    assert!(probe(&node.probed, "/metrics").1.contains("\nfulcrum_tls_accepts_plain_text 1\n"));
+
+    let plain = Dialer::default().lazy(&Endpoint::from_shared(format!("http://{}", node.address)).unwrap());
+    PeerClient::new(plain).link(tokio_stream::empty()).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "builds and starts the programs"]
+async fn rejected_links_are_logged_at_a_limited_rate() {
+    let world = World::new();
+    let node = world.start(&[("FULCRUM__TLS__TRANSITION", "accept")]);
+    let plain = Dialer::default().lazy(&Endpoint::from_shared(format!("http://{}", node.address)).unwrap());
+    let started = Instant::now();
+    for _ in 0..200 {
+        let without_hello = tokio_stream::once(PeerBatch::default());
+        assert_eq!(PeerClient::new(plain.clone()).link(without_hello).await.unwrap_err().code(), Code::InvalidArgument);
+    }
+    let lines = node.service.log().matches("rejected a link").count() as u64;
+    assert!((1..=40 + 2 * started.elapsed().as_secs()).contains(&lines), "{lines} log lines for 200 links");
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs this folder on @HOST@ and starts the services. Run it as root.
 # Later runs replace only the certificates, because settings and secrets may have changed on the machine.
+# With --certificates, it installs only those, for a cluster that runs already.
 set -eu
 cd "$(dirname "$0")"
 
@@ -48,6 +49,14 @@ if [ -e /etc/fulcrum/machine ]; then
 fi
 
 command -v fulcrum-shard-node >/dev/null || fail "install the package of Fulcrum first"
+if [ "${1:-}" = --certificates ]; then
+  install -d -g fulcrum -m 750 /etc/fulcrum/tls
+  install_files tls/*
+  echo @HOST@ >/etc/fulcrum/machine
+  echo "installed the certificates of @HOST@"
+  exit
+fi
+
 [ ! -e /var/lib/fulcrum/shard-node ] || fail "/var/lib/fulcrum has the data of a node that was set up in another way"
 if [ -e etcd.yaml ]; then
   command -v etcd >/dev/null || fail "install etcd first"

@@ -163,6 +163,9 @@ pub struct NodeStatusResponse {
         ::prost::alloc::string::String,
         u64,
     >,
+    /// Absent without TLS.
+    #[prost(message, optional, tag = "40")]
+    pub tls_peers: ::core::option::Option<super::super::v1::status_response::TlsPeers>,
 }
 /// Nested message and enum types in `NodeStatusResponse`.
 pub mod node_status_response {
@@ -331,6 +334,9 @@ pub struct RouterReport {
     /// The worst problems that only the metrics of this router show.
     #[prost(message, repeated, tag = "6")]
     pub problems: ::prost::alloc::vec::Vec<super::super::v1::status_response::Problem>,
+    /// Absent without TLS.
+    #[prost(message, optional, tag = "20")]
+    pub tls_peers: ::core::option::Option<super::super::v1::status_response::TlsPeers>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportRouterResponse {}

@@ -3714,9 +3714,41 @@ pub struct StatusResponse {
         ::prost::alloc::string::String,
         status_response::Survival,
     >,
+    /// Whether `metadata_space` is absent because etcd denies its size to the router's user.
+    #[prost(bool, tag = "40")]
+    pub is_metadata_space_denied: bool,
+    /// The peers that need an operator's attention. Absent unless the caller has the admin right for all keyspaces.
+    #[prost(message, optional, tag = "41")]
+    pub tls_peers: ::core::option::Option<status_response::TlsPeers>,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {
+    /// Clients and processes that are connected, or were within the last minute.
+    #[derive(serde::Serialize)]
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct TlsPeers {
+        /// The IP addresses that use plain text at a port with `tls.transition`. At most 8.
+        #[prost(string, repeated, tag = "1")]
+        pub plain_text_addresses: ::prost::alloc::vec::Vec<
+            ::prost::alloc::string::String,
+        >,
+        /// The certificates of clients that expire within `tls.warn_before`, earliest first. At most 4.
+        #[prost(message, repeated, tag = "2")]
+        pub expiring_certificates: ::prost::alloc::vec::Vec<ClientCertificate>,
+    }
+    #[derive(serde::Serialize)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct ClientCertificate {
+        /// In Unix time.
+        #[prost(uint64, tag = "1")]
+        pub expires_seconds: u64,
+        /// At most the first 64 characters.
+        #[prost(string, tag = "2")]
+        pub subject: ::prost::alloc::string::String,
+        /// The IP address of the client.
+        #[prost(string, tag = "3")]
+        pub address: ::prost::alloc::string::String,
+    }
     /// What the loss of one zone would do to the writes of a keyspace, judged by the live members of its groups.
     #[derive(serde::Serialize)]
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3801,6 +3833,12 @@ pub mod status_response {
         /// The newest restorable moment that a continuous backup has reported to it, in Unix time. 0 before the first one.
         #[prost(uint64, tag = "7")]
         pub restorable_seconds: u64,
+        /// Its setting `tls.transition`. Empty without TLS.
+        #[prost(string, tag = "20")]
+        pub tls_transition: ::prost::alloc::string::String,
+        /// Whether it serves calls without a token.
+        #[prost(bool, tag = "21")]
+        pub are_tokens_optional: bool,
     }
     /// The senders of the most requests, busiest first. The rates are estimates from samples of about 20 s.
     #[derive(serde::Serialize)]
@@ -4069,6 +4107,9 @@ pub mod status_response {
         /// Whether its scrub has found a difference between replicas within the last day.
         #[prost(bool, tag = "35")]
         pub has_scrub_differences: bool,
+        /// Its setting `tls.transition`. Empty without TLS.
+        #[prost(string, tag = "50")]
+        pub tls_transition: ::prost::alloc::string::String,
     }
     #[derive(serde::Serialize)]
     #[derive(Clone, PartialEq, ::prost::Message)]

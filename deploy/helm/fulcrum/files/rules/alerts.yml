@@ -797,6 +797,15 @@ groups:
           summary: "a certificate of {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}"
           runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/certificate-expires.md'
 
+      # A cluster stays open until its transition to TLS is finished.
+      - alert: FulcrumPlainTextAccepted
+        expr: sum by (cluster) (fulcrum_tls_accepts_plain_text) > 0
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $value }} processes of {{ $labels.cluster }} accept plain text: finish closing the cluster, or choose an open one"
+          runbook_url: '{{ or $externalLabels.runbook_base "docs/runbooks" }}/plain-text-accepted.md'
+
       # Excludes peers that disconnect before the handshake, such as port probes, because they were not rejected.
       - alert: FulcrumConnectionsRefused
         expr: sum by (cluster, service, reason) (rate(fulcrum_tls_refused_total{reason!="hung_up"}[5m])) > 0.1
