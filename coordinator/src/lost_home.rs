@@ -6,9 +6,9 @@
 use crate::coordinator::Coordinator;
 use crate::in_doubt::{CONCURRENT_GROUPS, pending_in};
 use fulcrum_types::{
-    AbortCause, Answer, Answered, Operation, OutcomeResponse, Participant, Pending, RequestError, Resolution,
+    AbortCause, Answer, Answered, Decision, Operation, OutcomeResponse, Participant, Pending, RequestError, Resolution,
     ResolveRequest, TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation, TransactionOutcome,
-    Verdict,
+    TransactionState,
 };
 use futures::StreamExt;
 use std::time::Duration;
@@ -63,24 +63,17 @@ impl Coordinator {
         }
 
         // Send the operator's decision to each of them.
-        let verdict = if commit {
-            Verdict::recorded_commit(info.fingerprint)
-        } else {
-            Verdict::Abort { of: None, cause: AbortCause::Operator }
-        };
+        let decision =
+            if commit { Decision::recorded_commit(info.fingerprint) } else { Decision::Aborted(AbortCause::Operator) };
         let mut receipt = None;
         for (group, _) in &in_doubt {
-            let resolve = TransactionOperation::Resolve(vec![Resolution { id, verdict: verdict.clone() }]);
+            let resolve = TransactionOperation::Resolve(vec![Resolution::new(id, decision.clone())]);
             let answered = self.ask_group(*group, resolve).await?;
             receipt = Some(answered.receipt);
         }
 
         // The versions of a commit were lost with the removed group.
-        let outcome = if commit {
-            TransactionOutcome::Committed(Vec::new())
-        } else {
-            TransactionOutcome::Aborted(AbortCause::Operator)
-        };
+        let outcome = TransactionState::Decided(decision).into();
         let receipt = receipt.ok_or_else(|| invalid(format!("transaction {id} is not in doubt in any group")))?;
         Ok(OutcomeResponse { outcome, receipt })
     }

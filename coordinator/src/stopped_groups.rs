@@ -98,12 +98,7 @@ impl Coordinator {
         let attempts = InternalAttempts::new(plan, Duration::ZERO);
         let reply = self.abort_client_id(attempts, AbortCause::NotPrepared { group }, until, trace).await;
 
-        let how = match reply {
-            Ok(Reply::Committed { .. }) => Ending::Committed,
-            Err(RequestError::Aborted { cause, .. }) => Ending::Aborted(cause),
-            Err(RequestError::Unknown { .. }) => Ending::Unknown,
-            _ => Ending::Refused,
-        };
+        let how = Ending::of(&reply);
         self.metrics().observe(&Observation::Ended { id, how, participants, rounds: 1, took: Duration::ZERO });
 
         reply.map_err(|error| match error {

@@ -165,7 +165,7 @@ impl GroupClient for FakeGroups {
             *self.was_local.lock() = step.is_local();
         }
         match &step {
-            TransactionOperation::Prepare(request) if request.only_locks() => {
+            TransactionOperation::Prepare(request) if request.purpose.is_read_locks() => {
                 self.locks.lock().push((request.is_limited, request.id.begun_at_ms - request.priority.0.begun_at_ms));
             }
             TransactionOperation::Prepare(request) if request.is_limited => self.limited_prepares.lock().push(to),

@@ -8,11 +8,15 @@
 //! [`Vote`]. The last yes vote is the commit point. Afterwards each participant receives a [`Resolution`]. Without the
 //! coordinator, a [`Tally`] finds the decision. `docs/design/transactions.md` lists the effects of each command.
 
+mod decision;
 mod internal_attempt;
 mod local_read;
+mod purpose;
 mod reservation;
 mod tally;
 
+pub use decision::{Decision, Resolution};
+pub use purpose::Purpose;
 pub use reservation::Reservation;
 pub use tally::{PlanOutline, Tally};
 
@@ -194,7 +198,7 @@ pub struct Transact {
     pub part: Part,
 }
 
-/// Asks a participant to prepare: to promise that it can commit.
+/// Asks a group for locks. With a vote, a participant also promises that it can commit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrepareRequest {
     /// Id of the attempt.
@@ -205,8 +209,9 @@ pub struct PrepareRequest {
     pub fingerprint: Fingerprint,
     /// The home group, which keeps the outcome. It is the participant that owns the first written key.
     pub home: Participant,
-    /// All participants, including the home group and the recipient.
-    pub participants: Vec<Participant>,
+    /// Whether it asks for a vote or for read locks.
+    #[serde(rename = "participants")]
+    pub purpose: Purpose,
     /// The newest position of this group that the client has seen.
     pub seen: Option<LogPosition>,
     /// Yes votes of all other participants, in participant order. Empty unless the recipient is the home group and
@@ -226,13 +231,6 @@ impl PrepareRequest {
     #[must_use]
     pub fn decides(&self) -> bool {
         !self.votes.is_empty()
-    }
-
-    /// Whether the request only takes read locks. The recipient is its only participant. It
-    /// checks no reads, and the request always ends as an abort.
-    #[must_use]
-    pub fn only_locks(&self) -> bool {
-        self.participants == [self.home] && self.votes.is_empty() && self.part.writes.is_empty()
     }
 }
 
@@ -372,21 +370,6 @@ impl CommittedPart {
     }
 }
 
-/// What the votes have decided. A transaction has at most one, and it never changes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Decision {
-    /// Committed.
-    Committed {
-        /// Fingerprint of the committed transaction. If a participant has prepared a different transaction under this
-        /// id, it drops that transaction.
-        fingerprint: Fingerprint,
-        /// All participants.
-        parts: Vec<CommittedPart>,
-    },
-    /// Aborted.
-    Aborted(AbortCause),
-}
-
 /// Asks a participant for its vote. If it has none, it records a no, so that a late prepare cannot commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Close {
@@ -399,51 +382,6 @@ pub struct Close {
     ///
     /// `None` is safe only if some group has voted yes for a plan that names the recipient.
     pub home_slot: Option<Slot>,
-}
-
-/// Notifies a participant of the decision.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Resolution {
-    /// Id of the attempt.
-    pub id: TransactionId,
-    /// The decision.
-    pub verdict: Verdict,
-}
-
-/// The part of a decision that a participant needs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
-    /// Commit. Intents of the transaction with this fingerprint become values. Intents of another transaction under the
-    /// same id are dropped.
-    Commit {
-        /// Fingerprint of the committed transaction. At most one of its plans has any chance to commit.
-        fingerprint: Fingerprint,
-        /// The yes votes of all participants, which the recipient must keep. Empty if the home group has recorded them.
-        votes: Vec<CommittedPart>,
-    },
-    /// Abort. The intents are dropped, and a marker rejects a late prepare.
-    Abort {
-        /// Fingerprint of the transaction to abort. Another transaction with the same id is not affected. `None` aborts
-        /// any transaction with this id. A sender uses `None` only after it has found the intents and counted the
-        /// votes of their transaction.
-        of: Option<Fingerprint>,
-        /// Reason for the abort.
-        cause: AbortCause,
-    },
-}
-
-impl Verdict {
-    /// Returns the verdict on a commit that the home group has recorded.
-    #[must_use]
-    pub const fn recorded_commit(fingerprint: Fingerprint) -> Self {
-        Self::Commit { fingerprint, votes: Vec::new() }
-    }
-
-    /// Whether the transaction has committed.
-    #[must_use]
-    pub const fn is_commit(&self) -> bool {
-        matches!(self, Self::Commit { .. })
-    }
 }
 
 /// Result of a [`Resolution`].

@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | a commit with writes or conditions | `transactions` | [`Step`], and the [`Stage`] of the transaction |
 //! | a read, or a read-only commit | `reads` | [`Reader`] |
-//! | a lookup of an outcome | `look_ups` | [`OutcomeFinder`] |
+//! | a lookup of an outcome | `look_ups` | [`PendingLookUp`] |
 
 mod invariants;
 
@@ -15,7 +15,7 @@ use crate::context::{Context, Request, Subject};
 use crate::contract::{
     BrokenInvariant, CallId, Coordinate, Effect, Input, Options, Plan, RequestId, Status, TransactionKey,
 };
-use crate::look_up::{OutcomeFinder, PendingLookUp};
+use crate::look_up::{Conclusion, PendingLookUp};
 use crate::outbox::PendingCall;
 use crate::reads::{MultiGroupRead, Reader};
 use crate::resolve_queues::ResolveQueues;
@@ -23,7 +23,7 @@ use crate::responses::{GroupResponse, transaction_response};
 use crate::timers::Timer;
 use crate::transaction::{Attempt, Event, Next, Stage, Step, Transaction, Voting};
 use fulcrum_types::{
-    Answered, Mono, Participant, RequestError, TransactionAnswer, TransactionId, TransactionOperation, Verdict,
+    Answered, Decision, Mono, Participant, RequestError, TransactionAnswer, TransactionId, TransactionOperation,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,10 +58,6 @@ impl TwoPhase {
         Reader { reads: &mut self.reads, context: &mut self.context }
     }
 
-    fn outcome_finder(&mut self) -> OutcomeFinder<'_> {
-        OutcomeFinder { look_ups: &mut self.look_ups, context: &mut self.context }
-    }
-
     fn handle(&mut self, input: Input) {
         match input {
             Input::Tick => self.tick(),
@@ -71,9 +67,10 @@ impl TwoPhase {
                 self.admit(request, Subject::Read, deadline, |core| core.reader().begin_read(request, read));
             }
             Input::LookUp { request, id, places, home_slot, settle, deadline } => {
-                let look_up = PendingLookUp::new(id, places, home_slot, settle);
+                let look_up = PendingLookUp::new(request, deadline, id, places, home_slot, settle);
                 self.admit(request, Subject::LookUp, deadline, |core| {
-                    core.outcome_finder().begin_look_up(request, look_up)
+                    core.look_ups.insert(request, look_up);
+                    core.advance_look_up(request, PendingLookUp::begin);
                 });
             }
             Input::Answered { call, result } => self.on_response(call, result),
@@ -120,6 +117,25 @@ impl TwoPhase {
         }
     }
 
+    fn take_look_up(&mut self, request: RequestId) -> PendingLookUp {
+        self.look_ups.remove(&request).expect("a lookup outlives its request, calls and timers")
+    }
+
+    /// Runs one step of a lookup, and answers its client if that has ended it.
+    fn advance_look_up(
+        &mut self,
+        request: RequestId,
+        run: impl FnOnce(&mut PendingLookUp, &mut Context) -> Conclusion,
+    ) {
+        let mut look_up = self.take_look_up(request);
+        let Some(result) = run(&mut look_up, &mut self.context) else {
+            self.look_ups.insert(request, look_up);
+            return;
+        };
+        look_up.stop(&mut self.context);
+        self.context.reply(request, result);
+    }
+
     /// Registers a request and calls `begin`, or answers the request with an error.
     fn admit(&mut self, request: RequestId, subject: Subject, deadline: Mono, begin: impl FnOnce(&mut Self)) {
         if deadline <= self.context.now {
@@ -157,7 +173,9 @@ impl TwoPhase {
                 self.reader().on_intent_state(request, part, call, (id, from), result)
             }
             PendingCall::ResolveIntent(request, part) => self.reader().on_intent_resolved(request, part, call),
-            PendingCall::LookUp(request, place) => self.outcome_finder().on_look_up_response(request, place, result),
+            PendingCall::LookUp(request, place) => {
+                self.advance_look_up(request, |look_up, context| look_up.on_response(context, place, result))
+            }
         }
     }
 
@@ -166,13 +184,13 @@ impl TwoPhase {
         &mut self,
         to: Participant,
         call: CallId,
-        mut batch: Vec<(TransactionKey, Verdict)>,
+        mut batch: Vec<(TransactionKey, Decision)>,
         result: GroupResponse,
     ) {
         // The coordinator may have abandoned some of the transactions meanwhile.
         let sent = batch.len();
-        batch.retain(|(key, verdict)| match self.transactions.get(key).map(|transaction| &transaction.stage) {
-            Some(Stage::Resolving(resolving)) => resolving.verdict == *verdict && resolving.unresolved.contains(&to),
+        batch.retain(|(key, decision)| match self.transactions.get(key).map(|transaction| &transaction.stage) {
+            Some(Stage::Resolving(resolving)) => resolving.decision == *decision && resolving.unresolved.contains(&to),
             _ => false,
         });
 
@@ -192,7 +210,7 @@ impl TwoPhase {
         match closed.subject {
             Subject::Transaction(key) => self.advance(key, Event::Cancelled(request)),
             Subject::Read => self.reader().drop_read(request),
-            Subject::LookUp => self.outcome_finder().drop_look_up(request),
+            Subject::LookUp => self.take_look_up(request).stop(&mut self.context),
         }
     }
 
@@ -207,7 +225,9 @@ impl TwoPhase {
                 Timer::Abandon(key) => self.advance(key, Event::Abandoned),
                 Timer::Resolve(group) => self.resolve_queues.retry_resolve(&mut self.context, group),
                 Timer::Read(request, part) => self.reader().call_read(request, part),
-                Timer::LookUp(request, place) => self.outcome_finder().call_candidate(request, place),
+                Timer::LookUp(request, place) => {
+                    self.advance_look_up(request, |look_up, context| look_up.call(context, [place]))
+                }
             }
         }
 
@@ -226,7 +246,7 @@ impl TwoPhase {
         match open.subject {
             Subject::Transaction(key) => self.advance(key, Event::Deadline(request)),
             Subject::Read => self.reader().on_read_deadline(request),
-            Subject::LookUp => self.outcome_finder().on_look_up_deadline(request),
+            Subject::LookUp => self.advance_look_up(request, |look_up, _| Some(Err(look_up.error_at_deadline()))),
         }
     }
 

@@ -187,7 +187,7 @@ impl CutAttempt {
     fn needed_verdicts(&self) -> BTreeMap<Participant, BTreeMap<TransactionId, Option<CutVerdict>>> {
         let mut needed: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for transaction in self.pinned().flat_map(|(_, group)| &group.prepared) {
-            let others = self.plan_at_home(transaction).into_iter().flat_map(|plan| &plan.participants);
+            let others = self.plan_at_home(transaction).into_iter().flat_map(|plan| plan.purpose.participants());
             for voter in others.chain([&transaction.home]) {
                 needed.entry(*voter).or_default().insert(transaction.id, None);
             }
@@ -250,7 +250,7 @@ impl CutAttempt {
         let Some(plan) = self.plan_at_home(transaction) else { return verdict_of(&transaction.home) == Some(&commit) };
 
         // One commit proves nothing here. Another group may have resumed earlier, and given the last vote then.
-        plan.participants.iter().all(|voter| match verdict_of(voter) {
+        plan.purpose.participants().iter().all(|voter| match verdict_of(voter) {
             Some(CutVerdict::Prepared(prepared)) => prepared == plan,
             verdict => verdict == Some(&commit),
         })

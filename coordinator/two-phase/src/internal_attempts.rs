@@ -10,8 +10,9 @@
 //! - Before the coordinator reports a failure, it asks the home group to abort the client's id. The answer can be the
 //!   commit of an earlier request.
 
-use crate::contract::{Plan, Reply, Shape};
+use crate::contract::{Ending, Plan, Reply, Shape};
 use crate::responses::is_final;
+use crate::transaction::abort_response;
 use fulcrum_types::{AbortCause, Decision, GroupId, Priority, RequestError, TransactionState};
 use std::time::Duration;
 
@@ -118,8 +119,8 @@ impl InternalAttempts {
 
     fn outcome_of_client_id(&self, reply: Result<Reply, RequestError>) -> Result<Reply, RequestError> {
         let id = self.plan.id;
-        let (decision, receipts) = match reply.map_err(unknown_outcome)? {
-            Reply::State { state: TransactionState::Decided(decision), receipt } => (decision, vec![receipt]),
+        let (decision, receipt) = match reply.map_err(unknown_outcome)? {
+            Reply::State { state: TransactionState::Decided(decision), receipt } => (decision, receipt),
             Reply::State { state: TransactionState::Expired, .. } => return Err(RequestError::OutcomeExpired),
             _ => return Err(RequestError::Unknown { reason: "internal error: the abort returned no decision".into() }),
         };
@@ -128,13 +129,10 @@ impl InternalAttempts {
             Decision::Committed { fingerprint, parts } if fingerprint == self.plan.fingerprint => {
                 // The prepares, the refusal of the home group, and the request for the abort.
                 let rounds = 3;
-                Ok(Reply::Committed { parts, receipts, rounds })
+                Ok(Reply::Committed { parts, receipts: vec![receipt], rounds })
             }
             Decision::Committed { .. } => Err(RequestError::TransactionIdReused { id }),
-            Decision::Aborted(AbortCause::ConditionFailed { group, condition, current }) => {
-                Ok(Reply::ConditionFailed { group, condition, current, receipts })
-            }
-            Decision::Aborted(cause) => Err(RequestError::aborted(id, cause)),
+            Decision::Aborted(cause) => abort_response(id, cause, &receipt),
         }
     }
 }
@@ -142,12 +140,10 @@ impl InternalAttempts {
 /// Returns the cause with which a failed internal attempt aborts the client's id. Returns `None` after a commit, and
 /// after an error that leaves the client's id undecided, such as an overload.
 fn cause_of_failure(reply: &Result<Reply, RequestError>, home: GroupId) -> Option<AbortCause> {
+    if let Ending::Aborted(cause) = Ending::of(reply) {
+        return Some(cause);
+    }
     match *reply {
-        Ok(Reply::ConditionFailed { group, condition, current, .. }) => {
-            Some(AbortCause::ConditionFailed { group, condition, current })
-        }
-        Err(RequestError::Aborted { cause, .. }) => Some(cause),
-        Err(RequestError::NotIncremented { overflow }) => Some(AbortCause::NotIncremented { overflow }),
         Err(RequestError::Unknown { .. } | RequestError::DeadlineExceeded | RequestError::OutcomeExpired) => {
             Some(AbortCause::OutOfTime)
         }

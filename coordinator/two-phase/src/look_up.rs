@@ -11,14 +11,15 @@ use crate::outbox::PendingCall;
 use crate::responses::{GroupResponse, is_final, record_retry_reason, unexpected_response};
 use crate::timers::{Timer, Wait};
 use fulcrum_types::{
-    AbortCause, Close, Decision, Participant, Receipt, RequestError, Slot, Tally, TransactionAnswer, TransactionId,
-    TransactionOperation, TransactionState,
+    AbortCause, Close, Decision, Mono, Participant, Receipt, RequestError, Slot, Tally, TransactionAnswer,
+    TransactionId, TransactionOperation, TransactionState,
 };
-use std::collections::BTreeMap;
 
 /// A lookup in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingLookUp {
+    request: RequestId,
+    deadline: Mono,
     id: TransactionId,
     pub(crate) candidates: Vec<Candidate>,
     /// If set, the first candidate stands for the current owner of this slot.
@@ -92,12 +93,16 @@ impl Candidate {
 
 impl PendingLookUp {
     pub(crate) fn new(
+        request: RequestId,
+        deadline: Mono,
         id: TransactionId,
         candidates: Vec<Participant>,
         home_slot: Option<Slot>,
         settle: Option<AbortCause>,
     ) -> Self {
         Self {
+            request,
+            deadline,
             id,
             named: candidates.len(),
             tally: None,
@@ -187,109 +192,84 @@ impl PendingLookUp {
     }
 }
 
-/// Runs the lookups. It cannot reach the transactions.
-pub(crate) struct OutcomeFinder<'a> {
-    pub(crate) look_ups: &'a mut BTreeMap<RequestId, PendingLookUp>,
-    pub(crate) context: &'a mut Context,
-}
+/// The response that ends a lookup, or `None` while it continues.
+pub(crate) type Conclusion = Option<Result<Reply, RequestError>>;
 
-impl OutcomeFinder<'_> {
+impl PendingLookUp {
     /// Asks all candidates at once.
-    pub(crate) fn begin_look_up(&mut self, request: RequestId, look_up: PendingLookUp) {
-        let count = look_up.candidates.len();
-
+    pub(crate) fn begin(&mut self, context: &mut Context) -> Conclusion {
         // An abort goes to one group only, because an abort record outside the home group proves nothing.
-        let is_valid = count == 1 || (count > 1 && look_up.settle.is_none());
-        self.look_ups.insert(request, look_up);
+        let is_valid = self.named == 1 || (self.named > 1 && self.settle.is_none());
         if !is_valid {
             let reason = "a lookup needs at least 1 group, and exactly 1 group if it aborts the transaction".into();
-            self.end_look_up(request, Err(RequestError::Invalid { reason }));
-            return;
+            return Some(Err(RequestError::Invalid { reason }));
         }
-
-        for index in 0..count {
-            self.call_candidate(request, index);
-        }
+        self.call(context, 0..self.named)
     }
 
-    pub(crate) fn call_candidate(&mut self, request: RequestId, index: usize) {
-        let Some(deadline) = self.context.deadline_of(request) else { return };
-        let Some(look_up) = self.look_ups.get_mut(&request) else { return };
-        let to = look_up.candidates[index].participant;
-        let call =
-            self.context.outbox.call(to, look_up.operation(index), deadline, PendingCall::LookUp(request, index));
-        look_up.candidates[index].wait = Wait::Answer(call);
+    pub(crate) fn call(&mut self, context: &mut Context, candidates: impl IntoIterator<Item = usize>) -> Conclusion {
+        for index in candidates {
+            let to = self.candidates[index].participant;
+            let pending = PendingCall::LookUp(self.request, index);
+            let call = context.outbox.call(to, self.operation(index), self.deadline, pending);
+            self.candidates[index].wait = Wait::Answer(call);
+        }
+        None
     }
 
-    pub(crate) fn on_look_up_response(&mut self, request: RequestId, index: usize, result: GroupResponse) {
-        let Some(look_up) = self.look_ups.get_mut(&request) else { return };
-        look_up.candidates[index].wait = Wait::Nothing;
-
+    pub(crate) fn on_response(&mut self, context: &mut Context, index: usize, result: GroupResponse) -> Conclusion {
+        self.candidates[index].wait = Wait::Nothing;
         let response = match result {
-            Ok((TransactionAnswer::State(state), receipt)) => {
-                look_up.check_keyspace(state).map(|state| (state, receipt))
-            }
+            Ok((TransactionAnswer::State(state), receipt)) => self.check_keyspace(state).map(|state| (state, receipt)),
             Ok(_) => Err(unexpected_response()),
             Err(error) => Err(error),
         };
 
         match response {
             // A commit is definitive. End the lookup without waiting for other groups.
-            Ok((state @ TransactionState::Decided(Decision::Committed { .. }), receipt)) => {
-                self.end_look_up(request, Ok(Reply::State { state, receipt }));
-            }
+            Ok((TransactionState::Decided(Decision::Committed { .. }), _)) => Some(response.map(reply_of)),
             Err(error) if !is_final(&error) => {
-                record_retry_reason(&mut look_up.last_error, error);
-                look_up.candidates[index].wait = self.context.retry_later(Timer::LookUp(request, index));
+                record_retry_reason(&mut self.last_error, error);
+                self.candidates[index].wait = context.retry_later(Timer::LookUp(self.request, index));
+                None
             }
-            response => self.record_state(request, index, response),
+            response => self.record_state(context, index, response),
         }
     }
 
     /// Records a group's final answer, and ends the lookup with the last one.
-    fn record_state(&mut self, request: RequestId, index: usize, response: StateResponse) {
-        let Some(look_up) = self.look_ups.get_mut(&request) else { return };
-
-        // The current owner of the slot has answered, which can be another group than the planned one.
-        if look_up.slot_at(index).is_some()
-            && let Ok((_, receipt)) = &response
-        {
-            look_up.candidates[index].participant.group = receipt.group;
+    fn record_state(&mut self, context: &mut Context, index: usize, response: StateResponse) -> Conclusion {
+        let asked = self.candidates.len();
+        if let Ok((state, receipt)) = &response {
+            // The current owner of the slot has answered, which can be another group than the planned one.
+            if self.slot_at(index).is_some() {
+                self.candidates[index].participant.group = receipt.group;
+            }
+            self.count(index, state);
         }
-        let asked = look_up.candidates.len();
-        if let Ok((state, _)) = &response {
-            look_up.count(index, state);
-        }
-        look_up.candidates[index].response = Some(response);
+        self.candidates[index].response = Some(response);
 
-        match look_up.conclusion() {
-            Some(conclusion) => self.end_look_up(request, conclusion.map(reply_of)),
-            None => (asked..look_up.candidates.len()).for_each(|voter| self.call_candidate(request, voter)),
+        match self.conclusion() {
+            Some(conclusion) => Some(conclusion.map(reply_of)),
+            None => self.call(context, asked..self.candidates.len()),
         }
     }
 
-    /// Fails a lookup that has reached its deadline. If the lookup requested an abort, the error is `Unknown`.
-    pub(crate) fn on_look_up_deadline(&mut self, request: RequestId) {
-        let Some(look_up) = self.look_ups.get(&request) else { return };
-        let error = match (look_up.settle, look_up.last_error.clone()) {
+    /// The error of a lookup that has reached its deadline. It is `Unknown` if the lookup has requested an abort.
+    pub(crate) fn error_at_deadline(&self) -> RequestError {
+        match (self.settle, self.last_error.clone()) {
             (Some(_), _) => {
                 RequestError::Unknown { reason: "the deadline passed before the groups confirmed the abort".into() }
             }
             (None, None | Some(RequestError::Unknown { .. })) => RequestError::DeadlineExceeded,
             (None, Some(last)) => last,
-        };
-        self.end_look_up(request, Err(error));
+        }
     }
 
-    fn end_look_up(&mut self, request: RequestId, result: Result<Reply, RequestError>) {
-        self.drop_look_up(request);
-        self.context.reply(request, result);
-    }
-
-    pub(crate) fn drop_look_up(&mut self, request: RequestId) {
-        let Some(mut look_up) = self.look_ups.remove(&request) else { return };
-        for (index, candidate) in look_up.candidates.iter_mut().enumerate() {
-            self.context.cancel(&mut candidate.wait, Timer::LookUp(request, index));
+    /// Cancels the calls and timers.
+    pub(crate) fn stop(mut self, context: &mut Context) {
+        for (index, candidate) in self.candidates.iter_mut().enumerate() {
+            context.cancel(&mut candidate.wait, Timer::LookUp(self.request, index));
         }
     }
 }

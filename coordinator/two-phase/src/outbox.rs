@@ -1,7 +1,7 @@
 //! The effects of the current step, and the calls to groups that still need a response.
 
 use crate::contract::{CallId, Effect, Observation, Reply, RequestId, TransactionKey};
-use fulcrum_types::{Mono, Participant, RequestError, TransactionId, TransactionOperation, Verdict};
+use fulcrum_types::{Decision, Mono, Participant, RequestError, TransactionId, TransactionOperation};
 use std::collections::BTreeMap;
 
 /// Collects effects, and remembers the purpose of each call until its response arrives.
@@ -62,7 +62,7 @@ pub(crate) enum PendingCall {
     /// Closes a participant's vote.
     Close(TransactionKey, Participant),
     /// Resolves transactions at a participant.
-    Resolve(Participant, Vec<(TransactionKey, Verdict)>),
+    Resolve(Participant, Vec<(TransactionKey, Decision)>),
     /// Lets a group forget transactions. Each entry has its retry deadline.
     Forget(Participant, Vec<(TransactionId, Mono)>),
     /// Tells a participant that the coordinator still works on its transactions.

@@ -360,7 +360,7 @@ impl Reader<'_> {
             Ok(_) => self.retry_read(request, index, unexpected_response()),
             Err(error) if is_final(&error) => {
                 read.refused_by = Some(part.participant.group);
-                self.end_read(request, Err(error), Ending::Refused);
+                self.end_read(request, Err(error));
             }
             Err(error) => self.retry_read(request, index, error),
         }
@@ -388,7 +388,7 @@ impl Reader<'_> {
         // The last round answers the client. Otherwise the validation begins.
         if is_validated || read.needs_one_round() {
             let response = read.take_response();
-            self.end_read(request, response, Ending::Committed);
+            self.end_read(request, response);
         } else {
             read.validation_began = self.context.now;
             read.begin_round(Round::Validate, self.context.options.read_bytes_max);
@@ -424,7 +424,7 @@ impl Reader<'_> {
     }
 
     fn refuse_read(&mut self, request: RequestId, error: LimitError) {
-        self.end_read(request, Err(error.into()), Ending::Refused);
+        self.end_read(request, Err(error.into()));
     }
 
     /// Handles a failed validation: a value has changed, so the reads do not form a consistent snapshot.
@@ -452,11 +452,11 @@ impl Reader<'_> {
 
     fn abort_read(&mut self, request: RequestId, cause: AbortCause) {
         let Some(read) = self.reads.get(&request) else { return };
-        self.end_read(request, Err(RequestError::Aborted { id: read.id, cause }), Ending::Aborted(cause));
+        self.end_read(request, Err(RequestError::Aborted { id: read.id, cause }));
     }
 
     /// Answers the client. If the request was a commit, this also reports the end of its transaction.
-    fn end_read(&mut self, request: RequestId, mut result: Result<Reply, RequestError>, mut how: Ending) {
+    fn end_read(&mut self, request: RequestId, mut result: Result<Reply, RequestError>) {
         let Some(mut read) = self.reads.remove(&request) else { return };
         read.cancel_waits(request, self.context);
 
@@ -469,17 +469,17 @@ impl Reader<'_> {
             Purpose::Validity => {
                 self.context.outbox.observe(Observation::Ended {
                     id,
-                    how,
+                    how: Ending::of(&result),
                     participants: read.parts.len(),
                     rounds: 0,
                     took,
                 });
             }
             Purpose::FailedCondition(failed) => {
-                (how, result) = end_of_failed_condition(id, result, read.refused_by);
+                result = end_of_failed_condition(id, result, read.refused_by);
                 self.context.outbox.observe(Observation::Ended {
                     id,
-                    how,
+                    how: Ending::of(&result),
                     participants: failed.participants,
                     rounds: 1,
                     took,
@@ -496,7 +496,7 @@ impl Reader<'_> {
         let is_informative =
             |error: &RequestError| !matches!(error, RequestError::Unknown { .. } | RequestError::DeadlineExceeded);
         let error = obstacles.find(is_informative).unwrap_or(RequestError::DeadlineExceeded);
-        self.end_read(request, Err(error), Ending::Refused);
+        self.end_read(request, Err(error));
     }
 
     /// Removes a cancelled read without a reply.
@@ -514,16 +514,13 @@ fn end_of_failed_condition(
     id: TransactionId,
     result: Result<Reply, RequestError>,
     refused_by: Option<GroupId>,
-) -> (Ending, Result<Reply, RequestError>) {
-    let cause = match &result {
-        &Ok(Reply::ConditionFailed { group, condition, current, .. }) => {
-            let cause = AbortCause::ConditionFailed { group, condition, current };
-            return (Ending::Aborted(cause), result);
-        }
-        Err(RequestError::Aborted { cause, .. }) => *cause,
-        Err(RequestError::NotIncremented { overflow }) => AbortCause::NotIncremented { overflow: *overflow },
+) -> Result<Reply, RequestError> {
+    if let Ending::Aborted(_) = Ending::of(&result) {
+        return result;
+    }
+    let cause = match result {
         Err(RequestError::OutcomeExpired) => AbortCause::Expired,
         _ => refused_by.map_or(AbortCause::OutOfTime, |group| AbortCause::NotPrepared { group }),
     };
-    (Ending::Aborted(cause), Err(RequestError::aborted(id, cause)))
+    Err(RequestError::aborted(id, cause))
 }

@@ -13,7 +13,7 @@ use crate::contract::{CallId, TransactionKey};
 use crate::outbox::PendingCall;
 use crate::responses::GroupResponse;
 use crate::timers::Timer;
-use fulcrum_types::{Mono, Participant, Resolution, TransactionAnswer, TransactionId, TransactionOperation, Verdict};
+use fulcrum_types::{Decision, Mono, Participant, TransactionAnswer, TransactionId, TransactionOperation};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of decisions in one call.
@@ -29,7 +29,7 @@ pub(crate) struct ResolveQueues(BTreeMap<Participant, ResolveQueue>);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ResolveQueue {
     /// Decisions to send.
-    decisions: BTreeMap<TransactionKey, Verdict>,
+    decisions: BTreeMap<TransactionKey, Decision>,
     /// `Resolve` calls in flight.
     resolving: BTreeSet<CallId>,
     /// Set after a failed call: no decision is sent before this time.
@@ -60,14 +60,14 @@ impl ResolveQueue {
     }
 
     /// Takes the decisions of the next call, if one may be sent now.
-    fn next_batch(&mut self) -> Option<Vec<(TransactionKey, Verdict)>> {
+    fn next_batch(&mut self) -> Option<Vec<(TransactionKey, Decision)>> {
         let may_call = self.resolve_after.is_none() && self.resolving.len() < RESOLVES_AT_ONCE;
         if !may_call || self.decisions.is_empty() {
             return None;
         }
 
         // A call contains each id once. If two transactions share an id, the second one waits for the next call.
-        let mut batch: Vec<(TransactionKey, Verdict)> = Vec::new();
+        let mut batch: Vec<(TransactionKey, Decision)> = Vec::new();
         while let Some(entry) = self.decisions.first_entry() {
             let repeats_id = batch.last().is_some_and(|(key, _)| key.id == entry.key().id);
             if batch.len() == BATCH_MAX || repeats_id {
@@ -81,8 +81,7 @@ impl ResolveQueue {
     /// Sends the queued decisions, as far as calls are allowed.
     fn flush_decisions(&mut self, context: &mut Context, to: Participant) {
         while let Some(batch) = self.next_batch() {
-            let resolutions =
-                batch.iter().map(|(key, verdict)| Resolution { id: key.id, verdict: verdict.clone() }).collect();
+            let resolutions = batch.iter().map(|(key, decision)| key.resolution(decision.clone())).collect();
             let operation = TransactionOperation::Resolve(resolutions);
             let call = context.outbox.call(to, operation, context.call_deadline(), PendingCall::Resolve(to, batch));
             self.resolving.insert(call);
@@ -120,10 +119,10 @@ impl ResolveQueues {
         context: &mut Context,
         to: Participant,
         key: TransactionKey,
-        verdict: Verdict,
+        decision: Decision,
     ) {
         self.update(to, |queue| {
-            queue.decisions.insert(key, verdict);
+            queue.decisions.insert(key, decision);
             queue.flush_decisions(context, to);
         });
     }
@@ -156,7 +155,7 @@ impl ResolveQueues {
         context: &mut Context,
         to: Participant,
         call: CallId,
-        decisions: Vec<(TransactionKey, Verdict)>,
+        decisions: Vec<(TransactionKey, Decision)>,
     ) {
         self.update(to, |queue| {
             queue.resolving.remove(&call);

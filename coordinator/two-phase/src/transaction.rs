@@ -15,7 +15,7 @@ mod resolving;
 mod voting;
 
 pub(crate) use closing::Closing;
-pub(crate) use resolving::{Evidence, Outcome, Resolving};
+pub(crate) use resolving::{Evidence, ProvedAbort, Resolving, abort_response};
 pub(crate) use voting::Voting;
 
 use crate::context::Context;
@@ -184,14 +184,14 @@ impl Step<'_> {
     }
 
     /// Sends the outcome to all callers.
-    fn answer(&mut self, result: &Result<Reply, RequestError>, how: Ending) {
+    fn answer(&mut self, result: &Result<Reply, RequestError>) {
         if self.attempt.callers.is_empty() {
             return;
         }
         for request in std::mem::take(&mut self.attempt.callers) {
             self.context.reply(request, result.clone());
         }
-        self.on_last_caller_gone(how);
+        self.on_last_caller_gone(Ending::of(result));
     }
 
     /// Limits how long the coordinator keeps a transaction without callers, and reports its end once.

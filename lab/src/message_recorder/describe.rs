@@ -12,7 +12,7 @@ use fulcrum_replication::leaderless::{self, Outline, Purpose, VisibleValue};
 use fulcrum_replication::ordered::Body;
 use fulcrum_types::{
     Answer, Answered, Command, Decision, Entry, Epoch, GroupConfiguration, KeyWrite, LogPosition, Mutation, Operation,
-    Payload, Query, RequestError, TransactionAnswer, TransactionOperation, TransactionState, Verdict, Vote, WriteOp,
+    Payload, Query, RequestError, TransactionAnswer, TransactionOperation, TransactionState, Vote, WriteOp,
     WriteOutcome,
 };
 
@@ -256,8 +256,8 @@ fn transaction(step: &TransactionOperation) -> Content {
         Step::Prepare(request) => transaction_writes(Kind::Prepare, &request.part.writes),
         Step::Close(close) => content(Kind::Close, close.cause.name()),
         Step::Resolve(resolutions) => {
-            let word = |verdict: &Verdict| if verdict.is_commit() { "commit" } else { "abort" };
-            content(Kind::Resolve, list(resolutions.iter().map(|resolution| word(&resolution.verdict).to_owned())))
+            let word = |decision: &Decision| if decision.is_commit() { "commit" } else { "abort" };
+            content(Kind::Resolve, list(resolutions.iter().map(|resolution| word(&resolution.decision).to_owned())))
         }
         Step::Forget(_) => content(Kind::Forget, ""),
         Step::LookUp(_) | Step::LookUpBySlot { .. } => content(Kind::LookUp, ""),

@@ -67,7 +67,7 @@ fn commits_in(operation: &Operation) -> usize {
         Operation::Transaction(TransactionOperation::Transact(request)) => usize::from(!request.part.writes.is_empty()),
         Operation::Transaction(TransactionOperation::Prepare(request)) => usize::from(request.decides()),
         Operation::Transaction(TransactionOperation::Resolve(resolutions)) => {
-            resolutions.iter().filter(|resolution| resolution.verdict.is_commit()).count()
+            resolutions.iter().filter(|resolution| resolution.decision.is_commit()).count()
         }
         _ => 0,
     }

@@ -3,20 +3,21 @@
 //! Coordinators, participants in doubt, reads and lookups all count votes in this way. They ask the home group first.
 //! Its state is the result, unless it is prepared. The votes of the other participants then decide.
 
-use super::{AbortCause, CommittedPart, Decision, Fingerprint, Participant, TransactionState, Verdict};
+use super::{AbortCause, CommittedPart, Decision, Fingerprint, Participant, Purpose, TransactionState};
 use crate::Version;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Identifies one plan of a transaction. After a split, the same contents can have another plan.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanOutline {
     /// Fingerprint of the whole transaction.
     pub fingerprint: Fingerprint,
     /// The home group.
     pub home: Participant,
-    /// All participants. Together with the contents, they determine the keys of each one.
-    pub participants: Vec<Participant>,
+    /// Names the participants. Together with the contents, they determine the keys of each one.
+    #[serde(rename = "participants")]
+    pub purpose: Purpose,
 }
 
 impl TransactionState {
@@ -68,7 +69,7 @@ impl Tally {
     pub fn take_unasked(&mut self) -> Vec<Participant> {
         let mut groups = match &self.plan {
             _ if self.state().is_some() => Vec::new(),
-            Some(plan) if self.states.contains_key(&self.home) => plan.participants.clone(),
+            Some(plan) if self.states.contains_key(&self.home) => plan.purpose.participants().to_vec(),
             _ => vec![self.home],
         };
         groups.retain(|group| self.asked.insert(*group));
@@ -112,10 +113,11 @@ impl Tally {
         }
         let Some(plan) = &self.plan else { return Some(abort_by(self.home, at_home)) };
 
-        // Read locks have a single participant, and never commit.
-        let mut is_undecided = plan.participants.len() == 1;
+        // Read locks never commit.
+        let mut is_undecided = plan.purpose.is_read_locks();
+        let participants = plan.purpose.participants();
         let mut parts = Vec::new();
-        for &group in &plan.participants {
+        for &group in participants {
             let Some(state) = self.states.get(&group) else { continue };
             match state.yes_for(plan) {
                 Some(version) => parts.push(CommittedPart::new(group, version)),
@@ -127,7 +129,7 @@ impl Tally {
         if is_undecided {
             return Some(TransactionState::NotSeen);
         }
-        let has_all_votes = parts.len() == plan.participants.len();
+        let has_all_votes = parts.len() == participants.len();
         has_all_votes.then_some(TransactionState::Decided(Decision::Committed { fingerprint: plan.fingerprint, parts }))
     }
 
@@ -137,15 +139,15 @@ impl Tally {
         matches!(self.states.get(&group), Some(TransactionState::Decided(_) | TransactionState::Expired))
     }
 
-    /// Returns the verdict for a prepared participant, if there is one yet.
+    /// Returns the decision that resolves a prepared participant, if there is one yet.
     #[must_use]
-    pub fn verdict(&self) -> Option<Verdict> {
+    pub fn decision(&self) -> Option<Decision> {
         Some(match self.state()? {
-            TransactionState::Decided(Decision::Committed { fingerprint, parts }) => {
-                Verdict::Commit { fingerprint, votes: if self.has_ended_at(self.home) { Vec::new() } else { parts } }
+            TransactionState::Decided(Decision::Committed { fingerprint, .. }) if self.has_ended_at(self.home) => {
+                Decision::recorded_commit(fingerprint)
             }
-            TransactionState::Decided(Decision::Aborted(cause)) => Verdict::Abort { of: None, cause },
-            TransactionState::Expired => Verdict::Abort { of: None, cause: AbortCause::Expired },
+            TransactionState::Decided(decision) => decision,
+            TransactionState::Expired => Decision::Aborted(AbortCause::Expired),
             _ => return None,
         })
     }

@@ -104,7 +104,7 @@ impl Phase {
     }
 }
 
-/// How a transaction ended for its client.
+/// The class of a commit's response, for metrics and logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
     /// Committed.
@@ -117,6 +117,23 @@ pub enum Ending {
     Refused,
     /// The client stopped waiting.
     Cancelled,
+}
+
+impl Ending {
+    /// Classifies the response to a commit.
+    #[must_use]
+    pub fn of(response: &Result<Reply, RequestError>) -> Self {
+        match *response {
+            Ok(Reply::ConditionFailed { group, condition, current, .. }) => {
+                Self::Aborted(AbortCause::ConditionFailed { group, condition, current })
+            }
+            Ok(_) => Self::Committed,
+            Err(RequestError::Aborted { cause, .. }) => Self::Aborted(cause),
+            Err(RequestError::NotIncremented { overflow }) => Self::Aborted(AbortCause::NotIncremented { overflow }),
+            Err(RequestError::Unknown { .. }) => Self::Unknown,
+            Err(_) => Self::Refused,
+        }
+    }
 }
 
 /// Facts for metrics and logs.

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Fingerprint, LogPosition, Mutation, Observed, Part, Participant, PrepareRequest, Priority, RangeCheck,
-    RangeQuery, Reservation, Resolution, Slot, TransactionId, TransactionOperation, Verdict,
+    AbortCause, Decision, Fingerprint, LogPosition, Mutation, Observed, Part, Participant, PrepareRequest, Priority,
+    Purpose, RangeCheck, RangeQuery, Reservation, Resolution, Slot, TransactionId, TransactionOperation,
 };
 
 /// A transaction to commit.
@@ -113,7 +113,7 @@ impl PlannedRead {
             priority,
             fingerprint: Fingerprint::READ_LOCKS,
             home: self.participant,
-            participants: vec![self.participant],
+            purpose: Purpose::ReadLocks(self.participant),
             seen: None,
             votes: Vec::new(),
             part,
@@ -125,8 +125,7 @@ impl PlannedRead {
     /// A client chooses `id`, so the fingerprint must protect a prepared transaction with the same id.
     #[must_use]
     pub fn unlock(id: TransactionId) -> TransactionOperation {
-        let verdict = Verdict::Abort { of: Some(Fingerprint::READ_LOCKS), cause: AbortCause::Client };
-        TransactionOperation::Resolve(vec![Resolution { id, verdict }])
+        TransactionOperation::Resolve(vec![Resolution::abort(id, Fingerprint::READ_LOCKS, AbortCause::Client)])
     }
 }
 
@@ -198,4 +197,14 @@ impl Plan {
 pub(crate) struct TransactionKey {
     pub(crate) id: TransactionId,
     pub(crate) fingerprint: Fingerprint,
+}
+
+impl TransactionKey {
+    /// Returns the resolution of this transaction. Its abort must spare another one with the same id.
+    pub(crate) fn resolution(self, decision: Decision) -> Resolution {
+        match decision {
+            Decision::Aborted(cause) => Resolution::abort(self.id, self.fingerprint, cause),
+            commit => Resolution::new(self.id, commit),
+        }
+    }
 }

@@ -5,13 +5,12 @@
 
 use super::TwoPhase;
 use crate::context::Subject;
-use crate::contract::{BrokenInvariant, CallId, Effect, RequestId, TransactionKey, ensure};
+use crate::contract::{BrokenInvariant, CallId, Effect, Ending, RequestId, TransactionKey, ensure};
 use crate::outbox::PendingCall;
 use crate::reads::ReadPart;
 use crate::resolve_queues::ResolveQueue;
 use crate::timers::{Timer, Wait};
-use crate::transaction::{Evidence, Outcome, Resolving, Stage, Transaction, Voting};
-use fulcrum_types::{RequestError, Verdict};
+use crate::transaction::{Evidence, Resolving, Stage, Transaction, Voting};
 use std::collections::BTreeSet;
 
 /// Stops the coordinator if a step has broken an invariant. The effects of that step never run.
@@ -180,7 +179,7 @@ fn awaits_missing_votes(voting: &Voting) -> bool {
     })
 }
 
-/// Checks that a requested commit has all votes, that an abort has evidence, and that the outcome matches the evidence.
+/// Checks that a requested commit has all votes, that an abort has evidence, and a reported abort a no vote.
 fn decisions_are_proved(transaction: &Transaction) -> Result<(), BrokenInvariant> {
     let id = transaction.attempt.key.id;
     match &transaction.stage {
@@ -189,19 +188,12 @@ fn decisions_are_proved(transaction: &Transaction) -> Result<(), BrokenInvariant
             ensure!(has_votes, "{id} requests the commit without the votes of all other participants");
         }
         Stage::Closing(_) => {}
-        Stage::Resolving(Resolving { outcome, evidence, verdict, .. }) => {
-            let is_proved = !matches!(verdict, Verdict::Abort { .. }) || evidence.is_some();
-            ensure!(is_proved, "{id}: participants received an abort without evidence for it");
-
-            // A reported abort needs a no vote.
-            let matches_evidence = match outcome {
-                Outcome::Committed(_) => evidence.is_none(),
-                Outcome::Aborted { .. } | Outcome::Rejected(RequestError::Aborted { .. }) => {
-                    *evidence == Some(Evidence::NoVote)
-                }
-                Outcome::Rejected(_) => evidence.is_some(),
-            };
-            ensure!(matches_evidence, "{id}: outcome {outcome:?} does not match the evidence {evidence:?}");
+        Stage::Resolving(Resolving { result: Ok(_), decision, .. }) => {
+            ensure!(decision.is_commit(), "{id}: participants received an abort without evidence for it");
+        }
+        Stage::Resolving(Resolving { result: Err(abort), .. }) => {
+            let reports_abort = matches!(Ending::of(&abort.response), Ending::Aborted(_));
+            ensure!(!reports_abort || abort.evidence == Evidence::NoVote, "{id}: no vote proves {abort:?}");
         }
     }
     Ok(())

@@ -88,10 +88,10 @@ impl Reader<'_> {
         }
 
         // A decision goes to the blocked group. Without one, the read waits, and fails as `Locked` at its deadline.
-        let verdict = part.tallies.remove(&id).and_then(|tally| tally.verdict());
-        if let Some(verdict) = verdict {
+        let decision = part.tallies.remove(&id).and_then(|tally| tally.decision());
+        if let Some(decision) = decision {
             part.obstacle.take_if(|error| *error == RequestError::Locked { by: id });
-            let operation = TransactionOperation::Resolve(vec![Resolution { id, verdict }]);
+            let operation = TransactionOperation::Resolve(vec![Resolution::new(id, decision)]);
             let call = self.context.outbox.call(
                 part.participant,
                 operation,

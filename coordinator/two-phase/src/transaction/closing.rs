@@ -9,7 +9,7 @@ use crate::outbox::PendingCall;
 use crate::responses::{GroupResponse, is_final};
 use crate::timers::{Timer, Wait};
 use fulcrum_types::{
-    AbortCause, Close, Mono, Participant, RequestError, Tally, TransactionAnswer, TransactionOperation, Verdict,
+    AbortCause, Close, Decision, Mono, Participant, RequestError, Tally, TransactionAnswer, TransactionOperation,
 };
 use std::collections::BTreeMap;
 
@@ -67,11 +67,11 @@ impl Closing {
             let unasked = tally.take_unasked();
             return self.close(step, unasked);
         };
-        let verdict = tally.verdict();
+        let decision = tally.decision();
         self.stop(step);
         step.count_deciding_round(self.began);
-        match verdict {
-            Some(Verdict::Commit { votes, .. }) if !votes.is_empty() => Resolving::commit(step, votes, None),
+        match decision {
+            Some(Decision::Committed { parts, .. }) if !parts.is_empty() => Resolving::commit(step, parts, None),
             _ => Resolving::of_state(step, state, receipt, self.findings),
         }
     }

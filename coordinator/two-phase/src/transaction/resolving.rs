@@ -3,10 +3,10 @@
 //! Every abort that the coordinator announces needs [`Evidence`] that the attempt can no longer commit.
 
 use super::{Attempt, Next, Stage, Step};
-use crate::contract::{Ending, Observation, Phase, Reply};
+use crate::contract::{Observation, Phase, Reply};
 use fulcrum_types::{
     AbortCause, CommittedPart, Decision, Mono, Participant, Receipt, RequestError, Slot, Tally, TransactionId,
-    TransactionState, Verdict,
+    TransactionState,
 };
 use std::collections::BTreeSet;
 
@@ -14,26 +14,22 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug)]
 pub(crate) struct Resolving {
     began: Mono,
-    pub(crate) outcome: Outcome,
-    /// Set for an abort.
-    pub(crate) evidence: Option<Evidence>,
-    /// The decision for the participants.
-    pub(crate) verdict: Verdict,
+    /// The votes of a commit, or the abort. The callers hear of a commit once each participant has given a receipt.
+    pub(crate) result: Result<Vec<CommittedPart>, ProvedAbort>,
+    /// The decision as the participants receive it.
+    pub(crate) decision: Decision,
     /// The participants that have not confirmed it.
     pub(crate) unresolved: BTreeSet<Participant>,
     /// The groups that get a `Forget` once all participants have applied the commit.
     keepers: Vec<Participant>,
 }
 
-/// The response to the callers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// Committed. The coordinator responds only once it has a receipt from every participant.
-    Committed(Vec<CommittedPart>),
-    /// Aborted, with the receipt that proves it.
-    Aborted { cause: AbortCause, receipt: Receipt },
-    /// An error.
-    Rejected(RequestError),
+/// An attempt that cannot commit.
+#[derive(Clone, Debug)]
+pub(crate) struct ProvedAbort {
+    pub(crate) evidence: Evidence,
+    /// The response to the callers.
+    pub(crate) response: Result<Reply, RequestError>,
 }
 
 /// Proof that an attempt cannot commit.
@@ -67,7 +63,7 @@ impl Resolving {
         let attempt = &mut *step.attempt;
 
         // A commit counts only if it is of this very request. Every other decision ends this attempt without a commit.
-        let (evidence, cause, outcome) = match state {
+        let (evidence, cause, response) = match state {
             TransactionState::Decided(Decision::Committed { fingerprint, parts })
                 if fingerprint == attempt.key.fingerprint =>
             {
@@ -79,13 +75,13 @@ impl Resolving {
             TransactionState::Decided(Decision::Committed { .. }) => {
                 let cause = AbortCause::NotPrepared { group: attempt.home.group };
                 let error = RequestError::TransactionIdReused { id: attempt.key.id };
-                (Evidence::OtherCommitted, cause, Outcome::Rejected(error))
+                (Evidence::OtherCommitted, cause, Err(error))
             }
             TransactionState::Decided(Decision::Aborted(cause)) if cause != AbortCause::Expired => {
-                (Evidence::NoVote, cause, findings.error.map_or(Outcome::Aborted { cause, receipt }, Outcome::Rejected))
+                (Evidence::NoVote, cause, findings.error.map_or(abort_response(attempt.key.id, cause, &receipt), Err))
             }
             // A closed group has voted or has expired the transaction.
-            _ => (Evidence::PastMaxAge, AbortCause::Expired, Outcome::Rejected(RequestError::OutcomeExpired)),
+            _ => (Evidence::PastMaxAge, AbortCause::Expired, Err(RequestError::OutcomeExpired)),
         };
 
         // After a split, a missing record at the slot's new owner proves no abort: the earlier home group may hold
@@ -97,7 +93,7 @@ impl Resolving {
         } else {
             BTreeSet::new()
         };
-        Self::abort(step, evidence, cause, outcome, others)
+        Self::abort(step, cause, ProvedAbort { evidence, response }, others)
     }
 
     /// Announces a commit. `recorded_by` is the home group if it has recorded it. Otherwise all groups must keep it.
@@ -115,7 +111,7 @@ impl Resolving {
             None => Vec::from_iter(unresolved.iter().copied()),
         };
         let votes = if recorded_by.is_some() { Vec::new() } else { parts.clone() };
-        let verdict = Verdict::Commit { fingerprint: attempt.key.fingerprint, votes };
+        let decision = Decision::Committed { fingerprint: attempt.key.fingerprint, parts: votes };
 
         if attempt.commit_reply(&parts).is_none() {
             // Some participants' receipts are missing, because another coordinator collected their votes. The client's
@@ -125,43 +121,37 @@ impl Resolving {
         if !attempt.is_of_one_group() {
             step.context.outbox.observe(Observation::Committed { schedule: attempt.schedule });
         }
-        let outcome = Outcome::Committed(parts);
-        Self { began: step.context.now, outcome, evidence: None, verdict, unresolved, keepers }.announce(step)
+        Self { began: step.context.now, result: Ok(parts), decision, unresolved, keepers }.announce(step)
     }
 
     /// Announces a proved abort to the callers, and to the participants `unresolved`.
     pub(super) fn abort(
         step: &mut Step<'_>,
-        evidence: Evidence,
         cause: AbortCause,
-        outcome: Outcome,
+        abort: ProvedAbort,
         unresolved: BTreeSet<Participant>,
     ) -> Next {
-        let verdict = Verdict::Abort { of: Some(step.attempt.key.fingerprint), cause };
-        let evidence = Some(evidence);
-        Self { began: step.context.now, outcome, evidence, verdict, unresolved, keepers: Vec::new() }.announce(step)
+        let decision = Decision::Aborted(cause);
+        Self { began: step.context.now, result: Err(abort), decision, unresolved, keepers: Vec::new() }.announce(step)
     }
 
     fn announce(self, step: &mut Step<'_>) -> Next {
         self.answer_callers(step);
         for to in &self.unresolved {
-            step.resolve_queues.send_decision(step.context, *to, step.attempt.key, self.verdict.clone());
+            step.resolve_queues.send_decision(step.context, *to, step.attempt.key, self.decision.clone());
         }
         self.end_if_resolved(step)
     }
 
     /// Sends the outcome to the callers, unless a required receipt is missing.
     pub(super) fn answer_callers(&self, step: &mut Step<'_>) {
-        match &self.outcome {
-            Outcome::Committed(parts) => {
+        match &self.result {
+            Ok(parts) => {
                 if let Some(reply) = step.attempt.commit_reply(parts) {
-                    step.answer(&Ok(reply), Ending::Committed);
+                    step.answer(&Ok(reply));
                 }
             }
-            Outcome::Aborted { cause, receipt } => {
-                step.answer(&abort_response(step.attempt.key.id, *cause, receipt), Ending::Aborted(*cause));
-            }
-            Outcome::Rejected(error) => step.answer(&Err(error.clone()), Ending::Refused),
+            Err(abort) => step.answer(&abort.response),
         }
     }
 
@@ -215,7 +205,7 @@ impl Attempt {
 }
 
 /// Converts an abort to a response. A failed condition becomes a normal reply. Every other cause becomes an error.
-pub(super) fn abort_response(id: TransactionId, cause: AbortCause, receipt: &Receipt) -> Result<Reply, RequestError> {
+pub(crate) fn abort_response(id: TransactionId, cause: AbortCause, receipt: &Receipt) -> Result<Reply, RequestError> {
     match cause {
         AbortCause::ConditionFailed { group, condition, current } => {
             Ok(Reply::ConditionFailed { group, condition, current, receipts: vec![receipt.clone()] })

@@ -13,7 +13,7 @@
 //! A one-group transaction has no second phase: the group's vote is the decision.
 
 use super::resolving::{Findings, abort_response};
-use super::{Attempt, Closing, Evidence, Next, Outcome, Resolving, Stage, Step};
+use super::{Attempt, Closing, Evidence, Next, ProvedAbort, Resolving, Stage, Step};
 use crate::context::Subject;
 use crate::contract::{Ending, Phase, Plan, PlannedPart, Schedule, TransactionKey};
 use crate::outbox::PendingCall;
@@ -21,8 +21,8 @@ use crate::reads::{FailedCondition, MultiGroupRead, Reader};
 use crate::responses::{GroupResponse, is_final, record_retry_reason, unexpected_response};
 use crate::timers::{Timer, Wait};
 use fulcrum_types::{
-    AbortCause, CommittedPart, GroupId, Mono, PlanOutline, PrepareRequest, Priority, Receipt, RequestError, Tally,
-    Transact, TransactionAnswer, TransactionOperation, TransactionState, Version, Vote,
+    AbortCause, CommittedPart, GroupId, Mono, PlanOutline, PrepareRequest, Priority, Purpose, Receipt, RequestError,
+    Tally, Transact, TransactionAnswer, TransactionOperation, TransactionState, Version, Vote,
 };
 
 /// The stage that collects votes. It owns the contents of the transaction, which may be large.
@@ -111,8 +111,8 @@ impl Voting {
         }
 
         let home = attempt.home;
-        let participants = attempt.participants.clone();
-        let request = PrepareRequest { id, priority, fingerprint, home, participants, seen, votes, part, is_limited };
+        let purpose = Purpose::Vote(attempt.participants.clone());
+        let request = PrepareRequest { id, priority, fingerprint, home, purpose, seen, votes, part, is_limited };
         TransactionOperation::Prepare(Box::new(request))
     }
 
@@ -187,7 +187,8 @@ impl Voting {
 
         // The vote proves the abort. The home group also gets it if it has not voted, for lookups.
         let others = step.attempt.participants.iter().copied().filter(|participant| *participant != voter).collect();
-        Resolving::abort(step, Evidence::NoVote, cause, Outcome::Aborted { cause, receipt }, others)
+        let response = abort_response(step.attempt.key.id, cause, &receipt);
+        Resolving::abort(step, cause, ProvedAbort { evidence: Evidence::NoVote, response }, others)
     }
 
     /// Handles a call that has returned an error instead of a vote.
@@ -267,7 +268,7 @@ impl Voting {
     /// Ends a one-group transaction with an error.
     fn reject(self, step: &mut Step<'_>, error: RequestError) -> Next {
         self.stop(step);
-        step.answer(&Err(error), Ending::Refused);
+        step.answer(&Err(error));
         step.end();
         None
     }
@@ -318,8 +319,11 @@ impl Voting {
     /// Begins a tally with the yes votes that have arrived.
     fn tally(&self, attempt: &Attempt) -> Tally {
         let fingerprint = attempt.key.fingerprint;
-        let plan =
-            Box::new(PlanOutline { fingerprint, home: attempt.home, participants: attempt.participants.clone() });
+        let plan = Box::new(PlanOutline {
+            fingerprint,
+            home: attempt.home,
+            purpose: Purpose::Vote(attempt.participants.clone()),
+        });
         let first = self.yes_votes().next().map_or(attempt.home, |vote| vote.participant);
         let mut tally = Tally::new(first, Some(fingerprint));
 

@@ -10,8 +10,8 @@ use fulcrum_replication::Status;
 use fulcrum_replication::leaderless::{self, Object, Table};
 use fulcrum_storage::{Certificate, DiskSpace, Fullness, Space, StorageCounts, StorageError, certificates};
 use fulcrum_types::{
-    BootId, Direction, GroupId, Index, KeyRange, LogPosition, MapVersion, Mono, NodeId, Now, Participant, Role,
-    TransactionId, Verdict, VersionVector,
+    BootId, Decision, Direction, GroupId, Index, KeyRange, LogPosition, MapVersion, Mono, NodeId, Now, Participant,
+    Role, TransactionId, VersionVector,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -265,11 +265,11 @@ impl Node {
 
     /// How a transaction ended at a replica, as of the last applied entry. `None` if the replica knows of no decision.
     /// Intended for invariant checks.
-    pub fn verdict_on(&self, group: GroupId, id: TransactionId) -> Result<Option<Verdict>, StorageError> {
+    pub fn decision_on(&self, group: GroupId, id: TransactionId) -> Result<Option<Decision>, StorageError> {
         let Some(service) = self.replicas.service(group) else {
             return Ok(None);
         };
-        service.machine().transactions().verdict_on(&self.context.io.store, id)
+        service.machine().transactions().decision_on(&self.context.io.store, id)
     }
 
     /// The status of a leaderless replica's protocol core.

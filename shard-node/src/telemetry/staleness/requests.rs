@@ -100,7 +100,7 @@ impl UnansweredWrite {
             },
             (Changes::Resolutions(resolutions, at), Answer::Transaction(TransactionAnswer::Resolved(results))) => {
                 for (resolution, result) in resolutions.iter().zip(results) {
-                    match (prepared.remove(resolution.id, receipt.group), resolution.verdict.is_commit(), result) {
+                    match (prepared.remove(resolution.id, receipt.group), resolution.decision.is_commit(), result) {
                         (Some(part), true, Resolved::Now) => {
                             let intent_entries = dot.counter.saturating_sub(part.index).try_into().unwrap_or(u32::MAX);
                             for key in part.keys {

@@ -7,7 +7,7 @@ use super::{Flight, Source, World, show};
 use bytes::Bytes;
 use fulcrum_two_phase::CallId;
 use fulcrum_types::{
-    Answer, CutAnswer, RequestError, Tally, TransactionAnswer, TransactionId, TransactionOperation, Verdict, in_doubt,
+    Answer, CutAnswer, Decision, RequestError, Tally, TransactionAnswer, TransactionId, TransactionOperation, in_doubt,
 };
 
 /// The timeouts of a primary, in milliseconds.
@@ -136,7 +136,7 @@ impl World {
                     tally.count(group, state.clone());
                 }
             }
-            if matches!(tally.verdict(), Some(Verdict::Commit { fingerprint, .. }) if fingerprint == intent.fingerprint)
+            if matches!(tally.decision(), Some(Decision::Committed { fingerprint, .. }) if fingerprint == intent.fingerprint)
                 && let Ok(Answer::Transaction(TransactionAnswer::Observations(values))) = &mut response.result
             {
                 values.observed[position] = intent.becomes;
@@ -233,16 +233,16 @@ impl World {
                 let Some(tracked) = group.tracked(id) else { return };
                 let Some(tally) = &mut tracked.tally else { return };
                 tally.change(None, || 0, |tally| tally.count(place(from), state.clone()));
-                let Some(verdict) = tally.verdict() else {
+                let Some(decision) = tally.decision() else {
                     let groups = tracked.take_unasked();
                     return self.call_groups(number, id, groups, &open.call);
                 };
-                self.situations.push(match &verdict {
-                    Verdict::Commit { votes, .. } if votes.is_empty() => "commit after doubt",
-                    Verdict::Commit { .. } => "commit by closed votes",
-                    Verdict::Abort { .. } => "abort after doubt",
+                self.situations.push(match &decision {
+                    Decision::Committed { parts, .. } if parts.is_empty() => "commit after doubt",
+                    Decision::Committed { .. } => "commit by closed votes",
+                    Decision::Aborted(_) => "abort after doubt",
                 });
-                self.execute(number, &resolve(id, verdict));
+                self.execute(number, &resolve(id, decision));
             }
             Ok(Answer::Transaction(TransactionAnswer::Resolved(_))) => {
                 let Some(tracked) = group.tracked(id) else { return };

@@ -12,9 +12,9 @@ use fulcrum_node::state_machine::{
 };
 use fulcrum_storage::{Generation, MemoryDisk, Reader, Space, Store, group_range};
 use fulcrum_types::{
-    AbortCause, Answer, Close, CutStep, Entry, Fingerprint, GroupId, KeyRange, LogPosition, MapVersion, Observed,
-    Participant, Payload, RangeCheck, RangeQuery, ReplicatedTime, RequestError, Resolution, ScanQuery, Slot, SlotSet,
-    SplitPlan, SplitStep, Tally, TransactionAnswer, TransactionId, TransactionOperation, Verdict, Version,
+    AbortCause, Answer, Close, CutStep, Decision, Entry, Fingerprint, GroupId, KeyRange, LogPosition, MapVersion,
+    Observed, Participant, Payload, RangeCheck, RangeQuery, ReplicatedTime, RequestError, Resolution, ScanQuery, Slot,
+    SlotSet, SplitPlan, SplitStep, Tally, TransactionAnswer, TransactionId, TransactionOperation, Version,
     VersionedValue,
 };
 use std::cell::{RefCell, RefMut};
@@ -350,9 +350,9 @@ impl Replica {
             self.open.push(OpenTransaction { id, tally, call, to: Vec::new() });
         }
         for (id, commit) in transactions.unresolved() {
-            let (groups, verdict) = commit.announcement();
+            let (groups, decision) = commit.announcement();
             let to = groups.iter().filter(|group| **group != self.me).map(|other| other.group.0).collect();
-            self.open.push(OpenTransaction { id, tally: None, call: resolve(id, verdict), to });
+            self.open.push(OpenTransaction { id, tally: None, call: resolve(id, decision), to });
         }
 
         let all = ScanQuery::new(KeyRange::default(), u32::MAX, u32::MAX);
@@ -376,8 +376,8 @@ fn id_of(command: &Command) -> Option<TransactionId> {
     }
 }
 
-pub fn resolve(id: TransactionId, verdict: Verdict) -> Shared<Operation> {
-    Shared::new(Operation::Transaction(TransactionOperation::Resolve(vec![Resolution { id, verdict }])))
+pub fn resolve(id: TransactionId, decision: Decision) -> Shared<Operation> {
+    Shared::new(Operation::Transaction(TransactionOperation::Resolve(vec![Resolution::new(id, decision)])))
 }
 
 impl History {

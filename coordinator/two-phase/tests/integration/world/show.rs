@@ -5,8 +5,7 @@ use super::{ClientResult, Output, Source};
 use fulcrum_two_phase::{Observation, Reply};
 use fulcrum_types::{
     AbortCause, Answer, CommittedPart, CutAnswer, CutStep, CutVerdict, Decision, Observations, RequestError,
-    Resolution, Resolved, TransactionAnswer, TransactionId, TransactionOperation, TransactionState, Validation,
-    Verdict, Vote,
+    Resolution, Resolved, TransactionAnswer, TransactionId, TransactionOperation, TransactionState, Validation, Vote,
 };
 
 pub fn group(number: u64) -> String {
@@ -57,10 +56,10 @@ fn decision(decision: &Decision) -> String {
 
 fn resolution(resolution: &Resolution) -> String {
     let name = id(resolution.id);
-    match resolution.verdict {
-        Verdict::Commit { ref votes, .. } if votes.is_empty() => format!("{name} committed"),
-        Verdict::Commit { ref votes, .. } => format!("{name} committed by {}", parts(votes)),
-        Verdict::Abort { cause: why, .. } => format!("{name} aborted: {}", cause(why)),
+    match resolution.decision {
+        Decision::Committed { parts: ref votes, .. } if votes.is_empty() => format!("{name} committed"),
+        Decision::Committed { parts: ref votes, .. } => format!("{name} committed by {}", parts(votes)),
+        Decision::Aborted(why) => format!("{name} aborted: {}", cause(why)),
     }
 }
 

@@ -50,7 +50,7 @@ use super::place::Place;
 use super::writer::EntryWriter;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
 use fulcrum_types::{
-    AbortCause, CutVerdict, Decision, PlanOutline, ReplicatedTime, TransactionAnswer, TransactionId, Verdict, Vote,
+    AbortCause, CutVerdict, Decision, PlanOutline, ReplicatedTime, TransactionAnswer, TransactionId, Vote,
 };
 use ranges::EntryRanges;
 use std::collections::BTreeMap;
@@ -148,10 +148,10 @@ impl Transactions {
     }
 
     /// Returns how a transaction ended in this group, as home group or as participant.
-    pub(crate) fn verdict_on(&self, store: &Store, id: TransactionId) -> Result<Option<Verdict>, StorageError> {
+    pub(crate) fn decision_on(&self, store: &Store, id: TransactionId) -> Result<Option<Decision>, StorageError> {
         Ok(match self.record(store, id)? {
-            Some(TransactionRecord::Committed(commit)) => Some(Verdict::recorded_commit(commit.fingerprint)),
-            Some(TransactionRecord::Refused(cause)) => Some(Verdict::Abort { of: None, cause }),
+            Some(TransactionRecord::Committed(commit)) => Some(Decision::recorded_commit(commit.fingerprint)),
+            Some(TransactionRecord::Refused(cause)) => Some(Decision::Aborted(cause)),
             Some(TransactionRecord::Prepared(_)) | None => None,
         })
     }
@@ -175,7 +175,9 @@ impl Transactions {
     /// Returns the plans of the transactions that this group has prepared as their home group.
     pub(super) fn home_plans(&self) -> BTreeMap<TransactionId, PlanOutline> {
         let own = self.prepared().filter(|(_, prepared)| prepared.home.group == self.place.group);
-        own.filter(|(_, prepared)| !prepared.only_locks()).map(|(id, prepared)| (id, prepared.plan())).collect()
+        own.filter(|(_, prepared)| !prepared.purpose.is_read_locks())
+            .map(|(id, prepared)| (id, prepared.plan()))
+            .collect()
     }
 
     /// Returns and clears the transaction events of the entries applied since the last call, in order.

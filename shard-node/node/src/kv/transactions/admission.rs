@@ -52,7 +52,7 @@ impl TransactionAdmission<'_> {
                     return Err(RequestError::Overloaded);
                 }
                 self.hot_slots.meter(self.replica, now).count_part(&request.part);
-                if !request.only_locks() {
+                if !request.purpose.is_read_locks() {
                     self.transactions.reservations.begin_commit(now, request.priority, request.id);
                 }
                 let give_way = self.lock_waits().gives_way_to(now, &request);
@@ -110,7 +110,7 @@ impl TransactionAdmission<'_> {
         Ok(read)
     }
 
-    /// Returns the command for these resolutions, and remembers their verdicts for reads. If they exceed one log entry,
+    /// Returns the command for these resolutions, and remembers their decisions for reads. If they exceed one log entry,
     /// queues them as several internal commands instead, and fails.
     fn admit_resolve(&mut self, node: &mut NodeContext, resolutions: Vec<Resolution>) -> Result<Command, RequestError> {
         let transactions = self.replica.transactions();
@@ -128,7 +128,7 @@ impl TransactionAdmission<'_> {
         }
 
         for resolution in &resolutions {
-            self.transactions.in_doubt.remember_verdict(self.replica, resolution.id, &resolution.verdict);
+            self.transactions.in_doubt.remember_decision(self.replica, resolution);
             self.transactions.reservations.end_commit(resolution.id);
         }
         Ok(Command::Resolve(resolutions))

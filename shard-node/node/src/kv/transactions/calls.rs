@@ -85,7 +85,9 @@ impl GroupCalls {
     ) -> InquiryNumber {
         let (Inquiry::Close(id) | Inquiry::LookUp(id)) = inquiry;
         let tally = match replica.transactions().find_prepared(id) {
-            Some(own) if !own.only_locks() => Tally::beginning_with(replica.as_participant(), own.state(), None),
+            Some(own) if !own.purpose.is_read_locks() => {
+                Tally::beginning_with(replica.as_participant(), own.state(), None)
+            }
             _ => Tally::new(home, None),
         };
 

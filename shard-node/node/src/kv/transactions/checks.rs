@@ -9,8 +9,8 @@ use bytes::Bytes;
 use fulcrum_cluster::key::{validate_key, validate_range, validate_range_count, validate_range_rows, validate_value};
 use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
 use fulcrum_types::{
-    Close, Condition, KeyRange, Mutation, Now, Part, PrepareRequest, RangeCheck, ReplicatedTime, RequestError, SlotSet,
-    TransactionId, TransactionOperation,
+    Close, Condition, KeyRange, Mutation, Now, Part, PrepareRequest, Purpose, RangeCheck, ReplicatedTime, RequestError,
+    SlotSet, TransactionId, TransactionOperation,
 };
 use std::collections::BTreeSet;
 
@@ -157,7 +157,7 @@ impl LocalReplica {
 
     /// Checks the participants, the votes and this group's part.
     fn check_prepare(&self, node: &NodeContext, request: &PrepareRequest) -> Result<(), RequestError> {
-        let participants = &request.participants;
+        let participants = request.purpose.participants();
         if participants.len() > MAX_PARTICIPANTS {
             return Err(invalid(format!(
                 "the transaction has {} participants, at most {MAX_PARTICIPANTS} are allowed; split the transaction",
@@ -181,13 +181,11 @@ impl LocalReplica {
     fn check_votes(&self, request: &PrepareRequest) -> Result<(), RequestError> {
         let here = self.as_participant();
         let voters = request.votes.iter().map(|vote| vote.participant);
-        let others = request.participants.iter().copied().filter(|other| *other != here);
-        let has_expected_votes = if request.home == here {
-            let is_parallel =
-                !request.decides() && (2..=PrepareRequest::PARALLEL_MAX).contains(&request.participants.len());
-            request.only_locks() || is_parallel || (request.decides() && voters.eq(others))
-        } else {
-            request.votes.is_empty()
+        let has_expected_votes = match &request.purpose {
+            Purpose::ReadLocks(_) => !request.decides() && request.part.writes.is_empty(),
+            Purpose::Vote(_) if request.home != here => !request.decides(),
+            Purpose::Vote(all) if request.decides() => voters.eq(all.iter().copied().filter(|other| *other != here)),
+            Purpose::Vote(all) => (2..=PrepareRequest::PARALLEL_MAX).contains(&all.len()),
         };
         if has_expected_votes {
             return Ok(());

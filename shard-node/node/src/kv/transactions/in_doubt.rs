@@ -25,7 +25,7 @@ use crate::kv::replica::LocalReplica;
 use crate::settings::NodeSettings;
 use crate::timers::DECIDE_RETRY_AFTER;
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
-use fulcrum_types::{AbortCause, GroupId, Mono, PrepareRequest, Priority, Resolution, Tally, TransactionId, Verdict};
+use fulcrum_types::{AbortCause, Decision, GroupId, Mono, PrepareRequest, Priority, Resolution, Tally, TransactionId};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -44,14 +44,14 @@ struct Doubt {
     /// Whether this primary has asked other groups for the decision.
     was_asked: bool,
     /// Whether the transaction holds only read locks, and so waits for no decision.
-    only_locks: bool,
+    is_read_locks: bool,
 }
 
 impl Doubt {
     /// When the primary asks for the decision.
     fn deadline(&self, settings: &NodeSettings) -> Mono {
         // The first check of read locks is their expiry.
-        if self.only_locks {
+        if self.is_read_locks {
             return self.since;
         }
         let after_silence = self.heartbeat.unwrap_or(self.since) + settings.in_doubt_timeout;
@@ -138,9 +138,9 @@ pub(crate) struct InDoubt {
     doubts: BTreeMap<TransactionId, Doubt>,
     schedule: Schedule,
     /// Decisions that are known here and not applied yet.
-    verdicts: BTreeMap<TransactionId, Verdict>,
+    decisions: BTreeMap<TransactionId, Decision>,
     /// Decisions to propose at the end of this iteration of the event loop.
-    to_propose: BTreeMap<TransactionId, Verdict>,
+    to_propose: BTreeMap<TransactionId, Decision>,
     pub(super) turns: LockTurns,
 }
 
@@ -161,7 +161,7 @@ impl InDoubt {
         }
 
         // Read locks get no heartbeats, so they have a longer timeout.
-        let read_locks = replica.transactions().find_prepared(id).filter(|prepared| prepared.only_locks());
+        let read_locks = replica.transactions().find_prepared(id).filter(|prepared| prepared.purpose.is_read_locks());
         let due = match read_locks {
             Some(locks) if locks.is_limited => {
                 self.turns.grant(now, id, read_lock_duration(settings, id, locks.priority))
@@ -171,21 +171,21 @@ impl InDoubt {
         };
 
         let next_step = NextStep::Check(due);
-        let only_locks = read_locks.is_some();
+        let is_read_locks = read_locks.is_some();
         self.schedule.insert(id, next_step);
-        self.doubts.insert(id, Doubt { since: now, heartbeat: None, next_step, was_asked: false, only_locks });
+        self.doubts.insert(id, Doubt { since: now, heartbeat: None, next_step, was_asked: false, is_read_locks });
     }
 
     /// Whether a prepare asks for limited read locks that must wait for their next turn.
     pub(super) fn is_out_of_turn(&self, settings: &NodeSettings, now: Mono, request: &PrepareRequest) -> bool {
-        let is_limited = request.is_limited && request.only_locks();
+        let is_limited = request.is_limited && request.purpose.is_read_locks();
         is_limited && !self.turns.admits(now, read_lock_duration(settings, request.id, request.priority))
     }
 
     /// Stops tracking a transaction that is resolved here. Returns whether this primary had asked for the decision.
     pub(super) fn on_resolved(&mut self, now: Mono, id: TransactionId) -> bool {
         self.to_propose.remove(&id);
-        self.verdicts.remove(&id);
+        self.decisions.remove(&id);
         let doubt = self.remove(now, id);
         doubt.is_some_and(|doubt| doubt.was_asked)
     }
@@ -227,7 +227,7 @@ impl InDoubt {
 
     /// The age of the oldest transaction in doubt. Read locks do not count, because they would raise false alerts.
     pub(crate) fn oldest_age(&self, now: Mono) -> Duration {
-        let since = self.doubts.values().filter(|doubt| !doubt.only_locks).map(|doubt| doubt.since).min();
+        let since = self.doubts.values().filter(|doubt| !doubt.is_read_locks).map(|doubt| doubt.since).min();
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
@@ -266,12 +266,13 @@ impl InDoubt {
 
         // Read locks have no other participant, and a drained home group no longer exists.
         let home = prepared.home;
-        if prepared.only_locks() || node.is_drained(home.group) {
+        if prepared.purpose.is_read_locks() || node.is_drained(home.group) {
             self.reschedule(id, NextStep::Check(now + DECIDE_RETRY_AFTER));
             return self.abort_without_home(replica, id);
         }
 
-        let mut others = std::iter::once(&home).chain(&prepared.participants).map(|participant| participant.group);
+        let mut others =
+            std::iter::once(&home).chain(prepared.purpose.participants()).map(|participant| participant.group);
         let first = others.find(|group| *group != replica.id).unwrap_or(home.group);
         if self.schedule.room_at(first) == 0 {
             return self.reschedule(id, NextStep::Queued(first));
@@ -289,7 +290,7 @@ impl InDoubt {
         let is_current = replica.log.last_status().ready && !replica.log.has_committed();
         if is_current {
             // Reads must not use this abort before its commit. A successor may have resolved the transaction.
-            self.to_propose.insert(id, Verdict::Abort { of: None, cause: AbortCause::Abandoned });
+            self.to_propose.insert(id, Decision::Aborted(AbortCause::Abandoned));
         }
     }
 
@@ -297,38 +298,31 @@ impl InDoubt {
     pub(crate) fn on_tally(&mut self, replica: &LocalReplica, now: Mono, id: TransactionId, tally: &Tally) {
         // The check repeats the inquiry, unless the decision is applied before then.
         self.reschedule(id, NextStep::Check(now + DECIDE_RETRY_AFTER));
-        if let Some(verdict) = tally.verdict() {
-            self.queue_verdict(replica, id, verdict);
+        if let Some(decision) = tally.decision() {
+            self.queue_decision(replica, id, decision);
         }
     }
 
     /// Queues a decision to be proposed at the end of this iteration, if the transaction is still prepared here.
-    pub(super) fn queue_verdict(&mut self, replica: &LocalReplica, id: TransactionId, verdict: Verdict) {
+    pub(super) fn queue_decision(&mut self, replica: &LocalReplica, id: TransactionId, decision: Decision) {
         if replica.log.is_primary() && replica.transactions().find_prepared(id).is_some() {
-            self.remember_verdict(replica, id, &verdict);
-            self.to_propose.insert(id, verdict);
+            self.remember_decision(replica, &Resolution::new(id, decision.clone()));
+            self.to_propose.insert(id, decision);
         }
     }
 
     /// Caches a transaction's decision until this replica applies it. Reads that find the transaction's intents use the
     /// cached decision. This is safe because the votes that make the decision cannot change.
-    pub(super) fn remember_verdict(&mut self, replica: &LocalReplica, id: TransactionId, verdict: &Verdict) {
-        let Some(prepared) = replica.transactions().find_prepared(id) else {
-            return;
-        };
-
-        let is_same_transaction = match *verdict {
-            Verdict::Commit { fingerprint, .. } => fingerprint == prepared.fingerprint,
-            Verdict::Abort { of, .. } => of.is_none_or(|of| of == prepared.fingerprint),
-        };
-        if is_same_transaction && replica.log.is_primary() {
-            self.verdicts.insert(id, verdict.clone());
+    pub(super) fn remember_decision(&mut self, replica: &LocalReplica, resolution: &Resolution) {
+        let prepared = replica.transactions().find_prepared(resolution.id);
+        if prepared.is_some_and(|prepared| resolution.concerns(prepared.fingerprint)) && replica.log.is_primary() {
+            self.decisions.insert(resolution.id, resolution.decision.clone());
         }
     }
 
     /// The decision of a transaction, if it is known here and not applied yet.
-    pub(super) fn verdict(&self, id: TransactionId) -> Option<Verdict> {
-        self.verdicts.get(&id).cloned()
+    pub(super) fn decision(&self, id: TransactionId) -> Option<Decision> {
+        self.decisions.get(&id).cloned()
     }
 
     /// Removes and returns the decisions that were learned in this iteration.
@@ -337,7 +331,7 @@ impl InDoubt {
         if self.to_propose.is_empty() {
             return Vec::new();
         }
-        std::mem::take(&mut self.to_propose).into_iter().map(|(id, verdict)| Resolution { id, verdict }).collect()
+        std::mem::take(&mut self.to_propose).into_iter().map(|(id, decision)| Resolution::new(id, decision)).collect()
     }
 }
 

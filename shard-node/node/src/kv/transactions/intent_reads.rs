@@ -34,7 +34,7 @@ use crate::kv::replica::LocalReplica;
 use crate::kv::requests::{EvaluatedRead, FoundIntent, IntentTarget, Read, ReadKind, Reads, TransactionRead};
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Answer, LastTransaction, Query, ScanQuery, Tally, TransactionAnswer, TransactionId, Verdict,
+    AbortCause, Answer, Decision, LastTransaction, Query, ScanQuery, Tally, TransactionAnswer, TransactionId,
     VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,14 +83,14 @@ impl IntentReads<'_> {
             return;
         }
 
-        // Without a verdict, the transaction is undecided. A primary also resolves it, so that later reads need no
+        // Without a decision, the transaction is undecided. A primary also resolves it, so that later reads need no
         // lookup.
-        let verdict = tally.verdict();
-        if let Some(verdict) = &verdict {
-            self.transactions.in_doubt.queue_verdict(self.replica, transaction, verdict.clone());
+        let decision = tally.decision();
+        if let Some(decision) = &decision {
+            self.transactions.in_doubt.queue_decision(self.replica, transaction, decision.clone());
         }
         for id in reads {
-            let Some(pending) = self.transactions.pending_reads.on_answer(id, transaction, verdict.clone()) else {
+            let Some(pending) = self.transactions.pending_reads.on_answer(id, transaction, decision.clone()) else {
                 continue;
             };
             if let Some(complete) = self.apply_decisions(pending) {
@@ -101,12 +101,13 @@ impl IntentReads<'_> {
 
     /// Replaces the old values in an answer by committed intents. Returns `None` if the read must be evaluated again.
     fn apply_decisions(&mut self, pending: PendingRead) -> Option<EvaluatedRead> {
-        let PendingRead { mut evaluated, verdicts, .. } = pending;
+        let PendingRead { mut evaluated, decisions, .. } = pending;
 
         // An expired transaction without a record may have committed, and have been resolved and forgotten since the
         // evaluation. Only this group's log tells that from an abort.
+        let expiry = Decision::Aborted(AbortCause::Expired);
         let expired: BTreeSet<_> =
-            verdicts.iter().filter(|(_, verdict)| is_expiry(verdict)).map(|(id, _)| *id).collect();
+            decisions.iter().filter(|(_, decision)| **decision == expiry).map(|(id, _)| *id).collect();
         if !expired.is_empty() {
             self.wait_until_resolved(evaluated.id, evaluated.read, expired);
             return None;
@@ -115,8 +116,8 @@ impl IntentReads<'_> {
         let saw_all_intents = evaluated.intents.len() < INTENTS_PER_SCAN;
         let mut committed = std::mem::take(&mut evaluated.intents);
         committed.retain(|FoundIntent { intent, .. }| {
-            let verdict = verdicts.get(&intent.id);
-            matches!(verdict, Some(Verdict::Commit { fingerprint, .. }) if *fingerprint == intent.fingerprint)
+            let decision = decisions.get(&intent.id);
+            matches!(decision, Some(Decision::Committed { fingerprint, .. }) if *fingerprint == intent.fingerprint)
         });
 
         if needs_one_index(&evaluated.read.kind) && !committed.is_empty() {
@@ -148,10 +149,6 @@ impl IntentReads<'_> {
             self.transactions.pending_reads.await_resolution(id, read, awaited);
         }
     }
-}
-
-fn is_expiry(verdict: &Verdict) -> bool {
-    matches!(verdict, Verdict::Abort { cause: AbortCause::Expired, .. })
 }
 
 /// Whether a read must show the state at a single log index, so that intents must not replace its values.

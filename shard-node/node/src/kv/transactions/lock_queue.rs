@@ -64,6 +64,7 @@ pub(super) struct Claim {
     pub(super) keys: LockKeys,
     /// Whether the prepare also waits for older holders, instead of following wait-die.
     pub(super) waits_for_any: bool,
+    is_read_locks: bool,
 }
 
 impl Claim {
@@ -72,6 +73,7 @@ impl Claim {
             rank: Rank { priority: request.priority, id: request.id },
             keys: LockKeys::of(&request.part),
             waits_for_any: waits_for_any_holder(request),
+            is_read_locks: request.purpose.is_read_locks(),
         }
     }
 }
@@ -122,8 +124,7 @@ impl LockWaiter {
     /// Gives a prepare precedence if it has waited long. Read locks get it at once, because their reader is starving.
     pub(super) fn update_precedence(&mut self, now: Mono) {
         let Some(claim) = &self.claim else { return };
-        let only_locks = claim.waits_for_any && claim.keys.exclusive.is_empty();
-        if only_locks || now.since(self.arrived) >= PREPARE_PRECEDENCE_AFTER {
+        if claim.is_read_locks || now.since(self.arrived) >= PREPARE_PRECEDENCE_AFTER {
             self.precedence = claim.keys.clone();
         }
     }

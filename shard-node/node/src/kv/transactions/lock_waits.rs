@@ -68,7 +68,7 @@ impl LockWaits<'_> {
             .replica
             .transactions()
             .prepared()
-            .any(|(_, holder)| holder.priority == request.priority && holder.only_locks());
+            .any(|(_, holder)| holder.priority == request.priority && holder.purpose.is_read_locks());
         if has_read_locks { None } else { Some(rival) }
     }
 
@@ -92,14 +92,17 @@ impl LockWaits<'_> {
     }
 
     fn is_limited_commit(&self, id: TransactionId) -> bool {
-        self.replica.transactions().find_prepared(id).is_some_and(|holder| holder.is_limited && !holder.only_locks())
+        self.replica
+            .transactions()
+            .find_prepared(id)
+            .is_some_and(|holder| holder.is_limited && !holder.purpose.is_read_locks())
     }
 
     /// Returns the transaction for which a new command must wait before it enters the log, if any.
     pub(super) fn queued_behind(&self, command: &Command) -> Option<TransactionId> {
         let Command::Prepare { request, .. } = command else { return None };
-        let only_locks = request.only_locks() && self.replica.log.is_primary();
-        let may_wait = only_locks || (!self.queue.is_empty() && waits_for_any_holder(request));
+        let is_read_locks = request.purpose.is_read_locks() && self.replica.log.is_primary();
+        let may_wait = is_read_locks || (!self.queue.is_empty() && waits_for_any_holder(request));
         if !may_wait || self.replica.transactions().find_prepared(request.id).is_some() {
             return None;
         }
@@ -107,7 +110,7 @@ impl LockWaits<'_> {
         let claim = Claim::of(request);
         // Read locks wait here without first trying the log. Only a queued request has precedence, so writers could
         // otherwise overtake each of their attempts.
-        if only_locks
+        if is_read_locks
             && let Some(holder) = self.replica.transactions().blockers(&claim.keys, Some(request.priority)).min()
         {
             return Some(holder.id);

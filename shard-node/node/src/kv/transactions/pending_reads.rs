@@ -16,14 +16,14 @@ use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::replica::LocalReplica;
 use crate::kv::requests::{EvaluatedRead, FoundIntent, Read};
-use fulcrum_types::{Participant, TransactionId, Verdict};
+use fulcrum_types::{Decision, Participant, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A read that has found intents.
 pub(super) struct PendingRead {
     pub(super) evaluated: EvaluatedRead,
     /// The decisions that are known so far.
-    pub(super) verdicts: BTreeMap<TransactionId, Verdict>,
+    pub(super) decisions: BTreeMap<TransactionId, Decision>,
     /// The transactions whose lookups have not ended.
     awaited: BTreeSet<TransactionId>,
 }
@@ -31,16 +31,16 @@ pub(super) struct PendingRead {
 impl PendingRead {
     /// Takes the decisions that this primary already knows from `in_doubt`.
     pub(super) fn new(evaluated: EvaluatedRead, in_doubt: &InDoubt) -> Self {
-        let mut verdicts = BTreeMap::new();
+        let mut decisions = BTreeMap::new();
         let mut awaited = BTreeSet::new();
         for FoundIntent { intent, .. } in &evaluated.intents {
-            if let Some(verdict) = in_doubt.verdict(intent.id) {
-                verdicts.insert(intent.id, verdict);
+            if let Some(decision) = in_doubt.decision(intent.id) {
+                decisions.insert(intent.id, decision);
             } else {
                 awaited.insert(intent.id);
             }
         }
-        Self { evaluated, verdicts, awaited }
+        Self { evaluated, decisions, awaited }
     }
 
     pub(super) fn has_all_answers(&self) -> bool {
@@ -147,18 +147,18 @@ impl PendingReads {
         None
     }
 
-    /// Passes the result of a lookup to a read. `verdict` is `None` if the transaction was still undecided. Returns
+    /// Passes the result of a lookup to a read. `decision` is `None` if the transaction was still undecided. Returns
     /// the read if that was its last answer.
     pub(super) fn on_answer(
         &mut self,
         id: RequestId,
         transaction: TransactionId,
-        verdict: Option<Verdict>,
+        decision: Option<Decision>,
     ) -> Option<PendingRead> {
         let read = self.reads.get_mut(&id)?;
         read.awaited.remove(&transaction);
-        if let Some(verdict) = verdict {
-            read.verdicts.insert(transaction, verdict);
+        if let Some(decision) = decision {
+            read.decisions.insert(transaction, decision);
         }
         if read.has_all_answers() { self.reads.remove(&id) } else { None }
     }

@@ -56,7 +56,7 @@ fn list(replica: &LocalReplica, tasks: &TransactionTasks, now: Mono, limit: u32)
         pending: Pending::InDoubt,
         fingerprint: prepared.fingerprint,
         home: prepared.home,
-        participants: prepared.participants.clone(),
+        participants: prepared.purpose.participants().to_vec(),
         age: age(machine, prepared.at_ms, tasks.in_doubt.age(id, now)),
         silent: tasks.in_doubt.silent_for(id, now),
         keys: u32::try_from(prepared.keys()).unwrap_or(u32::MAX),

@@ -115,7 +115,7 @@ impl UnresolvedCommits {
                 self.remove(id);
                 continue;
             };
-            let (_, verdict) = record.announcement();
+            let (_, decision) = record.announcement();
             let Some(commit) = self.commits.get_mut(&id) else {
                 continue;
             };
@@ -123,7 +123,7 @@ impl UnresolvedCommits {
             // A removed group has nothing left to resolve.
             commit.remaining.retain(|other| !node.is_removed(other.group));
             for participant in &commit.remaining {
-                let resolution = Resolution { id, verdict: verdict.clone() };
+                let resolution = Resolution::new(id, decision.clone());
                 resolves.entry(*participant).or_default().push(resolution);
             }
             if commit.remaining.is_empty() {

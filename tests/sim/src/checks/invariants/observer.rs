@@ -53,20 +53,20 @@ impl World {
     /// Checks the transaction records of a replica, if it has applied further entries.
     fn check_records(&mut self, group: GroupId, node: NodeId, applied: Index) {
         if !self.transactions.clients.is_empty() && self.invariants.records.has_advanced(group, node, applied) {
-            let verdict = self.check_verdicts(group, node, applied);
+            let verdict = self.check_decisions(group, node, applied);
             self.require("transactions (records)", verdict);
         }
     }
 
-    fn check_verdicts(&mut self, group: GroupId, node: NodeId, applied: Index) -> Result<(), String> {
+    fn check_decisions(&mut self, group: GroupId, node: NodeId, applied: Index) -> Result<(), String> {
         let records = &mut self.invariants.records;
         let Some(running) = &self.hosts[&node].node else { return Ok(()) };
         let unfinished = running.unfinished(group).ok().flatten().unwrap_or_default();
         records.note_prepared(group, applied, &unfinished.prepared.iter().map(|(id, _)| *id).collect());
 
         for id in records.transactions_to_check(group, node, self.now) {
-            let Some(verdict) = running.verdict_on(group, id).map_err(|error| error.to_string())? else { continue };
-            records.check_verdict(group, id, &verdict)?;
+            let Some(decision) = running.decision_on(group, id).map_err(|error| error.to_string())? else { continue };
+            records.check_decision(group, id, &decision)?;
             if !unfinished.unresolved.contains(&id) {
                 records.check_resolved(group, id)?;
                 records.note_finished(group, node, id);

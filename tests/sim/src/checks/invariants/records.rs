@@ -1,11 +1,11 @@
 //! Invariant: all groups record the same outcome for a transaction. See `docs/design/transactions.md`.
 //!
-//! If one group has committed a transaction, no other group has aborted it. A record never changes its verdict, and
+//! If one group has committed a transaction, no other group has aborted it. A record never changes its decision, and
 //! clients receive the recorded outcome. The check runs after every iteration of a node's event loop, on the state that
 //! each replica has applied.
 
 use crate::environment::time::{MS, SEC, Time};
-use fulcrum_types::{Fingerprint, GroupId, Index, NodeId, TransactionId, Verdict};
+use fulcrum_types::{Decision, Fingerprint, GroupId, Index, NodeId, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long after its start a transaction is still checked.
@@ -23,7 +23,7 @@ struct TransactionObservations {
     /// Whether coordinators split the transaction in different ways. `groups` then has the groups of all plans.
     has_several_plans: bool,
     began: Time,
-    verdicts: BTreeMap<GroupId, Verdict>,
+    decisions: BTreeMap<GroupId, Decision>,
     prepared: BTreeSet<GroupId>,
     /// The outcome that a client received: whether the transaction was committed.
     reported: Option<bool>,
@@ -76,7 +76,7 @@ impl Records {
             groups,
             has_several_plans: false,
             began: now,
-            verdicts: BTreeMap::new(),
+            decisions: BTreeMap::new(),
             prepared: BTreeSet::new(),
             reported: None,
         };
@@ -98,17 +98,17 @@ impl Records {
         let Some(observed) = self.transactions.get(&id).filter(|observed| observed.home == group) else {
             return Ok(());
         };
-        if observed.has_several_plans || !observed.verdicts.get(&group).is_some_and(Verdict::is_commit) {
+        if observed.has_several_plans || !observed.decisions.get(&group).is_some_and(Decision::is_commit) {
             return Ok(());
         }
 
         // A participant deletes its transaction record after 30 s, so the checker may never see the participant's
-        // verdict. Such a participant counts as resolved if it listed the transaction as prepared earlier and no longer
+        // decision. Such a participant counts as resolved if it listed the transaction as prepared earlier and no longer
         // lists it.
         let is_still_prepared =
             |other: &GroupId| self.newest_prepared.get(other).is_some_and(|(_, prepared)| prepared.contains(&id));
         let is_unresolved = |other: &&GroupId| {
-            !observed.verdicts.contains_key(other) && (is_still_prepared(other) || !observed.prepared.contains(other))
+            !observed.decisions.contains_key(other) && (is_still_prepared(other) || !observed.prepared.contains(other))
         };
         match observed.groups.iter().find(is_unresolved) {
             None => Ok(()),
@@ -134,15 +134,15 @@ impl Records {
         of_group.map(|(id, _)| *id).filter(|id| !finished.ids.contains(id)).collect()
     }
 
-    /// Records that a replica has a verdict which needs no further step.
+    /// Records that a replica has a decision which needs no further step.
     pub fn note_finished(&mut self, group: GroupId, node: NodeId, id: TransactionId) {
         self.finished.entry((group, node)).or_default().ids.insert(id);
     }
 
-    /// Returns the verdict that any replica of the group has recorded.
+    /// Returns the decision that any replica of the group has recorded.
     #[must_use]
-    pub fn verdict(&self, group: GroupId, id: TransactionId) -> Option<Verdict> {
-        self.transactions.get(&id)?.verdicts.get(&group).cloned()
+    pub fn decision(&self, group: GroupId, id: TransactionId) -> Option<Decision> {
+        self.transactions.get(&id)?.decisions.get(&group).cloned()
     }
 
     /// Returns whether any replica of the group had the transaction prepared.
@@ -166,30 +166,30 @@ impl Records {
         }
     }
 
-    /// Checks a verdict that a replica has recorded.
+    /// Checks a decision that a replica has recorded.
     ///
     /// # Errors
-    /// The verdict contradicts an earlier one, another group, or the response to the client.
-    pub fn check_verdict(&mut self, group: GroupId, id: TransactionId, verdict: &Verdict) -> Result<(), String> {
+    /// The decision contradicts an earlier one, another group, or the response to the client.
+    pub fn check_decision(&mut self, group: GroupId, id: TransactionId, decision: &Decision) -> Result<(), String> {
         let Some(observed) = self.transactions.get_mut(&id) else {
             return Ok(());
         };
-        if let Verdict::Commit { fingerprint, .. } = *verdict
+        if let Decision::Committed { fingerprint, .. } = *decision
             && fingerprint != observed.fingerprint
         {
             return Err(format!("{group} has committed another transaction with the id {id}"));
         }
 
-        let first = observed.verdicts.entry(group).or_insert_with(|| verdict.clone());
-        if first.is_commit() != verdict.is_commit() {
-            return Err(format!("{group} has changed its record of {id} from {first:?} to {verdict:?}"));
+        let first = observed.decisions.entry(group).or_insert_with(|| decision.clone());
+        if first.is_commit() != decision.is_commit() {
+            return Err(format!("{group} has changed its record of {id} from {first:?} to {decision:?}"));
         }
-        let other = observed.verdicts.iter().find(|(_, other)| other.is_commit() != verdict.is_commit());
+        let other = observed.decisions.iter().find(|(_, other)| other.is_commit() != decision.is_commit());
         if let Some((other, instead)) = other {
-            return Err(format!("{id}: {group} has recorded {verdict:?}, but {other} has recorded {instead:?}"));
+            return Err(format!("{id}: {group} has recorded {decision:?}, but {other} has recorded {instead:?}"));
         }
-        if observed.reported.is_some_and(|committed| committed != verdict.is_commit()) {
-            return Err(format!("{id}: {group} has recorded {verdict:?}, but a client received the opposite outcome"));
+        if observed.reported.is_some_and(|committed| committed != decision.is_commit()) {
+            return Err(format!("{id}: {group} has recorded {decision:?}, but a client received the opposite outcome"));
         }
         Ok(())
     }
@@ -197,7 +197,7 @@ impl Records {
     /// Checks a definite outcome that a client received.
     ///
     /// # Errors
-    /// The outcome contradicts another response or a recorded verdict.
+    /// The outcome contradicts another response or a recorded decision.
     pub fn check_reported(&mut self, id: TransactionId, committed: bool) -> Result<(), String> {
         let Some(observed) = self.transactions.get_mut(&id) else {
             return Ok(());
@@ -207,9 +207,11 @@ impl Records {
         }
         observed.reported = Some(committed);
 
-        if let Some((group, verdict)) = observed.verdicts.iter().find(|(_, verdict)| verdict.is_commit() != committed) {
+        if let Some((group, decision)) =
+            observed.decisions.iter().find(|(_, decision)| decision.is_commit() != committed)
+        {
             let outcome = if committed { "committed" } else { "aborted" };
-            return Err(format!("{id}: a client received '{outcome}', but {group} has recorded {verdict:?}"));
+            return Err(format!("{id}: a client received '{outcome}', but {group} has recorded {decision:?}"));
         }
         Ok(())
     }
@@ -222,8 +224,8 @@ mod tests {
 
     const ID: TransactionId =
         TransactionId { begun_at_ms: 1, client: fulcrum_types::ClientId(1), sequence: fulcrum_types::Sequence(1) };
-    const COMMIT: Verdict = Verdict::recorded_commit(Fingerprint(7));
-    const ABORT: Verdict = Verdict::Abort { of: None, cause: AbortCause::Client };
+    const COMMIT: Decision = Decision::recorded_commit(Fingerprint(7));
+    const ABORT: Decision = Decision::Aborted(AbortCause::Client);
 
     fn records() -> Records {
         let mut records = Records::default();
@@ -232,23 +234,23 @@ mod tests {
     }
 
     #[test]
-    fn groups_must_agree_on_a_verdict_and_keep_it() {
+    fn groups_must_agree_on_a_decision_and_keep_it() {
         let mut invariant = records();
-        assert!(invariant.check_verdict(GroupId(1), ID, &COMMIT).is_ok());
-        assert!(invariant.check_verdict(GroupId(2), ID, &COMMIT).is_ok());
-        assert!(invariant.check_verdict(GroupId(1), ID, &ABORT).is_err(), "a group changed its verdict");
+        assert!(invariant.check_decision(GroupId(1), ID, &COMMIT).is_ok());
+        assert!(invariant.check_decision(GroupId(2), ID, &COMMIT).is_ok());
+        assert!(invariant.check_decision(GroupId(1), ID, &ABORT).is_err(), "a group changed its decision");
         let mut invariant = records();
-        assert!(invariant.check_verdict(GroupId(1), ID, &COMMIT).is_ok());
-        assert!(invariant.check_verdict(GroupId(2), ID, &ABORT).is_err(), "two groups have different verdicts");
+        assert!(invariant.check_decision(GroupId(1), ID, &COMMIT).is_ok());
+        assert!(invariant.check_decision(GroupId(2), ID, &ABORT).is_err(), "two groups have different decisions");
         let mut invariant = records();
-        let other = Verdict::recorded_commit(Fingerprint(8));
-        assert!(invariant.check_verdict(GroupId(1), ID, &other).is_err(), "the commit is that of another transaction");
+        let other = Decision::recorded_commit(Fingerprint(8));
+        assert!(invariant.check_decision(GroupId(1), ID, &other).is_err(), "the commit is that of another transaction");
     }
 
     #[test]
     fn the_home_group_forgets_only_fully_resolved_transactions() {
         let mut invariant = records();
-        assert!(invariant.check_verdict(GroupId(1), ID, &COMMIT).is_ok());
+        assert!(invariant.check_decision(GroupId(1), ID, &COMMIT).is_ok());
         invariant.note_prepared(GroupId(2), Index(7), &BTreeSet::from([ID]));
         assert!(invariant.check_resolved(GroupId(1), ID).is_err(), "the other group is still prepared");
         invariant.note_prepared(GroupId(2), Index(6), &BTreeSet::new());
@@ -260,10 +262,10 @@ mod tests {
     #[test]
     fn clients_must_receive_the_recorded_outcome() {
         let mut invariant = records();
-        assert!(invariant.check_verdict(GroupId(1), ID, &COMMIT).is_ok());
+        assert!(invariant.check_decision(GroupId(1), ID, &COMMIT).is_ok());
         assert!(invariant.check_reported(ID, false).is_err());
         let mut invariant = records();
         assert!(invariant.check_reported(ID, true).is_ok());
-        assert!(invariant.check_verdict(GroupId(2), ID, &ABORT).is_err());
+        assert!(invariant.check_decision(GroupId(2), ID, &ABORT).is_err());
     }
 }

@@ -5,7 +5,7 @@ use super::coordinators::Coordinator;
 use crate::world::World;
 use fulcrum_node::Node;
 use fulcrum_two_phase::{Effect, Plan, RequestId, Schedule, Shape};
-use fulcrum_types::{GroupId, NodeId, Operation, TransactionId, TransactionOperation, Verdict};
+use fulcrum_types::{Decision, GroupId, NodeId, Operation, TransactionId, TransactionOperation};
 
 /// A row of the table of crash points in `docs/design/transactions.md`. The letter names the process that crashes: the
 /// coordinator, a participant's primary, or the home group's primary. V is the coordinator of a parallel commit.
@@ -154,11 +154,11 @@ impl World {
 
     fn crash_point_of_commit(&self, id: TransactionId, progress: &CommitProgress) -> Option<CrashPoint> {
         let records = &self.invariants.records;
-        let resolved = progress.others.iter().filter(|group| records.verdict(**group, id).is_some()).count();
+        let resolved = progress.others.iter().filter(|group| records.decision(**group, id).is_some()).count();
         let are_prepared = progress.others.iter().all(|group| records.is_prepared(*group, id));
 
-        match (records.verdict(progress.home, id), progress.requested) {
-            (Some(Verdict::Abort { .. }), _) => None,
+        match (records.decision(progress.home, id), progress.requested) {
+            (Some(Decision::Aborted(_)), _) => None,
             (Some(_), _) if !progress.is_answered => Some(CrashPoint::C5),
             (Some(_), _) if resolved == 0 => Some(CrashPoint::C6),
             (Some(_), _) if resolved < progress.others.len() => Some(CrashPoint::C7),
@@ -212,7 +212,7 @@ impl World {
         is_taken: bool,
     ) -> Vec<(TransactionId, CrashPoint)> {
         use CrashPoint::*;
-        let has_ended = |id| node.verdict_on(group, id).ok().flatten().is_some();
+        let has_ended = |id| node.decision_on(group, id).ok().flatten().is_some();
         let is_prepared = |id| self.invariants.records.is_prepared(group, id);
         let select = |id, is_applied: bool, [waiting, taken, applied]: [CrashPoint; 3]| match (is_applied, is_taken) {
             (true, _) => (id, applied),

@@ -13,8 +13,8 @@ use crate::world::World;
 use crate::world::group_calls::Owner;
 use fulcrum_two_phase::{Plan, PlannedRead};
 use fulcrum_types::{
-    AbortCause, Epoch, Fingerprint, GroupId, Mutation, NodeId, Operation, Participant, Priority, RequestError,
-    Resolution, TransactionId, TransactionOperation, Verdict, WriteOp, WriteRequest,
+    AbortCause, Decision, Epoch, Fingerprint, GroupId, Mutation, NodeId, Operation, Participant, Priority, Purpose,
+    RequestError, Resolution, TransactionId, TransactionOperation, WriteOp, WriteRequest,
 };
 use std::collections::VecDeque;
 
@@ -147,8 +147,9 @@ impl World {
         if let TransactionOperation::Prepare(request) = &mut prepare {
             request.fingerprint = Fingerprint(self.now.into());
             request.home = home;
-            request.participants.push(home);
-            request.participants.sort_by_key(|participant| participant.group);
+            let mut participants = vec![target.participant, home];
+            participants.sort_by_key(|participant| participant.group);
+            request.purpose = Purpose::Vote(participants);
         }
         self.send_detached(target.participant, prepare);
 
@@ -201,8 +202,8 @@ impl World {
 }
 
 fn abort(id: TransactionId) -> TransactionOperation {
-    let verdict = Verdict::Abort { of: None, cause: AbortCause::Client };
-    TransactionOperation::Resolve(vec![Resolution { id, verdict }])
+    let decision = Decision::Aborted(AbortCause::Client);
+    TransactionOperation::Resolve(vec![Resolution::new(id, decision)])
 }
 
 /// Checks the durations of the turns during [`READ_LOCKS_FOR`].

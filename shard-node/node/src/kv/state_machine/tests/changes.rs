@@ -253,7 +253,7 @@ fn play(model: &mut BTreeMap<Bytes, (u64, Bytes, u64)>, change: Change, seed: u6
 fn the_writes_of_a_transaction_are_reported_when_they_take_effect() {
     use super::transactions::{elsewhere, fingerprint, here, id, part, prepare_at};
     use crate::kv::state_machine::Command;
-    use fulcrum_types::{AbortCause, Resolution, Verdict};
+    use fulcrum_types::{AbortCause, Decision, Resolution};
     const T: u64 = 1_000_000;
     let mut logged = Logged::new(MemoryDisk::new());
     let prepare = |id, home, wanted| Command::Prepare {
@@ -261,7 +261,7 @@ fn the_writes_of_a_transaction_are_reported_when_they_take_effect() {
         request: Box::new(prepare_at(id, home, wanted)),
         give_way: None,
     };
-    let resolve = |id, verdict| Command::Resolve(vec![Resolution { id, verdict }]);
+    let resolve = |resolution| Command::Resolve(vec![resolution]);
     let mut command = |time: u64, command: Command| {
         let index = logged.apply(time, Payload::Command(command.encode()));
         logged.reported(index)
@@ -271,15 +271,15 @@ fn the_writes_of_a_transaction_are_reported_when_they_take_effect() {
     command(T, write(put_for("x", "old", 50)));
     let wanted = part().put("a", "1").delete("b").delete("none").put("x", "new");
     assert!(command(T, prepare(id(1), elsewhere(), wanted)).is_empty());
-    let commit = resolve(id(1), Verdict::recorded_commit(fingerprint(id(1))));
+    let commit = resolve(Resolution::new(id(1), Decision::recorded_commit(fingerprint(id(1)))));
     assert_eq!(command(T + 100, commit.clone()), ["a=1@3", "b deleted@3", "x expired@2", "x=new@3"]);
     assert!(command(T + 100, commit).is_empty(), "a repeated commit must report no change");
 
     assert!(command(T + 100, prepare(id(2), elsewhere(), part().put("a", "2"))).is_empty());
-    let abort = Verdict::Abort { of: Some(fingerprint(id(2))), cause: AbortCause::Client };
+    let abort = Resolution::abort(id(2), fingerprint(id(2)), AbortCause::Client);
     let blocked = write(put("a", "3"));
     assert!(command(T + 100, blocked).is_empty(), "a blocked write must report no change");
-    assert!(command(T + 100, resolve(id(2), abort)).is_empty());
+    assert!(command(T + 100, resolve(abort)).is_empty());
 
     let at_home = prepare(id(3), here(), part().put("a", "4").delete("none"));
     assert_eq!(command(T + 100, at_home.clone()), ["a=4@9"], "the home group applies its writes when it commits");
@@ -307,7 +307,7 @@ fn the_writes_of_a_transaction_are_reported_when_they_take_effect() {
 fn the_expiry_under_an_intent_belongs_to_its_transaction() {
     use super::transactions::{elsewhere, fingerprint, here, id, part, prepare_at};
     use crate::kv::state_machine::Command;
-    use fulcrum_types::{Resolution, Verdict};
+    use fulcrum_types::{Decision, Resolution};
     const T: u64 = 1_000_000;
     let mut logged = Logged::new(MemoryDisk::new());
     logged.write(T, None, &[put_for("x", "old", 50), put_for("other", "old", 150)]);
@@ -315,8 +315,7 @@ fn the_expiry_under_an_intent_belongs_to_its_transaction() {
     logged.command(T, Command::Prepare { at: here(), request, give_way: None }.encode());
     assert!(logged.pass(T + 100).is_empty());
 
-    let resolve =
-        Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::recorded_commit(fingerprint(id(1))) }]);
+    let resolve = Command::Resolve(vec![Resolution::new(id(1), Decision::recorded_commit(fingerprint(id(1))))]);
     assert_eq!(logged.command(T + 200, resolve.encode()), ["x expired@1", "x=new@2", "other expired@1"]);
     let transactions: Vec<_> = logged.changes(Index(4)).iter().map(|change| change.transaction).collect();
     assert_eq!(transactions, [Some(id(1)), Some(id(1)), None]);

@@ -7,7 +7,7 @@ use super::*;
 use fulcrum_storage::group_range;
 use fulcrum_types::{
     AbortCause, Close, CutId, CutPause, CutStep, Decision, MapVersion, Resolution, SlotSet, SplitPlan, SplitStep,
-    TransactionState, Verdict,
+    TransactionState,
 };
 
 const CHILD: GroupId = GroupId(5);
@@ -142,10 +142,7 @@ fn a_seal_waits_for_locks_and_prevents_new_ones() {
     let mut parent = Bench::new(Limits::default());
     parent.prepare(id(1), part().put("given", "1"));
     assert_eq!(parent.step(seal()), ApplyOutcome::Noop);
-    parent.command(
-        T,
-        Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::recorded_commit(fingerprint(id(1))) }]),
-    );
+    parent.command(T, Command::Resolve(vec![Resolution::new(id(1), Decision::recorded_commit(fingerprint(id(1))))]));
     assert_eq!(parent.prepare(id(2), part().put("given", "2")), MOVING);
     assert_eq!(parent.fork().get("given"), Some(("1".into(), 1)));
 }
@@ -155,10 +152,7 @@ fn a_commit_skips_the_keys_that_a_group_has_lost_without_a_seal() {
     let mut parent = Bench::new(Limits::default());
     parent.prepare(id(1), part().put("given", "1").put("kept", "1"));
     parent.step(decided());
-    parent.command(
-        T,
-        Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::recorded_commit(fingerprint(id(1))) }]),
-    );
+    parent.command(T, Command::Resolve(vec![Resolution::new(id(1), Decision::recorded_commit(fingerprint(id(1))))]));
     assert_eq!((parent.machine.applied().size.keys, parent.count(StateKind::Intent)), (1, 0));
 }
 

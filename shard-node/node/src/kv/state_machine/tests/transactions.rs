@@ -13,8 +13,8 @@ use super::*;
 use crate::kv::state_machine::{Command, TransactionEvent};
 use fulcrum_types::{
     AbortCause, Close, CommittedPart, Decision, Fingerprint, KeyCondition, KeyWrite, Part, Participant, PlanOutline,
-    PrepareRequest, Priority, ReadCheck, Resolution, Resolved, Transact, TransactionAnswer, TransactionId,
-    TransactionState, Verdict, Vote,
+    PrepareRequest, Priority, Purpose, ReadCheck, Resolution, Resolved, Transact, TransactionAnswer, TransactionId,
+    TransactionState, Vote,
 };
 
 /// The replicated time at which the tests apply most commands.
@@ -86,7 +86,7 @@ pub(super) fn prepare_at(id: TransactionId, home: Participant, wanted: Wanted) -
         priority: Priority(id),
         fingerprint: fingerprint(id),
         home,
-        participants: vec![here(), elsewhere()],
+        purpose: Purpose::Vote(vec![here(), elsewhere()]),
         seen: None,
         votes: if home == here() { vec![yes(elsewhere(), 5)] } else { Vec::new() },
         part: wanted.0,
@@ -144,19 +144,23 @@ impl Bench {
         self.command(time, Command::Close(Close { id, cause, home_slot: None }))
     }
 
-    fn resolve(&mut self, time: u64, id: TransactionId, verdict: Verdict) -> Resolved {
-        match self.command(time, Command::Resolve(vec![Resolution { id, verdict }])) {
+    fn resolve(&mut self, time: u64, id: TransactionId, decision: Decision) -> Resolved {
+        self.apply_resolution(time, Resolution::new(id, decision))
+    }
+
+    fn apply_resolution(&mut self, time: u64, resolution: Resolution) -> Resolved {
+        match self.command(time, Command::Resolve(vec![resolution])) {
             ApplyOutcome::Transaction(TransactionAnswer::Resolved(found)) if found.len() == 1 => found[0],
             other => panic!("{other:?}"),
         }
     }
 
     fn commit(&mut self, id: TransactionId) -> Resolved {
-        self.resolve(T, id, Verdict::recorded_commit(fingerprint(id)))
+        self.resolve(T, id, Decision::recorded_commit(fingerprint(id)))
     }
 
     fn abort(&mut self, id: TransactionId) -> Resolved {
-        self.resolve(T, id, abort_of(Some(fingerprint(id))))
+        self.apply_resolution(T, abort_of(id, Some(fingerprint(id))))
     }
 
     /// Returns the version of a key as a transaction sees it.
@@ -180,9 +184,10 @@ impl Bench {
     }
 }
 
-/// Returns an abort verdict for the transaction with fingerprint `of`. `None` matches any fingerprint.
-fn abort_of(of: Option<Fingerprint>) -> Verdict {
-    Verdict::Abort { of, cause: AbortCause::Abandoned }
+/// Returns an abort of the transaction with fingerprint `of`. `None` matches any fingerprint.
+fn abort_of(id: TransactionId, of: Option<Fingerprint>) -> Resolution {
+    let cause = AbortCause::Abandoned;
+    of.map_or(Resolution::new(id, Decision::Aborted(cause)), |of| Resolution::abort(id, of, cause))
 }
 
 fn voted(vote: Vote) -> ApplyOutcome {
@@ -206,7 +211,7 @@ fn reported_state(state: TransactionState) -> ApplyOutcome {
 }
 
 fn outline(id: TransactionId, home: Participant) -> PlanOutline {
-    PlanOutline { fingerprint: fingerprint(id), home, participants: vec![here(), elsewhere()] }
+    PlanOutline { fingerprint: fingerprint(id), home, purpose: Purpose::Vote(vec![here(), elsewhere()]) }
 }
 
 fn in_doubt(id: TransactionId, home: Participant, version: u64) -> TransactionState {
@@ -216,11 +221,6 @@ fn in_doubt(id: TransactionId, home: Participant, version: u64) -> TransactionSt
 /// The state of a participant that has applied the commit of another home group.
 fn resolved(id: TransactionId, version: u64) -> TransactionState {
     TransactionState::Resolved { fingerprint: fingerprint(id), version: Version(version) }
-}
-
-/// The verdict on a commit that the home group may not have recorded.
-fn unanimous(id: TransactionId, version: u64) -> Verdict {
-    Verdict::Commit { fingerprint: fingerprint(id), votes: vec![yes(here(), version), yes(elsewhere(), 5)] }
 }
 
 fn reported_aborted(cause: AbortCause) -> ApplyOutcome {

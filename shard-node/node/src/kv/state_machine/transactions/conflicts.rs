@@ -4,7 +4,7 @@
 //! one-group transactions hold no locks, so they always wait.
 //!
 //! *Read locks* are a special case. A transaction that aborts repeatedly can lock keys before it reads them. These
-//! locks are stored as a prepared transaction that never commits (`only_locks`). The reads are still validated, so an
+//! locks are stored as a prepared transaction that never commits (`Purpose::ReadLocks`). The reads are still validated, so an
 //! older transaction may safely break the locks.
 
 use super::locks::LockMode;
@@ -75,9 +75,9 @@ impl LockKeys {
 #[must_use]
 pub fn waits_for_any_holder(request: &PrepareRequest) -> bool {
     let Part { reads, ranges, writes, .. } = &request.part;
-    let holds_no_locks = request.participants.len() == 2 && !request.decides();
+    let holds_no_locks = request.purpose.participants().len() == 2 && !request.decides();
     let increments = writes.iter().any(|write| matches!(write.mutation, Mutation::Increment { .. }));
-    request.only_locks() || (holds_no_locks && increments && reads.is_empty() && ranges.is_empty())
+    request.purpose.is_read_locks() || (holds_no_locks && increments && reads.is_empty() && ranges.is_empty())
 }
 
 impl Transactions {
@@ -112,7 +112,7 @@ impl Transactions {
     pub(crate) fn blockers(&self, keys: &LockKeys, priority: Option<Priority>) -> impl Iterator<Item = Rank> {
         self.holders(keys).filter_map(move |id| {
             let holder = self.find_prepared(id)?;
-            let is_breakable = holder.only_locks() && priority.is_some_and(|own| own <= holder.priority);
+            let is_breakable = holder.purpose.is_read_locks() && priority.is_some_and(|own| own <= holder.priority);
             if is_breakable { None } else { Some(Rank { priority: holder.priority, id }) }
         })
     }
@@ -124,7 +124,8 @@ impl Transactions {
         keys: &LockKeys,
         winner: TransactionId,
     ) -> Result<(), StorageError> {
-        let is_reader = |id: &TransactionId| self.find_prepared(*id).is_some_and(|holder| holder.only_locks());
+        let is_reader =
+            |id: &TransactionId| self.find_prepared(*id).is_some_and(|holder| holder.purpose.is_read_locks());
         let readers: BTreeSet<_> = self.holders(keys).filter(is_reader).collect();
         for id in readers {
             self.abort_prepared(writer, id, AbortCause::Conflict { with: winner })?;
@@ -150,7 +151,7 @@ impl Transactions {
     /// that waited for them would stop all other transactions in these slots for up to 30 s.
     pub(crate) fn holders_in(&self, slots: &SlotSet) -> impl Iterator<Item = &PreparedTransaction> {
         self.open.prepared().values().map(|prepared| &**prepared).filter(move |prepared| {
-            !prepared.only_locks()
+            !prepared.purpose.is_read_locks()
                 && self.locks_slot(prepared.exclusive.iter().chain(&prepared.shared), &prepared.ranges, slots)
         })
     }

@@ -8,14 +8,13 @@
 use super::Transactions;
 use super::keys::{ID_BYTES, id_from_key, id_key};
 use super::record::PreparedTransaction;
-use super::resolve::Ending;
 use crate::kv::state_machine::undecodable;
 use crate::kv::state_machine::value::{Summary, ValueRecord};
 use crate::kv::state_machine::values::Values;
 use crate::kv::state_machine::writer::{EntryWriter, effect_of};
 use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
-use fulcrum_types::{Condition, KeyRange, KeyWrite, Mutation, ReplicatedTime, TransactionId};
+use fulcrum_types::{Condition, Decision, KeyRange, KeyWrite, Mutation, ReplicatedTime, TransactionId};
 
 impl Transactions {
     pub(super) fn intent_key(&self, key: &[u8]) -> Bytes {
@@ -73,7 +72,7 @@ impl Transactions {
         writer: &mut EntryWriter<'_>,
         id: TransactionId,
         prepared: &PreparedTransaction,
-        ending: Ending,
+        decision: &Decision,
     ) -> Result<(), StorageError> {
         let now = writer.moment.expiry_time;
         for key in &prepared.exclusive {
@@ -91,7 +90,7 @@ impl Transactions {
             writer.store.delete(Space::State, intent_key);
 
             // A commit stores the record of the intent. An abort leaves the old value.
-            if ending == Ending::Commit {
+            if decision.is_commit() {
                 writer.commit_intent(id.of_client(prepared.priority), key, record)?;
             } else if writer.read_summary(key)?.expired_version(now).is_some() {
                 // The sweep has skipped this key because of the intent. Schedule its expiry again.

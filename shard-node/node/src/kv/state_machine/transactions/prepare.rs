@@ -105,7 +105,7 @@ impl Transactions {
             (Some(LockConflict::Wait(by)), None) => return Ok(ApplyOutcome::Blocked { by }),
             (Some(LockConflict::Wait(with) | LockConflict::Die(with)), _) => Some(AbortCause::Conflict { with }),
             (None, Some(with)) => Some(AbortCause::Conflict { with }),
-            (None, None) if request.only_locks() => None,
+            (None, None) if request.purpose.is_read_locks() => None,
             (None, None) => self.validate(writer, here.group, &request.part)?,
         };
         if let Some(cause) = abort_cause {
@@ -252,7 +252,7 @@ impl Transactions {
             priority: request.priority,
             fingerprint: request.fingerprint,
             home: request.home,
-            participants: request.participants.clone(),
+            purpose: request.purpose.clone(),
             at_ms: writer.moment.time.0,
             bytes: request.part.writes.iter().map(bytes_of).sum(),
             exclusive: keys.exclusive,
@@ -274,7 +274,7 @@ fn serves_part(ownership: &Ownership, keys: &LockKeys, part: &Part) -> bool {
 
 /// Builds the commit record from the home group's prepare, which carries the votes of all other participants.
 fn commit_record(request: &PrepareRequest, moment: Moment) -> CommitRecord {
-    let parts = request.participants.iter().map(|participant| {
+    let parts = request.purpose.participants().iter().map(|participant| {
         let vote = request.votes.iter().find(|vote| vote.participant == *participant);
         vote.copied().unwrap_or(CommittedPart::new(*participant, moment.version))
     });
@@ -338,7 +338,7 @@ fn repeated_commit(commit: &CommitRecord) -> ApplyOutcome {
 fn is_same_part(prepared: &PreparedTransaction, request: &PrepareRequest) -> bool {
     let keys = LockKeys::of(&request.part);
     prepared.home == request.home
-        && prepared.participants == request.participants
+        && prepared.purpose == request.purpose
         && prepared.exclusive == keys.exclusive
         && prepared.shared == keys.shared
         && prepared.ranges == keys.ranges

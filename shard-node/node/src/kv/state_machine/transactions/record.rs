@@ -6,8 +6,8 @@ use crate::kv::state_machine::read_decoded;
 use bytes::Bytes;
 use fulcrum_storage::{Reader, StateKind, StorageError};
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decision, Fingerprint, KeyRange, Participant, PlanOutline, Priority, TransactionId,
-    TransactionState, Verdict, Version, codec,
+    AbortCause, CommittedPart, Decision, Fingerprint, KeyRange, Participant, PlanOutline, Priority, Purpose,
+    TransactionId, TransactionState, Version, codec,
 };
 use serde::{Deserialize, Serialize};
 
@@ -38,8 +38,9 @@ pub struct PreparedTransaction {
     pub fingerprint: Fingerprint,
     /// The home group.
     pub home: Participant,
-    /// All participants.
-    pub participants: Vec<Participant>,
+    /// Whether the record is a vote, or holds read locks.
+    #[serde(rename = "participants")]
+    pub purpose: Purpose,
     /// Replicated time of the prepare, in milliseconds.
     pub at_ms: u64,
     /// Size of its writes, in bytes.
@@ -55,16 +56,10 @@ pub struct PreparedTransaction {
 }
 
 impl PreparedTransaction {
-    /// Whether the record holds only read locks. It never commits, and no result depends on its locks.
-    #[must_use]
-    pub fn only_locks(&self) -> bool {
-        self.participants == [self.home] && self.exclusive.is_empty()
-    }
-
     /// The plan for which the group has voted.
     #[must_use]
     pub fn plan(&self) -> PlanOutline {
-        PlanOutline { fingerprint: self.fingerprint, home: self.home, participants: self.participants.clone() }
+        PlanOutline { fingerprint: self.fingerprint, home: self.home, purpose: self.purpose.clone() }
     }
 
     /// The vote, as the group reports it.
@@ -109,14 +104,15 @@ impl CommitRecord {
         Decision::Committed { fingerprint: self.fingerprint, parts: self.parts.clone() }
     }
 
-    /// Returns the groups for which the record stays, and the verdict that they need. The home group waits for all
+    /// Returns the groups for which the record stays, and the decision that they need. The home group waits for all
     /// participants, and any other one for the home group.
     #[must_use]
-    pub fn announcement(&self) -> (Vec<Participant>, Verdict) {
-        let fingerprint = self.fingerprint;
+    pub fn announcement(&self) -> (Vec<Participant>, Decision) {
         match self.other_home {
-            Some(home) => (vec![home], Verdict::Commit { fingerprint, votes: self.parts.clone() }),
-            None => (self.parts.iter().map(|part| part.participant).collect(), Verdict::recorded_commit(fingerprint)),
+            Some(home) => (vec![home], self.decision()),
+            None => {
+                (self.parts.iter().map(|part| part.participant).collect(), Decision::recorded_commit(self.fingerprint))
+            }
         }
     }
 }

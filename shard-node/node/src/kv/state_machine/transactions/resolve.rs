@@ -15,15 +15,8 @@ use crate::kv::state_machine::ApplyOutcome;
 use crate::kv::state_machine::writer::EntryWriter;
 use fulcrum_storage::StorageError;
 use fulcrum_types::{
-    AbortCause, CommittedPart, Fingerprint, Resolution, Resolved, TransactionAnswer, TransactionId, Verdict,
+    AbortCause, CommittedPart, Decision, Fingerprint, Resolution, Resolved, TransactionAnswer, TransactionId,
 };
-
-/// How a prepared transaction ends.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ending {
-    Commit,
-    Abort,
-}
 
 impl Transactions {
     /// Applies the decisions of several transactions, and reports the effect of each.
@@ -33,10 +26,12 @@ impl Transactions {
         resolutions: &[Resolution],
     ) -> Result<ApplyOutcome, StorageError> {
         let mut results = Vec::with_capacity(resolutions.len());
-        for &Resolution { id, ref verdict } in resolutions {
-            results.push(match *verdict {
-                Verdict::Commit { fingerprint, ref votes } => self.resolve_commit(writer, id, fingerprint, votes)?,
-                Verdict::Abort { of, cause } => self.resolve_abort(writer, id, of, cause)?,
+        for resolution in resolutions {
+            results.push(match resolution.decision {
+                Decision::Committed { fingerprint, ref parts } => {
+                    self.resolve_commit(writer, resolution.id, fingerprint, parts)?
+                }
+                Decision::Aborted(cause) => self.resolve_abort(writer, resolution, cause)?,
             });
         }
         Ok(ApplyOutcome::Transaction(TransactionAnswer::Resolved(results)))
@@ -58,7 +53,7 @@ impl Transactions {
         };
 
         if prepared.fingerprint == fingerprint {
-            self.release(writer, id, Ending::Commit)?;
+            self.release(writer, id, &Decision::recorded_commit(fingerprint))?;
             let commit = CommitRecord {
                 fingerprint,
                 version: prepared.version,
@@ -75,14 +70,14 @@ impl Transactions {
         Ok(Resolved::Now)
     }
 
-    /// Applies an abort. If it names a `target`, it concerns only the transaction with that fingerprint.
+    /// Applies an abort.
     fn resolve_abort(
         &mut self,
         writer: &mut EntryWriter<'_>,
-        id: TransactionId,
-        target: Option<Fingerprint>,
+        abort: &Resolution,
         cause: AbortCause,
     ) -> Result<Resolved, StorageError> {
+        let id = abort.id;
         let Some(record) = self.record(writer.store, id)? else {
             // The prepare may still arrive.
             self.record_refusal(writer, id, cause);
@@ -90,16 +85,15 @@ impl Transactions {
         };
 
         // An abort of a committed transaction has no effect, but is reported as a bug. An expiry can follow a commit.
-        let is_target = |fingerprint| target.is_none_or(|target| target == fingerprint);
         match record {
-            TransactionRecord::Prepared(prepared) if is_target(prepared.fingerprint) => {
+            TransactionRecord::Prepared(prepared) if abort.concerns(prepared.fingerprint) => {
                 self.abort_prepared(writer, id, cause)?;
                 Ok(Resolved::Now)
             }
             // The abort is for another transaction with the same id. The one that is prepared here may have committed.
             TransactionRecord::Prepared(_) => Ok(Resolved::Nothing),
             TransactionRecord::Committed(commit) => {
-                if is_target(commit.fingerprint) && cause != AbortCause::Expired {
+                if abort.concerns(commit.fingerprint) && cause != AbortCause::Expired {
                     self.events.push(TransactionEvent::InvalidAbort(id));
                 }
                 Ok(Resolved::Before)
@@ -115,7 +109,7 @@ impl Transactions {
         id: TransactionId,
         cause: AbortCause,
     ) -> Result<(), StorageError> {
-        self.release(writer, id, Ending::Abort)?;
+        self.release(writer, id, &Decision::Aborted(cause))?;
         self.delete_record(writer.store, id);
         self.record_refusal(writer, id, cause);
         Ok(())
@@ -130,11 +124,16 @@ impl Transactions {
     }
 
     /// Releases the locks and intents of a transaction, if it is prepared. On a commit, the intents become values.
-    fn release(&mut self, writer: &mut EntryWriter<'_>, id: TransactionId, ending: Ending) -> Result<(), StorageError> {
+    fn release(
+        &mut self,
+        writer: &mut EntryWriter<'_>,
+        id: TransactionId,
+        decision: &Decision,
+    ) -> Result<(), StorageError> {
         let Some(prepared) = self.find_prepared(id).cloned() else { return Ok(()) };
-        self.settle_intents(writer, id, &prepared, ending)?;
+        self.settle_intents(writer, id, &prepared, decision)?;
         self.open.remove_prepared(writer.store, id);
-        self.events.push(TransactionEvent::Released { id, committed: ending == Ending::Commit });
+        self.events.push(TransactionEvent::Released { id, committed: decision.is_commit() });
         Ok(())
     }
 }

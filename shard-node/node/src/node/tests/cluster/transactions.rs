@@ -87,7 +87,7 @@ fn prepare_among(id: TransactionId, home: Participant, participants: &[Participa
         priority: Priority(id),
         fingerprint: fingerprint(id),
         home,
-        participants: participants.to_vec(),
+        purpose: Purpose::Vote(participants.to_vec()),
         seen: None,
         votes: Vec::new(),
         part,
@@ -125,17 +125,16 @@ fn transact(id: TransactionId, part: Part) -> Operation {
     })))
 }
 
-fn resolve(id: TransactionId, verdict: Verdict) -> Operation {
-    Operation::Transaction(TransactionOperation::Resolve(vec![Resolution { id, verdict }]))
+fn resolve(resolution: Resolution) -> Operation {
+    Operation::Transaction(TransactionOperation::Resolve(vec![resolution]))
 }
 
 fn commit(id: TransactionId) -> Operation {
-    resolve(id, Verdict::recorded_commit(fingerprint(id)))
+    resolve(Resolution::new(id, Decision::recorded_commit(fingerprint(id))))
 }
 
 fn abort(id: TransactionId) -> Operation {
-    let verdict = Verdict::Abort { of: Some(fingerprint(id)), cause: AbortCause::Client };
-    resolve(id, verdict)
+    resolve(Resolution::abort(id, fingerprint(id), AbortCause::Client))
 }
 
 fn close(id: TransactionId, cause: AbortCause) -> Operation {
@@ -148,7 +147,8 @@ fn decided(decision: Decision) -> TransactionAnswer {
 
 /// The yes vote of a group for the plan with these participants.
 fn in_doubt(id: TransactionId, home: Participant, participants: &[Participant], version: u64) -> TransactionAnswer {
-    let plan = Box::new(PlanOutline { fingerprint: fingerprint(id), home, participants: participants.to_vec() });
+    let plan =
+        Box::new(PlanOutline { fingerprint: fingerprint(id), home, purpose: Purpose::Vote(participants.to_vec()) });
     TransactionAnswer::State(TransactionState::Prepared { plan, version: Version(version) })
 }
 
@@ -314,7 +314,7 @@ fn a_resolve_larger_than_one_entry_is_split() {
         let writes = keys.map(|key| (key, value));
         assert!(is_prepared(world.ask(primary, prepare(*id, part(&[], &writes)))));
     }
-    let both = ids.map(|id| Resolution { id, verdict: Verdict::recorded_commit(fingerprint(id)) });
+    let both = ids.map(|id| Resolution::new(id, Decision::recorded_commit(fingerprint(id))));
     let both = Operation::Transaction(TransactionOperation::Resolve(both.to_vec()));
     assert_eq!(world.ask(primary, both.clone()).unwrap_err(), RequestError::Overloaded);
     let again = answer_of(world.ask(primary, both));

@@ -27,10 +27,7 @@ fn waiting_parent() -> Bench {
     let mut parent = Bench::new(Limits::default());
     parent.prepare(id(1), part().put("given", "1"));
     assert_eq!(parent.step(seal()), ApplyOutcome::Noop);
-    parent.command(
-        T,
-        Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::recorded_commit(fingerprint(id(1))) }]),
-    );
+    parent.command(T, Command::Resolve(vec![Resolution::new(id(1), Decision::recorded_commit(fingerprint(id(1))))]));
     parent
 }
 
@@ -71,10 +68,7 @@ fn a_seal_waits_for_the_lock_of_a_wide_range_and_prevents_new_ones() {
     assert!(is_prepared(prepare_range(&mut parent, 1, SlotSet::ALL)));
     assert_eq!(parent.step(seal()), ApplyOutcome::Noop, "the seal must wait");
     assert_eq!(prepare_range(&mut parent, 2, SlotSet::ALL), MOVING, "a new lock must not delay the seal");
-    parent.command(
-        T,
-        Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::recorded_commit(fingerprint(id(1))) }]),
-    );
+    parent.command(T, Command::Resolve(vec![Resolution::new(id(1), Decision::recorded_commit(fingerprint(id(1))))]));
     assert_eq!(parent.step(seal()), SEALED);
 
     assert_eq!(prepare_range(&mut parent, 3, SlotSet::ALL), MOVING, "only the child can check its rows");
@@ -222,8 +216,8 @@ fn a_late_fork_records_a_superseded_attempt_like_its_parent() {
 fn a_late_fork_records_a_reused_id_like_its_parent() {
     assert_forks_agree(|bench| {
         bench.prepare(id(1), part().put("given", "2"));
-        let verdict = Verdict::recorded_commit(fingerprint(id(2)));
-        bench.command(T, Command::Resolve(vec![Resolution { id: id(1), verdict }]))
+        let decision = Decision::recorded_commit(fingerprint(id(2)));
+        bench.command(T, Command::Resolve(vec![Resolution::new(id(1), decision)]))
     });
 }
 

@@ -171,7 +171,7 @@ fn a_prepare_with_votes_returns_the_yes_of_the_other_schedule() {
     let mut bench = Bench::new(Limits::default());
     assert_eq!(bench.prepare_in_parallel(id(1), part().put("a", "1")), prepared(1));
     assert_eq!(bench.prepare_home(id(1), part().put("a", "1")), prepared(1));
-    assert_eq!(bench.resolve(T, id(1), unanimous(id(1), 1)), Resolved::Now);
+    assert_eq!(bench.resolve(T, id(1), committed(id(1), 1)), Resolved::Now);
     assert_eq!(bench.prepare_home(id(1), part().put("a", "1")), commits(id(1), 1));
     assert_eq!(bench.get("a"), Some(("1".into(), 1)));
 
@@ -194,15 +194,15 @@ fn a_home_group_without_the_other_votes_does_not_record_a_failed_condition() {
 fn an_abort_of_another_transaction_with_the_same_id_changes_nothing() {
     let mut bench = Bench::new(Limits::default());
     bench.prepare(id(1), part().put("a", "1"));
-    assert_eq!(bench.resolve(T, id(1), abort_of(Some(Fingerprint(7)))), Resolved::Nothing);
+    assert_eq!(bench.apply_resolution(T, abort_of(id(1), Some(Fingerprint(7)))), Resolved::Nothing);
     assert!(bench.machine.transactions.find_prepared(id(1)).is_some());
     bench.commit(id(1));
     bench.events();
-    assert_eq!(bench.resolve(T, id(1), abort_of(Some(Fingerprint(7)))), Resolved::Before);
+    assert_eq!(bench.apply_resolution(T, abort_of(id(1), Some(Fingerprint(7)))), Resolved::Before);
     assert_eq!(bench.events(), [], "the abort concerns another transaction");
     bench.prepare(id(2), part().put("a", "2"));
     assert_eq!(
-        bench.resolve(T, id(2), abort_of(None)),
+        bench.apply_resolution(T, abort_of(id(2), None)),
         Resolved::Now,
         "an abort without a fingerprint applies to any transaction with the id"
     );
@@ -213,7 +213,7 @@ fn an_abort_of_another_transaction_with_the_same_id_changes_nothing() {
 fn a_commit_of_another_transaction_with_the_same_id_drops_the_prepared_one() {
     let mut bench = Bench::new(Limits::default());
     bench.prepare(id(1), part().put("a", "1"));
-    assert_eq!(bench.resolve(T, id(1), Verdict::recorded_commit(Fingerprint(7))), Resolved::Now);
+    assert_eq!(bench.resolve(T, id(1), Decision::recorded_commit(Fingerprint(7))), Resolved::Now);
     assert_eq!(bench.get("a"), None);
     assert_eq!(bench.commit(id(1)), Resolved::Before, "the marker must remain");
     assert_eq!(bench.get("a"), None);

@@ -38,7 +38,7 @@ fn the_next_holder_waits_for_a_prepared_transaction_and_fences_off_later_ones() 
         assert_eq!(bench.write(time, None, acquire("b")), blocked(id(1)));
     }
     assert_eq!(bench.count(StateKind::Value), 0, "the tombstone must be gone");
-    bench.resolve(T + 300, id(1), Verdict::recorded_commit(fingerprint(id(1))));
+    bench.resolve(T + 300, id(1), Decision::recorded_commit(fingerprint(id(1))));
     assert_eq!(bench.write(T + 300, None, acquire("b")), applied(8, false));
     assert_eq!(bench.transact(T + 300, id(3), fenced(1)), fails(Some(8)));
     assert_eq!(bench.transact(T + 300, id(4), fenced(8)), one_group_commit(id(4), 10));

@@ -57,19 +57,19 @@ fn an_increment_that_cannot_take_effect_aborts_the_whole_part() {
 
 #[test]
 fn watches_see_a_prepared_increment_before_the_expiry_that_it_found() {
-    let commit = Verdict::recorded_commit(fingerprint(id(1)));
-    let abort = Verdict::Abort { of: None, cause: AbortCause::Client };
-    let cases: [(Verdict, &[&str], &[&str]); 2] = [
+    let commit = Decision::recorded_commit(fingerprint(id(1)));
+    let abort = Decision::Aborted(AbortCause::Client);
+    let cases: [(Decision, &[&str], &[&str]); 2] = [
         (commit, &["ended expired@1", "ended=1@2", "old=6@2", "old expired@2"], &["ended expired@2"]),
         (abort, &["ended expired@1", "old expired@1"], &[]),
     ];
-    for (verdict, at_resolve, later) in cases {
+    for (decision, at_resolve, later) in cases {
         let mut logged = Logged::new(MemoryDisk::new());
         logged.write(T - 1, None, &[put_for("ended", "5", 1), put_for("old", "5", 101)]);
         let request = Box::new(prepare_at(id(1), elsewhere(), part().add("ended", 1, None).add("old", 1, None)));
         assert!(logged.command(T, Command::Prepare { at: here(), request, give_way: None }.encode()).is_empty());
         assert!(logged.pass(T + 100).is_empty());
-        let resolve = Command::Resolve(vec![Resolution { id: id(1), verdict }]);
+        let resolve = Command::Resolve(vec![Resolution::new(id(1), decision)]);
         assert_eq!(logged.command(T + 200, resolve.encode()), at_resolve);
         assert!(logged.pass(T + 499).is_empty());
         assert_eq!(logged.pass(T + 500), later);
@@ -89,8 +89,7 @@ fn a_prepared_put_keeps_the_expiry_that_it_found_even_if_that_passes_before_the_
     assert!(logged.command(T, Command::Prepare { at: here(), request, give_way: None }.encode()).is_empty());
     assert!(logged.pass(T + 100).is_empty());
 
-    let resolve =
-        Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::recorded_commit(fingerprint(id(1))) }]);
+    let resolve = Command::Resolve(vec![Resolution::new(id(1), Decision::recorded_commit(fingerprint(id(1))))]);
     let reported = logged.command(T + 200, resolve.encode());
     assert_eq!(reported, ["ended expired@1", "ended=6@2", "live=6@2", "old=6@2", "old expired@2"]);
     assert_eq!(logged.reported_expiries(), [0, T + 500, T + 100]);

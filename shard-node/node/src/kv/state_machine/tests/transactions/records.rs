@@ -38,7 +38,7 @@ fn transaction_markers_are_removed_after_the_maximum_age() {
         "a prepared transaction must stay until its decision"
     );
     assert!(bench.machine.transactions.find_prepared(id(5)).is_some());
-    assert_eq!(bench.resolve(T + MAX_AGE + 9, id(5), abort_of(None)), Resolved::Now);
+    assert_eq!(bench.apply_resolution(T + MAX_AGE + 9, abort_of(id(5), None)), Resolved::Now);
     assert_eq!(bench.count(StateKind::Transaction), 0);
 }
 
@@ -64,7 +64,7 @@ fn a_participant_keeps_a_commit_only_while_the_home_group_may_lack_it() {
     let mut bench = Bench::new(Limits::default());
     bench.prepare(id(1), part().put("a", "1"));
     bench.prepare(id(2), part().put("b", "1"));
-    bench.resolve(T, id(1), unanimous(id(1), 1));
+    bench.resolve(T, id(1), committed(id(1), 1));
     bench.commit(id(2));
     let later = T + MAX_AGE + 9;
     bench.apply(later, Payload::Noop).unwrap();
@@ -228,13 +228,10 @@ fn any_command(random: &mut Rng, time: u64) -> Command {
         },
         1 | 2 => Command::Prepare { at: here(), request: Box::new(prepare_at(id, home, wanted)), give_way: None },
         3 => Command::Close(Close { id, cause: AbortCause::Client, home_slot: None }),
-        4 => Command::Resolve(vec![Resolution {
-            id,
-            verdict: match random.u64(..4) {
-                0 | 1 => abort_of(any_fingerprint(random, id)),
-                2 => unanimous(id, 1),
-                _ => Verdict::recorded_commit(fingerprint(id)),
-            },
+        4 => Command::Resolve(vec![match random.u64(..4) {
+            0 | 1 => abort_of(id, any_fingerprint(random, id)),
+            2 => Resolution::new(id, committed(id, 1)),
+            _ => Resolution::new(id, Decision::recorded_commit(fingerprint(id))),
         }]),
         _ => Command::Forget(vec![id]),
     }

@@ -127,8 +127,8 @@ fn the_home_group_resolves_participants_after_a_coordinator_failure() {
     world.pass(1800);
     assert!(world.calls().is_empty(), "the home group must first wait for the coordinator");
     let reported = until_called(&mut world, 400);
-    let verdict = Verdict::recorded_commit(fingerprint(id));
-    let expected = TransactionOperation::Resolve(vec![Resolution { id, verdict }]);
+    let decision = Decision::recorded_commit(fingerprint(id));
+    let expected = TransactionOperation::Resolve(vec![Resolution::new(id, decision)]);
     assert_eq!((reported[0].2, &reported[0].3), (elsewhere(), &expected));
     world.other_is_silent(old, reported[0].1);
     world.crash(old);

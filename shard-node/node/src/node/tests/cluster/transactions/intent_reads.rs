@@ -89,13 +89,15 @@ fn a_read_uses_an_ordered_decision_without_a_call() {
 #[test]
 fn a_read_ignores_a_decision_with_another_fingerprint() {
     let other = Fingerprint(5);
-    let cause = AbortCause::Client;
-    for verdict in [Verdict::recorded_commit(other), Verdict::Abort { of: Some(other), cause }] {
-        let (mut world, primary, id) = decided_and_not_resolved(|id| resolve(id, verdict.clone()));
+    for commits in [true, false] {
+        let (mut world, primary, id) = decided_and_not_resolved(|id| {
+            let commit = Resolution::new(id, Decision::recorded_commit(other));
+            resolve(if commits { commit } else { Resolution::abort(id, other, AbortCause::Client) })
+        });
         let read = world.begin(primary, linearizable("a"));
         let (node, call) = looked_up(&mut world, id);
         world.other_answers(node, call, decided(committed(id)));
-        assert_eq!(values(world.reply(read).unwrap()), one("new"), "{verdict:?}");
+        assert_eq!(values(world.reply(read).unwrap()), one("new"), "commits: {commits}");
     }
 }
 
