@@ -5,6 +5,7 @@
 
 use crate::coordinator::Coordinator;
 use crate::in_doubt::{CONCURRENT_GROUPS, pending_in};
+use fulcrum_api::task;
 use fulcrum_types::{
     AbortCause, Answer, Answered, Decision, Operation, OutcomeResponse, Participant, Pending, RequestError, Resolution,
     ResolveRequest, TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation, TransactionOutcome,
@@ -54,12 +55,15 @@ impl Coordinator {
             )));
         };
 
-        // A participant that is no longer in doubt may know the outcome.
-        for participant in &info.participants {
-            let is_in_doubt = in_doubt.iter().any(|(group, _)| group == participant);
-            if !is_in_doubt && self.participant(participant.group).is_ok() {
-                self.reject_opposite_outcome(id, *participant, commit).await?;
-            }
+        // A participant that is no longer in doubt may know the outcome. Without a list, any group may be one.
+        let is_listed = !info.participants.is_empty();
+        let mut others =
+            if is_listed { info.participants.clone() } else { self.map().transactional_groups().collect() };
+        others
+            .retain(|other| in_doubt.iter().all(|(group, _)| group != other) && self.participant(other.group).is_ok());
+        for batch in others.chunks(CONCURRENT_GROUPS) {
+            let checks = batch.iter().map(|other| self.reject_opposite_outcome(id, *other, is_listed, commit));
+            task::try_join_all(checks).await?;
         }
 
         // Send the operator's decision to each of them.
@@ -115,19 +119,21 @@ impl Coordinator {
     }
 
     /// Rejects the operator's decision if `participant` has recorded the opposite outcome. Call this only for a
-    /// participant in which the transaction is not in doubt.
+    /// group in which the transaction is not in doubt. A missing record counts only if a prepare has listed the group.
     async fn reject_opposite_outcome(
         &self,
         id: TransactionId,
         participant: Participant,
+        is_listed: bool,
         commit: bool,
     ) -> Result<(), RequestError> {
         let answered = self.ask_group(participant, TransactionOperation::LookUp(id)).await?;
         let has_committed = match answered.answer {
             Answer::Transaction(TransactionAnswer::State(state)) => match state.into() {
                 TransactionOutcome::Committed(_) => Some(true),
-                TransactionOutcome::Aborted(_) | TransactionOutcome::NotSeen => Some(false),
-                TransactionOutcome::Undecided | TransactionOutcome::Expired => None,
+                TransactionOutcome::Aborted(_) => Some(false),
+                TransactionOutcome::NotSeen if is_listed => Some(false),
+                TransactionOutcome::NotSeen | TransactionOutcome::Undecided | TransactionOutcome::Expired => None,
             },
             _ => None,
         };

@@ -4,7 +4,7 @@
 
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_server::pools::Account;
-use fulcrum_two_phase::{Plan, PlannedRead};
+use fulcrum_two_phase::{Plan, PlannedRead, Schedule};
 use fulcrum_types::{KeyRange, Participant, RangeCheck, RequestError};
 use tokio::time::{Instant, timeout_at};
 
@@ -13,9 +13,14 @@ use tokio::time::{Instant, timeout_at};
 pub(crate) struct CallMemory(usize);
 
 impl CallMemory {
-    /// Reserves the ranges of a commit, and the list of all participants in each prepare.
+    /// Reserves the ranges of a commit, and the lists of all participants in its prepares.
     pub(crate) async fn reserve_commit(&mut self, plan: &Plan, until: Instant) -> Result<(), RequestError> {
-        let lists = if plan.is_read_only() { 0 } else { plan.parts.len().pow(2) * size_of::<Participant>() };
+        let copies = match plan.schedule {
+            _ if plan.is_read_only() => 0,
+            Schedule::HomeLastByDigest => 1,
+            Schedule::HomeLast | Schedule::Parallel => plan.parts.len(),
+        };
+        let lists = copies * plan.parts.len() * size_of::<Participant>();
         let checks = plan.parts.iter().flat_map(|planned| &planned.part.ranges);
         let ranges: usize = checks.map(|check| range_bytes(&check.range)).sum();
         self.grow_to(lists + ranges, until).await

@@ -2,6 +2,7 @@
 
 mod key_queues;
 mod local_reads;
+mod lost_home;
 mod ranges;
 mod read_locks;
 mod rejections;

@@ -104,9 +104,9 @@ pub use trace::TraceContext;
 pub use traffic::{Rate, Traffic};
 pub use transaction::{
     AbortCause, Close, CommittedPart, Decision, Fingerprint, IntentSeen, KeyCondition, KeyWrite, Observations,
-    Observed, Part, Participant, Pending, PlanOutline, PrepareRequest, Priority, Purpose, ReadCheck, Reservation,
-    Resolution, Resolved, Tally, Transact, TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation,
-    TransactionState, Validation, Vote,
+    Observed, Part, Participant, Pending, PlanDigest, PlanOutline, PrepareRequest, Priority, Purpose, ReadCheck,
+    Reservation, Resolution, Resolved, Tally, Transact, TransactionAnswer, TransactionId, TransactionInfo,
+    TransactionOperation, TransactionState, Validation, Vote,
 };
 pub use transaction_request::{
     CommitOutcome, CommitRequest, Committed, Fence, InDoubt, InKeyspace, KeyspaceReadCheck, ListInDoubt, Locking,

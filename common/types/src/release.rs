@@ -13,7 +13,10 @@ const OLDEST: ClusterVersion = ClusterVersion::FIRST;
 pub const NEWEST: ClusterVersion = ClusterVersion::SECOND;
 
 /// What each version enables, in the words of `fulcrum status`. A feature that waits for a version adds its line here.
-const FEATURES: &[(ClusterVersion, &str)] = &[(ClusterVersion::SECOND, "batches and scans with whole transactions")];
+const FEATURES: &[(ClusterVersion, &str)] = &[
+    (ClusterVersion::SECOND, "batches and scans with whole transactions"),
+    (ClusterVersion::SECOND, "smaller commits of transactions on more than 8 groups"),
+];
 
 /// A set of formats, and a behaviour of the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -16,7 +16,7 @@ mod reservation;
 mod tally;
 
 pub use decision::{Decision, Resolution};
-pub use purpose::Purpose;
+pub use purpose::{PlanDigest, Purpose};
 pub use reservation::Reservation;
 pub use tally::{PlanOutline, Tally};
 
@@ -481,7 +481,7 @@ pub struct TransactionInfo {
     pub fingerprint: Fingerprint,
     /// Home group of the transaction.
     pub home: Participant,
-    /// All its participants.
+    /// All its participants. Empty if the group knows only their digest.
     pub participants: Vec<Participant>,
     /// Replicated time elapsed since this group prepared or decided the transaction.
     pub age: Duration,

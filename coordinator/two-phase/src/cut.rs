@@ -251,7 +251,7 @@ impl CutAttempt {
 
         // One commit proves nothing here. Another group may have resumed earlier, and given the last vote then.
         plan.purpose.participants().iter().all(|voter| match verdict_of(voter) {
-            Some(CutVerdict::Prepared(prepared)) => prepared == plan,
+            Some(CutVerdict::Prepared(prepared)) => prepared.matches(plan),
             verdict => verdict == Some(&commit),
         })
     }

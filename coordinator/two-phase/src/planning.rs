@@ -14,8 +14,9 @@ use fulcrum_cluster::key::{LimitError, validate_key, validate_value};
 use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
 use fulcrum_cluster::{ClusterMap, Keyspace, locks};
 use fulcrum_types::{
-    CommitRequest, Condition, Fence, Fingerprint, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, LogPosition,
-    Mutation, NamedKey, Part, Participant, ReadCheck, RequestError, SessionToken, Slot, codec,
+    ClusterVersion, CommitRequest, Condition, Fence, Fingerprint, InKeyspace, KeyCondition, KeyWrite, KeyspaceId,
+    LogPosition, Mutation, NamedKey, Part, Participant, PrepareRequest, ReadCheck, RequestError, SessionToken, Slot,
+    codec,
 };
 use ranges::CheckedRanges;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,6 +84,10 @@ fn build_plan(mut builder: PlanBuilder<'_>, request: CommitRequest) -> Result<Pl
     let mut parts: Vec<_> = parts.collect();
     parts.sort_by_key(|planned| planned.participant.group);
 
+    // A list in each prepare grows with the square of the groups. Only `Parallel` needs it.
+    let uses_digest =
+        parts.len() > PrepareRequest::PARALLEL_MAX && builder.map.cluster_version >= ClusterVersion::SECOND;
+
     Ok(Plan {
         id: request.id,
         priority: request.priority,
@@ -90,7 +95,7 @@ fn build_plan(mut builder: PlanBuilder<'_>, request: CommitRequest) -> Result<Pl
         home,
         home_slot,
         parts,
-        schedule: Schedule::default(),
+        schedule: if uses_digest { Schedule::HomeLastByDigest } else { Schedule::HomeLast },
     })
 }
 

@@ -51,6 +51,7 @@ pub(crate) struct Attempt {
     pub(crate) key: TransactionKey,
     home: Participant,
     home_slot: Option<Slot>,
+    /// Ordered by group.
     participants: Vec<Participant>,
     schedule: Schedule,
     pub(crate) began: Mono,
@@ -76,7 +77,10 @@ impl Attempt {
             home: plan.home,
             home_slot: plan.home_slot,
             participants: plan.parts.iter().map(|planned| planned.participant).collect(),
-            schedule: if plan.allows_parallel() { plan.schedule } else { Schedule::HomeLast },
+            schedule: match plan.schedule {
+                Schedule::Parallel if !plan.allows_parallel() => Schedule::HomeLast,
+                preferred => preferred,
+            },
             began: now,
             callers: BTreeSet::from([caller]),
             abandon_at: None,

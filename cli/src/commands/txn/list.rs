@@ -58,7 +58,10 @@ fn render(context: &Context, listed: &InDoubt) -> String {
             info.silent.map_or("-".to_owned(), span),
             info.keys.to_string(),
             info.home.group.to_string(),
-            words(info.participants.iter().map(|participant| participant.group)),
+            match &info.participants[..] {
+                [] => "-".to_owned(),
+                listed => words(listed.iter().map(|participant| participant.group)),
+            },
         ]);
     }
     table.render(context.paint)

@@ -20,11 +20,19 @@ pub struct PlanOutline {
     pub purpose: Purpose,
 }
 
+impl PlanOutline {
+    /// Whether both are the same plan, with a list of the participants or with their digest.
+    #[must_use]
+    pub fn matches(&self, other: &Self) -> bool {
+        self.fingerprint == other.fingerprint && self.home == other.home && self.purpose.matches(&other.purpose)
+    }
+}
+
 impl TransactionState {
     /// Returns the version of the group's writes, if it has voted yes for `plan`.
     fn yes_for(&self, plan: &PlanOutline) -> Option<Version> {
         match self {
-            Self::Prepared { plan: voted_for, version } if **voted_for == *plan => Some(*version),
+            Self::Prepared { plan: voted_for, version } if voted_for.matches(plan) => Some(*version),
             Self::Resolved { fingerprint, version, .. } if *fingerprint == plan.fingerprint => Some(*version),
             _ => None,
         }
@@ -78,7 +86,7 @@ impl Tally {
 
     /// Records the state of a group. A drained group other than the home group counts as `Expired`.
     pub fn count(&mut self, group: Participant, state: TransactionState) {
-        if group == self.home && self.plan.is_none() {
+        if group == self.home {
             self.follow(&state);
         }
 
@@ -94,9 +102,11 @@ impl Tally {
     }
 
     /// Takes the home group and the plan from a yes vote, unless it belongs to another transaction with the same id.
+    /// The yes of the home group replaces a digest of the same plan, because it lists the groups to ask.
     fn follow(&mut self, state: &TransactionState) {
         if let TransactionState::Prepared { plan, .. } = state
             && self.fingerprint.is_none_or(|fingerprint| fingerprint == plan.fingerprint)
+            && self.plan.as_ref().is_none_or(|known| known.matches(plan))
         {
             self.home = plan.home;
             self.plan = Some(PlanOutline::clone(plan));
@@ -111,7 +121,10 @@ impl Tally {
         if !matches!(at_home, TransactionState::Prepared { .. } | TransactionState::Resolved { .. }) {
             return Some(at_home.clone());
         }
-        let Some(plan) = &self.plan else { return Some(abort_by(self.home, at_home)) };
+
+        // Without a list of participants, the home group has voted for another transaction or another plan.
+        let listed = self.plan.as_ref().filter(|plan| !matches!(plan.purpose, Purpose::VoteByDigest(_)));
+        let Some(plan) = listed else { return Some(abort_by(self.home, at_home)) };
 
         // Read locks never commit.
         let mut is_undecided = plan.purpose.is_read_locks();

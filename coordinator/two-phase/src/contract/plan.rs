@@ -36,6 +36,9 @@ pub enum Schedule {
     /// The home group gets the other votes, and commits without locks. It takes two rounds, and one log entry less.
     #[default]
     HomeLast,
+    /// Like `HomeLast`, but the other participants get only a digest of their list. Needs cluster version 2.
+    #[strum(serialize = "home_last")]
+    HomeLastByDigest,
 }
 
 impl Schedule {

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 pub(crate) struct Resolving {
     began: Mono,
     /// The votes of a commit, or the abort. The callers hear of a commit once each participant has given a receipt.
-    pub(crate) result: Result<Vec<CommittedPart>, ProvedAbort>,
+    pub(crate) result: Result<Vec<CommittedPart>, Box<ProvedAbort>>,
     /// The decision as the participants receive it.
     pub(crate) decision: Decision,
     /// The participants that have not confirmed it.
@@ -132,7 +132,8 @@ impl Resolving {
         unresolved: BTreeSet<Participant>,
     ) -> Next {
         let decision = Decision::Aborted(cause);
-        Self { began: step.context.now, result: Err(abort), decision, unresolved, keepers: Vec::new() }.announce(step)
+        Self { began: step.context.now, result: Err(Box::new(abort)), decision, unresolved, keepers: Vec::new() }
+            .announce(step)
     }
 
     fn announce(self, step: &mut Step<'_>) -> Next {
@@ -146,6 +147,8 @@ impl Resolving {
     /// Sends the outcome to the callers, unless a required receipt is missing.
     pub(super) fn answer_callers(&self, step: &mut Step<'_>) {
         match &self.result {
+            // Each confirmation of a participant comes here, and a reply has the receipts of all.
+            _ if step.attempt.callers.is_empty() => {}
             Ok(parts) => {
                 if let Some(reply) = step.attempt.commit_reply(parts) {
                     step.answer(&Ok(reply));
@@ -186,15 +189,16 @@ impl Attempt {
     /// Returns whether the coordinator notifies this participant of a commit. It skips groups that only the plan of
     /// another map names. The original home group notifies those.
     fn notifies(&self, participant: Participant) -> bool {
-        self.home_slot.is_none() || self.participants.contains(&participant)
+        self.home_slot.is_none()
+            || self.participants.binary_search_by_key(&participant.group, |planned| planned.group).is_ok()
     }
 
     /// Builds the reply to a commit. Returns `None` while the receipt of a notified participant is missing.
     fn commit_reply(&self, parts: &[CommittedPart]) -> Option<Reply> {
-        let mut receipts = Vec::new();
-        for part in parts.iter().filter(|part| self.notifies(part.participant)) {
-            receipts.push(self.receipts.get(&part.participant)?.clone());
-        }
+        let notified = parts.iter().filter(|part| self.notifies(part.participant));
+        let receipts: Vec<&Receipt> =
+            notified.map(|part| self.receipts.get(&part.participant)).collect::<Option<_>>()?;
+        let mut receipts = Vec::from_iter(receipts.into_iter().cloned());
 
         // After splits, the plan may name none of the groups that have committed.
         if receipts.is_empty() {

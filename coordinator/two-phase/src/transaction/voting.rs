@@ -21,14 +21,16 @@ use crate::reads::{FailedCondition, MultiGroupRead, Reader};
 use crate::responses::{GroupResponse, is_final, record_retry_reason, unexpected_response};
 use crate::timers::{Timer, Wait};
 use fulcrum_types::{
-    AbortCause, CommittedPart, GroupId, Mono, PlanOutline, PrepareRequest, Priority, Purpose, Receipt, RequestError,
-    Tally, Transact, TransactionAnswer, TransactionOperation, TransactionState, Version, Vote,
+    AbortCause, CommittedPart, GroupId, Mono, PlanDigest, PlanOutline, PrepareRequest, Priority, Purpose, Receipt,
+    RequestError, Tally, Transact, TransactionAnswer, TransactionOperation, TransactionState, Version, Vote,
 };
 
 /// The stage that collects votes. It owns the contents of the transaction, which may be large.
 #[derive(Clone, Debug)]
 pub(crate) struct Voting {
     priority: Priority,
+    /// How the first prepares name the participants. A home group that votes last always gets their list.
+    purpose: Purpose,
     pub(crate) voters: Vec<Voter>,
     /// The part of the home group, if it votes after the others.
     pub(crate) last_part: Option<usize>,
@@ -68,10 +70,14 @@ impl Voting {
         let until = limit_time(step, half.max(deadline - step.context.options.decide_reserve));
         step.context.timers.set(until, Timer::Votes(step.attempt.key));
 
-        let home_votes_last = !step.attempt.is_of_one_group() && step.attempt.schedule == Schedule::HomeLast;
+        let home_votes_last = !step.attempt.is_of_one_group() && step.attempt.schedule != Schedule::Parallel;
         let last_part = plan.parts.iter().position(|planned| home_votes_last && planned.participant == plan.home);
         let voters = plan.parts.into_iter().map(Voter::new).collect();
-        let mut voting = Self { priority: plan.priority, voters, last_part, deciding_since: None, until };
+        let purpose = match step.attempt.schedule {
+            Schedule::HomeLastByDigest => Purpose::VoteByDigest(PlanDigest::of(&step.attempt.participants)),
+            Schedule::HomeLast | Schedule::Parallel => Purpose::Vote(step.attempt.participants.clone()),
+        };
+        let mut voting = Self { priority: plan.priority, purpose, voters, last_part, deciding_since: None, until };
         for part in (0..voting.voters.len()).filter(|part| last_part != Some(*part)) {
             voting.call(step, part);
         }
@@ -102,7 +108,11 @@ impl Voting {
 
     fn operation(&self, attempt: &Attempt, part: usize) -> TransactionOperation {
         // The last request carries the other votes, so that its own vote is the decision.
-        let votes = if self.last_part == Some(part) { self.yes_votes().collect() } else { Vec::new() };
+        let (purpose, votes) = if self.last_part == Some(part) {
+            (Purpose::Vote(attempt.participants.clone()), self.yes_votes().collect())
+        } else {
+            (self.purpose.clone(), Vec::new())
+        };
         let TransactionKey { id, fingerprint } = attempt.key;
         let priority = self.priority;
         let PlannedPart { seen, part, is_limited, .. } = self.voters[part].planned.clone();
@@ -111,7 +121,6 @@ impl Voting {
         }
 
         let home = attempt.home;
-        let purpose = Purpose::Vote(attempt.participants.clone());
         let request = PrepareRequest { id, priority, fingerprint, home, purpose, seen, votes, part, is_limited };
         TransactionOperation::Prepare(Box::new(request))
     }
@@ -319,11 +328,7 @@ impl Voting {
     /// Begins a tally with the yes votes that have arrived.
     fn tally(&self, attempt: &Attempt) -> Tally {
         let fingerprint = attempt.key.fingerprint;
-        let plan = Box::new(PlanOutline {
-            fingerprint,
-            home: attempt.home,
-            purpose: Purpose::Vote(attempt.participants.clone()),
-        });
+        let plan = Box::new(PlanOutline { fingerprint, home: attempt.home, purpose: self.purpose.clone() });
         let first = self.yes_votes().next().map_or(attempt.home, |vote| vote.participant);
         let mut tally = Tally::new(first, Some(fingerprint));
 

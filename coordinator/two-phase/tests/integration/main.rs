@@ -1,6 +1,7 @@
 //! Golden scripts and an exhaustive search of the coordinator core, with the real participants.
 
 mod golden;
+mod many_groups;
 mod model_check;
 mod script;
 mod world;

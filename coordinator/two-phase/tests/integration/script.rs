@@ -37,7 +37,8 @@
 //! limits each page to one row.
 //!
 //! With the word `by_slot`, a commit or lookup names its home slot, as it must wherever groups can split.
-//! With the word `parallel`, a commit asks for all votes at once.
+//! With the word `parallel`, a commit asks for all votes at once. With `digest`, only its home group gets the list of
+//! participants.
 //!
 //! An `ITEM` of a commit is one of these:
 //! - a write: `g1.x=v`, or `g1.x+1` for an increment of a value that is not a counter
@@ -95,6 +96,13 @@ pub fn group_and_key(word: Option<&&str>) -> Result<(u64, Bytes), String> {
 
 fn home_slot(words: &[&str]) -> Option<Slot> {
     words.contains(&"by_slot").then_some(Slot(7))
+}
+
+fn schedule(words: &[&str]) -> Schedule {
+    if words.contains(&"digest") {
+        return Schedule::HomeLastByDigest;
+    }
+    if words.contains(&"parallel") { Schedule::Parallel } else { Schedule::HomeLast }
 }
 
 fn deadline(words: &[&str]) -> Result<u64, String> {
@@ -235,7 +243,7 @@ impl Script {
             home: place(home),
             home_slot: home_slot(words).and(Some(key_slot)),
             parts: planned.collect(),
-            schedule: if words.contains(&"parallel") { Schedule::Parallel } else { Schedule::HomeLast },
+            schedule: schedule(words),
         })
     }
 

@@ -417,7 +417,7 @@ fn execute(
     )
 }
 
-fn receipt(group: u64, index: u64) -> Receipt {
+pub fn receipt(group: u64, index: u64) -> Receipt {
     Receipt {
         mode: Mode::Sync,
         asked: Level::Linearizable,

@@ -202,6 +202,8 @@ pub enum Situation {
     CommitInParallel,
     /// A transaction on several groups committed after its coordinator had asked the home group last.
     CommitWithHomeLast,
+    /// The same, where the other participants knew only the digest of the plan.
+    CommitByDigest,
     /// A read waited at a coordinator until its contended keys were free.
     QueuedReadAdmitted,
     /// A coordinator repeated increments after a lock conflict.

@@ -63,6 +63,15 @@ const SPLIT_HOME_IN_TWO: &[&str] =
 const SPLIT_ONE_GROUP: &[&str] =
     &["commit a r1 t1 g2.y=1 g2.w=1 by_slot", "commit b r2 t1 g3.y=1 g2.w=1 by_slot parallel"];
 
+// Only the home group gets the list of participants. Another coordinator can send the list to all.
+const DIGEST: &str = "commit b r2 t1 g1.x=1 g2.y=1 digest";
+const THREE_BY_DIGEST: &str = "commit b r2 t1 g1.x=1 g2.y=1 g3.z=1 digest";
+const DIGEST_AND_READ: &[&str] = &[PARALLEL, DIGEST, "read b r3 t2 g2.y"];
+const DIGEST_AFTER_SPLIT: &[&str] = &[SPLIT_PARTICIPANT[0], "commit b r2 t1 g1.x=1 g2.w=1 g3.y=1 by_slot digest"];
+const DIGESTS_AND_SPLIT: &[&str] = &["commit a r1 t1 g1.x=1 g2.w=1 g2.y=1 by_slot digest", DIGEST_AFTER_SPLIT[1]];
+const DIGESTS_AND_SPLIT_HOME: &[&str] =
+    &["commit a r1 t1 g2.y=1 g2.w=1 g1.x=1 by_slot digest", "commit b r2 t1 g3.y=1 g2.w=1 g1.x=1 by_slot digest"];
+
 // The situations that a scope must reach. The world names them, and most others are causes of aborts or error codes.
 const RECOVERY: &[&str] = &["commit after doubt", "abort after doubt", "commit resent", "UNKNOWN", "OUTCOME_EXPIRED"];
 const VOTES: &[&str] = &["commit by closed votes", "abort after doubt", "commit resent"];
@@ -113,6 +122,7 @@ pub const SMALL: &[Scope] = &[
     three(scope("three in parallel and a cut", THREE_AND_CUT, 0, &["cut with a committed intent"])),
     split(scope("split participant", SPLIT_PARTICIPANT, 0, &["one commit", "not_prepared"])),
     split(scope("split home", SPLIT_HOME, 0, &["one commit", "not_prepared"])),
+    scope("digest and list", &[PARALLEL, DIGEST], 0, &["one commit"]),
 ];
 
 /// The first scopes are cheap, so the search for planted bugs ends early.
@@ -161,4 +171,11 @@ pub const FULL: &[Scope] = &[
     scope("mixed overwrite and a cut", MIXED_AND_CUT, 0, &["two commits", "cut with a committed intent"]),
     scope("parallel and a cut", &[PARALLEL, CUT], 1, CUTS),
     three(Scope { faults: &[Doubt], ..scope("three in a mixed retry", THREE_MIXED, 1, &["abort after doubt"]) }),
+    three(scope("digest", &[THREE_BY_DIGEST], 2, RECOVERY)),
+    scope("digest and list", &[PARALLEL, DIGEST], 1, VOTES),
+    scope("digest and a read", DIGEST_AND_READ, 0, &["read of an intent"]),
+    scope("digest and a cut", &[PARALLEL, DIGEST, CUT], 0, &["cut with a committed intent"]),
+    split(Scope { faults: &[Doubt], ..scope("digest after a split", DIGEST_AFTER_SPLIT, 1, &["one commit"]) }),
+    split(scope("digests and a split", DIGESTS_AND_SPLIT, 1, &["one commit"])),
+    split(Scope { faults: &[Doubt], ..scope("digests and a split home", DIGESTS_AND_SPLIT_HOME, 1, &["one commit"]) }),
 ];

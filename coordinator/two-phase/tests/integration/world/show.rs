@@ -4,7 +4,7 @@ use super::replica::Operation;
 use super::{ClientResult, Output, Source};
 use fulcrum_two_phase::{Observation, Reply};
 use fulcrum_types::{
-    AbortCause, Answer, CommittedPart, CutAnswer, CutStep, CutVerdict, Decision, Observations, RequestError,
+    AbortCause, Answer, CommittedPart, CutAnswer, CutStep, CutVerdict, Decision, Observations, Purpose, RequestError,
     Resolution, Resolved, TransactionAnswer, TransactionId, TransactionOperation, TransactionState, Validation, Vote,
 };
 
@@ -78,6 +78,9 @@ fn transaction_operation(operation: &TransactionOperation) -> String {
         TransactionOperation::Transact(transact) => format!("transact {}", id(transact.id)),
         TransactionOperation::Prepare(prepare) if prepare.decides() => {
             format!("commit {} with {}", id(prepare.id), parts(&prepare.votes))
+        }
+        TransactionOperation::Prepare(prepare) if matches!(prepare.purpose, Purpose::VoteByDigest(_)) => {
+            format!("prepare {} by digest", id(prepare.id))
         }
         TransactionOperation::Prepare(prepare) => format!("prepare {}", id(prepare.id)),
         TransactionOperation::Close(close) if close.home_slot.is_some() => {

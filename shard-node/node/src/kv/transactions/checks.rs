@@ -9,8 +9,8 @@ use bytes::Bytes;
 use fulcrum_cluster::key::{validate_key, validate_range, validate_range_count, validate_range_rows, validate_value};
 use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
 use fulcrum_types::{
-    Close, Condition, KeyRange, Mutation, Now, Part, PrepareRequest, Purpose, RangeCheck, ReplicatedTime, RequestError,
-    SlotSet, TransactionId, TransactionOperation,
+    Close, ClusterVersion, Condition, KeyRange, Mutation, Now, Part, PrepareRequest, Purpose, RangeCheck,
+    ReplicatedTime, RequestError, SlotSet, TransactionId, TransactionOperation,
 };
 use std::collections::BTreeSet;
 
@@ -157,6 +157,30 @@ impl LocalReplica {
 
     /// Checks the participants, the votes and this group's part.
     fn check_prepare(&self, node: &NodeContext, request: &PrepareRequest) -> Result<(), RequestError> {
+        match request.purpose {
+            Purpose::VoteByDigest(_) => self.check_digest(node, request)?,
+            Purpose::ReadLocks(_) | Purpose::Vote(_) => self.check_participants(request)?,
+        }
+        self.check_votes(request)?;
+        self.check_part(node, &request.part)?;
+        self.check_seen(node, request.seen)
+    }
+
+    /// Checks that this group may store a digest instead of the participants.
+    fn check_digest(&self, node: &NodeContext, request: &PrepareRequest) -> Result<(), RequestError> {
+        if request.home == self.as_participant() {
+            return Err(invalid("a prepare at the home group must list the participants".into()));
+        }
+
+        // The coordinator's map can be ahead of this log. An older release must stop at `Upgrade` before it meets a
+        // digest, which it could misread.
+        if self.machine.cluster_version() < ClusterVersion::SECOND {
+            return Err(if self.log.is_primary() { RequestError::NotReady } else { self.not_primary(node) });
+        }
+        Ok(())
+    }
+
+    fn check_participants(&self, request: &PrepareRequest) -> Result<(), RequestError> {
         let participants = request.purpose.participants();
         if participants.len() > MAX_PARTICIPANTS {
             return Err(invalid(format!(
@@ -171,10 +195,7 @@ impl LocalReplica {
                 return Err(invalid(format!("the list of participants lacks group {}", needed.group)));
             }
         }
-
-        self.check_votes(request)?;
-        self.check_part(node, &request.part)?;
-        self.check_seen(node, request.seen)
+        Ok(())
     }
 
     /// Checks that a prepare carries no votes, or that it is the home group's and carries all other votes.
@@ -183,6 +204,7 @@ impl LocalReplica {
         let voters = request.votes.iter().map(|vote| vote.participant);
         let has_expected_votes = match &request.purpose {
             Purpose::ReadLocks(_) => !request.decides() && request.part.writes.is_empty(),
+            Purpose::VoteByDigest(_) => !request.decides(),
             Purpose::Vote(_) if request.home != here => !request.decides(),
             Purpose::Vote(all) if request.decides() => voters.eq(all.iter().copied().filter(|other| *other != here)),
             Purpose::Vote(all) => (2..=PrepareRequest::PARALLEL_MAX).contains(&all.len()),

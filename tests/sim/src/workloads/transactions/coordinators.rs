@@ -19,7 +19,7 @@ use fulcrum_two_phase::{
     Coordinate, Effect, HashedKey, Input, InternalAttempts, KeyQueues, Observation, Options, Reply, RequestId,
     Schedule, Status, Ticket, TwoPhase, plan,
 };
-use fulcrum_types::{CommitRequest, Mono, Operation, RequestError, TransactionId};
+use fulcrum_types::{ClusterVersion, CommitRequest, Mono, Operation, RequestError, TransactionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -202,7 +202,10 @@ impl World {
             planned.may_be_local = transaction_allows(&session, planned.participant.group);
         }
         self.limit_some_commits(&mut plan);
-        plan.schedule = self.draw_schedule(number, request);
+        // A wait for any holder needs the list of two participants.
+        let allows_digest =
+            map.cluster_version >= ClusterVersion::SECOND && (plan.allows_parallel() || plan.parts.len() > 2);
+        plan.schedule = self.draw_schedule(number, request, allows_digest);
         self.begin_queued_commit(number, request, &plan);
 
         if self.plan.splits.is_some() {
@@ -221,11 +224,17 @@ impl World {
     }
 
     /// Draws the schedule of a request, so that two requests for one commit often differ. Scripts keep `HomeLast`.
-    fn draw_schedule(&self, number: usize, request: RequestId) -> Schedule {
+    fn draw_schedule(&self, number: usize, request: RequestId, allows_digest: bool) -> Schedule {
         let attempt = self.transactions.coordinators[number].requests.get(&request).map(|open| open.call.attempt);
         let is_scripted = attempt.is_some_and(|attempt| self.transactions.is_script(attempt));
         let mut rng = Rng::new(self.plan.seed ^ (request.0 << 32) ^ ((number as u64) << 24));
-        if !is_scripted && rng.percent(50) { Schedule::Parallel } else { Schedule::HomeLast }
+        if is_scripted {
+            return Schedule::HomeLast;
+        }
+        if rng.percent(50) {
+            return Schedule::Parallel;
+        }
+        if allows_digest && rng.percent(70) { Schedule::HomeLastByDigest } else { Schedule::HomeLast }
     }
 
     /// Passes an input to the coordinator's core and executes the resulting effects, until the coordinator crashes.
@@ -269,6 +278,7 @@ impl World {
             Effect::Observed(Observation::Committed { schedule }) => self.record.count(match schedule {
                 Schedule::Parallel => Situation::CommitInParallel,
                 Schedule::HomeLast => Situation::CommitWithHomeLast,
+                Schedule::HomeLastByDigest => Situation::CommitByDigest,
             }),
             Effect::Observed(_) => {}
         }

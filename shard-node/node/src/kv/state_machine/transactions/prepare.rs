@@ -274,9 +274,10 @@ fn serves_part(ownership: &Ownership, keys: &LockKeys, part: &Part) -> bool {
 
 /// Builds the commit record from the home group's prepare, which carries the votes of all other participants.
 fn commit_record(request: &PrepareRequest, moment: Moment) -> CommitRecord {
+    let mut votes = request.votes.iter().copied().peekable();
     let parts = request.purpose.participants().iter().map(|participant| {
-        let vote = request.votes.iter().find(|vote| vote.participant == *participant);
-        vote.copied().unwrap_or(CommittedPart::new(*participant, moment.version))
+        let vote = votes.next_if(|vote| vote.participant == *participant);
+        vote.unwrap_or(CommittedPart::new(*participant, moment.version))
     });
     CommitRecord {
         fingerprint: request.fingerprint,
@@ -338,7 +339,7 @@ fn repeated_commit(commit: &CommitRecord) -> ApplyOutcome {
 fn is_same_part(prepared: &PreparedTransaction, request: &PrepareRequest) -> bool {
     let keys = LockKeys::of(&request.part);
     prepared.home == request.home
-        && prepared.purpose == request.purpose
+        && prepared.purpose.matches(&request.purpose)
         && prepared.exclusive == keys.exclusive
         && prepared.shared == keys.shared
         && prepared.ranges == keys.ranges

@@ -1,6 +1,7 @@
 //! Transactions in one group: lock conflicts, calls to other groups, and failovers. The tests fake the responses of the
 //! other group.
 
+mod digests;
 mod doubt;
 mod failovers;
 mod intent_reads;

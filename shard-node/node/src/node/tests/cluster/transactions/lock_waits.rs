@@ -225,7 +225,7 @@ fn a_prepare_that_was_aborted_while_it_waited_is_rejected() {
     assert!(world.has_no_locks(primary));
 }
 
-fn changed(operation: Operation, change: impl FnOnce(&mut PrepareRequest)) -> Operation {
+pub(super) fn changed(operation: Operation, change: impl FnOnce(&mut PrepareRequest)) -> Operation {
     let Operation::Transaction(TransactionOperation::Prepare(mut request)) = operation else { panic!("no prepare") };
     change(&mut request);
     Operation::Transaction(TransactionOperation::Prepare(request))

@@ -5,7 +5,7 @@ use super::*;
 
 const NOT_SEEN: TransactionAnswer = TransactionAnswer::State(TransactionState::NotSeen);
 
-fn all() -> [Participant; 3] {
+pub(super) fn all() -> [Participant; 3] {
     [here(), elsewhere(), Participant::new(KEYSPACE, 78)]
 }
 
@@ -18,7 +18,7 @@ fn prepared_with_home(home: Participant) -> (World, NodeId, TransactionId) {
 }
 
 /// Answers the next calls, which must have this name and go to these groups.
-fn answer_calls(world: &mut World, name: &str, answers: &[(Participant, TransactionAnswer)]) {
+pub(super) fn answer_calls(world: &mut World, name: &str, answers: &[(Participant, TransactionAnswer)]) {
     let calls = until_called(world, 2_500);
     let asked = Vec::from_iter(calls.iter().map(|(_, _, to, operation)| (*to, operation.name())));
     assert_eq!(asked, Vec::from_iter(answers.iter().map(|(to, _)| (*to, name))));
