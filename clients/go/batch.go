@@ -31,49 +31,100 @@ func batches[T any](items []T, sizeOf func(T) int) iter.Seq[[]T] {
 	}
 }
 
-// getMany reads keys in as many requests as they need.
+// getMany reads keys in as many requests as they need. The first moment keeps all later ones whole with it.
 func (q requests) getMany(ctx context.Context, keys []string, options *pb.ReadOptions) ([][]*pb.Value, error) {
-	q.batchHistory = newHistory()
-	values := make([][]*pb.Value, 0, len(keys))
-	for batch := range batches(keys, func(key string) int { return len(key) }) {
-		found, err := q.getBatch(ctx, batch, options)
+	all := make([]int, len(keys))
+	for position := range all {
+		all[position] = position
+	}
+	parts := slices.Collect(batches(all, func(position int) int { return len(keys[position]) }))
+
+	values := make([][]*pb.Value, len(keys))
+	h := newHistory()
+	var failures retries
+	var moment []byte
+	isWhole := true
+	hasLostMoment := false
+	pending := parts
+	startAgain := func() {
+		pending = parts
+		moment = nil
+		isWhole = true
+	}
+
+	for len(pending) > 0 {
+		positions := pending[0]
+		pending = pending[1:]
+		request := &pb.BatchGetRequest{Keyspace: q.name, Options: options, HasMore: len(pending) > 0, Moment: moment}
+		for _, position := range positions {
+			request.Keys = append(request.Keys, []byte(keys[position]))
+		}
+		response, err := q.getBatch(ctx, h, request)
+		// A keyspace's first transaction ends a moment without a snapshot. The next attempt gets a snapshot.
+		if hasCode(err, "NOT_WHOLE") && len(moment) > 0 && !hasLostMoment {
+			hasLostMoment = true
+			startAgain()
+			continue
+		}
 		if err != nil {
 			return nil, err
 		}
-		values = append(values, found...)
+		if len(moment) == 0 {
+			moment = response.Moment
+		}
+		for _, receipt := range response.Receipts {
+			isWhole = isWhole && receipt.Whole
+		}
+
+		// INVALID marks the values that did not fit into the response. Any other error takes precedence.
+		var failed []int
+		var failure *pb.Error
+		for index, item := range response.Items {
+			values[positions[index]] = valuesOf(item.GetValue(), item.GetSiblings().GetValues())
+			if item.GetError() == nil {
+				continue
+			}
+			failed = append(failed, positions[index])
+			if failure == nil || failure.Code == "INVALID" {
+				failure = item.GetError()
+			}
+		}
+		if failure == nil {
+			continue
+		}
+
+		pending = append([][]int{failed}, pending...)
+		if failure.Code == "INVALID" && len(failed) < len(positions) {
+			continue
+		}
+		if err := failures.after(ctx, errorOf(failure)); err != nil {
+			q.session.forgetIfLost(err)
+			return nil, err
+		}
+		// The moment can lack a group that has failed, so a whole batch starts again.
+		if isWhole {
+			startAgain()
+		}
 	}
 	return values, nil
 }
 
-// getBatch reads keys in one request. Keys that fail in it, for example because the response is full, are read singly.
-func (q requests) getBatch(ctx context.Context, keys []string, options *pb.ReadOptions) ([][]*pb.Value, error) {
-	request := &pb.BatchGetRequest{Keyspace: q.name, Options: options}
-	for _, key := range keys {
-		request.Keys = append(request.Keys, []byte(key))
-	}
-	answer, err := q.call(ctx, q.batchHistory, &retries{}, &pb.PipelineOp{Op: &pb.PipelineOp_BatchGet{BatchGet: request}})
+// getBatch reads keys in one request. Each item of the result has values or an error.
+func (q requests) getBatch(ctx context.Context, h *history, request *pb.BatchGetRequest) (*pb.BatchGetResponse, error) {
+	answer, err := q.call(ctx, h, &retries{}, &pb.PipelineOp{Op: &pb.PipelineOp_BatchGet{BatchGet: request}})
 	if err != nil {
 		return nil, err
 	}
-	if len(answer.GetBatchGet().GetItems()) != len(keys) {
+	response := answer.GetBatchGet()
+	if len(response.GetItems()) != len(request.Keys) {
 		return nil, malformedResponse()
 	}
-	q.observeRead(ctx, options, answer.GetBatchGet().Receipts...)
 
-	values, failures := make([][]*pb.Value, len(keys)), make([]error, len(keys))
-	var singles sync.WaitGroup
-	for index, item := range answer.GetBatchGet().Items {
-		q.contexts.take(request.Keys[index])
-		values[index] = valuesOf(item.GetValue(), item.GetSiblings().GetValues())
-		if item.GetError() != nil {
-			singles.Go(func() {
-				found, err := q.get(ctx, request.Keys[index], options)
-				values[index], failures[index] = valuesOf(found.GetValue(), found.GetSiblings()), err
-			})
-		}
+	q.observeRead(ctx, request.Options, response.Receipts...)
+	for _, key := range request.Keys {
+		q.contexts.take(key)
 	}
-	singles.Wait()
-	return values, cmp.Or(failures...)
+	return response, nil
 }
 
 // writeMany applies unconditional puts or deletes of different keys, in as many requests as they need.

@@ -25,7 +25,8 @@ import (
 )
 
 // Receipt states which consistency level a response achieved, and which replica answered. Concurrent calls can
-// return the same receipt, so do not change it.
+// return the same receipt, so do not change it. A batch or a scan shows no part of a transaction if all its receipts
+// have Whole.
 type Receipt = pb.Receipt
 
 type receiptsKey struct{}

@@ -19,7 +19,8 @@ var (
 	ErrNotFound = errors.New("the key has no value")
 	// ErrConditionFailed means that a condition or a lower bound did not hold.
 	ErrConditionFailed = errors.New("a condition did not hold")
-	// ErrInvalid means that the request was rejected, and would fail again. [Error.Code] gives the reason.
+	// ErrInvalid means that the request was rejected, and would fail again, except after NOT_WHOLE. [Error.Code] gives
+	// the reason.
 	ErrInvalid = errors.New("the request was rejected")
 	// ErrUnavailable means that the call was not served before its context ended. A later call can succeed.
 	ErrUnavailable = errors.New("the request was not served")
@@ -153,6 +154,9 @@ func errorOf(details *pb.Error) *Error {
 	}
 	if details.Code == "ABORTED" {
 		failure.kind = ErrAborted
+	}
+	if details.Code == "NOT_WHOLE" {
+		failure.message = strings.Replace(failure.message, "`allow_torn`", "AllowTorn()", 1)
 	}
 	return failure
 }

@@ -38,8 +38,6 @@ const (
 	replyLost = "lost"
 	// replyRetired ends the stream with the status RECONNECT.
 	replyRetired = "retired"
-	// replyLate delays replyGot until the next request.
-	replyLate = "late"
 )
 
 // scriptedRouters gives each request the next response of a script, and records its history.
@@ -47,6 +45,7 @@ type scriptedRouters struct {
 	mu        sync.Mutex
 	script    []string
 	histories []*pb.CallHistory
+	batches   []*pb.BatchGetRequest
 
 	addresses []string
 	arrivals  []arrival
@@ -163,20 +162,19 @@ func transientStatus(code string) error {
 
 func (s *scriptedRouters) serveKeys(stream grpc.ServerStream) error {
 	_ = stream.SendHeader(nil)
-	delayed := ""
 	for request := new(pb.PipelineRequest); stream.RecvMsg(request) == nil; {
 		for _, op := range request.Ops {
 			s.locked(func() { s.arrivals = append(s.arrivals, s.arrivalOf(stream, op.GetPut().GetIdempotency())) })
+			if batch := op.GetBatchGet(); batch != nil {
+				s.locked(func() { s.batches = append(s.batches, batch) })
+			}
 			switch answer := s.next(op.History); answer {
 			case replyLost:
 				return nil
 			case replyRetired:
 				return transientStatus("RECONNECT")
-			case replyLate:
-				delayed = answerText(op.Id, replyGot)
 			default:
-				reply(stream, &pb.PipelineResponse{}, delayed+answerText(op.Id, answer))
-				delayed = ""
+				reply(stream, &pb.PipelineResponse{}, answerText(op.Id, answer))
 			}
 		}
 	}
@@ -217,16 +215,10 @@ func TestLaterPagesOmitTheTimeOfTheApplication(t *testing.T) {
 
 func TestPartsAndRepeatedItemsOfABatchAreOneCall(t *testing.T) {
 	items := strings.Repeat("items {"+replyBusy+"}", 2) + strings.Repeat("items {}", 1022)
-	client, routers := scripted(t, "batch_get {"+items+"}", replyLate, replyGot, "batch_get {items {}}")
-	var keys []string
-	for number := range 1025 {
-		keys = append(keys, fmt.Sprint(number))
-	}
-	must(plain(client).GetMany(ctx, keys))
-
-	// The two repeats arrive in any order.
-	states := strings.Replace(routers.states(), "CONCURRENT FAILED", "FAILED CONCURRENT", 1)
-	equal(t, states, "none FAILED CONCURRENT ANSWERED")
+	repeated := "batch_get {items {} items {}}"
+	client, routers := scripted(t, "batch_get {"+items+"receipts {}}", repeated, "batch_get {items {}}")
+	must(plain(client).GetMany(ctx, numbered("", 1025)))
+	equal(t, routers.states(), "none FAILED ANSWERED")
 }
 
 func TestBatchWithAFinalFailureDoesNotRecover(t *testing.T) {

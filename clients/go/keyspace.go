@@ -287,8 +287,9 @@ func (q requests) rewrite(ctx context.Context, key string, change changeFunc) (W
 	}
 }
 
-// GetMany reads any number of keys. The entries are in the order of the keys, and are not a snapshot. A key
-// without a value has a nil entry. It fails with [ErrConflict] if a key has siblings.
+// GetMany reads any number of keys. The entries are in the order of the keys. A key without a value has a nil entry.
+// It fails with [ErrConflict] if a key has siblings. At [Linearizable], it shows no part of a transaction, or fails
+// with [ErrInvalid] and the code NOT_WHOLE.
 func (k *Keyspace[V]) GetMany(ctx context.Context, keys []string, options ...ReadOption) ([]*Entry[V], error) {
 	parsed, err := k.readOptions(options)
 	if err != nil || len(keys) == 0 {

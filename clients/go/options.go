@@ -8,7 +8,7 @@ import (
 	pb "fulcrum.example/fulcrum/fulcrumpb"
 )
 
-// ReadOption is a [Level], or the result of [Accept].
+// ReadOption is a [Level], or the result of [Accept] or [AllowTorn].
 type ReadOption interface {
 	applyTo(*pb.ReadOptions) error
 }
@@ -69,6 +69,17 @@ func (a acceptedLevels) applyTo(options *pb.ReadOptions) error {
 		}
 		options.Acceptable = append(options.Acceptable, level.wire)
 	}
+	return nil
+}
+
+type allowTorn struct{}
+
+// AllowTorn lets GetMany, Scan and Count show parts of transactions. They then need no snapshot, and never fail with
+// the code NOT_WHOLE.
+func AllowTorn() ReadOption { return allowTorn{} }
+
+func (allowTorn) applyTo(options *pb.ReadOptions) error {
+	options.AllowTorn = true
 	return nil
 }
 

@@ -60,9 +60,10 @@ func decodeRow[V any](codec Codec[V], keys Range, key string, value *pb.Value) (
 	return codec.decode(key, value)
 }
 
-// Scan yields the keys of a range in order, with one entry per sibling. A scan is not a snapshot. It continues at
-// another router after a failure. The client's timeout applies to each page. After [ErrCodec], the loop can continue with
-// the next key. Any other error is the last item.
+// Scan yields the keys of a range in order, with one entry per sibling. At [Linearizable], it shows no part of a
+// transaction, or fails with [ErrInvalid] and the code NOT_WHOLE. It continues at another router after a failure. The
+// client's timeout applies to each page. After [ErrCodec], the loop can continue with the next key. Any other error is
+// the last item.
 func (k *Keyspace[V]) Scan(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[Entry[V], error] {
 	return func(yield func(Entry[V], error) bool) {
 		err := k.scan(ctx, keys, options, false, func(page *pb.ScanPage) bool {
@@ -82,7 +83,7 @@ func (k *Keyspace[V]) Scan(ctx context.Context, keys Range, options ...ReadOptio
 	}
 }
 
-// Count returns the number of keys in a range. Like a scan, it is not a snapshot.
+// Count returns the number of keys that [Keyspace.Scan] would yield.
 func (k *Keyspace[V]) Count(ctx context.Context, keys Range, options ...ReadOption) (int, error) {
 	count := 0
 	err := k.scan(ctx, keys, options, true, func(page *pb.ScanPage) bool {

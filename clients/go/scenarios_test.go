@@ -29,6 +29,7 @@ type step struct {
 	Reverse, Blind, Eventually                  bool
 	KeysOnly                                    bool   `json:"keys_only"`
 	KeepExpiry                                  bool   `json:"keep_expiry"`
+	AllowTorn                                   bool   `json:"allow_torn"`
 	TTL                                         int    `json:"ttl_ms"`
 	Within                                      int    `json:"within_ms"`
 	AtLeast                                     *int64 `json:"at_least"`
@@ -179,6 +180,9 @@ func (s step) readOptions() (options []fulcrum.ReadOption) {
 	if s.Level != nil {
 		options = append(options, levelOf(s.Level))
 	}
+	if s.AllowTorn {
+		options = append(options, fulcrum.AllowTorn())
+	}
 	var accepted []fulcrum.Level
 	for _, level := range s.Accept {
 		accepted = append(accepted, levelOf(level))
@@ -325,6 +329,13 @@ func (s scenario) call(
 	ctx context.Context, current step, client *fulcrum.Client, keyspace *fulcrum.Keyspace[string],
 ) (object, error) {
 	key := current.Key
+	isWhole := true
+	reading := fulcrum.WithReceipts(ctx, func(receipt *fulcrum.Receipt) { isWhole = isWhole && receipt.Whole })
+	withWhole := func(result object, err error) (object, error) {
+		result["whole"] = isWhole
+		return result, err
+	}
+
 	switch current.Do {
 	case "get":
 		return entryResult(keyspace.Get(ctx, key, current.readOptions()...))
@@ -339,15 +350,15 @@ func (s scenario) call(
 		exists, err := keyspace.Touch(ctx, key, current.ttl())
 		return object{"exists": exists}, err
 	case "get_many":
-		return valuesResult(keyspace.GetMany(ctx, current.Keys))
+		return withWhole(valuesResult(keyspace.GetMany(reading, current.Keys, current.readOptions()...)))
 	case "put_many":
 		return nil, keyspace.PutMany(ctx, current.Values, current.writeOptions()...)
 	case "delete_many":
 		return nil, keyspace.DeleteMany(ctx, current.Keys)
 	case "scan":
-		return rowsResult(collect(keyspace.Scan(ctx, current.keys())))
+		return withWhole(rowsResult(collect(keyspace.Scan(reading, current.keys(), current.readOptions()...))))
 	case "count":
-		count, err := keyspace.Count(ctx, current.keys())
+		count, err := keyspace.Count(ctx, current.keys(), current.readOptions()...)
 		return object{"count": count}, err
 	case "delete_range":
 		deleted, err := keyspace.DeleteRange(ctx, current.keys())

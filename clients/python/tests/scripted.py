@@ -54,6 +54,7 @@ class Routers:
     def __init__(self, script: tuple[Any, ...]) -> None:
         self._script = iter(script)
         self.histories: list[Any] = []
+        self.batches: list[kv.BatchGetRequest] = []
         self.ports: list[int] = []
         self.arrivals: list[Arrival] = []
         self.id_requests: list[Arrival] = []
@@ -91,6 +92,8 @@ class Routers:
                 self.histories.append(call.history if call.HasField("history") else None)
                 if isinstance(call, kv.PipelineOp):
                     self.arrivals.append(self._arrival(stream, call.put.idempotency))
+                    if call.HasField("batch_get"):
+                        self.batches.append(call.batch_get)
                 answer = next(self._script)
                 if answer in (DRAINED, REFUSED):
                     last_stream_id = stream._stream.id if answer == DRAINED else 0

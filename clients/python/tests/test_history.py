@@ -56,10 +56,10 @@ async def test_a_resumed_scan_omits_the_time_of_the_application() -> None:
 
 
 async def test_the_parts_and_repeated_items_of_a_batch_are_one_call() -> None:
-    first = {"batch_get": {"items": [BUSY, BUSY, *[{}] * 1022]}}
-    async with scripted(first, GOT, GOT, {"batch_get": {"items": [{}]}}) as (db, routers):
+    first = {"batch_get": {"items": [BUSY, BUSY, *[{}] * 1022], "receipts": [{}]}}
+    async with scripted(first, {"batch_get": {"items": [{}, {}]}}, {"batch_get": {"items": [{}]}}) as (db, routers):
         await db.keyspace("a").get_many([str(number) for number in range(1025)])
-    assert routers.states() == [None, FAILED, CONCURRENT, ANSWERED]
+    assert routers.states() == [None, FAILED, ANSWERED]
 
 
 async def test_a_batch_with_a_final_failure_does_not_recover() -> None:

@@ -33,6 +33,10 @@ def text(row: fulcrum.Row | None) -> str | None:
     return row.value.decode() if row else None
 
 
+def is_whole(pages: list[fulcrum.Batch[Any]]) -> bool:
+    return all(receipt.whole for page in pages for receipt in page.receipts)
+
+
 def event_text(change: Any) -> str:
     ttl = f"for {change.expires_at_ms - change.time_ms} ms" if change.kind == "put" and change.expires_at_ms else ""
     return f"{change.kind} {change.key.decode()} {change.value.decode()} {ttl}".strip()
@@ -40,9 +44,7 @@ def event_text(change: Any) -> str:
 
 def options_of(step: Step) -> dict[str, Any]:
     names = ("prefix", "start", "end", "after", "limit", "reverse", "keys_only", "blind", "at_least", "by", "accept")
-    options = {name: step[name] for name in names if name in step}
-    if "keep_expiry" in step:
-        options["keep_expiry"] = step["keep_expiry"]
+    options = {name: step[name] for name in (*names, "keep_expiry", "allow_torn") if name in step}
     if "ttl_ms" in step:
         options["ttl"] = step["ttl_ms"] / 1000
     if "within_ms" in step:
@@ -142,6 +144,10 @@ class Scenario:
         if "snapshot" in step:
             read = getattr(self.named[step["snapshot"]], step["do"])
             return self.describe(step, await done(read(keyspace, *arguments, **options_of(step))))
+        if step["do"] == "scan":
+            scan = keyspace.scan(**options_of(step)).pages()
+            pages = list(scan) if self.flavour == "sync" else [page async for page in scan]
+            return {**self.describe(step, [row for page in pages for row in page]), "whole": is_whole(pages)}
         return self.describe(step, await done(getattr(keyspace, step["do"])(*arguments, **options_of(step))))
 
     def describe(self, step: Step, result: Any) -> Step:
@@ -159,7 +165,7 @@ class Scenario:
             case "increment":
                 return {"applied": True, "counter": result}
             case "get_many":
-                return {"values": [text(row) for row in result]}
+                return {"values": [text(row) for row in result], "whole": is_whole([result])}
             case "scan":
                 return {"keys": [row.key.decode() for row in result], "values": [text(row) for row in result]}
             case "touch":

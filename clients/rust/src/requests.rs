@@ -80,8 +80,7 @@ impl Keyspace {
         Write::new(self, WriteOp::new(key.into_bytes(), mutation))
     }
 
-    /// Reads keys, with 1,024 in each request. Each key is read on its own, so the result is not a snapshot across
-    /// groups.
+    /// Reads keys, with 1,024 in each request. At `linearizable`, the result shows no part of a transaction.
     ///
     /// # Errors
     /// As for [`Get::send`]. The failure of a single key is in its item.

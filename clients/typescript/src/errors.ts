@@ -32,7 +32,7 @@ export class FulcrumError extends Error {
 /** What has failed, without the message's statement on the outcome and its advice. */
 export const reasonOf = (error: Error): string => error.message.split('; ')[0]!;
 
-/** The request was rejected, and the same request would fail again. `code` gives the reason. */
+/** The request was rejected, and would fail again, except after `NOT_WHOLE`. `code` gives the reason. */
 export class InvalidError extends FulcrumError {}
 
 /** The cluster could not serve the request in time. A later call can succeed. */

@@ -38,6 +38,7 @@ export {
 export { DELETE_KEY, type Keyspace, type Merge, type Siblings } from './keyspace.js';
 export type { Lease, LeaseOptions, Lock, LockOptions } from './lease.js';
 export type {
+  BatchOptions,
   Condition,
   Deleted,
   DeleteOptions,

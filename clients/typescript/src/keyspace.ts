@@ -10,7 +10,7 @@ import { LEASE, Lease, type LeaseOptions, LOCK, type Lock, type LockOptions, try
 import { acquireUnlessNested, runUnder } from './nested-locks.js';
 import * as option from './options.js';
 import type { Deleted, DeleteOptions, DeleteRangeOptions, IncrementOptions, KeyRange } from './options.js';
-import type { ExpiryOptions, PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
+import type { BatchOptions, ExpiryOptions, PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
 import type { Found, Requests, Write } from './requests.js';
 import { checkOutsideTransaction } from './scope.js';
 import { rewriteInTransaction } from './transaction.js';
@@ -256,12 +256,13 @@ export class Keyspace<V = Buffer> {
   }
 
   /**
-   * Reads any number of keys. The rows are in the order of the keys, and are not a snapshot.
+   * Reads any number of keys. The rows are in their order. At `linearizable`, they show no part of a transaction.
+   * @throws {@link InvalidError} with `NOT_WHOLE` if the read cannot ensure that.
    * @throws {@link ConflictError} if a key has siblings, and {@link DecodeError} if the codec rejects a value.
    */
-  async getMany(keys: readonly Key[], options: ReadOptions = NO_OPTIONS): Promise<(Row<V> | undefined)[]> {
+  async getMany(keys: readonly Key[], options: BatchOptions = NO_OPTIONS): Promise<(Row<V> | undefined)[]> {
     check.list(keys, 'the keys of getMany');
-    options = checkOptions('getMany', options, option.READ);
+    options = checkOptions('getMany', options, option.BATCH);
     const encoded = [...keys].map(copyKey);
 
     const items = await this.requests.getMany(encoded, this.deadline(options), options);
@@ -305,12 +306,13 @@ export class Keyspace<V = Buffer> {
 
   /**
    * Yields the keys of a range without their values.
-   * @throws Only the errors of every call.
+   * @throws {@link InvalidError} with `NOT_WHOLE` from the loop, as for a scan with values.
    */
   scan(options: ScanOptions & { keysOnly: true }): AsyncGenerator<Row<undefined>, void>;
   /**
-   * Yields the keys of a range in order, with one row per sibling. A scan is not a snapshot. It continues at another
-   * router after a failure. `timeoutMs` applies to each page.
+   * Yields the keys of a range in order, with one row per sibling. It continues at another router after a failure.
+   * `timeoutMs` applies to each page. At `linearizable`, it shows no part of a transaction.
+   * @throws {@link InvalidError} with `NOT_WHOLE` from the loop, if the scan cannot ensure that.
    * @throws {@link DecodeError} from the loop, if the codec rejects a value.
    * @example for await (const { parts, value } of shop.scan({ prefix: ['order'], limit: 20 })) show(parts, value);
    */
@@ -323,10 +325,10 @@ export class Keyspace<V = Buffer> {
   }
 
   /**
-   * Counts the keys of a range. Like a scan, it is not a snapshot.
-   * @throws Only the errors of every call.
+   * Counts the keys that a scan would yield.
+   * @throws {@link InvalidError} with `NOT_WHOLE`, as for a scan.
    */
-  async count(options: option.ReadRange & ReadOptions = NO_OPTIONS): Promise<number> {
+  async count(options: option.ReadRange & BatchOptions = NO_OPTIONS): Promise<number> {
     options = checkOptions('count', options, option.COUNT);
     let count = 0;
     for await (const page of this.pages(options, { countOnly: true })) count += numberOf(page.count);

@@ -137,7 +137,7 @@ export class KeyvFulcrum extends EventEmitter {
       if (!this.isKeyv6) return;
 
       const keys = [];
-      for await (const { key, parts } of this.items.scan({ ...this.joinedRange, keysOnly: true })) {
+      for await (const { key, parts } of this.items.scan({ ...this.joinedRange, keysOnly: true, allowTorn: true })) {
         if (this.ownKey(parts![2] as string) !== undefined) keys.push(key);
         if (keys.length === BATCH_MAX_KEYS) await this.items.deleteMany(keys.splice(0));
       }
@@ -146,12 +146,12 @@ export class KeyvFulcrum extends EventEmitter {
   }
 
   async *iterator<Value>(): AsyncGenerator<[string, Awaited<Value>], void> {
-    for await (const { parts, value } of this.items.scan({ prefix: this.prefix })) {
+    for await (const { parts, value } of this.items.scan({ prefix: this.prefix, allowTorn: true })) {
       yield [parts![2] as string, value as Awaited<Value>];
     }
     if (!this.isKeyv6) return;
 
-    for await (const { parts, value } of this.items.scan(this.joinedRange)) {
+    for await (const { parts, value } of this.items.scan({ ...this.joinedRange, allowTorn: true })) {
       const key = this.ownKey(parts![2] as string);
       if (key !== undefined) yield [key, value as Awaited<Value>];
     }

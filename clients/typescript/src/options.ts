@@ -16,6 +16,12 @@ export interface ReadOptions extends CallOptions {
   withinMs?: number;
 }
 
+/** Options of `getMany`, `scan` and `count`. */
+export interface BatchOptions extends ReadOptions {
+  /** Accepts parts of transactions. The read then needs no snapshot, and never fails with `NOT_WHOLE`. */
+  allowTorn?: boolean;
+}
+
 /**
  * What must hold for a key: it has no value, it has any value, or it has this version or this value. A version can be a
  * decimal string, as in JSON. Values are compared by their encoded bytes.
@@ -73,7 +79,7 @@ export interface ReadRange extends KeyRange {
   after?: Key | null;
 }
 
-export interface ScanOptions extends ReadRange, ReadOptions {
+export interface ScanOptions extends ReadRange, BatchOptions {
   /** Maximum number of keys. */
   limit?: number;
   reverse?: boolean;
@@ -99,6 +105,7 @@ const context = check.is('the context that `siblings` returned', ArrayBuffer.isV
 const accept = check.is("an array of levels, such as ['eventual']", Array.isArray);
 
 export const READ = { level: converted, accept, withinMs: duration, ...CALL };
+export const BATCH = { allowTorn: flag, ...READ };
 export const WRITE = { ttlMs: duration, ...CALL };
 export const DELETE = { if: converted, context, blind: flag, ...CALL };
 export const EXPIRY = { ttlMs: duration, keepExpiry: flag };
@@ -106,8 +113,8 @@ export const PUT = { ...EXPIRY, ...DELETE };
 export const PUT_MANY = { ...EXPIRY, ...CALL };
 export const BUFFERED_INCREMENT = { ttlMs: duration, atLeast: check.integer };
 export const INCREMENT = { ...BUFFERED_INCREMENT, ...CALL };
-export const COUNT = { ...READ_RANGE, ...READ };
-export const SCAN = { ...READ_RANGE, limit: check.count, reverse: flag, keysOnly: flag, ...READ };
+export const COUNT = { ...READ_RANGE, ...BATCH };
+export const SCAN = { ...READ_RANGE, limit: check.count, reverse: flag, keysOnly: flag, ...BATCH };
 export const DELETE_PREFIX = { onProgress: check.callback, ...CALL };
 export const DELETE_RANGE = { ...RANGE, all: flag, ...DELETE_PREFIX };
 

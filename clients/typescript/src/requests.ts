@@ -6,7 +6,7 @@ import { type Deadline, now } from './deadline.js';
 import { BatchError, type FulcrumError, UnavailableError, UnknownOutcomeError } from './errors.js';
 import { History } from './history.js';
 import { toBinary } from './keys.js';
-import { levelToWire, type ReadOptions } from './options.js';
+import { type BatchOptions, levelToWire, type ReadOptions } from './options.js';
 import { Session } from './session.js';
 import { Written } from './values.js';
 import * as wire from './wire.js';
@@ -49,17 +49,17 @@ export class Requests {
   }
 
   /** Only `session` reads carry the session token, because other levels do not need it. */
-  readOptions({ level = this.level, accept, withinMs }: ReadOptions): v1.IReadOptions | undefined {
+  readOptions({ level = this.level, accept, withinMs, allowTorn }: BatchOptions): v1.IReadOptions | undefined {
     if (withinMs && !accept) throw new TypeError("withinMs needs weaker levels, such as accept: ['eventual']");
     const consistency = level === undefined ? undefined : levelToWire(level);
     const asksForSession = level ? level === 'session' : this.session.isDefaultLevel;
     const inSession = asksForSession || accept?.includes('session');
-    if (!level && !accept && !inSession) return undefined;
+    if (!level && !accept && !inSession && !allowTorn) return undefined;
 
     const session = inSession ? this.session.token() : undefined;
     const acceptable = accept?.map(levelToWire);
     const withinUs = withinMs === undefined ? undefined : Math.ceil(withinMs * 1000);
-    return { consistency, acceptable, withinUs, session };
+    return { consistency, acceptable, withinUs, session, allowTorn };
   }
 
   /** Reads a key at the strongest level of the keyspace. Without a token, a `session` read goes to the primary. */
@@ -70,15 +70,9 @@ export class Requests {
     return this.get(key, deadline, options);
   }
 
-  async get(
-    key: Buffer,
-    deadline: Deadline,
-    options: ReadOptions,
-    read = this.readOptions(options),
-    history = new History(),
-  ): Promise<Found> {
+  async get(key: Buffer, deadline: Deadline, options: ReadOptions, read = this.readOptions(options)): Promise<Found> {
     const get = { keyspace: this.keyspace, key, options: read };
-    const answer = await this.core.callKeys({ get }, new Retries(deadline, this, history));
+    const answer = await this.core.callKeys({ get }, new Retries(deadline, this, new History()));
     const { value, siblings, context } = answer.get!;
     const receipt = this.observeRead(answer.get!.receipt, options);
 
@@ -89,28 +83,59 @@ export class Requests {
     return { values: value ? [value] : siblings, context, receipt };
   }
 
-  /** Reads keys in as many requests as they need. */
-  async getMany(keys: Buffer[], deadline: Deadline, options: ReadOptions) {
-    const values = [];
+  /** Reads keys in as many requests as they need. The first `moment` keeps all later ones whole with it. */
+  async getMany(keys: Buffer[], deadline: Deadline, options: BatchOptions): Promise<v1.Value[][]> {
+    const values = new Array<v1.Value[]>(keys.length);
     const history = new History();
-    for (let start = 0; start < keys.length; start += BATCH_MAX_KEYS) {
-      values.push(...(await this.getBatch(keys.slice(start, start + BATCH_MAX_KEYS), deadline, options, history)));
+    const failures = new Retries(deadline, this);
+    let pending = partsOf(keys);
+    let moment: Uint8Array | undefined;
+    let isWhole = true;
+    let hasLostMoment = false;
+    const startAgain = () => {
+      pending = partsOf(keys);
+      moment = undefined;
+      isWhole = true;
+    };
+
+    while (pending.length > 0) {
+      const positions = pending.shift()!;
+      const asked = positions.map((position) => keys[position]!);
+      const read = this.readOptions(options);
+      const batchGet = { keyspace: this.keyspace, keys: asked, options: read, hasMore: pending.length > 0, moment };
+      const answer = await this.core.callKeys({ batchGet }, new Retries(deadline, this, history)).catch((error) => {
+        if (!hasCode(error, 'NOT_WHOLE') || !moment || hasLostMoment) throw error;
+      });
+      // A keyspace's first transaction ends a moment without a snapshot. The next attempt gets a snapshot.
+      if (!answer) {
+        hasLostMoment = true;
+        startAgain();
+        continue;
+      }
+
+      const response = answer.batchGet!;
+      if (response.moment.length > 0) moment ??= response.moment;
+      for (const receipt of response.receipts) isWhole = this.observeRead(receipt, options).whole && isWhole;
+
+      const failed = new Map<number, v1.Error>();
+      response.items.forEach(({ value, siblings, error }, index) => {
+        this.session.takeContext(asked[index]!);
+        if (error) failed.set(positions[index]!, error);
+        else values[positions[index]!] = value ? [value] : (siblings?.values ?? []);
+      });
+      if (failed.size === 0) continue;
+
+      // `INVALID` marks the values that did not fit into the response.
+      pending.unshift([...failed.keys()]);
+      const errors = [...failed.values()];
+      const error = errors.find(({ code }) => code !== 'INVALID');
+      if (!error && failed.size < positions.length) continue;
+      await failures.after(wire.errorOf(error ?? errors[0]!));
+
+      // The moment can lack a group that has failed, so a whole batch starts again.
+      if (isWhole) startAgain();
     }
     return values;
-  }
-
-  /** Reads keys in one request. Keys that fail in it, for example because the response is full, are read singly. */
-  private async getBatch(keys: Buffer[], deadline: Deadline, options: ReadOptions, history: History) {
-    const batchGet = { keyspace: this.keyspace, keys, options: this.readOptions(options) };
-    const answer = await this.core.callKeys({ batchGet }, new Retries(deadline, this, history));
-    for (const receipt of answer.batchGet!.receipts) this.observeRead(receipt, options);
-
-    const values = answer.batchGet!.items.map(({ value, siblings, error }, index) => {
-      if (error) return this.get(keys[index]!, deadline, options, undefined, history).then(({ values }) => values);
-      this.session.takeContext(keys[index]!);
-      return value ? [value] : (siblings?.values ?? []);
-    });
-    return values.every((each) => Array.isArray(each)) ? values : Promise.all(values);
   }
 
   /** Applies one write. A leaderless put or delete without a context gets the last known one, or reads it first. */
@@ -319,6 +344,13 @@ export class Requests {
 
 /** Builds an operation from the fields that all writes share. */
 type Operation = (fields: Pick<v1.IPutRequest, 'keyspace' | 'idempotency' | 'session'>) => v1.IPipelineOp;
+
+/** Divides the positions of keys into requests. */
+function partsOf(keys: Buffer[]): number[][] {
+  const positions = [...keys.keys()];
+  const length = Math.ceil(keys.length / BATCH_MAX_KEYS);
+  return Array.from({ length }, (_, part) => positions.slice(part * BATCH_MAX_KEYS, (part + 1) * BATCH_MAX_KEYS));
+}
 
 function recreatedError(): FulcrumError {
   const effect = 'the write was stored without a causal context, so it may have replaced nothing';

@@ -26,7 +26,7 @@ export interface SnapshotOptions extends CallOptions {
 }
 
 /** A snapshot has no consistency levels. */
-export type SnapshotScanOptions = Omit<ScanOptions, 'level' | 'accept' | 'withinMs'>;
+export type SnapshotScanOptions = Omit<ScanOptions, 'level' | 'accept' | 'withinMs' | 'allowTorn'>;
 
 const COUNT = { ...check.READ_RANGE, ...check.CALL };
 const SCAN = { ...COUNT, limit: check.count, reverse: check.flag, keysOnly: check.flag };

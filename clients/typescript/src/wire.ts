@@ -58,6 +58,8 @@ export function receiptOf(receipt: v1.Receipt) {
     index: numberOf(receipt.index),
     acknowledgedBy: receipt.acknowledgedBy.map(numberOf),
     durable: receipt.durable,
+    /** Whether a batch or a scan shows no part of a transaction. That holds only if all its receipts say so. */
+    whole: receipt.whole,
     rounds: receipt.rounds,
     elapsedUs: numberOf(receipt.elapsedUs),
     mapVersion: numberOf(receipt.mapVersion),
@@ -79,7 +81,8 @@ export function toLong(value: bigint | number): Long {
 }
 
 export function errorOf(details: v1.Error): errors.FulcrumError {
-  const { code, message } = details;
+  const { code } = details;
+  const message = code === 'NOT_WHOLE' ? details.message.replace('allow_torn', 'allowTorn') : details.message;
   const action = v1.ErrorAction[details.action]?.replace('ERROR_ACTION_', '');
 
   let error: errors.FulcrumError = new errors.UnknownOutcomeError(message);

@@ -49,10 +49,11 @@ describe('the history of a call', () => {
   });
 
   it('covers the parts and the repeated items of a batch', async (t) => {
-    const first = { batchGet: { items: [BUSY, BUSY, ...Array(1022).fill({})] } };
-    const { keyspace, routers } = await scripted(t, first, GOT, GOT, { batchGet: { items: [{}] } });
+    const first = { batchGet: { items: [BUSY, BUSY, ...Array(1022).fill({})], receipts: [{}] } };
+    const repeated = { batchGet: { items: [{}, {}] } };
+    const { keyspace, routers } = await scripted(t, first, repeated, { batchGet: { items: [{}] } });
     await keyspace.getMany(Array.from({ length: 1025 }, (_, index) => `${index}`));
-    assert.equal(routers.states, 'none FAILED CONCURRENT ANSWERED');
+    assert.equal(routers.states, 'none FAILED ANSWERED');
   });
 
   it('does not recover after a final failure in a batch', async (t) => {

@@ -5,7 +5,7 @@ import { readFileSync } from 'node:fs';
 import { before, describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ConditionFailedError, connect, type Entry, FulcrumError, type Snapshot } from 'fulcrum-client';
-import { LeaseLostError, outsideTransaction } from 'fulcrum-client';
+import { LeaseLostError, outsideTransaction, type Receipt } from 'fulcrum-client';
 import type { Keyspace, Lock, Row, ScanOptions, Transaction, Watch, WatchEvent, Written } from 'fulcrum-client';
 import { breakLock, cluster, db, PACKAGE, PATIENT } from './support.js';
 
@@ -49,6 +49,7 @@ function optionsOf({ prefix, start, end, limit, reverse, blind, level, ...step }
     ...{ ttlMs: step.ttl_ms, atLeast: step.at_least, accept: step.accept, withinMs: step.within_ms },
     level: typeof level === 'number' ? { boundedMs: level } : level,
     after: step.after,
+    allowTorn: step.allow_torn,
     if: typeof step.if === 'bigint' ? { version: step.if } : step.if,
   };
   return Object.fromEntries(Object.entries(options).filter(([, value]) => value !== undefined));
@@ -118,11 +119,14 @@ class Scenario {
     const { key, name } = step;
     const options = optionsOf(step);
     const merge = (values: Buffer[]) => [...values.map(String), step.add].sort().join('+');
+    const receipts: Receipt[] = [];
+    const reading = { ...options, onReceipt: (receipt: Receipt) => receipts.push(receipt) };
+    const withWhole = (result: Json) => ({ ...result, whole: receipts.every(({ whole }) => whole) });
     const calls: Record<string, () => Promise<Json | void>> = {
       put: () => keyspace.put(key, step.value, options).then(writtenOf),
       delete: () => keyspace.delete(key, options).then(writtenOf),
       increment: async () => ({ applied: true, counter: await keyspace.increment(key, step.by, options) }),
-      get_many: async () => ({ values: (await keyspace.getMany(step.keys)).map(text) }),
+      get_many: async () => withWhole({ values: (await keyspace.getMany(step.keys, reading)).map(text) }),
       put_many: () => keyspace.putMany(Object.entries(step.values), options),
       delete_many: () => keyspace.deleteMany(step.keys),
       count: async () => ({ count: await keyspace.count(options) }),
@@ -149,7 +153,7 @@ class Scenario {
       watch: async () =>
         void this.watches.set(name, await keyspace.watch({ ...options, includeCurrent: true }).start()),
       get: () => keyspace.get(key, options).then(entryOf),
-      scan: () => scanned(keyspace.scan(options as ScanOptions)),
+      scan: () => scanned(keyspace.scan(reading as ScanOptions)).then(withWhole),
       snapshot: async () => void this.snapshots.set(name, await db.snapshot(step.keyspaces)),
       close: () => this.snapshots.get(name)!.close(),
       events: async () => {

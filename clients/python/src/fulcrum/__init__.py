@@ -11,7 +11,7 @@ from fulcrum._results import Batch, Change, Counter, Deleted, Entry, HeldLock, R
 from fulcrum._scope import outside_transaction
 from fulcrum._settings import Tls
 from fulcrum._sync import Client, Keyspace, Lease, Lock, Scan, Snapshot, Transaction, Watch, connect
-from fulcrum._wire import Condition, Range, ReadOptions, ScanOptions, SnapshotScanOptions, WriteOptions
+from fulcrum._wire import BatchOptions, Condition, Range, ReadOptions, ScanOptions, SnapshotScanOptions, WriteOptions
 from fulcrum.errors import (
     BatchError,
     CompactedError,
@@ -32,7 +32,7 @@ __all__ = [  # noqa: RUF022
     "aio", "errors", "connect", "Tls", "outside_transaction",
     "Client", "Keyspace", "Transaction", "Snapshot", "Scan", "Watch", "Lease", "Lock",
     "Key", "partition", "Partition", "encode_key", "decode_key", "Codec", "BYTES", "TEXT", "JSON",
-    "ReadOptions", "Range", "ScanOptions", "SnapshotScanOptions",
+    "ReadOptions", "BatchOptions", "Range", "ScanOptions", "SnapshotScanOptions",
     "Condition", "WriteOptions", "DELETE_KEY", "DeleteKey",
     "Row", "Entry", "Written", "Counter", "Batch", "Deleted", "Change", "HeldLock", "Receipt",
     "FulcrumError", "InvalidError", "CompactedError", "UnavailableError", "UnknownOutcomeError",

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
@@ -14,7 +15,7 @@ from fulcrum._results import Batch, Entry, HeldLock, Row, Written, held_lock_of,
 from fulcrum._runtime import Closing, now
 from fulcrum._scope import check_outside_transaction
 from fulcrum._session import Session
-from fulcrum._wire import Method, R, ReadOptions, ScanOptions, WriteOptions
+from fulcrum._wire import BatchOptions, Method, R, ReadOptions, ScanOptions, WriteOptions
 from fulcrum.errors import (
     BatchError,
     ConditionFailedError,
@@ -27,7 +28,7 @@ from fulcrum.errors import (
 from fulcrum.v1 import admin_pb2 as admin, kv_pb2 as kv, types_pb2 as pb
 
 # The read before a write accepts `eventual`, because the write may need fewer replicas than a `session` read.
-CONTEXT_READ: ReadOptions = {"level": "session", "accept": ["eventual"]}
+CONTEXT_READ: BatchOptions = {"level": "session", "accept": ["eventual"]}
 T = TypeVar("T")
 Page = TypeVar("Page", kv.ScanPage, kv.DeleteRangeProgress)
 OneWrite = kv.PutRequest | kv.DeleteRequest | kv.IncrementRequest
@@ -79,6 +80,7 @@ class Access:
             acceptable=map(wire.consistency, accept),
             within_us=wire.within_us(options.get("within")),
             session=self.session.token() if in_session else None,
+            allow_torn=wire.flag("allow_torn", options.get("allow_torn", False)),
         )
 
     def _observe_read(self, receipts: Sequence[pb.Receipt], options: ReadOptions) -> None:
@@ -86,19 +88,11 @@ class Access:
         if receipts and "level" not in options and "max_stale" not in options:
             self.session.is_default_level = receipts[0].asked.HasField("session")
 
-    async def get(
-        self,
-        key: bytes,
-        options: ReadOptions,
-        deadline: float,
-        history: History | None = None,
-        *,
-        at_primary: bool = False,
-    ) -> Entry[Any]:
+    async def get(self, key: bytes, options: ReadOptions, deadline: float, *, at_primary: bool = False) -> Entry[Any]:
         request = kv.GetRequest(keyspace=self.name, key=key, options=self.read_options(options))
         if at_primary:
             request.options.ClearField("session")
-        response = await self.core.call(wire.GET, request, Retries(deadline, None, self.session, history or History()))
+        response = await self.core.call(wire.GET, request, Retries(deadline, None, self.session, History()))
         entry: Entry[Any] = Entry(key, values_of(response), self.codec, response.context)
         receipt = response.receipt
         entry._receipt = receipt
@@ -111,34 +105,66 @@ class Access:
             self.session.contexts.pop(key, None)
         return entry
 
-    async def get_many(self, keys: list[bytes], options: ReadOptions, deadline: float) -> Batch[Row[Any]]:
-        """Keys that fail in a batch, for example because its response is full, are read singly."""
-        rows: Batch[Row[Any]] = Batch()
-        codec = self.codec
+    async def get_many(self, keys: list[bytes], options: BatchOptions, deadline: float) -> Batch[Row[Any]]:
+        """Reads keys in as many requests as they need. The first `moment` keeps all later ones whole with it."""
+        parts = [range(len(keys))[part] for part in wire.batches(list(map(len, keys)))]
+        pending: deque[Sequence[int]] = deque(parts)
+        rows: dict[int, Row[Any]] = {}
+        receipts: list[pb.Receipt] = []
+        moment = b""
         history = History()
-        for part in wire.batches(list(map(len, keys))):
-            asked = keys[part]
-            failed: list[int] = []
-            request = kv.BatchGetRequest(keyspace=self.name, keys=asked, options=self.read_options(options))
-            response = await self.core.call(wire.BATCH_GET, request, Retries(deadline, None, self.session, history))
-            rows._receipts += response.receipts
+        failures = Retries(deadline, None, self.session)
+        has_lost_moment = False
+
+        def start_again() -> None:
+            nonlocal pending, moment
+            pending = deque(parts)
+            moment = b""
+            receipts.clear()
+
+        while pending:
+            positions = pending.popleft()
+            asked = [keys[position] for position in positions]
+            read = self.read_options(options, BatchOptions.__optional_keys__)
+            request = kv.BatchGetRequest(
+                keyspace=self.name, keys=asked, options=read, has_more=bool(pending), moment=moment
+            )
+            try:
+                response = await self.core.call(wire.BATCH_GET, request, Retries(deadline, None, self.session, history))
+            except InvalidError as rejection:
+                # A keyspace's first transaction ends a moment without a snapshot. The next attempt gets a snapshot.
+                if rejection.code != "NOT_WHOLE" or not moment or has_lost_moment:
+                    raise
+                has_lost_moment = True
+                start_again()
+                continue
+            moment = moment or response.moment
+            receipts += response.receipts
             self._observe_read(response.receipts, options)
             self.session.forget_contexts(asked)
 
-            for key, item in zip(asked, response.items, strict=True):
+            failed: dict[int, pb.Error] = {}
+            for position, key, item in zip(positions, asked, response.items, strict=True):
                 if item.HasField("value"):
-                    rows.append(Row(key, (item.value,), codec, item.context))
-                    continue
-                if item.HasField("error"):
-                    failed.append(len(rows))
-                rows.append(Row(key, item.siblings.values, codec, item.context))
+                    rows[position] = Row(key, (item.value,), self.codec, item.context)
+                elif item.HasField("error"):
+                    failed[position] = item.error
+                else:
+                    rows[position] = Row(key, item.siblings.values, self.codec, item.context)
+            if not failed:
+                continue
 
-            if failed:
-                entries = await asyncio.gather(*(self.get(keys[index], options, deadline, history) for index in failed))
-                for index, entry in zip(failed, entries, strict=True):
-                    rows[index] = entry
-                    rows._receipts.append(entry._receipt)
-        return rows
+            # `INVALID` marks the values that did not fit into the response.
+            pending.appendleft(list(failed))
+            error = min(failed.values(), key=lambda error: error.code == "INVALID")
+            if error.code == "INVALID" and len(failed) < len(positions):
+                continue
+            await failures.after(wire.error_of(error))
+
+            # The moment can lack a group that has failed, so a whole batch starts again.
+            if all(receipt.whole for receipt in receipts):
+                start_again()
+        return Batch([rows[position] for position in range(len(keys))], receipts)
 
     async def replace(
         self,

@@ -18,7 +18,7 @@ from fulcrum._scope import check_outside_transaction
 from fulcrum._session import Session
 from fulcrum._transaction import rewrite_in_transaction
 from fulcrum._watch import STALL_TIMEOUT, Watch
-from fulcrum._wire import Data, ReadOptions, ScanOptions, Seconds, WriteOptions, ttl_ms
+from fulcrum._wire import BatchOptions, Data, ReadOptions, ScanOptions, Seconds, WriteOptions, ttl_ms
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
 if TYPE_CHECKING:
@@ -233,15 +233,16 @@ class Keyspace(Generic[V]):
 
         return await until_unchanged(encoded, attempt, deadline)
 
-    def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> Pending[Batch[Row[V] | None]]:
-        """Reads a list of keys, and returns a row or `None` for each. The rows are not from one moment.
+    def get_many(self, keys: Iterable[Key], **options: Unpack[BatchOptions]) -> Pending[Batch[Row[V] | None]]:
+        """Reads a list of keys, and returns a row or `None` for each. At `linearizable`, the result is whole.
 
+        A whole result shows no part of a transaction. Raises `InvalidError` with `NOT_WHOLE` if it cannot be whole.
         Raises `TypeError` for a string or tuple, which is one key. Raises `UnavailableError` after the timeout.
         """
         encoded = encode_keys(keys)
         return deferred("Keyspace.get_many", lambda: self._get_many(encoded, options))
 
-    async def _get_many(self, keys: list[bytes], options: ReadOptions) -> Batch[Row[V] | None]:
+    async def _get_many(self, keys: list[bytes], options: BatchOptions) -> Batch[Row[V] | None]:
         rows = await self._access.get_many(keys, options, self._core.deadline(options.get("timeout")))
         return Batch([row if row._values else None for row in rows], rows._receipts)
 
@@ -294,10 +295,11 @@ class Keyspace(Generic[V]):
         return deferred("Keyspace.delete_many", lambda: self._access.write_many(request, self._core.deadline(timeout)))
 
     def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> "Scan[V]":
-        """Yields the keys with a prefix, in order. A scan is not a snapshot. `start` and `end` are whole keys.
+        """Yields the keys with a prefix, in order. At `linearizable`, the scan shows no part of a transaction.
 
-        A prefix with a partition key, such as `("order", partition(7))`, needs only one group. The iteration raises
-        `UnavailableError` if a page does not arrive in time, and `InvalidError` for a bound outside the prefix.
+        `start` and `end` are whole keys. A prefix with a partition key, such as `("order", partition(7))`, needs only
+        one group. The iteration raises `UnavailableError` if a page does not arrive in time. It raises `InvalidError`
+        for a bound outside the prefix, and with `NOT_WHOLE` if the next page could show a part of a transaction.
         """
         encoded = encode_key(prefix)
         self._access.scan_request(encoded, options)

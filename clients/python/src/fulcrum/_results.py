@@ -36,6 +36,8 @@ class Receipt:
     """The shard-nodes that had stored the write."""
     durable: bool
     """Whether the write was on disk at each of these shard-nodes."""
+    whole: bool
+    """Whether a batch or a scan shows no part of a transaction. That holds only if all its receipts say so."""
     message: pb.Receipt = field(repr=False)
     """All fields of the API reference."""
 
@@ -55,6 +57,7 @@ def receipt_of(message: pb.Receipt) -> Receipt:
         zone=message.zone or None,
         acknowledged_by=list(message.acknowledged_by),
         durable=message.durable,
+        whole=message.whole,
         message=message,
     )
 

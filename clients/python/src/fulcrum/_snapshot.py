@@ -17,7 +17,7 @@ from fulcrum._results import Batch, Entry, Row
 from fulcrum._runtime import Pending, cancel, detach, spawn
 from fulcrum._session import Session
 from fulcrum._transaction import Handle
-from fulcrum._wire import ReadOptions, ScanOptions, Seconds, SnapshotScanOptions
+from fulcrum._wire import BatchOptions, ReadOptions, ScanOptions, Seconds, SnapshotScanOptions
 from fulcrum.errors import FulcrumError, InvalidError
 from fulcrum.v1 import kv_pb2 as kv
 
@@ -52,7 +52,7 @@ class Snapshot:
         self, keyspace: Handle[V] | str, keys: Iterable[Key], *, timeout: Seconds = None
     ) -> Pending[Batch[Row[V] | None]]:
         """Reads any number of keys, and returns a row or `None` for each. Raises the errors of `get`."""
-        options: ReadOptions = {} if timeout is None else {"timeout": timeout}
+        options: BatchOptions = {} if timeout is None else {"timeout": timeout}
         return self._view(keyspace).get_many(keys, **options)
 
     def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]) -> Scan[V]:

@@ -19,7 +19,16 @@ from fulcrum._runtime import Pending
 from fulcrum._scope import Scope
 from fulcrum._threads import in_caller, run
 from fulcrum._transaction import Handle
-from fulcrum._wire import Data, Range, ReadOptions, ScanOptions, Seconds, SnapshotScanOptions, WriteOptions
+from fulcrum._wire import (
+    BatchOptions,
+    Data,
+    Range,
+    ReadOptions,
+    ScanOptions,
+    Seconds,
+    SnapshotScanOptions,
+    WriteOptions,
+)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -193,7 +202,7 @@ class Keyspace(_Wrapper, Generic[V]):
 
         return run(self._inner._update(key, lambda entry: in_caller(change, entry), ttl, timeout))
 
-    def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> Batch[Row[V] | None]:
+    def get_many(self, keys: Iterable[Key], **options: Unpack[BatchOptions]) -> Batch[Row[V] | None]:
         return run(self._inner.get_many(keys, **options))
 
     @overload

@@ -76,6 +76,11 @@ class ReadOptions(TypedDict, total=False):
     """Seconds for the call with all its retries, or for each page of a scan."""
 
 
+class BatchOptions(ReadOptions, total=False):
+    allow_torn: bool
+    """Accepts parts of transactions. The read then needs no snapshot, and never fails with `NOT_WHOLE`."""
+
+
 class Range(TypedDict, total=False):
     start: Key
     """The first key. Like `end`, it is a whole key that begins with the prefix."""
@@ -88,7 +93,7 @@ class Range(TypedDict, total=False):
     """Maximum number of keys."""
 
 
-class ScanOptions(Range, ReadOptions, total=False):
+class ScanOptions(Range, BatchOptions, total=False):
     keys_only: bool
     """Returns empty values."""
 

@@ -150,7 +150,7 @@ class Cache(BaseCache):
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         keys = list(keys)
-        rows = self._store.keyspace.get_many([self._key(key, version) for key in keys])
+        rows = self._store.keyspace.get_many([self._key(key, version) for key in keys], allow_torn=True)
         return {key: _load(data) for key, row in zip(keys, rows, strict=True) if (data := self._read(row))}
 
     def set_many(

@@ -32,7 +32,7 @@ class FulcrumError(Exception):
 
 
 class InvalidError(FulcrumError):
-    """The same request would fail again, except after `HISTORY_LOST`. `code` gives the reason."""
+    """The same request would fail again, except after `HISTORY_LOST` and `NOT_WHOLE`. `code` gives the reason."""
 
     code = "INVALID"
 

@@ -189,7 +189,7 @@ class Checkpointer(BaseCheckpointSaver[str]):
             if strategy == "delete":
                 self.delete_thread(thread)
                 continue
-            rows = self._keyspace.scan(_key("checkpoint", thread), keys_only=True)
+            rows = self._keyspace.scan(_key("checkpoint", thread), keys_only=True, allow_torn=True)
             latest_ids = dict(row.parts[2:] for row in rows)
             for namespace, latest_id in latest_ids.items():
                 self._prune_before(thread, namespace, latest_id)
@@ -221,7 +221,7 @@ class Checkpointer(BaseCheckpointSaver[str]):
 
         for kind in ("checkpoint", "write"):
             prefix = _key(kind, thread, namespace)
-            older = self._keyspace.scan(prefix, end=(*prefix, latest_id), reverse=True)
+            older = self._keyspace.scan(prefix, end=(*prefix, latest_id), reverse=True, allow_torn=True)
             self._store.delete_rows(row for row in older if row.parts[3] not in kept)
 
         used = {key for checkpoint in kept.values() for key in _value_keys(thread, namespace, checkpoint).values()}
@@ -233,7 +233,8 @@ class Checkpointer(BaseCheckpointSaver[str]):
             is_older = row.version <= latest.version or _number(row.parts[-1]) < newest
             return is_older and row.parts not in used
 
-        self._store.delete_rows(filter(is_obsolete, self._keyspace.scan(_key("value", thread, namespace))))
+        values = self._keyspace.scan(_key("value", thread, namespace), allow_torn=True)
+        self._store.delete_rows(filter(is_obsolete, values))
 
     def _needed_checkpoints(self, thread: str, namespace: str, checkpoint_id: str) -> Iterator[tuple[str, Checkpoint]]:
         """Yields a checkpoint, and its ancestors back to the last stored value of each `DeltaChannel`."""

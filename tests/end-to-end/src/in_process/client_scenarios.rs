@@ -99,9 +99,12 @@ impl Runner<'_> {
             "put" => write(keyspace.put(key, text(step, "value")), step).await,
             "delete" => write(keyspace.delete(key), step).await,
             "increment" => write(keyspace.increment(key, step["by"].as_i64().unwrap()), step).await,
-            "get_many" => get_many(keyspace.batch_get(texts(&step["keys"]))).await,
+            "get_many" => get_many(keyspace.batch_get(texts(&step["keys"])), step).await,
             "put_many" | "delete_many" => write_many(keyspace, step).await,
             "scan" => scan(keyspace.scan(range(step)), step).await,
+            "count" if step["allow_torn"] == true => {
+                Ok(json!({"count": keyspace.scan(range(step)).allow_torn().count().await?}))
+            }
             "count" => Ok(json!({"count": keyspace.scan(range(step)).count().await?})),
             "delete_range" => Ok(json!({"deleted": keyspace.delete_range(range(step)).await?.deleted})),
             "siblings" => {
@@ -257,16 +260,17 @@ async fn call_in_snapshot(snapshot: &Snapshot, step: &Value) -> Result<Value, Er
     let keyspace = snapshot.keyspace(keyspace_of(step));
     match text(step, "do") {
         "get" => get(keyspace.get(text(step, "key")), step).await,
-        "get_many" => get_many(keyspace.batch_get(texts(&step["keys"]))).await,
+        "get_many" => get_many(keyspace.batch_get(texts(&step["keys"])), step).await,
         "scan" => scan(keyspace.scan(range(step)), step).await,
         "count" => Ok(json!({"count": keyspace.scan(range(step)).count().await?})),
         other => panic!("unknown call {other} in a snapshot"),
     }
 }
 
-async fn get_many(batch: BatchGet<'_>) -> Result<Value, Error> {
-    let values = batch.await?.items.into_iter().map(|item| item.unwrap().map(|found| utf8(&found.value)));
-    Ok(json!({"values": values.collect::<Vec<_>>()}))
+async fn get_many(batch: BatchGet<'_>, step: &Value) -> Result<Value, Error> {
+    let found = if step["allow_torn"] == true { batch.allow_torn() } else { batch }.await?;
+    let values = found.items.into_iter().map(|item| item.unwrap().map(|found| utf8(&found.value)));
+    Ok(json!({"values": values.collect::<Vec<_>>(), "whole": found.receipts.iter().all(|receipt| receipt.is_whole)}))
 }
 
 async fn get(mut get: Get<'_>, step: &Value) -> Result<Value, Error> {
@@ -347,8 +351,15 @@ async fn scan(mut scan: Scan, step: &Value) -> Result<Value, Error> {
     if step["keys_only"] == true {
         scan = scan.keys_only();
     }
-    let found: Vec<(Bytes, Bytes)> = scan.rows().map_ok(|row: Row| (row.key, row.value.value)).try_collect().await?;
-    Ok(rows(&found))
+    if step["allow_torn"] == true {
+        scan = scan.allow_torn();
+    }
+    let pages: Vec<_> = scan.pages().try_collect().await?;
+    let is_whole = pages.iter().flat_map(|page| &page.receipts).all(|receipt| receipt.is_whole);
+    let found = pages.into_iter().flat_map(|page| page.rows).map(|row| (row.key, row.value.value));
+    let mut result = rows(&Vec::from_iter(found));
+    result["whole"] = is_whole.into();
+    Ok(result)
 }
 
 fn rows(rows: &[(Bytes, Bytes)]) -> Value {

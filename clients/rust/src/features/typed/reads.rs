@@ -74,6 +74,7 @@ impl<'a, C: Codec> IntoFuture for Typed<Get<'a>, C> {
 
 impl<C: Codec> Typed<BatchGet<'_>, C> {
     forward_read_options!(BatchGet);
+    forward!(request: BatchGet, allow_torn());
 }
 
 impl<'a, C: Codec> IntoFuture for Typed<BatchGet<'a>, C> {
@@ -97,6 +98,7 @@ impl<'a, C: Codec> IntoFuture for Typed<BatchGet<'a>, C> {
 
 impl<C: Codec> Typed<Scan, C> {
     forward_read_options!(Scan);
+    forward!(request: Scan, allow_torn());
     forward!(request: Scan, reverse(), limit(rows: u64), after(resume: Bytes), after_key(key: impl IntoBytes));
 
     /// See [`Scan::count`].
