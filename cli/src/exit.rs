@@ -144,7 +144,10 @@ impl CliError {
     /// Creates the error for a failed request to the cluster.
     #[must_use]
     pub fn client(what: impl Into<String>, error: &Error) -> Self {
-        let failure = Self::new(exit_of(error), error.code(), what, error);
+        let mut failure = Self::new(exit_of(error), error.code(), what, error);
+        if matches!(error, Error::Request(RequestError::NotWhole { .. })) {
+            failure.why = failure.why.replace("`allow_torn`", "--allow-torn");
+        }
         match remedy_of(error) {
             Some(remedy) => failure.remedy(remedy),
             None => failure,
@@ -328,6 +331,12 @@ mod tests {
     use super::*;
     use fulcrum_client::TransactionId;
     use fulcrum_types::GroupId;
+
+    #[test]
+    fn a_read_that_cannot_be_whole_names_the_flag() {
+        let error = Error::Request(RequestError::NotWhole { reason: "use the option `allow_torn`".into() });
+        assert_eq!(CliError::client("cannot scan", &error).to_string(), "cannot scan: use the option --allow-torn");
+    }
 
     fn exit(error: RequestError) -> Exit {
         CliError::client("x", &Error::Request(error)).exit

@@ -52,9 +52,12 @@ pub struct ExportArgs {
     /// Only keys with this prefix
     #[arg(long)]
     pub prefix: Option<String>,
-    /// Read all keys at one cut, which contains each transaction wholly or not at all
+    /// Read from a snapshot, and print the token of a watch for all later writes
     #[arg(long, conflicts_with_all = ["level", "accept", "read_quorum"])]
     pub snapshot: bool,
+    /// Accept parts of transactions, for example from a cluster that cannot write
+    #[arg(long, conflicts_with = "snapshot")]
+    pub allow_torn: bool,
     /// Consistency of the reads
     #[command(flatten)]
     pub read: ReadArgs,

@@ -210,9 +210,12 @@ pub struct ScanArgs {
     /// Continue an earlier scan from the token that it printed
     #[arg(long, value_name = "TOKEN")]
     pub resume: Option<String>,
-    /// Read all keys at one cut, which contains each transaction wholly or not at all
+    /// Read from a snapshot, which lacks all later writes
     #[arg(long, conflicts_with_all = ["resume", "level", "accept", "read_quorum"])]
     pub snapshot: bool,
+    /// Accept parts of transactions. The scan then needs no snapshot
+    #[arg(long, conflicts_with = "snapshot")]
+    pub allow_torn: bool,
     /// Consistency of the reads
     #[command(flatten)]
     pub read: ReadArgs,

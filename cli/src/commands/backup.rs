@@ -64,7 +64,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 /// leaderless keyspace, the level must be `session`, which reads each key from the read quorum. It retries a page for
 /// `retry_for`.
 fn sorted_pages(keyspace: &Keyspace, retry_for: Duration) -> impl Stream<Item = Result<Vec<Row>, Error>> + use<> {
-    let scan = keyspace.scan(Range::all());
+    let scan = keyspace.scan(Range::all()).allow_torn();
     let pages = scan.clone().pages().boxed();
 
     // `scan` always starts after the last page that was returned, so that it can replace `pages` after an error.

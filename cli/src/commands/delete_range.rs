@@ -27,7 +27,7 @@ pub(crate) async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandRes
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
     let hint = async { suggest_tuple(context, &keyspace, args.range.prefix.as_deref(), &ReadArgs::default()).await };
     if args.dry_run {
-        let keys = keyspace.scan(range).count().await.or_fail("cannot count the keys")?;
+        let keys = keyspace.scan(range).allow_torn().count().await.or_fail("cannot count the keys")?;
         if keys == 0 {
             hint.await;
         }
@@ -99,7 +99,7 @@ async fn count_for_bar(keyspace: &Keyspace, range: Range) -> Option<u64> {
     if !io::stderr().is_terminal() {
         return None;
     }
-    tokio::time::timeout(COUNT_WITHIN, keyspace.scan(range).count()).await.ok()?.ok()
+    tokio::time::timeout(COUNT_WITHIN, keyspace.scan(range).allow_torn().count()).await.ok()?.ok()
 }
 
 /// Runs the delete. `progress` stays valid if this fails or is cancelled.

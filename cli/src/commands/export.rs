@@ -28,7 +28,7 @@ pub(crate) async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     let range = prefix_range(args.prefix.as_deref())?;
     let keeps_history = true;
     let source = ScanSource::open(context, &keyspace, args.snapshot, keeps_history).await?;
-    let scan = source.scan(range, &args.read);
+    let scan = source.scan(range, &args.read, args.allow_torn);
     let format = args.format.or_else(|| Format::of_name(&args.file)).unwrap_or(Format::Tsv);
     let mut writer = ExportWriter::open(&args.file, format)?;
 

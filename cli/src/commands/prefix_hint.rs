@@ -14,7 +14,7 @@ pub(super) async fn suggest_tuple(context: &Context, keyspace: &Keyspace, prefix
     }
 
     for prefix in tuple_prefixes(prefix.unwrap_or_default()) {
-        let scan = scan_at_levels(keyspace.scan(Range::prefix(prefix)), read).keys_only().limit(1);
+        let scan = scan_at_levels(keyspace.scan(Range::prefix(prefix)), read).allow_torn().keys_only().limit(1);
         // An error only omits the hint.
         let Ok(row) = std::pin::pin!(scan.rows()).try_next().await else {
             return;

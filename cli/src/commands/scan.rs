@@ -32,7 +32,7 @@ pub(crate) async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     let range = args.range.range()?;
     let keeps_history = false;
     let source = ScanSource::open(context, &keyspace, args.snapshot, keeps_history).await?;
-    let mut scan = source.scan(range, &args.read);
+    let mut scan = source.scan(range, &args.read, args.allow_torn);
     let what = format!("cannot scan '{}'", args.keyspace);
 
     // `--count` prints one number, and needs none of the options below.
@@ -95,8 +95,14 @@ async fn read(scan: Scan, accepted: &[Level]) -> Result<ScanResult, fulcrum_clie
 }
 
 /// Keeps the weakest receipt of each group. With `--accept`, the pages of a scan can achieve different consistency
-/// levels, and only the weakest one holds for all rows.
-fn keep_weakest(receipts: &mut BTreeMap<GroupId, Receipt>, receipt: Receipt, accepted: &[Level]) {
+/// levels, and only the weakest one holds for all rows. Likewise, the scan is whole only if all receipts say so.
+fn keep_weakest(receipts: &mut BTreeMap<GroupId, Receipt>, mut receipt: Receipt, accepted: &[Level]) {
+    // The kept receipts agree on this, so the first one speaks for all.
+    match receipts.values().next() {
+        Some(kept) if !kept.is_whole => receipt.is_whole = false,
+        Some(_) if !receipt.is_whole => receipts.values_mut().for_each(|kept| kept.is_whole = false),
+        _ => {}
+    }
     if receipts.get(&receipt.group).is_none_or(|kept| weakness(kept, accepted) <= weakness(&receipt, accepted)) {
         receipts.insert(receipt.group, receipt);
     }
@@ -196,6 +202,18 @@ mod tests {
             keep_weakest(&mut receipts, receipt_at(level), &[Level::Session, Level::Eventual]);
         }
         assert_eq!(receipts[&GroupId(1)].achieved, Level::Eventual);
+    }
+
+    #[test]
+    fn a_scan_is_whole_only_if_all_its_receipts_are() {
+        for torn in [None, Some(0), Some(1), Some(2)] {
+            let mut receipts = BTreeMap::new();
+            for (index, group) in [1, 2, 1].map(GroupId).into_iter().enumerate() {
+                let receipt = Receipt { group, is_whole: torn != Some(index), ..receipt_at(Level::Linearizable) };
+                keep_weakest(&mut receipts, receipt, &[]);
+            }
+            assert!(receipts.values().all(|receipt| receipt.is_whole == torn.is_none()), "{torn:?}");
+        }
     }
 
     #[test]

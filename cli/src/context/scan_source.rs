@@ -33,9 +33,10 @@ impl<'a> ScanSource<'a> {
     }
 
     /// Returns the scan of a range.
-    pub fn scan(&self, range: Range, read: &ReadArgs) -> Scan {
+    pub fn scan(&self, range: Range, read: &ReadArgs, allows_torn: bool) -> Scan {
         match &self.snapshot {
             Some(snapshot) => snapshot.keyspace(self.keyspace.name()).scan(range),
+            None if allows_torn => scan_at_levels(self.keyspace.scan(range), read).allow_torn(),
             None => scan_at_levels(self.keyspace.scan(range), read),
         }
     }

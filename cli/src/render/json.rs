@@ -80,6 +80,9 @@ pub fn read_receipt_line(receipt: &Receipt) -> String {
     if receipt.quorum.is_some() {
         level += &format!(" from {}", nodes(&receipt.acknowledged_by));
     }
+    if receipt.is_whole {
+        level += ", whole";
+    }
 
     // The basis says how the replica has proved the bound.
     let staleness = match (receipt.staleness, receipt.basis) {

@@ -62,6 +62,9 @@ pub fn receipt(receipt: &Receipt) -> Value {
     if let Some(reason) = receipt.lowered {
         json["lowered"] = reason.name().into();
     }
+    if receipt.is_whole {
+        json["whole"] = true.into();
+    }
 
     // The receipt of a leaderless read also lists replicas, so it keeps all fields.
     if let Some(quorum) = &receipt.quorum {

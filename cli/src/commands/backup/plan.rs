@@ -221,7 +221,7 @@ async fn action_for_existing(
 ) -> Result<Action, CliError> {
     let name = keyspace.name();
     let examine = || async {
-        let mut rows = std::pin::pin!(keyspace.scan(Range::all()).keys_only().limit(1).rows());
+        let mut rows = std::pin::pin!(keyspace.scan(Range::all()).allow_torn().keys_only().limit(1).rows());
         let has_data = rows.try_next().await?.is_some();
         Ok::<_, Error>((store.load().await?, has_data))
     };

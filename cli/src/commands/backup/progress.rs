@@ -49,7 +49,7 @@ impl ProgressStore {
 
     /// Returns the progress of an unfinished restore from the same source.
     pub(super) async fn load(&self) -> Result<Option<Progress>, Error> {
-        let found = self.keyspace.batch_get(Field::ALL.map(Field::key)).siblings().await?;
+        let found = self.keyspace.batch_get(Field::ALL.map(Field::key)).allow_torn().siblings().await?;
         let mut numbers = Vec::new();
         for (field, item) in Field::ALL.into_iter().zip(found.items) {
             let values = item.map_err(Error::Request)?.values;

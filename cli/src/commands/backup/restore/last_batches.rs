@@ -71,7 +71,7 @@ impl LastBatches {
             let by_key: Vec<_> = batch.chunk_by(|one, next| one.record.key == next.record.key).collect();
             let keys: Vec<_> = by_key.iter().map(|records| &records[0].record.key).collect();
             let read_all = || async {
-                let found = keyspace.batch_get(keys.iter().copied()).siblings().await?;
+                let found = keyspace.batch_get(keys.iter().copied()).allow_torn().siblings().await?;
                 found.items.into_iter().collect::<Result<Vec<_>, _>>().map_err(Error::Request)
             };
 

@@ -212,7 +212,7 @@ impl PrefixTarget<'_> {
         let by_key = Vec::from_iter(batch.chunk_by(|one, next| one.record.key == next.record.key));
         let options = &self.options;
         let read_all = || async {
-            let mut read = self.keyspace.batch_get(by_key.iter().map(|records| &records[0].record.key));
+            let mut read = self.keyspace.batch_get(by_key.iter().map(|records| &records[0].record.key)).allow_torn();
             if !options.mode.is_ordered() {
                 read = read.quorum(absent::overlapping_quorum(options));
             }
