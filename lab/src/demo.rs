@@ -18,13 +18,13 @@ mod story;
 pub use results::DemoResults;
 pub use story::Story;
 
-use crate::checked_load::bank::Bank;
 use crate::checked_load::health::{LossCertificates, until_healthy};
 use crate::checked_load::judge::{self, final_reads};
 use crate::checked_load::{ClientRecords, LoadContext};
 use crate::lab::Lab;
 use crate::tradeoff::{self, Matrix};
 use anyhow::{Context, Result};
+use bank::Banks;
 use fulcrum_api::platform;
 use fulcrum_api::task;
 use fulcrum_client::{Client, Config};
@@ -89,15 +89,15 @@ pub async fn run(lab: &Lab, options: DemoOptions, story: Story) -> Result<DemoRe
     let demo = Demo { lab, client, context: Arc::new(LoadContext::new(options.seed)), options, story };
     let data = setup::data_set()?;
     let mut records = ClientRecords::default();
-    let (keyspaces, bank) = tokio::try_join!(demo.prepare(&data, &mut records), demo.open_bank())?;
-    records.join(demo.load(&keyspaces, &data, &bank).await?);
+    let (keyspaces, banks) = tokio::try_join!(demo.prepare(&data, &mut records), demo.open_banks())?;
+    records.join(demo.load(&keyspaces, &data, &banks).await?);
 
-    demo.check(records, &bank, matrix).await
+    demo.check(records, &banks, matrix).await
 }
 
 impl Demo<'_> {
     /// Waits until the cluster has recovered, and checks everything that the clients have observed.
-    async fn check(&self, mut records: ClientRecords, bank: &Bank, matrix: Matrix) -> Result<DemoResults> {
+    async fn check(&self, mut records: ClientRecords, banks: &Banks, matrix: Matrix) -> Result<DemoResults> {
         self.story.step(3, "Check", "compare every response with the guarantees");
         let names = MODES.map(keyspace_of);
         let health = until_healthy(&self.client, &names, LossCertificates::Complete, RECOVER_WITHIN).await?;
@@ -118,13 +118,13 @@ impl Demo<'_> {
             lost += verdict.lost.len();
             checks.extend(verdict.checks.into_iter().map(|check| (keyspace_of(mode), check)));
         }
-        checks.extend(self.judge_bank(bank).await?.map(|check| ("bank".to_owned(), check)));
+        checks.extend(self.judge_banks(banks).await?.map(|check| ("bank".to_owned(), check)));
 
         Ok(DemoResults {
             seed: self.options.seed,
             matrix,
             operations: records.samples.len(),
-            transfers: bank.records().transfers.len(),
+            transfers: banks.transfers(),
             lost,
             not_recovered: health.problem,
             checks,

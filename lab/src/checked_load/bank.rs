@@ -14,10 +14,11 @@ use fastrand::Rng;
 use fulcrum_api::platform;
 use fulcrum_checker::bank::{self, BankLog, Ledger};
 use fulcrum_checker::transactions::{TransactionKey, TransactionOutcome as Outcome};
-use fulcrum_client::{Client, Error, TransactionOutcome, TransactionResult, Transactions};
+use fulcrum_client::{Client, Error, Range, TransactionOutcome, TransactionResult, Transactions};
 use fulcrum_terminal::count;
 use fulcrum_types::{ClientId, KeyspaceId};
-use std::collections::BTreeSet;
+use futures::TryStreamExt;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -51,6 +52,10 @@ pub enum Statement {
     Validated,
     /// One by one, from a snapshot of their keyspaces.
     AtCut,
+    /// In one batch of gets. All accounts must be in one keyspace.
+    Batch,
+    /// In one scan. All accounts must be in one keyspace.
+    Scan,
 }
 
 /// When a transaction of the bank gives up.
@@ -230,6 +235,8 @@ impl Bank {
                 Ok(snapshot.values.into_iter().map(|found| Some(found?.value)).collect())
             }
             Statement::AtCut => read_at_cut(client, keys).await,
+            Statement::Batch => read_in_batch(client, &self.accounts).await,
+            Statement::Scan => read_in_scan(client, &self.accounts).await,
             Statement::Validated => {
                 let done = read_in_halves(self.transactions(client), &keys).await?;
                 self.records().attempts += done.attempts as usize;
@@ -313,6 +320,18 @@ async fn read_at_cut(client: &Client, keys: Vec<(String, Bytes)>) -> Result<Vec<
         values.push(snapshot.keyspace(keyspace).get(key).await?.value.map(|found| found.value));
     }
     Ok(values)
+}
+
+async fn read_in_batch(client: &Client, accounts: &[Account]) -> Result<Vec<Option<Bytes>>, Error> {
+    let keyspace = client.keyspace(&accounts[0].keyspace);
+    let found = keyspace.batch_get(accounts.iter().map(|account| &account.key)).await?;
+    found.items.into_iter().map(|item| Ok(item.map_err(Error::Request)?.map(|found| found.value))).collect()
+}
+
+async fn read_in_scan(client: &Client, accounts: &[Account]) -> Result<Vec<Option<Bytes>>, Error> {
+    let rows = client.keyspace(&accounts[0].keyspace).scan(Range::all()).rows();
+    let mut values: BTreeMap<_, _> = rows.map_ok(|row| (row.key, row.value.value)).try_collect().await?;
+    Ok(accounts.iter().map(|account| values.remove(&account.key)).collect())
 }
 
 async fn read_in_halves(

@@ -1,9 +1,9 @@
 //! The load: clients in all zones read and write the imported keys at a fixed rate, while a node and the coordinator
 //! crash.
 
+use super::bank::Banks;
 use super::setup::Record;
 use super::{Demo, RECOVER_WITHIN};
-use crate::checked_load::bank::Bank;
 use crate::checked_load::traffic::{OperationMix, Pace, Traffic, levels_of};
 use crate::checked_load::{ClientRecords, DEADLINE, PlacedKey};
 use crate::fault::Fault;
@@ -41,9 +41,9 @@ impl Demo<'_> {
         &self,
         keyspaces: &[Arc<Keyspace>],
         data: &[Record],
-        bank: &Arc<Bank>,
+        banks: &Banks,
     ) -> Result<ClientRecords> {
-        let bank_clients = self.start_bank_clients(bank).await?;
+        let bank_clients = self.start_bank_clients(banks).await?;
         let clients = self.start_clients(keyspaces, data).await?;
         let description = format!("{} clients in all zones read and write, and a bank moves money", clients.len());
         self.story.step(2, "Load", &description);
