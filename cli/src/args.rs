@@ -6,6 +6,7 @@
 mod backup;
 mod cert;
 mod cluster;
+mod console;
 mod files;
 mod help;
 mod hints;
@@ -22,6 +23,7 @@ mod txn;
 pub use backup::*;
 pub use cert::*;
 pub use cluster::*;
+pub use console::*;
 pub use files::*;
 pub use keys::*;
 pub use lab::*;
@@ -353,6 +355,11 @@ pub enum Command {
     /// Create certificates for development and tests
     #[command(subcommand, after_help = "Example:\n  fulcrum cert dev --dir ./certs")]
     Cert(CertCommand),
+    /// Open an encrypted console for a browser without a certificate
+    #[command(
+        after_help = "Example:\n  fulcrum console db1 --tls-ca ca.pem --tls-cert client.pem --tls-key client.key"
+    )]
+    Console(ConsoleArgs),
     /// Run a benchmark: YCSB workloads A to F
     #[command(after_help = "Example:\n  fulcrum bench --workload B --clients 16 --duration 30s")]
     Bench(BenchArgs),

@@ -6,6 +6,7 @@ pub mod apply;
 pub mod bench;
 pub mod cert;
 pub mod completions;
+pub mod console;
 pub mod demo;
 pub mod dev;
 pub mod failover;

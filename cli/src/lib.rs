@@ -158,7 +158,8 @@ async fn dispatch(cli: Cli) -> CommandResult {
         // Tools.
         Command::Bench(args) => commands::bench::run(&context, &args).await,
         Command::Outcome(args) => commands::outcome::run(&context, &args).await,
-        Command::Setup(command) => commands::setup::run(&context, &command),
+        Command::Setup(command) => commands::setup::run(&context, &command).await,
+        Command::Console(args) => commands::console::run(&context, args).await,
         Command::Cert(command) => commands::cert::run(&context, &command),
         Command::Completions { shell } => commands::completions::run(shell),
     }

@@ -10,7 +10,7 @@ const SECTIONS: [(&str, &str); 6] = [
     ("Commands for many keys", "scan watch txn delete-range import export"),
     ("Commands for keyspaces", "keyspace apply advise backup"),
     ("Commands to operate a cluster", "status node placement failover metadata upgrade"),
-    ("Commands for setup and access", "setup token cert completions"),
+    ("Commands for setup and access", "setup token cert console completions"),
 ];
 
 /// Returns the definition of the command line with the grouped help. It hides the commands from clap's own list, so

@@ -1,9 +1,10 @@
 //! Arguments of `fulcrum setup`.
 
 use anyhow::{Context, bail};
-use clap::{Args, Subcommand, value_parser};
+use clap::{Args, Subcommand, ValueEnum, value_parser};
 use fulcrum_api::tls::check_server_name;
 use serde::{Deserialize, Serialize};
+use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -26,9 +27,86 @@ pub enum SetupCommand {
     /// Replace the certificates in all folders
     #[command(after_help = "Example:\n  fulcrum setup renew cluster")]
     Renew(SetupArgs),
+    /// Maintain the Secrets of a Helm release, in its pod RELEASE-setup
+    #[command(subcommand, after_help = "Example:\n  fulcrum setup kubernetes renew --release fulcrum --now")]
+    Kubernetes(KubernetesCommand),
 }
 
-/// Arguments of all subcommands of `fulcrum setup`.
+/// Subcommands of `fulcrum setup kubernetes`.
+#[derive(Debug, Subcommand)]
+pub enum KubernetesCommand {
+    /// Write the certificates that are missing, or older than 30 days
+    #[command(after_help = "Example:\n  fulcrum setup kubernetes renew --release fulcrum --now")]
+    Renew(KubernetesRenewArgs),
+    /// Decide how far the release is closed, and let its pods start
+    #[command(after_help = "Example:\n  fulcrum setup kubernetes stage --release fulcrum --variables {}")]
+    Stage(KubernetesStageArgs),
+}
+
+/// The release of `fulcrum setup kubernetes`.
+#[derive(Debug, Args)]
+pub struct ReleaseArgs {
+    /// Common prefix of the names of the release's objects
+    #[arg(long = "release", env = "SETUP_RELEASE")]
+    pub name: String,
+}
+
+/// Arguments of `fulcrum setup kubernetes renew`.
+#[derive(Debug, Args)]
+pub struct KubernetesRenewArgs {
+    /// The release.
+    #[command(flatten)]
+    pub release: ReleaseArgs,
+    /// Renew all certificates, whatever their age
+    #[arg(long)]
+    pub now: bool,
+    /// DNS names of the services. Without any, services and clients get no certificates
+    #[arg(long, env = "SETUP_SERVICE_NAMES", value_name = "NAMES", value_delimiter = ',')]
+    pub service_names: Vec<String>,
+    /// DNS names of etcd's members. Without any, etcd gets no certificate
+    #[arg(long, env = "SETUP_ETCD_NAMES", value_name = "NAMES", value_delimiter = ',')]
+    pub etcd_names: Vec<String>,
+}
+
+/// Arguments of `fulcrum setup kubernetes stage`.
+#[derive(Debug, Args)]
+pub struct KubernetesStageArgs {
+    /// The release.
+    #[command(flatten)]
+    pub release: ReleaseArgs,
+    /// The operator's choice [default: closed for a new release, accept for an open one, else the current stage]
+    #[arg(long, env = "SETUP_STAGE")]
+    pub stage: Option<Stage>,
+    /// The environment variables of the pods in each stage, as JSON
+    #[arg(long, env = "SETUP_VARIABLES", value_name = "JSON")]
+    pub variables: String,
+    /// Volume claims whose age shows that the release is not new
+    #[arg(long, env = "SETUP_CLAIMS", value_name = "NAMES", value_delimiter = ',')]
+    pub claims: Vec<String>,
+    /// Unencrypted client URL of the release's own etcd
+    #[arg(long, env = "SETUP_ETCD_URL", value_name = "URL")]
+    pub etcd_url: Option<String>,
+}
+
+/// A step from an open release to a closed one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Stage {
+    /// Ports accept plain text and TLS, and processes connect in plain text
+    Accept,
+    /// Ports accept both, and processes connect with TLS
+    Connect,
+    /// Ports accept only TLS
+    Closed,
+}
+
+impl fmt::Display for Stage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// Arguments of the subcommands of `fulcrum setup` that write folders.
 #[derive(Debug, Args)]
 pub struct SetupArgs {
     /// Directory for the folders

@@ -10,6 +10,8 @@
 
 mod folder;
 mod inventory;
+#[cfg(feature = "kubernetes")]
+mod kubernetes;
 mod settings;
 mod tls;
 
@@ -28,11 +30,15 @@ const INTERNAL_SECRET: &str = "internal-secret";
 const ROOT_HASH: &str = "root-hash";
 
 /// Runs a `fulcrum setup` subcommand.
-pub fn run(context: &Context, command: &SetupCommand) -> CommandResult {
+pub async fn run(context: &Context, command: &SetupCommand) -> CommandResult {
     match command {
         SetupCommand::Create(args) => create(context, args),
         SetupCommand::Add(args) => add(context, args),
         SetupCommand::Renew(args) => renew(context, args),
+        #[cfg(feature = "kubernetes")]
+        SetupCommand::Kubernetes(command) => kubernetes::run(context, command).await,
+        #[cfg(not(feature = "kubernetes"))]
+        SetupCommand::Kubernetes(_) => Err(CliError::usage("cannot use Kubernetes", "this build lacks the feature")),
     }
 }
 

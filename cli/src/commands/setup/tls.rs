@@ -18,25 +18,48 @@ const ETCD_NAME: &str = "Fulcrum etcd authority";
 
 /// The two certificate authorities of a cluster.
 pub(super) struct Authorities {
-    fulcrum: Authority,
-    etcd: Authority,
+    pub fulcrum: Authority,
+    pub etcd: Authority,
 }
 
 impl Authorities {
+    pub(super) fn generate() -> Result<Self, CliError> {
+        Ok(Self {
+            fulcrum: Authority::generate(FULCRUM_NAME, AUTHORITY_DAYS)?,
+            etcd: Authority::generate(ETCD_NAME, AUTHORITY_DAYS)?,
+        })
+    }
+
+    /// The names and contents of the files that store the authorities.
+    pub(super) fn files(&self) -> [(&'static str, &str); 4] {
+        [
+            ("ca.key", &self.fulcrum.identity.key),
+            ("ca.pem", &self.fulcrum.identity.certificate),
+            ("etcd-ca.key", &self.etcd.identity.key),
+            ("etcd-ca.pem", &self.etcd.identity.certificate),
+        ]
+    }
+
+    /// Loads the authorities. `read` returns the contents of one of their [files](Self::files).
+    pub(super) fn from_files(read: impl Fn(&str) -> Result<String, CliError>) -> Result<Self, CliError> {
+        let load = |name, file| -> Result<Authority, CliError> {
+            let identity = Identity { certificate: read(&format!("{file}.pem"))?, key: read(&format!("{file}.key"))? };
+            Ok(Authority { name, identity })
+        };
+        Ok(Self { fulcrum: load(FULCRUM_NAME, "ca")?, etcd: load(ETCD_NAME, "etcd-ca")? })
+    }
+
     /// Generates the authorities, and stores them in `folder`.
     pub(super) fn create(folder: &Folder) -> Result<Self, CliError> {
-        let fulcrum = Authority::generate(FULCRUM_NAME, AUTHORITY_DAYS)?;
-        let etcd = Authority::generate(ETCD_NAME, AUTHORITY_DAYS)?;
-        write_identity(folder, "ca", &fulcrum.identity)?;
-        write_identity(folder, "etcd-ca", &etcd.identity)?;
-        Ok(Self { fulcrum, etcd })
+        let authorities = Self::generate()?;
+        for (name, text) in authorities.files() {
+            folder.write(name, text)?;
+        }
+        Ok(authorities)
     }
 
     pub(super) fn load(folder: &Folder) -> Result<Self, CliError> {
-        Ok(Self {
-            fulcrum: Authority { name: FULCRUM_NAME, identity: read_identity(folder, "ca")? },
-            etcd: Authority { name: ETCD_NAME, identity: read_identity(folder, "etcd-ca")? },
-        })
+        Self::from_files(|name| folder.read(name))
     }
 
     /// Writes a new certificate of each authority to the folder of a machine.
@@ -65,8 +88,4 @@ impl Authorities {
 fn write_identity(folder: &Folder, name: &str, identity: &Identity) -> Result<(), CliError> {
     folder.write(&format!("{name}.key"), &identity.key)?;
     folder.write(&format!("{name}.pem"), &identity.certificate)
-}
-
-fn read_identity(folder: &Folder, name: &str) -> Result<Identity, CliError> {
-    Ok(Identity { certificate: folder.read(&format!("{name}.pem"))?, key: folder.read(&format!("{name}.key"))? })
 }

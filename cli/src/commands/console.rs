@@ -1,0 +1,73 @@
+//! `fulcrum console`: serves an encrypted console in plain text on loopback, so that a browser needs no certificate.
+
+use crate::args::ConsoleArgs;
+use crate::context::{CommandResult, Context, note};
+use crate::exit::{CliError, Exit, OrFail};
+use crate::stop_signals::StopSignals;
+use fulcrum_api::tls::{ClientFiles, ClientTls, handshake};
+use fulcrum_api::{sockets, task};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+
+/// The limit of the console itself. Further connections wait.
+const CONNECTIONS_MAX: usize = 256;
+
+/// Forwards connections until a signal ends the process.
+pub async fn run(context: &Context, args: ConsoleArgs) -> CommandResult {
+    const WHAT: &str = "cannot set up encryption";
+    let global = &context.global;
+    let files = ClientFiles {
+        ca: global.tls_ca.clone().ok_or_else(|| CliError::usage(WHAT, "--tls-ca is missing"))?,
+        identity: global.tls_cert.clone().zip(global.tls_key.clone()),
+        server_name: global.tls_server_name.clone(),
+    };
+    let tls = ClientTls::open(files).map_err(|error| CliError::usage(WHAT, error))?;
+    let console = Arc::new(Console { args, tls });
+
+    let what = format!("cannot listen on port {}", console.args.listen_port);
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, console.args.listen_port)).await.or_fail(&what)?;
+    note(format!("the console is at http://{}/", listener.local_addr().or_fail(&what)?));
+
+    // The first process of a container ignores signals for which it has no handler.
+    let mut signals = StopSignals::listen()?;
+    tokio::select! {
+        () = signals.received() => Ok(Exit::Ok),
+        failed = serve(&listener, &console) => failed,
+    }
+}
+
+async fn serve(listener: &TcpListener, console: &Arc<Console>) -> CommandResult {
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    loop {
+        let permit = permits.clone().acquire_owned().await;
+        let (browser, _) = listener.accept().await.or_fail("cannot accept a connection")?;
+        let console = console.clone();
+        task::spawn(async move {
+            if let Err(error) = console.forward(browser).await {
+                note(format!("cannot reach the console: {error:#}"));
+            }
+            drop(permit);
+        });
+    }
+}
+
+struct Console {
+    args: ConsoleArgs,
+    tls: ClientTls,
+}
+
+impl Console {
+    async fn forward(&self, mut browser: TcpStream) -> anyhow::Result<()> {
+        // The console speaks only HTTP/1.1.
+        let mut config = self.tls.config().as_ref().clone();
+        config.alpn_protocols.clear();
+        let socket = sockets::connect((self.args.host.as_str(), self.args.port)).await?;
+        let report = |first_read: Result<(), _>| first_read.unwrap_or_else(|error| note(format!("{error}")));
+        let mut router = handshake(Arc::new(config), self.tls.server_name(&self.args.host)?, socket, report).await?;
+        // A browser that closes its page resets the connection.
+        let _ = tokio::io::copy_bidirectional(&mut browser, &mut router).await;
+        Ok(())
+    }
+}
