@@ -1,12 +1,14 @@
 """Checks the Helm chart and k8s/ without a cluster. `cargo xtask deploy` runs this with helm and kubectl on the path.
 
 The exit code is 1 if a step found a problem. `--write` writes the generated files instead: the chart's table of values,
-its dashboards and k8s/base. The scenario `smoke` of tests/k8s sends the manifests to an API server.
+its dashboards, k8s/base and k8s/components.
+The scenario `smoke` of tests/k8s sends the manifests to an API server.
 """
 
 import sys
 
 import chart
+import components
 import grafana
 import kustomize
 import platform_values
@@ -47,8 +49,10 @@ def check():
         "all objects follow shardNode.nodesPerPod": several_nodes.findings,
         "only the backup has its service account": pods.shared_backup_account,
         "every pod trusts tls.trustBundle": pods.without_trust_bundle,
+        "each pod reaches only the Secrets that it needs": pods.access_to_secrets,
         "a full etcd passes its probes": pods.probes_of_a_full_etcd,
         "k8s/ and the chart contain the same objects": kustomize.findings,
+        "each component of k8s/ has the effect of its values": components.findings,
         "the dashboards match their source": grafana.outdated_files,
         "the dashboards show their links, and use the default data source": grafana.hidden_or_arbitrary_controls,
         "every alert has a panel": grafana.alerts_without_panel,
@@ -65,7 +69,8 @@ def write():
     (chart.FOLDER / "README.md").write_text(readme.written(chart.FOLDER))
     grafana.write()
     kustomize.write_base()
-    print("written: deploy/helm/fulcrum/README.md, deploy/helm/fulcrum/dashboards, k8s/base")
+    components.write()
+    print("written: deploy/helm/fulcrum/README.md, deploy/helm/fulcrum/dashboards, k8s/base, k8s/components")
 
 
 if __name__ == "__main__":

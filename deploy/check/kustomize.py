@@ -24,9 +24,9 @@ HEADER = """\
 """
 
 
-def rendered(files):
+def rendered(files, *flags):
     """Returns the chart's objects, without what only Helm needs: the hooks, their ConfigMap and some labels."""
-    objects = chart.render([chart.VALUES / file for file in files], "--no-hooks")
+    objects = chart.render([chart.VALUES / file for file in files], "--no-hooks", *flags)
     objects = [thing for thing in objects if thing["metadata"]["name"] != "fulcrum-shard-node-names"]
     for thing in objects:
         for label in HELM_ONLY:
@@ -36,11 +36,15 @@ def rendered(files):
 
 def findings():
     for folder, files in PAIRS.items():
-        try:
-            found = differences(chart.documents(chart.run("kubectl", "kustomize", FOLDER / folder)), rendered(files))
-        except chart.Failed as error:
-            found = [error]
-        yield from (f"k8s/{folder}: {finding}" for finding in found)
+        yield from (f"k8s/{folder}: {finding}" for finding in compare(FOLDER / folder, files))
+
+
+def compare(folder, files, *flags):
+    """Returns the differences between a kustomization, and the chart with these values."""
+    try:
+        return differences(chart.documents(chart.run("kubectl", "kustomize", folder)), rendered(files, *flags))
+    except chart.Failed as error:
+        return [error]
 
 
 def differences(ours, charts):

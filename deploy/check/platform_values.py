@@ -44,7 +44,8 @@ def object_checks(thing, values):
     """Returns whether each value has reached an object."""
     kind, metadata, monitoring = thing["kind"], thing["metadata"], values["monitoring"]
     if kind in TEMPLATES:
-        return pod_checks(kind, TEMPLATES[kind](thing), values)
+        # The pod `setup` takes the same values as a hook.
+        return pod_checks("Pod" if metadata["name"] == "fulcrum-setup" else kind, TEMPLATES[kind](thing), values)
     if kind == "Service" and metadata["name"] == "fulcrum-router":
         return {"preferSameZone": thing["spec"].get("trafficDistribution") == "PreferClose"}
     if kind == "ConfigMap" and "grafana_dashboard" in metadata["labels"]:

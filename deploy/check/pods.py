@@ -29,7 +29,7 @@ def without_trust_bundle() -> Iterator[str]:
     for component, pod in _pods("tls-cert-manager-values.yaml", "unattended.yaml"):
         projected = [volume["projected"] for volume in pod.get("volumes", []) if "projected" in volume]
         sources = [source for volume in projected for source in volume["sources"]]
-        if component != "etcd" and bundle not in sources:
+        if component not in ("etcd", "setup") and bundle not in sources:
             yield f"{component} ignores tls.trustBundle"
 
 
@@ -39,3 +39,21 @@ def probes_of_a_full_etcd() -> Iterator[str]:
     for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
         if "exclude=NOSPACE" not in etcd[probe]["httpGet"]["path"]:
             yield f"the {probe} fails while etcd is full"
+
+
+def access_to_secrets() -> Iterator[str]:
+    """Only the pod `setup` has a Role, and only for objects of its release. No pod mounts the key of an authority."""
+    for role in (thing for thing in chart.render([]) if thing["kind"] == "Role"):
+        for rule in role["rules"]:
+            if not rule.get("resourceNames"):
+                yield f"the Role reaches all {rule['resources']}"
+            if rule["resources"] != ["secrets"] and rule["verbs"] != ["get"]:
+                yield f"the Role can change {rule['resources']}"
+
+    secrets = {"test": {"fulcrum-client"}, "backup": {"fulcrum-client"}, "etcd": {"fulcrum-setup-etcd"}, "setup": set()}
+    for component, pod in _pods("unattended.yaml"):
+        mounted = {volume["secret"]["secretName"] for volume in pod.get("volumes", []) if "secret" in volume}
+        if mounted != secrets.get(component, {"fulcrum-setup-etcd", "fulcrum-setup-service"}):
+            yield f"{component} mounts {sorted(mounted)}"
+        if (pod["serviceAccountName"] == "fulcrum-setup") != (component == "setup"):
+            yield f"{component} has the account {pod['serviceAccountName']}"

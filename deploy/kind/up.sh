@@ -68,6 +68,8 @@ docker version >/dev/null || fail "the docker daemon does not respond; start it"
 cd "$(dirname "$0")/../.."
 version=$(sed -n 's/^appVersion: //p' deploy/helm/fulcrum/Chart.yaml | tr -d '"')
 values=(--values deploy/helm/ci/kind.yaml --set "console.enabled=true,console.values=true,networkPolicy.enabled=false")
+# A trial on one machine, whose ports are published only on loopback.
+values+=(--set security=open)
 # An upgrade needs room for additional pods.
 values+=(--set "coordinator.replicas=1,etcd.replicas=1")
 images=$(mktemp -d)

@@ -44,12 +44,19 @@ spec:
       protocol: TCP
     - port: peer
       protocol: TCP
+    - port: peer-tls
+      protocol: TCP
     from:
     - podSelector:
         matchLabels:
           app.kubernetes.io/name: fulcrum
           app.kubernetes.io/instance: fulcrum
           app.kubernetes.io/component: etcd
+    - podSelector:
+        matchLabels:
+          app.kubernetes.io/name: fulcrum
+          app.kubernetes.io/instance: fulcrum
+          app.kubernetes.io/component: setup
   - ports:
     - port: metrics
       protocol: TCP
@@ -104,6 +111,10 @@ spec:
     port: 2381
     targetPort: metrics
     protocol: TCP
+  - name: peer-tls
+    port: 2382
+    targetPort: peer-tls
+    protocol: TCP
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -122,6 +133,7 @@ spec:
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
+  minReadySeconds: 30
   selector:
     matchLabels:
       app.kubernetes.io/name: fulcrum
@@ -187,16 +199,27 @@ spec:
         args:
         - --name=$(POD_NAME)
         - --data-dir=/var/lib/etcd/data
-        - --listen-client-urls=http://0.0.0.0:2379
-        - --listen-peer-urls=http://0.0.0.0:2380
+        - --listen-client-urls=$(STORE_CLIENT_URLS)
+        - --listen-peer-urls=$(STORE_PEER_URLS)
+        - --client-cert-auth
+        - --trusted-ca-file=/etc/fulcrum/etcd/ca.crt
+        - --cert-file=/etc/fulcrum/etcd/tls.crt
+        - --key-file=/etc/fulcrum/etcd/tls.key
+        - --peer-client-cert-auth
+        - --peer-trusted-ca-file=/etc/fulcrum/etcd/ca.crt
+        - --peer-cert-file=/etc/fulcrum/etcd/tls.crt
+        - --peer-key-file=/etc/fulcrum/etcd/tls.key
         - --listen-metrics-urls=http://0.0.0.0:2381
-        - --advertise-client-urls=http://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379
-        - --initial-advertise-peer-urls=http://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2380
-        - --initial-cluster=fulcrum-etcd-0=http://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2380,fulcrum-etcd-1=http://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2380,fulcrum-etcd-2=http://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2380
+        - --advertise-client-urls=$(STORE_SCHEME)://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379
+        - --initial-advertise-peer-urls=$(STORE_SCHEME)://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_PEER_PORT)
+        - --initial-cluster=fulcrum-etcd-0=$(STORE_SCHEME)://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_PEER_PORT),fulcrum-etcd-1=$(STORE_SCHEME)://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_PEER_PORT),fulcrum-etcd-2=$(STORE_SCHEME)://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_PEER_PORT)
         - --initial-cluster-token=fulcrum-etcd
         - --auto-compaction-mode=periodic
         - --auto-compaction-retention=1h
         - --quota-backend-bytes=2147483648
+        envFrom:
+        - secretRef:
+            name: fulcrum-setup-stage
         env:
         - name: POD_NAME
           valueFrom:
@@ -212,6 +235,14 @@ spec:
               name: fulcrum-etcd-join
               key: state
               optional: true
+        - name: ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION
+          value: 'true'
+        - name: ETCDCTL_CACERT
+          value: /etc/fulcrum/etcd/ca.crt
+        - name: ETCDCTL_CERT
+          value: /etc/fulcrum/etcd/tls.crt
+        - name: ETCDCTL_KEY
+          value: /etc/fulcrum/etcd/tls.key
         ports:
         - name: client
           containerPort: 2379
@@ -221,6 +252,9 @@ spec:
           protocol: TCP
         - name: metrics
           containerPort: 2381
+          protocol: TCP
+        - name: peer-tls
+          containerPort: 2382
           protocol: TCP
         startupProbe:
           httpGet:
@@ -258,6 +292,14 @@ spec:
         volumeMounts:
         - name: data
           mountPath: /var/lib/etcd
+        - name: etcd-tls
+          mountPath: /etc/fulcrum/etcd
+          readOnly: true
+      volumes:
+      - name: etcd-tls
+        secret:
+          secretName: fulcrum-setup-etcd
+          defaultMode: 288
   volumeClaimTemplates:
   - apiVersion: v1
     kind: PersistentVolumeClaim

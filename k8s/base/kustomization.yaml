@@ -8,4 +8,5 @@ resources:
 - coordinator.yaml
 - etcd.yaml
 - router.yaml
+- setup.yaml
 - shard-node.yaml

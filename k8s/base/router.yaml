@@ -205,10 +205,13 @@ spec:
         - --metrics-listen=0.0.0.0:9400
         - --insecure-listen
         - --cluster-id=fulcrum
-        - --etcd=http://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379
+        - --etcd=$(STORE_SCHEME)://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,$(STORE_SCHEME)://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,$(STORE_SCHEME)://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379
         - --log=info
         - --log-format=json
         - --nodes=fulcrum-shard-node-0.fulcrum-shard-node.$(POD_NAMESPACE).svc.cluster.local:7401,fulcrum-shard-node-1.fulcrum-shard-node.$(POD_NAMESPACE).svc.cluster.local:7401,fulcrum-shard-node-2.fulcrum-shard-node.$(POD_NAMESPACE).svc.cluster.local:7401,fulcrum-shard-node.$(POD_NAMESPACE).svc.cluster.local:7401
+        envFrom:
+        - secretRef:
+            name: fulcrum-setup-stage
         env:
         - name: FULCRUM__ROUTER__ZONE
           valueFrom:
@@ -220,6 +223,24 @@ spec:
               fieldPath: metadata.namespace
         - name: FULCRUM__ETCD__QUOTA_BYTES
           value: '2147483648'
+        - name: FULCRUM__TLS__CERT
+          value: /etc/fulcrum/tls/tls.crt
+        - name: FULCRUM__TLS__KEY
+          value: /etc/fulcrum/tls/tls.key
+        - name: FULCRUM__TLS__CA
+          value: /etc/fulcrum/tls/ca.crt
+        - name: FULCRUM__TLS__SERVER_NAME
+          value: fulcrum-service
+        - name: FULCRUM_TLS_CERT
+          value: /etc/fulcrum/tls/tls.crt
+        - name: FULCRUM_TLS_KEY
+          value: /etc/fulcrum/tls/tls.key
+        - name: FULCRUM_TLS_CA
+          value: /etc/fulcrum/tls/ca.crt
+        - name: FULCRUM_TLS_SERVER_NAME
+          value: fulcrum-service
+        - name: FULCRUM__TLS__CLIENT_CERTIFICATES
+          value: required
         ports:
         - name: grpc
           containerPort: 7400
@@ -266,3 +287,19 @@ spec:
             drop:
             - ALL
           readOnlyRootFilesystem: true
+        volumeMounts:
+        - name: etcd-tls
+          mountPath: /etc/fulcrum/etcd
+          readOnly: true
+        - name: tls
+          mountPath: /etc/fulcrum/tls
+          readOnly: true
+      volumes:
+      - name: etcd-tls
+        secret:
+          secretName: fulcrum-setup-etcd
+          defaultMode: 288
+      - name: tls
+        secret:
+          secretName: fulcrum-setup-service
+          defaultMode: 288

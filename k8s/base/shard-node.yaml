@@ -125,7 +125,7 @@ spec:
     spec:
       serviceAccountName: fulcrum
       automountServiceAccountToken: false
-      enableServiceLinks: false
+      enableServiceLinks: true
       securityContext:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
@@ -184,10 +184,13 @@ spec:
         - --metrics-listen=0.0.0.0:9400
         - --insecure-listen
         - --cluster-id=fulcrum
-        - --etcd=http://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379
+        - --etcd=$(STORE_SCHEME)://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,$(STORE_SCHEME)://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,$(STORE_SCHEME)://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379
         - --log=info
         - --log-format=json
         - --index=0
+        envFrom:
+        - secretRef:
+            name: fulcrum-setup-stage
         env:
         - name: POD_NAME
           valueFrom:
@@ -205,12 +208,32 @@ spec:
           value: '1'
         - name: FULCRUM__SHARD_NODE__TIMES__HAND_OVER
           value: 3s
+        - name: ROUTERS_AT_START
+          value: $(FULCRUM_ROUTER_PORT)
         - name: POD_NAMESPACE
           valueFrom:
             fieldRef:
               fieldPath: metadata.namespace
         - name: FULCRUM__ETCD__QUOTA_BYTES
           value: '2147483648'
+        - name: FULCRUM__TLS__CERT
+          value: /etc/fulcrum/tls/tls.crt
+        - name: FULCRUM__TLS__KEY
+          value: /etc/fulcrum/tls/tls.key
+        - name: FULCRUM__TLS__CA
+          value: /etc/fulcrum/tls/ca.crt
+        - name: FULCRUM__TLS__SERVER_NAME
+          value: fulcrum-service
+        - name: FULCRUM_TLS_CERT
+          value: /etc/fulcrum/tls/tls.crt
+        - name: FULCRUM_TLS_KEY
+          value: /etc/fulcrum/tls/tls.key
+        - name: FULCRUM_TLS_CA
+          value: /etc/fulcrum/tls/ca.crt
+        - name: FULCRUM_TLS_SERVER_NAME
+          value: fulcrum-service
+        - name: FULCRUM__TLS__DIRECT_CLIENTS
+          value: 'false'
         ports:
         - name: grpc
           containerPort: 7401
@@ -248,17 +271,19 @@ spec:
               - /bin/sh
               - -c
               - "# Waits until the cluster can spare the nodes of this pod. Takes the router, and the seconds that a node needs to stop.\n# Kubernetes itself ignores pods with lower numbers during a rollout,\
-                \ and deletes all surplus pods at once.\n# The nodes stop anyway after 3 failed questions in a row, for example if the routers or their Service are gone.\nif [ -n \"${FULCRUM__TLS__CA:-}\"\
-                \ ]; then\n  export FULCRUM_TLS_CA=\"$FULCRUM__TLS__CA\" FULCRUM_TLS_CERT=\"$FULCRUM__TLS__CERT\" FULCRUM_TLS_KEY=\"$FULCRUM__TLS__KEY\"\n  export FULCRUM_TLS_SERVER_NAME=\"$FULCRUM__TLS__SERVER_NAME\"\
-                \nfi\nif [ -f /etc/fulcrum/token/token ]; then export FULCRUM_TOKEN_FILE=/etc/fulcrum/token/token; fi\n\n# The first decision to stop applies to all containers of the pod, which share /dev/shm.\
-                \ Otherwise two half-stopped pods\n# could wait for each other. A failed probe also runs this script, for one container. The decision therefore expires\n# after 60 s, and the start of a\
-                \ container removes it.\ndecision=/dev/shm/fulcrum-stop\nis_decided() { decided_at=$(cat $decision 2>/dev/null) && [ $(($(date +%s) - ${decided_at:-0})) -lt 60 ]; }\n\n# Other pods count\
-                \ these nodes as down for as long as the decision lasts, and then for the time of the stop.\nreservation=$((60 + ${2:-30}))s\n# Other pods can share the machine. Their nodes do not restart,\
-                \ so their reservations would have to expire.\nnodes=\"\"\nif [ -n \"${POD_NAME:-}\" ]; then\n  first=$(((${POD_NAME##*-} + 1) * 100))\n  nodes=$(seq \"$first\" $((first + FULCRUM__SHARD_NODE__NODES_PER_MACHINE\
-                \ - 1)))\nfi\n\nfailures=0 before=\"\"\nwhile [ \"$failures\" -lt 3 ]; do\n  if is_decided; then exit 0; fi\n  answer=$(fulcrum --router \"$1\" --token-in-clear node can-stop $nodes \\\n\
-                \    --machine \"$FULCRUM__SHARD_NODE__MACHINE\" --reserve \"$reservation\" 2>&1) && break\n  if [ $? = 4 ]; then failures=0; else failures=$((failures + 1)); fi\n  # Kubernetes discards\
-                \ the output of this script, so write to the log of the node.\n  [ \"$answer\" = \"$before\" ] || echo \"before the stop: $answer\" >/proc/1/fd/2\n  before=$answer\n  sleep 1\ndone\ndate\
-                \ +%s >$decision\n"
+                \ and deletes all surplus pods at once.\n# The nodes stop anyway after 3 failed questions in a row, for example if the routers or their Service are gone.\nif [ \"${FULCRUM__TLS__TRANSITION:-}\"\
+                \ = accept ]; then\n  unset FULCRUM_TLS_CA FULCRUM_TLS_CERT FULCRUM_TLS_KEY FULCRUM_TLS_SERVER_NAME\nfi\nif [ -f /etc/fulcrum/token/token ]; then export FULCRUM_TOKEN_FILE=/etc/fulcrum/token/token;\
+                \ fi\n\n# The first decision to stop applies to all containers of the pod, which share /dev/shm. Otherwise two half-stopped pods\n# could wait for each other. A failed probe also runs this\
+                \ script, for one container. The decision therefore expires\n# after 60 s, and the start of a container removes it.\ndecision=/dev/shm/fulcrum-stop\nis_decided() { decided_at=$(cat $decision\
+                \ 2>/dev/null) && [ $(($(date +%s) - ${decided_at:-0})) -lt 60 ]; }\n\n# Other pods count these nodes as down for as long as the decision lasts, and then for the time of the stop.\nreservation=$((60\
+                \ + ${2:-30}))s\n# Other pods can share the machine. Their nodes do not restart, so their reservations would have to expire.\nnodes=\"\"\nif [ -n \"${POD_NAME:-}\" ]; then\n  first=$(((${POD_NAME##*-}\
+                \ + 1) * 100))\n  nodes=$(seq \"$first\" $((first + FULCRUM__SHARD_NODE__NODES_PER_MACHINE - 1)))\nfi\n\n# After an uninstall, the routers of a new installation answer under the same name.\
+                \ This pod would wait for pods that\n# cannot be created while it exists. The address of the routers' Service identifies an installation, because a new\n# Service gets a new one. Exit code\
+                \ 6: no router answers.\nis_installed() {\n  case ${ROUTERS_AT_START:-} in tcp://*) ;; *) return 0 ;; esac\n  fulcrum --router \"${ROUTERS_AT_START#tcp://}\" --token-in-clear keyspace list\
+                \ >/dev/null 2>&1\n  [ $? != 6 ]\n}\n\nfailures=0 before=\"\"\nwhile [ \"$failures\" -lt 3 ]; do\n  if is_decided; then exit 0; fi\n  answer=$(fulcrum --router \"$1\" --token-in-clear node\
+                \ can-stop $nodes \\\n    --machine \"$FULCRUM__SHARD_NODE__MACHINE\" --reserve \"$reservation\" 2>&1) && break\n  if [ $? = 4 ] && is_installed; then failures=0; else failures=$((failures\
+                \ + 1)); fi\n  # Kubernetes discards the output of this script, so write to the log of the node.\n  [ \"$answer\" = \"$before\" ] || echo \"before the stop: $answer\" >/proc/1/fd/2\n  before=$answer\n\
+                \  sleep 1\ndone\ndate +%s >$decision\n"
               - can-stop
               - fulcrum-router-can-stop:7400
               - '33'
@@ -277,6 +302,21 @@ spec:
         volumeMounts:
         - name: data
           mountPath: /var/lib/fulcrum
+        - name: etcd-tls
+          mountPath: /etc/fulcrum/etcd
+          readOnly: true
+        - name: tls
+          mountPath: /etc/fulcrum/tls
+          readOnly: true
+      volumes:
+      - name: etcd-tls
+        secret:
+          secretName: fulcrum-setup-etcd
+          defaultMode: 288
+      - name: tls
+        secret:
+          secretName: fulcrum-setup-service
+          defaultMode: 288
   volumeClaimTemplates:
   - apiVersion: v1
     kind: PersistentVolumeClaim

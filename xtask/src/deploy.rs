@@ -24,7 +24,7 @@ pub(crate) const HELP: &str = "\
 Examples:
   cargo xtask deploy check   lint the chart, try invalid values, compare k8s/ with the chart and the
                              dashboards with their source, and test the alert rules
-  cargo xtask deploy write   generate the chart's table of values, its dashboards and k8s/base
+  cargo xtask deploy write   generate the chart's table of values, its dashboards and most of k8s/
 
 Needs Python 3.11 or newer. If helm or kubectl is missing, micromamba downloads both into target/k8s.
 If promtool is missing, apt-get downloads it. `cargo xtask k8s test` sends the manifests to an API server.
@@ -41,7 +41,7 @@ pub(crate) struct DeployArgs {
 enum DeployCommand {
     /// Check the chart, k8s/, the dashboards and the alert rules. Writes only below target/
     Check,
-    /// Generate the chart's table of values, its dashboards and k8s/base
+    /// Generate the chart's table of values, its dashboards and most of k8s/
     Write,
 }
 

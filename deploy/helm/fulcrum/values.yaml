@@ -17,6 +17,8 @@ distinctMachines: 3
 keyspaces: {}
 # -- User and group of all processes. 0: the platform assigns them, as OpenShift does
 userId: 10001
+# -- Empty: a new release is closed, so every connection needs a certificate. `open`: every pod that can connect has full access. `accept`, `connect` and `closed` are the steps that close a running release
+security: ""
 
 global:
   # -- Replaces the registry of all images, for example `registry.example.com/mirror`
@@ -47,8 +49,12 @@ traces:
   ratio: 0.01
 
 tls:
-  # -- Encrypts the connections of clients and of Fulcrum's own processes. To change this in a running release, restart all pods at once
+  # -- Uses your own certificates, from `tls.existingSecret` or `tls.certManager`. `false`: the chart creates them, unless `security` is `open`
   enabled: false
+  # -- With your own certificates, applies the steps of `security` to Fulcrum's ports too, and not only to etcd
+  transition: false
+  # -- Additional names or addresses of the routers in the certificate that the chart creates, for example that of a load balancer
+  dnsNames: []
   # -- Secret with `tls.crt`, `tls.key` and `ca.crt` for all processes. Empty: use `tls.certManager`
   existingSecret: ""
   certManager:
@@ -76,8 +82,8 @@ tls:
   clientCertificates: required
   # -- Allows clients with a certificate to use shard-nodes directly. NetworkPolicies still block them
   directClients: false
-  # -- Encrypts metrics and probes, too
-  metrics: true
+  # -- Encrypts metrics and probes, too. `null`: only with your own certificates
+  metrics: null
 
 auth:
   # -- Gives all services the internal secret, with which they authenticate each other
@@ -274,6 +280,8 @@ etcd:
   enabled: true
   # -- Number of members: 1, 3 or 5. An upgrade that changes it fails
   replicas: 3
+  # -- How long a member must be ready before the next one restarts, in seconds. DNS can return its old address for 30 s
+  minReadySeconds: 30
   image:
     # -- Image of etcd 3.5 or later, without its tag
     repository: quay.io/coreos/etcd
@@ -332,7 +340,7 @@ externalEtcd:
 networkPolicy:
   # -- Restricts connections to the necessary peers, if the cluster's network enforces NetworkPolicies
   enabled: true
-  # -- Peers that can connect to routers and coordinators, as in a NetworkPolicy. Without `tls` and `auth`, they have full access
+  # -- Peers that can connect to routers and coordinators, as in a NetworkPolicy. In an open release, they have full access
   clientsFrom:
     - podSelector: {}
   # -- Peers that can read metrics. Empty: all
@@ -413,7 +421,7 @@ backup:
 console:
   # -- Serves the read-only web console on the routers, behind a Service with port 7480
   enabled: false
-  # -- Shows keys and values. Without `auth`, every visitor can then read all data
+  # -- Shows keys and values. Without `auth`, every accepted visitor can then read all data
   values: false
   # -- Host names under which browsers reach the console, in addition to those of the Service
   hosts: []

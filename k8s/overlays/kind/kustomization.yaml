@@ -16,3 +16,7 @@ patches:
     patch: |-
       - {op: test, path: /spec/template/spec/containers/0/env/2/name, value: FULCRUM__SHARD_NODE__MACHINE}
       - {op: replace, path: /spec/template/spec/containers/0/env/2/valueFrom/fieldRef/fieldPath, value: metadata.name}
+  - target: {kind: Deployment, name: fulcrum-setup}
+    patch: |-
+      - {op: replace, path: /spec/template/spec/initContainers/0/imagePullPolicy, value: Never}
+      - {op: replace, path: /spec/template/spec/containers/0/imagePullPolicy, value: Never}

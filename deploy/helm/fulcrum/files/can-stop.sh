@@ -1,9 +1,8 @@
 # Waits until the cluster can spare the nodes of this pod. Takes the router, and the seconds that a node needs to stop.
 # Kubernetes itself ignores pods with lower numbers during a rollout, and deletes all surplus pods at once.
 # The nodes stop anyway after 3 failed questions in a row, for example if the routers or their Service are gone.
-if [ -n "${FULCRUM__TLS__CA:-}" ]; then
-  export FULCRUM_TLS_CA="$FULCRUM__TLS__CA" FULCRUM_TLS_CERT="$FULCRUM__TLS__CERT" FULCRUM_TLS_KEY="$FULCRUM__TLS__KEY"
-  export FULCRUM_TLS_SERVER_NAME="$FULCRUM__TLS__SERVER_NAME"
+if [ "${FULCRUM__TLS__TRANSITION:-}" = accept ]; then
+  unset FULCRUM_TLS_CA FULCRUM_TLS_CERT FULCRUM_TLS_KEY FULCRUM_TLS_SERVER_NAME
 fi
 if [ -f /etc/fulcrum/token/token ]; then export FULCRUM_TOKEN_FILE=/etc/fulcrum/token/token; fi
 
@@ -22,12 +21,21 @@ if [ -n "${POD_NAME:-}" ]; then
   nodes=$(seq "$first" $((first + FULCRUM__SHARD_NODE__NODES_PER_MACHINE - 1)))
 fi
 
+# After an uninstall, the routers of a new installation answer under the same name. This pod would wait for pods that
+# cannot be created while it exists. The address of the routers' Service identifies an installation, because a new
+# Service gets a new one. Exit code 6: no router answers.
+is_installed() {
+  case ${ROUTERS_AT_START:-} in tcp://*) ;; *) return 0 ;; esac
+  fulcrum --router "${ROUTERS_AT_START#tcp://}" --token-in-clear keyspace list >/dev/null 2>&1
+  [ $? != 6 ]
+}
+
 failures=0 before=""
 while [ "$failures" -lt 3 ]; do
   if is_decided; then exit 0; fi
   answer=$(fulcrum --router "$1" --token-in-clear node can-stop $nodes \
     --machine "$FULCRUM__SHARD_NODE__MACHINE" --reserve "$reservation" 2>&1) && break
-  if [ $? = 4 ]; then failures=0; else failures=$((failures + 1)); fi
+  if [ $? = 4 ] && is_installed; then failures=0; else failures=$((failures + 1)); fi
   # Kubernetes discards the output of this script, so write to the log of the node.
   [ "$answer" = "$before" ] || echo "before the stop: $answer" >/proc/1/fd/2
   before=$answer

@@ -44,7 +44,7 @@ spec:
       command: [/bin/sh, -ceu]
       args:
         - |
-          {{- if and .root.Values.auth.enabled (not .root.Values.tls.enabled) }}
+          {{- if and .root.Values.auth.enabled (not (include "fulcrum.security" .root | fromJson).clientTls) }}
           fulcrum() { command fulcrum --token-in-clear "$@"; }
           {{- end }}
           {{- .root.Files.Get .script | trim | nindent 10 }}
@@ -64,11 +64,12 @@ resources:
 {{/* Image, address and credentials of a container with the tool. Takes a dict with root, values, tokenSecret and env. */}}
 {{- define "fulcrum.client" -}}
 {{- $values := .root.Values -}}
+{{- $security := include "fulcrum.security" .root | fromJson -}}
 image: {{ include "fulcrum.image" (dict "root" .root "image" $values.image) }}
 imagePullPolicy: {{ $values.image.pullPolicy }}
 env:
   - {name: FULCRUM_ROUTER, value: "{{ include "fulcrum.fullname" .root }}-router:7400"}
-  {{- if $values.tls.enabled }}
+  {{- if $security.clientTls }}
   - {name: FULCRUM_TLS_CA, value: /etc/fulcrum/tls/ca.crt}
   {{- if include "fulcrum.testHasCertificate" .root }}
   - {name: FULCRUM_TLS_CERT, value: /etc/fulcrum/tls/tls.crt}
@@ -89,9 +90,9 @@ env:
   {{- end }}
 securityContext:
   {{- include "fulcrum.containerSecurity" . | nindent 2 }}
-{{- if or $values.tls.enabled .values.extraVolumeMounts }}
+{{- if or $security.clientTls .values.extraVolumeMounts }}
 volumeMounts:
-  {{- if $values.tls.enabled }}
+  {{- if $security.clientTls }}
   - {name: tls, mountPath: /etc/fulcrum/tls, readOnly: true}
   {{- end }}
   {{- with .values.extraVolumeMounts }}
@@ -101,9 +102,10 @@ volumeMounts:
 {{- end -}}
 
 {{- define "fulcrum.clientVolumes" -}}
-{{- if or .root.Values.tls.enabled .values.extraVolumes }}
+{{- $security := include "fulcrum.security" .root | fromJson -}}
+{{- if or $security.clientTls .values.extraVolumes }}
 volumes:
-  {{- if .root.Values.tls.enabled }}
+  {{- if $security.clientTls }}
   {{- $secret := include "fulcrum.testTlsSecret" (dict "root" .root "component" "test") }}
   {{- include "fulcrum.tlsVolume" (dict "root" .root "secret" $secret "hasCertificate" (include "fulcrum.testHasCertificate" .root)) | nindent 2 }}
   {{- end }}

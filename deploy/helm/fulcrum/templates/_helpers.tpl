@@ -1,4 +1,4 @@
-{{/* Names, labels and common parts of all pods. The components are shard-node, router, coordinator, etcd and test. */}}
+{{/* Names, labels and common parts of all pods. The components are shard-node, router, coordinator, etcd, setup and test. */}}
 
 {{- define "fulcrum.name" -}}
 {{- default .Chart.Name .Values.nameOverride | trunc 40 | trimSuffix "-" -}}
@@ -59,6 +59,8 @@ labels:
 {{- end -}}
 {{- include "fulcrum.checkTls" . -}}
 {{- include "fulcrum.checkAuth" . -}}
+{{- include "fulcrum.checkExposure" . -}}
+{{- include "fulcrum.checkStage" . -}}
 {{- end -}}
 
 {{- define "fulcrum.serviceAccountName" -}}
@@ -111,7 +113,7 @@ field, such as the old type of a seccomp profile.
 {{- $etcd := dict "root" . "component" "etcd" -}}
 {{- $endpoints := list -}}
 {{- range $member := until (int .Values.etcd.replicas) -}}
-{{- $endpoints = append $endpoints (printf "http://%s-etcd-%d.%s:2379" (include "fulcrum.fullname" $) $member (include "fulcrum.podDomain" $etcd)) -}}
+{{- $endpoints = append $endpoints (printf "%s://%s-etcd-%d.%s:2379" (include "fulcrum.etcdScheme" $) (include "fulcrum.fullname" $) $member (include "fulcrum.podDomain" $etcd)) -}}
 {{- end -}}
 {{- join "," $endpoints -}}
 {{- else -}}
@@ -121,10 +123,11 @@ field, such as the old type of a seccomp profile.
 
 {{/* Common flags of the three services. */}}
 {{- define "fulcrum.flags" -}}
+{{- $security := include "fulcrum.security" .root | fromJson -}}
 - --listen={{ .root.Values.listenAddress }}:{{ .port }}
 - --metrics-listen={{ .root.Values.listenAddress }}:9400
-{{- if not (and .root.Values.tls.enabled .root.Values.tls.metrics) }}
-# {{ ternary "The metrics port is" "Connections are" .root.Values.tls.enabled }} not encrypted. NetworkPolicies restrict access.
+{{- if not $security.metricsTls }}
+# {{ ternary "The metrics port is" "Connections are" $security.tls }} not encrypted. NetworkPolicies restrict access.
 - --insecure-listen
 {{- end }}
 - --cluster-id={{ .root.Values.clusterId }}
@@ -187,18 +190,23 @@ field, such as the old type of a seccomp profile.
 {{- end }}
 {{- end -}}
 
-{{- define "fulcrum.hasEtcdSecret" -}}
-{{- if and (not .Values.etcd.enabled) .Values.externalEtcd.tls.existingSecret }}yes{{ end -}}
+{{/* Name of the secret with the certificates for etcd. Empty: none. */}}
+{{- define "fulcrum.etcdSecret" -}}
+{{- if (include "fulcrum.security" . | fromJson).etcdTls -}}
+{{- include "fulcrum.fullname" . }}-setup-etcd
+{{- else if not .Values.etcd.enabled -}}
+{{- .Values.externalEtcd.tls.existingSecret -}}
+{{- end -}}
 {{- end -}}
 
 {{- define "fulcrum.mounts" -}}
 {{- if .values.config }}
 - {name: config, mountPath: /etc/fulcrum/config, readOnly: true}
 {{- end }}
-{{- if include "fulcrum.hasEtcdSecret" .root }}
+{{- if include "fulcrum.etcdSecret" .root }}
 - {name: etcd-tls, mountPath: /etc/fulcrum/etcd, readOnly: true}
 {{- end }}
-{{- if .root.Values.tls.enabled }}
+{{- if (include "fulcrum.security" .root | fromJson).tls }}
 - {name: tls, mountPath: /etc/fulcrum/tls, readOnly: true}
 {{- end }}
 {{- if .root.Values.auth.enabled }}
@@ -223,11 +231,11 @@ field, such as the old type of a seccomp profile.
 - name: config
   configMap: {name: {{ include "fulcrum.fullname" .root }}-{{ .component }}}
 {{- end }}
-{{- if include "fulcrum.hasEtcdSecret" .root }}
+{{- with include "fulcrum.etcdSecret" .root }}
 - name: etcd-tls
-  secret: {secretName: {{ .root.Values.externalEtcd.tls.existingSecret }}, defaultMode: 0440}
+  secret: {secretName: {{ . }}, defaultMode: 0440}
 {{- end }}
-{{- if .root.Values.tls.enabled }}
+{{- if (include "fulcrum.security" .root | fromJson).tls }}
 {{ include "fulcrum.tlsVolume" (dict "root" .root "secret" (include "fulcrum.tlsSecret" .) "hasCertificate" true) }}
 {{- end }}
 {{- if .root.Values.auth.enabled }}
@@ -280,13 +288,13 @@ annotations:
 {{- end -}}
 
 {{/*
-Service account, security and machines of all pods. Kubernetes' environment variables for Services are disabled, because
-their names can begin with FULCRUM_, like settings.
+Service account, security and machines of all pods. Only shard-nodes get Kubernetes' environment variables for Services,
+for can-stop.sh.
 */}}
 {{- define "fulcrum.podSpec" -}}
 serviceAccountName: {{ .account | default (include "fulcrum.serviceAccountName" .root) }}
-automountServiceAccountToken: false
-enableServiceLinks: false
+automountServiceAccountToken: {{ .hasApiToken | default false }}
+enableServiceLinks: {{ eq (.component | default "") "shard-node" }}
 securityContext:
   {{- include "fulcrum.podSecurity" . | nindent 2 }}
 {{- with .root.Values.image.pullSecrets }}
@@ -365,7 +373,7 @@ recovers. No probe depends on etcd. A shard-node is ready when it has caught up,
 does not suit these probes, because it reports "serving" as soon as the port is open.
 */}}
 {{- define "fulcrum.probes" -}}
-{{- $scheme := ternary ", scheme: HTTPS" "" (and .root.Values.tls.enabled .root.Values.tls.metrics) -}}
+{{- $scheme := ternary ", scheme: HTTPS" "" (include "fulcrum.security" .root | fromJson).metricsTls -}}
 {{- $port := print "metrics" (include "fulcrum.indexSuffix" .index) -}}
 startupProbe:
   httpGet: {path: /healthz, port: {{ $port }}{{ $scheme }}}

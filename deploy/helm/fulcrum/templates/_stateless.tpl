@@ -76,6 +76,7 @@ spec:
             {{- /* For a start without etcd. The list is fixed, so that a change of the number of nodes restarts no pod. */}}
             {{- $domain := include "fulcrum.podDomain" (dict "root" .root "component" "shard-node") }}
             - --nodes={{ range until 3 }}{{ include "fulcrum.fullname" $.root }}-shard-node-{{ . }}.{{ $domain }}:7401,{{ end }}{{ $domain }}:7401
+          {{- include "fulcrum.stageEnvFrom" .root | nindent 10 }}
           env:
             {{- with and (eq .component "router") (include "fulcrum.zoneField" .root) }}
             - name: FULCRUM__ROUTER__ZONE
@@ -100,6 +101,18 @@ spec:
           volumeMounts:
             {{- . | trim | nindent 12 }}
           {{- end }}
+        {{- if and (eq .component "router") .root.Values.console.enabled (include "fulcrum.security" .root | fromJson).tls }}
+        # Serves the console without a certificate on the pod's loopback, which only `kubectl port-forward` reaches.
+        - name: console
+          image: {{ include "fulcrum.image" (dict "root" .root "image" .root.Values.image) }}
+          imagePullPolicy: {{ .root.Values.image.pullPolicy }}
+          command: [fulcrum, console, 127.0.0.1, --tls-server-name={{ include "fulcrum.role" . }}]
+          args: [--tls-ca=/etc/fulcrum/tls/ca.crt, --tls-cert=/etc/fulcrum/tls/tls.crt, --tls-key=/etc/fulcrum/tls/tls.key]
+          {{- include "fulcrum.hookResources" . | nindent 10 }}
+          securityContext:
+            {{- include "fulcrum.containerSecurity" . | nindent 12 }}
+          volumeMounts: [{name: tls, mountPath: /etc/fulcrum/tls, readOnly: true}]
+        {{- end }}
       {{- with include "fulcrum.volumes" . }}
       volumes:
         {{- . | trim | nindent 8 }}

@@ -27,7 +27,7 @@ spec:
         {{- end }}
         - --verify
         - --keep={{ int .keep }}
-        {{- if and $.Values.auth.enabled (not $.Values.tls.enabled) }}
+        {{- if and $.Values.auth.enabled (not (include "fulcrum.security" $ | fromJson).clientTls) }}
         - --token-in-clear
         {{- end }}
         {{- with .extraArgs }}

@@ -9,7 +9,7 @@ spec:
   selector:
     {{- include "fulcrum.selectorLabels" (dict "root" $ "component" "router") | nindent 4 }}
   ports:
-    - {name: console, port: 7480, targetPort: console, protocol: TCP, appProtocol: {{ ternary "https" "http" $.Values.tls.enabled }}}
+    - {name: console, port: 7480, targetPort: console, protocol: TCP, appProtocol: {{ ternary "https" "http" (include "fulcrum.security" $ | fromJson).clientTls }}}
 {{- if .ingress.enabled }}
 ---
 apiVersion: networking.k8s.io/v1

@@ -2,9 +2,13 @@
 {{- $own := dict "root" $ "component" "etcd" "values" .Values.etcd -}}
 {{- $name := printf "%s-etcd" (include "fulcrum.fullname" .) -}}
 {{- $domain := include "fulcrum.podDomain" $own -}}
+{{- $tls := (include "fulcrum.security" . | fromJson).etcdTls -}}
+{{- $scheme := include "fulcrum.etcdScheme" . -}}
+{{- /* etcd cannot accept plain and encrypted peers on one port, so each kind has its own. */ -}}
+{{- $peerPort := ternary "$(STORE_PEER_PORT)" "2380" $tls -}}
 {{- $members := list -}}
 {{- range $member := until (int .Values.etcd.replicas) -}}
-{{- $members = append $members (printf "%s-%d=http://%s-%d.%s:2380" $name $member $name $member $domain) -}}
+{{- $members = append $members (printf "%s-%d=%s://%s-%d.%s:%s" $name $member $scheme $name $member $domain $peerPort) -}}
 {{- end -}}
 {{- /* New members would found a second cluster. The claim also knows the number after `helm uninstall`. */ -}}
 {{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name) -}}
@@ -26,6 +30,7 @@ spec:
     - {name: client, port: 2379, targetPort: client, protocol: TCP}
     - {name: peer, port: 2380, targetPort: peer, protocol: TCP}
     - {name: metrics, port: 2381, targetPort: metrics, protocol: TCP}
+    - {name: peer-tls, port: 2382, targetPort: peer-tls, protocol: TCP}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -36,6 +41,7 @@ spec:
   replicas: {{ .Values.etcd.replicas }}
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
+  minReadySeconds: {{ dig "minReadySeconds" 30 .Values.etcd }}
   selector:
     matchLabels:
       {{- include "fulcrum.selectorLabels" $own | nindent 6 }}
@@ -54,16 +60,28 @@ spec:
           args:
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/etcd/data
+            {{- if $tls }}
+            - --listen-client-urls=$(STORE_CLIENT_URLS)
+            - --listen-peer-urls=$(STORE_PEER_URLS)
+            {{- range list "" "peer-" }}
+            - --{{ . }}client-cert-auth
+            - --{{ . }}trusted-ca-file=/etc/fulcrum/etcd/ca.crt
+            - --{{ . }}cert-file=/etc/fulcrum/etcd/tls.crt
+            - --{{ . }}key-file=/etc/fulcrum/etcd/tls.key
+            {{- end }}
+            {{- else }}
             - --listen-client-urls=http://{{ .Values.listenAddress }}:2379
             - --listen-peer-urls=http://{{ .Values.listenAddress }}:2380
+            {{- end }}
             - --listen-metrics-urls=http://{{ .Values.listenAddress }}:2381
-            - --advertise-client-urls=http://$(POD_NAME).{{ $domain }}:2379
-            - --initial-advertise-peer-urls=http://$(POD_NAME).{{ $domain }}:2380
+            - --advertise-client-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2379
+            - --initial-advertise-peer-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:{{ $peerPort }}
             - --initial-cluster={{ join "," $members }}
             - --initial-cluster-token={{ $name }}
             - --auto-compaction-mode=periodic
             - --auto-compaction-retention={{ .Values.etcd.autoCompactionRetention }}
             - --quota-backend-bytes={{ .Values.etcd.quotaBytes | int64 }}
+          {{- include "fulcrum.stageEnvFrom" . | nindent 10 }}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -73,10 +91,18 @@ spec:
             # A value of the chart would restart the remaining members while they are the last majority.
             - name: ETCD_INITIAL_CLUSTER_STATE
               valueFrom: {configMapKeyRef: {name: {{ $name }}-join, key: state, optional: true}}
+            {{- if $tls }}
+            # etcd would look up a peer's address in DNS, which lags behind a restart. The authority alone suffices.
+            - {name: ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
+            - {name: ETCDCTL_CACERT, value: /etc/fulcrum/etcd/ca.crt}
+            - {name: ETCDCTL_CERT, value: /etc/fulcrum/etcd/tls.crt}
+            - {name: ETCDCTL_KEY, value: /etc/fulcrum/etcd/tls.key}
+            {{- end }}
           ports:
             - {name: client, containerPort: 2379, protocol: TCP}
             - {name: peer, containerPort: 2380, protocol: TCP}
             - {name: metrics, containerPort: 2381, protocol: TCP}
+            - {name: peer-tls, containerPort: 2382, protocol: TCP}
           # A member is alive without a quorum, but ready only with one. A full etcd still serves reads, and an operator
           # must reach it to free space.
           startupProbe:
@@ -100,12 +126,21 @@ spec:
             {{- include "fulcrum.containerSecurity" $own | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
+            {{- if $tls }}
+            - {name: etcd-tls, mountPath: /etc/fulcrum/etcd, readOnly: true}
+            {{- end }}
             {{- with .Values.etcd.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-      {{- with .Values.etcd.extraVolumes }}
+      {{- if or $tls .Values.etcd.extraVolumes }}
       volumes:
+        {{- if $tls }}
+        - name: etcd-tls
+          secret: {secretName: {{ include "fulcrum.etcdSecret" . }}, defaultMode: 0440}
+        {{- end }}
+        {{- with .Values.etcd.extraVolumes }}
         {{- toYaml . | nindent 8 }}
+        {{- end }}
       {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1

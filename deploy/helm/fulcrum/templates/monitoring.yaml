@@ -22,7 +22,7 @@ spec:
     {{- range $index := until (int $.Values.shardNode.nodesPerPod) }}
     - port: metrics{{ include "fulcrum.indexSuffix" $index }}
       interval: {{ $monitor.interval }}
-      {{- if and $.Values.tls.enabled $.Values.tls.metrics }}
+      {{- if (include "fulcrum.security" $ | fromJson).metricsTls }}
       scheme: https
       tlsConfig:
         serverName: {{ include "fulcrum.role" $ }}
@@ -39,7 +39,7 @@ spec:
         - {sourceLabels: [service], regex: etcd, targetLabel: service, replacement: metadata}
         # Panels and alerts then name pods, not their changing addresses. Further nodes of a pod add their container.
         - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance{{ if $index }}, replacement: "${1}/shard-node-{{ $index }}"{{ end }}}
-        {{- if and $.Values.tls.enabled $.Values.tls.metrics }}
+        {{- if (include "fulcrum.security" $ | fromJson).metricsTls }}
         # etcd's metrics are not encrypted.
         - {sourceLabels: [service], regex: metadata, targetLabel: __scheme__, replacement: http}
         {{- end }}

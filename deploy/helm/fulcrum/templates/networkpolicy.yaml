@@ -99,8 +99,10 @@ spec:
     - ports:
         - {port: client, protocol: TCP}
         - {port: peer, protocol: TCP}
+        - {port: peer-tls, protocol: TCP}
       from:
         {{- include "fulcrum.peer" $etcd | nindent 8 }}
+        {{- include "fulcrum.peer" (dict "root" $ "component" "setup") | nindent 8 }}
     {{- include "fulcrum.metricsRule" (dict "root" $ "processes" 1) | nindent 4 }}
 {{- end }}
 {{- end }}

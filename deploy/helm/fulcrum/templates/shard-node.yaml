@@ -69,6 +69,7 @@ spec:
             - --advertise=$(POD_NAME).{{ include "fulcrum.podDomain" $own }}:7401
             {{- include "fulcrum.flags" $own | nindent 12 }}
             - --index={{ $index }}
+          {{- include "fulcrum.stageEnvFrom" $ | nindent 10 }}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -84,6 +85,7 @@ spec:
             {{- with include "fulcrum.nodeMemory" $.Values.shardNode }}
             - {name: FULCRUM__SHARD_NODE__MEMORY, value: {{ . }}}
             {{- end }}
+            - {name: ROUTERS_AT_START, value: "$({{ include "fulcrum.fullname" $ | upper | replace "-" "_" }}_ROUTER_PORT)"}
             {{- include "fulcrum.env" $own | nindent 12 }}
           ports:
             {{- include "fulcrum.ports" $node | nindent 12 }}

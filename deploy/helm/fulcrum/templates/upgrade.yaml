@@ -6,6 +6,9 @@ because tools that use `helm template` would also run them before the installati
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-shard-node" $name) -}}
 {{- if and .Release.IsUpgrade $running }}
 {{- $services := include "fulcrum.services" . | fromJson }}
+{{- $security := include "fulcrum.security" . | fromJson }}
+{{- /* The Secret of the next stage does not exist yet. */}}
+{{- $variables := get (include "fulcrum.stageVariables" . | fromJson) ($security.choice | default "closed") }}
 {{- $settings := dict }}
 {{- range $component, $values := $services }}
 {{- $_ := set $settings (printf "fulcrum/%s" $component) $values.config }}
@@ -32,6 +35,11 @@ because tools that use `helm template` would also run them before the installati
         {{- include "fulcrum.flags" $own | nindent 8 }}
       env:
         {{- include "fulcrum.env" $own | nindent 8 }}
+        {{- if $security.staged }}
+        {{- range $key, $value := ternary $variables (omit $variables "FULCRUM__TLS__TRANSITION") $security.stagedPorts }}
+        - {name: {{ $key }}, value: {{ $value | quote }}}
+        {{- end }}
+        {{- end }}
       {{- include "fulcrum.hookResources" . | nindent 6 }}
       securityContext:
         {{- include "fulcrum.containerSecurity" (dict "values" $.Values.router) | nindent 8 }}
@@ -47,7 +55,9 @@ because tools that use `helm template` would also run them before the installati
 {{- /* Another number of pods may replace a node that is down. Fewer nodes per pod may let a pending pod fit its machine. */}}
 {{- $size := include "fulcrum.runningSize" . | fromJson }}
 {{- $mayRepair := or (ne (int $size.replicas) (int .Values.shardNode.replicas)) (gt (int $size.nodesPerPod) (int .Values.shardNode.nodesPerPod)) }}
-{{- if not (or .Values.shardNode.rollout.force $mayRepair) }}
+{{- /* No pod has started if the installation failed before it had certificates, for example with a wrong image. */}}
+{{- $neverRan := and $security.generated $security.clientTls (not (lookup "v1" "Secret" .Release.Namespace (print $name "-client"))) }}
+{{- if not (or .Values.shardNode.rollout.force $mayRepair $neverRan) }}
 ---
 {{ include "fulcrum.clientPod" (dict "root" $ "name" "await-nodes" "hook" "pre-upgrade" "weight" -1 "seconds" .Values.shardNode.rollout.waitSeconds "script" "files/await-nodes.sh") }}
 {{- end }}

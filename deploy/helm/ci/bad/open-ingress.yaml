@@ -1,0 +1,3 @@
+# refused: security=open
+security: open
+console: {enabled: true, hosts: [tools.example.com], ingress: {enabled: true}}

@@ -1,0 +1,3 @@
+# refused: security=open
+security: open
+router: {service: {type: LoadBalancer}}

@@ -1,0 +1,2 @@
+# An open release: every pod that can connect has full access.
+security: open
