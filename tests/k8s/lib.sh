@@ -41,7 +41,55 @@ install_release() {
     helm install fulcrum $CHART --values tests/k8s/values.yaml --wait "$@" >/dev/null
     FULCRUM_ROUTER=$(address_of fulcrum-router)
     export FULCRUM_ROUTER
+    [ -z "$(kubectl get secret fulcrum-client --ignore-not-found)" ] || use_client_certificate
     DEADLINE=3s eventually 60 client status
+}
+
+# Lets `client` use a copy of the certificate that the chart has created.
+use_client_certificate() {
+    local file
+    for file in ca.crt tls.crt tls.key; do
+        kubectl get secret fulcrum-client --template "{{index .data \"$file\" | base64decode}}" >"$K8S_RUN/$file"
+    done
+    export FULCRUM_TLS_CA=$K8S_RUN/ca.crt FULCRUM_TLS_CERT=$K8S_RUN/tls.crt FULCRUM_TLS_KEY=$K8S_RUN/tls.key
+    export FULCRUM_TLS_SERVER_NAME=fulcrum-router
+}
+without_certificate() { (unset "${!FULCRUM_TLS_@}" && DEADLINE=5s client "$@"); }
+
+recorded_stage() { kubectl get secret fulcrum-setup-stage --template '{{.data.STAGE | base64decode}}'; }
+peer_schemes() { kubectl exec fulcrum-etcd-0 -- etcdctl member list | cut -d, -f4 | cut -d: -f1 | xargs; }
+reports_plain_text() { client status | grep -i 'plain text'; }
+
+# apply_kustomize FOLDER COMPONENT...: applies the overlay `kind` of a folder like k8s/, with the images of the tests.
+apply_kustomize() {
+    local overlay=$K8S_RUN/overlay folder
+    mkdir -p "$overlay"
+    folder=$(realpath --relative-to "$overlay" "$1")
+    jq -n --arg folder "$folder" --arg tag "${IMAGE_TAG:-local}" '{resources: ["\($folder)/overlays/kind"],
+        components: [$ARGS.positional[] | "\($folder)/components/\(.)"],
+        images: [{name: "fulcrum", newTag: $tag}, {name: "quay.io/coreos/etcd", newName: "etcd", newTag: "local"}],
+        patches: [{target: {kind: "(StatefulSet|Deployment)"}, patch: ([
+            {op: "add", path: "/spec/template/spec/containers/0/resources/requests/cpu", value: "20m"},
+            {op: "add", path: "/spec/minReadySeconds", value: 5}] | tojson)}]}' --args "${@:2}" >"$overlay/kustomization.yaml"
+    kubectl apply --kustomize "$overlay" >/dev/null
+}
+
+load_image() {
+    if [[ $(kubectl config current-context) == kind-* ]]; then kind load image-archive --name fulcrum-chaos "$1"; else machine load "$1"; fi
+}
+
+MODES=(sync raft paxos async leaderless)
+create_marked_keyspaces() {
+    marks=()
+    for mode in "${MODES[@]}"; do client keyspace create "$mode" --mode "$mode" --groups 2 >/dev/null; done
+}
+# Checks the keys of all earlier marks in these keyspaces, and writes those of this one.
+mark() {
+    for mode in "${MODES[@]}"; do
+        for key in "${marks[@]}"; do equal "$key in $mode" "$(client get "$mode" "$key")"; done
+        client put "$mode" "$1" "$1 in $mode" >/dev/null
+    done
+    marks+=("$1")
 }
 
 # Prints the address of a Service. From outside kind, only a NodePort can be reached.

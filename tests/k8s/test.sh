@@ -4,7 +4,7 @@
 #   test.sh --up                     only starts a cluster with the images, which keeps running
 #   test.sh --chaos kubernetes|kind FLAG...  installs the chart on a new cluster, and runs fulcrum-chaos with the flags
 # $PROGRAMS is the folder with Fulcrum's programs. Exit code 3: this machine cannot run the cluster.
-# The scenario `releases` also needs PREVIOUS=$(cargo xtask release previous).
+# The scenarios `releases`, `closing` and `applied` also need PREVIOUS=$(cargo xtask release previous).
 set -euo pipefail
 PROGRAMS=$(realpath "${PROGRAMS:?set PROGRAMS to the folder with the programs}")
 cd "$(dirname "$(realpath "$0")")/../.."

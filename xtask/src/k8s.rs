@@ -55,7 +55,7 @@ pub(crate) fn run(args: &K8sArgs) -> Result<u8> {
     match &args.command {
         K8sCommand::Test { scenarios } => {
             let mut script = test_script(&programs()?)?;
-            if scenarios.iter().any(|scenario| scenario == "releases") {
+            if scenarios.iter().any(|scenario| ["releases", "closing", "applied"].contains(&scenario.as_str())) {
                 script.env("PREVIOUS", Released::previous()?.built()?);
             }
             process::run(script.args(scenarios))

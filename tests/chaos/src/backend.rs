@@ -221,6 +221,11 @@ pub trait Backend: Send {
     /// The addresses for clients: those of the routers in order of their numbers, or those of a balancer.
     fn routers(&self) -> Vec<String>;
 
+    /// The encryption that the routers require of clients.
+    fn tls(&self) -> Option<fulcrum_client::Tls> {
+        None
+    }
+
     /// Whether a balancer chooses the router of each connection to [`Backend::routers`].
     fn has_balancer(&self) -> bool {
         false

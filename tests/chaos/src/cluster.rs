@@ -3,7 +3,7 @@
 use crate::backend::process::folder::Folder;
 use crate::backend::{Backend, Condition, Member, Setup};
 use anyhow::{Context, Result, bail};
-use fulcrum_client::{Client, Config, PlacementChange};
+use fulcrum_client::{Client, Config, PlacementChange, Tls};
 use fulcrum_lab::checked_load::{nanos, now};
 use std::path::Path;
 use std::time::Duration;
@@ -38,7 +38,7 @@ impl Cluster {
         let mut backend = setup.make(folder).await?;
         let started = start_all(&mut *backend).await;
         let client = match started {
-            Ok(()) => connect(&backend.routers(), TIMEOUT, CONNECT_TIMEOUT).await,
+            Ok(()) => connect(&backend.routers(), backend.tls(), TIMEOUT, CONNECT_TIMEOUT).await,
             Err(error) => Err(error),
         };
         match client {
@@ -93,7 +93,7 @@ impl Cluster {
         routers.rotate_left(preferred % all);
         // The clients of a process share a connection only if they have the same timeout for connecting.
         let difference = if self.backend.has_balancer() { fastrand::u64(1..1_000_000) } else { 0 };
-        connect(&routers, deadline, CONNECT_TIMEOUT + Duration::from_nanos(difference)).await
+        connect(&routers, self.backend.tls(), deadline, CONNECT_TIMEOUT + Duration::from_nanos(difference)).await
     }
 
     /// Returns a client that uses only the first router.
@@ -101,7 +101,7 @@ impl Cluster {
     /// # Errors
     /// The router does not answer.
     pub async fn connect_to_first(&mut self, deadline: Duration) -> Result<Client> {
-        connect(&[self.backend.first_router().await?], deadline, CONNECT_TIMEOUT).await
+        connect(&[self.backend.first_router().await?], self.backend.tls(), deadline, CONNECT_TIMEOUT).await
     }
 
     /// Waits until every group has a primary that serves requests.
@@ -126,10 +126,13 @@ impl Cluster {
 }
 
 /// Repeats failed attempts for `TIMEOUT`, because the short deadline of a client can pass while the load starts.
-async fn connect(routers: &[String], deadline: Duration, timeout: Duration) -> Result<Client> {
+async fn connect(routers: &[String], tls: Option<Tls>, deadline: Duration, timeout: Duration) -> Result<Client> {
     let (first, others) = routers.split_first().context("the cluster has no routers")?;
     let config = others.iter().fold(Config::new(first), |config, other| config.or(other));
-    let config = config.deadline(deadline).connect_timeout(timeout);
+    let mut config = config.deadline(deadline).connect_timeout(timeout);
+    if let Some(tls) = tls {
+        config = config.tls(tls).context("cannot use the client certificate")?;
+    }
     let until = now() + nanos(TIMEOUT);
     loop {
         let connected = Client::connect(config.clone()).await;

@@ -13,7 +13,7 @@ placeholders='s|REGISTRY/fulcrum|fulcrum --set={shardNode,router,coordinator,etc
     s/MACHINE/node-2/; s/& *# wait.*/\& sleep 5/'
 start_over() {
     helm uninstall fulcrum >/dev/null
-    kubectl delete pvc --all >/dev/null
+    kubectl delete pvc,secrets --all >/dev/null
 }
 
 step "the chart's README"
@@ -27,7 +27,7 @@ kubectl exec fulcrum-shard-node-0 -- sh -c "$hook"'; echo "$answer"' can-stop fu
 start_over
 
 step "the guide"
-sed -n '/^## On Kubernetes/,/^### Encryption/p' "$root/docs/guides/deploy.md" | follow "$placeholders"
+sed -n '/^## On Kubernetes/,/^### Certificates/p' "$root/docs/guides/deploy.md" | follow "$placeholders"
 in_router() { kubectl exec deployment/fulcrum-router -- fulcrum --deadline 30s "$@"; }
 in_router put orders key value >/dev/null
 for section in Upgrades "More or fewer" "Taking a machine"; do

@@ -41,9 +41,9 @@ openssl x509 -x509toreq -in "$at/service.pem" -key "$at/service.key" -copy_exten
 has_renewed() { openssl s_client -connect "$1:9400" </dev/null | openssl x509 -noout -serial | grep -x serial=4711; }
 renew() {
     certificate fulcrum-tls renewed service
-    for address in $(kubectl get pods --selector app.kubernetes.io/component!=etcd --output 'jsonpath={..podIP}'); do
+    for address in $(kubectl get pods --selector 'app.kubernetes.io/component notin (etcd, setup)' --output 'jsonpath={..podIP}'); do
         eventually 240 has_renewed "$address"
     done
 }
 under_load renew
-equal 0 "$(kubectl get pods --selector app.kubernetes.io/component!=etcd --output json | jq '[.items[].status.containerStatuses[].restartCount] | add')"
+equal 0 "$(kubectl get pods --selector 'app.kubernetes.io/component notin (etcd, setup)' --output json | jq '[.items[].status.containerStatuses[].restartCount] | add')"

@@ -42,7 +42,6 @@ under_load scale 3
 
 step "delete the release and install it again"
 helm uninstall fulcrum --wait >/dev/null
-eventually 120 eval '[ -z "$(kubectl get pods --output name)" ]'
 install_release
 equal value "$(client get kept key)"
 

@@ -1,14 +1,14 @@
 # Upgrades from the previous release, rolls back, upgrades again and finalizes. No request may fail. It also runs on kind.
 # shellcheck shell=bash
 
-modes=(sync raft paxos async leaderless)
 previous_version=$("$PREVIOUS/programs/fulcrum" --version | cut -d ' ' -f 2)
 version=$("$PROGRAMS/fulcrum" --version | cut -d ' ' -f 2)
 
 cluster_version() { client status -o json | jq .cluster_version; }
 runs_only() { equal "$1" "$(client status -o json | jq -r '[(.nodes[], .processes[]).release.name] | unique | join(" ")')"; }
 upgrade() {
-    helm upgrade fulcrum "$CHART" --reset-then-reuse-values --set image.tag=local --timeout 10m >/dev/null
+    helm upgrade fulcrum "$CHART" --reset-then-reuse-values --set image.tag=local,security=accept,etcd.minReadySeconds=5 \
+        --timeout 10m >/dev/null
     settled
     eventually 60 runs_only "$version"
 }
@@ -17,22 +17,13 @@ roll_back() {
     settled
     eventually 60 runs_only "$previous_version"
 }
-# Checks the keys of all earlier steps, and writes those of this one.
-written=()
-mark() {
-    for mode in "${modes[@]}"; do
-        for key in "${written[@]}"; do equal "$key in $mode" "$(client get "$mode" "$key")"; done
-        client put "$mode" "$1" "$1 in $mode" >/dev/null
-    done
-    written+=("$1")
-}
 
 step "install the chart and the programs of $previous_version"
 CHART=$PREVIOUS/source/$CHART install_release --set image.tag=previous,router.service.type=NodePort \
     --set shardNode.minReadySeconds=0
 eventually 60 runs_only "$previous_version"
 first=$(cluster_version)
-for mode in "${modes[@]}"; do client keyspace create "$mode" --mode "$mode" --groups 2 >/dev/null; done
+create_marked_keyspaces
 mark installed
 
 step "helm upgrade to $version"

@@ -27,6 +27,8 @@ xargs kubectl delete serviceaccount <<<"$accounts" >/dev/null
 step "install, and run helm test"
 install_release
 helm test fulcrum >/dev/null
+refused "" without_certificate status
+refused "would replace the authority" upgrade_release --values deploy/helm/ci/tls-values.yaml
 
 step "write"
 for mode in sync raft; do

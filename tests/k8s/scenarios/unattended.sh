@@ -25,7 +25,10 @@ equal "$(jq -S . $CHART/dashboards/*.json)" \
 
 step "console"
 console=$(kubectl get service fulcrum-console --output 'jsonpath={.spec.clusterIP}'):7480
-browse() { curl --silent --fail --location --max-time 5 --connect-to "::$console" "http://$1"; }
+browse() {
+    curl --silent --fail --location --max-time 5 --connect-to "::$console" --insecure \
+        --cert "$FULCRUM_TLS_CERT" --key "$FULCRUM_TLS_KEY" "https://$1"
+}
 [[ $(browse tools.example.com/fulcrum) == *"<title>Fulcrum console"* ]] || fail "the console does not serve its page"
 [[ $(browse tools.example.com/fulcrum/api/events) == *orders* ]] || fail "the console does not send its events"
 refused '' browse other.example.com/fulcrum/

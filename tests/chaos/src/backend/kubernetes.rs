@@ -26,6 +26,7 @@
 //!
 //! The taint prevents a restart until the fault is removed.
 
+mod certificate;
 mod command;
 mod disks;
 mod machines;
@@ -42,8 +43,10 @@ pub use command::Release;
 use super::{Ability, Backend, Condition, Link, MachineCondition, Member, ObservedLink, Signal, SupportedFaults};
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
+use certificate::ClientCertificate;
 use command::output;
 use disks::Volume;
+use fulcrum_client::Tls;
 use fulcrum_lab::checked_load::{nanos, now};
 use fulcrum_lab::fault::MachineFault;
 use fulcrum_types::NodeId;
@@ -102,6 +105,7 @@ pub struct Kubernetes {
     numbers: BTreeMap<Member, usize>,
     volumes: BTreeMap<NodeId, Volume>,
     routers: Vec<String>,
+    certificate: Option<ClientCertificate>,
     nodes_per_pod: u64,
     network: Network,
     processes: ProcessControl,
@@ -120,6 +124,7 @@ impl Kubernetes {
         let machines = machines::of(&setup.release).await?;
         let processes = ProcessControl::of(setup.release.clone());
         let mut made = Self {
+            certificate: ClientCertificate::of(&setup.release).await?,
             release: setup.release,
             machines,
             numbers: BTreeMap::new(),
@@ -284,6 +289,10 @@ impl Backend for Kubernetes {
 
     fn routers(&self) -> Vec<String> {
         self.routers.clone()
+    }
+
+    fn tls(&self) -> Option<Tls> {
+        self.certificate.as_ref().map(ClientCertificate::tls)
     }
 
     fn has_balancer(&self) -> bool {
