@@ -4,7 +4,8 @@
 //! its last reader, or [`PIN_LEASE`] after the last `Keep` entry, because it keeps overwritten data on the disk. A
 //! primary without room for a pin rejects the pause. Replicas pin an accepted pause up to twice the limits,
 //! because other pauses can precede it in the log. Beyond that, readers use other replicas. At the limit of
-//! pins, a snapshot displaces only one that seems abandoned, or one of the access token that has most of them. [`read_pins`] has the limits for whole reads.
+//! pins, a snapshot displaces only one that seems abandoned, or one of the access token that has most of them.
+//! [`read_pins`] has the limits for whole reads.
 //! `node/disk_space/priorities.rs` decides which pins end on a filling disk.
 //!
 //! **Protocol.** The steps of a cut are log entries, so that all replicas have the same pins. `state_machine/cut.rs`
@@ -22,8 +23,8 @@ use fulcrum_cluster::key::validate_keys;
 use fulcrum_storage::{Generation, PinId, PinRoom, StorageError, Store, StoreSnapshot};
 use fulcrum_types::cut::{PIN_LEASE, READ_KEEP_EVERY, READ_PIN_LEASE};
 use fulcrum_types::{
-    Answer, CutAnswer, CutId, CutPause, CutPoint, CutRead, CutRetention, CutStep, Entry, GroupId, Index, Level, Mono,
-    PAUSE_FOREVER, Payload, Query, ReplicatedTime, RequestError, ScanQuery, codec,
+    Answer, ClusterVersion, CutAnswer, CutId, CutPause, CutPoint, CutRead, CutRetention, CutStep, Entry, GroupId,
+    Index, Level, Mono, PAUSE_FOREVER, Payload, Query, ReplicatedTime, RequestError, ScanQuery, codec,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -91,7 +92,6 @@ pub(crate) struct PinnedCut {
     kept_at: Mono,
     /// When the last `Keep` entry was applied. Unlike a read, it renews the pins of all replicas.
     keep_applied_at: Option<Mono>,
-    read_at: Mono,
     /// The readers that have left. See [`read_pins`].
     left: BTreeSet<CutId>,
 }
@@ -111,7 +111,6 @@ impl PinnedCut {
             pinned_at: now,
             kept_at: now,
             keep_applied_at: None,
-            read_at: now,
             left: BTreeSet::new(),
         })
     }
@@ -228,6 +227,10 @@ impl Cuts {
                 if id.is_restricted() && replica.log.is_primary() && !replica.machine.has_pause(*id) =>
             {
                 return self.admit_reader(*id, now);
+            }
+            // A client's token can cause this step during an upgrade, and a replica of version 1 cannot decode it.
+            CutStep::Leave { .. } if replica.machine.cluster_version() < ClusterVersion::SECOND => {
+                return Err(invalid("whole reads need cluster version 2; finalize the upgrade".into()));
             }
             CutStep::Release { readers } | CutStep::Leave { readers } => {
                 self.limit_release(readers);
@@ -372,14 +375,7 @@ impl Cuts {
                     _ => self.pin(log, store, now, pause, group.point),
                 }
             }
-            (CutStep::Keep { id }, _) => {
-                for pin in self.pins.iter_mut().filter(|pin| pin.pause.readers.contains(&id)) {
-                    pin.kept_at = now;
-                    pin.keep_applied_at = Some(now);
-                    pin.left.remove(&id);
-                }
-                self.unpinned.iter_mut().filter(|cut| cut.pause.id == id).for_each(|cut| cut.kept_at = now);
-            }
+            (CutStep::Keep { id }, _) => self.keep(id, now),
             (CutStep::End { id }, _) => {
                 self.unpinned.retain(|cut| cut.pause.id != id);
                 self.release(store, |pin| pin.pause.id == id);
@@ -398,6 +394,15 @@ impl Cuts {
             (CutStep::Leave { readers }, _) => self.leave(store, readers),
             (CutStep::Pause(_) | CutStep::Resume { .. } | CutStep::Probe, _) => {}
         }
+    }
+
+    fn keep(&mut self, id: CutId, now: Mono) {
+        for pin in self.pins.iter_mut().filter(|pin| pin.pause.readers.contains(&id)) {
+            pin.kept_at = now;
+            pin.keep_applied_at = Some(now);
+            pin.left.remove(&id);
+        }
+        self.unpinned.iter_mut().filter(|cut| cut.pause.id == id).for_each(|cut| cut.kept_at = now);
     }
 
     fn add_unpinned(&mut self, now: Mono, pause: CutPause, time: ReplicatedTime) {
@@ -460,7 +465,6 @@ impl Cuts {
         if pin.pause.is_limited {
             pin.kept_at = now;
         }
-        pin.read_at = now;
         pin.left.remove(&read.reader);
         pin.read(replica, read)
     }

@@ -8,7 +8,7 @@ use crate::kv::replica::invalid;
 use fulcrum_storage::{PinRoom, Store};
 use fulcrum_types::{CutId, CutRetention, RequestError};
 
-/// Maximum number of pins. A further one displaces the pin that has not been read for the longest time.
+/// Maximum number of pins. A further one displaces the pin that was neither read nor renewed for the longest time.
 pub(crate) const READ_PINS_MAX: usize = 256;
 /// Maximum number of those whose readers have all left.
 pub(crate) const LEFT_PINS_MAX: usize = 64;
@@ -69,7 +69,10 @@ impl Cuts {
     }
 
     fn release_least_used(&mut self, store: &mut Store) {
-        let least_used = self.read_pins().min_by_key(|pin| (!pin.is_left(), pin.read_at)).map(|pin| pin.pause.id);
+        let least_used = self.read_pins().min_by_key(|pin| (!pin.is_left(), pin.kept_at)).map(|pin| pin.pause.id);
         self.release(store, |pin| Some(pin.pause.id) == least_used);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -97,12 +97,14 @@ impl StateMachine {
     }
 
     /// Returns the last transaction that has written one of these keys. `None` in cluster version 1.
-    pub(crate) fn last_transaction_in_keys(&self, keys: &[Bytes]) -> Option<LastTransaction> {
+    #[must_use]
+    pub fn last_transaction_in_keys(&self, keys: &[Bytes]) -> Option<LastTransaction> {
         Some(self.recent_transactions.as_ref()?.in_keys(keys))
     }
 
     /// Returns the last transaction that has written in a range. `None` in cluster version 1.
-    pub(crate) fn last_transaction_in_range(&self, range: &KeyRange) -> Option<LastTransaction> {
+    #[must_use]
+    pub fn last_transaction_in_range(&self, range: &KeyRange) -> Option<LastTransaction> {
         Some(self.recent_transactions.as_ref()?.in_range(range))
     }
 

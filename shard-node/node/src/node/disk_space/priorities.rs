@@ -303,6 +303,13 @@ mod tests {
     }
 
     #[test]
+    fn the_pin_of_a_whole_read_ends_before_a_larger_snapshot() {
+        let spaces = written([90, 30]);
+        let pins = vec![reader(1, &[0]), CostlyPin { owner: PinOwner::WholeReads, spaces: &[1] }];
+        assert_eq!(decide(&disk(80, &spaces, pins)).released_pins, [1]);
+    }
+
+    #[test]
     fn a_shared_file_is_free_only_without_all_its_pins() {
         let spaces = written([80, 500]);
         let pins = vec![reader(1, &[0]), reader(2, &[0]), reader(3, &[1]), backup(&[1])];

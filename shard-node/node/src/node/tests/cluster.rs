@@ -170,6 +170,15 @@ impl World {
         self.settle();
     }
 
+    /// Raises the group to cluster version 2.
+    fn upgrade(&mut self) {
+        let mut upgraded = map(self.options.clone()).with_version(MapVersion(2));
+        upgraded.cluster_version = ClusterVersion::SECOND;
+        let upgraded = Arc::new(upgraded);
+        self.inbox.extend(self.nodes.keys().map(|node| (*node, Event::Map(upgraded.clone()))));
+        self.pass(400);
+    }
+
     fn crash(&mut self, id: NodeId) {
         self.cut_power(id);
     }

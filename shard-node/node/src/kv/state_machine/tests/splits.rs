@@ -57,7 +57,7 @@ impl Bench {
     }
 
     /// Seals, and returns the child after its first entry.
-    fn fork(&mut self) -> Bench {
+    pub(super) fn fork(&mut self) -> Bench {
         assert_eq!(self.step(seal()), SEALED);
         let mut child = self.copy_to(CHILD, self.machine.limits.clone());
         assert!(child.machine.served_slots().is_some_and(|served| (served & given()).is_empty()));

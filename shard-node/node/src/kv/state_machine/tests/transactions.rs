@@ -7,6 +7,7 @@ mod cuts;
 mod fencing;
 mod increments;
 mod ranges;
+mod recent;
 mod records;
 
 use super::*;

@@ -62,6 +62,15 @@ impl World {
         self.ask(primary, write).unwrap();
     }
 
+    /// Overwrites one key, and writes the state of the primary to its disk.
+    fn store_value(&mut self, bytes: u64) {
+        let primary = self.primary();
+        self.ask(primary, write(vec![WriteOp::new("a", Mutation::put(vec![7; bytes as usize]))])).unwrap();
+        self.pass(200);
+        self.nodes.get_mut(&primary).unwrap().context.io.store.checkpoint();
+        self.pass(200);
+    }
+
     /// Reads the rows of a cut from one replica's pinned snapshot. Returns an error if the replica has no such
     /// snapshot.
     fn pinned(&mut self, node: NodeId, id: u64, point: CutPoint) -> Result<Vec<(Bytes, Bytes)>, RequestError> {
@@ -156,22 +165,16 @@ fn a_filling_disk_releases_the_costly_pins_of_readers_and_then_those_of_backups(
     let mut world = world();
     let primary = world.primary();
     let reserve_bytes = world.nodes[&primary].context.io.store.reserve_bytes();
-    let store_value = |world: &mut World, bytes: u64| {
-        world.ask(primary, write(vec![WriteOp::new("a", Mutation::put(vec![7; bytes as usize]))])).unwrap();
-        world.pass(200);
-        world.nodes.get_mut(&primary).unwrap().context.io.store.checkpoint();
-        world.pass(200);
-    };
-    store_value(&mut world, reserve_bytes / 4);
+    world.store_value(reserve_bytes / 4);
     let mut cuts = Vec::new();
     for id in [1, CutId(2).restricted().0] {
         cuts.push((id, world.pause(id)));
         world.resume(id);
         // Pins of the same value would share their cost.
-        store_value(&mut world, reserve_bytes / 4);
+        world.store_value(reserve_bytes / 4);
     }
     cuts.push((30, world.share(3, &[30])));
-    store_value(&mut world, 1);
+    world.store_value(1);
     cuts.push((40, world.share(4, &[40])));
 
     let mut keeps_at = |capacity| {
@@ -191,6 +194,43 @@ fn a_filling_disk_releases_the_costly_pins_of_readers_and_then_those_of_backups(
     let refused = world.ask(primary, step(CutStep::Pause(for_snapshots(5, &[50])))).unwrap_err();
     assert!(refused.to_string().contains("almost full"), "{refused}");
     world.pause(6);
+}
+
+#[test]
+fn a_filling_disk_releases_the_pin_of_a_whole_read_before_a_costlier_snapshot() {
+    let mut world = world();
+    world.upgrade();
+    let primary = world.primary();
+    let reserve_bytes = world.nodes[&primary].context.io.store.reserve_bytes();
+    let for_read = |id| CutPause { retention: CutRetention::WholeReads, ..for_snapshots(id, &[id]) };
+    world.store_value(reserve_bytes / 2);
+    let snapshot = world.share(1, &[1]);
+    world.store_value(reserve_bytes / 4);
+    let read = world.pause_with(for_read(2));
+    world.resume(2);
+    world.store_value(1);
+
+    let mut kept = Vec::new();
+    for eighths in (4..=16).rev() {
+        world.disks[&primary].set_capacity(reserve_bytes * eighths / 8);
+        world.pass(200);
+        kept.push([(1, snapshot), (2, read)].map(|(id, point)| world.pinned(primary, id, point).is_ok()));
+    }
+    kept.dedup();
+    assert_eq!(kept, [[true, true], [true, false], [false, false]]);
+    let refused = world.ask(primary, step(CutStep::Pause(for_read(3)))).unwrap_err();
+    assert!(refused.to_string().contains("almost full"), "{refused}");
+}
+
+#[test]
+fn a_group_in_cluster_version_1_logs_no_leave() {
+    let mut world = world();
+    let primary = world.primary();
+    world.share(7, &[70]);
+    let leave = CutStep::Leave { readers: vec![CutId(70)] };
+    assert_eq!(world.ask(primary, step(leave.clone())).unwrap_err().code(), "INVALID");
+    world.upgrade();
+    assert_eq!(world.step(primary, leave), CutAnswer::Done);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use super::expiry::put_for;
 use super::*;
 use bytes::Bytes;
 
-fn local_read(query: Query, seen: Option<LogPosition>) -> Operation {
+pub(super) fn local_read(query: Query, seen: Option<LogPosition>) -> Operation {
     Operation::Read(ReadRequest { is_local: true, seen, ..ReadRequest::new(Level::Linearizable, query) })
 }
 

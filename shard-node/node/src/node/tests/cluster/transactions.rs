@@ -12,6 +12,7 @@ mod quota;
 mod ranges;
 mod sweeps;
 mod votes;
+mod whole_reads;
 
 use super::*;
 use bytes::Bytes;
