@@ -11,6 +11,7 @@
 mod ranges;
 mod scopes;
 mod state;
+mod whole_reads;
 
 use crate::script::Script;
 use fulcrum_test_support::Rng;

@@ -4,10 +4,12 @@
 //! | --- | --- |
 //! | `groups N [max_age=MS] [open=N]` | N groups and coordinator `a`; options: maximum transaction age, load limit |
 //! | `groups N eager` | the same, but coordinators retry without a pause, and tick after every input |
+//! | `groups N upgraded` | the same in cluster version 2 |
 //! | `coordinator b` | starts another coordinator |
 //! | `commit A R T ITEM... [deadline=MS] [as=T]` | request R: commits T at A; `as` names the first attempt |
 //! | `read A R T g1.x ... [consistent] [deadline=MS]` | request R: reads keys, or prefixes such as `g1.p*` |
 //! | `cut R g1.x ...` | request R: the caller `router` makes a cut, and reads keys from it |
+//! | `whole R g1.x ...` | request R: the caller R reads keys or a prefix in one round, and fails unless that is whole |
 //! | `lookup A R T g1 ... [settle] [deadline=MS]` | request R: looks up T; `settle` aborts it unless decided |
 //! | `cancel A R` | the client of request R stops waiting |
 //! | `deliver A g1` | g1 executes the oldest call of A, and the response arrives |
@@ -54,8 +56,8 @@ use fulcrum_node::state_machine::TransactionRecord;
 use fulcrum_test_support::golden;
 use fulcrum_two_phase::{Coordinate, Input, Plan, PlannedPart, PlannedRange, PlannedRead, RequestId, Schedule};
 use fulcrum_types::{
-    AbortCause, Condition, Direction, Fingerprint, KeyCondition, KeyRange, KeyWrite, MapVersion, Mutation, Part,
-    Priority, RangeQuery, ReadCheck, RequestError, Slot, SlotSet, TransactionId, Version,
+    AbortCause, ClusterVersion, Condition, Direction, Fingerprint, KeyCondition, KeyRange, KeyWrite, MapVersion,
+    Mutation, Part, Priority, RangeQuery, ReadCheck, RequestError, Slot, SlotSet, TransactionId, Version,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -115,7 +117,8 @@ impl golden::Script for Script {
         let (verb, rest) = words.split_first().ok_or("empty command")?;
         if *verb == "groups" {
             let max_age = option(rest, "max_age").map_or(Ok(30_000), |ms| plain(Some(&ms)))?;
-            let mut world = World::new(plain(rest.first())?, max_age);
+            let version = if rest.contains(&"upgraded") { ClusterVersion::SECOND } else { ClusterVersion::FIRST };
+            let mut world = World::new(plain(rest.first())?, max_age, version);
             if let Some(most) = option(rest, "open") {
                 world.options.open_max = usize::try_from(plain(Some(&most))?).unwrap_or_default();
             }
@@ -130,7 +133,7 @@ impl golden::Script for Script {
         if let Some(lines) = self.look(verb, rest)? {
             return Ok(lines);
         }
-        if ["commit", "read", "cut"].contains(verb) {
+        if ["commit", "read", "cut", "whole"].contains(verb) {
             let request = self.parse_request(line)?;
             self.world()?.request(request);
         } else if !self.inquire(verb, rest)? && !self.carry(verb, rest)? && !self.disturb(verb, rest)? {
@@ -158,13 +161,16 @@ impl Script {
         Ok(*self.ids.entry(number).or_insert(id))
     }
 
-    /// Parses a command `commit`, `read` or `cut`.
+    /// Parses a command `commit`, `read`, `cut` or `whole`.
     pub fn parse_request(&mut self, line: &str) -> Result<Request, String> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (verb, rest) = words.split_first().ok_or("empty command")?;
         let deadline = self.world()?.deadline(deadline(rest)?);
         let (at, id) = if *verb == "cut" {
             (Source::Router, RequestId(number('r', rest.first())?))
+        } else if *verb == "whole" {
+            let id = RequestId(number('r', rest.first())?);
+            (Source::Reader(id), id)
         } else {
             let name = name(rest.first())?;
             let incarnation = self.world()?.cores.get(&name).ok_or("unknown coordinator")?.incarnation;

@@ -7,13 +7,14 @@ mod primary;
 pub mod replica;
 pub mod shared;
 pub mod show;
+pub mod whole_read;
 
 use cut::{CutOutput, RunningCut};
 use fulcrum_two_phase::cut::CutAttempt;
 use fulcrum_two_phase::{CallId, Coordinate, Effect, Input, Observation, Options, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
-    Answered, Epoch, Index, Level, MapVersion, Mode, Mono, NodeId, Receipt, RequestError, Role, StalenessBasis,
-    TransactionId, TransactionOperation,
+    Answered, ClusterVersion, Epoch, Index, Level, MapVersion, Mode, Mono, NodeId, Receipt, RequestError, Role,
+    StalenessBasis, TransactionId, TransactionOperation,
 };
 use primary::Group;
 use replica::{Operation, Replica, Response, place, slot};
@@ -21,6 +22,7 @@ use shared::{Shared, Transitions, hash};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
+use whole_read::RunningRead;
 
 /// The time at which a simulation starts, in milliseconds.
 const EPOCH_MS: u64 = 1_000_000;
@@ -35,6 +37,8 @@ pub enum Source {
     Group(u64, TransactionId),
     /// The router that makes a cut.
     Router,
+    /// A router that serves the whole read with this id.
+    Reader(RequestId),
 }
 
 /// A call in flight, with the group's response once there is one.
@@ -62,6 +66,7 @@ impl Flight {
             Source::Core(name, incarnation) => hash(&[1, name.into(), incarnation.into(), self.call.0]),
             Source::Group(number, id) => hash(&[2, number, id.sequence.0]),
             Source::Router => hash(&[3, self.call.0]),
+            Source::Reader(request) => hash(&[4, request.0, self.call.0]),
         };
         hash(&[caller, self.to, self.operation.key(), self.response.as_ref().map_or(0, Shared::key)])
     }
@@ -122,6 +127,7 @@ pub struct World {
     pub cores: BTreeMap<char, Core>,
     pub groups: BTreeMap<u64, Group>,
     pub cut: Option<RunningCut>,
+    pub whole_reads: BTreeMap<RequestId, Shared<RunningRead>>,
     pub flights: Vec<Flight>,
     pub options: Options,
     /// Whether a coordinator ticks after every input.
@@ -145,12 +151,13 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(groups: u64, max_age_ms: u64) -> Self {
+    pub fn new(groups: u64, max_age_ms: u64, version: ClusterVersion) -> Self {
         Self {
             now_ms: EPOCH_MS,
             cores: BTreeMap::new(),
-            groups: (1..=groups).map(|g| (g, Group::new(g, max_age_ms))).collect(),
+            groups: (1..=groups).map(|g| (g, Group::new(g, max_age_ms, version))).collect(),
             cut: None,
+            whole_reads: BTreeMap::new(),
             flights: Vec::new(),
             // Scripts expect a `Forget` with the next tick.
             options: Options { forget_every: Duration::ZERO, ..Options::default() },
@@ -176,6 +183,9 @@ impl World {
         }
         for group in self.groups.values() {
             add(group.key());
+        }
+        for (request, read) in &self.whole_reads {
+            add(hash(&[request.0, read.key()]));
         }
         for flight in &self.flights {
             add(flight.key());
@@ -221,6 +231,7 @@ impl World {
         request.predecessors = succeeded.fold(0, |bits, (id, _)| bits | 1 << id.0);
         match (request.at, &*request.input) {
             (Source::Core(name, _), input) => self.step_with(name, || request.input.key(), || input.clone()),
+            (Source::Reader(_), Input::Read { parts, .. }) => self.begin_whole_read(request.id, parts),
             (_, Input::Read { parts, .. }) => self.begin_cut(request.id, parts),
             (_, input) => unreachable!("only a coordinator handles {input:?}"),
         }
@@ -333,6 +344,7 @@ impl World {
             }
             Source::Group(number, id) => self.group_answered(number, id, flight.to, &response),
             Source::Router => self.router_answered(&flight, &response),
+            Source::Reader(request) => self.reader_answered(request, &flight, &response),
         }
     }
 

@@ -63,9 +63,15 @@ pub struct Scope {
 }
 
 impl Scope {
+    fn has_whole_read(&self) -> bool {
+        self.requests.iter().any(|request| request.starts_with("whole"))
+    }
+
     /// The commands that create the first state.
     pub fn setup(&self) -> Vec<String> {
-        let mut commands = vec![format!("groups {} eager", self.groups)];
+        // The recent transactions of version 2 add states, and change only whole reads.
+        let version = if self.has_whole_read() { " upgraded" } else { "" };
+        let mut commands = vec![format!("groups {} eager{version}", self.groups)];
         for name in ["b", "c"] {
             if self.requests.iter().any(|request| request.split(' ').nth(1) == Some(name)) {
                 commands.push(format!("coordinator {name}"));
@@ -239,7 +245,8 @@ impl State {
                 }
             }
 
-            if !group.replica.open.is_empty() || group.pin.is_some() {
+            let loses_recent_keys = self.scope.has_whole_read() && !group.replica.history.applied.is_empty();
+            if !group.replica.open.is_empty() || group.pin.is_some() || loses_recent_keys {
                 offers.fault(Fault::Failover, Step::FailOver(number));
             }
             if group.pin.is_some() && group.ahead_ms == 0 {

@@ -7,7 +7,8 @@ use super::{Flight, Source, World, show};
 use bytes::Bytes;
 use fulcrum_two_phase::CallId;
 use fulcrum_types::{
-    Answer, CutAnswer, Decision, RequestError, Tally, TransactionAnswer, TransactionId, TransactionOperation, in_doubt,
+    Answer, ClusterVersion, CutAnswer, Decision, RequestError, Tally, TransactionAnswer, TransactionId,
+    TransactionOperation, in_doubt,
 };
 
 /// The timeouts of a primary, in milliseconds.
@@ -48,8 +49,8 @@ impl TrackedTransaction {
 }
 
 impl Group {
-    pub fn new(number: u64, max_age_ms: u64) -> Self {
-        let replica = Shared::new(Replica::new(number, max_age_ms));
+    pub fn new(number: u64, max_age_ms: u64, version: ClusterVersion) -> Self {
+        let replica = Shared::new(Replica::new(number, max_age_ms, version));
         Self { replica, pin: None, up: true, ahead_ms: 0, tracked: Vec::new() }
     }
 
@@ -137,9 +138,8 @@ impl World {
                 }
             }
             if matches!(tally.decision(), Some(Decision::Committed { fingerprint, .. }) if fingerprint == intent.fingerprint)
-                && let Ok(Answer::Transaction(TransactionAnswer::Observations(values))) = &mut response.result
             {
-                values.observed[position] = intent.becomes;
+                response.merge(position, intent);
             }
         }
         Shared::new(response)

@@ -12,13 +12,13 @@ use fulcrum_node::state_machine::{
 };
 use fulcrum_storage::{Generation, MemoryDisk, Reader, Space, Store, group_range};
 use fulcrum_types::{
-    AbortCause, Answer, Close, CutStep, Decision, Entry, Fingerprint, GroupId, KeyRange, LogPosition, MapVersion,
-    Observed, Participant, Payload, RangeCheck, RangeQuery, ReplicatedTime, RequestError, Resolution, ScanQuery, Slot,
-    SlotSet, SplitPlan, SplitStep, Tally, TransactionAnswer, TransactionId, TransactionOperation, Version,
-    VersionedValue,
+    AbortCause, Answer, Close, ClusterVersion, CutStep, Decision, Entry, Fingerprint, GroupId, KeyRange,
+    LastTransaction, LogPosition, MapVersion, Observed, Participant, Payload, RangeCheck, RangeQuery, ReplicatedTime,
+    RequestError, Resolution, ScanQuery, Slot, SlotSet, SplitPlan, SplitStep, Tally, TransactionAnswer, TransactionId,
+    TransactionOperation, Version, VersionedValue,
 };
 use std::cell::{RefCell, RefMut};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,6 +39,10 @@ pub fn slot(key: &[u8]) -> Slot {
 pub enum Operation {
     Transaction(TransactionOperation),
     Cut(CutStep),
+    /// Reads keys for a whole batch.
+    Get(Vec<Bytes>),
+    /// Reads a page for a whole scan.
+    Scan(ScanQuery),
     /// Reads keys as a cut does, with the versions of the intents that had committed.
     ReadPin(Vec<Bytes>, Vec<Version>),
     /// Seals the slot of a key for a child. The result is an error if the slot has locks.
@@ -58,11 +62,33 @@ pub struct Response {
     pub index: u64,
     /// The intents that a read has found, each with the position of its key in the request.
     pub intents: Vec<(usize, Intent)>,
+    /// What a `Get` or a `Scan` has found.
+    pub page: Option<Page>,
+}
+
+/// A response to a whole read.
+#[derive(Clone, Debug)]
+pub struct Page {
+    /// The keys that were asked for, or that have a value or an intent.
+    pub rows: Vec<(Bytes, Option<VersionedValue>)>,
+    pub next: Option<Bytes>,
+    pub position: LogPosition,
+    pub last_transaction: Option<LastTransaction>,
 }
 
 impl Response {
     pub fn failed(error: RequestError) -> Shared<Self> {
-        Shared::new(Self { result: Err(error), index: 0, intents: Vec::new() })
+        Shared::new(Self { result: Err(error), index: 0, intents: Vec::new(), page: None })
+    }
+
+    /// Replaces the value at a position by a committed intent.
+    pub fn merge(&mut self, position: usize, intent: Intent) {
+        if let Some(page) = &mut self.page {
+            page.rows[position].1 = intent.becomes.value;
+            page.last_transaction = Some(LastTransaction::Unresolved);
+        } else if let Ok(Answer::Transaction(TransactionAnswer::Observations(values))) = &mut self.result {
+            values.observed[position] = intent.becomes;
+        }
     }
 }
 
@@ -108,6 +134,7 @@ impl Clone for LazyMachine {
 pub struct Replica {
     me: Participant,
     max_age: Duration,
+    version: ClusterVersion,
     log: Vec<Entry>,
     /// The parent of a child, and the length of its log at the seal.
     pub fork: Option<(GroupId, usize)>,
@@ -128,15 +155,18 @@ impl fmt::Debug for Replica {
         let machine = self.machine();
         let checksum = machine.state.checksum(&machine.store).unwrap();
         let restart = self.log.iter().rposition(|entry| entry.payload == Payload::Noop);
-        write!(f, "{} {checksum} {restart:?} {:?}", self.me.group, self.history)
+        let last_in = |key| machine.state.last_transaction_in_keys(std::slice::from_ref(key));
+        let recent = Vec::from_iter(self.history.values.keys().filter_map(last_in));
+        write!(f, "{} {checksum} {restart:?} {recent:?} {:?}", self.me.group, self.history)
     }
 }
 
 impl Replica {
-    pub fn new(group: u64, max_age_ms: u64) -> Self {
+    pub fn new(group: u64, max_age_ms: u64, version: ClusterVersion) -> Self {
         Self {
             me: place(group),
             max_age: Duration::from_millis(max_age_ms),
+            version,
             log: Vec::new(),
             fork: None,
             moved: None,
@@ -150,7 +180,12 @@ impl Replica {
 
     /// Opens a state machine that keeps a commit no longer than it must, so that tests reach the end of that time.
     fn open_state(&self, store: &Store, group: GroupId) -> StateMachine {
-        let limits = Limits { max_transaction_age: self.max_age, retention: Duration::ZERO, ..Limits::default() };
+        let limits = Limits {
+            max_transaction_age: self.max_age,
+            retention: Duration::ZERO,
+            initial_version: self.version,
+            ..Limits::default()
+        };
         StateMachine::open(store, group, GENERATION, limits, CACHE_BYTES).unwrap()
     }
 
@@ -229,6 +264,8 @@ impl Replica {
     pub fn execute(&mut self, operation: &Operation, now_ms: u64) -> Response {
         let mut intents = Vec::new();
         let result = match operation {
+            Operation::Get(keys) => return self.get(keys),
+            Operation::Scan(scan) => return self.scan(scan),
             Operation::Transaction(read) if read.is_read() => self.read(read, &mut intents).map(Answer::Transaction),
             Operation::Transaction(write) => self.propose(Some(self.command_of(write.clone())), now_ms),
             Operation::Cut(step) => self.propose(Some(Command::Cut(step.clone())), now_ms),
@@ -246,7 +283,45 @@ impl Replica {
                 Ok(Answer::Values(pin.get(keys).unwrap()))
             }
         };
-        Response { result, index: self.log.len() as u64, intents }
+        Response { result, index: self.log.len() as u64, intents, page: None }
+    }
+
+    /// The position of the last entry.
+    pub fn position(&self) -> LogPosition {
+        self.log.last().map(|entry| entry.position).unwrap_or_default()
+    }
+
+    fn get(&self, keys: &[Bytes]) -> Response {
+        if self.moved.as_ref().is_some_and(|moved| keys.iter().any(|key| (key == moved) != self.fork.is_some())) {
+            return Response::clone(&Response::failed(RequestError::WrongGroup { map_version: MapVersion(3) }));
+        }
+        let last_transaction = self.machine().state.last_transaction_in_keys(keys);
+        self.page_of(keys.to_vec(), None, last_transaction)
+    }
+
+    fn scan(&self, scan: &ScanQuery) -> Response {
+        let machine = self.machine();
+        let Machine { store, state, .. } = &*machine;
+        let page = state.scan(store, scan, None).unwrap();
+        let covered = scan.range.covered(scan.direction, page.next.as_ref());
+        let intents = state.intents_between(store, &covered, scan.direction, usize::MAX).unwrap();
+        let keys = page.rows.into_iter().map(|(key, _)| key).chain(intents.into_iter().map(|(key, _)| key));
+        let last_transaction = state.last_transaction_in_range(&covered);
+        drop(machine);
+        self.page_of(BTreeSet::from_iter(keys).into_iter().collect(), page.next, last_transaction)
+    }
+
+    fn page_of(&self, keys: Vec<Bytes>, next: Option<Bytes>, last_transaction: Option<LastTransaction>) -> Response {
+        let Machine { store, state, .. } = &mut *self.machine();
+        let mut page = Page { rows: Vec::new(), next, position: self.position(), last_transaction };
+        let mut intents = Vec::new();
+        for (position, key) in keys.into_iter().enumerate() {
+            intents.extend(state.intent_on(store, &key).unwrap().map(|intent| (position, intent)));
+            let value = state.get(store, &key).unwrap();
+            page.rows.push((key, value));
+        }
+        let result = Ok(Answer::Transaction(TransactionAnswer::Done));
+        Response { result, index: page.position.index.0, intents, page: Some(page) }
     }
 
     fn command_of(&self, operation: TransactionOperation) -> Command {

@@ -17,6 +17,7 @@ pub fn source(source: Source) -> String {
         Source::Core(name, _) => name.to_string(),
         Source::Group(number, _) => group(number),
         Source::Router => "router".into(),
+        Source::Reader(request) => format!("r{}", request.0),
     }
 }
 
@@ -69,6 +70,8 @@ pub fn operation(operation: &Operation) -> String {
         Operation::Cut(CutStep::Pause(_)) => "pause".into(),
         Operation::Cut(CutStep::Resume { .. }) => "resume".into(),
         Operation::Cut(CutStep::End { .. }) => "end the cut".into(),
+        Operation::Get(keys) => format!("get {} keys", keys.len()),
+        Operation::Scan(_) => "scan".into(),
         other => format!("{other:?}"),
     }
 }
