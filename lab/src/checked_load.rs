@@ -6,6 +6,7 @@
 //! - [`inserts`] writes new keys, and finds the lost ones in any mode.
 //! - [`leaderless`] replaces siblings and increments counters.
 //! - [`bank`] moves money in transactions.
+//! - [`whole_reads`] sends batches and scans beside transactions.
 //! - [`health`] waits until the cluster is ready for the load, or has recovered from its faults.
 //! - [`judge`] compares the records with the guarantees.
 //!
@@ -19,6 +20,7 @@ pub mod judge;
 pub mod leaderless;
 pub mod ledger;
 pub mod traffic;
+pub mod whole_reads;
 
 pub(crate) use client::outcome_of_failure;
 pub use client::{ClientRecords, OperationKind, PlacedKey, RecordingClient, Sample};

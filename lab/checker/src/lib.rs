@@ -17,6 +17,7 @@
 //! | [`serial_order`] | the same with ranges, counters, leases and locks, for few clients | Lowe 2017 |
 //! | [`bank`] | transfers are applied completely and once, and the total is constant | Jepsen's bank workload |
 //! | [`snapshots`] | a snapshot shows one cut, with all earlier writes and whole transactions | Fulcrum's cuts |
+//! | [`whole_reads`] | a batch or scan has one moment, and each key is linearizable | Fulcrum's whole reads |
 //! | [`convergence`] | replicas that applied the same entries hold the same data | Fulcrum's state machine |
 //!
 //! A [`History`] covers one keyspace. A [`TransactionHistory`] covers the transactions over all keyspaces. Only
@@ -52,6 +53,7 @@ pub mod serializability;
 pub mod sessions;
 pub mod snapshots;
 pub mod staleness;
+pub mod whole_reads;
 
 mod removals;
 mod survival;

@@ -10,6 +10,7 @@ pub use certificates::certified;
 use anyhow::{Context, Result, bail};
 use fulcrum_checker::{History, TransactionHistory, serializability};
 use fulcrum_lab::checked_load::judge::Check;
+use fulcrum_lab::checked_load::whole_reads::WholeReads;
 use fulcrum_types::StalenessBasis;
 use std::path::Path;
 use std::process::Stdio;
@@ -25,6 +26,13 @@ pub fn lists(history: &TransactionHistory) -> Check {
         .with_undecided(report.undecided);
     check.violations = check.violations.max(report.counts.values().sum());
     check
+}
+
+/// A run without a successful batch or scan proves nothing about them.
+#[must_use]
+pub fn whole_reads(reads: &WholeReads) -> Check {
+    let check = reads.judge();
+    Check { undecided: usize::from(check.judged == 0), ..check }
 }
 
 /// Counts the local reads that were sent at or after the time `since`.

@@ -1,12 +1,13 @@
 //! The workload of a chaos run: clients that send requests continuously and record the responses.
 //!
-//! There are six kinds of clients:
+//! There are seven kinds of clients:
 //!
 //! - *Probes* write one key per group in a tight loop. They measure the time to the first acknowledged write after a
 //!   fault, and the longest gap between acknowledged writes.
 //! - *Clients* run all operations on a few hot keys of two keyspaces, at every consistency level. Each has a session.
 //! - *Tellers* transfer money and read all balances ([`fulcrum_lab::checked_load::bank`]).
 //! - *Appenders* read lists and append to them ([`lists`]).
+//! - Further clients send batches and scans beside transactions ([`fulcrum_lab::checked_load::whole_reads`]).
 //! - With `--zones`, *readers* in each zone send linearizable gets without a session token.
 //! - With `--mode leaderless`, further clients replace values and increment counters
 //!   ([`fulcrum_lab::checked_load::leaderless`]).

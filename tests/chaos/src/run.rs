@@ -36,6 +36,7 @@ const STATEMENTS: u64 = 3;
 const SNAPSHOT_EVERY: Duration = Duration::from_millis(500);
 const STATEMENT_EVERY: Duration = Duration::from_millis(120);
 const APPENDERS: u64 = 3;
+const WHOLE_READ_EVERY: Duration = Duration::from_millis(100);
 /// Number of clients that use only the first router.
 const FIRST_ROUTER_CLIENTS: usize = 16;
 /// Number of clients for which a balancer chooses the router separately.
@@ -194,6 +195,7 @@ pub async fn run(
         Check { violations: in_doubt.count, ..Check::new("no transaction in doubt 5 s after the load", 1, "cluster") },
         Check::new("all replicas in sync", 1, "cluster").with_violations(unhealthy.into_iter()),
         prefixed("bank", money),
+        judge::whole_reads(&grounds.whole_reads),
     ]);
     let mut outcome = RunResult {
         seed,
@@ -341,6 +343,11 @@ impl LoadClients {
             let client = cluster.connect(usize::try_from(appender % 2).unwrap_or(0), DEADLINE).await?;
             let (context, shelves) = (context.clone(), grounds.shelves.clone());
             load.appenders.spawn(lists::appends(context, client, shelves, number + appender, began));
+        }
+        number += APPENDERS;
+        for (client, number) in connections.into_iter().zip([number, number + 2]) {
+            load.tellers.spawn(grounds.whole_reads.clone().write(client.clone(), number, WHOLE_READ_EVERY));
+            load.tellers.spawn(grounds.whole_reads.clone().read(client, number + 1, WHOLE_READ_EVERY));
         }
         Ok(load)
     }

@@ -24,7 +24,7 @@ use fulcrum_cluster::map::ClusterMap;
 use fulcrum_node::state_machine::Limits;
 use fulcrum_node::{NodeSettings, ScrubSettings};
 use fulcrum_replication::Options;
-use fulcrum_types::{Fsync, GroupId, KeyspaceId, Mode, NodeId};
+use fulcrum_types::{ClusterVersion, Fsync, GroupId, KeyspaceId, Mode, NodeId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -295,7 +295,9 @@ impl Plan {
             // In `async`, only a lease keeps an old primary from making a cut.
             Feature::Snapshots => self.profile != Profile::BeyondBound || !self.mode.may_lose_writes(),
             Feature::ClockSteps => self.profile == Profile::Swarm,
-            Feature::Backups | Feature::ReadLocks | Feature::LimitedLocks => self.transactions.is_some(),
+            Feature::Backups | Feature::ReadLocks | Feature::LimitedLocks | Feature::WholeReads => {
+                self.transactions.is_some()
+            }
             Feature::CompetingCuts => self.has(Feature::Backups) && !self.has_only_distance(),
             Feature::Footprint => self.has(Feature::LimitedDisks),
             Feature::PartialCuts => self.has(Feature::Backups),
@@ -319,7 +321,22 @@ impl Plan {
             Feature::History => self.set_history(feature.rng(self.seed).fork().one_of(&[0, 0, 0, 20_000])),
             Feature::LimitedDisks => self.scale_to_small_disks(),
             Feature::LocalReads => self.aim_at_read_leases(),
+            Feature::WholeReads => self.use_version_2(feature.rng(self.seed).fork().percent(50)),
             _ => {}
+        }
+    }
+
+    /// The groups upgrade beside the first transactions, unless their keyspaces are new.
+    fn use_version_2(&mut self, has_new_keyspaces: bool) {
+        let map = Arc::make_mut(&mut self.map);
+        map.cluster_version = ClusterVersion::SECOND;
+        if !has_new_keyspaces {
+            return;
+        }
+        for keyspace in map.keyspaces().clone().into_values() {
+            let mut keyspace = Arc::unwrap_or_clone(keyspace);
+            keyspace.initial_cluster_version = Some(ClusterVersion::SECOND);
+            map.insert_keyspace(keyspace);
         }
     }
 
@@ -409,13 +426,15 @@ impl Plan {
         self.splits.as_ref().map_or(&self.groups, |splits| &splits.first_groups)
     }
 
-    /// Returns the limits of the state machines, which a node derives from the keyspace.
+    /// Returns the limits of a group's state machines, which a node derives from the keyspace.
     #[must_use]
-    pub fn limits(&self) -> Limits {
-        let options = &self.map.keyspaces()[&KeyspaceId(1)].options;
+    pub fn limits(&self, group: GroupId) -> Limits {
+        // The map can lack the child of a split.
+        let keyspace = self.map.keyspace_of(group).unwrap_or(&self.map.keyspaces()[&KeyspaceId(1)]);
         Limits {
-            retention: options.idempotency_retention,
-            tombstones: options.tombstone_retention,
+            retention: keyspace.options.idempotency_retention,
+            tombstones: keyspace.options.tombstone_retention,
+            initial_version: keyspace.initial_cluster_version.unwrap_or(ClusterVersion::FIRST),
             ..Limits::default()
         }
     }

@@ -8,3 +8,4 @@ pub mod single_keys;
 pub mod splits;
 pub mod transactions;
 pub mod watches;
+pub mod whole_reads;

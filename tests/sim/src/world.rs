@@ -42,6 +42,7 @@ use crate::workloads::single_keys::{Process, Session};
 use crate::workloads::splits::Splits;
 use crate::workloads::transactions::Transactions;
 use crate::workloads::watches::Watcher;
+use crate::workloads::whole_reads::WholeReads;
 use fulcrum_types::{ClientId, ConfigVersion, GroupConfiguration, GroupId, NodeId};
 use group_calls::GroupCalls;
 use scripts::ScriptRequests;
@@ -108,6 +109,7 @@ pub struct World {
     pub transactions: Transactions,
     /// Backups and snapshots.
     pub(crate) cuts: Cuts,
+    pub(crate) whole_reads: WholeReads,
     /// Cluster maps, splits, and their clients.
     pub(crate) splits: Splits,
     /// The clients that use ranges, counters and locks.
@@ -172,6 +174,7 @@ impl World {
             watchers: Watcher::all_of(&plan),
             transactions: Transactions::new(&plan),
             cuts: Cuts::new(&plan),
+            whole_reads: WholeReads::new(&plan),
             splits: Splits::new(&plan),
             applications: Applications::new(&plan),
             leaderless: Leaderless::new(&plan),
@@ -209,6 +212,7 @@ impl World {
 
         self.begin_transactions();
         self.begin_cuts();
+        self.begin_whole_reads();
         self.begin_splits();
         self.begin_applications();
         self.change_modes();

@@ -11,6 +11,7 @@ use fulcrum_client::{Client, Keyspace};
 use fulcrum_lab::checked_load::bank::{Account, Bank};
 use fulcrum_lab::checked_load::health::create_keyspaces;
 use fulcrum_lab::checked_load::leaderless;
+use fulcrum_lab::checked_load::whole_reads::WholeReads;
 use fulcrum_lab::checked_load::{ClientRecords, LoadContext, PlacedKey, RecordingClient, spec};
 use fulcrum_types::{GroupId, Mode};
 use std::collections::BTreeMap;
@@ -30,6 +31,8 @@ pub struct LoadSetup {
     pub all: Vec<Arc<LoadKeyspace>>,
     /// The bank with its accounts.
     pub bank: Arc<Bank>,
+    /// The batches and scans beside transactions.
+    pub whole_reads: Arc<WholeReads>,
     /// The keyspaces with lists.
     pub shelves: Arc<Vec<ListKeyspace>>,
     /// Names of the `leaderless` keyspaces.
@@ -79,7 +82,8 @@ pub async fn prepare(
     let account = |place: PlacedKey| Account { keyspace: names[2].clone(), id: ids[2], key: place.key };
     let bank = Bank::open(client, context.clone(), bank.keys.into_iter().map(account).collect()).await?;
     let shelves = Arc::new([0, 2].map(|place| ListKeyspace { keyspace: names[place].clone(), id: ids[place] }).into());
-    Ok(LoadSetup { all, bank, shelves, leaderless: names[ordered.len()..].to_vec(), names, records })
+    let whole_reads = WholeReads::new(context.clone(), &names[2], ids[2]);
+    Ok(LoadSetup { all, bank, whole_reads, shelves, leaderless: names[ordered.len()..].to_vec(), names, records })
 }
 
 /// Writes new keys until every group has enough of them.

@@ -197,7 +197,7 @@ impl World {
     pub(crate) fn inspect_all(&self) -> Result<BTreeMap<(GroupId, NodeId), Inspection>, RunFailure> {
         let mut disks = BTreeMap::new();
         for (group, node) in self.all_replicas() {
-            let inspection = Inspection::of(&self.hosts[&node].disk, group, self.plan.limits())
+            let inspection = Inspection::of(&self.hosts[&node].disk, group, self.plan.limits(group))
                 .map_err(|error| RunFailure::new("storage", format!("{node}, {group}: {error}")))?;
             disks.insert((group, node), inspection);
         }

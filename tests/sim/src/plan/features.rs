@@ -93,6 +93,8 @@ pub enum Feature {
     StarvedNodes,
     /// Some ranges of applications span partition keys, and thus all groups of their keyspace.
     WideRanges,
+    /// Routers send [whole reads](crate::workloads::whole_reads) beside the transactions, in cluster version 2.
+    WholeReads,
 }
 
 /// A run draws at most one feature of each set. They contradict each other, or the checks of one do not allow for the
@@ -156,7 +158,7 @@ impl Feature {
             Self::SplitOutage => 15,
             Self::Footprint => 25,
             Self::LocalReads => 0,
-            Self::KeyQueues => 25,
+            Self::KeyQueues | Self::WholeReads => 25,
             Self::FlappingMembers | Self::StarvedNodes => 5,
         }
     }
@@ -184,7 +186,9 @@ impl Feature {
             Self::Watches => is_ordered && workload == Workload::SingleKeys,
             Self::Transactions => is_ordered && workload == Workload::Splits && options.mode != Some(Mode::Async),
             Self::LongRun | Self::Relocation => is_ordered && workload == Workload::Splits,
-            Self::Backups | Self::CompetingCuts => matches!(workload, Workload::Transactions | Workload::Splits),
+            Self::Backups | Self::CompetingCuts | Self::WholeReads => {
+                matches!(workload, Workload::Transactions | Workload::Splits)
+            }
             Self::PartialCuts => workload == Workload::Transactions,
             Self::ReadLocks | Self::LimitedLocks | Self::KeyQueues => workload != Workload::SingleKeys,
             Self::FixedSlots | Self::Counters | Self::Leases | Self::Ranges => workload == Workload::Applications,

@@ -244,6 +244,14 @@ pub enum Situation {
     CutPausedHomeGroup,
     /// A cut paused a child that its first map lacked.
     CutAddedChild,
+    /// A batch or a scan was whole.
+    WholeRead,
+    /// It was whole after an earlier part.
+    WholeReadContinued,
+    /// A backup has answered a part of it.
+    WholeReadAtBackup,
+    /// A router has dropped a result, because a transaction may have overlapped it.
+    ReadNotWhole,
 
     // Applications.
     /// An application wrote one item without a coordinator.

@@ -129,6 +129,8 @@ pub enum SimulationEvent {
     Transactions(TransactionEvent),
     /// The router with this number continues its backups or snapshots.
     Cut(usize),
+    /// A router begins a whole read, or its next part.
+    WholeRead(usize),
     /// An event of splits.
     Splits(SplitEvent),
     /// An event of a leaderless keyspace.
@@ -197,6 +199,7 @@ impl World {
 
             E::Transactions(event) => self.on_transaction_event(event),
             E::Cut(router) => self.wake_cut_router(router),
+            E::WholeRead(router) => self.wake_whole_reader(router),
             E::Splits(event) => self.split_event(event),
             E::Leaderless(event) => self.on_leaderless_event(event),
         }

@@ -9,8 +9,8 @@ use crate::environment::network::Endpoint;
 use crate::environment::rng::Rng;
 use crate::environment::time::{MS, Time};
 use crate::run::situations::Situation;
-use crate::workloads::cuts;
 use crate::workloads::local_reads::end_local;
+use crate::workloads::{cuts, whole_reads};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_node::event::Event;
 use fulcrum_routing_policy::{Attempts, Next, Primary, RequestKind, StaticView, has_moved, home_slot};
@@ -35,6 +35,8 @@ pub enum Owner {
     Detached,
     /// A router that makes cuts, and its attempt number.
     Cut(usize, u64),
+    /// A router that sends whole reads.
+    WholeRead(usize),
     /// A watch of a keyspace.
     Watch(usize),
     /// A call of a batch client, and that client.
@@ -49,6 +51,7 @@ impl Owner {
             Owner::Client(number, _) | Owner::Watch(number) => Endpoint::Client(number as u64),
             Owner::Script(_) | Owner::Detached => Endpoint::Client(0),
             Owner::Cut(router, _) => cuts::endpoint_of(router),
+            Owner::WholeRead(router) => whole_reads::endpoint_of(router),
             Owner::Batch(_, endpoint) => endpoint,
         }
     }
@@ -123,7 +126,9 @@ impl World {
     pub(crate) fn call_group(&mut self, owner: Owner, to: Participant, mut operation: Operation, timeout: Time) {
         let is_resolve = matches!(operation, Operation::Transaction(TransactionOperation::Resolve(_)));
         let backup = match owner {
-            Owner::Client(..) => self.make_local(owner.endpoint(), to.group, None, &mut operation),
+            Owner::Client(..) | Owner::WholeRead(_) => {
+                self.make_local(owner.endpoint(), to.group, None, &mut operation)
+            }
             Owner::Coordinator(..) => self.keep_local(owner.endpoint(), to.group, &mut operation),
             _ => None,
         };
@@ -370,12 +375,14 @@ impl World {
         match call.owner {
             Owner::Node(node, _, call) => self.deliver(node, Event::Answered { call, result }),
             Owner::Coordinator(coordinator, _, call) => {
+                self.whole_reads.on_coordinator_response(&result);
                 self.step_coordinator(coordinator, fulcrum_two_phase::Input::Answered { call, result });
             }
             Owner::Client(client, attempt) => self.on_client_group_response(client, attempt, result),
             Owner::Script(request) => self.script_requests.on_response(request, result),
             Owner::Detached => {}
             Owner::Cut(router, attempt) => self.on_cut_response(router, attempt, call.to, result),
+            Owner::WholeRead(router) => self.on_whole_response(router, call.to, result),
             Owner::Watch(watch) => self.on_poll_response(watch, call.to.group, result),
             Owner::Batch(batch, _) => self.batch_is_answered(batch, result),
         }

@@ -20,7 +20,7 @@ fn world(mode: Mode, first_seed: u64) -> World {
     let fits = |plan: &Plan| {
         plan.groups[0].replicas.len() >= 3
             && plan.fsync == Fsync::Always
-            && plan.limits().retention >= Duration::from_secs(600)
+            && plan.limits(plan.groups[0].group).retention >= Duration::from_secs(600)
     };
     let plan = (first_seed..).map(|seed| Plan::of(seed, options)).find(fits).unwrap();
     let mut world = World::new(plan, false);

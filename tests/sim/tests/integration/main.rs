@@ -23,3 +23,4 @@ mod snapshots;
 mod split_crashes;
 mod splits;
 mod watches;
+mod whole_reads;

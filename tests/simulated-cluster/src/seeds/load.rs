@@ -10,6 +10,7 @@ use fulcrum_lab::checked_load::bank::{Account, Bank, Statement};
 use fulcrum_lab::checked_load::health::{self, LossCertificates, TransactionStage};
 use fulcrum_lab::checked_load::judge::{self, Check};
 use fulcrum_lab::checked_load::traffic::{OperationMix, Pace, Traffic, levels_of};
+use fulcrum_lab::checked_load::whole_reads::WholeReads;
 use fulcrum_lab::checked_load::{ClientRecords, DEADLINE, LoadContext, PlacedKey, leaderless, now, spec};
 use fulcrum_test_support::eventually;
 use fulcrum_types::KeyspaceId;
@@ -54,6 +55,7 @@ pub struct Load {
     tasks: Vec<JoinHandle<Vec<Check>>>,
     single_keys: Vec<JoinHandle<ClientRecords>>,
     bank: Option<Arc<Bank>>,
+    whole_reads: Option<Arc<WholeReads>>,
 }
 
 /// The clients of zone c know only the address of the Service.
@@ -77,12 +79,14 @@ impl Load {
         let context = Arc::new(LoadContext::new(plan.seed));
         let shared = Workload { client: site.observer.clone(), context, history: Arc::default() };
         let keyspaces = specs.map(|(name, _)| name).into();
-        let mut load = Self { mode, shared, keyspaces, tasks: Vec::new(), single_keys: Vec::new(), bank: None };
+        let mut load =
+            Self { mode, shared, keyspaces, tasks: Vec::new(), single_keys: Vec::new(), bank: None, whole_reads: None };
         rows::fill(&site.observer).await;
         load.await_health().await;
 
         if matches!(mode, Mode::Sync | Mode::Raft | Mode::Paxos) {
             load.start_bank(ids[0]).await;
+            load.start_whole_reads(ids[0]);
             load.spawn(Zone::B, locks::contend);
         }
         load.spawn(Zone::ALL[fastrand::usize(..3)], rows::read);
@@ -153,6 +157,21 @@ impl Load {
         }
     }
 
+    /// Each reader uses another router than the writer, so its router learns of commits only from reads.
+    fn start_whole_reads(&mut self, id: KeyspaceId) {
+        let reads = self.whole_reads.insert(WholeReads::new(self.shared.context.clone(), ROWS, id)).clone();
+        for zone in Zone::ALL {
+            let reads = reads.clone();
+            self.spawn(zone, move |Workload { client, .. }| async move {
+                match zone {
+                    Zone::A => reads.write(client, 20, PAUSE).await,
+                    _ => reads.read(client, 20 + zone as u64, 3 * PAUSE).await,
+                }
+                Vec::new()
+            });
+        }
+    }
+
     /// Asks for one more group in each keyspace. The request may fail, because etcd can be down.
     pub fn split(&self) {
         let admin = self.shared.client.admin();
@@ -199,6 +218,10 @@ impl Load {
             checks.push(Check::new("transfers have voted with the home group last", schedules.home_last, "commits"));
             self.shared.record(format_args!("transfers took {:?}", bank.records().transfers));
             self.shared.record(format_args!("{:?}", bank.records().failures));
+        }
+        if let Some(check) = self.whole_reads.as_ref().map(|reads| reads.judge()) {
+            self.shared.record(format_args!("{} whole reads", check.judged));
+            checks.push(check);
         }
         if self.mode.is_ordered() {
             let history = records.take_history(KEYS);

@@ -114,7 +114,7 @@ impl World {
             return self.check_durable_epoch(group, Member::new(node, DataId::ZERO), Epoch::ZERO, ConfigVersion(0));
         }
 
-        let disk = Inspection::of(&self.hosts[&node].disk, group, self.plan.limits())
+        let disk = Inspection::of(&self.hosts[&node].disk, group, self.plan.limits(group))
             .map_err(|reason| format!("{node} cannot read {group}: {reason}"))?;
 
         if let Some(hard) = &disk.hard_state {
@@ -132,7 +132,7 @@ impl World {
         let keyspace = self.plan.map.keyspace_of(group).filter(|found| found.scaling.parents.contains_key(&group));
         let Some(keyspace) = keyspace else { return Ok(false) };
         let ancestors = keyspace.scaling.lineage(group).skip(1);
-        has_pending_late_fork(&self.hosts[&node].disk, group, ancestors, self.plan.limits())
+        has_pending_late_fork(&self.hosts[&node].disk, group, ancestors, self.plan.limits(group))
             .map_err(|reason| format!("{node} cannot read the late fork of {group}: {reason}"))
     }
 

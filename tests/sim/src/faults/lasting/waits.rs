@@ -104,7 +104,7 @@ impl World {
     /// Whether the disk of `node` has a longer log than that of `other`.
     fn is_ahead_of(&self, group: GroupId, node: NodeId, other: NodeId) -> bool {
         let end = |node: NodeId| {
-            let last = Inspection::of(&self.hosts[&node].disk, group, self.plan.limits()).ok()?.last();
+            let last = Inspection::of(&self.hosts[&node].disk, group, self.plan.limits(group)).ok()?.last();
             Some((last.epoch, last.index))
         };
         end(node) > end(other)

@@ -227,7 +227,7 @@ impl World {
             replay.inherit(parent, &mut store)?;
         }
 
-        let mut machine = StateMachine::open(&store, group, Generation::default(), self.plan.limits(), 0)?;
+        let mut machine = StateMachine::open(&store, group, Generation::default(), self.plan.limits(group), 0)?;
         for index in (replay.forked_at.0 + 1..=replay.log.last.0).map(Index) {
             let entry = self.splits.entries.get(group, &replay.log, index);
             let entry = entry.ok_or_else(|| format!("no replica has appended entry {index}"))?;

@@ -144,11 +144,12 @@ fn retry_until_committed(world: &mut World, job: &Job, due: Time) {
 }
 
 fn run_checkers(world: &mut World) -> Result<(), RunFailure> {
-    // Each cut counts as one more read.
+    // Each cut and each whole read counts as one more read.
     let (mut lists, mut banks): (Vec<_>, Vec<_>) = world.transactions.clients.iter().map(Client::logs).unzip();
     let of_clients = TransactionHistory::merge(lists.clone());
     lists.push(world.check_lists_of_cuts(&of_clients)?);
-    banks.push(world.statements_of_cuts());
+    lists.push(world.check_lists_of_whole_reads(&of_clients)?);
+    banks.extend([world.statements_of_cuts(), world.statements_of_whole_reads()]);
 
     check_lists(&TransactionHistory::merge(lists))?;
     check_bank(world, banks)?;
