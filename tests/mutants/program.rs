@@ -78,7 +78,7 @@ fn main() -> ExitCode {
 fn kind_of(bug: &Bug) -> Kind {
     match bug.part {
         "leaderless" | "leaderless-node" => Kind::Leaderless,
-        "participant" | "coordinator" | "limited-locks" => Kind::Transactions,
+        "participant" | "coordinator" | "limited-locks" | "whole-reads" => Kind::Transactions,
         "applications" | "increments" => Kind::Applications,
         "local-reads" => Kind::LocalReads,
         "splits" => Kind::Splits,
@@ -96,7 +96,13 @@ fn search(bug: &Bug, arguments: &Arguments) -> (Option<SeedReport>, u64) {
         mode: bug.mode.map(|mode| mode.parse().expect("the mode of a bug must exist")),
         with: bug.with.unwrap_or_default().parse().expect("the features of a bug must exist"),
         // Only the bugs that name these features need them, and they make each run longer.
-        without: Features::of(&[Feature::Snapshots, Feature::History, Feature::LimitedDisks, Feature::SplitOutage]),
+        without: Features::of(&[
+            Feature::Snapshots,
+            Feature::History,
+            Feature::LimitedDisks,
+            Feature::SplitOutage,
+            Feature::WholeReads,
+        ]),
         ..PlanOptions::default()
     };
     let run = |seed: u64| {

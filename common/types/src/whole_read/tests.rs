@@ -99,3 +99,13 @@ fn a_moment_survives_its_encoding_and_other_bytes_are_invalid() {
     assert_eq!(ReadMoment::decode(&moment.encode()), Ok(moment));
     assert_eq!(ReadMoment::decode(b"another form").unwrap_err().code(), "INVALID");
 }
+
+#[cfg(planted)]
+#[test]
+fn the_planted_bugs_of_the_rule_are_found() {
+    for bug in ["ParentPositionCoversChild", "PositionOfAnotherEpoch", "LoweredReadIsWhole"] {
+        let _active = crate::planted::activate(bug);
+        let test = a_read_is_whole_only_if_it_knew_the_last_transaction_of_each_group;
+        assert!(std::panic::catch_unwind(test).is_err(), "{bug}");
+    }
+}
