@@ -1,54 +1,17 @@
 #!/usr/bin/env python3
-"""Follows docs/guides/setup.md with real processes. Usage: tests/end-to-end/setup/run.py target/debug
+"""Follows docs/guides/setup.md with real processes. Usage: tests/end-to-end/setup/run.py target/debug"""
 
-Each machine is a folder and a loopback address. `commands.sh` replaces SSH, apt and systemd.
-Exits with 3 if the test cannot run here.
-"""
-
-import os
-import random
 import re
-import shutil
-import socket
 import ssl
 import subprocess
-import sys
-import unittest
-from pathlib import Path
 
-from page import PROJECT, TIMEOUT, PageTest, commands_of
+from loopback import NETWORK, LoopbackTest, main
+from page import PROJECT, commands_of
 
 PACKAGED_UNIT = (PROJECT / "deploy/packages/fulcrum.service").read_text()
-PROGRAMS = Path(sys.argv.pop(1)).resolve()
-ETCD = shutil.which(os.environ.get("FULCRUM_ETCD", "etcd"), path=f"{os.environ['PATH']}:{PROJECT}/target/etcd/usr/bin")
-# The ports are fixed, so concurrent runs need different addresses.
-NETWORK = f"127.{random.randrange(1, 255)}.{random.randrange(255)}"
 
 
-class Page(PageTest):
-    def setUp(self):
-        super().setUp()
-        self.machines = self.folder / "machines"
-        self.services = {}
-        self.addCleanup(self.kill_services)
-
-        tools = self.folder / "bin"
-        tools.mkdir()
-        for name in ("scp", "ssh", "systemctl", "apt-get", "nproc", "getconf"):
-            (tools / name).symlink_to(PROJECT / "tests/end-to-end/setup/commands.sh")
-        (tools / "etcd").symlink_to(Path(ETCD).resolve())
-        (self.folder / "fulcrum.deb").touch()
-        self.env = {"PATH": f"{tools}:{PROGRAMS}:{os.environ['PATH']}", "MACHINES": str(self.machines)}
-
-    def shell(self, command):
-        return super().shell(re.sub(r"\bdb(\d)", rf"{NETWORK}.\1", command))
-
-    def has_crashed(self):
-        return any(process.poll() is not None for process in self.services.values())
-
-    def logs(self):
-        return "\n".join(f"{log}:\n{log.read_text(errors='replace')[-1000:]}" for log in self.services)
-
+class Page(LoopbackTest):
     def start_services(self):
         """Runs the `ExecStart` of each unit that `install.sh` has started, unless it runs already."""
         for units in self.machines.glob("*/units"):
@@ -67,28 +30,6 @@ class Page(PageTest):
         service, _, index = unit.removeprefix("fulcrum-").partition("@")
         text = PACKAGED_UNIT.replace("@SERVICE@", service).replace("@ARGUMENTS@", f" --index {index}" if index else "")
         return text.replace("/etc/", f"{root}/etc/")
-
-    def kill_services(self):
-        while self.services:
-            _, process = self.services.popitem()
-            process.kill()
-            process.wait()
-
-    def connect(self, host, port, authority, identity):
-        """Opens a TLS connection with files of the directory `cluster`."""
-        cluster = self.folder / "cluster"
-        context = ssl.create_default_context(cafile=cluster / f"authority/{authority}.pem")
-        if identity:
-            context.load_cert_chain(cluster / f"{identity}.pem", cluster / f"{identity}.key")
-        return context.wrap_socket(socket.create_connection((host, port), TIMEOUT), server_hostname=host)
-
-    def etcd_accepts(self, port, identity):
-        try:
-            with self.connect(f"{NETWORK}.1", port, "etcd-ca", identity) as connection:
-                connection.sendall(b"GET /version HTTP/1.0\r\n\r\n")
-                return b"200 OK" in connection.recv(100)
-        except OSError:
-            return False
 
     def current_certificates(self):
         """Returns for each port of a machine whether it serves the certificate in the directory `cluster`."""
@@ -168,7 +109,4 @@ class Page(PageTest):
 
 
 if __name__ == "__main__":
-    if sys.platform != "linux" or not ETCD:
-        print("skipped: the test of the setup needs Linux and etcd")
-        sys.exit(3)
-    unittest.main()
+    main()
