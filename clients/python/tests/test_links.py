@@ -77,7 +77,7 @@ async def test_calls_stay_within_the_limits_of_a_proxy(
 async def test_a_watch_continues_with_a_replaced_token(
     connect: Any, proxy: Proxy, shared: Any, prefix: str, tmp_path: Path, monkeypatch: Any
 ) -> None:
-    """`fulcrum dev` checks no tokens, so the test rejects them in its place."""
+    """`fulcrum dev` ignores headers without a real token, so the test rejects them in its place."""
     file, receive = tmp_path / "token", grpclib.client.Stream.recv_initial_metadata
     revoked: dict[str | None, str] = {}
 

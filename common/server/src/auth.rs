@@ -2,8 +2,8 @@
 //!
 //! # Guarantees
 //! A call with a token has no effect unless the token is valid and has the required right in every keyspace that the
-//! call names. If tokens are required, a client without one learns nothing. Every invalid token gets the same error, and
-//! the error for a missing right repeats only what was requested. A rejected call costs one hash and a lookup in
+//! call names. If tokens are required, a client without one learns nothing. Every invalid token gets the same error,
+//! and the error for a missing right repeats only what was requested. A rejected call costs one hash and a lookup in
 //! memory. It never reaches the metadata store.
 //!
 //! # Protocol

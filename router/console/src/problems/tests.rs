@@ -325,9 +325,7 @@ fn a_transition_is_a_problem_that_names_the_users_of_plain_text() {
 
 #[test]
 fn a_hidden_size_of_etcd_and_an_expiring_client_are_problems() {
-    let mut recording = Recording::healthy();
-    recording.status.is_metadata_space_denied = true;
-    let mut snapshot = recording.snapshot();
+    let mut snapshot = Snapshot { is_metadata_space_denied: true, ..Recording::healthy().snapshot() };
     let expires_seconds = Recording::NOW_MS / 1000 + 5 * 86_400;
     snapshot.tls_peers.expiring_certificates =
         vec![wire::ClientCertificate { expires_seconds, subject: "CN=shop".into(), address: "10.0.0.7".into() }];
