@@ -15,7 +15,7 @@ use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_api::wire::v1::batch_get_response::{Item, item::Result as ItemResult};
 use fulcrum_api::wire::v1::{self, pipeline_op::Op};
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
-use fulcrum_types::Level;
+use fulcrum_types::{Level, RequestError};
 use futures::future::BoxFuture;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -167,8 +167,14 @@ impl<'a> BatchGet<'a> {
     }
 
     async fn send(self) -> Result<BatchGetResult, Error> {
-        let answer = self.fetch_all().await?;
-        let result = BatchGetResult::from_wire(answer, &self.keys);
+        let until = self.until();
+        let mut moment = Bytes::new();
+        let mut answer = self.fetch_all(&mut moment, until).await;
+        // A keyspace's first transaction ends a moment without a snapshot. The next attempt gets a snapshot.
+        if !moment.is_empty() && matches!(answer, Err(Error::Request(RequestError::NotWhole { .. }))) {
+            answer = self.fetch_all(&mut Bytes::new(), until).await;
+        }
+        let result = BatchGetResult::from_wire(answer?, &self.keys);
 
         match &result {
             Ok(batch) => self.options.observe_all(&batch.receipts),
@@ -183,10 +189,9 @@ impl<'a> BatchGet<'a> {
     }
 
     /// Asks again for the values that did not fit into a response, as long as that makes progress.
-    async fn fetch_all(&self) -> Result<v1::BatchGetResponse, Error> {
-        let until = self.until();
+    async fn fetch_all(&self, moment: &mut Bytes, until: Instant) -> Result<v1::BatchGetResponse, Error> {
         let history = CallHistory::new();
-        let mut answer = self.fetch(&self.keys, Bytes::new(), until, &history).await?;
+        let mut answer = self.fetch(&self.keys, moment, until, &history).await?;
         let mut asked = self.keys.len();
         loop {
             let omitted: Vec<_> =
@@ -197,7 +202,7 @@ impl<'a> BatchGet<'a> {
 
             asked = omitted.len();
             let keys: Vec<Bytes> = omitted.iter().map(|(key, _)| Bytes::clone(key)).collect();
-            let rest = self.fetch(&keys, answer.moment.clone(), until, &history).await?;
+            let rest = self.fetch(&keys, moment, until, &history).await?;
             for ((_, item), found) in omitted.into_iter().zip(rest.items) {
                 *item = found;
             }
@@ -209,12 +214,12 @@ impl<'a> BatchGet<'a> {
     async fn fetch(
         &self,
         keys: &[Bytes],
-        moment: Bytes,
+        moment: &mut Bytes,
         until: Instant,
         history: &CallHistory,
     ) -> Result<v1::BatchGetResponse, Error> {
         let inner = &self.keyspace.client.inner;
-        let mut answer = v1::BatchGetResponse { moment, ..v1::BatchGetResponse::default() };
+        let mut answer = v1::BatchGetResponse::default();
         let mut chunks = keys.chunks(MAX_BATCH_OPS).peekable();
         while let Some(keys) = chunks.next() {
             let request = v1::BatchGetRequest {
@@ -222,14 +227,14 @@ impl<'a> BatchGet<'a> {
                 keys: keys.to_vec(),
                 options: self.options.read_options(),
                 has_more: chunks.peek().is_some(),
-                moment: answer.moment.clone(),
+                moment: moment.clone(),
             };
             let part = inner.call_with(&request, until, Retries::for_read(), history).await?;
             if part.items.iter().any(has_failed) {
                 history.fail_for_good();
             }
-            if answer.moment.is_empty() {
-                answer.moment = part.moment;
+            if moment.is_empty() {
+                *moment = part.moment;
             }
             answer.items.extend(part.items);
             answer.receipts.extend(part.receipts);
@@ -262,7 +267,7 @@ pub struct BatchGetSiblings<'a>(BatchGet<'a>);
 
 impl BatchGetSiblings<'_> {
     async fn send(self) -> Result<BatchSiblingsResult, Error> {
-        let answer = self.0.fetch(&self.0.keys, Bytes::new(), self.0.until(), &CallHistory::new()).await?;
+        let answer = self.0.fetch(&self.0.keys, &mut Bytes::new(), self.0.until(), &CallHistory::new()).await?;
         let result = BatchSiblingsResult::from_wire(answer, self.0.keys.len())?;
         self.0.options.observe_all(&result.receipts);
         Ok(result)

@@ -147,8 +147,8 @@ async fn a_batch_of_several_calls_is_whole() {
     let keys = Vec::from_iter((0..2_500).map(account));
     let ends = [&keys[..8], &keys[2_492..]].concat();
     let _transfers = transfers(&client, &ends, 4);
-    eventually!("a transfer has committed", batch_total(&bank, &keys[..8], true).await.0 != 800);
-    for _ in 0..3 {
+    // The keyspace's first transaction overtakes the first batch.
+    for _ in 0..4 {
         assert_eq!(batch_total(&bank, &keys, false).await, (2_500 * BALANCE, true));
     }
     assert!(reads_by(&cluster, "snapshot").await >= 3.0);
