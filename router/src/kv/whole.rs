@@ -13,7 +13,7 @@ use fulcrum_types::WholeRead;
 use fulcrum_types::{ClusterVersion, KeyspaceId, Level, RequestError, SlotSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// A read asks for a cut after this many rounds.
 const ROUNDS_BEFORE_CUT: u32 = 4;
@@ -173,9 +173,17 @@ impl<'a> Escalation<'a> {
 
     async fn await_cut(&mut self, slots: SlotSet, until: Instant) -> Result<Option<Reader>, RequestError> {
         // The slots shrink if a group fails, and the cut must not wait for that group.
-        let mut pending = match self.pending.take() {
-            Some((asked, pending)) if asked == slots => pending,
-            _ => self.reads.snapshots.begin_for_read(self.keyspace, slots)?,
+        let pending = match self.pending.take() {
+            Some((asked, pending)) if asked == slots => Ok(pending),
+            _ => self.reads.snapshots.begin_for_read(self.keyspace, slots),
+        };
+        let mut pending = match pending {
+            Ok(pending) => pending,
+            Err(full) => {
+                self.failure = Some(full);
+                sleep_until(until.min(Instant::now() + ROUND_EVERY)).await;
+                return Ok(None);
+            }
         };
         let wait = async { Ok(timeout_at(until, &mut pending).await) };
         match self.reads.dispatch.backends.contact().read_until_cut_off(wait).await? {
