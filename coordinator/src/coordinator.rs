@@ -12,6 +12,7 @@ use crate::event::{ClientOperation, ClientRequest, Event};
 use crate::event_loop::EventLoop;
 use crate::key_queues::{QueuedRequest, SharedKeyQueues};
 use crate::load::Load;
+use crate::lock_extent::{LockExtent, covers};
 use crate::lock_rights::{LockRights, is_limited, limited_priority};
 use crate::memory::CallMemory;
 use crate::metrics::Metrics;
@@ -33,8 +34,9 @@ use fulcrum_two_phase::{
     RequestId, Ticket, TwoPhase, admit,
 };
 use fulcrum_types::{
-    AbortCause, CommitOutcome, CommitRequest, Committed, CommittedPart, GroupId, Locking, MapVersion, Participant,
-    Priority, Receipt, RequestError, SessionToken, TraceContext, TransactionId, TransactionRead, TransactionValues,
+    AbortCause, CommitOutcome, CommitRequest, Committed, CommittedPart, GroupId, KeyRange, Locking, MapVersion,
+    Participant, Priority, Receipt, RequestError, SessionToken, TraceContext, TransactionId, TransactionRead,
+    TransactionValues,
 };
 use std::panic::Location;
 use std::sync::Arc;
@@ -199,38 +201,61 @@ impl Coordinator {
         let priority = Priority(read.first_attempt.unwrap_or(read.id));
         // Why the validation has failed too often, if it has. The read then takes locks of its own.
         let mut starvation = None;
+        let mut extent = LockExtent::default();
         let mut memory = CallMemory::default();
 
         loop {
             let (mut parts, positions) = split_read(&map, &read)?;
             memory.reserve_read(&parts, until).await?;
-            let _queued = self.reserve_keys(&map, &read, &mut parts, rights, until).await;
-
-            // Lock the keys if the client asks for that, or if the read starves.
-            let lock_id = match read.locking {
-                Locking::Acquire | Locking::Release => Some(read.id),
-                Locking::None if starvation.is_some() => Some(await_turn_to_lock(read.id, began, until).await),
-                Locking::None => None,
-            };
-
-            // Dropping the locks releases them.
-            let locks = lock_id.map(|id| self.admit_locks(&map, id, &parts, rights)).unwrap_or_default();
             if read.locking == Locking::Release {
+                for locks in self.admit_locks(&map, read.id, &parts, rights) {
+                    locks.release_for_client(!read.ranges.is_empty());
+                }
                 return Ok(TransactionValues::default());
             }
-            let may_lock = !locks.is_empty() && self.0.blocked.may_lock(&self.view(), priority, &parts);
-            for locks in if may_lock { &locks[..] } else { &[] } {
-                let limited = limited_priority(rights, locks.id, priority, self.now_ms());
-                Box::pin(locks.acquire(if locks.is_limited { limited } else { priority }, until)).await;
+            let _queued = self.reserve_keys(&map, &read, &mut parts, rights, until).await;
+
+            // Lock the keys if the client asks for that, or if the read starves. Dropping the locks releases them.
+            let lock_id = match (read.locking, starvation) {
+                (Locking::Acquire, _) => Some(read.id),
+                (_, Some(_)) => Some(await_turn_to_lock(read.id, began, until).await),
+                _ => None,
+            };
+            let mut locks = Vec::new();
+            let mut narrowed = None;
+            if let Some(id) = lock_id
+                && self.0.blocked.may_lock(&self.view(), priority, &parts)
+            {
+                if let Some(extra_rows) = extent.extra_rows(&parts) {
+                    let locked = narrowed.insert(parts.clone());
+                    let probed = Box::pin(self.narrow_ranges(read.id, locked, extra_rows, until)).await;
+                    if let Err(RequestError::WrongGroup { .. }) = probed {
+                        map = self.map_after(&map).await;
+                        continue;
+                    }
+                }
+                locks = self.admit_locks(&map, extent.id(id), narrowed.as_ref().unwrap_or(&parts), rights);
+                for locks in &locks {
+                    let limited = limited_priority(rights, locks.id, priority, self.now_ms());
+                    Box::pin(locks.acquire(if locks.is_limited { limited } else { priority }, until)).await;
+                }
             }
 
-            // Read. The client releases the locks that it has asked for, and the read releases its own.
+            // Read. The client releases the locks that it has asked for, unless they are too narrow.
             let reply =
                 self.ask(ClientOperation::Read { id: read.id, parts, consistent: read.consistent }, until, trace).await;
-            match read.locking {
-                Locking::Acquire => locks.into_iter().for_each(ReadLocks::leave_to_client),
-                _ => drop(locks),
+            let is_covered = |locked| matches!(&reply, Ok(Reply::Values { parts, .. }) if covers(locked, parts));
+            if narrowed.as_deref().is_none_or(is_covered) {
+                if read.locking == Locking::Acquire {
+                    locks.drain(..).for_each(ReadLocks::leave_to_client);
+                }
+            } else {
+                extent.widen();
+                if reply.is_ok() && read.locking == Locking::Acquire {
+                    continue;
+                }
             }
+            drop(locks);
 
             // A split and a starved validation lead to another attempt.
             match (reply, starvation) {
@@ -246,7 +271,7 @@ impl Coordinator {
         }
     }
 
-    /// Waits for the earlier transactions on the contended keys of a read, if a write of these keys can follow it.
+    /// Waits for the earlier transactions on the contended keys and ranges of a read, if a write can follow it.
     async fn reserve_keys(
         &self,
         map: &ClusterMap,
@@ -255,21 +280,28 @@ impl Coordinator {
         rights: &dyn LockRights,
         until: Instant,
     ) -> Option<QueuedRequest<'_>> {
-        if read.consistent || read.locking == Locking::Release {
+        if read.consistent {
             self.0.key_queues.update(|queues, now| queues.keep_at_primaries(now, parts));
             return None;
         }
         let ticket = Ticket { priority: Priority(read.first_attempt.unwrap_or(read.id)), request: self.next_request() };
         let keys = HashedKey::of_read(parts, |group| !is_limited(rights, map, group));
         let takes_locks = read.locking == Locking::Acquire;
-        let wait_limit = || KeyQueues::wait_limit(until.saturating_duration_since(Instant::now()));
+        let limit_of = if read.ranges.is_empty() { KeyQueues::wait_limit } else { KeyQueues::range_wait_limit };
+        let wait_limit = || limit_of(until.saturating_duration_since(Instant::now()));
         let begin = |queues: &mut KeyQueues, now| queues.begin_read(now, ticket, &keys, takes_locks);
         let queued = self.0.key_queues.enter(ticket, wait_limit(), begin).await;
         queued.add_reservations(wait_limit(), parts);
 
-        // The holder at a primary must not meet the locks of this read, so a read without locks waits for the turn.
-        if takes_locks && parts.iter().any(|part| part.reservation.is_some()) {
-            let reserved = parts.iter().filter(|part| part.reservation.is_some()).cloned().collect();
+        // The holder at a primary must not meet the locks of this read, and its commit can change a range in any group.
+        // A read without locks and rows then waits for the turn.
+        let needs_turn_first = takes_locks || (!read.ranges.is_empty() && parts.len() > 1);
+        if needs_turn_first && parts.iter().any(|part| part.reservation.is_some()) {
+            let mut reserved = Vec::from_iter(parts.iter().filter(|part| part.reservation.is_some()).cloned());
+            for range in reserved.iter_mut().flat_map(|part| &mut part.ranges) {
+                // A group rejects a read of nothing, but accepts an empty range.
+                range.query.range = KeyRange::new("\0", "\0");
+            }
             let turn = ClientOperation::Read { id: read.id, parts: reserved, consistent: false };
             let _ = Box::pin(self.ask(turn, until, None)).await;
             queued.add_reservations(Duration::ZERO, parts);
@@ -351,7 +383,7 @@ impl Coordinator {
     ) -> Option<Result<Reply, RequestError>> {
         let key_queues = &self.0.key_queues;
         let ticket = Ticket { priority: plan.priority, request: self.next_request() };
-        let commit = QueuedCommit::of(&plan);
+        let commit = QueuedCommit::of(&plan, self.now_ms());
         let limit = COUNTER_WAIT_MAX.min(until.saturating_duration_since(Instant::now()) / 2);
         let _queued = key_queues.enter(ticket, limit, |queues, now| queues.begin_commit(now, ticket, commit)).await;
         if self.stopped_group(&plan).is_some() {

@@ -28,6 +28,7 @@ mod in_doubt;
 mod internal_attempts;
 mod key_queues;
 mod load;
+mod lock_extent;
 mod lock_rights;
 mod look_up;
 mod lost_home;

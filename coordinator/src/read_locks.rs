@@ -3,6 +3,7 @@
 //! The locks only let the reader succeed. Its validation still proves its result, so a lock may be lost at any time.
 //! Each group is the home of its own locks, and releases them by itself after 1 to 30 s.
 
+use crate::lock_extent::LockExtent;
 use crate::lock_rights::LIMITED_LOCKS_FROM;
 use fulcrum_api::task;
 use fulcrum_routing::{GroupCall, GroupClient};
@@ -84,15 +85,24 @@ impl ReadLocks {
     pub(crate) fn leave_to_client(mut self) {
         self.parts.clear();
     }
-}
 
-impl Drop for ReadLocks {
-    fn drop(&mut self) {
+    /// Releases the locks that a read has left to its client, whichever extent they have.
+    pub(crate) fn release_for_client(mut self, has_ranges: bool) {
+        self.release(&LockExtent::all_ids(self.id, has_ranges));
+    }
+
+    fn release(&mut self, ids: &[TransactionId]) {
         for PlannedRead { participant: to, .. } in self.parts.drain(..) {
-            let operation = Operation::Transaction(PlannedRead::unlock(self.id));
+            let operation = Operation::Transaction(PlannedRead::unlock(ids));
             let call = GroupCall { to, operation, deadline: CALL_TIMEOUT, trace: None };
             let permits = self.permits.clone();
             self.groups.clone().submit(call, Box::new(move |_| drop(permits)));
         }
+    }
+}
+
+impl Drop for ReadLocks {
+    fn drop(&mut self) {
+        self.release(&[self.id]);
     }
 }

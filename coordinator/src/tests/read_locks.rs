@@ -109,3 +109,62 @@ async fn a_release_counts_against_the_limit_until_its_calls_end() {
     admit().unwrap().leave_to_client();
     assert_eq!(calls.available_permits(), 3);
 }
+
+/// One group with the rows 0000 to 9999. Each read finds `deletes_per_read` fewer of them, also under locks.
+#[derive(Default)]
+struct ShrinkingQueue {
+    deletes_per_read: u32,
+    first_row: Mutex<u32>,
+    /// The end of each locked range.
+    locked: Mutex<Vec<Bytes>>,
+    held: Mutex<Vec<TransactionId>>,
+}
+
+#[async_trait]
+impl GroupClient for ShrinkingQueue {
+    async fn ask(&self, to: Participant, operation: Operation, _: Duration) -> Result<Answered, RequestError> {
+        let Operation::Transaction(step) = operation else { panic!("not a transaction operation: {operation:?}") };
+        let mut answer = answer(to, &step);
+        match (&step, &mut answer) {
+            (TransactionOperation::Prepare(request), _) => {
+                self.locked.lock().push(request.part.ranges[0].range.end.clone());
+                self.held.lock().push(request.id);
+            }
+            (TransactionOperation::Resolve(all), _) => {
+                self.held.lock().retain(|id| all.iter().all(|one| one.id != *id))
+            }
+            (TransactionOperation::Read { ranges, .. }, TransactionAnswer::Observations(found)) => {
+                let mut first_row = self.first_row.lock();
+                let value = VersionedValue { value: Bytes::new(), version: Version(1), expires_at_ms: 0 };
+                let row = |number| (key(&format!("{number:04}")), value.clone());
+                found.ranges[0].rows = (*first_row..10_000).map(row).take(1 + 1_024).collect();
+                assert!(ranges[0].limit <= 1_024);
+                *first_row += self.deletes_per_read;
+            }
+            _ => {}
+        }
+        Ok(Answered { answer: Answer::Transaction(answer), receipt: receipt(to.group, 1) })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_locks_of_a_range_end_at_its_limit_and_widen_until_they_cover_the_read() {
+    for (deletes_per_read, ends) in
+        [(0, &["0000\0"][..]), (5, &["0000\0", "0042\0"]), (1_100, &["0000\0", "2232\0", "5424\0", ""])]
+    {
+        let groups = Arc::new(ShrinkingQueue { deletes_per_read, ..ShrinkingQueue::default() });
+        let mut map = map();
+        map.add_keyspace("jobs", KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(Mode::Sync, 1) }).unwrap();
+        let range = InKeyspace { keyspace: "jobs".into(), what: RangeRead { limit: 1, ..RangeRead::default() } };
+        let read = TransactionRead { id: attempt(1), ranges: vec![range], ..TransactionRead::default() };
+
+        // The release reaches another coordinator.
+        for (locking, held) in [(Locking::Acquire, 1), (Locking::Release, 0)] {
+            let coordinator = coordinator_with(groups.clone(), map.clone());
+            coordinator.read(TransactionRead { locking, ..read.clone() }, ANYONE, until(), None).await.unwrap();
+            tokio::time::sleep(SOON).await;
+            assert_eq!(groups.held.lock().len(), held);
+        }
+        assert_eq!(*groups.locked.lock(), ends);
+    }
+}

@@ -6,7 +6,7 @@
 //!
 //! A key becomes **contended** when a commit that has read and written it loses a conflict. A read then **reserves**
 //! the key for its transaction until the commit ends, and the reads of other transactions wait. A read reserves all its
-//! contended keys at once, and the oldest transaction goes first.
+//! contended keys at once, and the oldest transaction goes first. A range counts as a [`key`] too.
 //!
 //! A read does not tell whether a write will follow. Only clients that have lately updated a contended key therefore
 //! wait and reserve.
@@ -36,6 +36,8 @@ const IDLE_MAX: Duration = Duration::from_millis(20);
 const RESERVATION_MAX: Duration = Reservation::LIFETIME_MAX;
 /// Longest wait of a read.
 const WAIT_MAX: Duration = Duration::from_secs(4);
+/// Longest wait of a read with ranges. A turn on a range takes two rounds of replication, and one on a key often one.
+const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Younger reads may take the free keys of a waiting read this often. A strict order would leave many keys idle.
 const OVERTAKES_MAX: u32 = 4;
 /// Maximum number of contended keys.
@@ -129,6 +131,12 @@ impl KeyQueues {
         WAIT_MAX.min(time_left / 2)
     }
 
+    /// Like [`Self::wait_limit`], for a read with ranges.
+    #[must_use]
+    pub fn range_wait_limit(time_left: Duration) -> Duration {
+        RANGE_WAIT_MAX.min(time_left * 4 / 5)
+    }
+
     /// Begins a read, and returns whether it may start now. Otherwise [`Self::take_admitted`] names it later.
     ///
     /// A further read that `takes_locks` shares the reservations at once, because their holders may be waiting for the
@@ -172,9 +180,10 @@ impl KeyQueues {
         let Some(contender) = self.contenders.get(&holder) else { return };
         let is_reserved = |key: &HashedKey| contender.reserved.contains_key(key) && now >= self.queues[key].local_until;
         let lifetime = IDLE_MAX + 2 * contender.expected.hold;
+        let reserved = Vec::from_iter(HashedKey::with_groups(parts).filter(|(_, key)| is_reserved(key)));
         for part in parts {
-            let keys = part.keys.iter().map(|key| HashedKey::new(part.participant, key));
-            let keys: BTreeSet<_> = keys.filter(is_reserved).map(HashedKey::hash).collect();
+            let here = reserved.iter().filter(|(group, _)| *group == part.participant);
+            let keys: BTreeSet<_> = here.map(|(_, key)| key.hash()).collect();
             if !keys.is_empty() {
                 let spans_groups = keys.len() < contender.reserved.len();
                 let keys = Vec::from_iter(keys);
@@ -206,12 +215,13 @@ impl KeyQueues {
         self.admit_reads_on(now, keys);
     }
 
-    /// Records that a transaction has tried to update a contended key, and how long it took.
-    fn note_writer(&mut self, now: Mono, priority: Priority) {
+    /// Records that a transaction has tried to update a contended key, and how long it took. A new client begins with
+    /// the `estimate`.
+    fn note_writer(&mut self, now: Mono, priority: Priority, estimate: Writer) {
         if self.writers.len() >= WRITERS_MAX && !self.writers.contains_key(&priority.0.client) {
             return;
         }
-        let writer = self.writers.entry(priority.0.client).or_default();
+        let writer = self.writers.entry(priority.0.client).or_insert(estimate);
         writer.updated = now;
         if let Some(&Contender { first_response: Some(read_at), commit_began, .. }) = self.contenders.get(&priority) {
             writer.work = commit_began.since(read_at).max(writer.work * 7 / 8);

@@ -8,6 +8,7 @@ mod limits;
 mod moves;
 mod planned_changes;
 mod probation;
+mod queues;
 mod ranges;
 mod regions;
 mod round_trips;

@@ -124,11 +124,12 @@ impl PlannedRead {
         }))
     }
 
-    /// Returns the request that releases the read locks `id`. Its marker also rejects a lock request in flight.
-    /// A client chooses `id`, so the fingerprint must protect a prepared transaction with the same id.
+    /// Returns the request that releases the read locks `ids`. Their markers also reject lock requests in flight.
+    /// A client chooses an id, so the fingerprint must protect a prepared transaction with the same id.
     #[must_use]
-    pub fn unlock(id: TransactionId) -> TransactionOperation {
-        TransactionOperation::Resolve(vec![Resolution::abort(id, Fingerprint::READ_LOCKS, AbortCause::Client)])
+    pub fn unlock(ids: &[TransactionId]) -> TransactionOperation {
+        let abort = |id: &TransactionId| Resolution::abort(*id, Fingerprint::READ_LOCKS, AbortCause::Client);
+        TransactionOperation::Resolve(ids.iter().map(abort).collect())
     }
 }
 

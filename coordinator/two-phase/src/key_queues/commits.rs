@@ -11,10 +11,10 @@
 mod tests;
 
 use super::key::KEYS_MAX;
-use super::{CONTENDED_MAX, HashedKey, KeyQueues, Ticket};
+use super::{CONTENDED_MAX, HashedKey, KeyQueues, RESERVATION_MAX, Ticket, Writer};
 use crate::contract::{Plan, Reply, RequestId, Schedule, Shape};
-use fulcrum_types::{AbortCause, GroupId, Mono, Mutation, RequestError};
-use std::collections::BTreeMap;
+use fulcrum_types::{AbortCause, Direction, GroupId, Mono, Mutation, RequestError};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A group counts as near until its rounds have been long for this time.
@@ -25,30 +25,42 @@ const WRITTEN_MAX: usize = 65_536;
 /// A commit, as the queues know it.
 #[derive(Debug, Default)]
 pub struct QueuedCommit {
-    /// The written keys, sorted, and the first of them that the transaction has also read.
+    /// The written keys, sorted, and the first of them that the transaction has also read. Both include the ranges
+    /// that it has read and writes into.
     written: Vec<HashedKey>,
     updated: Vec<HashedKey>,
     /// The counters whose queues it has yet to enter, each with whether it will lock the counter.
     counters: BTreeMap<HashedKey, bool>,
     awaited: Option<HashedKey>,
     held: Vec<HashedKey>,
-    /// When it got a schedule, and the groups and keys that have selected it.
-    scheduled_at: Mono,
+    /// For an attempt that writes into its ranges, the time from its begin to its commit.
+    age: Option<Duration>,
+    /// When it arrived, or got a schedule.
+    began: Mono,
+    /// The groups and keys that have selected its schedule.
     groups: Vec<GroupId>,
     home_keys: Vec<HashedKey>,
 }
 
 impl QueuedCommit {
-    /// Hashes the keys of a plan.
+    /// Hashes the keys of a plan. `now_ms` is the groups' time.
     #[must_use]
-    pub fn of(plan: &Plan) -> Self {
+    pub fn of(plan: &Plan, now_ms: u64) -> Self {
         // Only a commit that spans groups holds locks between its log entries. One with read locks must not queue
         // behind commits that wait for them.
         let may_wait = plan.shape() == Shape::Spanning && !plan.may_hold_read_locks();
         let mut commit = Self::default();
         let mut read = Vec::new();
+        let mut ranges = BTreeSet::new();
         for planned in &plan.parts {
             read.extend(planned.part.reads.iter().map(|read| HashedKey::new(planned.participant, &read.key)));
+            for check in &planned.part.ranges {
+                // A check does not tell the direction of its scan.
+                if planned.part.writes.iter().any(|write| check.range.contains(&write.key)) {
+                    let key = |direction| HashedKey::of_range(planned.participant, &check.range, direction);
+                    ranges.extend([Direction::Forward, Direction::Reverse].map(key));
+                }
+            }
             for write in &planned.part.writes {
                 let key = HashedKey::new(planned.participant, &write.key);
                 commit.written.push(key);
@@ -57,9 +69,13 @@ impl QueuedCommit {
                 }
             }
         }
+        if !ranges.is_empty() {
+            commit.age = Some(Duration::from_millis(now_ms.saturating_sub(plan.id.begun_at_ms)).min(RESERVATION_MAX));
+        }
+        commit.written.extend(&ranges);
         commit.written.sort_unstable();
-        commit.updated =
-            read.into_iter().filter(|key| commit.written.binary_search(key).is_ok()).take(KEYS_MAX).collect();
+        let read = ranges.into_iter().chain(read);
+        commit.updated = read.filter(|key| commit.written.binary_search(key).is_ok()).take(KEYS_MAX).collect();
         commit
     }
 }
@@ -69,14 +85,14 @@ impl KeyQueues {
     pub fn begin_commit(&mut self, now: Mono, ticket: Ticket, commit: QueuedCommit) -> bool {
         self.contenders.entry(ticket.priority).and_modify(|contender| contender.commit_began = now);
         self.begin_request(ticket);
-        self.commits.insert(ticket.request, commit);
+        self.commits.insert(ticket.request, QueuedCommit { began: now, ..commit });
         self.enter_counters(ticket.request)
     }
 
     /// Sets the schedule of a commit that may start, and [allows](Plan::allows_parallel) both. No group is near at first.
     pub fn schedule(&mut self, now: Mono, ticket: Ticket, plan: &mut Plan) {
         let Some(commit) = self.commits.get_mut(&ticket.request) else { return };
-        commit.scheduled_at = now;
+        commit.began = now;
         commit.groups = plan.parts.iter().map(|planned| planned.participant.group).collect();
         plan.schedule = Schedule::HomeLast;
         if commit.groups.iter().all(|group| self.near.contains_key(group)) {
@@ -113,7 +129,9 @@ impl KeyQueues {
             }
         }
         if commit.updated.iter().any(|key| self.orders_reads(*key)) {
-            self.note_writer(now, ticket.priority);
+            // Without a first estimate, the first reservation of each worker of a queue would expire during its work.
+            let estimate = commit.age.map(|work| Writer { updated: now, work, hold: work + now.since(commit.began) });
+            self.note_writer(now, ticket.priority, estimate.unwrap_or_default());
         }
         self.release(now, ticket.priority, &commit.written);
         if !self.has_reservations(ticket.priority) {
@@ -122,7 +140,7 @@ impl KeyQueues {
 
         let Ok(Reply::Committed { rounds, .. }) = result else { return };
         for group in commit.groups {
-            if now.since(commit.scheduled_at) < self.long_round.saturating_mul(*rounds) {
+            if now.since(commit.began) < self.long_round.saturating_mul(*rounds) {
                 self.near.insert(group, now);
             } else if self.near.get(&group).is_some_and(|short_at| now.since(*short_at) > NEAR_FOR) {
                 self.near.remove(&group);

@@ -1,10 +1,11 @@
 //! Tests of the queues. A number names a transaction, and each letter of a string is a key.
 
 use super::*;
-use crate::contract::{Plan, PlannedPart, PlannedRead, Reply};
+use crate::contract::{Plan, PlannedPart, PlannedRange, PlannedRead, Reply};
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Fingerprint, KeyWrite, Mutation, Observed, Part, Participant, RequestError, TransactionId,
+    AbortCause, Direction, Fingerprint, KeyRange, KeyWrite, Mutation, Observed, Part, Participant, RangeCheck,
+    RangeQuery, RequestError, SlotSet, TransactionId,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -47,7 +48,7 @@ fn update(letters: &str) -> Part {
 }
 
 fn commit_of(part: Part) -> QueuedCommit {
-    QueuedCommit::of(&Plan {
+    let plan = Plan {
         schedule: crate::Schedule::HomeLast,
         id: TransactionId::default(),
         priority: Priority::default(),
@@ -61,7 +62,8 @@ fn commit_of(part: Part) -> QueuedCommit {
             is_limited: false,
             may_be_local: false,
         }],
-    })
+    };
+    QueuedCommit::of(&plan, 0)
 }
 
 impl Driver {
@@ -219,6 +221,38 @@ fn keys_of_several_reads_are_not_reserved_at_their_primaries() {
         let mut parts = [part(letters)];
         driver.queues.add_reservations(driver.now, 7, priority(1), WAIT_MAX, &mut parts);
         assert_eq!(parts[0].reservation.is_some(), reaches_primary, "{letters}");
+    }
+}
+
+#[test]
+fn a_range_is_reserved_at_its_lowest_group_after_a_conflict_of_a_write_into_it() {
+    use Direction::{Forward, Reverse};
+    for (covered, written, direction, is_reserved) in [
+        (("b", "d"), "c", Forward, true),
+        (("b", "d"), "x", Forward, false),
+        (("b", "d"), "c", Reverse, false),
+        (("w", "y"), "x", Reverse, true),
+        (("c", "d"), "c", Forward, false),
+    ] {
+        let mut driver = Driver::default();
+        let check = RangeCheck { range: KeyRange::new(covered.0, covered.1), ..RangeCheck::default() };
+        driver.lose_conflict_with(Part { reads: Vec::new(), ranges: vec![check], ..update(written) });
+
+        let query = RangeQuery { direction, ..RangeQuery::new(KeyRange::new("b", "y"), SlotSet::default()) };
+        let mut parts = [3, 2, 4].map(|group| PlannedRead {
+            participant: Participant::new(0, group),
+            ranges: vec![PlannedRange { number: 0, query: query.clone() }],
+            ..part("")
+        });
+        let keys = HashedKey::of_read(&parts, |_| true);
+        let starts = [1, 2].map(|number| {
+            let ticket = Ticket { priority: priority(number), request: RequestId(number) };
+            driver.queues.begin_read(driver.now, ticket, &keys, false)
+        });
+        assert_eq!(starts, [true, !is_reserved], "{covered:?} {written} {direction:?}");
+
+        driver.queues.add_reservations(driver.now, 7, priority(1), WAIT_MAX, &mut parts);
+        assert_eq!(parts.map(|part| part.reservation.is_some()), [false, is_reserved, false]);
     }
 }
 

@@ -39,7 +39,7 @@ fn ticket(request: u64) -> Ticket {
 
 /// Begins a commit, whose request has the number `at_ms`, and returns its schedule.
 fn begin(queues: &mut KeyQueues, at_ms: u64, mut plan: Plan) -> Schedule {
-    assert!(queues.begin_commit(at(at_ms), ticket(at_ms), QueuedCommit::of(&plan)));
+    assert!(queues.begin_commit(at(at_ms), ticket(at_ms), QueuedCommit::of(&plan, 0)));
     queues.schedule(at(at_ms), ticket(at_ms), &mut plan);
     plan.schedule
 }
@@ -66,7 +66,7 @@ fn transfer(queues: &mut KeyQueues, request: u64, home: u64, other: u64) -> bool
     for planned in &mut plan.parts {
         planned.part.writes = vec![KeyWrite::new(planned.participant.group.to_string(), Mutation::increment(1))];
     }
-    queues.begin_commit(at(0), ticket(request), QueuedCommit::of(&plan))
+    queues.begin_commit(at(0), ticket(request), QueuedCommit::of(&plan, 0))
 }
 
 /// Cancels a request, and returns those that may start now.

@@ -64,7 +64,7 @@ impl World {
             open.queued = Some(QueuedCall::Commit(ticket));
             self.update_key_queues(number, |queues, now| {
                 // Increments do not wait here, so that they meet in the groups.
-                queues.begin_commit(now, ticket, QueuedCommit::of(plan));
+                queues.begin_commit(now, ticket, QueuedCommit::of(plan, plan.id.begun_at_ms));
                 queues.stop_waiting(now, ticket);
             });
         }

@@ -57,7 +57,7 @@ impl World {
         for part in parts {
             self.send_detached(part.participant, part.lock(id, priority, is_limited));
             if self.transactions.rng.percent(60) {
-                self.send_detached(part.participant, PlannedRead::unlock(id));
+                self.send_detached(part.participant, PlannedRead::unlock(&[id]));
             }
         }
     }
