@@ -23,6 +23,8 @@ spec:
   - ports:
     - port: client
       protocol: TCP
+    - port: client-tls
+      protocol: TCP
     from:
     - podSelector:
         matchLabels:
@@ -41,6 +43,8 @@ spec:
           app.kubernetes.io/component: coordinator
   - ports:
     - port: client
+      protocol: TCP
+    - port: client-tls
       protocol: TCP
     - port: peer
       protocol: TCP
@@ -114,6 +118,10 @@ spec:
   - name: peer-tls
     port: 2382
     targetPort: peer-tls
+    protocol: TCP
+  - name: client-tls
+    port: 2383
+    targetPort: client-tls
     protocol: TCP
 ---
 apiVersion: apps/v1
@@ -210,7 +218,7 @@ spec:
         - --peer-cert-file=/etc/fulcrum/etcd/tls.crt
         - --peer-key-file=/etc/fulcrum/etcd/tls.key
         - --listen-metrics-urls=http://0.0.0.0:2381
-        - --advertise-client-urls=$(STORE_SCHEME)://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379
+        - --advertise-client-urls=$(STORE_SCHEME)://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT)
         - --initial-advertise-peer-urls=$(STORE_SCHEME)://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_PEER_PORT)
         - --initial-cluster=fulcrum-etcd-0=$(STORE_SCHEME)://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_PEER_PORT),fulcrum-etcd-1=$(STORE_SCHEME)://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_PEER_PORT),fulcrum-etcd-2=$(STORE_SCHEME)://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_PEER_PORT)
         - --initial-cluster-token=fulcrum-etcd
@@ -237,6 +245,8 @@ spec:
               optional: true
         - name: ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION
           value: 'true'
+        - name: ETCDCTL_ENDPOINTS
+          value: https://localhost:2383
         - name: ETCDCTL_CACERT
           value: /etc/fulcrum/etcd/ca.crt
         - name: ETCDCTL_CERT
@@ -255,6 +265,9 @@ spec:
           protocol: TCP
         - name: peer-tls
           containerPort: 2382
+          protocol: TCP
+        - name: client-tls
+          containerPort: 2383
           protocol: TCP
         startupProbe:
           httpGet:

@@ -184,7 +184,7 @@ spec:
         - --metrics-listen=0.0.0.0:9400
         - --insecure-listen
         - --cluster-id=fulcrum
-        - --etcd=$(STORE_SCHEME)://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,$(STORE_SCHEME)://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,$(STORE_SCHEME)://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379
+        - --etcd=$(STORE_SCHEME)://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT),$(STORE_SCHEME)://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT),$(STORE_SCHEME)://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT)
         - --log=info
         - --log-format=json
         - --index=0

@@ -58,7 +58,7 @@ without_certificate() { (unset "${!FULCRUM_TLS_@}" && DEADLINE=5s client "$@"); 
 
 recorded_stage() { kubectl get secret fulcrum-setup-stage --template '{{.data.STAGE | base64decode}}'; }
 peer_schemes() { kubectl exec fulcrum-etcd-0 -- etcdctl member list | cut -d, -f4 | cut -d: -f1 | xargs; }
-reports_plain_text() { client status | grep -i 'plain text'; }
+reports_plain_text() { client status | grep plain-text-accepted; }
 
 # apply_kustomize FOLDER COMPONENT...: applies the overlay `kind` of a folder like k8s/, with the images of the tests.
 apply_kustomize() {

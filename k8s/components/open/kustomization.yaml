@@ -23,7 +23,7 @@ patches:
       metadata: {name: fulcrum-setup}
   - target: {kind: Deployment, name: fulcrum-coordinator}
     patch: |-
-      - {"op": "test", "path": "/spec/template/spec/containers/0/args/4", "value": "--etcd=$(STORE_SCHEME)://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,$(STORE_SCHEME)://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,$(STORE_SCHEME)://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379"}
+      - {"op": "test", "path": "/spec/template/spec/containers/0/args/4", "value": "--etcd=$(STORE_SCHEME)://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT),$(STORE_SCHEME)://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT),$(STORE_SCHEME)://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT)"}
       - {"op": "replace", "path": "/spec/template/spec/containers/0/args/4", "value": "--etcd=http://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379"}
       - {"op": "test", "path": "/spec/template/spec/containers/0/env/10", "value": {"name": "FULCRUM__TLS__DIRECT_CLIENTS", "value": "true"}}
       - {"op": "remove", "path": "/spec/template/spec/containers/0/env/10"}
@@ -48,7 +48,7 @@ patches:
       - {"op": "remove", "path": "/spec/template/spec/volumes"}
   - target: {kind: Deployment, name: fulcrum-router}
     patch: |-
-      - {"op": "test", "path": "/spec/template/spec/containers/0/args/4", "value": "--etcd=$(STORE_SCHEME)://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,$(STORE_SCHEME)://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,$(STORE_SCHEME)://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379"}
+      - {"op": "test", "path": "/spec/template/spec/containers/0/args/4", "value": "--etcd=$(STORE_SCHEME)://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT),$(STORE_SCHEME)://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT),$(STORE_SCHEME)://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT)"}
       - {"op": "replace", "path": "/spec/template/spec/containers/0/args/4", "value": "--etcd=http://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379"}
       - {"op": "test", "path": "/spec/template/spec/containers/0/env/11", "value": {"name": "FULCRUM__TLS__CLIENT_CERTIFICATES", "value": "required"}}
       - {"op": "remove", "path": "/spec/template/spec/containers/0/env/11"}
@@ -79,7 +79,7 @@ patches:
       metadata: {name: fulcrum-setup}
   - target: {kind: StatefulSet, name: fulcrum-etcd}
     patch: |-
-      - {"op": "test", "path": "/spec/template/spec/containers/0/args/13", "value": "--advertise-client-urls=$(STORE_SCHEME)://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379"}
+      - {"op": "test", "path": "/spec/template/spec/containers/0/args/13", "value": "--advertise-client-urls=$(STORE_SCHEME)://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT)"}
       - {"op": "replace", "path": "/spec/template/spec/containers/0/args/13", "value": "--advertise-client-urls=http://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379"}
       - {"op": "test", "path": "/spec/template/spec/containers/0/args/14", "value": "--initial-advertise-peer-urls=$(STORE_SCHEME)://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_PEER_PORT)"}
       - {"op": "replace", "path": "/spec/template/spec/containers/0/args/14", "value": "--initial-advertise-peer-urls=http://$(POD_NAME).fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2380"}
@@ -107,11 +107,13 @@ patches:
       - {"op": "remove", "path": "/spec/template/spec/containers/0/args/2"}
       - {"op": "add", "path": "/spec/template/spec/containers/0/args/2", "value": "--listen-client-urls=http://0.0.0.0:2379"}
       - {"op": "add", "path": "/spec/template/spec/containers/0/args/3", "value": "--listen-peer-urls=http://0.0.0.0:2380"}
-      - {"op": "test", "path": "/spec/template/spec/containers/0/env/6", "value": {"name": "ETCDCTL_KEY", "value": "/etc/fulcrum/etcd/tls.key"}}
+      - {"op": "test", "path": "/spec/template/spec/containers/0/env/7", "value": {"name": "ETCDCTL_KEY", "value": "/etc/fulcrum/etcd/tls.key"}}
+      - {"op": "remove", "path": "/spec/template/spec/containers/0/env/7"}
+      - {"op": "test", "path": "/spec/template/spec/containers/0/env/6", "value": {"name": "ETCDCTL_CERT", "value": "/etc/fulcrum/etcd/tls.crt"}}
       - {"op": "remove", "path": "/spec/template/spec/containers/0/env/6"}
-      - {"op": "test", "path": "/spec/template/spec/containers/0/env/5", "value": {"name": "ETCDCTL_CERT", "value": "/etc/fulcrum/etcd/tls.crt"}}
+      - {"op": "test", "path": "/spec/template/spec/containers/0/env/5", "value": {"name": "ETCDCTL_CACERT", "value": "/etc/fulcrum/etcd/ca.crt"}}
       - {"op": "remove", "path": "/spec/template/spec/containers/0/env/5"}
-      - {"op": "test", "path": "/spec/template/spec/containers/0/env/4", "value": {"name": "ETCDCTL_CACERT", "value": "/etc/fulcrum/etcd/ca.crt"}}
+      - {"op": "test", "path": "/spec/template/spec/containers/0/env/4", "value": {"name": "ETCDCTL_ENDPOINTS", "value": "https://localhost:2383"}}
       - {"op": "remove", "path": "/spec/template/spec/containers/0/env/4"}
       - {"op": "test", "path": "/spec/template/spec/containers/0/env/3", "value": {"name": "ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION", "value": "true"}}
       - {"op": "remove", "path": "/spec/template/spec/containers/0/env/3"}
@@ -121,7 +123,7 @@ patches:
       - {"op": "remove", "path": "/spec/template/spec/volumes"}
   - target: {kind: StatefulSet, name: fulcrum-shard-node}
     patch: |-
-      - {"op": "test", "path": "/spec/template/spec/containers/0/args/6", "value": "--etcd=$(STORE_SCHEME)://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,$(STORE_SCHEME)://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,$(STORE_SCHEME)://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379"}
+      - {"op": "test", "path": "/spec/template/spec/containers/0/args/6", "value": "--etcd=$(STORE_SCHEME)://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT),$(STORE_SCHEME)://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT),$(STORE_SCHEME)://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:$(STORE_CLIENT_PORT)"}
       - {"op": "replace", "path": "/spec/template/spec/containers/0/args/6", "value": "--etcd=http://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379"}
       - {"op": "test", "path": "/spec/template/spec/containers/0/env/16", "value": {"name": "FULCRUM__TLS__DIRECT_CLIENTS", "value": "false"}}
       - {"op": "remove", "path": "/spec/template/spec/containers/0/env/16"}

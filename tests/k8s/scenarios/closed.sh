@@ -61,7 +61,8 @@ equal "client service" "$(grpc fulcrum-coordinator:7450 | xargs)"
 equal service "$(grpc fulcrum-shard-node:7401)"
 equal "client service" "$(admitted fulcrum-console:7480/ | xargs)"
 equal "" "$(admitted fulcrum-router-pods:7481/)"
-equal etcd "$(admitted fulcrum-etcd:2379/version)"
+equal "" "$(admitted fulcrum-etcd:2379/version)"
+equal etcd "$(admitted fulcrum-etcd:2383/version)"
 equal "" "$(admitted fulcrum-etcd:2380/version)"
 equal etcd "$(admitted fulcrum-etcd:2382/version --http1.1)"
 equal "" "$(admitted fulcrum-etcd:2381/v3/kv/range --data '{"key": "AA=="}')"
@@ -90,7 +91,7 @@ renew() {
     eventually 180 serves_secret fulcrum-router:7400 service
     for pod in 0 1 2; do
         eventually 180 serves_secret fulcrum-shard-node-$pod.fulcrum-shard-node:7401 service
-        eventually 180 serves_secret fulcrum-etcd-$pod.fulcrum-etcd:2379 etcd
+        eventually 180 serves_secret fulcrum-etcd-$pod.fulcrum-etcd:2383 etcd
     done
 }
 before=$(pod_ids)

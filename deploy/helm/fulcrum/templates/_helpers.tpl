@@ -113,7 +113,8 @@ field, such as the old type of a seccomp profile.
 {{- $etcd := dict "root" . "component" "etcd" -}}
 {{- $endpoints := list -}}
 {{- range $member := until (int .Values.etcd.replicas) -}}
-{{- $endpoints = append $endpoints (printf "%s://%s-etcd-%d.%s:2379" (include "fulcrum.etcdScheme" $) (include "fulcrum.fullname" $) $member (include "fulcrum.podDomain" $etcd)) -}}
+{{- $host := printf "%s-etcd-%d.%s" (include "fulcrum.fullname" $) $member (include "fulcrum.podDomain" $etcd) -}}
+{{- $endpoints = append $endpoints (include "fulcrum.etcdUrl" (dict "root" $ "host" $host "port" "client")) -}}
 {{- end -}}
 {{- join "," $endpoints -}}
 {{- else -}}

@@ -23,18 +23,21 @@ What the values mean for encryption, as JSON:
 {{- toJson (dict "choice" $choice "generated" (and $closes (not $own)) "tls" $tls "metricsTls" (and $tls $metrics) "etcdTls" $etcd "stagedPorts" $ports "staged" (or $ports $etcd) "clientTls" $client) -}}
 {{- end -}}
 
-{{/* The environment variables of each stage, as JSON. The pod `setup` writes those of one stage to a Secret. */}}
+{{/*
+The environment variables of each stage, as JSON. The pod `setup` writes those of one stage to a Secret. etcd has further
+ports for TLS, because it cannot share a peer port with plain text, and some versions cannot share a client port.
+*/}}
 {{- define "fulcrum.stageVariables" -}}
 {{- $plain := printf "http://%s" .Values.listenAddress -}}
 {{- $tls := printf "https://%s" .Values.listenAddress -}}
-{{- $both := dict "STORE_CLIENT_URLS" (printf "%s:2379,%s:2379" $plain $tls) "STORE_PEER_URLS" (printf "%s:2380,%s:2382" $plain $tls) -}}
-{{- $calls := dict "STORE_SCHEME" "https" "STORE_PEER_PORT" "2382" -}}
+{{- $both := dict "STORE_CLIENT_URLS" (printf "%s:2379,%s:2383" $plain $tls) "STORE_PEER_URLS" (printf "%s:2380,%s:2382" $plain $tls) -}}
+{{- $calls := dict "STORE_SCHEME" "https" "STORE_CLIENT_PORT" "2383" "STORE_PEER_PORT" "2382" -}}
 {{- if .Values.etcd.enabled -}}
 {{- $calls = merge $calls (dict "FULCRUM__ETCD__CA_FILE" "/etc/fulcrum/etcd/ca.crt" "FULCRUM__ETCD__CERTIFICATE_FILE" "/etc/fulcrum/etcd/tls.crt" "FULCRUM__ETCD__KEY_FILE" "/etc/fulcrum/etcd/tls.key") -}}
 {{- end -}}
-{{- $accept := merge (dict "FULCRUM__TLS__TRANSITION" "accept" "STORE_SCHEME" "http" "STORE_PEER_PORT" "2380") $both -}}
+{{- $accept := merge (dict "FULCRUM__TLS__TRANSITION" "accept" "STORE_SCHEME" "http" "STORE_CLIENT_PORT" "2379" "STORE_PEER_PORT" "2380") $both -}}
 {{- $connect := merge (dict "FULCRUM__TLS__TRANSITION" "connect") $both $calls -}}
-{{- $closed := merge (dict "STORE_CLIENT_URLS" (print $tls ":2379") "STORE_PEER_URLS" (print $tls ":2382")) $calls -}}
+{{- $closed := merge (dict "STORE_CLIENT_URLS" (print $tls ":2383") "STORE_PEER_URLS" (print $tls ":2382")) $calls -}}
 {{- toJson (dict "accept" $accept "connect" $connect "closed" $closed) -}}
 {{- end -}}
 
@@ -47,9 +50,13 @@ envFrom: [{secretRef: {name: {{ include "fulcrum.fullname" $ }}-setup-stage{{ wi
 {{- end -}}
 {{- end -}}
 
-{{/* The scheme of the URLs of the chart's etcd. */}}
-{{- define "fulcrum.etcdScheme" -}}
-{{- ternary "$(STORE_SCHEME)" "http" (include "fulcrum.security" . | fromJson).etcdTls -}}
+{{/* A URL of the chart's etcd. Takes a dict with root, host, and port: `client` or `peer`. */}}
+{{- define "fulcrum.etcdUrl" -}}
+{{- if (include "fulcrum.security" .root | fromJson).etcdTls -}}
+$(STORE_SCHEME)://{{ .host }}:$(STORE_{{ upper .port }}_PORT)
+{{- else -}}
+http://{{ .host }}:{{ ternary 2379 2380 (eq .port "client") }}
+{{- end -}}
 {{- end -}}
 
 {{- define "fulcrum.checkExposure" -}}

@@ -3,12 +3,11 @@
 {{- $name := printf "%s-etcd" (include "fulcrum.fullname" .) -}}
 {{- $domain := include "fulcrum.podDomain" $own -}}
 {{- $tls := (include "fulcrum.security" . | fromJson).etcdTls -}}
-{{- $scheme := include "fulcrum.etcdScheme" . -}}
-{{- /* etcd cannot accept plain and encrypted peers on one port, so each kind has its own. */ -}}
-{{- $peerPort := ternary "$(STORE_PEER_PORT)" "2380" $tls -}}
+{{- $self := dict "root" $ "host" (print "$(POD_NAME)." $domain) -}}
 {{- $members := list -}}
 {{- range $member := until (int .Values.etcd.replicas) -}}
-{{- $members = append $members (printf "%s-%d=%s://%s-%d.%s:%s" $name $member $scheme $name $member $domain $peerPort) -}}
+{{- $url := include "fulcrum.etcdUrl" (dict "root" $ "host" (printf "%s-%d.%s" $name $member $domain) "port" "peer") -}}
+{{- $members = append $members (printf "%s-%d=%s" $name $member $url) -}}
 {{- end -}}
 {{- /* New members would found a second cluster. The claim also knows the number after `helm uninstall`. */ -}}
 {{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name) -}}
@@ -31,6 +30,7 @@ spec:
     - {name: peer, port: 2380, targetPort: peer, protocol: TCP}
     - {name: metrics, port: 2381, targetPort: metrics, protocol: TCP}
     - {name: peer-tls, port: 2382, targetPort: peer-tls, protocol: TCP}
+    - {name: client-tls, port: 2383, targetPort: client-tls, protocol: TCP}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -74,8 +74,8 @@ spec:
             - --listen-peer-urls=http://{{ .Values.listenAddress }}:2380
             {{- end }}
             - --listen-metrics-urls=http://{{ .Values.listenAddress }}:2381
-            - --advertise-client-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2379
-            - --initial-advertise-peer-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:{{ $peerPort }}
+            - --advertise-client-urls={{ include "fulcrum.etcdUrl" (set $self "port" "client") }}
+            - --initial-advertise-peer-urls={{ include "fulcrum.etcdUrl" (set $self "port" "peer") }}
             - --initial-cluster={{ join "," $members }}
             - --initial-cluster-token={{ $name }}
             - --auto-compaction-mode=periodic
@@ -94,6 +94,7 @@ spec:
             {{- if $tls }}
             # etcd would look up a peer's address in DNS, which lags behind a restart. The authority alone suffices.
             - {name: ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
+            - {name: ETCDCTL_ENDPOINTS, value: "https://localhost:2383"}
             - {name: ETCDCTL_CACERT, value: /etc/fulcrum/etcd/ca.crt}
             - {name: ETCDCTL_CERT, value: /etc/fulcrum/etcd/tls.crt}
             - {name: ETCDCTL_KEY, value: /etc/fulcrum/etcd/tls.key}
@@ -103,6 +104,7 @@ spec:
             - {name: peer, containerPort: 2380, protocol: TCP}
             - {name: metrics, containerPort: 2381, protocol: TCP}
             - {name: peer-tls, containerPort: 2382, protocol: TCP}
+            - {name: client-tls, containerPort: 2383, protocol: TCP}
           # A member is alive without a quorum, but ready only with one. A full etcd still serves reads, and an operator
           # must reach it to free space.
           startupProbe:

@@ -92,12 +92,14 @@ spec:
   ingress:
     - ports:
         - {port: client, protocol: TCP}
+        - {port: client-tls, protocol: TCP}
       from:
         {{- range $services }}
         {{- include "fulcrum.peer" (dict "root" $ "component" .) | nindent 8 }}
         {{- end }}
     - ports:
         - {port: client, protocol: TCP}
+        - {port: client-tls, protocol: TCP}
         - {port: peer, protocol: TCP}
         - {port: peer-tls, protocol: TCP}
       from:
