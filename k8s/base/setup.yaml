@@ -61,6 +61,14 @@ rules:
   - data-fulcrum-shard-node-0
   - data-fulcrum-etcd-0
 - apiGroups:
+  - apps
+  resources:
+  - statefulsets
+  verbs:
+  - get
+  resourceNames:
+  - fulcrum-shard-node
+- apiGroups:
   - ''
   resources:
   - serviceaccounts
@@ -162,7 +170,7 @@ spec:
         - name: SETUP_CLAIMS
           value: data-fulcrum-shard-node-0,data-fulcrum-etcd-0
         - name: SETUP_VARIABLES
-          value: '{"accept":{"FULCRUM__TLS__TRANSITION":"accept","STORE_CLIENT_PORT":"2379","STORE_CLIENT_URLS":"http://0.0.0.0:2379,https://0.0.0.0:2383","STORE_PEER_PORT":"2380","STORE_PEER_URLS":"http://0.0.0.0:2380,https://0.0.0.0:2382","STORE_SCHEME":"http"},"closed":{"FULCRUM__ETCD__CA_FILE":"/etc/fulcrum/etcd/ca.crt","FULCRUM__ETCD__CERTIFICATE_FILE":"/etc/fulcrum/etcd/tls.crt","FULCRUM__ETCD__KEY_FILE":"/etc/fulcrum/etcd/tls.key","STORE_CLIENT_PORT":"2383","STORE_CLIENT_URLS":"https://0.0.0.0:2383","STORE_PEER_PORT":"2382","STORE_PEER_URLS":"https://0.0.0.0:2382","STORE_SCHEME":"https"},"connect":{"FULCRUM__ETCD__CA_FILE":"/etc/fulcrum/etcd/ca.crt","FULCRUM__ETCD__CERTIFICATE_FILE":"/etc/fulcrum/etcd/tls.crt","FULCRUM__ETCD__KEY_FILE":"/etc/fulcrum/etcd/tls.key","FULCRUM__TLS__TRANSITION":"connect","STORE_CLIENT_PORT":"2383","STORE_CLIENT_URLS":"http://0.0.0.0:2379,https://0.0.0.0:2383","STORE_PEER_PORT":"2382","STORE_PEER_URLS":"http://0.0.0.0:2380,https://0.0.0.0:2382","STORE_SCHEME":"https"}}'
+          value: '{"accept":{"FULCRUM__TLS__TRANSITION":"accept","STORE_CLIENT_PORT":"2379","STORE_CLIENT_URLS":"http://0.0.0.0:2379,https://0.0.0.0:2383","STORE_PEER_PORT":"2380","STORE_PEER_URLS":"http://0.0.0.0:2380,https://0.0.0.0:2382","STORE_SCHEME":"http","STORE_TRANSITION":"etcd"},"closed":{"FULCRUM__ETCD__CA_FILE":"/etc/fulcrum/etcd/ca.crt","FULCRUM__ETCD__CERTIFICATE_FILE":"/etc/fulcrum/etcd/tls.crt","FULCRUM__ETCD__KEY_FILE":"/etc/fulcrum/etcd/tls.key","STORE_CLIENT_PORT":"2383","STORE_CLIENT_URLS":"https://0.0.0.0:2383","STORE_PEER_PORT":"2382","STORE_PEER_URLS":"https://0.0.0.0:2382","STORE_SCHEME":"https","STORE_TRANSITION":"off"},"connect":{"FULCRUM__ETCD__CA_FILE":"/etc/fulcrum/etcd/ca.crt","FULCRUM__ETCD__CERTIFICATE_FILE":"/etc/fulcrum/etcd/tls.crt","FULCRUM__ETCD__KEY_FILE":"/etc/fulcrum/etcd/tls.key","FULCRUM__TLS__TRANSITION":"connect","STORE_CLIENT_PORT":"2383","STORE_CLIENT_URLS":"http://0.0.0.0:2379,https://0.0.0.0:2383","STORE_PEER_PORT":"2382","STORE_PEER_URLS":"http://0.0.0.0:2380,https://0.0.0.0:2382","STORE_SCHEME":"https","STORE_TRANSITION":"etcd"}}'
         - name: SETUP_ETCD_URL
           value: http://fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379
       containers:

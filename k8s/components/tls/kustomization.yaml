@@ -8,7 +8,7 @@ patches:
       - {"op": "test", "path": "/spec/template/spec/containers/0/args/2", "value": "--insecure-listen"}
       - {"op": "remove", "path": "/spec/template/spec/containers/0/args/2"}
       - {"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": {"name": "FULCRUM__TLS__METRICS", "value": "true"}}
-      - {"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": {"name": "FULCRUM__TLS__TRANSITION", "value": "off"}}
+      - {"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": {"name": "FULCRUM__TLS__TRANSITION", "value": "$(STORE_TRANSITION)"}}
       - {"op": "add", "path": "/spec/template/spec/containers/0/livenessProbe/httpGet/scheme", "value": "HTTPS"}
       - {"op": "add", "path": "/spec/template/spec/containers/0/readinessProbe/httpGet/scheme", "value": "HTTPS"}
       - {"op": "add", "path": "/spec/template/spec/containers/0/startupProbe/httpGet/scheme", "value": "HTTPS"}
@@ -19,7 +19,7 @@ patches:
       - {"op": "test", "path": "/spec/template/spec/containers/0/args/2", "value": "--insecure-listen"}
       - {"op": "remove", "path": "/spec/template/spec/containers/0/args/2"}
       - {"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": {"name": "FULCRUM__TLS__METRICS", "value": "true"}}
-      - {"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": {"name": "FULCRUM__TLS__TRANSITION", "value": "off"}}
+      - {"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": {"name": "FULCRUM__TLS__TRANSITION", "value": "$(STORE_TRANSITION)"}}
       - {"op": "add", "path": "/spec/template/spec/containers/0/livenessProbe/httpGet/scheme", "value": "HTTPS"}
       - {"op": "add", "path": "/spec/template/spec/containers/0/readinessProbe/httpGet/scheme", "value": "HTTPS"}
       - {"op": "add", "path": "/spec/template/spec/containers/0/startupProbe/httpGet/scheme", "value": "HTTPS"}
@@ -36,7 +36,7 @@ patches:
       - {"op": "test", "path": "/spec/template/spec/containers/0/args/4", "value": "--insecure-listen"}
       - {"op": "remove", "path": "/spec/template/spec/containers/0/args/4"}
       - {"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": {"name": "FULCRUM__TLS__METRICS", "value": "true"}}
-      - {"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": {"name": "FULCRUM__TLS__TRANSITION", "value": "off"}}
+      - {"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": {"name": "FULCRUM__TLS__TRANSITION", "value": "$(STORE_TRANSITION)"}}
       - {"op": "add", "path": "/spec/template/spec/containers/0/livenessProbe/httpGet/scheme", "value": "HTTPS"}
       - {"op": "add", "path": "/spec/template/spec/containers/0/readinessProbe/httpGet/scheme", "value": "HTTPS"}
       - {"op": "add", "path": "/spec/template/spec/containers/0/startupProbe/httpGet/scheme", "value": "HTTPS"}

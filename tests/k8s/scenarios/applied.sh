@@ -37,7 +37,8 @@ mark accept
 step "helm template: the previous release, and then this one without a choice"
 kubectl delete --kustomize "$K8S_RUN/overlay" >/dev/null
 kubectl delete service routers >/dev/null
-kubectl delete pvc,secrets --all --timeout 120s >/dev/null
+kubectl delete pvc --all --timeout 120s >/dev/null
+eventually 60 refused NotFound recorded_stage
 apply_template() {
     helm template fulcrum "$@" --no-hooks --values tests/k8s/values.yaml --set coordinator.enabled=false |
         kubectl apply --server-side --filename - >/dev/null

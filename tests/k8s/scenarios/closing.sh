@@ -27,6 +27,7 @@ under_load enter accept
 client upgrade finalize >/dev/null
 mark accept
 eventually 60 reports_plain_text
+refused "adds no LoadBalancer" upgrade --set router.service.type=LoadBalancer
 refused "cannot go from accept to closed" upgrade --set security=closed
 refused "--set security=connect" upgrade --set security=
 

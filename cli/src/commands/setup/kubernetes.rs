@@ -8,7 +8,7 @@
 //! | `RELEASE-client` | the certificate of applications |
 //! | `RELEASE-setup-stage`, `RELEASE-setup-stage-STAGE` | the environment variables of a [stage](stage) |
 //!
-//! The Secrets are no part of the manifests, so upgrades, rollbacks and an uninstall keep them.
+//! The Secrets are no part of the manifests, so they survive upgrades, rollbacks and an uninstall.
 
 mod api;
 mod certificates;

@@ -23,7 +23,8 @@ fulcrum_api::declare_section! {
         /// contain several authorities during a CA rotation.
         pub ca: Option<PathBuf>,
         /// The step of closing a running cluster: `accept`, then `connect`, then `off`. Before `off`, every port also
-        /// accepts plain text. With `accept`, this process also calls the others in plain text.
+        /// accepts plain text. With `accept`, this process also calls the others in plain text. `etcd` is like `off`,
+        /// but reports that etcd still accepts plain text.
         pub transition: Transition,
         /// Whether clients of a router must present a certificate: `required`, `optional` (checked if present) or
         /// `none`.
@@ -71,6 +72,8 @@ pub enum Transition {
     Accept,
     /// Ports accept plain text and TLS. The process calls others with TLS.
     Connect,
+    /// Like `Off`, but the status and a metric report that etcd still accepts plain text.
+    Etcd,
 }
 
 impl Default for TlsConfig {
@@ -101,7 +104,7 @@ impl TlsConfig {
     /// Whether the ports accept plain text beside TLS.
     #[must_use]
     pub fn is_in_transition(&self) -> bool {
-        self.transition != Transition::Off
+        matches!(self.transition, Transition::Accept | Transition::Connect)
     }
 
     /// Rejects a mix of encrypted and plain endpoints of etcd, except during a transition.

@@ -10,7 +10,7 @@ crate::declare_metrics! {
     pub(super) struct HandshakeFailures("fulcrum_tls_") {
         refused_total: IntCounterVec[reason] = "Connections rejected during the TLS handshake, by reason.",
         certificate_expires_seconds: IntGauge = "Expiry of this process's certificate, as a Unix time in seconds.",
-        accepts_plain_text: IntGauge = "1 while `tls.transition` lets the ports of this process accept plain text.",
+        accepts_plain_text: IntGauge = "1 while `tls.transition` says that this process or etcd accepts plain text.",
     }
     with(_registry) {
         log_limiters: LogRateLimiters = LogRateLimiters::default(),

@@ -5,7 +5,7 @@
 //! Existing connections continue. The certificate and the key are often replaced one after the other, so they can
 //! briefly mismatch. The task therefore logs invalid files only if a second check finds the same contents.
 
-use super::config::TlsConfig;
+use super::config::{TlsConfig, Transition};
 use super::handshake_failures::HandshakeFailures;
 use super::material::{Material, Port};
 use super::peers::Peers;
@@ -77,7 +77,7 @@ impl Tls {
             peers: Peers::default(),
             dialling: LogRateLimiters::default(),
         });
-        tls.handshake_failures.set_accepts_plain_text(config.is_in_transition());
+        tls.handshake_failures.set_accepts_plain_text(config.transition != Transition::Off);
 
         // The task holds only a weak reference, so it ends with the `Tls`.
         tls.report_expiry();

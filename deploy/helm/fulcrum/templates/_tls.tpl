@@ -95,7 +95,7 @@ The tool reads FULCRUM_TLS_*, for example in `kubectl exec`.
 {{- end }}
 {{- if and $security.staged (not $security.stagedPorts) }}
 # The stage applies only to etcd.
-- {name: FULCRUM__TLS__TRANSITION, value: "off"}
+- {name: FULCRUM__TLS__TRANSITION, value: "$(STORE_TRANSITION)"}
 {{- end }}
 {{- end }}
 {{- end }}

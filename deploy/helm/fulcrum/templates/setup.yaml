@@ -32,6 +32,7 @@ rules:
   - {apiGroups: [""], resources: [secrets], verbs: [delete], resourceNames: {{ toJson $stages }}}
   # The ages of these objects show whether the release is new.
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get], resourceNames: {{ toJson $claims }}}
+  - {apiGroups: [apps], resources: [statefulsets], verbs: [get], resourceNames: [{{ $name }}-shard-node]}
   - {apiGroups: [""], resources: [serviceaccounts], verbs: [get], resourceNames: [{{ $name }}-setup]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -34,12 +34,12 @@ because tools that use `helm template` would also run them before the installati
         {{- end }}
         {{- include "fulcrum.flags" $own | nindent 8 }}
       env:
-        {{- include "fulcrum.env" $own | nindent 8 }}
         {{- if $security.staged }}
         {{- range $key, $value := ternary $variables (omit $variables "FULCRUM__TLS__TRANSITION") $security.stagedPorts }}
         - {name: {{ $key }}, value: {{ $value | quote }}}
         {{- end }}
         {{- end }}
+        {{- include "fulcrum.env" $own | nindent 8 }}
       {{- include "fulcrum.hookResources" . | nindent 6 }}
       securityContext:
         {{- include "fulcrum.containerSecurity" (dict "values" $.Values.router) | nindent 8 }}

@@ -17,11 +17,13 @@ pub(super) fn transition(view: &View<'_>) -> Option<Problem> {
     };
 
     let accepting = in_steps(["accept", "connect"]);
-    if accepting.is_empty() {
+    let mut what = if !accepting.is_empty() {
+        format!("The ports of {accepting} accept plain text.")
+    } else if processes.iter().any(|(_, step)| step.as_str() == "etcd") {
+        "The ports of etcd accept plain text.".to_owned()
+    } else {
         return None;
-    }
-
-    let mut what = format!("The ports of {accepting} accept plain text.");
+    };
     let etcd = snapshot.metadata_members.iter().filter(|member| member.peer_url.starts_with("http://"));
     for (label, users) in [
         ("Processes that call in plain text", in_steps(["", "accept"])),

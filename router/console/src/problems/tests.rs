@@ -309,6 +309,7 @@ fn a_transition_is_a_problem_that_names_the_users_of_plain_text() {
     assert_eq!(ids(&with_steps([""; 3])), [""; 0]);
     assert_eq!(ids(&with_steps(["off"; 3])), [""; 0]);
     assert_eq!(look(&with_steps(["off", "connect", "off"])).1[0].what, "The ports of n2 accept plain text.");
+    assert_eq!(look(&with_steps(["off", "etcd", "off"])).1[0].what, "The ports of etcd accept plain text.");
 
     let mut snapshot = with_steps(["", "accept", "connect"]);
     snapshot.routers = vec![wire::Router { address: "r:1".into(), ..Default::default() }];

@@ -21,12 +21,21 @@ pub(super) struct Secret {
     pub annotations: BTreeMap<String, String>,
     pub data: BTreeMap<String, String>,
     pub is_immutable: bool,
+    /// Kubernetes deletes the Secret when all its owners are gone. A Secret without owners stays.
+    pub owners: Vec<Value>,
+}
+
+/// An object of another kind.
+pub(super) struct Object {
+    pub created: SystemTime,
+    /// The form in which a Secret names it as an owner.
+    pub reference: Value,
 }
 
 /// The objects of one release. Methods take the part of a name that follows `RELEASE-`.
 pub(super) struct Api {
     pub http: Client,
-    namespace_url: String,
+    namespace: String,
     token: String,
     release: String,
 }
@@ -37,25 +46,29 @@ impl Api {
         let account = Path::new(ACCOUNT);
         let read = |name| text_input::read(&account.join(name)).or_fail(WHAT);
         let token = read("token").map_err(|error| error.remedy("run this command in the pod RELEASE-setup"))?;
-        let namespace_url = format!("https://kubernetes.default.svc/api/v1/namespaces/{}", read("namespace")?);
+        let namespace = read("namespace")?;
 
         let tls = Contents::read(&account.join("ca.crt"), None).and_then(|contents| material::client(&contents));
         let mut tls = tls.map_err(|error| failure(WHAT, error))?.as_ref().clone();
         // This client speaks only HTTP/1.1.
         tls.alpn_protocols.clear();
         let http = Client::builder().tls_backend_preconfigured(tls).no_proxy().timeout(TIMEOUT).build();
-        Ok(Self { http: http.map_err(|error| failure(WHAT, error))?, namespace_url, token, release: release.into() })
+        Ok(Self { http: http.map_err(|error| failure(WHAT, error))?, namespace, token, release: release.into() })
     }
 
     pub(super) fn name(&self, suffix: &str) -> String {
         format!("{}-{suffix}", self.release)
     }
 
-    /// Returns when an object was created, or `None` if it does not exist. Takes its whole name.
-    pub(super) async fn created(&self, resource: &str, name: &str) -> Result<Option<SystemTime>, CliError> {
+    /// Returns an object if it exists. Takes its whole name.
+    pub(super) async fn object(&self, resource: &str, name: &str) -> Result<Option<Object>, CliError> {
         let Some(object) = self.call(Method::GET, resource, name, None).await? else { return Ok(None) };
-        let time = humantime::parse_rfc3339(object["metadata"]["creationTimestamp"].as_str().unwrap_or_default());
-        time.map(Some).map_err(|error| failure(format!("cannot read the age of {name}"), error))
+        let created = humantime::parse_rfc3339(object["metadata"]["creationTimestamp"].as_str().unwrap_or_default());
+        let created = created.map_err(|error| failure(format!("cannot read the age of {name}"), error))?;
+        let reference = json!({
+            "apiVersion": object["apiVersion"], "kind": object["kind"], "name": name, "uid": object["metadata"]["uid"],
+        });
+        Ok(Some(Object { created, reference }))
     }
 
     pub(super) async fn secret(&self, suffix: &str) -> Result<Option<Secret>, CliError> {
@@ -69,8 +82,10 @@ impl Api {
         let name = self.name(suffix);
         let data: BTreeMap<_, _> = secret.data.iter().map(|(key, text)| (key, BASE64_STANDARD.encode(text))).collect();
         // Argo CD would prune a Secret with the label app.kubernetes.io/instance.
-        let metadata =
-            json!({"name": name, "labels": {"fulcrum/setup": self.release}, "annotations": secret.annotations});
+        let metadata = json!({
+            "name": name, "labels": {"fulcrum/setup": self.release},
+            "annotations": secret.annotations, "ownerReferences": secret.owners,
+        });
         let object = json!({
             "apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data, "immutable": secret.is_immutable,
         });
@@ -91,7 +106,9 @@ impl Api {
     ) -> Result<Option<Value>, CliError> {
         let what = format!("the request {method} {resource}/{name} failed");
         let query = if applied.is_some() { "?fieldManager=fulcrum&force=true" } else { "" };
-        let url = format!("{}/{resource}/{name}{query}", self.namespace_url);
+        let group = if resource == "statefulsets" { "apis/apps/v1" } else { "api/v1" };
+        let url =
+            format!("https://kubernetes.default.svc/{group}/namespaces/{}/{resource}/{name}{query}", self.namespace);
         let mut request = self.http.request(method, url).bearer_auth(&self.token);
         if let Some(object) = applied {
             request = request.header("content-type", "application/apply-patch+yaml").body(object.to_string());
@@ -124,5 +141,5 @@ fn decode(object: &Value) -> anyhow::Result<Secret> {
         *text = String::from_utf8(BASE64_STANDARD.decode(&text)?).with_context(|| format!("{key} is no text"))?;
     }
     let annotations = texts(&object["metadata"]["annotations"])?.unwrap_or_default();
-    Ok(Secret { annotations, data, is_immutable: object["immutable"] == true })
+    Ok(Secret { annotations, data, ..Secret::default() })
 }

@@ -50,7 +50,7 @@ pub(super) async fn renew(api: &Api, args: &KubernetesRenewArgs) -> Result<Vec<S
         if certificate.would_change_authority(&current) {
             let why = format!("its authority is not in {}; no Secret was changed", api.name(AUTHORITIES));
             let error = failure(format!("cannot renew {}", api.name(certificate.secret)), why);
-            return Err(error.remedy("restore the authorities, or see docs/runbooks/certificate-expires.md"));
+            return Err(error.remedy("rename it if it is your own, or see docs/runbooks/certificate-expires.md"));
         }
         if args.now || certificate.is_due(&current, now) {
             due.push(certificate);
@@ -113,7 +113,7 @@ impl Certificate<'_> {
             (RENEW_AFTER.to_owned(), humantime::format_rfc3339_seconds(now + RENEW_EVERY).to_string()),
             (NAMES.to_owned(), self.names.join(",")),
         ]);
-        Ok(Secret { annotations, data, is_immutable: false })
+        Ok(Secret { annotations, data, ..Secret::default() })
     }
 }
 

@@ -7,7 +7,7 @@
 //! - With a choice, pods read `RELEASE-setup-stage-STAGE`. The new name restarts them. That Secret is missing if the
 //!   choice skips a stage, so the rollout stops before it cuts off the running pods.
 
-use super::api::{Api, Secret};
+use super::api::{Api, Object, Secret};
 use super::{etcd, failure};
 use crate::args::{KubernetesStageArgs, Stage};
 use crate::exit::CliError;
@@ -17,26 +17,34 @@ use std::time::Duration;
 
 const RECORD: &str = "setup-stage";
 const STAGE: &str = "STAGE";
-/// A tool can create the claims of a new installation this long before its service account.
+/// A tool can create the objects of a new installation this long before its service account.
 const APPLIED_WITHIN: Duration = Duration::from_secs(10);
 
 /// The state in which this pod finds the release.
 #[derive(Clone, Copy, Debug)]
 enum Installation {
     New,
-    /// It has volumes from before, but no recorded stage.
+    /// Its shard-nodes ran before this pod existed, and no stage is recorded.
     Open,
+    /// Only its volumes are from before. They are empty, or have the data of an open release.
+    OldVolumes,
     At(Stage),
 }
 
 impl Installation {
-    /// Returns the stage to enter. The error is the stage that the choice skips.
-    fn next(self, choice: Option<Stage>) -> Result<Stage, Stage> {
+    /// Returns the stage to enter, or what the operator must choose instead.
+    fn next(self, choice: Option<Stage>) -> Result<Stage, &'static str> {
         match (self, choice) {
-            (Self::New, _) => Ok(choice.unwrap_or(Stage::Closed)),
+            (Self::New, None | Some(Stage::Closed)) => Ok(Stage::Closed),
+            (Self::New, Some(_)) => Err("a new release needs no transition; choose closed or open"),
             (Self::Open, None | Some(Stage::Accept)) => Ok(Stage::Accept),
-            (Self::Open, Some(_)) => Err(Stage::Accept),
-            (Self::At(current), Some(choice)) if opposite(current) == Some(choice) => Err(Stage::Connect),
+            (Self::Open, Some(_)) => Err("the choice skips the stage accept; choose that first"),
+            (Self::OldVolumes, _) => {
+                choice.ok_or("the volumes are older than the release; choose closed if they have no data, else accept")
+            }
+            (Self::At(current), Some(choice)) if opposite(current) == Some(choice) => {
+                Err("the choice skips the stage connect; choose that first")
+            }
             (Self::At(current), _) => Ok(choice.unwrap_or(current)),
         }
     }
@@ -53,19 +61,24 @@ fn opposite(stage: Stage) -> Option<Stage> {
 
 /// Lets the pods of the next stage start, and records that stage. It can be repeated after an interruption.
 pub(super) async fn enter(api: &Api, args: &KubernetesStageArgs) -> Result<Stage, CliError> {
-    let stage = installation(api, args).await?.next(args.stage).map_err(|skipped| {
-        failure("cannot enter the chosen stage", format!("it skips the stage {skipped}; the stage was not changed"))
-            .remedy(format!(
-                "choose {skipped} first, or delete the Secret {} if its volumes are gone",
-                api.name(RECORD)
-            ))
-    })?;
+    let account = api.object("serviceaccounts", &api.name("setup")).await?;
+    let account = account.ok_or_else(|| failure("cannot decide the stage", "this pod's service account is gone"))?;
+    let mut claims = Vec::new();
+    for claim in &args.claims {
+        claims.extend(api.object("persistentvolumeclaims", claim).await?);
+    }
+    let stage = installation(api, &account, &claims).await?.next(args.stage);
+    let stage = stage.map_err(|why| failure("the stage was not changed", why))?;
 
     let mut variables: BTreeMap<String, BTreeMap<String, String>> = serde_json::from_str(&args.variables)
         .map_err(|error| CliError::usage("cannot read the variables of the stages", error))?;
     let mut data = variables.remove(&stage.to_string()).unwrap_or_default();
     data.insert(STAGE.to_owned(), stage.to_string());
-    let secret = Secret { data, ..Secret::default() };
+    let mut secret = Secret { data, ..Secret::default() };
+    if stage != Stage::Closed {
+        // These Secrets must end with the installation and its volumes. Otherwise they would open the next one.
+        secret.owners = claims.into_iter().chain([account]).map(|owner| owner.reference).collect();
+    }
 
     if let Some(opposite) = opposite(stage) {
         api.delete(&format!("{RECORD}-{opposite}")).await?;
@@ -83,45 +96,45 @@ pub(super) async fn enter(api: &Api, args: &KubernetesStageArgs) -> Result<Stage
     Ok(stage)
 }
 
-async fn installation(api: &Api, args: &KubernetesStageArgs) -> Result<Installation, CliError> {
+async fn installation(api: &Api, account: &Object, claims: &[Object]) -> Result<Installation, CliError> {
     if let Some(record) = api.secret(RECORD).await? {
         let stage = Stage::from_str(record.data.get(STAGE).map_or("", String::as_str), false);
         return stage.map(Installation::At).map_err(|why| failure(format!("cannot read {}", api.name(RECORD)), why));
     }
 
-    // A new installation has claims too, by now. An open release has no such account, so only its claims are older.
-    let account = api.created("serviceaccounts", &api.name("setup")).await?;
-    let account = account.ok_or_else(|| failure("cannot decide the stage", "this pod's service account is gone"))?;
-    for claim in &args.claims {
-        if api.created("persistentvolumeclaims", claim).await?.is_some_and(|time| time + APPLIED_WITHIN < account) {
-            return Ok(Installation::Open);
-        }
+    // A new installation has claims too, by now. An open release has no such account, so only its objects are older.
+    let is_old = |object: &Object| object.created + APPLIED_WITHIN < account.created;
+    if !claims.iter().any(is_old) {
+        return Ok(Installation::New);
     }
-    Ok(Installation::New)
+    let shard_nodes = api.object("statefulsets", &api.name("shard-node")).await?;
+    Ok(if shard_nodes.as_ref().is_some_and(is_old) { Installation::Open } else { Installation::OldVolumes })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Installation::{At, New, Open};
+    use super::Installation::{At, New, OldVolumes, Open};
     use crate::args::Stage::{Accept, Closed, Connect};
 
     #[test]
     fn without_a_choice_a_new_release_is_closed_and_others_keep_serving() {
         let stages = [New, Open, At(Accept), At(Connect), At(Closed)].map(|installation| installation.next(None));
         assert_eq!(stages, [Closed, Accept, Accept, Connect, Closed].map(Ok));
+        assert!(OldVolumes.next(None).is_err(), "neither stage is safe for volumes of unknown origin");
     }
 
     #[test]
-    fn only_a_new_release_can_skip_a_stage() {
-        let choices = [Some(Accept), Some(Connect), Some(Closed)];
+    fn a_choice_can_neither_skip_a_stage_nor_open_a_new_release() {
+        let choices = [Accept, Connect, Closed];
         for (installation, expected) in [
-            (New, [Ok(Accept), Ok(Connect), Ok(Closed)]),
-            (Open, [Ok(Accept), Err(Accept), Err(Accept)]),
-            (At(Accept), [Ok(Accept), Ok(Connect), Err(Connect)]),
-            (At(Connect), [Ok(Accept), Ok(Connect), Ok(Closed)]),
-            (At(Closed), [Err(Connect), Ok(Connect), Ok(Closed)]),
+            (New, [None, None, Some(Closed)]),
+            (Open, [Some(Accept), None, None]),
+            (OldVolumes, [Some(Accept), Some(Connect), Some(Closed)]),
+            (At(Accept), [Some(Accept), Some(Connect), None]),
+            (At(Connect), [Some(Accept), Some(Connect), Some(Closed)]),
+            (At(Closed), [None, Some(Connect), Some(Closed)]),
         ] {
-            assert_eq!(choices.map(|choice| installation.next(choice)), expected, "{installation:?}");
+            assert_eq!(choices.map(|choice| installation.next(Some(choice)).ok()), expected, "{installation:?}");
         }
     }
 }
