@@ -34,6 +34,7 @@ pub struct InternalAttempts {
 
 /// What the caller does after an internal attempt.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "the large variant is the common one")]
 pub enum AfterAttempt {
     /// Answers the client.
     Reply(Result<Reply, RequestError>),

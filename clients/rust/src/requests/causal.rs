@@ -91,21 +91,24 @@ pub(crate) fn context_read_options(session: Option<v1::SessionToken>) -> v1::Rea
 
 impl ClientInner {
     /// Sends a write. Reads its context first if the client knows none, or if the known one turns out to be outdated.
-    pub(crate) async fn write_as_planned(
+    #[allow(clippy::manual_async_fn, reason = "an async function would store `op` twice")]
+    pub(crate) fn write_as_planned(
         &self,
         op: Op,
         plan: ContextPlan,
         until: Instant,
-    ) -> Result<v1::WriteResponse, FinalError> {
-        if plan != ContextPlan::ReadFirst {
-            match self.call_write(&op, until).await {
-                Err(FinalError::Rejected(error)) if plan.is_outdated_by(&error) => {}
-                result => return result,
+    ) -> impl Future<Output = Result<v1::WriteResponse, FinalError>> {
+        async move {
+            if plan != ContextPlan::ReadFirst {
+                match self.call_write(&op, until).await {
+                    Err(FinalError::Rejected(error)) if plan.is_outdated_by(&error) => {}
+                    result => return result,
+                }
             }
-        }
 
-        // The box keeps the future of all other writes small.
-        Box::pin(self.write_with_fresh_context(op, until)).await
+            // The box keeps the future of all other writes small.
+            Box::pin(self.write_with_fresh_context(op, until)).await
+        }
     }
 
     /// Sends a put, delete or increment as it is.
