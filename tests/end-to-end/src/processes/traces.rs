@@ -427,7 +427,7 @@ async fn a_long_scan(client: &Client, collector: &Collector) -> u128 {
         stock.put(format!("large/{number}"), value.clone()).await.unwrap();
     }
     let range = Range::prefix("large/");
-    let pages = async { stock.scan(range).pages().collect::<Result<Vec<_>, _>>().await };
+    let pages = async { stock.scan(range).allow_torn().pages().collect::<Result<Vec<_>, _>>().await };
     let (id, pages) = in_a_trace(pages).await;
     let pages = pages.unwrap().len();
     assert!(pages > FOLLOWED, "{pages} pages");
