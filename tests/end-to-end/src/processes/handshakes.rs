@@ -17,10 +17,10 @@ use fulcrum_test_support::process::Process;
 use rustls::version::{TLS12, TLS13};
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
