@@ -6,7 +6,7 @@
 //! | `RELEASE-setup-service` | the certificate of shard-nodes, routers and coordinators |
 //! | `RELEASE-setup-etcd` | the certificate of etcd's members and of their clients |
 //! | `RELEASE-client` | the certificate of applications |
-//! | `RELEASE-setup-stage`, `RELEASE-setup-stage-STAGE` | the environment variables of a [stage](stage) |
+//! | `RELEASE-setup-stage`, `RELEASE-setup-stage-STAGE` | the environment variables of a [stage] |
 //!
 //! The Secrets are no part of the manifests, so they survive upgrades, rollbacks and an uninstall.
 
