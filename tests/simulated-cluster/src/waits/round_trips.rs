@@ -1,4 +1,4 @@
-//! How many round trips each kind of request takes for a far client. `docs/guides/zones.md` publishes these counts.
+//! How many round trips each kind of request takes for a far client. `docs/performance.md` publishes these counts.
 //!
 //! The mode is `sync`. The client and its router are in zone c, and the primaries are in zone a.
 
@@ -84,10 +84,6 @@ async fn assert_round_trips(groups: u32) {
     misses.count("batch of 500 gets", 1, far.batch_get((0..500).map(key))).await;
     misses.count("batch of 500 puts", 2, far.batch_write(puts(0..500, 200))).await;
     misses.count("lock", 4, client.keyspace("other").lock("lock")).await.release().await.unwrap();
-    misses.count("commit in one group", 2, client.commit().put("k", key(0), "v")).await;
-    misses.count("commit in two groups", 2, client.commit().put("k", key(0), "v").put("other", "k", "v")).await;
-    misses.count("consistent read", 2, client.transactions().snapshot((0..100).map(|row| ("k", key(row))))).await;
-    misses.count("snapshot", 6, client.snapshot(["k"])).await.end().await;
 
     // The scheduler paces a large scan while a lighter lane is in use, which costs up to two round trips. A lane stays
     // in use for 1 s after its last request, and the report of a node for another second.
@@ -95,6 +91,22 @@ async fn assert_round_trips(groups: u32) {
     assert_eq!(misses.count("scan of 100 rows", 2, scan(far, Range::prefix("k000"))).await, 100);
     assert_eq!(misses.count("scan of 4 MB", 9, scan(far, Range::all())).await, ROWS);
     assert_eq!(misses.count("count of 20,000 keys", 9, far.scan(Range::all()).count()).await, ROWS as u64);
+
+    misses.count("commit in one group", 2, client.commit().put("k", key(0), "v")).await;
+    misses.count("commit in two groups", 2, client.commit().put("k", key(0), "v").put("other", "k", "v")).await;
+    misses.count("consistent read", 2, client.transactions().snapshot((0..100).map(|row| ("k", key(row))))).await;
+    misses.count("snapshot", 6, client.snapshot(["k"])).await.end().await;
+
+    // The keyspace now has transactions, so a long scan first takes a snapshot.
+    sleep(ms(2_000)).await;
+    assert_eq!(misses.count("scan of 100 rows after transactions", 2, scan(far, Range::prefix("k000"))).await, 100);
+    assert_eq!(
+        misses.count("torn count after transactions", 9, far.scan(Range::all()).allow_torn().count()).await,
+        ROWS as u64
+    );
+    assert_eq!(misses.count("scan of 4 MB after transactions", 13, scan(far, Range::all())).await, ROWS);
+    assert_eq!(misses.count("count after transactions", 13, far.scan(Range::all()).count()).await, ROWS as u64);
+    sleep(ms(2_000)).await;
     assert_eq!(misses.count("current values of a watch, 4 MB", 7, current_values(far)).await, ROWS);
     assert_eq!(
         misses.count("range delete of 1,000 keys", 8, far.delete_range(Range::prefix("k00")).send()).await.deleted,
