@@ -6,9 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from scripted import BUSY, pb, scripted
+from scripted import BUSY, scripted
 
 from fulcrum import InvalidError
+from fulcrum.v1 import types_pb2 as pb
 
 TOO_LARGE = {"error": {"code": "INVALID", "action": pb.ERROR_ACTION_FIX_REQUEST}}
 NOT_WHOLE = {"error": {"code": "NOT_WHOLE", "action": pb.ERROR_ACTION_FIX_REQUEST}}
