@@ -149,9 +149,11 @@ async def test_scans_and_range_deletes_resume(
     keyspace, keys = db.keyspace(shared.name), [f"{prefix}{number:04}".encode() for number in range(2500)]
     for start in range(0, len(keys), 500):
         shared.put_many(dict.fromkeys(keys[start : start + 500], "x" * 100))
+    # In a keyspace with transactions, only 3 MiB end the first page this early.
+    shared.put_many(dict.fromkeys(keys[:4], "x" * 2**20))
     first_page = next(shared.scan(prefix).pages())
     assert 0 < len(first_page) < 2400 and first_page.receipts
-    proxy.break_after_bytes = sum(len(row.key) + 130 for row in first_page) + 2000
+    proxy.break_after_bytes = sum(len(row.key) + len(row.values[0]) + 30 for row in first_page) + 2000
     assert [row.key for row in await done(keyspace.scan(prefix, limit=2400))] == keys[:2400]
     assert proxy.faults > 0
     assert len(await done(keyspace.get_many(keys[:10]))) == 10 and all(shared.get_many(keys))
