@@ -172,18 +172,17 @@ DETAILS = [
     ).span(12),
     stat(
         "Next certificate expires in",
-        "The shortest remaining validity of all processes. Orange below 14 days, red below 2 days.",
-        f"clamp_min(min({series('fulcrum_tls_certificate_expires_seconds')}) - time(), 0) or {UNUSED} + {OBSERVED}",
-        Style("s", colours={0: "red", 2 * DAY: "orange", 14 * DAY: "green"}, texts={UNUSED: ("no TLS", "text")}),
-        alerts=["CertificateExpires"],
-    ).span(6),
-    stat(
-        "Processes in transition",
-        "Processes with certificates that still accept plain text, because tls.transition is set.",
-        f"sum({series('fulcrum_tls_accepts_plain_text')}) or {UNUSED} + {OBSERVED}",
-        Style("short", colours={0: "green", 1: "orange"}, texts={UNUSED: ("no TLS", "text")}),
-        alerts=["PlainTextAccepted"],
-    ).span(6),
+        "The shortest remaining validity of all processes. Orange below 14 days, red below 2 days."
+        ' "plain text" means that tls.transition still lets a process accept it.',
+        f"(sum({series('fulcrum_tls_accepts_plain_text')}) > 0) * 0 + {UNUSED} - 1"
+        f" or clamp_min(min({series('fulcrum_tls_certificate_expires_seconds')}) - time(), 0) or {UNUSED} + {OBSERVED}",
+        Style(
+            "s",
+            colours={0: "red", 2 * DAY: "orange", 14 * DAY: "green"},
+            texts={UNUSED: ("no TLS", "text"), UNUSED - 1: ("plain text", "orange")},
+        ),
+        alerts=["CertificateExpires", "PlainTextAccepted"],
+    ).span(12),
     graph(
         "Age of the newest restorable moment",
         'A loss of the cluster would lose the writes of this time. "none" means that no continuous backup reports.',
