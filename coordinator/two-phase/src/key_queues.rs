@@ -112,6 +112,13 @@ impl Contender {
         is_idle || self.reserved.values().any(|since| now.since(*since) >= RESERVATION_MAX)
     }
 
+    /// The first read may wait at its primaries, which must not shorten its reservations.
+    fn restart_reservations(&mut self, at: Mono) {
+        if self.first_response.is_none() {
+            self.reserved.values_mut().for_each(|since| *since = at);
+        }
+    }
+
     /// The record stays after its reservations expire, so that a late commit shows how long its client works.
     fn is_needed(&self, now: Mono) -> bool {
         !self.reserved.is_empty() || !self.in_flight.is_empty() || now.since(self.last_response) < RESERVATION_MAX
@@ -122,6 +129,14 @@ impl Contender {
 struct WaitingRead {
     keys: BTreeSet<HashedKey>,
     overtakes: u32,
+}
+
+/// Whether a read waits only for the one primary that has all its reserved keys. The reads behind it need that group
+/// too, so its reservations need not expire meanwhile. A read with ranges asks its other groups after its turn begins.
+fn waits_for_one_group(parts: &[PlannedRead]) -> bool {
+    let has_ranges = parts.iter().any(|part| !part.ranges.is_empty());
+    let mut reservations = parts.iter().filter_map(|part| part.reservation.as_ref());
+    (has_ranges || parts.len() == 1) && reservations.any(|reservation| !reservation.spans_groups)
 }
 
 impl KeyQueues {
@@ -169,7 +184,7 @@ impl KeyQueues {
 
     /// Adds the reservations of a read that may start to its parts. It may `wait` this long at the primaries.
     pub fn add_reservations(
-        &self,
+        &mut self,
         now: Mono,
         coordinator: u64,
         holder: Priority,
@@ -181,7 +196,7 @@ impl KeyQueues {
         let is_reserved = |key: &HashedKey| contender.reserved.contains_key(key) && now >= self.queues[key].local_until;
         let lifetime = IDLE_MAX + 2 * contender.expected.hold;
         let reserved = Vec::from_iter(HashedKey::with_groups(parts).filter(|(_, key)| is_reserved(key)));
-        for part in parts {
+        for part in &mut *parts {
             let here = reserved.iter().filter(|(group, _)| *group == part.participant);
             let keys: BTreeSet<_> = here.map(|(_, key)| key.hash()).collect();
             if !keys.is_empty() {
@@ -190,6 +205,9 @@ impl KeyQueues {
                 part.reservation =
                     Some(Box::new(Reservation { coordinator, holder, keys, spans_groups, wait, lifetime }));
             }
+        }
+        if waits_for_one_group(parts) {
+            self.contenders.entry(holder).and_modify(|contender| contender.restart_reservations(now + wait));
         }
     }
 
@@ -235,11 +253,8 @@ impl KeyQueues {
         self.remove_commit(ticket.request);
         if let Some(contender) = self.contenders.get_mut(&ticket.priority) {
             contender.in_flight.remove(&ticket.request);
-            if contender.first_response.is_none() {
-                // The read may have waited at its primaries, which must not shorten its reservations.
-                contender.reserved.values_mut().for_each(|since| *since = now);
-                contender.first_response = Some(now);
-            }
+            contender.restart_reservations(now);
+            contender.first_response.get_or_insert(now);
             contender.last_response = now;
         }
     }

@@ -45,7 +45,7 @@ impl Attempt {
         } else if is_repeatable {
             let is_large = request.operation.bytes() >= LARGE_BYTES;
             let first_timeout = if is_large { LARGE_ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT };
-            timeout = timeout.min(earlier.timeout(first_timeout));
+            timeout = timeout.min(earlier.timeout(first_timeout) + planned_wait(&request.operation));
         }
 
         // Silence matters only if another replica could serve the request.
@@ -86,6 +86,14 @@ impl Attempt {
             deadline: self.timeout,
             operation: &request.operation,
         }
+    }
+}
+
+/// Returns how long the node may delay its response on purpose. Missed pings and a new primary still end the attempt.
+fn planned_wait(operation: &Operation) -> Duration {
+    match operation {
+        Operation::Transaction(step) => step.reservation_wait(),
+        _ => Duration::ZERO,
     }
 }
 

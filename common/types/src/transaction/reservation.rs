@@ -1,6 +1,6 @@
 //! How a coordinator asks a primary for its turn on contended keys.
 
-use super::Priority;
+use super::{Priority, TransactionOperation};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -25,4 +25,15 @@ pub struct Reservation {
 impl Reservation {
     /// The longest lifetime. The reservation of a dead client thus ends within 1 s.
     pub const LIFETIME_MAX: Duration = Duration::from_millis(900);
+}
+
+impl TransactionOperation {
+    /// Returns how long the primary may delay this step for the transactions of other coordinators.
+    #[must_use]
+    pub fn reservation_wait(&self) -> Duration {
+        match self {
+            Self::Read { reservation: Some(reservation), .. } => reservation.wait,
+            _ => Duration::ZERO,
+        }
+    }
 }

@@ -214,6 +214,17 @@ fn a_wait_at_the_primary_does_not_shorten_a_reservation() {
 }
 
 #[test]
+fn a_reservation_outlasts_the_wait_at_its_primary_unless_the_read_needs_another_group() {
+    let other_group = PlannedRead { participant: Participant::new(0, 1), ..part("x") };
+    for (mut parts, admitted) in [(vec![part("a")], &[][..]), (vec![part("a"), other_group], &[2])] {
+        let mut driver = Driver::with_contended("a");
+        assert!(driver.begin(1, "a", false) && !driver.read(2, "a"));
+        driver.queues.add_reservations(driver.now, 7, priority(1), WAIT_MAX, &mut parts);
+        assert_eq!(driver.pass(WAIT_MAX), admitted);
+    }
+}
+
+#[test]
 fn keys_of_several_reads_are_not_reserved_at_their_primaries() {
     let mut driver = Driver::with_contended("ab");
     for (letters, reaches_primary) in [("a", true), ("ac", true), ("b", false), ("a", false)] {

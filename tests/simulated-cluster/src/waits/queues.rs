@@ -130,6 +130,7 @@ async fn workers_take_turns_in_one_zone() {
 async fn workers_take_turns_across_regions_in_sync() {
     let site = start(Site::start_in_regions().await, Mode::Sync).await;
     assert_turns("sync, from a", &site, &[address_of(Zone::A)], GUIDE).await;
+    assert_turns("sync, from a and b", &site, &[Zone::A, Zone::B].map(address_of), GUIDE).await;
 }
 
 #[fulcrum_simulator::test]
@@ -137,6 +138,7 @@ async fn workers_take_turns_across_regions_in_sync() {
 async fn workers_take_turns_across_regions_in_raft() {
     let site = start(Site::start_in_regions().await, Mode::Raft).await;
     assert_turns("raft, from a", &site, &[address_of(Zone::A)], GUIDE).await;
+    assert_turns("raft, from all zones", &site, &Zone::ALL.map(address_of), GUIDE).await;
 }
 
 /// The turns of 16 workers take longer than the default deadline.
@@ -144,7 +146,9 @@ async fn workers_take_turns_across_regions_in_raft() {
 #[ignore = "slow"]
 async fn far_workers_wait_as_long_as_their_deadline_allows() {
     let site = start(Site::start_in_regions().await, Mode::Sync).await;
-    assert_turns("sync, from c", &site, &[address_of(Zone::C)], Workload { deadline: ms(10_000), ..GUIDE }).await;
+    let workload = Workload { deadline: ms(10_000), ..GUIDE };
+    assert_turns("sync, from c", &site, &[address_of(Zone::C)], workload).await;
+    assert_turns("sync, from all zones", &site, &Zone::ALL.map(address_of), workload).await;
 }
 
 #[fulcrum_simulator::test]
