@@ -1,0 +1,158 @@
+//! A trial: a fresh cluster behind a proxy, which gives a program the worst responses that its guarantees allow.
+//!
+//! The services run unchanged. The proxy causes **events**, each of which a real cluster can cause too.
+//!
+//! - `proxy` serves gRPC, and passes on the calls that no event concerns.
+//! - `choices` selects the calls that get an event, and `report` records them.
+//! - `reads` answers weak reads as a lagging replica would. It takes old values from `history` or `leaderless`.
+//! - `writes` loses responses, first attempts and locks. `failover` loses writes.
+//! - `savings` predicts what a weaker level saves.
+
+mod choices;
+mod failover;
+mod history;
+mod leaderless;
+mod proxy;
+mod reads;
+mod report;
+mod savings;
+#[cfg(test)]
+mod tests;
+mod writes;
+
+pub use choices::{EventKind, Keyspaces, weaker_levels};
+pub use report::{Event, TrialReport, Usage};
+pub use savings::{Savings, savings};
+
+use crate::local_cluster::{LocalCluster, LocalClusterOptions};
+use crate::mutex::lock;
+use fulcrum_api::task;
+use fulcrum_client::{Client, Config};
+use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_console::Inspector;
+use fulcrum_metadata::StartError;
+use fulcrum_router::RouterInspector;
+use fulcrum_server::http_server;
+use fulcrum_types::Level;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// What a trial does to its program.
+#[derive(Clone, Debug)]
+pub struct TrialOptions {
+    /// Number of shard-nodes.
+    pub nodes: u64,
+    /// Selects the calls that get an event.
+    pub seed: u64,
+    /// The kinds of events. Without any, the cluster is **calm**.
+    pub kinds: BTreeSet<EventKind>,
+    /// The keyspaces that get events.
+    pub keyspaces: Keyspaces,
+    /// The levels that replace stronger default levels.
+    pub default_levels: Vec<(Keyspaces, Level)>,
+}
+
+/// A running trial. Dropping it crashes the cluster.
+pub struct Trial {
+    address: SocketAddr,
+    state: Arc<State>,
+    _stop: DropGuard,
+}
+
+/// What all calls of a trial share.
+struct State {
+    options: TrialOptions,
+    /// `None` after the end of the trial.
+    cluster: tokio::sync::Mutex<Option<LocalCluster>>,
+    router: RouterInspector,
+    router_address: SocketAddr,
+    /// A client that bypasses the proxy.
+    client: Client,
+    choices: Mutex<choices::Choices>,
+    report: Mutex<TrialReport>,
+    histories: Mutex<history::Histories>,
+    replaced: Mutex<leaderless::ReplacedValues>,
+    retries: Mutex<writes::PlannedRetries>,
+    stop: CancellationToken,
+}
+
+impl Trial {
+    /// Starts an empty cluster and its proxy, on free ports of the loopback address.
+    ///
+    /// # Errors
+    /// See [`LocalCluster::start`].
+    pub async fn start(options: TrialOptions) -> Result<Self, StartError> {
+        let cluster = LocalClusterOptions { nodes: options.nodes, ..LocalClusterOptions::default() };
+        let (listener, address) = http_server::bind("the proxy", cluster.listen)?;
+        let cluster = LocalCluster::start(cluster).await?;
+        let router_address = cluster.router_address();
+        let client = Client::new(Config::new(router_address.to_string()));
+
+        let stop = CancellationToken::new();
+        let state = Arc::new(State {
+            options,
+            router: cluster.router().services().clone(),
+            router_address,
+            client: client.map_err(|error| StartError::Config(error.to_string()))?,
+            cluster: Some(cluster).into(),
+            choices: Mutex::default(),
+            report: Mutex::default(),
+            histories: Mutex::default(),
+            replaced: Mutex::default(),
+            retries: Mutex::default(),
+            stop: stop.clone(),
+        });
+        state.spawn(proxy::serve(listener, state.clone()));
+        Ok(Self { address, state, _stop: stop.drop_guard() })
+    }
+
+    /// The address that the program must use as its router.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// A client whose calls get no events, and do not count as calls of the program.
+    #[must_use]
+    pub fn direct_client(&self) -> &Client {
+        &self.state.client
+    }
+
+    /// Stops the cluster, deletes its data, and returns what has happened.
+    pub async fn finish(self) -> TrialReport {
+        self.state.stop.cancel();
+        for keyspace in self.state.map().keyspaces().values() {
+            lock(&self.state.report).usage(keyspace);
+        }
+        if let Some(mut cluster) = self.state.cluster.lock().await.take() {
+            // A running node could create a file while its directory is deleted.
+            for node in Vec::from_iter(cluster.nodes()) {
+                cluster.crash_node(node).await;
+            }
+        }
+        std::mem::take(&mut lock(&self.state.report))
+    }
+}
+
+impl State {
+    /// Starts a task that ends with the trial at the latest.
+    fn spawn<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> tokio::task::JoinHandle<Option<T>> {
+        task::spawn(self.stop.clone().run_until_cancelled_owned(work))
+    }
+
+    fn map(&self) -> Arc<ClusterMap> {
+        self.router.view().map.clone()
+    }
+
+    /// Finds a keyspace, and records that the program has used it.
+    fn keyspace(&self, name: &str) -> Option<Arc<Keyspace>> {
+        let keyspace = self.map().keyspace_by_name(name)?.clone();
+        lock(&self.report).usage(&keyspace);
+        Some(keyspace)
+    }
+}

@@ -1,0 +1,323 @@
+//! The gRPC server in front of the router.
+//!
+//! It decodes the calls that can get an event, and passes all others on unchanged. Each operation of a pipeline becomes
+//! a call of its own at the router, so both forms of a request take one path.
+
+use super::{EventKind, State};
+use crate::mutex::lock;
+use bytes::{Buf, BufMut, Bytes};
+use fulcrum_api::platform::Listener;
+use fulcrum_api::wire::status::{error_from_status, error_to_status, error_to_wire};
+use fulcrum_api::wire::v1::pipeline_answer::Answer;
+use fulcrum_api::wire::v1::pipeline_op::Op;
+use fulcrum_api::wire::v1::{transaction_answer, transaction_call};
+use fulcrum_api::wire::{Malformed, timeout, v1};
+use fulcrum_cluster::limits::{MAX_BATCH_OPS, MAX_MESSAGE_BYTES};
+use fulcrum_keys::show_key;
+use fulcrum_server::tls::Dialer;
+use fulcrum_types::RequestError;
+use futures::future::{BoxFuture, ready};
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use http::uri::PathAndQuery;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::body::Body;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codegen::Service;
+use tonic::server::StreamingService;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status, Streaming};
+
+/// Pause after a failed accept, for example while the process has no free file descriptor.
+const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);
+/// The methods that can get an event, without their package.
+const INTERCEPTED: &str = "Kv/Get Kv/Put Kv/Delete Kv/Increment Kv/BatchGet Kv/BatchWrite Kv/WriteLock Kv/Scan \
+                           Kv/Watch Kv/Pipeline Transactions/Commit Transactions/GetOutcome Transactions/Pipeline";
+
+type Messages = BoxStream<'static, Result<Bytes, Status>>;
+
+/// One call of the program, with its way to the router.
+#[derive(Clone)]
+pub(super) struct Call {
+    pub(super) state: Arc<State>,
+    /// Each connection of the program has its own, so the router's limits per connection apply as usual.
+    channel: Channel,
+    timeout: Option<Duration>,
+}
+
+/// Accepts connections forever.
+pub(super) async fn serve(listener: Box<dyn Listener>, state: Arc<State>) {
+    let router = Channel::from_shared(format!("http://{}", state.router_address)).expect("an address is a valid URL");
+    loop {
+        let Ok(socket) = listener.accept().await.and_then(|accepted| (accepted.open)()) else {
+            tokio::time::sleep(PAUSE_AFTER_ERROR).await;
+            continue;
+        };
+        let call = Call { state: state.clone(), channel: Dialer::default().lazy(&router), timeout: None };
+        let service = service_fn(move |request| call.clone().respond(request).map(Ok::<_, Infallible>).boxed());
+        let mut server = http2::Builder::new(TokioExecutor::new());
+        state.spawn(server.max_concurrent_streams(None).serve_connection(TokioIo::new(socket), service));
+    }
+}
+
+impl Call {
+    async fn respond(mut self, request: http::Request<Incoming>) -> http::Response<Body> {
+        let method = request.uri().path().strip_prefix("/fulcrum.v1.");
+        lock(&self.state.report).calls += u64::from(method.is_some());
+        let Some(method) = INTERCEPTED.split(' ').find(|name| Some(*name) == method) else {
+            let passed = async {
+                std::future::poll_fn(|context| self.channel.poll_ready(context)).await?;
+                self.channel.call(request.map(Body::new)).await
+            };
+            return passed.await.unwrap_or_else(|error| Status::from_error(error.into()).into_http());
+        };
+
+        self.timeout = timeout::in_headers(request.headers());
+        let mut server = tonic::server::Grpc::new(RawCodec).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        server.streaming(Handler { call: self, method }, request).await
+    }
+
+    async fn handle(self, method: &str, mut requests: Streaming<Bytes>) -> Result<Messages, Status> {
+        match method {
+            "Kv/Pipeline" => return Ok(pipeline(requests, move |message| self.kv_message(message))),
+            "Transactions/Pipeline" => return Ok(pipeline(requests, move |message| self.transaction_message(message))),
+            _ => {}
+        }
+
+        let request = requests.message().await?.ok_or_else(|| Status::internal("the call has no request"))?;
+        let response = match method {
+            "Kv/Scan" => return self.scan(decode(request)?).await,
+            "Kv/Watch" => return self.watch(decode(request)?).await,
+            "Kv/Get" => self.get(decode(request)?).await.map(encode),
+            "Kv/BatchGet" => self.batch_get(decode(request)?).await.map(encode),
+            "Kv/Put" => self.put(decode(request)?).await.map(encode),
+            "Kv/Delete" => self.delete(decode(request)?).await.map(encode),
+            "Kv/Increment" => self.increment(decode(request)?).await.map(encode),
+            "Kv/BatchWrite" => self.batch_write(decode(request)?).await.map(encode),
+            "Kv/WriteLock" => self.write_lock(decode(request)?).await.map(encode),
+            "Transactions/Commit" => self.commit(decode(request)?).await.map(encode),
+            _ => self.transaction_outcome(decode(request)?).await.map(encode),
+        };
+        Ok(stream::once(ready(Ok(response.map_err(|error| error_to_status(&error))?))).boxed())
+    }
+
+    /// Returns the work of one message. The writes of one key stay together, because the API keeps their order.
+    fn kv_message(&self, message: v1::PipelineRequest) -> Vec<BoxFuture<'static, Bytes>> {
+        let mut sequences: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (number, operation) in message.ops.into_iter().enumerate() {
+            let sequence = match &operation.op {
+                Some(
+                    Op::Put(v1::PutRequest { key, .. })
+                    | Op::Delete(v1::DeleteRequest { key, .. })
+                    | Op::Increment(v1::IncrementRequest { key, .. }),
+                ) => (0, Some(key.clone())),
+                _ => (number, None),
+            };
+            sequences.entry(sequence).or_default().push((self.within(operation.deadline_ms), operation));
+        }
+
+        let run = |sequence: Vec<(Self, v1::PipelineOp)>| async move {
+            let mut answers = Vec::new();
+            for (call, v1::PipelineOp { id, op, .. }) in sequence {
+                let answer = call.execute(op).await.unwrap_or_else(|error| Answer::Error(error_to_wire(&error)));
+                answers.push(v1::PipelineAnswer { id, answer: Some(answer) });
+            }
+            encode(v1::PipelineResponse { answers })
+        };
+        sequences.into_values().map(|sequence| run(sequence).boxed()).collect()
+    }
+
+    async fn execute(&self, operation: Option<Op>) -> Result<Answer, RequestError> {
+        match operation.ok_or_else(|| Malformed::missing("op"))? {
+            Op::Get(request) => self.get(request).await.map(Answer::Get),
+            Op::BatchGet(request) => self.batch_get(request).await.map(Answer::BatchGet),
+            Op::Scan(request) => self.scan_page(request).await.map(Answer::Scan),
+            Op::Put(request) => self.put(request).await.map(Answer::Write),
+            Op::Delete(request) => self.delete(request).await.map(Answer::Write),
+            Op::Increment(request) => self.increment(request).await.map(Answer::Write),
+            Op::BatchWrite(request) => self.batch_write(request).await.map(Answer::BatchWrite),
+            Op::WriteLock(request) => self.write_lock(request).await.map(Answer::Write),
+        }
+    }
+
+    fn transaction_message(&self, message: v1::TransactionPipelineRequest) -> Vec<BoxFuture<'static, Bytes>> {
+        use transaction_answer::Answer;
+        let run = |call: Self, request: v1::TransactionCall| async move {
+            let answer = match request.call {
+                Some(transaction_call::Call::Read(read)) => {
+                    call.send("Transactions/Read", &read).await.map(Answer::Read)
+                }
+                Some(transaction_call::Call::Commit(commit)) => call.commit(commit).await.map(Answer::Commit),
+                None => Err(Malformed::missing("call").into()),
+            };
+            let answer = Some(answer.unwrap_or_else(|error| Answer::Error(error_to_wire(&error))));
+            encode(v1::TransactionPipelineResponse { answers: vec![v1::TransactionAnswer { id: request.id, answer }] })
+        };
+        message.calls.into_iter().map(|request| run(self.within(request.deadline_ms), request).boxed()).collect()
+    }
+
+    /// Serves a weak scan page by page, so that each page can be stale.
+    async fn scan(self, mut request: v1::ScanRequest) -> Result<Messages, Status> {
+        if self.weak_read(&request.keyspace, &mut request.options.clone()).is_none() {
+            return Ok(self.open("Kv/Scan", &request).await?.boxed());
+        }
+        // The limit 0 means none.
+        request.limit = if request.limit == 0 { u64::MAX } else { request.limit };
+        let pages = stream::try_unfold((self, request), |(call, mut request)| async move {
+            if request.limit == 0 {
+                return Ok(None);
+            }
+            let page = call.scan_page(request.clone()).await.map_err(|error| error_to_status(&error))?;
+            request.limit = if page.resume_token.is_empty() { 0 } else { request.limit.saturating_sub(page.count) };
+            request.resume_token = page.resume_token.clone();
+            Ok(Some((encode(page), (call, request))))
+        });
+        Ok(pages.boxed())
+    }
+
+    /// Breaks a watch just before a change. A program that resumes without its token misses that change.
+    async fn watch(self, request: v1::WatchRequest) -> Result<Messages, Status> {
+        let messages = self.open("Kv/Watch", &request).await?;
+        let state = self.state;
+        let Some(keyspace) = state.keyspace(&request.keyspace) else { return Ok(messages.boxed()) };
+        // The watch that follows a break delivers one message first, so that it makes progress.
+        let mut may_break = !state.take_spared(EventKind::BrokenWatches, &keyspace, b"") && request.from.is_none();
+        let pass = move |message: Result<Bytes, Status>| {
+            let message = message?;
+            let Some(change) = decode::<v1::WatchResponse>(message.clone())?.changes.pop() else { return Ok(message) };
+            let is_eligible = std::mem::replace(&mut may_break, true);
+            if !is_eligible || !state.selects_once(EventKind::BrokenWatches, &keyspace, "watch", b"") {
+                return Ok(message);
+            }
+            let text = format!("a watch lost its connection just before a change of `{}`", show_key(&change.key));
+            state.record(EventKind::BrokenWatches, &keyspace, text);
+            Err(Status::unavailable("the connection was lost; resume the watch from its token"))
+        };
+        Ok(messages.map(pass).boxed())
+    }
+
+    /// This call with the deadline of an operation of a pipeline.
+    fn within(&self, deadline_ms: u32) -> Self {
+        Self { timeout: (deadline_ms > 0).then(|| Duration::from_millis(deadline_ms.into())), ..self.clone() }
+    }
+
+    /// Whether the deadline of the call is at least `time`. The default deadline is enough for every event.
+    pub(super) fn has_time(&self, time: Duration) -> bool {
+        self.timeout.is_none_or(|timeout| timeout >= time)
+    }
+
+    /// Calls a method of the router that has one response.
+    pub(super) async fn send<A: Message + Default>(
+        &self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<A, RequestError> {
+        let (mut client, request, path) = self.prepare(method, request.encode_to_vec()).await?;
+        let response = client.unary(request, path, RawCodec).await;
+        response.and_then(|response| decode(response.into_inner())).map_err(|status| error_from_status(&status))
+    }
+
+    /// Returns the router's first page of a scan.
+    pub(super) async fn first_page(&self, request: &v1::ScanRequest) -> Result<v1::ScanPage, RequestError> {
+        let page = async { decode(self.open("Kv/Scan", request).await?.message().await?.unwrap_or_default()) };
+        page.await.map_err(|status| error_from_status(&status))
+    }
+
+    async fn open(&self, method: &str, request: &impl Message) -> Result<Streaming<Bytes>, Status> {
+        let prepared = self.prepare(method, request.encode_to_vec()).await;
+        let (mut client, request, path) = prepared.map_err(|error| error_to_status(&error))?;
+        Ok(client.server_streaming(request, path, RawCodec).await?.into_inner())
+    }
+
+    async fn prepare(
+        &self,
+        method: &str,
+        message: Vec<u8>,
+    ) -> Result<(tonic::client::Grpc<Channel>, Request<Bytes>, PathAndQuery), RequestError> {
+        let mut client = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        client.ready().await.map_err(|error| RequestError::Unreachable { reason: error.to_string() })?;
+        let mut request = Request::new(message.into());
+        if let Some(timeout) = self.timeout {
+            request.set_timeout(timeout);
+        }
+        Ok((client, request, format!("/fulcrum.v1.{method}").parse().expect("a method is a valid path")))
+    }
+}
+
+/// Runs the work of all messages concurrently, and returns each response when it is ready.
+fn pipeline<M: Message + Default + 'static>(
+    requests: Streaming<Bytes>,
+    work: impl Fn(M) -> Vec<BoxFuture<'static, Bytes>> + Send + 'static,
+) -> Messages {
+    let work = requests.map(move |message| Ok::<_, Status>(stream::iter(work(decode(message?)?)).map(Ok::<_, Status>)));
+    work.try_flatten().map_ok(|response| response.map(Ok)).try_buffer_unordered(MAX_BATCH_OPS).boxed()
+}
+
+fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+    M::decode(message).map_err(|error| Status::internal(error.to_string()))
+}
+
+fn encode(message: impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}
+
+/// Serves one method. On the network, a call with one request or response is a stream with one message.
+struct Handler {
+    call: Call,
+    method: &'static str,
+}
+
+impl StreamingService<Bytes> for Handler {
+    type Response = Bytes;
+    type ResponseStream = Messages;
+    type Future = BoxFuture<'static, Result<Response<Messages>, Status>>;
+
+    fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
+        self.call.clone().handle(self.method, request.into_inner()).map(|messages| messages.map(Response::new)).boxed()
+    }
+}
+
+/// Leaves messages encoded, so that tonic's code is compiled once for all methods.
+struct RawCodec;
+
+impl Codec for RawCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&message);
+        Ok(())
+    }
+}
+
+impl Decoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}

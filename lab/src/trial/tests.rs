@@ -1,0 +1,310 @@
+//! Sends the calls of the Rust package through a trial. The checkers and a model confirm each response and receipt.
+
+use super::*;
+use bytes::Bytes;
+use fulcrum_checker::{Call, ClientLog, History, ObservedValue, Outcome, ValueId};
+use fulcrum_checker::{epochs, linearizability, receipts, sessions, staleness};
+use fulcrum_client::{Error, Keyspace, KeyspaceSpec, Range, Session, WatchEvent};
+use fulcrum_types::{ClientId, Fsync, GroupId, Index, Mode, Receipt, RequestError, Role};
+use futures::{StreamExt, TryStreamExt};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const BOUNDED: Level = Level::Bounded(Duration::from_millis(40));
+const LEVELS: [Level; 4] = [Level::Linearizable, BOUNDED, Level::Session, Level::Eventual];
+
+async fn start(kinds: &[EventKind]) -> (Trial, Client) {
+    let kinds = kinds.iter().copied().collect();
+    let options = TrialOptions { nodes: 3, seed: 7, kinds, keyspaces: Keyspaces::ALL, default_levels: Vec::new() };
+    let trial = Trial::start(options).await.unwrap();
+    let client = Client::new(Config::new(trial.address().to_string())).unwrap();
+    (trial, client)
+}
+
+async fn create(client: &Client, name: &str, mode: &str) -> Keyspace {
+    let spec = KeyspaceSpec { mode: Some(mode.to_owned()), groups: Some(2), ..KeyspaceSpec::default() };
+    client.admin().create_keyspace(name, spec).await.unwrap();
+    client.keyspace(name)
+}
+
+async fn read(keyspace: &Keyspace, key: &'static str, level: Level) -> Option<Bytes> {
+    keyspace.get(key).at(level).await.unwrap().value.map(|found| found.value)
+}
+
+/// Sends random calls of one session, and records them.
+async fn record(keyspace: Keyspace, client: u64, began: Instant) -> ClientLog {
+    let keyspace = keyspace.in_session(&Session::new());
+    let mut log = ClientLog::new(ClientId(client));
+    let mut rng = fastrand::Rng::with_seed(client);
+    let now = || began.elapsed().as_nanos() as u64;
+    for number in 0..50 {
+        let key = Bytes::from(format!("key{}", rng.u8(..3)));
+        if rng.u8(..3) == 0 {
+            let value = format!("{client}/{number}");
+            let ticket = log.begin(now(), key.clone(), Call::Put(ValueId::of(value.as_bytes())));
+            let written = keyspace.put(key, value).await.unwrap();
+            let outcome = Outcome::Written { version: written.version().map(|version| Index(version.0)) };
+            log.end(ticket, now(), outcome, Some((&written.receipt).into()));
+        } else {
+            let level = LEVELS[rng.usize(..4)];
+            let ticket = log.begin(now(), key.clone(), Call::Get(level));
+            let got = keyspace.get(key).at(level).await.unwrap();
+            let seen = got.value.map_or(ObservedValue::Absent, |found| ObservedValue::Present {
+                value: ValueId::of(&found.value),
+                version: Some(Index(found.version.0)),
+            });
+            log.end(ticket, now(), Outcome::Read(seen), Some((&got.receipt).into()));
+        }
+        sleep(Duration::from_millis(rng.u64(1..15))).await;
+    }
+    log
+}
+
+#[fulcrum_simulator::test]
+async fn the_checkers_accept_every_response_although_each_weak_level_is_stale() {
+    let (trial, client) = start(&EventKind::DEFAULT).await;
+    let keyspace = create(&client, "shop", "sync").await;
+    let began = Instant::now();
+    let history = History::merge(task::join_all((1..=3).map(|number| record(keyspace.clone(), number, began))).await);
+
+    let guarantees =
+        receipts::Guarantees { mode: Mode::Sync, fsync: Fsync::Always, min_in_sync: 2, weaker_accepted: false };
+    assert_eq!(receipts::check(&history, &guarantees).violations, []);
+    assert_eq!(staleness::check(&history, &BTreeMap::new()).violations, []);
+    assert_eq!(sessions::check(&history, &BTreeMap::new()).violations, []);
+    assert_eq!(epochs::check(&history), []);
+    assert_eq!(linearizability::check(&history).verdict(), linearizability::Verdict::Linearizable);
+
+    let operations = history.operations();
+    let is_stale = |read: &fulcrum_checker::Operation| {
+        let mut earlier = operations.iter().filter(|write| write.key == read.key && write.precedes(read));
+        earlier.any(|write| write.written_version() > read.seen().and_then(|seen| seen.version()))
+    };
+    let has_stale = |level| operations.iter().any(|read| read.read_level() == Some(level) && is_stale(read));
+    assert_eq!(LEVELS.map(has_stale), [false, true, true, true]);
+    assert!(trial.finish().await.counts[&EventKind::LostResponses] > 0);
+}
+
+/// Each write by its key and log position.
+#[derive(Default)]
+struct Model(BTreeMap<Bytes, Vec<(GroupId, Index, Option<Bytes>)>>);
+
+impl Model {
+    /// The rows that the groups have at the positions of these receipts.
+    fn at(&self, receipts: &[Receipt]) -> Vec<(Bytes, Bytes)> {
+        let is_seen = |group, index| receipts.iter().any(|receipt| receipt.group == group && receipt.index >= index);
+        let row = |(key, writes): (&Bytes, &Vec<(GroupId, Index, Option<Bytes>)>)| {
+            Some((key.clone(), writes.iter().rfind(|(group, index, _)| is_seen(*group, *index))?.2.clone()?))
+        };
+        self.0.iter().filter_map(row).collect()
+    }
+}
+
+#[fulcrum_simulator::test]
+async fn batches_and_scans_show_each_group_at_the_index_of_its_receipt() {
+    let (trial, client) = start(&[EventKind::StaleReads]).await;
+    // The versions of a keyspace with a reused name exceed its indices.
+    create(&client, "bank", "sync").await;
+    trial.state.cluster.lock().await.as_ref().unwrap().store().drop_keyspace("bank").await.unwrap();
+    sleep(Duration::from_millis(100)).await;
+    let session = Session::new();
+    let bank = create(&client, "bank", "sync").await.in_session(&session);
+    let placed = trial.state.keyspace("bank").unwrap();
+    assert!(placed.version_base > 0);
+
+    let keys = Vec::from_iter((0..6).map(|number| Bytes::from(format!("account{number}"))));
+    let mut model = Model::default();
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut halves = 0;
+    for round in 0..40 {
+        let value = Bytes::from(round.to_string());
+        let first = rng.usize(..5);
+        let (written, receipts) = if round % 3 == 2 {
+            (vec![(keys[first].clone(), None)], vec![bank.delete(keys[first].clone()).await.unwrap().receipt])
+        } else {
+            let pair = &keys[first..first + 2];
+            let transactions = client.transactions().in_session(&session);
+            let put_both = async |t: fulcrum_client::Transaction| {
+                pair.iter().for_each(|key| _ = t.put("bank", key.clone(), value.clone()));
+                Ok::<_, Error>(())
+            };
+            let receipts = transactions.run(put_both).await.unwrap().receipts;
+            (pair.iter().map(|key| (key.clone(), Some(value.clone()))).collect(), receipts)
+        };
+        for (key, value) in &written {
+            let group = placed.group_of(key);
+            let index = receipts.iter().filter(|receipt| receipt.group == group).map(|receipt| receipt.index).min();
+            model.0.entry(key.clone()).or_default().push((group, index.unwrap(), value.clone()));
+        }
+
+        let batch = async |level| {
+            let got = bank.batch_get(keys.clone()).at(level).await.unwrap();
+            let found = keys.iter().zip(got.items).filter_map(|(key, item)| Some((key.clone(), item.unwrap()?.value)));
+            let rows = Vec::from_iter(found);
+            assert_eq!(rows, model.at(&got.receipts), "round {round} at {level}");
+            rows
+        };
+        assert_eq!(batch(Level::Session).await, batch(Level::Linearizable).await, "a session sees its own writes");
+        let rows = batch(Level::Eventual).await;
+        halves += usize::from(rows.iter().filter(|(_, found)| *found == value).count() == 1);
+
+        let is_reverse = rng.bool();
+        let scan = bank.clone().at(Level::Eventual).scan(Range::prefix("account")).limit(3);
+        let pages: Vec<_> = if is_reverse { scan.reverse() } else { scan }.pages().try_collect().await.unwrap();
+        let mut last: Option<Bytes> = None;
+        for page in &pages {
+            let mut expected = model.at(&page.receipts);
+            if is_reverse {
+                expected.reverse();
+            }
+            let skipped = expected.iter().take_while(|(key, _)| page.rows.first().is_some_and(|row| row.key != *key));
+            // An earlier page can have covered keys that it did not have at its own position.
+            assert!(pages.len() > 1 || skipped.clone().count() == 0);
+            let expected = expected.iter().skip(skipped.count()).take(page.rows.len()).cloned();
+            let rows = page.rows.iter().map(|row| (row.key.clone(), row.value.value.clone()));
+            assert_eq!(Vec::from_iter(rows), Vec::from_iter(expected), "round {round}");
+            for row in &page.rows {
+                assert!(last.replace(row.key.clone()).is_none_or(|last| (last > row.key) == is_reverse));
+            }
+        }
+        let count: usize = pages.iter().map(|page| page.rows.len()).sum();
+        assert!(count == 3 || (count < 3 && pages.last().unwrap().resume.is_none()), "round {round}");
+    }
+    assert!(halves >= 5, "{halves}");
+}
+
+#[fulcrum_simulator::test]
+async fn a_read_is_stale_only_while_its_level_and_its_replicas_allow_it() {
+    let (trial, client) = start(&[EventKind::StaleReads]).await;
+    for mode in ["sync", "async", "raft", "leaderless"] {
+        let keyspace = create(&client, mode, mode).await;
+        keyspace.put("k", "old").await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+        let written = keyspace.put("k", "new").await.unwrap();
+        assert_eq!(read(&keyspace, "k", Level::Session).await.unwrap(), "new", "{mode}");
+        sleep(Duration::from_millis(50)).await;
+        assert_eq!(read(&keyspace, "k", BOUNDED).await.unwrap(), "new", "{mode}");
+
+        let stale = keyspace.get("k").at(Level::Eventual).await.unwrap();
+        assert_eq!(stale.value.unwrap().value, "old", "{mode}");
+        assert!(stale.receipt.role != Role::Primary && stale.receipt.staleness.unwrap() > Duration::from_millis(50));
+        assert!(mode != "leaderless" || !written.receipt.acknowledged_by.contains(&stale.receipt.replica));
+        sleep(Duration::from_millis(500)).await;
+        assert_eq!(read(&keyspace, "k", Level::Eventual).await.unwrap(), "new", "{mode}");
+    }
+
+    let lowered = client.keyspace("sync");
+    lowered.delete("k").await.unwrap();
+    let got = lowered.get("k").or_at(Level::Eventual).await.unwrap();
+    assert_eq!((got.receipt.asked, got.receipt.achieved), (Level::Linearizable, Level::Eventual));
+    assert!(got.value.is_some() && got.receipt.lowered.is_some());
+
+    let spec = KeyspaceSpec { replication_factor: Some(1), groups: Some(1), ..KeyspaceSpec::default() };
+    client.admin().create_keyspace("single", spec).await.unwrap();
+    client.keyspace("single").put("k", "new").await.unwrap();
+    assert_eq!(read(&client.keyspace("single"), "k", Level::Eventual).await.unwrap(), "new");
+
+    let text = &trial.finish().await.events[0].text;
+    assert!(text.starts_with("a get of `k` returned the value before your put of 5"), "{text}");
+}
+
+#[fulcrum_simulator::test]
+async fn a_package_hides_the_default_events_and_applies_each_write_once() {
+    let (trial, client) = start(&EventKind::DEFAULT).await;
+    let shop = create(&client, "shop", "sync").await;
+    let mut events = shop.watch().key("sold").with_current().events();
+    while events.next().await.unwrap().unwrap() != WatchEvent::CurrentComplete {}
+
+    for count in 1..=6 {
+        assert_eq!(shop.increment("sold", 1).await.unwrap().counter(), Some(count));
+        let change = loop {
+            if let WatchEvent::Change { change, .. } = events.next().await.unwrap().unwrap() {
+                break change;
+            }
+        };
+        assert!(matches!(change.kind, fulcrum_types::ChangeKind::Put(found) if found.value == count.to_string()));
+    }
+
+    let copy = async |t: fulcrum_client::Transaction| {
+        t.get("shop", "sold").await?;
+        t.increment("shop", "copies", 1);
+        Ok::<_, Error>(())
+    };
+    for _ in 0..2 {
+        assert_eq!(client.transaction(copy).await.unwrap().attempts, 2);
+    }
+    // A program with its own loop succeeds at its second call.
+    let once = client.transactions().attempts(1);
+    assert!(once.run(copy).await.is_err() && once.run(copy).await.is_ok());
+    assert_eq!(read(&shop, "copies", Level::Linearizable).await.unwrap(), "3");
+
+    // Writes that overlap become siblings, and others do not.
+    let carts = create(&client, "carts", "leaderless").await;
+    let add = async |item: &'static str, after_ms| {
+        sleep(Duration::from_millis(after_ms)).await;
+        carts.update("alice", |_| item).await.unwrap();
+    };
+    add("tea", 0).await;
+    let other = Client::new(Config::new(trial.address().to_string())).unwrap();
+    other.keyspace("carts").put("alice", "rice").await.unwrap();
+    assert_eq!(carts.get("alice").siblings().await.unwrap().values.len(), 1);
+    tokio::join!(add("milk", 0), add("eggs", 40));
+    assert_eq!(carts.get("alice").siblings().await.unwrap().values.len(), 2);
+
+    // A package may not repeat these increments, so they keep their responses.
+    let spec =
+        KeyspaceSpec { mode: Some("leaderless".into()), conflicts: Some("counter".into()), ..Default::default() };
+    client.admin().create_keyspace("likes", KeyspaceSpec { groups: Some(1), ..spec }).await.unwrap();
+    client.keyspace("likes").increment("post", 1).await.unwrap();
+
+    let kinds = Vec::from_iter(trial.finish().await.counts.into_keys());
+    assert_eq!(kinds, EventKind::DEFAULT[1..]);
+}
+
+#[fulcrum_simulator::test]
+async fn the_optional_events_reach_the_program_and_are_true() {
+    let (trial, client) = start(&[EventKind::UnknownOutcomes]).await;
+    let shop = create(&client, "shop", "sync").await;
+    for (key, is_applied) in [("a", true), ("b", false)] {
+        assert!(matches!(shop.put(key, "1").await, Err(Error::Unknown { .. })));
+        assert_eq!(read(&shop, key, Level::Linearizable).await.is_some(), is_applied);
+        shop.put(key, "2").await.unwrap();
+    }
+    trial.finish().await;
+
+    let (trial, client) = start(&[EventKind::LostLocks, EventKind::LostWrites]).await;
+    let shop = create(&client, "shop", "sync").await;
+    let first = shop.lock("billing").await.unwrap();
+    let second = shop.lock("billing").try_lock().await.unwrap().unwrap();
+    assert!(second.token() > first.token());
+    assert!(!first.release().await.unwrap() && second.release().await.unwrap());
+
+    let feed = create(&client, "feed", "async").await;
+    let writer = feed.clone().in_session(&Session::new());
+    writer.put("post", "1").await.unwrap();
+    assert_eq!(read(&feed, "post", Level::Session).await, None);
+    let lost = writer.get("post").at(Level::Session).await;
+    assert!(matches!(lost, Err(Error::Request(RequestError::HistoryLost { .. }))), "{lost:?}");
+    assert_eq!(trial.finish().await.counts[&EventKind::LostWrites], 1);
+}
+
+#[fulcrum_simulator::test]
+async fn a_seed_repeats_its_choices_and_a_calm_trial_has_no_event() {
+    let mut lost = Vec::new();
+    for kinds in [&EventKind::DEFAULT[..], &[EventKind::LostResponses], &[]] {
+        let (trial, client) = start(kinds).await;
+        let shop = create(&client, "shop", "sync").await;
+        for number in 0..30 {
+            shop.put(format!("key{number}"), "1").await.unwrap();
+        }
+        assert_eq!(read(&shop, "key29", Level::Eventual).await.is_none(), kinds.contains(&EventKind::StaleReads));
+
+        let TrialReport { mut events, keyspaces, .. } = trial.finish().await;
+        events.retain(|event| event.kind == EventKind::LostResponses);
+        lost.push(events);
+        let saved = savings(&keyspaces["shop"].keyspace, Level::Session, [30, 80, 60].map(Duration::from_millis));
+        assert_eq!(saved, Some(Savings { get_ms: [0; 3], scan_ms: [0, 30, 80] }));
+    }
+    assert!(lost[0].len() == 5 && lost[0] == lost[1] && lost[2].is_empty(), "{lost:?}");
+}
