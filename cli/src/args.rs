@@ -18,6 +18,7 @@ mod processes;
 mod scenarios;
 mod setup;
 mod token;
+mod trial;
 mod txn;
 
 pub use backup::*;
@@ -33,6 +34,7 @@ pub use processes::*;
 pub use scenarios::*;
 pub use setup::*;
 pub use token::*;
+pub use trial::*;
 pub use txn::*;
 
 use crate::exit::EXIT_CODES;
@@ -244,6 +246,14 @@ pub enum Command {
     /// and sends no load.
     #[command(after_help = "Examples:\n  fulcrum advise orders --within 50ms\n  fulcrum advise orders -v")]
     Advise(AdviseArgs),
+    /// Test a program against the worst that its guarantees allow
+    ///
+    /// The command runs against an empty cluster at FULCRUM_ROUTER. Weak reads are stale, transactions repeat,
+    /// responses get lost and watches break. If the command fails, further runs find the cause. The exit code is that
+    /// of its first run, or 1 if it has passed without calling the cluster.
+    #[command(after_help = "Examples:\n  fulcrum try -- pytest\n  fulcrum try --weaken -- npm test\n  \
+                            fulcrum try --with lost-locks --apply keyspaces.toml -- go test -count=1 ./...")]
+    Try(TryArgs),
     /// Create and change keyspaces to match a file
     ///
     /// The options in the file are the flags of `fulcrum keyspace create`, with _ for -. The command shows the

@@ -21,6 +21,7 @@ pub mod setup;
 pub mod status;
 pub mod token;
 pub mod tradeoff;
+pub mod trial;
 pub mod upgrade;
 
 // Keys and transactions.

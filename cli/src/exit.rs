@@ -42,7 +42,7 @@ pub enum Exit {
     LockLost,
     /// Ctrl-C or SIGTERM stopped the command before it was done.
     Interrupted,
-    /// The exit code of the command that `fulcrum lock` has run.
+    /// The exit code of the command that `fulcrum lock` or `fulcrum try` has run.
     Command(u8),
     /// The result of `fulcrum status --check`.
     Check(CheckResult),

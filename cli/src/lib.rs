@@ -18,6 +18,7 @@
 
 pub mod args;
 mod certificates;
+mod child;
 mod command_span;
 pub mod context;
 pub mod exit;
@@ -123,6 +124,7 @@ async fn dispatch(cli: Cli) -> CommandResult {
         Command::Dev(args) => commands::dev::run(&context, &args).await,
         Command::Lab(args) => commands::lab::run(&context, &args).await,
         Command::Tradeoff(args) => commands::tradeoff::run(&context, &args).await,
+        Command::Try(args) => commands::trial::run(&context, &args).await,
 
         // Keys.
         Command::Get(args) => commands::get::run(&context, &args).await,

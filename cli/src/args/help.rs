@@ -8,7 +8,7 @@ const SECTIONS: [(&str, &str); 6] = [
     ("Commands to try Fulcrum", "dev demo lab tradeoff bench"),
     ("Commands for one key", "get put delete cas increment touch lock locks outcome"),
     ("Commands for many keys", "scan watch txn delete-range import export"),
-    ("Commands for keyspaces", "keyspace apply advise backup"),
+    ("Commands for keyspaces", "keyspace apply advise try backup"),
     ("Commands to operate a cluster", "status node placement failover metadata upgrade"),
     ("Commands for setup and access", "setup token cert console completions"),
 ];

@@ -7,7 +7,7 @@
 //! Both run in the cluster; this command starts them and waits. `groups` is a minimum, because groups also split by
 //! themselves.
 
-mod file;
+pub(super) mod file;
 mod plan;
 #[cfg(test)]
 mod tests;

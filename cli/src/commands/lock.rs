@@ -7,16 +7,15 @@
 //! fulcrum lock -> fulcrum lock --guard-for PID -> the command
 //! ```
 
-mod child;
 mod guard;
 
 use crate::args::LockArgs;
+use crate::child::{self, Child};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::span;
 use crate::stop_signals::StopSignals;
 use crate::value::Encoding;
-use child::Child;
 use fulcrum_client::{Error, Keyspace, Lock};
 use std::env;
 use std::future::pending;
@@ -105,7 +104,8 @@ async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut StopSignals) -> C
     let mut hangup = child::hangups()?;
     let token = (TOKEN_VARIABLE, lock.token().0.to_string());
     let enclosing = format!("{} {}", entry_of(args), env::var(ENCLOSING_VARIABLE).unwrap_or_default());
-    let mut child = Child::start(&guard::guarded(&args.command), vec![token, (ENCLOSING_VARIABLE, enclosing)])?;
+    let variables = [token, (ENCLOSING_VARIABLE, enclosing)];
+    let mut child = Child::start(&guard::guarded(&args.command), |command| command.envs(variables))?;
 
     // The lock expires a tenth of its time to live after it counts as lost. The command gets half of that.
     let about_to_expire = async {

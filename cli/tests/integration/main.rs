@@ -23,3 +23,4 @@ mod siblings;
 mod snapshots;
 mod support;
 mod survival;
+mod trial;

@@ -48,7 +48,7 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for UniqueMap<V> {
 
 /// One keyspace of the file.
 #[derive(Debug)]
-pub(super) struct Declaration {
+pub(crate) struct Declaration {
     pub name: String,
     /// The options that the file sets.
     pub spec: KeyspaceSpec,
@@ -69,7 +69,7 @@ impl Declaration {
 }
 
 /// Reads a file, or standard input if `path` is `-`.
-pub(super) fn read(path: &Path) -> Result<Vec<Declaration>, CliError> {
+pub(crate) fn read(path: &Path) -> Result<Vec<Declaration>, CliError> {
     let (name, text) = match path.to_str() {
         Some("-") => ("standard input".to_owned(), std::io::read_to_string(text_input::decode(std::io::stdin()))),
         _ => (path.display().to_string(), text_input::read(path)),

@@ -1,7 +1,7 @@
 //! A process between `fulcrum lock` and its command. It ends the command and its descendants if `fulcrum lock` is
 //! killed. It exists only on Linux, which can signal a process when its parent dies.
 
-use super::child::{Child, hangups};
+use crate::child::{Child, hangups};
 use crate::context::CommandResult;
 use crate::exit::{CliError, Exit, OrFail};
 use crate::stop_signals::StopSignals;
@@ -42,7 +42,7 @@ pub(super) async fn run(parent: i32, command: &[OsString]) -> CommandResult {
         return Err(killed("the command was not run"));
     }
 
-    let mut child = Child::start(command, Vec::new())?;
+    let mut child = Child::start(command, |command| command)?;
     while !is_orphan() {
         tokio::select! {
             code = child.exit_code() => return Ok(Exit::Command(code)),

@@ -1,4 +1,4 @@
-//! The command of `fulcrum lock`, with all processes that it starts.
+//! The command of `fulcrum lock` or `fulcrum try`, with all processes that it starts.
 //!
 //! The command stays in this process group, so that it can read the terminal and Ctrl-Z stops it too. Its descendants
 //! are therefore found by their parents. Only Linux lets this process adopt orphans. Elsewhere, an orphan survives.
@@ -33,7 +33,7 @@ enum Children {
 }
 
 /// A running command.
-pub(super) struct Child {
+pub(crate) struct Child {
     pid: Pid,
     /// The exit code as a shell reports it, once the command has ended.
     code: Option<u8>,
@@ -41,15 +41,18 @@ pub(super) struct Child {
 }
 
 impl Child {
-    /// Starts a program with its arguments, and with further environment variables.
-    pub(super) fn start(words: &[OsString], variables: Vec<(&str, String)>) -> Result<Self, CliError> {
+    /// Starts a program with its arguments. `prepare` sets its environment and its streams.
+    pub(crate) fn start(
+        words: &[OsString],
+        prepare: impl FnOnce(&mut Command) -> &mut Command,
+    ) -> Result<Self, CliError> {
         let (program, arguments) = words.split_first().ok_or_else(|| CliError::usage("cannot run", "no command"))?;
         let child_signals = unix::signal(SignalKind::child()).or_fail("cannot handle signals")?;
         // Orphans then become children of this process, and remain its descendants. The command can run without that.
         #[cfg(target_os = "linux")]
         let _ = rustix::process::set_child_subreaper(Some(getpid()));
 
-        let started = Command::new(program).args(arguments).envs(variables).spawn().map_err(|error| {
+        let started = prepare(Command::new(program).args(arguments)).spawn().map_err(|error| {
             let exit = Exit::Command(if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE });
             CliError::new(exit, "COMMAND", format!("cannot run {}", program.display()), error)
         })?;
@@ -57,7 +60,7 @@ impl Child {
     }
 
     /// Waits until the command has ended. It is safe to cancel.
-    pub(super) async fn exit_code(&mut self) -> u8 {
+    pub(crate) async fn exit_code(&mut self) -> u8 {
         loop {
             self.reap();
             if let Some(code) = self.code {
@@ -68,7 +71,7 @@ impl Child {
     }
 
     /// Sends SIGTERM to the command and its descendants, and SIGKILL to those that outlast `kill_deadline`.
-    pub(super) async fn end_all(&mut self, kill_deadline: impl Future<Output = ()>) {
+    pub(crate) async fn end_all(&mut self, kill_deadline: impl Future<Output = ()>) {
         self.signal_all(Signal::TERM);
         tokio::pin!(kill_deadline);
         while self.reap() == Children::Running {
@@ -156,7 +159,7 @@ fn parse_pid(text: &str) -> Option<Pid> {
 }
 
 /// Listens for SIGHUP, unless this process was started with it ignored. Under `nohup`, the command must inherit that.
-pub(super) fn hangups() -> Result<Option<unix::Signal>, CliError> {
+pub(crate) fn hangups() -> Result<Option<unix::Signal>, CliError> {
     let is_ignored = match status_field("self", "SigIgn:").and_then(|mask| u64::from_str_radix(&mask, 16).ok()) {
         Some(mask) => mask & HANGUP_BIT != 0,
         // A shell survives the signal only if it has inherited that the signal is ignored.
