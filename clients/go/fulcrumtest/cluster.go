@@ -1,6 +1,7 @@
 // Package fulcrumtest runs a cluster for the tests of an application.
 //
 // It starts `fulcrum dev` on free ports. It finds the program in FULCRUM_PROGRAM, or else as `fulcrum` on the PATH.
+// Under `fulcrum try`, all tests share the cluster of that command instead.
 package fulcrumtest
 
 import (
@@ -32,6 +33,10 @@ type Cluster struct {
 // Start starts a cluster, for example in TestMain. The arguments go to `fulcrum dev`, such as "--nodes", "5". It fails
 // if the program is missing, or if the cluster is not ready within 1 minute.
 func Start(args ...string) (*Cluster, error) {
+	if router := os.Getenv("FULCRUM_TRY"); router != "" {
+		return &Cluster{Router: router}, nil
+	}
+
 	program := cmp.Or(os.Getenv("FULCRUM_PROGRAM"), "fulcrum")
 	own := []string{"-o", "json", "dev", "--listen", "127.0.0.1:0", "--console-listen", "127.0.0.1:0"}
 	cluster := &Cluster{process: exec.Command(program, append(own, args...)...)}
@@ -58,8 +63,11 @@ func Start(args ...string) (*Cluster, error) {
 	return cluster, nil
 }
 
-// Stop stops the cluster, which deletes its data.
+// Stop stops the cluster, which deletes its data. It leaves the cluster of `fulcrum try` alone.
 func (c *Cluster) Stop() {
+	if c.process == nil {
+		return
+	}
 	timer := time.AfterFunc(stopTimeout, func() { _ = c.process.Process.Kill() })
 	defer timer.Stop()
 	_ = c.process.Process.Signal(os.Interrupt)

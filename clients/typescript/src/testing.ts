@@ -30,6 +30,7 @@ export interface DevCluster extends AsyncDisposable {
 
 /**
  * Starts `fulcrum dev` on free ports. The cluster stops at the latest when this process exits.
+ * Under `fulcrum try`, it returns the cluster of that command instead, and `stop` does nothing.
  * @throws `Error` with the end of the program's log if the cluster does not start in time.
  * @example
  * const cluster = await startDevCluster();
@@ -38,6 +39,9 @@ export interface DevCluster extends AsyncDisposable {
 export async function startDevCluster(options: DevClusterOptions = {}): Promise<DevCluster> {
   const list = check.is('an array of strings', Array.isArray);
   check.checkOptions('startDevCluster', options, { program: check.nonEmpty, args: list, timeoutMs: check.duration });
+  const shared = process.env['FULCRUM_TRY'];
+  if (shared) return { router: shared, stop: async () => {}, [Symbol.asyncDispose]: async () => {} };
+
   const { program = process.env['FULCRUM_PROGRAM'] || 'fulcrum', args = [], timeoutMs = 60_000 } = options;
   const ports = ['--listen', '127.0.0.1:0', '--console-listen', '127.0.0.1:0'];
   const child = spawn(program, ['-o', 'json', 'dev', ...ports, ...args], { stdio: ['ignore', 'pipe', 'pipe'] });

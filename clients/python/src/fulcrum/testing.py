@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import subprocess
 import tempfile
 import uuid
@@ -16,8 +17,13 @@ import fulcrum
 def dev_cluster(*arguments: str, program: str = "fulcrum") -> Iterator[str]:
     """Runs `fulcrum dev` with temporary data on free ports, and yields the address of its router.
 
+    Under `fulcrum try`, it yields the router of that command instead, and ignores the arguments.
     Raises `FileNotFoundError` if the program is missing, and `RuntimeError` if the cluster does not start.
     """
+    if router := os.environ.get("FULCRUM_TRY"):
+        yield router
+        return
+
     command = [program, "dev", "-o", "json", "--listen", "127.0.0.1:0", "--console-listen", "127.0.0.1:0", *arguments]
     with (
         tempfile.TemporaryDirectory(prefix="fulcrum-") as data,
