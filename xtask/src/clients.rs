@@ -43,6 +43,7 @@ Examples:
   cargo xtask clients                             all parts
   cargo xtask clients python documents            only these parts
   cargo xtask clients survival --survive-for 150  run beyond the retention of idempotency keys
+  cargo xtask clients try --long                  10 runs of each planted bug, and 20 of each example
 
 Needs python3 (3.11 or newer), and Node.js (20 or newer) with npm. The tools and the built packages
 go into target/clients and clients/typescript/node_modules. If etcd is missing, apt-get downloads it.
@@ -62,6 +63,9 @@ pub(crate) struct ClientsArgs {
     /// Repeat the faults of `survival` for at least this many seconds
     #[arg(long, default_value_t = 0, value_name = "SECONDS")]
     survive_for: u64,
+    /// Let the part `try` measure its detection rates, false alarms and times
+    #[arg(long)]
+    long: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -80,6 +84,8 @@ enum Part {
     Protos,
     /// The workloads of all packages during faults, and the Rust examples
     Survival,
+    /// The bugs that `fulcrum try` must find, in programs of three languages
+    Try,
 }
 
 impl ClientsArgs {
@@ -181,6 +187,11 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<u8> {
     Ok(report.finish())
 }
 
+/// `cargo xtask clients try --long`
+pub(crate) fn prove_try() -> Result<u8> {
+    run(&ClientsArgs { parts: vec![Part::Try], long: true, ..ClientsArgs::default() })
+}
+
 /// Builds the wheel and the npm package, and returns their paths.
 pub(crate) fn packages() -> Result<[PathBuf; 2]> {
     let out = root().join(OUT);
@@ -196,9 +207,9 @@ pub(crate) fn packages() -> Result<[PathBuf; 2]> {
     Ok(names.map(|name| out.join(name)))
 }
 
-const NEED_PYTHON: [Part; 4] = [Part::Python, Part::Documents, Part::Install, Part::Survival];
-const NEED_TYPESCRIPT: [Part; 2] = [Part::Typescript, Part::Survival];
-const NEED_GO: [Part; 3] = [Part::Go, Part::Install, Part::Survival];
+const NEED_PYTHON: [Part; 5] = [Part::Python, Part::Documents, Part::Install, Part::Survival, Part::Try];
+const NEED_TYPESCRIPT: [Part; 3] = [Part::Typescript, Part::Survival, Part::Try];
+const NEED_GO: [Part; 4] = [Part::Go, Part::Install, Part::Survival, Part::Try];
 const NEED_BUF: [Part; 3] = [Part::Go, Part::Documents, Part::Protos];
 
 /// Installs the tools of the selected parts. Returns a message if this machine lacks one.
@@ -235,7 +246,7 @@ fn programs(args: &ClientsArgs) -> Result<PathBuf> {
     if let Some(built) = &args.programs {
         return built.canonicalize().with_context(|| format!("cannot open {}", built.display()));
     }
-    if args.has_any(&[Part::Survival]) {
+    if args.has_any(&[Part::Survival]) || args.long {
         succeeds(&mut cargo(&["build", "--locked", "--package", "fulcrum-client", "--examples"]))?;
     }
     if args.parts == [Part::Protos] { Ok(workspace::target()) } else { workspace::programs(false) }
@@ -268,6 +279,8 @@ fn tests(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
     let lints = ["ruff check . ../../examples/python", "ruff format --check . ../../examples/python", "mypy"];
     let go_lints = ["test -z \"$(gofmt -l . ../../tests/chaos/porcupine)\"", "./generate.sh --check"];
     let go_tests = ["\"$OUT/go.test\" -test.parallel 8 -test.timeout 10m"];
+    let proof =
+        format!("./prove.py {} {}", if args.long { "" } else { "--quick" }, if has_go { "" } else { "--skip .go" });
     let scripts = [
         script(has(Part::Python), "python: lints and types", PYTHON, &lints),
         // Many of these tests wait for a timer, so three processes share them.
@@ -279,6 +292,7 @@ fn tests(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
         script(has_go && has(Part::Go), "go: tests", GO, &go_tests),
         script(has_go && has(Part::Go), "go: porcupine", PORCUPINE, &["go test -count 1"]),
         script(has(Part::Documents), "documents", INTEROP, &["pytest -q -ra -p no:cacheprovider"]),
+        script(has(Part::Try), "try", "tests/end-to-end/try", &[&proof]),
         script(has(Part::Install), "install: pip", "clients", &["./install-from-git.sh pip"]),
         script(has(Part::Install), "install: npm", "clients", &["./install-from-git.sh npm"]),
         script(has(Part::Install), "install: cargo", "clients", &["./install-from-git.sh cargo"]),

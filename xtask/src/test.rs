@@ -118,6 +118,7 @@ pub(crate) fn nightly(args: &NightlyArgs) -> Result<u8> {
         let mut tests = mutants::in_copy(nextest("nightly")?);
         process::run(tests.args(["--lib", "--run-ignored=all"]))
     })?;
+    report.step("fulcrum try", crate::clients::prove_try)?;
     report.step("upgrade", || upgrade::run(&upgrade::UpgradeArgs::default()))?;
     Ok(report.finish())
 }
