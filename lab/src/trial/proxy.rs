@@ -166,10 +166,13 @@ impl Call {
 
     /// Serves a weak scan page by page, so that each page can be stale.
     async fn scan(self, mut request: v1::ScanRequest) -> Result<Messages, Status> {
-        if self.weak_read(&request.keyspace, &mut request.options.clone()).is_none() {
+        let options = request.options.clone();
+        let read = self.weak_read(&request.keyspace, &mut request.options);
+        if !read.is_some_and(|read| read.may_rewind_many_keys()) {
             return Ok(self.open("Kv/Scan", &request).await?.boxed());
         }
-        // The limit 0 means none.
+        // The limit 0 means none. Each page applies a lowered default level again.
+        request.options = options;
         request.limit = if request.limit == 0 { u64::MAX } else { request.limit };
         let pages = stream::try_unfold((self, request), |(call, mut request)| async move {
             if request.limit == 0 {

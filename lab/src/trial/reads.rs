@@ -75,6 +75,11 @@ impl WeakRead {
         self.asked != self.level
     }
 
+    /// Whether a batch or scan can be stale. Only the router lowers one, because a whole read can span several calls.
+    pub(super) fn may_rewind_many_keys(&self) -> bool {
+        self.keyspace.options.mode.is_ordered() && !self.is_lowered()
+    }
+
     /// States the levels of this read in a receipt.
     pub(super) fn label(&self, receipt: &mut v1::Receipt) {
         receipt.asked = Some(self.asked.into());
@@ -154,7 +159,7 @@ impl Call {
         mut request: v1::BatchGetRequest,
     ) -> Result<v1::BatchGetResponse, RequestError> {
         if let Some(read) = self.weak_read(&request.keyspace, &mut request.options)
-            && read.keyspace.options.mode.is_ordered()
+            && read.may_rewind_many_keys()
             && let Some(response) = self.weak_batch_get(&read, &request).await
         {
             return Ok(response);
@@ -182,7 +187,7 @@ impl Call {
 
     pub(super) async fn scan_page(&self, mut request: v1::ScanRequest) -> Result<v1::ScanPage, RequestError> {
         if let Some(read) = self.weak_read(&request.keyspace, &mut request.options)
-            && read.keyspace.options.mode.is_ordered()
+            && read.may_rewind_many_keys()
             && let Some(page) = self.weak_page(&read, &request).await
         {
             return Ok(page);
