@@ -5,7 +5,7 @@ use super::writes::Write;
 use super::{EventKind, State};
 use crate::mutex::lock;
 use fulcrum_api::wire::v1;
-use fulcrum_keys::show_key;
+use fulcrum_keys::text::show_key;
 use fulcrum_types::{GroupConfiguration, GroupId, RequestError};
 use futures::future::BoxFuture;
 use std::sync::Arc;

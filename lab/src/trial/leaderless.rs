@@ -11,7 +11,7 @@ use crate::mutex::lock;
 use bytes::Bytes;
 use fulcrum_api::wire::types::micros;
 use fulcrum_api::wire::v1;
-use fulcrum_keys::show_key;
+use fulcrum_keys::text::show_key;
 use fulcrum_terminal::span;
 use fulcrum_types::{Conflicts, GroupId, KeyspaceId, Level, RequestError};
 use prost::Message;

@@ -7,13 +7,14 @@ use super::{EventKind, State};
 use crate::mutex::lock;
 use bytes::{Buf, BufMut, Bytes};
 use fulcrum_api::platform::Listener;
+use fulcrum_api::wire::batch::{Batch, BatchBuilder};
 use fulcrum_api::wire::status::{error_from_status, error_to_status, error_to_wire};
 use fulcrum_api::wire::v1::pipeline_answer::Answer;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_api::wire::v1::{transaction_answer, transaction_call};
 use fulcrum_api::wire::{Malformed, timeout, v1};
 use fulcrum_cluster::limits::{MAX_BATCH_OPS, MAX_MESSAGE_BYTES};
-use fulcrum_keys::show_key;
+use fulcrum_keys::text::show_key;
 use fulcrum_server::tls::Dialer;
 use fulcrum_types::RequestError;
 use futures::future::{BoxFuture, ready};
@@ -110,9 +111,9 @@ impl Call {
     }
 
     /// Returns the work of one message. The writes of one key stay together, because the API keeps their order.
-    fn kv_message(&self, message: v1::PipelineRequest) -> Vec<BoxFuture<'static, Bytes>> {
+    fn kv_message(&self, operations: Vec<v1::PipelineOp>) -> Vec<BoxFuture<'static, Bytes>> {
         let mut sequences: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (number, operation) in message.ops.into_iter().enumerate() {
+        for (number, operation) in operations.into_iter().enumerate() {
             let sequence = match &operation.op {
                 Some(
                     Op::Put(v1::PutRequest { key, .. })
@@ -125,12 +126,12 @@ impl Call {
         }
 
         let run = |sequence: Vec<(Self, v1::PipelineOp)>| async move {
-            let mut answers = Vec::new();
+            let mut answers = BatchBuilder::default();
             for (call, v1::PipelineOp { id, op, .. }) in sequence {
-                let answer = call.execute(op).await.unwrap_or_else(|error| Answer::Error(error_to_wire(&error)));
-                answers.push(v1::PipelineAnswer { id, answer: Some(answer) });
+                let answer = call.execute(op).await.unwrap_or_else(|error| Answer::Error(error_to_wire(&error).into()));
+                answers.push(&v1::PipelineAnswer { id, answer: Some(answer) });
             }
-            encode(v1::PipelineResponse { answers })
+            encode(answers.take())
         };
         sequences.into_values().map(|sequence| run(sequence).boxed()).collect()
     }
@@ -148,7 +149,7 @@ impl Call {
         }
     }
 
-    fn transaction_message(&self, message: v1::TransactionPipelineRequest) -> Vec<BoxFuture<'static, Bytes>> {
+    fn transaction_message(&self, calls: Vec<v1::TransactionCall>) -> Vec<BoxFuture<'static, Bytes>> {
         use transaction_answer::Answer;
         let run = |call: Self, request: v1::TransactionCall| async move {
             let answer = match request.call {
@@ -158,10 +159,12 @@ impl Call {
                 Some(transaction_call::Call::Commit(commit)) => call.commit(commit).await.map(Answer::Commit),
                 None => Err(Malformed::missing("call").into()),
             };
-            let answer = Some(answer.unwrap_or_else(|error| Answer::Error(error_to_wire(&error))));
-            encode(v1::TransactionPipelineResponse { answers: vec![v1::TransactionAnswer { id: request.id, answer }] })
+            let answer = Some(answer.unwrap_or_else(|error| Answer::Error(error_to_wire(&error).into())));
+            let mut answers = BatchBuilder::default();
+            answers.push(&v1::TransactionAnswer { id: request.id, answer });
+            encode(answers.take())
         };
-        message.calls.into_iter().map(|request| run(self.within(request.deadline_ms), request).boxed()).collect()
+        calls.into_iter().map(|request| run(self.within(request.deadline_ms), request).boxed()).collect()
     }
 
     /// Serves a weak scan page by page, so that each page can be stale.
@@ -258,9 +261,13 @@ impl Call {
 /// Runs the work of all messages concurrently, and returns each response when it is ready.
 fn pipeline<M: Message + Default + 'static>(
     requests: Streaming<Bytes>,
-    work: impl Fn(M) -> Vec<BoxFuture<'static, Bytes>> + Send + 'static,
+    work: impl Fn(Vec<M>) -> Vec<BoxFuture<'static, Bytes>> + Send + 'static,
 ) -> Messages {
-    let work = requests.map(move |message| Ok::<_, Status>(stream::iter(work(decode(message?)?)).map(Ok::<_, Status>)));
+    let work = requests.map(move |message| {
+        let items = Batch::<M>::of(message?).items().collect::<Result<_, Malformed>>();
+        let items = items.map_err(|malformed| error_to_status(&malformed.into()))?;
+        Ok::<_, Status>(stream::iter(work(items)).map(Ok::<_, Status>))
+    });
     work.try_flatten().map_ok(|response| response.map(Ok)).try_buffer_unordered(MAX_BATCH_OPS).boxed()
 }
 

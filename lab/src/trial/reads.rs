@@ -18,7 +18,7 @@ use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::batch_get_response::{Item, Missing, item};
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::limits::{DEFAULT_SCAN_ROWS, MAX_SCAN_BYTES};
-use fulcrum_keys::show_key;
+use fulcrum_keys::text::show_key;
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_terminal::span;
 use fulcrum_types::{Direction, GroupId, KeyRange, Level, RequestError};

@@ -10,7 +10,7 @@ use fulcrum_api::wire::v1::write::Mutation;
 use fulcrum_api::wire::v1::write_lock_request::{Action, Release};
 use fulcrum_api::wire::v1::write_outcome::Outcome;
 use fulcrum_cluster::Keyspace;
-use fulcrum_keys::show_key;
+use fulcrum_keys::text::show_key;
 use fulcrum_types::{AbortCause, Mode, RequestError, TransactionId};
 use futures::FutureExt;
 use std::collections::HashMap;
