@@ -84,7 +84,8 @@ impl Trial {
     /// # Errors
     /// See [`LocalCluster::start`].
     pub async fn start(options: TrialOptions) -> Result<Self, StartError> {
-        let cluster = LocalClusterOptions { nodes: options.nodes, ..LocalClusterOptions::default() };
+        // With random ids, the cluster recognises a token that the program has kept from an earlier run.
+        let cluster = LocalClusterOptions { nodes: options.nodes, random_ids: true, ..LocalClusterOptions::default() };
         let (listener, address) = http_server::bind("the proxy", cluster.listen)?;
         let cluster = LocalCluster::start(cluster).await?;
         let router_address = cluster.router_address();

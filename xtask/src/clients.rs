@@ -277,7 +277,8 @@ fn builds(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
 fn tests(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
     let has = |part| args.has_any(&[part]);
     let lints = ["ruff check . ../../examples/python", "ruff format --check . ../../examples/python", "mypy"];
-    let go_lints = ["test -z \"$(gofmt -l . ../../tests/chaos/porcupine)\"", "./generate.sh --check"];
+    let go_lints =
+        ["test -z \"$(gofmt -l . ../../tests/chaos/porcupine ../../tests/end-to-end/try)\"", "./generate.sh --check"];
     let go_tests = ["\"$OUT/go.test\" -test.parallel 8 -test.timeout 10m"];
     let proof =
         format!("./prove.py {} {}", if args.long { "" } else { "--quick" }, if has_go { "" } else { "--skip .go" });

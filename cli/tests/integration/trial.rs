@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::process::{Command, Output};
 
-const KEYSPACES: &str = "[keyspaces.cart]\ngroups = 1\n[keyspaces.feed]\ngroups = 1\n[keyspaces.idle]\ngroups = 1\n";
+const KEYSPACES: &str =
+    "[keyspaces]\ncart = {groups = 1}\nfeed = {groups = 1}\nidle = {groups = 1, primary_zone = 'eu-1'}\n";
 
 /// The script has the command line in the function `f`. All temporary files are in `folder`.
 fn command(folder: &Path, flags: &str, script: &str) -> Command {

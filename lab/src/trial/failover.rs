@@ -3,7 +3,6 @@
 use super::proxy::Call;
 use super::writes::Write;
 use super::{EventKind, State};
-use crate::mutex::lock;
 use fulcrum_api::wire::v1;
 use fulcrum_keys::text::show_key;
 use fulcrum_types::{GroupConfiguration, GroupId, RequestError};
@@ -25,8 +24,7 @@ impl Call {
     /// Passes on the write of one key in an `async` keyspace.
     pub(super) async fn async_write(&self, write: &Write, send: BoxFuture<'static, Written>) -> Written {
         let Write { keyspace, key, operation, .. } = write;
-        let failovers = lock(&self.state.report).counts.get(&EventKind::LostWrites).copied().unwrap_or(0);
-        if failovers >= FAILOVERS_MAX
+        if self.state.count(EventKind::LostWrites) >= FAILOVERS_MAX
             || keyspace.options.replication_factor < 2
             || !self.has_time(DEADLINE_MIN)
             || !self.state.selects_once(EventKind::LostWrites, keyspace, operation, key)

@@ -5,7 +5,7 @@
 
 use super::EventKind;
 use super::proxy::Call;
-use super::reads::{WeakRead, old_value};
+use super::reads::{Anomaly, WeakRead};
 use super::writes::Write;
 use crate::mutex::lock;
 use bytes::Bytes;
@@ -19,8 +19,10 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The delay of a slow write.
-const DELAY: Duration = Duration::from_millis(60);
+/// The delay of the first slow write of a trial. The n-th takes 1/n of it, so that a long program stays fast.
+const DELAY_MAX: Duration = Duration::from_millis(600);
+/// The delay of later writes, and of those with a short deadline.
+const DELAY_MIN: Duration = Duration::from_millis(60);
 /// Above this size, the replaced values are forgotten.
 const REPLACED_BYTES_MAX: usize = 64 << 20;
 
@@ -52,10 +54,12 @@ impl Call {
         if keyspace.options.conflicts != Conflicts::Counter
             && self.state.selects(EventKind::ConcurrentWrites, keyspace, operation, b"")
         {
+            let delay = DELAY_MAX.div_f64((self.state.count(EventKind::ConcurrentWrites) + 1) as f64);
+            let delay = if self.has_time(4 * DELAY_MAX) { delay.max(DELAY_MIN) } else { DELAY_MIN };
             let text =
-                format!("a {operation} of `{}` took {}, so other writes could overlap it", show_key(key), span(DELAY));
+                format!("a {operation} of `{}` took {}, so other writes could overlap it", show_key(key), span(delay));
             self.state.record(EventKind::ConcurrentWrites, keyspace, text);
-            tokio::time::sleep(DELAY).await;
+            tokio::time::sleep(delay).await;
         }
         if !self.state.causes(EventKind::StaleReads, keyspace) {
             return send.await;
@@ -118,7 +122,7 @@ impl Call {
         receipt.staleness_us = Some(micros(age));
         receipt.set_basis(v1::StalenessBasis::Repair);
         let has_value = response.value.is_some() || !response.siblings.is_empty();
-        read.record(&self.state, &format!("a get of {}", old_value(key, has_value, replaced.operation, &span(age))));
+        read.record(&self.state, "get", &Anomaly::old_value(key, has_value, replaced.operation, &span(age)));
         Some(response)
     }
 

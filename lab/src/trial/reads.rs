@@ -41,6 +41,23 @@ pub(super) struct WeakRead {
     has_default_level: bool,
 }
 
+/// What a stale read has returned.
+pub(super) struct Anomaly {
+    text: String,
+    /// Whether it has shown half of a transaction.
+    is_torn: bool,
+}
+
+impl Anomaly {
+    pub(super) fn old_value(key: &[u8], has_value: bool, write: &str, age: &str) -> Self {
+        let value = if has_value { "the value" } else { "no value, as" };
+        Self {
+            text: format!("`{}` returned {value} before your {write} of {age} earlier", show_key(key)),
+            is_torn: false,
+        }
+    }
+}
+
 impl WeakRead {
     /// The options with which the primaries serve the read.
     fn at_primaries(&self) -> Option<v1::ReadOptions> {
@@ -87,14 +104,15 @@ impl WeakRead {
         receipt.set_lowered(if self.is_lowered() { v1::LoweredBy::Silence } else { v1::LoweredBy::Unspecified });
     }
 
-    /// Records that the read was stale. `what` says what it has returned.
-    pub(super) fn record(&self, state: &State, what: &str) {
+    /// Records that the read was stale.
+    pub(super) fn record(&self, state: &State, operation: &str, anomaly: &Anomaly) {
         let rule = match self.level {
+            _ if anomaly.is_torn => "; `linearizable` would not",
             Level::Session if self.keyspace.options.mode.is_strict() => " across clients; `linearizable` would not",
             Level::Session => " across clients, unless they share a session token",
             _ => "; `session` would not, in the client that wrote",
         };
-        let text = format!("{what}; `{}` allows that{rule}", self.level);
+        let text = format!("a {operation} of {}; `{}` allows that{rule}", anomaly.text, self.level);
         if self.has_default_level {
             lock(&state.report).usage(&self.keyspace).stale_default_read = Some(text.clone());
         }
@@ -275,7 +293,7 @@ impl Call {
         }
 
         match stale {
-            Some(what) => read.record(&self.state, &format!("a {operation} of {what}")),
+            Some(anomaly) => read.record(&self.state, operation, &anomaly),
             None if read.is_lowered() => return None,
             None => {}
         }
@@ -290,7 +308,7 @@ impl Call {
         selection: &Selection,
         rows: &mut Rows,
         receipts: &mut [v1::Receipt],
-    ) -> Option<String> {
+    ) -> Option<Anomaly> {
         let now_ms = SystemClock.now().wall_ms;
         let positions: HashMap<_, _> =
             receipts.iter().map(|receipt| (receipt.group, (receipt.epoch, receipt.index))).collect();
@@ -352,21 +370,15 @@ impl Call {
         let age = span(Duration::from_millis(now_ms.saturating_sub(missed.time_ms).max(1)));
         if let Some((other, _)) = other_half(missed) {
             let [old, new] = [key, other].map(|key| show_key(key));
-            return Some(format!(
-                "`{old}` and `{new}` returned half of your transaction of {age} earlier: only `{new}` was new"
-            ));
+            let text =
+                format!("`{old}` and `{new}` returned half of your transaction of {age} earlier: `{old}` was old");
+            return Some(Anomaly { text, is_torn: true });
         }
         let write = match (missed.transaction, &missed.value) {
             (Some(_), _) => "transaction",
             (None, Some(_)) => "put",
             (None, None) => "delete",
         };
-        Some(old_value(key, rows.contains_key(key), write, &age))
+        Some(Anomaly::old_value(key, rows.contains_key(key), write, &age))
     }
-}
-
-/// Describes what a stale read has returned.
-pub(super) fn old_value(key: &[u8], has_value: bool, write: &str, age: &str) -> String {
-    let value = if has_value { "the value" } else { "no value, as" };
-    format!("`{}` returned {value} before your {write} of {age} earlier", show_key(key))
 }

@@ -55,6 +55,11 @@ impl TrialReport {
 }
 
 impl State {
+    /// The number of events of this kind so far.
+    pub(super) fn count(&self, kind: EventKind) -> u64 {
+        lock(&self.report).counts.get(&kind).copied().unwrap_or(0)
+    }
+
     pub(super) fn record(&self, kind: EventKind, keyspace: &Keyspace, text: String) {
         let mut report = lock(&self.report);
         *report.counts.entry(kind).or_default() += 1;

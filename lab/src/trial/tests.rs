@@ -1,6 +1,9 @@
 //! Sends the calls of the Rust package through a trial. The checkers and a model confirm each response and receipt.
 
 use super::*;
+use crate::checked_load::LoadContext;
+use crate::checked_load::leaderless::{self, CONFLICTS};
+use crate::checked_load::whole_reads::WholeReads;
 use bytes::Bytes;
 use fulcrum_checker::{Call, ClientLog, History, ObservedValue, Outcome, ValueId};
 use fulcrum_checker::{epochs, linearizability, receipts, sessions, staleness};
@@ -33,7 +36,7 @@ async fn read(keyspace: &Keyspace, key: &'static str, level: Level) -> Option<By
 }
 
 /// Sends random calls of one session, and records them.
-async fn record(keyspace: Keyspace, client: u64, began: Instant) -> ClientLog {
+async fn record(keyspace: Keyspace, levels: &[Level], client: u64, began: Instant) -> ClientLog {
     let keyspace = keyspace.in_session(&Session::new());
     let mut log = ClientLog::new(ClientId(client));
     let mut rng = fastrand::Rng::with_seed(client);
@@ -47,7 +50,7 @@ async fn record(keyspace: Keyspace, client: u64, began: Instant) -> ClientLog {
             let outcome = Outcome::Written { version: written.version().map(|version| Index(version.0)) };
             log.end(ticket, now(), outcome, Some((&written.receipt).into()));
         } else {
-            let level = LEVELS[rng.usize(..4)];
+            let level = levels[rng.usize(..levels.len())];
             let ticket = log.begin(now(), key.clone(), Call::Get(level));
             let got = keyspace.get(key).at(level).await.unwrap();
             let seen = got.value.map_or(ObservedValue::Absent, |found| ObservedValue::Present {
@@ -64,26 +67,65 @@ async fn record(keyspace: Keyspace, client: u64, began: Instant) -> ClientLog {
 #[fulcrum_simulator::test]
 async fn the_checkers_accept_every_response_although_each_weak_level_is_stale() {
     let (trial, client) = start(&EventKind::DEFAULT).await;
-    let keyspace = create(&client, "shop", "sync").await;
-    let began = Instant::now();
-    let history = History::merge(task::join_all((1..=3).map(|number| record(keyspace.clone(), number, began))).await);
+    for (mode, levels) in [(Mode::Sync, &LEVELS[..]), (Mode::Raft, &LEVELS[..]), (Mode::Async, &LEVELS[1..])] {
+        let keyspace = create(&client, mode.name(), mode.name()).await;
+        let began = Instant::now();
+        let clients = (1..=3).map(|number| record(keyspace.clone(), levels, number, began));
+        let history = History::merge(task::join_all(clients).await);
 
-    let guarantees =
-        receipts::Guarantees { mode: Mode::Sync, fsync: Fsync::Always, min_in_sync: 2, weaker_accepted: false };
-    assert_eq!(receipts::check(&history, &guarantees).violations, []);
-    assert_eq!(staleness::check(&history, &BTreeMap::new()).violations, []);
-    assert_eq!(sessions::check(&history, &BTreeMap::new()).violations, []);
-    assert_eq!(epochs::check(&history), []);
-    assert_eq!(linearizability::check(&history).verdict(), linearizability::Verdict::Linearizable);
+        let min_in_sync = trial.state.keyspace(mode.name()).unwrap().options.min_in_sync as usize;
+        let guarantees = receipts::Guarantees { mode, fsync: Fsync::Always, min_in_sync, weaker_accepted: false };
+        assert_eq!(receipts::check(&history, &guarantees).violations, [], "{mode}");
+        assert_eq!(staleness::check(&history, &BTreeMap::new()).violations, [], "{mode}");
+        assert_eq!(sessions::check(&history, &BTreeMap::new()).violations, [], "{mode}");
+        assert_eq!(epochs::check(&history), [], "{mode}");
+        assert_eq!(linearizability::check(&history).verdict(), linearizability::Verdict::Linearizable, "{mode}");
 
-    let operations = history.operations();
-    let is_stale = |read: &fulcrum_checker::Operation| {
-        let mut earlier = operations.iter().filter(|write| write.key == read.key && write.precedes(read));
-        earlier.any(|write| write.written_version() > read.seen().and_then(|seen| seen.version()))
-    };
-    let has_stale = |level| operations.iter().any(|read| read.read_level() == Some(level) && is_stale(read));
-    assert_eq!(LEVELS.map(has_stale), [false, true, true, true]);
+        let operations = history.operations();
+        let is_stale = |read: &fulcrum_checker::Operation| {
+            let mut earlier = operations.iter().filter(|write| write.key == read.key && write.precedes(read));
+            earlier.any(|write| write.written_version() > read.seen().and_then(|seen| seen.version()))
+        };
+        for &level in levels {
+            let has_stale = operations.iter().any(|read| read.read_level() == Some(level) && is_stale(read));
+            assert_eq!(has_stale, level != Level::Linearizable, "{mode} at {level}");
+        }
+    }
     assert!(trial.finish().await.counts[&EventKind::LostResponses] > 0);
+}
+
+#[fulcrum_simulator::test]
+async fn whole_reads_stay_whole_and_leaderless_writes_count_once() {
+    let (trial, client) = start(&EventKind::DEFAULT).await;
+    create(&client, "sets", "sync").await;
+    let keyspaces = leaderless::keyspaces("trial", 3);
+    for (name, spec) in &keyspaces {
+        client.admin().create_keyspace(name, KeyspaceSpec { groups: Some(1), ..spec.clone() }).await.unwrap();
+    }
+
+    let context = Arc::new(LoadContext::new(1));
+    let pause = Duration::from_millis(80);
+    let sets = WholeReads::new(context.clone(), "sets", trial.state.keyspace("sets").unwrap().id);
+    let peers = keyspaces.iter().zip(CONFLICTS).map(|((name, _), conflicts)| {
+        leaderless::LeaderlessClient::new(client.keyspace(name), conflicts, 1).run(context.clone(), pause)
+    });
+    let stop = async {
+        sleep(Duration::from_secs(2)).await;
+        context.stop();
+    };
+    let [writer, reader] = [(); 2].map(|()| sets.clone());
+    let (peers, ..) = tokio::join!(
+        task::join_all(peers),
+        writer.write(client.clone(), 1, pause),
+        reader.read(client.clone(), 2, pause),
+        stop
+    );
+
+    for check in peers.into_iter().map(|peer| peer.check).chain([sets.judge()]) {
+        assert!(check.holds() && check.judged >= 5, "{check:?}");
+    }
+    let counts = trial.finish().await.counts;
+    assert!(counts[&EventKind::LostResponses] > 0 && counts[&EventKind::ConcurrentWrites] > 0);
 }
 
 /// Each write by its key and log position.
@@ -143,6 +185,7 @@ async fn batches_and_scans_show_each_group_at_the_index_of_its_receipt() {
             let found = keys.iter().zip(got.items).filter_map(|(key, item)| Some((key.clone(), item.unwrap()?.value)));
             let rows = Vec::from_iter(found);
             assert_eq!(rows, model.at(&got.receipts), "round {round} at {level}");
+            assert!(got.receipts.iter().all(|receipt| receipt.is_whole == (level == Level::Linearizable)), "{level}");
             rows
         };
         assert_eq!(batch(Level::Session).await, batch(Level::Linearizable).await, "a session sees its own writes");
@@ -154,6 +197,7 @@ async fn batches_and_scans_show_each_group_at_the_index_of_its_receipt() {
         let pages: Vec<_> = if is_reverse { scan.reverse() } else { scan }.pages().try_collect().await.unwrap();
         let mut last: Option<Bytes> = None;
         for page in &pages {
+            assert!(page.receipts.iter().all(|receipt| !receipt.is_whole));
             let mut expected = model.at(&page.receipts);
             if is_reverse {
                 expected.reverse();

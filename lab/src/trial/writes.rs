@@ -208,12 +208,13 @@ impl Call {
             return Ok(());
         }
 
-        let read = if key.is_empty() { "a range".to_owned() } else { format!("`{}`", show_key(&key)) };
-        self.state.record(
-            kind,
-            &keyspace,
-            format!("a transaction that read {read} lost its first attempt, and had to run again"),
-        );
+        let access = match request.writes.first().and_then(|first| first.write.as_ref()) {
+            _ if !key.is_empty() => format!("read `{}`", show_key(&key)),
+            Some(write) => format!("read a range and wrote `{}`", show_key(&write.key)),
+            None => "read a range".to_owned(),
+        };
+        let text = format!("a transaction that {access} lost its first attempt, and had to run again");
+        self.state.record(kind, &keyspace, text);
         let error = RequestError::Aborted { id, cause: AbortCause::NotPrepared { group: keyspace.group_of(&key) } };
         lock(&self.state.retries).plan(identity, Retry::Fails(error.clone(), u32::MAX));
         Err(error)

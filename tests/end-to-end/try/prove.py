@@ -4,20 +4,21 @@
 Each bug must pass against `fulcrum dev`, and `try` must name its cause in 9 of 10 runs. With the variable FIXED, the
 program has no bug, and must pass under `try`. So must the examples, in 3 times their time against `dev` plus 3 s.
 
-`cargo xtask clients try` builds the packages, and runs this program with one run of each bug.
+`cargo xtask clients try` builds the packages, and runs this program with `--quick`.
 """
 
 import argparse
 import json
 import os
-import random
 import shutil
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 
 from fulcrum.testing import dev_cluster
 
@@ -28,7 +29,7 @@ BUGS = {
     "mail_in_transaction.py": ("repeated-transactions", "orders"),
     "weak_read_before_write.py": ("stale-reads", "limits"),
     "merge_drops_sibling.py": ("concurrent-writes", "carts"),
-    "sum_without_snapshot.py": ("stale-reads", "bank"),
+    "weak_scan_for_a_sum.py": ("stale-reads", "bank"),
     "unfenced_write.ts": ("lost-locks", "billing"),
     "retry_after_unknown_outcome.ts": ("unknown-outcomes", "shop"),
     "retry_without_key/main.go": ("lost-responses", "limits"),
@@ -38,21 +39,29 @@ OPTIONAL_KINDS = ("lost-locks", "unknown-outcomes")
 PYTHON_EXAMPLES = ("cart", "config_cache", "delete_tenant", "job_queue", "lock", "orders", "rate_limiter", "report")
 EXAMPLES = [
     *(f"python/{name}.py" for name in PYTHON_EXAMPLES),
-    *(
-        f"{language}/{name}.{ending}"
-        for language, ending in [("typescript", "ts"), ("rust", "rs")]
-        for name in ("lock", "orders")
-    ),
+    *("typescript/lock.ts", "typescript/orders.ts", "rust/lock.rs", "rust/orders.rs"),
 ]
 RUN_WITHIN = 600
+# One run against `dev` accompanies this many runs of an example, so that both meet the same load of the machine.
+RUNS_PER_COMPARISON = 5
+
+Command = list[str | Path]
 
 
-def build(source, folder):
+@dataclass
+class Run:
+    has_passed: bool
+    seconds: float
+    stdout: str
+    stderr: str
+
+
+def build(source: Path, folder: Path) -> Command:
     """Returns the command that runs a program."""
     if source.suffix == ".py":
         return [sys.executable, source]
     if source.suffix == ".rs":
-        return [Path(shutil.which("fulcrum")).parent / "examples" / source.stem]
+        return [Path(shutil.which("fulcrum") or sys.exit("put fulcrum on the PATH")).parent / "examples" / source.stem]
     if source.suffix == ".go":
         program = folder / source.parent.name
         subprocess.run(["go", "build", "-o", program, source], cwd=ROOT / "clients/go", check=True)
@@ -63,72 +72,78 @@ def build(source, folder):
     return ["node", program]
 
 
-def timed(command, **variables):
+def timed(command: Command, **variables: str) -> Run:
     began = time.monotonic()
-    ended = subprocess.run(
-        command, env=os.environ | variables, capture_output=True, text=True, timeout=RUN_WITHIN, check=False
-    )
-    return ended, time.monotonic() - began
+    ended = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, timeout=RUN_WITHIN)
+    return Run(ended.returncode == 0, time.monotonic() - began, ended.stdout, ended.stderr)
 
 
-def against_dev(command):
+def against_dev(command: Command) -> Run:
+    """The time does not include the start of the cluster."""
     with dev_cluster() as router:
         return timed(command, FULCRUM_ROUTER=router)
 
 
-def under_try(command, flags, **variables):
-    seed = str(random.randrange(1_000_000))
-    return timed(["fulcrum", "try", "-o", "json", "--seed", seed, *flags, "--", *command], **variables)
+def under_try(command: Command, flags: list[str], **variables: str) -> Run:
+    return timed(["fulcrum", "try", "-o", "json", *flags, "--", *command], **variables)
 
 
-def passes(command, flags, runs, **variables):
-    """Returns the times of the runs that have passed under `try`."""
-    times = []
-    for _ in range(runs):
-        ended, took = under_try(command, [*flags, "--runs", "1"], **variables)
-        if ended.returncode == 0:
-            times.append(took)
-        else:
-            print(ended.stderr, ended.stdout)
-    return times
+def count_passes(runs: list[Run]) -> int:
+    """Prints the output of the other runs."""
+    for run in runs:
+        if not run.has_passed:
+            print(run.stderr, run.stdout)
+    return sum(run.has_passed for run in runs)
 
 
-def prove_bug(name, command, runs, is_quick):
-    kind, keyspace = BUGS[name]
-    flags = ["--with", kind] if kind in OPTIONAL_KINDS else []
-    found = 0
+def flags_of(bug: str) -> list[str]:
+    kind, _ = BUGS[bug]
+    return ["--with", kind] if kind in OPTIONAL_KINDS else []
+
+
+def is_found(bug: str, command: Command) -> bool:
+    run = under_try(command, flags_of(bug))
+    cause = json.loads(run.stdout or "{}").get("cause", {})
+    if (cause.get("kind"), cause.get("keyspace")) == BUGS[bug]:
+        return True
+    print(run.stderr, run.stdout)
+    return False
+
+
+def find_once(bug: str, command: Command) -> bool:
     # A busy machine can expose a bug on a calm cluster too. Only the full proof measures how often the search fails.
-    for _ in range(3 if is_quick else runs):
-        ended, _ = under_try(command, flags)
-        cause = json.loads(ended.stdout or "{}").get("cause", {})
-        if (cause.get("kind"), cause.get("keyspace")) != (kind, keyspace):
-            print(ended.stderr, ended.stdout)
-            continue
-        found += 1
-        if is_quick:
-            print(f"{name}: found")
-            return True
-    if is_quick:
-        return False
-
-    is_hidden = any(against_dev(command)[0].returncode == 0 for _ in range(3))
-    fixed = len(passes(command, flags, runs, FIXED="1"))
-    print(f"{name}: passes against dev: {is_hidden}; found in {found} of {runs}; fixed, passes {fixed} of {runs}")
-    return is_hidden and found >= 0.9 * runs and fixed == runs
+    has_found = any(is_found(bug, command) for _ in range(3))
+    print(f"{bug}: {'found' if has_found else 'not found'}")
+    return has_found
 
 
-def prove_example(name, command, runs):
-    ended, usual = against_dev(command)
-    times = passes(command, [], runs)
-    median = statistics.median(times or [0])
+def prove_bug(bug: str, command: Command, runs: int) -> bool:
+    hidden = count_passes([against_dev(command) for _ in range(runs)])
+    found = sum(is_found(bug, command) for _ in range(runs))
+    fixed = count_passes([under_try(command, [*flags_of(bug), "--runs", "1"], FIXED="1") for _ in range(runs)])
     print(
-        f"{name}: passes {len(times)} of {runs}; {usual:.1f} s against dev; "
-        f"under try, median {median:.1f} s, longest {max(times, default=0):.1f} s"
+        f"{bug}: of {runs} runs, {hidden} pass against dev, try names the cause in {found}, and {fixed} pass if fixed"
     )
-    return ended.returncode == 0 and len(times) == runs and median <= 3 * usual + 3
+    return min(hidden, found) >= 0.9 * runs and fixed == runs
 
 
-def main():
+def prove_example(name: str, command: Command, runs: int) -> bool:
+    usual, tried = [], []
+    for number in range(runs):
+        if number % RUNS_PER_COMPARISON == 0:
+            usual.append(against_dev(command))
+        tried.append(under_try(command, ["--runs", "1"]))
+
+    passes = count_passes(tried)
+    dev_median, try_median = (median(run.seconds for run in some) for some in (usual, tried))
+    print(
+        f"{name}: {passes} of {runs} runs pass; median {dev_median:.1f} s against dev, "
+        f"{try_median:.1f} s under try; longest {max(run.seconds for run in tried):.1f} s"
+    )
+    return count_passes(usual) == len(usual) and passes == runs and try_median <= 3 * dev_median + 3
+
+
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--bug-runs", type=int, default=10)
     parser.add_argument("--example-runs", type=int, default=20)
@@ -136,9 +151,8 @@ def main():
     parser.add_argument("--skip", action="append", default=[], help="omit the programs whose path has this text")
     parser.add_argument("only", nargs="*", help="run only the programs whose path has one of these texts")
     args = parser.parse_args()
-    sys.stdout.reconfigure(line_buffering=True)
 
-    def selected(names):
+    def selected(names: Iterable[str]) -> list[str]:
         wanted = [name for name in names if not args.only or any(text in name for text in args.only)]
         return [name for name in wanted if not any(text in name for text in args.skip)]
 
@@ -147,8 +161,9 @@ def main():
         folder = Path(temporary)
         (folder / "node_modules").mkdir()
         (folder / "node_modules/fulcrum-client").symlink_to(ROOT / "clients/typescript")
-        for name in selected(BUGS if args.bug_runs else []):
-            results[name] = prove_bug(name, build(HERE / "bugs" / name, folder), args.bug_runs, args.quick)
+        for bug in selected(BUGS if args.bug_runs else []):
+            command = build(HERE / "bugs" / bug, folder)
+            results[bug] = find_once(bug, command) if args.quick else prove_bug(bug, command, args.bug_runs)
         for name in selected(EXAMPLES if args.example_runs and not args.quick else []):
             results[name] = prove_example(name, build(ROOT / "examples" / name, folder), args.example_runs)
 

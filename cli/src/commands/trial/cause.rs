@@ -38,7 +38,7 @@ impl Cause {
     fn new(verdict: Verdict, kind: Option<EventKind>, events: &[Event]) -> Self {
         let names = BTreeSet::from_iter(events.iter().map(|event| &event.keyspace));
         let keyspace = if kind.is_some() && names.len() == 1 { names.first().copied().cloned() } else { None };
-        Self { verdict, kind, keyspace, events: events[events.len().saturating_sub(EVENTS_SHOWN)..].to_vec() }
+        Self { verdict, kind, keyspace, events: last(events).to_vec() }
     }
 }
 
@@ -107,6 +107,16 @@ pub(super) fn label(keyspaces: &Keyspaces) -> &str {
     }
 }
 
+fn last(events: &[Event]) -> &[Event] {
+    &events[events.len().saturating_sub(EVENTS_SHOWN)..]
+}
+
+/// Lists the last events, each on a line.
+pub(super) fn last_events(events: &[Event]) -> String {
+    let add = |list, event: &Event| format!("{list}\n  {}: {}", event.keyspace, event.text);
+    last(events).iter().fold("The last events:".to_owned(), add)
+}
+
 /// What a program can do about a kind of event.
 fn remedy(kind: EventKind) -> &'static str {
     match kind {
@@ -132,7 +142,8 @@ impl fmt::Display for Cause {
             (_, Some(kind), None) => &format!("Cause: {kind}, in one or more keyspaces."),
             (Verdict::FailsWhenCalm, ..) => {
                 "The command also fails on a calm cluster, so `fulcrum try` did not cause the failure.\n\
-                 All tests of a run share one cluster, which starts empty. --apply FILE creates keyspaces first."
+                 All tests of a run share one cluster, which starts empty. --apply FILE creates keyspaces first.\n\
+                 -v shows the output of each run."
             }
             (Verdict::Flaky, ..) => {
                 "The failed run had no event, so `fulcrum try` did not cause it. The command is flaky."
@@ -142,10 +153,7 @@ impl fmt::Display for Cause {
         };
         writeln!(f, "\n{headline}")?;
         if !self.events.is_empty() {
-            writeln!(f, "The last events:")?;
-        }
-        for Event { keyspace, text, .. } in &self.events {
-            writeln!(f, "  {keyspace}: {text}")?;
+            writeln!(f, "{}", last_events(&self.events))?;
         }
         self.kind.map_or(Ok(()), |kind| writeln!(f, "{}", remedy(kind)))
     }

@@ -1,5 +1,6 @@
 //! Runs the command of `fulcrum try`, each time against a new cluster.
 
+use super::cause::last_events;
 use crate::args::TryArgs;
 use crate::child::{Child, hangups};
 use crate::commands::apply::file::{self, Declaration};
@@ -7,6 +8,7 @@ use crate::context::{Context, note};
 use crate::exit::{CliError, OrFail};
 use crate::render::span;
 use crate::stop_signals::StopSignals;
+use fulcrum_client::KeyspaceSpec;
 use fulcrum_lab::trial::{EventKind, Keyspaces, Trial, TrialOptions, TrialReport};
 use std::io;
 use std::process::{Command, Stdio};
@@ -97,13 +99,19 @@ impl<'a> Runner<'a> {
         let trial = Trial::start(options).await.map_err(|error| CliError::start("cannot start the cluster", &error))?;
         let code = self.supervise(&trial).await;
         let report = trial.finish().await;
+        // A program can wait forever because of an event, and the first run has no time limit.
+        if code.is_err() && self.runs == 1 && !report.events.is_empty() && !self.context.json() {
+            note(format!("\n{}", last_events(&report.events)));
+        }
         Ok(Run { code: code?, report })
     }
 
     /// Creates the keyspaces, runs the command, and ends all processes that it has started.
     async fn supervise(&mut self, trial: &Trial) -> Result<u8, CliError> {
         for Declaration { name, spec, .. } in &self.declarations {
-            let created = trial.direct_client().admin().ensure_keyspace(name, spec.clone()).await;
+            // The file may be that of a production cluster, and this one has no zones.
+            let spec = KeyspaceSpec { zones: None, primary_zone: None, ..spec.clone() };
+            let created = trial.direct_client().admin().ensure_keyspace(name, spec).await;
             created.or_fail(format!("cannot create keyspace '{name}'"))?;
         }
 

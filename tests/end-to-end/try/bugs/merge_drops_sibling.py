@@ -2,28 +2,29 @@
 
 import os
 import threading
+from typing import Any
 
 import fulcrum
 
 phone, laptop = (
-    fulcrum.connect().create_keyspace("carts", exist_ok=True, mode="leaderless", codec=fulcrum.JSON) for _ in range(2)
+    fulcrum.connect().create_keyspace("carts", exist_ok=True, mode="leaderless", groups=1, codec=fulcrum.JSON)
+    for _ in range(2)
 )
 
 
-def merge(siblings):
+def merge(siblings: list[list[str]]) -> set[str]:
     kept = siblings if "FIXED" in os.environ else siblings[-1:]
     return {item for cart in kept for item in cart}
 
 
-def add(device, item):
+def add(device: fulcrum.Keyspace[Any], item: str) -> None:
     device.update("alice", lambda siblings: sorted(merge(siblings) | {item}))
 
 
-add(laptop, "tea")
-phone.siblings("alice")
-later = threading.Timer(0.04, add, (phone, "milk"))
+assert not merge(laptop.siblings("alice").values + phone.siblings("alice").values)
+later = threading.Timer(0.35, add, (phone, "milk"))
 later.start()
 add(laptop, "eggs")
 later.join()
 cart = merge(laptop.siblings("alice").values)
-assert cart == {"tea", "milk", "eggs"}, cart
+assert cart == {"milk", "eggs"}, cart

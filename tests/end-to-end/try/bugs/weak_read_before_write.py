@@ -6,18 +6,18 @@ import time
 import fulcrum
 
 db = fulcrum.connect()
-limits = db.create_keyspace("limits", codec=fulcrum.JSON)
-visits = db.create_keyspace("audit", codec=fulcrum.JSON)
+limits = db.create_keyspace("limits", groups=1, codec=fulcrum.JSON)
+visits = db.create_keyspace("audit", groups=1, codec=fulcrum.JSON)
 
 
-def allow(user, limit):
+def allow(user: str, limit: int) -> bool:
     # This stale read is harmless, so the search must tell the two keyspaces apart.
     visits.put(user, time.time())
     visits.get(user, level="eventual")
     if "FIXED" in os.environ:
         return limits.increment(user, ttl=60) <= limit
     found = limits.get(user, level="eventual")
-    count = (found.value if found else 0) + 1
+    count: int = (found.value if found else 0) + 1
     limits.put(user, count, ttl=60)
     return count <= limit
 
@@ -25,5 +25,5 @@ def allow(user, limit):
 answers = []
 for _ in range(3):
     answers.append(allow("alice", limit=2))
-    time.sleep(0.05)
+    time.sleep(0.2)
 assert answers == [True, True, False], answers

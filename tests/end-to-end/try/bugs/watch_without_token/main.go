@@ -58,7 +58,7 @@ func main() {
 		for cached := ""; cached != colour; {
 			select {
 			case cached = <-values:
-			case <-time.After(time.Second):
+			case <-time.After(2 * time.Second):
 				log.Fatalf("the cache has missed %s", colour)
 			}
 		}
