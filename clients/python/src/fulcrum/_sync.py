@@ -15,7 +15,7 @@ from fulcrum._codecs import BYTES, Codec, M, V
 from fulcrum._keys import OMITTED, Key
 from fulcrum._keyspace import DeleteKey, K
 from fulcrum._results import Batch, Change, Entry, HeldLock, Row, Written
-from fulcrum._runtime import Pending
+from fulcrum._runtime import Pending, now
 from fulcrum._scope import Scope
 from fulcrum._threads import in_caller, run
 from fulcrum._transaction import Handle
@@ -28,6 +28,7 @@ from fulcrum._wire import (
     Seconds,
     SnapshotScanOptions,
     WriteOptions,
+    patience,
 )
 
 P = ParamSpec("P")
@@ -87,7 +88,11 @@ class Watch(_Wrapper, Generic[V]):
         self._inner = inner
 
     def poll(self, timeout: Seconds) -> Change[V] | None:
-        return run(self._inner.poll(timeout))
+        deadline = now() + patience(timeout)
+        while not (change := self._inner._take()):
+            if not run(self._inner._fill(deadline)):
+                break
+        return change
 
     close = _plain(aio.Watch.close)
 

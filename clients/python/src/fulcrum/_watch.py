@@ -2,7 +2,8 @@
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Iterator
+from collections import deque
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from typing import Any, Generic, Self
 
 from fulcrum._codecs import Codec, V
@@ -16,6 +17,37 @@ from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
 # A watch fails after this many seconds without the progress of a group. Routers report progress within 10 s.
 STALL_TIMEOUT = 60.0
+
+
+class _Buffer(Generic[V]):
+    """The events of one message that the application has not taken yet.
+
+    Taking an event is one atomic step, so any thread can do it, and an interrupt cannot skip the later ones.
+    """
+
+    def __init__(self, response: kv.WatchResponse, events: Iterable[Change[V]], before: pb.WatchPosition) -> None:
+        self.response = response
+        self.events = deque(events)
+        self._count = len(self.events)
+        self._before = pb.WatchPosition()
+        self._before.CopyFrom(before)
+
+    def rewind(self, token: pb.WatchToken) -> None:
+        """Moves a token from the end of the message back to the last event that was taken."""
+        response = self.response
+        taken = self._count - len(self.events)
+        if taken >= len(response.current) + len(response.changes):
+            return
+
+        position = token.groups[response.group]
+        # With current values, the position advances only after the whole message.
+        if response.current or not taken:
+            position.CopyFrom(self._before)
+            return
+        last = response.changes[taken - 1]
+        position.CopyFrom(response.position)
+        position.position.CopyFrom(last.position)
+        position.part = last.ordinal + 1
 
 
 class Watch(Generic[V]):
@@ -33,7 +65,7 @@ class Watch(Generic[V]):
         self._request = request
         self._owes_complete = request.include_current
 
-        # The token is part of the request, so a new stream continues after the last change that was returned.
+        # The token is part of the request, so a new stream continues after the last message that was buffered.
         self._token: pb.WatchToken = getattr(request, "from")
         if resume_token:
             if not isinstance(resume_token, str):
@@ -46,10 +78,10 @@ class Watch(Generic[V]):
             request.after_snapshot = b""
             request.include_current = False
 
-        self._changes: Iterator[Change[V]] = iter(())
+        self._buffer: _Buffer[V] = _Buffer(kv.WatchResponse(), (), pb.WatchPosition())
         self._responses: AsyncGenerator[kv.WatchResponse] | None = None
         self._next: asyncio.Future[kv.WatchResponse] | None = None
-        # Whether the result of `_next` has moved to `_changes`.
+        # Whether the result of `_next` has moved to `_buffer`.
         self._is_taken = False
         self._is_closed = False
         self._has_ended = False
@@ -57,7 +89,10 @@ class Watch(Generic[V]):
     @property
     def resume_token(self) -> str:
         """Continues after the last change that was returned. A resumed watch can repeat `current` values."""
-        return format_token(self._token)
+        token = pb.WatchToken()
+        token.CopyFrom(self._token)
+        self._buffer.rewind(token)
+        return format_token(token)
 
     @property
     def has_ended(self) -> bool:
@@ -71,18 +106,27 @@ class Watch(Generic[V]):
         `CompactedError`, or `InvalidError` with `HISTORY_LOST`, start a new watch with `include_current`.
         """
         deadline = now() + patience(timeout)
-        while not self._is_closed:
-            change = next(self._changes, None)
-            if change:
-                return change
-            if self._has_ended:
-                self.close()
+        while not (change := self._take()):
+            if not await self._fill(deadline):
                 break
+        return change
 
-            has_received = await self._receive(deadline)
-            if not has_received:
-                break
-        return None
+    def _take(self) -> Change[V] | None:
+        """Returns the next buffered event, in any thread."""
+        try:
+            return None if self._is_closed else self._buffer.events.popleft()
+        except IndexError:
+            return None
+
+    async def _fill(self, deadline: float) -> bool:
+        """Waits until the buffer has an event. Returns false at the deadline, and at the end of the watch."""
+        while not (self._is_closed or self._buffer.events):
+            if self._buffer.response.ended:
+                self._has_ended = True
+                self.close()
+            elif not await self._receive(deadline):
+                return False
+        return not self._is_closed
 
     async def _receive(self, deadline: float) -> bool:
         """Waits for the next message. At the deadline, the read continues in the background."""
@@ -97,32 +141,32 @@ class Watch(Generic[V]):
         if self._is_taken or not self._next:
             self._next = spawn(anext(responses))
             self._is_taken = False
-        done, _ = await asyncio.wait([self._next], timeout=deadline - now())
-        if not done or self._next.cancelled():
+        awaited = self._next
+        done, _ = await asyncio.wait([awaited], timeout=deadline - now())
+        if not done or awaited.cancelled():
             return False
 
         # A concurrent caller may have taken the same message.
-        if not self._is_taken:
-            self._changes = self._changes_of(self._next.result())
+        if awaited is self._next and not self._is_taken:
+            self._accept(awaited.result())
             self._is_taken = True
         return True
 
-    def _changes_of(self, response: kv.WatchResponse) -> Iterator[Change[V]]:
-        """Yields the changes of a message, and advances the token with them."""
-        if response.HasField("position"):
+    def _accept(self, response: kv.WatchResponse) -> None:
+        """Buffers a message, and then advances the token. In the other order, `resume_token` could skip its events."""
+        has_position = response.HasField("position")
+        position = self._token.groups[response.group] if has_position else pb.WatchPosition()
+        self._buffer = _Buffer(response, self._events_of(response), position)
+        if has_position:
             self._token.map_version = max(self._token.map_version, response.map_version)
-            position = self._token.groups[response.group]
-            for row in response.current:
-                yield self._event("current", response.group, row.key, row.value)
-
-            for change in response.changes:
-                # With current values, the position advances only after the whole message.
-                if not response.current:
-                    position.CopyFrom(response.position)
-                    position.position.CopyFrom(change.position)
-                    position.part = change.ordinal + 1
-                yield self._decode(response.group, change)
             position.CopyFrom(response.position)
+
+    def _events_of(self, response: kv.WatchResponse) -> Iterator[Change[V]]:
+        group = response.group
+        for row in response.current:
+            yield self._event("current", group, row.key, row.value)
+        for change in response.changes:
+            yield self._decode(group, change)
 
         if response.current_complete and self._owes_complete:
             self._owes_complete = False
@@ -131,7 +175,6 @@ class Watch(Generic[V]):
             time_ms = response.time_ms or None
             staleness = response.staleness_us / 1e6 if response.HasField("staleness_us") else None
             yield Change("progress", self._codec, response.group or None, time_ms=time_ms, staleness=staleness)
-        self._has_ended = response.ended
 
     def _event(self, kind: Any, group: int, key: bytes, stored: pb.Value) -> Change[V]:
         return Change(kind, self._codec, group, key, stored.version, stored.value, stored.expires_at_ms or None)
