@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"iter"
+	"slices"
 	"strings"
 	"time"
 
@@ -121,10 +122,19 @@ func (q requests) scan(
 
 	pages := resumable{lifetime: context.WithoutCancel(ctx), method: "Kv/Scan", request: request, history: h}
 	defer pages.close()
-	for {
+	// The application can pause for any time, and the router keeps the cut of a whole scan only for an open stream.
+	var heldBack *pb.ScanPage
+	for holdsBack := slices.ContainsFunc(page.Receipts, mayBeOfCut); ; holdsBack = false {
 		q.observe(ctx, page.Receipts...)
+		if heldBack != nil && !consume(heldBack) {
+			return nil
+		}
+		heldBack = nil
+
 		isLast := len(page.ResumeToken) == 0 || (keys.Limit > 0 && page.Count >= request.Limit)
-		if !consume(page) || isLast {
+		if holdsBack && !isLast {
+			heldBack = page
+		} else if !consume(page) || isLast {
 			return nil
 		}
 
@@ -138,6 +148,11 @@ func (q requests) scan(
 			return err
 		}
 	}
+}
+
+// mayBeOfCut tests for the basis that routers give to each receipt of a cut. Other reads can have it too.
+func mayBeOfCut(receipt *Receipt) bool {
+	return receipt.Whole && receipt.Basis == pb.StalenessBasis_STALENESS_BASIS_CONFIRMING_ROUND
 }
 
 func (q requests) nextPage(ctx context.Context, pages *resumable, r *retries, page proto.Message) error {

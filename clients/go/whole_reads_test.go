@@ -110,3 +110,19 @@ func TestBatchThatLosesItsMomentStartsAgainOnceAndThenNamesTheOption(t *testing.
 	equal(t, failure.Error(), "fulcrum: use AllowTorn()")
 	routers.locked(func() { equal(t, len(routers.batches[2].Moment), 0) })
 }
+
+func TestAStreamKeepsTheCutWhileTheApplicationHasTheFirstPage(t *testing.T) {
+	for basis, want := range map[string][]string{
+		"CONFIRMING_ROUND": {"a: none ANSWERED", "b: none ANSWERED"},
+		"LEASE":            {"a: none", "b: none ANSWERED"},
+	} {
+		const first = `scan {rows {key: "a" value {}} resume_token: "1" receipts {whole: true basis: STALENESS_BASIS_%s}}`
+		client, routers := scripted(t, fmt.Sprintf(first, basis), `rows {key: "b" value {}}`)
+		var seen []string
+		for entry, err := range plain(client).Scan(ctx, fulcrum.Range{}) {
+			check(err)
+			seen = append(seen, entry.Key+": "+routers.states())
+		}
+		equal(t, seen, want)
+	}
+}

@@ -55,6 +55,8 @@ class Routers:
         self._script = iter(script)
         self.histories: list[Any] = []
         self.batches: list[kv.BatchGetRequest] = []
+        self.scans: list[kv.ScanRequest] = []
+        """The scans that have opened a stream."""
         self.ports: list[int] = []
         self.arrivals: list[Arrival] = []
         self.id_requests: list[Arrival] = []
@@ -109,7 +111,8 @@ class Routers:
                     await stream.send_message(stream._send_type(answers=[{"id": call.id, **answer}]))
 
     async def _single(self, stream: Any) -> None:
-        await stream.recv_message()
+        if isinstance(request := await stream.recv_message(), kv.ScanRequest):
+            self.scans.append(request)
         header = stream.metadata.get("fulcrum-call-bin")
         self.histories.append(header and pb.CallHistory.FromString(header))
         for response in next(self._script):

@@ -198,7 +198,7 @@ async def test_each_stream_carries_the_current_token(connect: Any, shared: fulcr
     keyspace = (await connect(token=lambda: tokens[-1])).keyspace(shared.name)
     for token in ("second", "third"):
         tokens.append(token)
-        await done(keyspace.count("key"))
+        await done(keyspace.held_lock("key"))
         assert sent[-1] == {"authorization": f"Bearer {token}"}
     with pytest.raises(fulcrum.InvalidError, match="without encryption"):
         await connect("192.0.2.1:7400", token="secret")

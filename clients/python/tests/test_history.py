@@ -47,12 +47,12 @@ async def test_a_write_stays_one_call_under_a_new_id_and_outside_the_pipeline() 
 
 async def test_a_resumed_scan_omits_the_time_of_the_application() -> None:
     page = {"rows": [{"key": b"key", "value": {}}], "resume_token": b"1"}
-    async with scripted([page, BUSY], [BUSY], [{}]) as (db, routers):
+    async with scripted({"scan": page}, [page, BUSY], [BUSY], [{}]) as (db, routers):
         async for _ in db.keyspace("a").scan():
             await asyncio.sleep(0.1)
             asked_at = time.monotonic()
-        assert routers.histories[2].elapsed_us <= (time.monotonic() - asked_at) * 1e6
-    assert routers.states() == [None, ANSWERED, FAILED]
+        assert routers.histories[3].elapsed_us <= (time.monotonic() - asked_at) * 1e6
+    assert routers.states() == [None, ANSWERED, ANSWERED, FAILED]
 
 
 async def test_the_parts_and_repeated_items_of_a_batch_are_one_call() -> None:

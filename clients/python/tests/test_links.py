@@ -129,8 +129,8 @@ async def test_calls_carry_the_current_span(connect: Any, shared: Any, prefix: s
     monkeypatch.setattr(grpclib.client.Channel, "request", record_call)
     with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(0xAB, 0xCD, False, trace.TraceFlags(1)))):
         await done(keyspace.get(prefix))
-        await done(keyspace.count(prefix))
+        await done(keyspace.held_lock(prefix))
     await done(keyspace.get(prefix))
 
     assert (traces[0].hex(), traces[-1]) == (f"{0xAB:032x}{0xCD:016x}01", b"")
-    assert (headers["Pipeline"], headers["Scan"]) == (None, f"00-{0xAB:032x}-{0xCD:016x}-01")
+    assert (headers["Pipeline"], headers["GetLock"]) == (None, f"00-{0xAB:032x}-{0xCD:016x}-01")

@@ -529,7 +529,7 @@ export class Keyspace<V = Buffer> {
     }
   }
 
-  private async *pages(options: ScanOptions, { countOnly }: { countOnly: boolean }): AsyncGenerator<v1.ScanPage> {
+  private pages(options: ScanOptions, { countOnly }: { countOnly: boolean }): AsyncIterable<v1.ScanPage> | [] {
     const { reverse, keysOnly, limit } = options;
     const request = {
       keyspace: this.name,
@@ -540,16 +540,7 @@ export class Keyspace<V = Buffer> {
       options: this.requests.readOptions(options),
       ...option.rangeToWire(options),
     };
-    if (limit === 0) return;
-
-    for await (const page of this.requests.pages(wire.rpc.scan, request, options)) {
-      yield page;
-      if (!limit) continue;
-
-      // A resumed scan asks only for the remaining rows.
-      request.limit -= numberOf(page.count);
-      if (request.limit === 0) return;
-    }
+    return limit === 0 ? [] : this.requests.scan(request, options);
   }
 
   private deadline(options: CallOptions) {

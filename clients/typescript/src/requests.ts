@@ -16,6 +16,7 @@ export type Write = v1.IWrite & { key: Buffer };
 /** The result of a read of one key. */
 export type Found = { values: v1.Value[]; context: Uint8Array; receipt: wire.Receipt };
 type LockAction = Pick<v1.IWriteLockRequest, 'acquire' | 'renew' | 'release'>;
+type ScanRequest = v1.IScanRequest & { limit: number };
 type Page = { resumeToken: Uint8Array; receipts: v1.Receipt[] };
 
 /** The read before a leaderless write accepts `eventual`, because a write may need fewer replicas than a read. */
@@ -261,15 +262,34 @@ export class Requests {
     return lock ?? undefined;
   }
 
+  /** Yields the pages of a scan. Most scans have one page, for which the pipeline is cheaper than a stream. */
+  async *scan(request: ScanRequest, options: CallOptions): AsyncGenerator<v1.ScanPage, void> {
+    const history = new History();
+    const retries = new Retries(this.core.deadline(options), this, history);
+    const first = (await this.core.callKeys({ scan: request }, retries)).scan!;
+    for (const receipt of first.receipts) this.session.observe(receipt, options);
+    if (!advanceScan(request, first)) return yield first;
+
+    // The application can pause for any time, and the router keeps the cut of a whole scan only for an open stream.
+    const heldBack = first.receipts.some(mayBeOfCut) ? [first] : [];
+    if (heldBack.length === 0) yield first;
+    for await (const page of this.pages(wire.rpc.scan, request, options, history)) {
+      const hasMore = advanceScan(request, page);
+      yield* [...heldBack.splice(0), page];
+      if (!hasMore) return;
+    }
+  }
+
   /** Yields the pages of a range, and resumes after failures. The time limit applies to each page. */
   async *pages<Q extends Partial<v1.IScanRequest>, R extends Page>(
     method: wire.Method<Q, R>,
     request: Q,
     options: CallOptions,
+    history = new History(),
   ) {
     // A range delete is a write, and is always safe to repeat.
     const mayRepeat = method.path === wire.rpc.scan.path ? undefined : () => true;
-    const history = new History();
+    history.begunAt = now();
     const retries = new Retries(this.core.deadline(options), { mayRepeat, session: this.session }, history);
 
     for await (const page of this.core.stream(method, request, retries)) {
@@ -344,6 +364,21 @@ export class Requests {
 
 /** Builds an operation from the fields that all writes share. */
 type Operation = (fields: Pick<v1.IPutRequest, 'keyspace' | 'idempotency' | 'session'>) => v1.IPipelineOp;
+
+/** Makes a request ask for the rows after a page. Returns false if the scan has ended. */
+function advanceScan(request: ScanRequest, page: v1.ScanPage): boolean {
+  request.resumeToken = page.resumeToken;
+  if (request.limit > 0) {
+    request.limit -= wire.numberOf(page.count);
+    if (request.limit === 0) return false;
+  }
+  return page.resumeToken.length > 0;
+}
+
+/** Routers give this basis to each receipt of a cut. Other reads can have it too. */
+function mayBeOfCut({ whole, basis }: v1.Receipt): boolean {
+  return whole && basis === v1.StalenessBasis.STALENESS_BASIS_CONFIRMING_ROUND;
+}
 
 /** Divides the positions of keys into requests. */
 function partsOf(keys: Buffer[]): number[][] {

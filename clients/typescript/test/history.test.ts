@@ -38,14 +38,14 @@ describe('the history of a call', () => {
 
   it('omits the time of the application from a resumed scan', async (t) => {
     const page = { rows: [{ key: Buffer.from('key'), value: {} }], resumeToken: Buffer.from('1') };
-    const { keyspace, routers } = await scripted(t, page, BUSY, {});
+    const { keyspace, routers } = await scripted(t, { scan: page }, page, BUSY, {});
     let askedAt = Infinity;
     for await (const _ of keyspace.scan()) {
       await sleep(100);
       askedAt = performance.now();
     }
-    assert.ok(numberOf(routers.histories[2]!.elapsedUs) <= (performance.now() - askedAt) * 1000);
-    assert.equal(routers.states, 'none ANSWERED FAILED');
+    assert.ok(numberOf(routers.histories[3]!.elapsedUs) <= (performance.now() - askedAt) * 1000);
+    assert.equal(routers.states, 'none ANSWERED ANSWERED FAILED');
   });
 
   it('covers the parts and the repeated items of a batch', async (t) => {

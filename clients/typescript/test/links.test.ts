@@ -111,7 +111,7 @@ describe('behind a proxy', { concurrency: true }, () => {
   it('watches and calls exceed the streams of one connection', async (t) => {
     const { keyspace } = await through(t, new Gateway(12).server);
     const watches = await Promise.all(range(20).map(() => keyspace.watch({ key: 'crowded' }).start()));
-    for (const _ of range(15)) await keyspace.count({ prefix: 'crowded' });
+    for (const _ of range(15)) await keyspace.heldLock('crowded');
     await keyspace.put('crowded', '');
     assert.deepEqual(new Set(await Promise.all(watches.map(nextKind))), new Set(['put']));
   });
@@ -169,11 +169,11 @@ describe('behind a proxy', { concurrency: true }, () => {
 
     await context.with(trace.setSpanContext(context.active(), span), async () => {
       await keyspace.get('traced');
-      await keyspace.count({ prefix: 'traced' });
+      await keyspace.heldLock('traced');
       await client.transact((t) => t.get(keyspace, 'traced'));
     });
     const call = (path: string) => gateway.calls.find(({ headers }) => headers[':path']?.endsWith(path))!;
-    assert.equal(call('Scan').headers['traceparent'], `00-${span.traceId}-${span.spanId}-01`);
+    assert.equal(call('GetLock').headers['traceparent'], `00-${span.traceId}-${span.spanId}-01`);
     for (const path of ['Kv/Pipeline', 'Transactions/Pipeline']) {
       assert.ok(Buffer.concat(call(path).body).includes(`${span.traceId}${span.spanId}01`, 0, 'hex'), path);
     }

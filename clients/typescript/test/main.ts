@@ -7,6 +7,7 @@ import './history.test.js';
 import './scenarios.test.js';
 import './calls.test.js';
 import './whole-reads.test.js';
+import './scans.test.js';
 import './values.test.js';
 import './slips.test.js';
 import './scopes.test.js';

@@ -43,6 +43,8 @@ function endWith(stream: http2.ServerHttp2Stream, { error }: typeof BUSY): void 
 class Routers {
   readonly histories: (v1.CallHistory | null)[] = [];
   readonly batches: v1.BatchGetRequest[] = [];
+  /** The scans that have opened a stream. */
+  readonly scans: v1.ScanRequest[] = [];
   readonly ports: number[] = [];
   readonly arrivals: Arrival[] = [];
   readonly idRequests: Arrival[] = [];
@@ -78,6 +80,7 @@ class Routers {
     if (path.endsWith('/GetKeyspace'))
       return send(stream, v1.Keyspace.encode({ options: { mode: v1.Mode.MODE_SYNC }, mayRepeatPuts: true }));
     if (path.endsWith('/Scan') || path.endsWith('/GetOutcome')) {
+      if (path.endsWith('/Scan')) this.scans.push(v1.ScanRequest.decode(request));
       const header = headers['fulcrum-call-bin'];
       const response = this.next(header ? v1.CallHistory.decode(Buffer.from(`${header}`, 'base64')) : null);
       const type = path.endsWith('/Scan') ? v1.ScanPage : v1.TransactionOutcomeResponse;

@@ -415,26 +415,54 @@ class Access:
     async def scan(self, prefix: bytes, options: ScanOptions, count_only: bool = False) -> AsyncGenerator[kv.ScanPage]:
         request = self.scan_request(prefix, options)
         request.count_only = count_only
-        limit = options.get("limit")
-        if limit == 0:
+        timeout = options.get("timeout")
+        if options.get("limit") == 0:
             return
 
-        async for page in self.pages(wire.SCAN, request, options.get("timeout")):
-            self.session.forget_contexts(row.key for row in page.rows)
+        # Most scans have one page, for which the pipeline is cheaper than a stream.
+        history = History()
+        page = await self.core.call(
+            wire.SCAN, request, Retries(self.core.deadline(timeout), None, self.session, history)
+        )
+        self.session.observe(page.receipts)
+        if not self._advance_scan(request, page):
             yield page
-            if limit:
-                # A resumed scan asks only for the remaining rows.
-                request.limit -= page.count
-                if not request.limit:
-                    return
+            return
+
+        # The application can pause for any time, and the router keeps the cut of a whole scan only for an open stream.
+        held_back = [page] if _may_have_cut(page) else []
+        if not held_back:
+            yield page
+        async for page in self.pages(wire.SCAN, request, timeout, history):
+            has_more = self._advance_scan(request, page)
+            if held_back:
+                yield held_back.pop()
+            yield page
+            if not has_more:
+                return
+
+    def _advance_scan(self, request: kv.ScanRequest, page: kv.ScanPage) -> bool:
+        """Makes `request` ask for the rows after a page. Returns false if the scan has ended."""
+        self.session.forget_contexts(row.key for row in page.rows)
+        request.resume_token = page.resume_token
+        if request.limit:
+            request.limit -= page.count
+            if not request.limit:
+                return False
+        return bool(page.resume_token)
 
     async def pages(
-        self, method: Method[Page], request: kv.ScanRequest | kv.DeleteRangeRequest, timeout: float | None
+        self,
+        method: Method[Page],
+        request: kv.ScanRequest | kv.DeleteRangeRequest,
+        timeout: float | None,
+        history: History | None = None,
     ) -> AsyncGenerator[Page]:
         """Yields the pages of a range, and resumes after failures. The timeout applies to each page."""
         # A range delete is a write, and is always safe to repeat.
         may_repeat = True if isinstance(request, kv.DeleteRangeRequest) else None
-        history = History()
+        history = history or History()
+        history.begun = now()
         retries = Retries(self.core.deadline(timeout), may_repeat, self.session, history)
 
         async with Closing(self.core.stream(method, request, retries)) as pages:
@@ -446,6 +474,11 @@ class Access:
                 request.resume_token = page.resume_token
                 history.begun = now()
                 retries.restart(self.core.deadline(timeout))
+
+
+def _may_have_cut(page: kv.ScanPage) -> bool:
+    """Routers give this basis to each receipt of a cut. Other reads can have it too."""
+    return any(receipt.whole and receipt.basis == pb.STALENESS_BASIS_CONFIRMING_ROUND for receipt in page.receipts)
 
 
 async def until_unchanged(key: bytes, attempt: Callable[[], Awaitable[T]], deadline: float) -> T:

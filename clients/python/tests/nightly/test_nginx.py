@@ -43,7 +43,7 @@ async def test_no_call_notices_the_limits(nginx, shared, prefix):
         for _ in range(50):
             await asyncio.gather(keyspace.put(prefix + "large", bytes(60_000)), counters.increment("a"))
         for _ in range(110):
-            await asyncio.gather(counters.increment("a"), *(keyspace.count((fulcrum.partition(1),)) for _ in range(10)))
+            await asyncio.gather(counters.increment("a"), *(keyspace.held_lock("free") for _ in range(10)))
         await keyspace.put_many({f"{prefix}{number}": bytes(300_000) for number in range(10)})
         await keyspace.put(prefix, "")
 
