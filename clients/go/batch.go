@@ -157,51 +157,56 @@ func (q requests) writeBatch(ctx context.Context, writes []*pb.Write) ([]error, 
 		return nil, err
 	}
 
-	failures := make([]error, len(writes))
-	var singles sync.WaitGroup
-	writeSingly := func(index int) {
-		singles.Go(func() { _, failures[index] = q.write(ctx, writes[index]) })
-	}
 	if mode == pb.Mode_MODE_LEADERLESS {
-		for index := range writes {
-			writeSingly(index)
-		}
-		singles.Wait()
-		return failures, nil
+		return q.writeLeaderless(ctx, writes)
 	}
 
 	items, r, err := q.batch(ctx, writes)
 	if err != nil {
 		return nil, err
 	}
+	failures := make([]error, len(writes))
 	var repeats []int
 	for index, item := range items {
 		if item.GetOutcome().GetStored() != nil {
 			failures[index] = recreated()
 		}
-		if item.GetError() == nil {
-			continue
-		}
-
-		// A write is sent again only if no attempt of the batch can have applied it.
-		switch failure := errorOf(item.GetError()); {
-		case r.isInDoubt:
-			failures[index] = r.final(failure)
-		case errors.Is(failure, ErrUnavailable) || hasCode(failure, newIDCodes...):
+		if isRepeated(item, r) {
 			repeats = append(repeats, index)
-		default:
-			failures[index] = failure
+		} else if item.GetError() != nil {
+			failures[index] = itemFailure(item, r)
 		}
 	}
+	q.writeSingly(ctx, writes, repeats, failures)
+	return failures, nil
+}
 
+// isRepeated reports whether a failed write is sent again. No attempt of its batch can have applied it then.
+func isRepeated(item *pb.BatchWriteResponse_Item, r *retries) bool {
+	if item.GetError() == nil || r.isInDoubt {
+		return false
+	}
+	failure := errorOf(item.GetError())
+	return errors.Is(failure, ErrUnavailable) || hasCode(failure, newIDCodes...)
+}
+
+func itemFailure(item *pb.BatchWriteResponse_Item, r *retries) error {
+	if r.isInDoubt {
+		return r.final(errorOf(item.GetError()))
+	}
+	return errorOf(item.GetError())
+}
+
+// writeSingly sends the writes at some positions in requests of their own, and records their failures.
+func (q requests) writeSingly(ctx context.Context, writes []*pb.Write, positions []int, failures []error) {
 	if cmp.Or(failures...) != nil {
 		q.batchHistory.keepFailed()
 	}
-	for _, index := range repeats {
-		writeSingly(index)
+	var singles sync.WaitGroup
+	for _, position := range positions {
+		singles.Go(func() { _, failures[position] = q.write(ctx, writes[position]) })
 	}
 	singles.Wait()
-	return failures, nil
 }
 
 // batchError has the kind of its first failure if nothing was applied.

@@ -9,6 +9,9 @@ import (
 	pb "fulcrum.example/fulcrum/fulcrumpb"
 )
 
+// These errors mean that a causal context is outdated, or that the keyspace was created again in another mode.
+var outdatedContextCodes = []string{"TOO_MANY_SIBLINGS", "NOT_IN_MODE"}
+
 // keyspace is what all handles of one keyspace share.
 type keyspace struct {
 	client         *Client
@@ -244,22 +247,25 @@ func (q requests) write(ctx context.Context, write *pb.Write) (*pb.WriteResponse
 	}
 
 	if isKnown {
-		// These errors mean that the context is outdated, or that the keyspace was created again in another mode.
-		if written, err := q.writeOne(ctx, write, known); !hasCode(err, "TOO_MANY_SIBLINGS", "NOT_IN_MODE") {
+		if written, err := q.writeOne(ctx, write, known); !hasCode(err, outdatedContextCodes...) {
 			return written, err
 		}
 	}
 
-	// The read accepts Eventual, because a write may need fewer replicas than a read.
-	options := &pb.ReadOptions{Consistency: Session.wire, Acceptable: []*pb.Consistency{Eventual.wire}}
-	options.Session = q.session.token()
 	ownCall := requests{keyspace: q.keyspace, session: q.session}
-	found, err := ownCall.get(ctx, write.Key, options)
+	found, err := ownCall.get(ctx, write.Key, q.contextRead())
 	if err != nil {
 		return nil, err
 	}
 	q.contexts.take(write.Key)
 	return q.writeOne(ctx, write, found.Context)
+}
+
+// contextRead returns the options of the read before a write. It accepts Eventual, because a write may need fewer
+// replicas than a read.
+func (q requests) contextRead() *pb.ReadOptions {
+	acceptable := []*pb.Consistency{Eventual.wire}
+	return &pb.ReadOptions{Consistency: Session.wire, Acceptable: acceptable, Session: q.session.token()}
 }
 
 func (q requests) writeOne(ctx context.Context, write *pb.Write, causal []byte) (*pb.WriteResponse, error) {
@@ -295,13 +301,16 @@ func (q requests) writeOne(ctx context.Context, write *pb.Write, causal []byte) 
 		return nil, conditionFailed(q.name, string(write.Key), failed.GetCurrentVersion())
 	}
 
-	// After a write that left siblings, the next one reads the key first. Siblings would accumulate otherwise.
-	if stored := written.Outcome.GetStored(); stored != nil {
-		if stored.Siblings == 0 || (stored.Siblings == 1 && write.GetPut() != nil) {
-			q.contexts.remember(write.Key, stored.Context)
-		}
-	}
+	q.rememberStored(write, written.Outcome.GetStored())
 	return written, nil
+}
+
+// rememberStored keeps the context after a leaderless write. If that left siblings, the next write reads the key first.
+// Siblings would accumulate otherwise.
+func (q requests) rememberStored(write *pb.Write, stored *pb.WriteOutcome_Stored) {
+	if stored != nil && (stored.Siblings == 0 || (stored.Siblings == 1 && write.GetPut() != nil)) {
+		q.contexts.remember(write.Key, stored.Context)
+	}
 }
 
 // send makes all attempts of a write under one idempotency key.

@@ -2,8 +2,8 @@
 // contexts. A method that receives a `history` continues that call. Otherwise it begins a new one.
 
 import { type CallOptions, type Core, NEW_ID_CODES, Retries } from './core.js';
-import { type Deadline, now } from './deadline.js';
-import { BatchError, type FulcrumError, UnavailableError, UnknownOutcomeError } from './errors.js';
+import { Deadline, now } from './deadline.js';
+import { BatchError, type FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError } from './errors.js';
 import { History } from './history.js';
 import { toBinary } from './keys.js';
 import { type BatchOptions, levelToWire, type ReadOptions } from './options.js';
@@ -21,6 +21,8 @@ type Page = { resumeToken: Uint8Array; receipts: v1.Receipt[] };
 
 /** The read before a leaderless write accepts `eventual`, because a write may need fewer replicas than a read. */
 const CONTEXT_READ: ReadOptions = { level: 'session', accept: ['eventual'] };
+/** These errors mean that a causal context is outdated, or that the keyspace was created again in another mode. */
+const OUTDATED_CONTEXT_CODES = ['TOO_MANY_SIBLINGS', 'NOT_IN_MODE'];
 /** The limits of a router for the keys of one request, and for their size with the values. */
 export const BATCH_MAX_KEYS = 1024;
 const BATCH_MAX_BYTES = 8 << 20;
@@ -160,8 +162,7 @@ export class Requests {
     const context = known ?? (await this.get(write.key, deadline, CONTEXT_READ)).context;
     this.session.takeContext(write.key);
     return this.writeOne({ ...write, context }, deadline, options, history).catch((error) => {
-      // The known context is outdated, or the keyspace was created again in another mode.
-      if (!known || !hasCode(error, 'TOO_MANY_SIBLINGS', 'NOT_IN_MODE')) throw error;
+      if (!known || !hasCode(error, ...OUTDATED_CONTEXT_CODES)) throw error;
       return this.write(write, deadline, options, history);
     });
   }
@@ -170,13 +171,9 @@ export class Requests {
   async writeMany(writes: Write[], deadline: Deadline, options: CallOptions, history = new History()): Promise<void> {
     if (writes.length === 0) return;
     if (writes.length > 1 && exceedsRequest(writes)) return this.writeInHalves(writes, deadline, options, history);
-    const writeSingly = this.singleWriter(writes, deadline, options, history);
 
     const mode = await this.mode(deadline);
-    if (mode === v1.Mode.MODE_LEADERLESS) {
-      throwIfAny(await Promise.all(writes.map(writeSingly)));
-      return;
-    }
+    if (mode === v1.Mode.MODE_LEADERLESS) return this.writeLeaderless(writes, deadline, options, history);
 
     const response = await this.batch(writes, deadline, options, history).catch((error: FulcrumError) => {
       if (!error.isTooLarge || writes.length === 1) throw error;
@@ -187,21 +184,67 @@ export class Requests {
     if (items.some((item) => item.outcome?.stored)) throw recreatedError();
     if (!items.some((item) => item.error)) return;
 
-    // A write is sent again only if no attempt of the batch can have applied it.
-    const failures = items.map((item) => {
-      if (!item.error) return undefined;
-      const error = wire.errorOf(item.error);
-      if (error.nothingApplied && retries.isInDoubt) return retries.final(error) as FulcrumError;
-
-      const isTransient = error instanceof UnavailableError || NEW_ID_CODES.includes(error.code);
-      return isTransient ? undefined : error;
-    });
+    const failures = items.map((item) => finalFailure(item, retries));
     if (failures.some(Boolean)) history.keepFailed();
 
+    const writeSingly = this.singleWriter(writes, deadline, options, history);
     const results = writes.map(
       (write, index) => failures[index] ?? (items[index]!.error ? writeSingly(write) : undefined),
     );
     throwIfAny(await Promise.all(results));
+  }
+
+  /** Sends the last write of each key. A write that the batch cannot carry is sent alone, so that it fails alone. */
+  private async writeLeaderless(writes: Write[], deadline: Deadline, options: CallOptions, history: History) {
+    const lastWrites = new Map(writes.map((write) => [toBinary(write.key), write]));
+    const batch = await this.withContexts([...lastWrites.values()], deadline);
+    const sending = batch.length > 0 ? this.batch(batch, deadline, options, history) : undefined;
+    const response = await sending?.catch((error) => {
+      if (!(error instanceof InvalidError)) throw error;
+    });
+
+    const results = new Map<string, FulcrumError | undefined>();
+    batch.forEach((write, index) => {
+      const item = response?.items[index];
+      const failure = item && finalFailure(item, response.retries);
+      if (item?.outcome) this.rememberStored(write, item.outcome);
+
+      const isFinal = item?.outcome || (failure && !hasCode(failure, ...OUTDATED_CONTEXT_CODES));
+      if (isFinal) results.set(toBinary(write.key), failure);
+      // The single write tries this context, and reads the key if it is outdated.
+      else this.session.rememberContext(write.key, write.context!);
+    });
+    if ([...results.values()].some(Boolean)) history.keepFailed();
+
+    const writeSingly = this.singleWriter(writes, deadline, options, history);
+    const resultOf = (write: Write, name = toBinary(write.key)) =>
+      results.has(name) ? results.get(name) : writeSingly(write);
+    throwIfAny(await Promise.all(writes.map((write) => resultOf(write))));
+  }
+
+  /** Returns copies of writes with their known causal contexts, and reads the others. It omits those that fail. */
+  private async withContexts(writes: Write[], deadline: Deadline): Promise<Write[]> {
+    const copies: Write[] = writes.map((write) => ({ ...write, context: this.session.takeContext(write.key) }));
+    const unknown = copies.filter(({ context }) => !context);
+    if (unknown.length === 0) return copies;
+
+    // A silent group must leave time for the writes of the others.
+    const retries = new Retries(new Deadline(deadline.leftMs / 2, deadline.signal), this, new History());
+    const keys = unknown.map(({ key }) => key);
+    const batchGet = { keyspace: this.keyspace, keys, options: this.readOptions(CONTEXT_READ) };
+    // After an error, the single writes report its cause.
+    const answer = await this.core.callKeys({ batchGet }, retries).catch(() => undefined);
+
+    for (const receipt of answer?.batchGet!.receipts ?? []) this.session.observe(receipt);
+    answer?.batchGet!.items.forEach(({ context, error }, index) => {
+      if (!error) unknown[index]!.context = context;
+    });
+    return copies.filter(({ context }) => context);
+  }
+
+  /** After a write that left siblings, the next one reads the key first. Siblings would accumulate otherwise. */
+  private rememberStored({ key, put }: Write, { stored }: v1.WriteOutcome): void {
+    if (stored?.siblings === (put ? 1 : 0)) this.session.rememberContext(key, stored.context);
   }
 
   /** Splits a batch that is too large for a router or proxy. The halves take turns, to keep the order of each key. */
@@ -328,9 +371,7 @@ export class Requests {
     const receipt = this.session.observe(message, options);
     if (outcome.conditionFailed) throw wire.failedCondition(this.keyspace, key, outcome.conditionFailed);
 
-    // After a write that left siblings, the next one reads the key first. Siblings would accumulate otherwise.
-    const ownValues = put ? 1 : 0;
-    if (outcome.stored?.siblings === ownValues) this.session.rememberContext(key, outcome.stored.context);
+    this.rememberStored({ key, put }, outcome);
     return { outcome, written: new Written(key, outcome, receipt) };
   }
 
@@ -385,6 +426,16 @@ function partsOf(keys: Buffer[]): number[][] {
   const positions = [...keys.keys()];
   const length = Math.ceil(keys.length / BATCH_MAX_KEYS);
   return Array.from({ length }, (_, part) => positions.slice(part * BATCH_MAX_KEYS, (part + 1) * BATCH_MAX_KEYS));
+}
+
+/** Returns the error of an item, unless its write is sent again. No attempt of the batch can have applied it then. */
+function finalFailure(item: v1.BatchWriteResponse.Item, retries: Retries): FulcrumError | undefined {
+  if (!item.error) return undefined;
+  const error = wire.errorOf(item.error);
+  if (error.nothingApplied && retries.isInDoubt) return retries.final(error) as FulcrumError;
+
+  const isTransient = error instanceof UnavailableError || NEW_ID_CODES.includes(error.code);
+  return isTransient ? undefined : error;
 }
 
 function recreatedError(): FulcrumError {

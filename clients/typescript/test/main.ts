@@ -8,6 +8,7 @@ import './scenarios.test.js';
 import './calls.test.js';
 import './whole-reads.test.js';
 import './scans.test.js';
+import './leaderless-batches.test.js';
 import './values.test.js';
 import './slips.test.js';
 import './scopes.test.js';

@@ -1,0 +1,87 @@
+package fulcrum
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	pb "fulcrum.example/fulcrum/fulcrumpb"
+)
+
+// writeLeaderless is writeBatch for a leaderless keyspace. A write that the batch cannot carry is sent alone, so that
+// it fails alone.
+func (q requests) writeLeaderless(ctx context.Context, writes []*pb.Write) ([]error, error) {
+	contexts := q.contextsOf(ctx, writes)
+	var batch []*pb.Write
+	var batched, singles []int
+	for position, write := range writes {
+		if causal, ok := contexts[position]; ok {
+			batch = append(batch, &pb.Write{Key: write.Key, Mutation: write.Mutation, Context: causal})
+			batched = append(batched, position)
+		} else {
+			singles = append(singles, position)
+		}
+	}
+
+	var items []*pb.BatchWriteResponse_Item
+	var r *retries
+	var err error
+	if len(batch) > 0 {
+		items, r, err = q.batch(ctx, batch)
+	}
+	if err != nil && !errors.Is(err, ErrInvalid) {
+		return nil, err
+	}
+
+	failures := make([]error, len(writes))
+	for index, position := range batched {
+		switch {
+		case err != nil || isRepeated(items[index], r) || hasOutdatedContext(items[index], r):
+			// The single write tries this context, and reads the key if it is outdated.
+			q.contexts.remember(writes[position].Key, contexts[position])
+			singles = append(singles, position)
+		case items[index].GetError() != nil:
+			failures[position] = itemFailure(items[index], r)
+		default:
+			q.rememberStored(writes[position], items[index].GetOutcome().GetStored())
+		}
+	}
+	q.writeSingly(ctx, writes, singles, failures)
+	return failures, nil
+}
+
+func hasOutdatedContext(item *pb.BatchWriteResponse_Item, r *retries) bool {
+	return item.GetError() != nil && !r.isInDoubt && hasCode(errorOf(item.GetError()), outdatedContextCodes...)
+}
+
+// contextsOf takes the known causal contexts of writes, and reads the others. The result has them by position, and
+// lacks those whose read has failed.
+func (q requests) contextsOf(ctx context.Context, writes []*pb.Write) map[int][]byte {
+	contexts := make(map[int][]byte, len(writes))
+	request := &pb.BatchGetRequest{Keyspace: q.name, Options: q.contextRead()}
+	var unknown []int
+	for position, write := range writes {
+		if known, isKnown := q.contexts.take(write.Key); isKnown {
+			contexts[position] = known
+		} else {
+			request.Keys = append(request.Keys, write.Key)
+			unknown = append(unknown, position)
+		}
+	}
+	if len(unknown) == 0 {
+		return contexts
+	}
+
+	// A silent group must leave time for the writes of the others.
+	deadline, _ := ctx.Deadline()
+	ctx, cancel := context.WithTimeout(ctx, time.Until(deadline)/2)
+	defer cancel()
+	// After an error, the single writes report its cause.
+	response, _ := q.getBatch(ctx, newHistory(), request)
+	for index, item := range response.GetItems() {
+		if item.GetError() == nil {
+			contexts[unknown[index]] = item.Context
+		}
+	}
+	return contexts
+}
