@@ -18,7 +18,10 @@ import (
 // A number in a value of the type any becomes a [json.Number]. Decoding rejects a number that V would round, and text
 // that is not Unicode. Encoding rejects NaN, infinities, strings that are not UTF-8, and structs whose fields are all
 // unexported. Both reject an object that has a name twice.
-func JSON[V any]() Codec[V] { return Codec[V]{Encode: encodeJSON[V], Decode: decodeJSON[V]} }
+func JSON[V any]() Codec[V] {
+	shape := shapeOf(reflect.TypeFor[V]())
+	return Codec[V]{Encode: encodeJSON[V], Decode: func(stored []byte) (V, error) { return decodeJSON[V](stored, shape) }}
+}
 
 func encodeJSON[V any](value V) ([]byte, error) {
 	// Only a pointer lets the encoder find methods with pointer receivers, such as those of big.Int.
@@ -29,25 +32,20 @@ func encodeJSON[V any](value V) ([]byte, error) {
 	if err := checkEncodable(reflect.ValueOf(&value), 0); err != nil {
 		return nil, err
 	}
-	_, err = scanJSON(encoded)
-	return encoded, err
+	return encoded, scanJSON(encoded, func([]byte) {})
 }
 
-func decodeJSON[V any](stored []byte) (V, error) {
-	var value V
-	// The decoder would ignore the bytes after the first value.
-	if !json.Valid(stored) {
-		return value, json.Unmarshal(stored, &value)
+func decodeJSON[V any](stored []byte, shape jsonShape) (V, error) {
+	var value, none V
+	if err := unmarshalJSON(stored, &value, shape); err != nil {
+		return none, err
 	}
-	numbers, err := scanJSON(stored)
-	if err != nil {
-		return value, err
+	mayRound := false
+	if err := scanJSON(stored, func(number []byte) { mayRound = mayRound || !shape.keeps(number) }); err != nil {
+		return none, err
 	}
-
-	decoder := json.NewDecoder(bytes.NewReader(stored))
-	decoder.UseNumber()
-	if err := decoder.Decode(&value); err != nil || len(numbers) == 0 {
-		return value, err
+	if !mayRound {
+		return value, nil
 	}
 
 	// Only V knows which numbers it has rounded, and its encoding shows them. Without one, nothing is written back.
@@ -55,11 +53,24 @@ func decodeJSON[V any](stored []byte) (V, error) {
 	if err != nil || bytes.Equal(encoded, stored) {
 		return value, nil
 	}
-	encodedNumbers, err := scanJSON(encoded)
-	if err != nil {
-		return value, err
+	var numbers [2][]string
+	for index, text := range [][]byte{stored, encoded} {
+		collect := func(number []byte) { numbers[index] = append(numbers[index], string(number)) }
+		if err := scanJSON(text, collect); err != nil {
+			return value, err
+		}
 	}
-	return value, checkNotRounded(numbers, encodedNumbers)
+	return value, checkNotRounded(numbers[0], numbers[1])
+}
+
+// unmarshalJSON uses a Decoder only for json.Number, because it copies the text and ignores what follows a value.
+func unmarshalJSON(stored []byte, target any, shape jsonShape) error {
+	if !shape.hasInterface || !json.Valid(stored) {
+		return json.Unmarshal(stored, target)
+	}
+	decoder := json.NewDecoder(bytes.NewReader(stored))
+	decoder.UseNumber()
+	return decoder.Decode(target)
 }
 
 // maxJSONDepth is the limit of the decoder. It also ends cycles of embedded structs, which the encoder ignores.
@@ -130,49 +141,66 @@ func encodesItself(value reflect.Value) bool {
 		receiver.Implements(reflect.TypeFor[encoding.TextMarshaler]())
 }
 
-// scanJSON returns the numbers of valid JSON. It fails if the decoder would drop a member or change a string.
-func scanJSON(data []byte) (numbers []string, _ error) {
+// scanJSON visits the numbers of valid JSON. It fails if the decoder would drop a member or change a string.
+func scanJSON(data []byte, visit func(number []byte)) error {
 	if err := checkText(data); err != nil {
-		return nil, err
+		return err
 	}
 
-	var openObjects []map[string]bool
-	for rest := string(data); rest != ""; {
+	// names has the members of all open objects, and firstNames has the start of each object in it.
+	names := make([][]byte, 0, 32)
+	firstNames := make([]int, 0, 8)
+	var lastString []byte
+	for rest := data; len(rest) > 0; {
 		token := rest[:tokenLength(rest)]
-		rest = strings.TrimLeft(rest[len(token):], " \t\r\n")
+		rest = rest[len(token):]
 		switch first := token[0]; {
-		case first == '{':
-			openObjects = append(openObjects, map[string]bool{})
-		case first == '}':
-			openObjects = openObjects[:len(openObjects)-1]
-		case startsNumber(first):
-			numbers = append(numbers, token)
-		case first == '"' && hasHalfSurrogatePair(token):
-			return nil, errors.New("a string has half of a surrogate pair")
-		case strings.HasPrefix(rest, ":"):
-			names := openObjects[len(openObjects)-1]
-			name := unquote(token)
-			if names[name] {
-				return nil, fmt.Errorf("an object has the name %.40s twice", token)
+		case first == '"':
+			if lastString = token; hasHalfSurrogatePair(token) {
+				return errors.New("a string has half of a surrogate pair")
 			}
-			names[name] = true
+		case first == ':':
+			names = append(names, unquote(lastString))
+		case first == '{':
+			firstNames = append(firstNames, len(names))
+		case first == '}':
+			start := firstNames[len(firstNames)-1]
+			if err := checkDistinct(names[start:]); err != nil {
+				return err
+			}
+			names, firstNames = names[:start], firstNames[:len(firstNames)-1]
+		case startsNumber(first):
+			visit(token)
 		}
 	}
-	return numbers, nil
+	return nil
+}
+
+func checkDistinct(names [][]byte) error {
+	slices.SortFunc(names, bytes.Compare)
+	for index := 1; index < len(names); index++ {
+		if bytes.Equal(names[index-1], names[index]) {
+			return fmt.Errorf("an object has the name %.40q twice", string(names[index]))
+		}
+	}
+	return nil
 }
 
 func startsNumber(first byte) bool { return first == '-' || ('0' <= first && first <= '9') }
 
 // tokenLength returns the length of the number or string with which valid JSON continues, or else 1.
-func tokenLength(text string) int {
+func tokenLength(text []byte) int {
+	index := 1
 	if startsNumber(text[0]) {
-		return len(text) - len(strings.TrimLeft(text, "0123456789+-.eE"))
+		for index < len(text) && (startsNumber(text[index]) || strings.IndexByte("+.eE", text[index]) >= 0) {
+			index++
+		}
+		return index
 	}
 	if text[0] != '"' {
 		return 1
 	}
 
-	index := 1
 	for ; text[index] != '"'; index++ {
 		if text[index] == '\\' {
 			index++
@@ -181,22 +209,26 @@ func tokenLength(text string) int {
 	return index + 1
 }
 
-func unquote(token string) (text string) {
-	if !strings.Contains(token, `\`) || json.Unmarshal([]byte(token), &text) != nil {
-		return token[1 : len(token)-1]
+func unquote(token []byte) []byte {
+	if bytes.IndexByte(token, '\\') >= 0 {
+		var text string
+		if json.Unmarshal(token, &text) == nil {
+			return []byte(text)
+		}
 	}
-	return text
+	return token[1 : len(token)-1]
 }
 
 // jsonEscape matches a surrogate pair, half of one as a submatch, or the start of any other escape sequence.
 var jsonEscape = regexp.MustCompile(`(?i)\\ud[89ab]..\\ud[c-f]..|(\\ud[89a-f])|\\.`)
 
-func hasHalfSurrogatePair(token string) bool {
-	if !strings.Contains(token, `\ud`) && !strings.Contains(token, `\uD`) {
+func hasHalfSurrogatePair(token []byte) bool {
+	hasEscape := bytes.IndexByte(token, '\\') >= 0
+	if !hasEscape || (!bytes.Contains(token, []byte(`\ud`)) && !bytes.Contains(token, []byte(`\uD`))) {
 		return false
 	}
-	isHalf := func(match []string) bool { return match[1] != "" }
-	return slices.ContainsFunc(jsonEscape.FindAllStringSubmatch(token, -1), isHalf)
+	isHalf := func(match [][]byte) bool { return len(match[1]) > 0 }
+	return slices.ContainsFunc(jsonEscape.FindAllSubmatch(token, -1), isHalf)
 }
 
 // checkNotRounded fails if the encoding has replaced a stored number with a nearly equal one. Positions do not count,

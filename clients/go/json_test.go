@@ -73,6 +73,39 @@ func TestATypeMayRenameOmitAndAddFieldsButNotRoundThem(t *testing.T) {
 	equal(t, rewrite[string]("\"\xff\""), rejected)
 }
 
+// widened stores a float32, and writes it as a float64.
+type widened float32
+
+func (w widened) MarshalJSON() ([]byte, error) { return json.Marshal(float64(w)) }
+
+func TestShortNumbersAreCheckedIfAPartOfTheTypeCanChangeThem(t *testing.T) {
+	type tree struct {
+		Children map[string][]*tree `json:"c,omitempty"`
+		Weight   float32            `json:"w,omitempty"`
+		Extra    any                `json:"x,omitempty"`
+	}
+	equal(t, rewrite[tree](`{"c":{"a":[{"w":1234.5,"x":1.10}]}}`), `{"c":{"a":[{"w":1234.5,"x":1.10}]}}`)
+	equal(t, rewrite[tree](`{"c":{"a":[{"w":16777217}]}}`), rejected)
+	equal(t, rewrite[tree](`{"c":{"a":[],"b":[{"w":1}],"a":[]}}`), rejected)
+	equal(t, rewrite[[]widened]("[0.1]"), rejected)
+	equal(t, rewrite[int]("-0"), rejected)
+}
+
+func TestDecodingARecordAllocatesLittleMoreThanTheStandardLibrary(t *testing.T) {
+	type user struct {
+		ID   int64
+		Name string
+		At   time.Time
+	}
+	stored := []byte(`{"ID": 1234567890123456789, "Name": "Ada", "At": "2026-01-02T03:04:05Z"}`)
+	decode := fulcrum.JSON[user]().Decode
+	own := testing.AllocsPerRun(100, func() { must(decode(stored)) })
+	standard := testing.AllocsPerRun(100, func() { check(json.Unmarshal(stored, new(user))) })
+	if own > standard+8 {
+		t.Errorf("got %v allocations, and the standard library has %v", own, standard)
+	}
+}
+
 type caseless struct{ name string }
 
 func (c caseless) MarshalText() ([]byte, error) { return []byte(strings.ToLower(c.name)), nil }

@@ -77,27 +77,21 @@ func encodePart(part any) string {
 // Parts decodes the result of [Key]. Each part is a string, a []byte, an int64 or a [PartitionKey]. It fails with
 // [ErrInvalid] if the key is not a tuple.
 func Parts(key string) ([]any, error) {
-	var parts []any
-	partitions := 0
-	for rest := key; rest != ""; {
+	parts := make([]any, 0, 4)
+	hasPartition := false
+	for rest := key; rest != "" || len(parts) == 0; {
+		inner, isPartition := strings.CutPrefix(rest, "{")
 		var part any
-		if inner, isPartition := strings.CutPrefix(rest, "{"); isPartition {
-			part, rest = decodePart(inner)
-			rest = strings.TrimPrefix(rest, "}")
-			parts = append(parts, Partition(part))
-			partitions++
-		} else {
-			part, rest = decodePart(rest)
-			parts = append(parts, part)
-		}
-		if part == nil || partitions > 1 {
+		if part, rest = decodePart(inner); part == nil {
 			return nil, notTuple(key)
 		}
-	}
-
-	// The decoder is lenient, and each tuple has one encoding.
-	if len(parts) == 0 || Key(parts...) != key {
-		return nil, notTuple(key)
+		if isPartition {
+			if hasPartition || !strings.HasPrefix(rest, "}") {
+				return nil, notTuple(key)
+			}
+			part, rest, hasPartition = Partition(part), rest[1:], true
+		}
+		parts = append(parts, part)
 	}
 	return parts, nil
 }
@@ -106,19 +100,32 @@ func notTuple(key string) error {
 	return newError(ErrInvalid, "INVALID", "the key %q is not a tuple; only keys from Key have parts", key)
 }
 
-// decodePart returns the first part or nil, and the text after it.
+// decodePart returns the first part and the text after it. The part is nil unless it has the encoding of [Key].
 func decodePart(text string) (any, string) {
 	if digits, ok := strings.CutPrefix(text, integerTag); ok && len(digits) >= integerDigits {
-		number, _ := strconv.ParseUint(digits[:integerDigits], 16, 64)
+		number, err := strconv.ParseUint(digits[:integerDigits], 16, 64)
+		if err != nil || strings.ContainsAny(digits[:integerDigits], "ABCDEF") {
+			return nil, ""
+		}
 		return int64(number - integerOffset), digits[integerDigits:]
 	}
 
-	part, rest, _ := strings.Cut(text, terminator)
-	if escaped, ok := strings.CutPrefix(part, textTag); ok {
-		return unescaper.Replace(escaped), rest
+	part, rest, isTerminated := strings.Cut(text, terminator)
+	if !isTerminated || part == "" {
+		return nil, ""
 	}
-	if escaped, ok := strings.CutPrefix(part, bytesTag); ok {
-		return []byte(unescaper.Replace(escaped)), rest
+	tag, plain := part[:1], part[1:]
+	if strings.ContainsAny(plain, "\x01{|}") {
+		if plain = unescaper.Replace(plain); escaper.Replace(plain) != part[1:] {
+			return nil, ""
+		}
+	}
+
+	if tag == textTag && utf8.ValidString(plain) {
+		return plain, rest
+	}
+	if tag == bytesTag {
+		return []byte(plain), rest
 	}
 	return nil, ""
 }

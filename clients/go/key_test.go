@@ -71,3 +71,24 @@ func TestKeysRejectOtherTypes(t *testing.T) {
 		}()
 	}
 }
+
+func TestEachKeyWithPartsIsTheEncodingOfThem(t *testing.T) {
+	pieces := []string{
+		"\x00", "\x01", "\x02", "\x03", "{", "|", "}", "a", "\xff", "\x03a\x00", "\x04800000000000000a", "\x04800000000000000A",
+	}
+	tuples := 0
+	var extend func(key string, length int)
+	extend = func(key string, length int) {
+		if parts, err := fulcrum.Parts(key); err == nil {
+			equal(t, fulcrum.Key(parts...), key)
+			tuples++
+		}
+		for _, piece := range pieces {
+			if length > 0 {
+				extend(key+piece, length-1)
+			}
+		}
+	}
+	extend("", 4)
+	equal(t, tuples > 100, true)
+}
