@@ -3,7 +3,9 @@
 import base64
 import datetime
 import decimal
+import contextlib
 import inspect
+import itertools
 import json
 import math
 from pathlib import Path
@@ -34,6 +36,23 @@ def part(written: dict[str, Any]) -> Any:
     ((kind, value),) = written.items()
     readers: Any = {"bytes": bytes.fromhex, "text": str, "int": int, "partition": lambda one: partition(part(one))}
     return readers[kind](value)
+
+
+def test_each_key_with_parts_is_the_encoding_of_them() -> None:
+    number = b"\x04800000000000000a"
+    pieces = [b"\x03a\x00", number, number.upper(), *(bytes([byte]) for byte in b"\x00\x01\x03{|}\n\xff")]
+    tuples = 0
+    for key in map(b"".join, itertools.product([b"", *pieces], repeat=4)):
+        with contextlib.suppress(InvalidError):
+            assert fulcrum.encode_key(fulcrum.decode_key(key)) == key
+            tuples += 1
+    assert tuples > 100
+
+
+def test_json_allows_white_space_around_one_value() -> None:
+    assert [fulcrum.JSON.decode(text) for text in (b"[1]", b" [1]", b"[1]\r\n")] == [[1]] * 3
+    for text in b"", b"[1] 2", b"[1]\x0b", b"[1]\xc2\xa0":
+        pytest.raises(ValueError, fulcrum.JSON.decode, text)
 
 
 def test_tuple_keys_match_the_shared_vectors() -> None:

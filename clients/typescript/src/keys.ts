@@ -39,7 +39,9 @@ const ESCAPES: Record<string, string> = {
 };
 const UNESCAPES = Object.fromEntries(Object.entries(ESCAPES).map(([plain, escaped]) => [escaped, plain]));
 const ENCODED_PART =
-  /(\{?)(?:([\x02\x03])((?:[^\0\x01{|}]|\x01[\x01\x02]|\|[\x01-\x03])*)\0|\x04([0-9a-f]{16}))(\}?)/gy;
+  /(\{?)(?:([\x02\x03])((?:[^\0\x01{|}]|\x01[\x01\x02]|\|[\x01-\x03])*)\0|\x04([0-9a-f]{16}))(\}?)/y;
+/** An escape, or a byte beyond ASCII. */
+const NEEDS_DECODING = /[\x01|\x80-\xff]/;
 
 const isPartition = (part: unknown): part is Partition =>
   typeof part === 'object' && part !== null && 'partition' in part;
@@ -81,11 +83,14 @@ export function encodeKey(key: Key): Buffer {
   return Buffer.from(encoded, 'latin1');
 }
 
+function decodeInteger(digits: string): number | bigint {
+  const value = (parseInt(digits.slice(0, 8), 16) - 2 ** 31) * 2 ** 32 + parseInt(digits.slice(8), 16);
+  return Number.isSafeInteger(value) ? value : BigInt(`0x${digits}`) - INTEGER_OFFSET;
+}
+
 function decodePart(type: string | undefined, escaped: string, digits: string | undefined): KeyPart | undefined {
-  if (digits) {
-    const value = BigInt(`0x${digits}`) - INTEGER_OFFSET;
-    return Number.isSafeInteger(Number(value)) ? Number(value) : value;
-  }
+  if (digits) return decodeInteger(digits);
+  if (type === TEXT && !NEEDS_DECODING.test(escaped)) return escaped;
 
   const plain = escaped.replace(/[\x01|]./g, (pair) => UNESCAPES[pair]!);
   const bytes = Buffer.from(plain, 'latin1');
@@ -95,17 +100,22 @@ function decodePart(type: string | undefined, escaped: string, digits: string | 
 
 /** Returns the parts of a tuple key, or undefined if the key is no tuple. It throws nothing. */
 export function decodeKey(key: Uint8Array): Tuple | undefined {
+  const encoded = toBinary(key);
   const parts: (KeyPart | Partition)[] = [];
-  let length = 0;
-  for (const [all, open, type, escaped = '', digits, close] of asBuffer(key)
-    .toString('latin1')
-    .matchAll(ENCODED_PART)) {
+  let partitions = 0;
+
+  // `matchAll` would copy the expression for each key.
+  ENCODED_PART.lastIndex = 0;
+  do {
+    const found = ENCODED_PART.exec(encoded);
+    if (!found) return undefined;
+    const [, open, type, escaped = '', digits, close] = found;
     const part = decodePart(type, escaped, digits);
     if (part === undefined || Boolean(open) !== Boolean(close)) return undefined;
+    if (open) partitions++;
     parts.push(open ? partition(part) : part);
-    length += all.length;
-  }
-  return length > 0 && length === key.length && parts.filter(isPartition).length <= 1 ? parts : undefined;
+  } while (ENCODED_PART.lastIndex < encoded.length);
+  return partitions <= 1 ? parts : undefined;
 }
 
 function showPart(part: KeyPart | Partition): string {

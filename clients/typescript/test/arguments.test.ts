@@ -27,6 +27,12 @@ describe('tuple keys', () => {
     for (const hex of vectors.not_tuples) assert.equal(decodeKey(Buffer.from(hex, 'hex')), undefined, hex);
   });
 
+  it('have a number for each safe integer, and a bigint for each other one', () => {
+    const safe = [0, 2 ** 32 - 1, 2 ** 32, Number.MAX_SAFE_INTEGER];
+    const parts = [...safe, ...safe.map((number) => 0 - number), 2n ** 53n, -(2n ** 53n), -(2n ** 53n) - 1n, 'é', ''];
+    assert.deepEqual(decodeKey(encodeKey(parts)), parts);
+  });
+
   it('reject parts that have no exact encoding', () => {
     const parts = [1.5, NaN, 2 ** 53, 2n ** 63n, true, null, undefined, {}, [], new Date(), '\ud800', partition(2)];
     for (const part of parts) assert.throws(() => encodeKey([partition(1), part as never]), /key/, `${part}`);

@@ -25,7 +25,14 @@ def encode(value: Any) -> bytes:
 
 
 def decode(data: bytes) -> Any:
-    return _DECODER.decode(data.decode())
+    text = data.decode()
+    decoder = _DECODER if "-0" in text else _DECODER_OF_PLAIN_INTEGERS
+    # `decode` searches for white space around the value, which it rarely has.
+    if data.strip() == data:
+        value, end = decoder.raw_decode(text)
+        if end == len(text):
+            return value
+    return decoder.decode(text)
 
 
 def encode_model(model: Any) -> bytes:
@@ -118,6 +125,10 @@ def _parse_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 _DECODER = json.JSONDecoder(
     parse_float=_parse_float, parse_int=_parse_int, parse_constant=_reject_constant, object_pairs_hook=_parse_object
+)
+# Only -0 needs `_parse_int`, which costs a call for each integer.
+_DECODER_OF_PLAIN_INTEGERS = json.JSONDecoder(
+    parse_float=_parse_float, parse_constant=_reject_constant, object_pairs_hook=_parse_object
 )
 _EXACT_DECODER = json.JSONDecoder(
     parse_float=Decimal, parse_int=Decimal, parse_constant=_reject_constant, object_pairs_hook=_parse_object

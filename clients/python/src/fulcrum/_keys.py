@@ -32,6 +32,8 @@ _UNESCAPES = {escaped: byte for byte, escaped in _ESCAPES.items()}
 _SPECIAL = re.compile(rb"[\x00\x01{|}]")
 _ESCAPED = re.compile(rb"\x01[\x01\x02]|\|[\x01-\x03]")
 _PART = re.compile(rb"(\{?)(?:([\x02\x03])([^\x00]*)\x00|\x04([0-9a-f]{16}))\}?")
+# Most keys have only integers, and ASCII text without escapes.
+_PLAIN_PART = re.compile(r"\x03([^\x00\x01{|}]*)\x00|\x04([0-9a-f]{16})|(.+)", re.DOTALL)
 
 
 def partition(value: str | bytes | int) -> Partition:
@@ -79,12 +81,25 @@ def _escape(found: re.Match[bytes]) -> bytes:
 
 def decode_key(key: bytes) -> tuple[Any, ...]:
     """Returns the parts of a tuple key. Raises `InvalidError` for any other key."""
+    if key.isascii() and (plain := _decode_plain(key.decode())):
+        return plain
+
     # Each tuple has one encoding, so encoding the parts again finds every malformed key.
     with contextlib.suppress(UnicodeDecodeError, InvalidError):
         parts = tuple(_decode(*found) for found in _PART.findall(key))
         if parts and encode_key(parts) == key:
             return parts
     raise InvalidError(f"{key!r} is not a tuple key; use `key` instead of `parts`")
+
+
+def _decode_plain(key: str) -> tuple[str | int, ...]:
+    """Returns no parts unless all are plain."""
+    parts: list[str | int] = []
+    for text, digits, other in _PLAIN_PART.findall(key):
+        if other:
+            return ()
+        parts.append(int(digits, 16) - _INTEGER_OFFSET if digits else text)
+    return tuple(parts)
 
 
 def _decode(brace: bytes, kind: bytes, escaped: bytes, digits: bytes) -> Part:

@@ -12,7 +12,7 @@ from fulcrum._codecs import Codec, M, V, codec_of
 from fulcrum._core import Retries
 from fulcrum._keys import OMITTED, Key, encode_key, encode_keys
 from fulcrum._lease import DEFAULT_TTL, Claim, Lease, Lock, acquire, holder_name, limit_if_nested, try_acquire
-from fulcrum._results import Batch, Counter, Deleted, Entry, HeldLock, Row, Written, held_lock_of, receipt_of, values_of
+from fulcrum._results import Batch, Counter, Deleted, Entry, HeldLock, Row, Written, held_lock_of, receipt_of, rows_of
 from fulcrum._runtime import Opening, Pending, deferred, now
 from fulcrum._scope import check_outside_transaction
 from fulcrum._session import Session
@@ -487,6 +487,5 @@ class Scan(Generic[V]):
 
     async def pages(self) -> AsyncGenerator[Batch[Row[V]]]:
         """Yields lists of rows with their receipts. A page can be empty. Raises the errors of `Keyspace.scan`."""
-        codec = self._access.codec
         async for page in self._access.scan(self._prefix, self._options):
-            yield Batch((Row(row.key, values_of(row), codec, row.context) for row in page.rows), page.receipts)
+            yield Batch(rows_of(page, self._access.codec), page.receipts)

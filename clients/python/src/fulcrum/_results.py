@@ -119,7 +119,11 @@ class Row(Generic[V]):
     def value(self) -> V:
         """The value. Raises `ConflictError` if the key has siblings, and `DecodeError` if the codec fails."""
         stored = self._only()
-        return stored.value if self._codec is BYTES else self.values[0]  # type: ignore[return-value]
+        if self._codec is BYTES:
+            return stored.value  # type: ignore[return-value]
+        if self._decoded is None:
+            self._decoded = [_decode(self._codec, self.key, stored.value)]
+        return self._decoded[0]
 
     @property
     def values(self) -> list[V]:
@@ -160,6 +164,13 @@ class Row(Generic[V]):
 
 def values_of(found: kv.GetResponse | kv.ScanPage.Row) -> Sequence[pb.Value]:
     return (found.value,) if found.HasField("value") else tuple(found.siblings)
+
+
+def rows_of(page: kv.ScanPage, codec: Codec[V]) -> list[Row[V]]:
+    # Only a `leaderless` key can have siblings or a context. Each field that is read costs time.
+    if page.receipts and page.receipts[0].mode != pb.MODE_LEADERLESS:
+        return [Row(row.key, (row.value,), codec) for row in page.rows]
+    return [Row(row.key, values_of(row), codec, row.context) for row in page.rows]
 
 
 class _WithReceipt:
