@@ -35,4 +35,5 @@ mod violation;
 
 pub use config::RouterConfig;
 pub use inspector::RouterInspector;
+pub use kv::scan::resume_token;
 pub use server::{Router, RunningRouter};

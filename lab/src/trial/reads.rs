@@ -5,10 +5,6 @@
 //! the receipt. The other groups stay current, which shows half of a transaction across groups. In any doubt, the
 //! router gets the program's own request.
 
-#[allow(dead_code, reason = "the router uses the rest")]
-#[path = "../../../router/src/kv/scan/resume_token.rs"]
-mod resume_token;
-
 use super::history::{History, Phase, Revision, Rows, Selection, has_expired};
 use super::proxy::Call;
 use super::{EventKind, State, weaker_levels};
@@ -20,6 +16,7 @@ use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::limits::{DEFAULT_SCAN_ROWS, MAX_SCAN_BYTES};
 use fulcrum_keys::text::show_key;
 use fulcrum_os::clock::{Clock, SystemClock};
+use fulcrum_router::resume_token;
 use fulcrum_terminal::span;
 use fulcrum_types::{Direction, GroupId, KeyRange, Level, RequestError};
 use std::collections::{BTreeMap, HashMap};

@@ -15,7 +15,7 @@
 mod call;
 mod merge;
 mod requests;
-pub(crate) mod resume_token;
+pub mod resume_token;
 
 pub(crate) use call::ScanCall;
 

@@ -20,7 +20,7 @@ const WITH_MOMENT: u8 = 3;
 const ID_BYTES: usize = 8;
 
 /// Returns the token for the rows after `key`.
-pub(crate) fn after(keyspace: KeyspaceId, key: &[u8]) -> Bytes {
+pub fn after(keyspace: KeyspaceId, key: &[u8]) -> Bytes {
     encode(keyspace, AFTER_KEY, key)
 }
 
@@ -51,7 +51,7 @@ fn split_moment(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Returns the keyspace of a token, and the boundary at which its scan continues. `None` if it is empty or malformed.
-pub(crate) fn decode(token: &Bytes, direction: Direction) -> Option<(KeyspaceId, Bytes)> {
+pub fn decode(token: &Bytes, direction: Direction) -> Option<(KeyspaceId, Bytes)> {
     let (id, rest) = token.split_first_chunk()?;
     let boundary = match split_moment(rest).map_or(rest, |(_, position)| position) {
         [AFTER_KEY, key @ ..] => direction.after(key),
