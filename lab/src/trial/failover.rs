@@ -5,7 +5,7 @@ use super::writes::Write;
 use super::{EventKind, State};
 use fulcrum_api::wire::v1;
 use fulcrum_keys::text::show_key;
-use fulcrum_types::{GroupConfiguration, GroupId, RequestError};
+use fulcrum_types::{GroupConfiguration, GroupId, Level, RequestError};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +31,9 @@ impl Call {
         {
             return send.await;
         }
+
+        // A new primary acknowledges nothing until its backups have heard from it. It serves this read afterwards.
+        let _ = self.state.client.keyspace(&keyspace.name).get(key.clone()).at(Level::Session).await;
 
         // In a task of its own, the node is restarted even if the program stops waiting.
         let failover = self.state.spawn(self.state.clone().lose(keyspace.group_of(key), send));

@@ -110,7 +110,7 @@ async fn whole_reads_stay_whole_and_leaderless_writes_count_once() {
         leaderless::LeaderlessClient::new(client.keyspace(name), conflicts, 1).run(context.clone(), pause)
     });
     let stop = async {
-        sleep(Duration::from_secs(2)).await;
+        sleep(Duration::from_secs(3)).await;
         context.stop();
     };
     let [writer, reader] = [(); 2].map(|()| sets.clone());
@@ -221,16 +221,19 @@ async fn batches_and_scans_show_each_group_at_the_index_of_its_receipt() {
 #[fulcrum_simulator::test]
 async fn a_read_is_stale_only_while_its_level_and_its_replicas_allow_it() {
     let (trial, client) = start(&[EventKind::StaleReads]).await;
+    let mut ages_ms = Vec::new();
     for mode in ["sync", "async", "raft", "leaderless"] {
         let keyspace = create(&client, mode, mode).await;
         keyspace.put("k", "old").await.unwrap();
         sleep(Duration::from_millis(100)).await;
+        let began = Instant::now();
         let written = keyspace.put("k", "new").await.unwrap();
         assert_eq!(read(&keyspace, "k", Level::Session).await.unwrap(), "new", "{mode}");
         sleep(Duration::from_millis(50)).await;
         assert_eq!(read(&keyspace, "k", BOUNDED).await.unwrap(), "new", "{mode}");
 
         let stale = keyspace.get("k").at(Level::Eventual).await.unwrap();
+        ages_ms.push(began.elapsed().as_millis());
         assert_eq!(stale.value.unwrap().value, "old", "{mode}");
         assert!(stale.receipt.role != Role::Primary && stale.receipt.staleness.unwrap() > Duration::from_millis(50));
         assert!(mode != "leaderless" || !written.receipt.acknowledged_by.contains(&stale.receipt.replica));
@@ -250,7 +253,8 @@ async fn a_read_is_stale_only_while_its_level_and_its_replicas_allow_it() {
     assert_eq!(read(&client.keyspace("single"), "k", Level::Eventual).await.unwrap(), "new");
 
     let text = &trial.finish().await.events[0].text;
-    assert!(text.starts_with("a get of `k` returned the value before your put of 5"), "{text}");
+    let states_age = |age| text.starts_with(&format!("a get of `k` returned the value before your put of {age} ms"));
+    assert!((50..=ages_ms[0]).any(states_age), "{text}");
 }
 
 #[fulcrum_simulator::test]
