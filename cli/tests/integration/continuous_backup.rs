@@ -248,6 +248,14 @@ async fn a_damaged_chain_gives_way_to_a_newer_backup() {
     fs::rename(aside, one_off).unwrap();
     assert_eq!(world.restored("orders", &world.offered("orders", "")).0, saved);
 
+    // The time of the intact backup can also be that of a damaged moment.
+    let log = world.log();
+    let damaged = log.lines().filter_map(|line| line.strip_prefix("stored the moment ")).nth_back(1).unwrap();
+    let since_epoch = humantime::parse_rfc3339(damaged).unwrap().duration_since(std::time::UNIX_EPOCH).unwrap();
+    world.rewrite(|manifest| manifest.moment_ms = since_epoch.as_millis() as u64);
+    assert_eq!(world.offered("orders", ""), format!("--at {damaged}"));
+    assert_eq!(world.restored("orders", &format!("--at {damaged}")).0, saved);
+
     // A chain without its manifest still shows that it has the newest changes.
     fs::write(world.chains()[1].join(MANIFEST), "damaged").unwrap();
     assert_eq!(world.restored("orders", &world.offered("orders", "")).0, saved);

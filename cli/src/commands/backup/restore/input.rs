@@ -39,8 +39,13 @@ pub(super) async fn open_input(context: &Context, args: &BackupRestoreArgs) -> R
         }
     };
 
-    let series = Arc::new(blocking(move || Series::find(&location, at_ms)).await?);
-    open_moment(context, args, &series).await.map_err(|error| series.explain(error))
+    let mut series = Arc::new(blocking(move || Series::find(&location, at_ms)).await?);
+    loop {
+        match open_moment(context, args, &series).await {
+            Ok(input) => return Ok(input),
+            Err(error) => series = Arc::new(series.after_failure(error)?),
+        }
+    }
 }
 
 async fn open_moment(

@@ -57,15 +57,21 @@ impl Series {
         Ok(series)
     }
 
-    /// Returns the error of the command. It names a moment of another backup, if a damaged chain has no newer good one.
-    pub(super) fn explain(&self, error: SourceError) -> CliError {
-        let Some(last_good) = error.replaced_after else { return error.failure };
-        let timeline = Timeline::of(self.other_chains().map(Arc::as_ref));
+    /// Returns the series without the damaged chain, if another backup has a moment with the exact time of `--at`.
+    /// Otherwise the error names a moment of another backup, if the damaged chain has no newer good one.
+    pub(super) fn after_failure(&self, error: SourceError) -> Result<Self, CliError> {
+        let Some(last_good) = error.replaced_after else { return Err(error.failure) };
+        let chains = Vec::from_iter(self.other_chains().cloned());
+        let timeline = Timeline::of(chains.iter().map(Arc::as_ref));
         let other = self.at_ms.map_or(timeline.newest(), |at_ms| timeline.before(at_ms));
-        let Some(other) = other.filter(|point| point.moment > *last_good) else { return error.failure };
+        let Some(other) = other.filter(|point| point.moment > *last_good) else { return Err(error.failure) };
 
         let time = show_time(other.last_change.time_ms);
-        error.failure.remedy(format!("another backup has a newer good moment; to restore it, pass `--at {time}`"))
+        if self.at_ms == Some(other.last_change.time_ms) {
+            note(format!("warning: {} is damaged; another backup also has {time}", self.chain().backup.directory));
+            return Ok(Self { location: self.location.clone(), chains, at_ms: self.at_ms, selected: other });
+        }
+        Err(error.failure.remedy(format!("another backup has a newer good moment; to restore it, pass `--at {time}`")))
     }
 
     /// The chains with the source of the selected one, without it.
