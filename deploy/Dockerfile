@@ -7,7 +7,7 @@
 # needs a C library at least as new as BUILDER's, and a shell, because the chart derives the number
 # of a node from the name of its pod. If the folder prebuilt/ exists, its programs are used and
 # nothing is compiled. BuildKit is not required. The workflows use the Rust version of BUILDER, too.
-ARG BUILDER=rust:1.95.0-bookworm
+ARG BUILDER=rust:1.100.1-bookworm
 ARG RUNTIME=debian:bookworm-slim
 
 FROM ${BUILDER} AS build

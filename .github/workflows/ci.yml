@@ -29,7 +29,7 @@ jobs:
           tools: actionlint micromamba kubernetes-client=1.34 kubernetes-helm=4 valkey-server
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache-dependency-path: "**/go.sum"
       - run: cargo xtask workflows
       # The tests of full disks mount file systems in user namespaces, which Ubuntu restricts.

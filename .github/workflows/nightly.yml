@@ -24,7 +24,7 @@ jobs:
           tools: micromamba
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache-dependency-path: "**/go.sum"
       - run: cargo xtask nightly
 
@@ -61,7 +61,7 @@ jobs:
       # With Go, Porcupine also checks the histories.
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache-dependency-path: "**/go.sum"
       # deploy/kind/node-image pins Kubernetes. A missed time limit appears in the summary, and does not fail the job.
       - run: cargo xtask chaos --release --backend kind --scenario all --runs 3 --mode ${{ matrix.mode }} --shared-machine
@@ -84,7 +84,7 @@ jobs:
       - uses: ./.github/actions/setup
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache-dependency-path: "**/go.sum"
       - run: cargo xtask chaos --release --zones --mode sync --scenario kill-primary,kill-catching-up,pause-long,blackhole,flapping-link,partition-peers,partition-some,one-way,random,split,alter --run-time 60s --runs 5 --shared-machine
       - if: ${{ !cancelled() }}
@@ -169,7 +169,7 @@ jobs:
       - uses: ./.github/actions/setup
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache-dependency-path: "**/go.sum"
       - run: ${{ matrix.command }}
 

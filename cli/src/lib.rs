@@ -49,7 +49,6 @@ use render::{Paint, json_line, visible_lines};
 use std::process::ExitCode;
 
 /// Runs the command line of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     let cli = match args::parse(&std::env::args_os().collect::<Vec<_>>()) {
         Ok(cli) => cli,

@@ -62,7 +62,7 @@ fn from_hex(text: &str) -> anyhow::Result<Vec<u8>> {
         bail!("not hexadecimal: {} digits, but each byte needs two", digits.len());
     }
 
-    let bytes = digits.chunks_exact(2).map(|pair| (pair[0] * 16 + pair[1]) as u8);
+    let bytes = digits.as_chunks().0.iter().map(|[high, low]| (high * 16 + low) as u8);
     Ok(bytes.collect())
 }
 

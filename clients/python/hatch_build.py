@@ -7,7 +7,7 @@ from grpc_tools import protoc
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 NAMES = ("admin", "backup", "kv", "transactions", "types")
-# protoc makes each module reject a runtime that is older than itself. The modules use nothing that protobuf 5 lacks,
+# protoc makes each module reject a runtime that is older than itself. The modules use nothing that protobuf 6 lacks,
 # and tests/nightly/run.sh runs the tests with that version.
 VERSION_CHECK = re.compile(
     r"^from google.protobuf import runtime_version .*?\n|^_runtime_version\..*?^\)\n", re.M | re.S

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Records the demo as docs/pictures/demo.svg. Run it on an idle machine, because the demo measures latencies.
-# Needs Python 3.11 or later. An optional argument names a program `fulcrum` to use instead of that of `cargo demo`.
+# Needs Python 3.15 or later. An optional argument names a program `fulcrum` to use instead of that of `cargo demo`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 folder=target/recording

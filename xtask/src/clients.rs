@@ -45,9 +45,9 @@ Examples:
   cargo xtask clients survival --survive-for 150  run beyond the retention of idempotency keys
   cargo xtask clients try --long                  10 runs of each planted bug, and 20 of each example
 
-Needs python3 (3.11 or newer), and Node.js (20 or newer) with npm. The tools and the built packages
+Needs python3 (3.15 or newer), and Node.js (26 or newer) with npm. The tools and the built packages
 go into target/clients and clients/typescript/node_modules. If etcd is missing, apt-get downloads it.
-The part `go` needs Go (1.26 or newer) and a C compiler. Without Go, the other parts still run.
+The part `go` needs Go (1.27 or newer) and a C compiler. Without Go, the other parts still run.
 `cargo test` runs the scenarios of the Rust package.
 
 Exit codes: 0 success, 1 a check failed, 3 a tool is missing or its packages cannot be installed.";

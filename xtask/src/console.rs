@@ -23,7 +23,7 @@ Examples:
   cargo xtask console test                 run all tests, and write screenshots to target/console/pictures
   cargo xtask console test lab operations  run only these files of tests/end-to-end/console
 
-Needs Node.js (20 or newer) with npm, and Chromium. Set FULCRUM_CHROMIUM to the path of a browser
+Needs Node.js (26 or newer) with npm, and Chromium. Set FULCRUM_CHROMIUM to the path of a browser
 that is not on the path. npm installs packages only into target/console. If etcd is missing, apt-get
 downloads it.
 Some tests depend on the speed of the machine, so run them without other load.

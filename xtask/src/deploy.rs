@@ -26,7 +26,7 @@ Examples:
                              dashboards with their source, and test the alert rules
   cargo xtask deploy write   generate the chart's table of values, its dashboards and most of k8s/
 
-Needs Python 3.11 or newer. If helm or kubectl is missing, micromamba downloads both into target/k8s.
+Needs Python 3.15 or newer. If helm or kubectl is missing, micromamba downloads both into target/k8s.
 If promtool is missing, apt-get downloads it. `cargo xtask k8s test` sends the manifests to an API server.
 
 Exit codes: 0 success, 1 a check failed, 3 a tool is missing and cannot be downloaded.";

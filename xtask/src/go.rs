@@ -13,7 +13,7 @@ pub(crate) fn missing(modules: &[&str]) -> Option<String> {
         match run_silently(download) {
             Ok((0, _)) => None,
             Ok((_, output)) => Some(format!("`go mod download` failed in {folder}: {}", output.trim())),
-            Err(_) => Some("Go is missing; install Go 1.26 or newer".to_owned()),
+            Err(_) => Some("Go is missing; install Go 1.27 or newer".to_owned()),
         }
     })
 }

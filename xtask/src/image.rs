@@ -18,7 +18,7 @@ use crate::workspace::{VERSION, root};
 
 pub(crate) const HELP: &str = "\
 Examples:
-  cargo xtask image                             compile in the image rust:1.95.0-bookworm
+  cargo xtask image                             compile in the image rust:1.100.1-bookworm
   cargo xtask image --binaries target/release   use programs that are already built
   cargo xtask image --repository registry:5000/fulcrum
 

@@ -8,7 +8,7 @@ use fulcrum_test_support::process::on_path;
 
 use crate::process::{self, succeeds};
 
-const NODE_NEEDED: &str = "install Node.js 20 or newer and npm, then run this command again";
+const NODE_NEEDED: &str = "install Node.js 26 or newer and npm, then run this command again";
 
 /// Installs the packages of the lock file in `pinned` into `folder`, unless they are installed. Returns an error message
 /// if Node or npm cannot be used.
@@ -16,7 +16,7 @@ pub(crate) fn ensure(pinned: &Path, folder: &Path) -> Result<Option<String>> {
     let (Some(node), Some(npm)) = (on_path("node"), on_path("npm")) else {
         return Ok(Some(format!("`node` or `npm` is not on the path; {NODE_NEEDED}")));
     };
-    let new_enough = "process.exit(parseInt(process.versions.node, 10) < 20 ? 1 : 0)";
+    let new_enough = "process.exit(parseInt(process.versions.node, 10) < 26 ? 1 : 0)";
     if process::run(Command::new(&node).args(["-e", new_enough]))? != 0 {
         return Ok(Some(format!("{} is too old; {NODE_NEEDED}", node.display())));
     }

@@ -19,7 +19,7 @@ pub(crate) enum Python {
     Missing(String),
 }
 
-const NEEDED: &str = "install python3, version 3.11 or newer, with its venv module, then run this command again";
+const NEEDED: &str = "install python3, version 3.15 or newer, with its venv module, then run this command again";
 
 /// Like [`ensure`]. If Python cannot be used, prints the reason and returns `None`.
 ///
@@ -50,7 +50,7 @@ pub(crate) fn ensure(folder: &Path, requirements: &Path) -> Result<Python> {
     if program.exists() && std::fs::read_to_string(&installed).is_ok_and(|there| there == wanted) {
         return Ok(Python::There(program));
     }
-    let new_enough = "import sys, venv; sys.exit(sys.version_info < (3, 11))";
+    let new_enough = "import sys, venv; sys.exit(sys.version_info < (3, 15))";
     if process::run(Command::new(&system).args(["-c", new_enough]))? != 0 {
         return Ok(Python::Missing(format!("{} is too old or has no venv module; {NEEDED}", system.display())));
     }

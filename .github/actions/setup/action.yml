@@ -1,5 +1,5 @@
 name: Set up the tools
-description: Installs the Rust version of deploy/Dockerfile, and puts programs from conda-forge on the PATH
+description: Installs Python, Node and the Rust version of deploy/Dockerfile, and puts programs from conda-forge on the PATH
 inputs:
   tools:
     description: Packages of conda-forge, separated by spaces
@@ -7,6 +7,12 @@ inputs:
 runs:
   using: composite
   steps:
+    - uses: actions/setup-python@v6
+      with:
+        python-version: "3.15"
+    - uses: actions/setup-node@v5
+      with:
+        node-version: "26"
     - shell: bash
       run: |
         version=$(sed -n 's/^ARG BUILDER=rust:\(.*\)-.*/\1/p' deploy/Dockerfile)

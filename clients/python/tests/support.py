@@ -8,13 +8,11 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
 import fulcrum
-
-T = TypeVar("T")
 
 
 def until(condition: Callable[[], object]) -> None:
@@ -24,7 +22,7 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(0.02)
 
 
-def concurrently(function: Callable[[int], T], numbers: Iterable[int], threads: int = 10) -> list[T]:
+def concurrently[T](function: Callable[[int], T], numbers: Iterable[int], threads: int = 10) -> list[T]:
     with ThreadPoolExecutor(threads) as pool:
         return list(pool.map(function, numbers))
 

@@ -1,9 +1,9 @@
 """Tuple keys, codecs, expiries, sessions, and the rejection of wrong arguments."""
 
 import base64
+import contextlib
 import datetime
 import decimal
-import contextlib
 import inspect
 import itertools
 import json
@@ -68,7 +68,7 @@ def rewrite(codec: Any, stored: str) -> str | None:
     """Decodes and encodes again. Returns `None` if the codec rejects the value."""
     try:
         return codec_of(codec).encode(codec_of(codec).decode(stored.encode())).decode()
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         return None
 
 

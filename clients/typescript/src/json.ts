@@ -1,6 +1,6 @@
 // JSON that keeps the value of every number, or fails. clients/README.md defines the rules of all packages.
 //
-// `JSON.parse` of Node 20 does not show the text of a number, and `JSON.stringify` cannot write a bigint or -0.
+// `JSON.parse` hides a repeated name, and `JSON.stringify` drops or changes some values in silence.
 
 import { isDate } from 'node:util/types';
 import { isObject, kindOf } from './arguments.js';

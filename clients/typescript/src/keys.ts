@@ -38,8 +38,7 @@ const ESCAPES: Record<string, string> = {
   '}': '|\x03',
 };
 const UNESCAPES = Object.fromEntries(Object.entries(ESCAPES).map(([plain, escaped]) => [escaped, plain]));
-const ENCODED_PART =
-  /(\{?)(?:([\x02\x03])((?:[^\0\x01{|}]|\x01[\x01\x02]|\|[\x01-\x03])*)\0|\x04([0-9a-f]{16}))(\}?)/y;
+const ENCODED_PART = /(\{?)(?:([\x02\x03])((?:[^\0\x01{|}]|\x01[\x01\x02]|\|[\x01-\x03])*)\0|\x04([0-9a-f]{16}))(\}?)/y;
 /** An escape, or a byte beyond ASCII. */
 const NEEDS_DECODING = /[\x01|\x80-\xff]/;
 

@@ -60,7 +60,7 @@ describe('connecting', { concurrency: true }, () => {
     // `fulcrum dev` has no tokens. This server issues an empty client id, and rejects every other call.
     const tokens: unknown[] = [];
     const server = http2.createServer().listen(0, '127.0.0.1');
-    server.on('stream', (stream, headers) => {
+    server.on('stream', (stream: http2.ServerHttp2Stream, headers) => {
       if (headers.authorization) tokens.push(headers.authorization);
       if (headers[':path']!.endsWith('OpenSession')) {
         stream.respond({ 'content-type': 'application/grpc' }, { waitForTrailers: true });

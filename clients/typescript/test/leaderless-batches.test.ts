@@ -50,6 +50,9 @@ describe('a leaderless batch', () => {
 
     // One invalid write makes the router reject the whole batch.
     const error = await mine.putMany(Object.entries({ large: 'v'.repeat(2 ** 20 + 1), read: 'last' })).catch((e) => e);
-    assert.deepEqual([error.errors[0]?.code, error.errors[1], await valuesOf('read')], ['INVALID', undefined, ['last']]);
+    assert.deepEqual(
+      [error.errors[0]?.code, error.errors[1], await valuesOf('read')],
+      ['INVALID', undefined, ['last']],
+    );
   });
 });

@@ -118,7 +118,7 @@ describe('behind a proxy', { concurrency: true }, () => {
 
   it('an error names the first cause', async (t) => {
     let hasResponded = false;
-    const server = http2.createServer().on('stream', (stream) => {
+    const server = http2.createServer().on('stream', (stream: http2.ServerHttp2Stream) => {
       stream.on('error', () => {});
       if (!hasResponded) stream.respond({ ':status': 502 }, { endStream: true });
       else stream.close(http2.constants.NGHTTP2_INTERNAL_ERROR);

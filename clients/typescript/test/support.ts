@@ -86,8 +86,8 @@ export class Proxy {
     let left = this.nextConnectionBytes;
     this.nextConnectionBytes = Infinity;
     this.sockets.add(client);
-    client.on('data', (chunk) => this.sent.push(chunk)).pipe(router);
-    router.on('data', (chunk) => {
+    client.on('data', (chunk: Buffer) => this.sent.push(chunk)).pipe(router);
+    router.on('data', (chunk: Buffer) => {
       if (this.isMuted || left <= 0) return;
       client.write(chunk.subarray(0, left));
       left -= chunk.length;

@@ -11,6 +11,7 @@ use crate::{IntoBytes, Partition, TupleKey};
 use bytes::Bytes;
 use fulcrum_types::InvalidInput;
 use memchr::memchr;
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
 use unicode_width::UnicodeWidthChar;
 
 /// The start of a key in quotes.
@@ -115,8 +116,8 @@ fn needs_escape(letter: char, before: &str) -> bool {
         '\u{300}'..='\u{36f}' | '\u{180b}'..='\u{180f}' | '\u{fe00}'..='\u{fe0f}' | '\u{e0100}'..='\u{e01ef}' => true,
         // These count as printable, but are blank.
         '\u{115f}' | '\u{1160}' | '\u{17b4}' | '\u{17b5}' | '\u{2800}' | '\u{3164}' | '\u{ffa0}' => true,
-        // Rust escapes unprintable characters. After a letter, it keeps the vowel signs of scripts such as Thai.
-        _ => format!("a{letter}").escape_debug().nth(1) != Some(letter),
+        // Unlike `escape_debug`, this keeps the vowel signs of scripts such as Thai.
+        _ => matches!(letter.general_category_group(), GeneralCategoryGroup::Other | GeneralCategoryGroup::Separator),
     }
 }
 

@@ -43,7 +43,6 @@ impl ClusterStore {
     ///
     /// Logs and skips values that cannot be read, except tokens ([`ClusterEvent::TokensUnreadable`]). Must be called
     /// within a Tokio runtime. The watch runs until the stream is dropped.
-    #[must_use]
     pub fn watch(&self) -> BoxStream<'static, ClusterEvent> {
         let (sender, receiver) = mpsc::channel(EVENTS_BUFFERED);
         let watcher = || Watcher {

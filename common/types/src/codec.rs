@@ -7,9 +7,11 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use postcard::ser_flavors::{Flavor, Size};
+use postcard::{DecodeError, DeserializerError, UnexpectedEnd};
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::cell::RefCell;
+use std::convert::Infallible;
 use std::fmt;
 
 /// For `#[serde(with)]`: encodes a number with all its bytes. A random number is shorter that way.
@@ -68,18 +70,20 @@ struct Sink<'a, B>(&'a mut B);
 
 impl<B: BufMut> Flavor for Sink<'_, B> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         self.0.put_slice(bytes);
         Ok(())
     }
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.0.put_u8(byte);
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
     }
 }
@@ -123,7 +127,7 @@ pub fn encode_versioned(value: &impl Serialize) -> Bytes {
 pub fn decode_prefix<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, usize), Malformed> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, rest)) => Ok((value, rest.len())),
-        Err(postcard::Error::DeserializeUnexpectedEnd) => Err(Malformed::TooShort),
+        Err(DeserializerError::Decode(DecodeError::Pop(UnexpectedEnd))) => Err(Malformed::TooShort),
         Err(_) => Err(Malformed::Invalid),
     }
 }

@@ -47,7 +47,8 @@ macro_rules! id {
 
 id!(
     /// A shard-node.
-    NodeId, "n"
+    NodeId,
+    "n"
 );
 id!(
     /// A shard group: the replicas that hold a set of slots of one keyspace.
@@ -58,19 +59,23 @@ id!(
 );
 id!(
     /// A keyspace. Never reused, even after the keyspace is dropped.
-    KeyspaceId, "k"
+    KeyspaceId,
+    "k"
 );
 id!(
     /// Increases whenever the primary changes or restarts. Replicas reject messages of older epochs.
-    Epoch, "e"
+    Epoch,
+    "e"
 );
 id!(
     /// A position in a group's log. The first entry has index 1, and 0 means "no entry".
-    Index, ""
+    Index,
+    ""
 );
 id!(
     /// Version of a group's configuration. In `sync` and `async`, it is a revision of the metadata store.
-    ConfigVersion, "v"
+    ConfigVersion,
+    "v"
 );
 
 impl GroupId {
@@ -146,28 +151,34 @@ impl ConfigVersion {
 }
 id!(
     /// Version of the cluster map.
-    MapVersion, "m"
+    MapVersion,
+    "m"
 );
 id!(
     /// Identity of a replica's *data*. A replica that may have lost acknowledged data takes a new data id.
-    DataId, "d"
+    DataId,
+    "d"
 );
 id!(
     /// Id of one incarnation, which is one run of a node process. Promises and acknowledgements of earlier incarnations
     /// do not count.
-    BootId, "b"
+    BootId,
+    "b"
 );
 id!(
     /// A client. The retry table stores outcomes per client.
-    ClientId, "c"
+    ClientId,
+    "c"
 );
 id!(
     /// Number of a request. Each client counts its own requests.
-    Sequence, "s"
+    Sequence,
+    "s"
 );
 id!(
     /// Sequence number of a durable write that a protocol core requested. See `replication::Effect`.
-    WriteId, "w"
+    WriteId,
+    "w"
 );
 
 /// One of a keyspace's 1024 hash slots.

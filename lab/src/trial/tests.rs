@@ -128,15 +128,17 @@ async fn whole_reads_stay_whole_and_leaderless_writes_count_once() {
     assert!(counts[&EventKind::LostResponses] > 0 && counts[&EventKind::ConcurrentWrites] > 0);
 }
 
-/// Each write by its key and log position.
+/// The writes of one key, with their log positions.
+type Writes = Vec<(GroupId, Index, Option<Bytes>)>;
+
 #[derive(Default)]
-struct Model(BTreeMap<Bytes, Vec<(GroupId, Index, Option<Bytes>)>>);
+struct Model(BTreeMap<Bytes, Writes>);
 
 impl Model {
     /// The rows that the groups have at the positions of these receipts.
     fn at(&self, receipts: &[Receipt]) -> Vec<(Bytes, Bytes)> {
         let is_seen = |group, index| receipts.iter().any(|receipt| receipt.group == group && receipt.index >= index);
-        let row = |(key, writes): (&Bytes, &Vec<(GroupId, Index, Option<Bytes>)>)| {
+        let row = |(key, writes): (&Bytes, &Writes)| {
             Some((key.clone(), writes.iter().rfind(|(group, index, _)| is_seen(*group, *index))?.2.clone()?))
         };
         self.0.iter().filter_map(row).collect()

@@ -29,7 +29,6 @@ from fulcrum.v1 import admin_pb2 as admin, kv_pb2 as kv, types_pb2 as pb
 
 # The read before a write accepts `eventual`, because the write may need fewer replicas than a `session` read.
 CONTEXT_READ: BatchOptions = {"level": "session", "accept": ["eventual"]}
-T = TypeVar("T")
 Page = TypeVar("Page", kv.ScanPage, kv.DeleteRangeProgress)
 OneWrite = kv.PutRequest | kv.DeleteRequest | kv.IncrementRequest
 
@@ -481,7 +480,7 @@ def _may_have_cut(page: kv.ScanPage) -> bool:
     return any(receipt.whole and receipt.basis == pb.STALENESS_BASIS_CONFIRMING_ROUND for receipt in page.receipts)
 
 
-async def until_unchanged(key: bytes, attempt: Callable[[], Awaitable[T]], deadline: float) -> T:
+async def until_unchanged[T](key: bytes, attempt: Callable[[], Awaitable[T]], deadline: float) -> T:
     """Repeats a read and its conditional write until no other write comes between them."""
     failures = 0
     while True:

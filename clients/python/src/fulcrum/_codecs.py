@@ -2,9 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, Self
-
-from typing_extensions import TypeVar
+from typing import Any, Protocol, Self, TypeVar
 
 from fulcrum import _json
 
@@ -13,7 +11,7 @@ V = TypeVar("V", default=bytes)
 
 
 @dataclass(frozen=True)
-class Codec(Generic[V]):
+class Codec[V = bytes]:
     """Converts the values of a keyspace handle, for example `Codec(pickle.dumps, pickle.loads)`."""
 
     encode: Callable[[V], bytes]

@@ -169,7 +169,7 @@ class Connection(grpclib.client.Channel):
         self._open_calls = 0
         self._all_calls = 0
 
-    async def open(self, target: tuple[Any, ...]) -> "Connection":
+    async def open(self, target: tuple[Any, ...]) -> Connection:
         """Connects to one result of `getaddrinfo`, and waits for the peer's first frame."""
         family, kind, protocol, _, peer = target
         self._socket = socket.socket(family, kind, protocol)

@@ -59,7 +59,7 @@ class History:
         """A part of a batch has failed for good. Answers to its other parts must not count as a recovery."""
         self._is_held |= self._state == FAILED
 
-    def frozen(self) -> "History":
+    def frozen(self) -> History:
         """Returns a copy whose state never changes. Routers count a lookup only if the transaction has committed."""
         history = copy.copy(self)
         history._is_frozen = True

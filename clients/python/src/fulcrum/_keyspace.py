@@ -4,7 +4,7 @@ import enum
 import inspect
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire, errors
 from fulcrum._access import Access, until_unchanged
@@ -40,7 +40,7 @@ DELETE_KEY: Final = DeleteKey.DELETE_KEY
 """The function of `update` returns this to delete the key."""
 
 
-class Keyspace(Generic[V]):
+class Keyspace[V = bytes]:
     """A handle of a keyspace, whose `codec` converts the values. Times are in seconds.
 
     A key is a tuple such as `("order", partition(customer), 7)`, bytes, or text that is encoded as UTF-8.
@@ -54,14 +54,14 @@ class Keyspace(Generic[V]):
         self.codec: Codec[V] = access.codec
 
     @overload
-    def with_codec(self, codec: Codec[W]) -> "Keyspace[W]": ...
+    def with_codec(self, codec: Codec[W]) -> Keyspace[W]: ...
     @overload
-    def with_codec(self, codec: type[M]) -> "Keyspace[M]": ...
-    def with_codec(self, codec: Any) -> "Keyspace[Any]":
+    def with_codec(self, codec: type[M]) -> Keyspace[M]: ...
+    def with_codec(self, codec: Any) -> Keyspace[Any]:
         """Returns a handle with another codec and the same session. Raises `TypeError` if `codec` is none."""
         return Keyspace(Access(self._core, self.name, codec_of(codec), self._access.own_session))
 
-    def with_session(self, token: str | None) -> "Keyspace[V]":
+    def with_session(self, token: str | None) -> Keyspace[V]:
         """Returns a handle that continues the session of a `session_token`. `None` or `""` starts a new session.
 
         Its reads default to the level `session`. The token affects no other handle, so it can come from a cookie.
@@ -98,7 +98,7 @@ class Keyspace(Generic[V]):
 
     @overload
     def put(
-        self: "Keyspace[bytes]",
+        self: Keyspace[bytes],
         key: Key,
         value: Data,
         *,
@@ -248,7 +248,7 @@ class Keyspace(Generic[V]):
 
     @overload
     def put_many(
-        self: "Keyspace[bytes]",
+        self: Keyspace[bytes],
         values: Mapping[K, Data],
         *,
         ttl: Seconds = None,
@@ -294,7 +294,7 @@ class Keyspace(Generic[V]):
         request = kv.BatchWriteRequest(keyspace=self.name, writes=writes)
         return deferred("Keyspace.delete_many", lambda: self._access.write_many(request, self._core.deadline(timeout)))
 
-    def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> "Scan[V]":
+    def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> Scan[V]:
         """Yields the keys with a prefix, in order. At `linearizable`, the scan shows no part of a transaction.
 
         `start` and `end` are whole keys. A prefix with a partition key, such as `("order", partition(7))`, needs only
@@ -359,8 +359,8 @@ class Keyspace(Generic[V]):
         *,
         key: Key = OMITTED,
         include_current: bool = False,
-        after: "Snapshot | None" = None,
-        until: "Snapshot | None" = None,
+        after: Snapshot | None = None,
+        until: Snapshot | None = None,
         resume_token: str | None = None,
         progress: bool = False,
     ) -> Watch[V]:
@@ -474,7 +474,7 @@ class Keyspace(Generic[V]):
             request.resume_token = page.resume_token
 
 
-class Scan(Generic[V]):
+class Scan[V = bytes]:
     """The rows of a range. Each iteration reads them again, and resumes after failures."""
 
     def __init__(self, access: Access, prefix: bytes, options: ScanOptions) -> None:

@@ -67,7 +67,7 @@ class Router(Endpoint):
         self._id_connection = next(filter(Connection.accepts_calls, self._connections), None)
         return self.client_id
 
-    def open_pipelines_of(self, other: "Router") -> None:
+    def open_pipelines_of(self, other: Router) -> None:
         """Saves the first calls the round trip that opens a pipeline."""
         self._pipelines = {method: Pipeline(self, method) for method in other._pipelines}
 

@@ -37,7 +37,7 @@ class Reader:
         self._prefetched_ranges: list[tuple[txn.RangeRead, txn.RangeRows]] = []
         self._releases: list[txn.TransactionReadRequest] = []
 
-    async def prefetch(self, aborted: "Reader", consistent: bool) -> None:
+    async def prefetch(self, aborted: Reader, consistent: bool) -> None:
         """Repeats the reads of an aborted attempt in one request. After a failure, the function sends its own."""
         keys = list(dict.fromkeys(aborted._keys))
         if not (keys or aborted._ranges):

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 from fulcrum._codecs import BYTES, Codec, V
 from fulcrum._keys import decode_key, shown
@@ -71,7 +71,7 @@ def _decode(codec: Codec[V], key: bytes, data: bytes) -> V:
 
 
 @dataclass(frozen=True)
-class HeldLock(Generic[V]):
+class HeldLock[V = bytes]:
     """A lock that a client holds."""
 
     key: bytes
@@ -96,7 +96,7 @@ def held_lock_of(message: kv.HeldLock, codec: Codec[V]) -> HeldLock[V]:
 
 
 @dataclass(slots=True, repr=False)
-class Row(Generic[V]):
+class Row[V = bytes]:
     """A key with its value.
 
     In a `leaderless` keyspace, a key can have several values, called siblings. `value`, `version`, `expires_at_ms` and
@@ -133,7 +133,7 @@ class Row(Generic[V]):
         return list(self._decoded)
 
     @property
-    def siblings(self) -> "list[Row[V]]":
+    def siblings(self) -> list[Row[V]]:
         """One row per value, oldest first. Their `context` covers all values."""
         return [Row(self.key, (stored,), self._codec, self.context) for stored in self._values]
 
@@ -230,7 +230,7 @@ class Deleted:
 
 
 @dataclass(slots=True, unsafe_hash=True)
-class Change(Generic[V]):
+class Change[V = bytes]:
     """An event of a watch. `current_complete` follows the last `current` value. Like `progress`, it has no key."""
 
     kind: Literal["current", "current_complete", "put", "deleted", "expired", "progress"]

@@ -43,7 +43,7 @@ IDLE_AFTER = 60.0
 PREPARE_TIMEOUT = 3.0
 
 # The connections of the parent process. Closing them in a child would unregister the parent's sockets.
-_inherited: list["Routers"] = []
+_inherited: list[Routers] = []
 
 
 class Choice:

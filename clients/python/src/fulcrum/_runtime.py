@@ -8,12 +8,11 @@ import sys
 import time
 import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from fulcrum.errors import FulcrumError
 
 T = TypeVar("T")
-Resource = TypeVar("Resource", bound=contextlib.AbstractAsyncContextManager[Any])
 Pending = Coroutine[Any, Any, T]
 
 # Leases and client ids must also age while the machine is suspended.
@@ -29,7 +28,7 @@ _tasks: set[asyncio.Future[Any]] = set()
 _generators: set[object] = set()
 
 
-def spawn(work: Awaitable[T]) -> asyncio.Future[T]:
+def spawn[T](work: Awaitable[T]) -> asyncio.Future[T]:
     """Starts a task whose caller may stop waiting. The event loop logs only its unexpected errors."""
     task = asyncio.ensure_future(work)
     _tasks.add(task)
@@ -37,12 +36,12 @@ def spawn(work: Awaitable[T]) -> asyncio.Future[T]:
     return task
 
 
-def detach(work: Awaitable[T]) -> asyncio.Future[T]:
+def detach[T](work: Awaitable[T]) -> asyncio.Future[T]:
     """Like `spawn`, for a task that outlives the call. It joins neither the trace nor the transaction of the caller."""
     return contextvars.Context().run(spawn, work)
 
 
-def deferred(name: str, start: Callable[[], Awaitable[T]]) -> Pending[T]:
+def deferred[T](name: str, start: Callable[[], Awaitable[T]]) -> Pending[T]:
     """Returns the coroutine of a call that has already encoded its arguments. Its timeout begins when it is awaited.
 
     An `async def` would read the arguments only then, when the caller may have changed them for the next call.
@@ -95,7 +94,7 @@ def current_trace() -> bytes:
     return b"".join((span.trace_id.to_bytes(16), span.span_id.to_bytes(8), span.trace_flags.to_bytes(1)))
 
 
-class Closing(Generic[T]):
+class Closing[T]:
     """Like `contextlib.aclosing`, but keeps the generator alive until the block ends.
 
     The garbage collector would otherwise close it while its abandoned caller closes it too, in another task or thread.
@@ -115,7 +114,7 @@ class Closing(Generic[T]):
             _generators.discard(self._generator)
 
 
-class Opening(Generic[Resource]):
+class Opening[Resource: contextlib.AbstractAsyncContextManager[Any]]:
     """A resource that is being opened. Use it with `await` or with `async with`."""
 
     def __init__(self, start: Callable[[], Pending[Resource]]) -> None:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from fulcrum._transaction import Transaction
 
 # Innermost first.
-_scopes: contextvars.ContextVar[tuple["Scope", ...]] = contextvars.ContextVar("scopes", default=())
+_scopes: contextvars.ContextVar[tuple[Scope, ...]] = contextvars.ContextVar("scopes", default=())
 
 
 class OuterCall:
@@ -40,21 +40,21 @@ class OuterCall:
 class Scope:
     """A run of a transaction's function, or of an inner function that has joined it."""
 
-    def __init__(self, transaction: "Transaction") -> None:
+    def __init__(self, transaction: Transaction) -> None:
         self.transaction = transaction
         # Inner calls run one at a time. Two that read and write one key would otherwise lose an update.
         self.inner_call = asyncio.Lock()
         self.inner_sync_call = threading.Lock()
 
     @staticmethod
-    def current(core: Core) -> "Scope | None":
+    def current(core: Core) -> Scope | None:
         return next((scope for scope in _enclosing() if scope.transaction._core is core), None)
 
     def entered(self) -> contextlib.AbstractContextManager[None]:
         return _within((self, *_enclosing()))
 
     @contextlib.contextmanager
-    def joined(self) -> Iterator["Transaction"]:
+    def joined(self) -> Iterator[Transaction]:
         """Surrounds an inner call."""
         transaction = self.transaction
         writes_before = transaction._write_count

@@ -61,7 +61,7 @@ class Session:
         return format_token(token)
 
     @staticmethod
-    def parse(text: str) -> "Session":
+    def parse(text: str) -> Session:
         session = Session()
         seen = session.seen
         is_valid = parse_token(text, seen)

@@ -7,7 +7,7 @@ database. Calls whose type depends on the codec have their own signature, which 
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
 
 from fulcrum import aio
 from fulcrum._client import wrap_transactional
@@ -36,7 +36,9 @@ T = TypeVar("T")
 U = TypeVar("U")
 
 
-def _derive(method: Callable[Concatenate[Any, P], T], convert: Callable[[T], U]) -> Callable[Concatenate[Any, P], U]:
+def _derive[**P, T, U](
+    method: Callable[Concatenate[Any, P], T], convert: Callable[[T], U]
+) -> Callable[Concatenate[Any, P], U]:
     """Returns a method that calls `method` on the wrapped asyncio object, and converts its result."""
 
     @functools.wraps(method, assigned=("__name__", "__qualname__", "__doc__"))
@@ -46,11 +48,11 @@ def _derive(method: Callable[Concatenate[Any, P], T], convert: Callable[[T], U])
     return call
 
 
-def _plain(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+def _plain[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     return _derive(method, lambda result: result)
 
 
-def _blocking(method: Callable[Concatenate[Any, P], Pending[T]]) -> Callable[Concatenate[Any, P], T]:
+def _blocking[**P, T](method: Callable[Concatenate[Any, P], Pending[T]]) -> Callable[Concatenate[Any, P], T]:
     return _derive(method, run)
 
 
@@ -65,7 +67,7 @@ class _Wrapper:
                 member.__doc__ = getattr(model, name).__doc__
 
 
-class Scan(_Wrapper, Generic[V]):
+class Scan[V = bytes](_Wrapper):
     def __init__(self, inner: aio.Scan[V]) -> None:
         self._inner = inner
 
@@ -81,7 +83,7 @@ class Scan(_Wrapper, Generic[V]):
         return iter(lambda: run(advance()), None)
 
 
-class Watch(_Wrapper, Generic[V]):
+class Watch[V = bytes](_Wrapper):
     """An iterator of changes, which has already started. It raises the errors of `poll`."""
 
     def __init__(self, inner: aio.Watch[V]) -> None:
@@ -156,7 +158,7 @@ async def _release(lock: aio.Lock | None) -> None:
         await lock.release()
 
 
-class Keyspace(_Wrapper, Generic[V]):
+class Keyspace[V = bytes](_Wrapper):
     def __init__(self, inner: aio.Keyspace[V]) -> None:
         self._inner = inner
         self._access = inner._access
@@ -164,13 +166,13 @@ class Keyspace(_Wrapper, Generic[V]):
         self.codec: Codec[V] = inner.codec
 
     @overload
-    def with_codec(self, codec: Codec[T]) -> "Keyspace[T]": ...
+    def with_codec(self, codec: Codec[T]) -> Keyspace[T]: ...
     @overload
-    def with_codec(self, codec: type[M]) -> "Keyspace[M]": ...
-    def with_codec(self, codec: Any) -> "Keyspace[Any]":
+    def with_codec(self, codec: type[M]) -> Keyspace[M]: ...
+    def with_codec(self, codec: Any) -> Keyspace[Any]:
         return Keyspace(self._inner.with_codec(codec))
 
-    def with_session(self, token: str | None) -> "Keyspace[V]":
+    def with_session(self, token: str | None) -> Keyspace[V]:
         return Keyspace(self._inner.with_session(token))
 
     def get(self, key: Key, **options: Unpack[ReadOptions]) -> Entry[V] | None:
@@ -181,7 +183,7 @@ class Keyspace(_Wrapper, Generic[V]):
 
     @overload
     def put(
-        self: "Keyspace[bytes]",
+        self: Keyspace[bytes],
         key: Key,
         value: Data,
         *,
@@ -212,7 +214,7 @@ class Keyspace(_Wrapper, Generic[V]):
 
     @overload
     def put_many(
-        self: "Keyspace[bytes]",
+        self: Keyspace[bytes],
         values: Mapping[K, Data],
         *,
         ttl: Seconds = None,
@@ -241,8 +243,8 @@ class Keyspace(_Wrapper, Generic[V]):
         *,
         key: Key = OMITTED,
         include_current: bool = False,
-        after: "Snapshot | None" = None,
-        until: "Snapshot | None" = None,
+        after: Snapshot | None = None,
+        until: Snapshot | None = None,
         resume_token: str | None = None,
         progress: bool = False,
     ) -> Watch[V]:
@@ -416,7 +418,7 @@ class Client(_Wrapper):
         self.close()
 
 
-def _connecting(connect: Callable[P, aio.Client]) -> Callable[P, Client]:
+def _connecting[**P](connect: Callable[P, aio.Client]) -> Callable[P, Client]:
     return functools.wraps(connect)(lambda *args, **kwargs: Client(connect(*args, **kwargs)))
 
 

@@ -17,11 +17,10 @@ import os
 import sys
 from collections.abc import Callable
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from fulcrum._runtime import Pending, spawn
 
-T = TypeVar("T")
 Job = Callable[[], None] | None
 """A function for the thread that waits for a call. `None` ends the wait."""
 
@@ -97,7 +96,7 @@ class _GreenletQueue:
                 return self._jobs.get(timeout=3600)
 
 
-def _job_queue() -> "_queue.SimpleQueue[Job] | _GreenletQueue":
+def _job_queue() -> _queue.SimpleQueue[Job] | _GreenletQueue:
     monkey = sys.modules.get("gevent.monkey")
     if monkey and monkey.is_module_patched("socket"):
         gevent = sys.modules["gevent"]
@@ -107,7 +106,7 @@ def _job_queue() -> "_queue.SimpleQueue[Job] | _GreenletQueue":
     return _queue.SimpleQueue()
 
 
-def run(work: Pending[T], undo: Callable[[T], Pending[object]] | None = None) -> T:
+def run[T](work: Pending[T], undo: Callable[[T], Pending[object]] | None = None) -> T:
     """Completes a coroutine. Meanwhile, this thread runs the functions of `in_caller`.
 
     An interrupt, such as Ctrl-C or `gevent.Timeout`, cancels the coroutine. If it has ended, `undo` gets its result.
@@ -142,7 +141,7 @@ def run(work: Pending[T], undo: Callable[[T], Pending[object]] | None = None) ->
     return tasks[0].result()
 
 
-def _run_here(work: Pending[T]) -> T:
+def _run_here[T](work: Pending[T]) -> T:
     """Completes a coroutine on a temporary loop, with its own connection. The thread's running loop pauses."""
     paused_loop = asyncio._get_running_loop()
     paused_task = paused_loop and asyncio.current_task(paused_loop)
@@ -169,12 +168,12 @@ def _end_tasks(loop: _Loop) -> None:
         loop.run_until_complete(asyncio.wait(tasks))
 
 
-async def in_caller(function: Callable[..., T], *arguments: object) -> T:
+async def in_caller[T](function: Callable[..., T], *arguments: object) -> T:
     """Runs a function of the application in the thread that waits in `run`. There it may block and call the client."""
     return await _delegate(_caller.get(), function, *arguments)
 
 
-async def in_thread(function: Callable[..., T], *arguments: object) -> T:
+async def in_thread[T](function: Callable[..., T], *arguments: object) -> T:
     """Runs a blocking function in a new thread. The executor of asyncio fails once the main thread has ended."""
 
     def submit(job: Callable[[], None]) -> None:
@@ -184,7 +183,7 @@ async def in_thread(function: Callable[..., T], *arguments: object) -> T:
     return await _delegate(submit, function, *arguments)
 
 
-async def _delegate(
+async def _delegate[T](
     submit: Callable[[Callable[[], None]], object] | None, function: Callable[..., T], *arguments: object
 ) -> T:
     if not submit:

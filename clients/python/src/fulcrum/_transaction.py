@@ -8,7 +8,7 @@ import itertools
 import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import Any, Concatenate, Protocol, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire
 from fulcrum._access import Access
@@ -27,7 +27,6 @@ from fulcrum._wire import Condition, Data, Seconds
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, TransactionAbortedError, UnknownOutcomeError
 from fulcrum.v1 import transactions_pb2 as txn, types_pb2 as pb
 
-P = ParamSpec("P")
 T = TypeVar("T")
 # Groups reject attempts that are older than this many seconds.
 AGE_MAX = 30.0
@@ -54,11 +53,11 @@ class Fence(Protocol):
     token: int
 
 
-def _tracked(read: Callable[Concatenate[Any, P], Pending[T]]) -> Callable[Concatenate[Any, P], Pending[T]]:
+def _tracked[**P, T](read: Callable[Concatenate[Any, P], Pending[T]]) -> Callable[Concatenate[Any, P], Pending[T]]:
     """Records the coroutine of a read, so that the commit notices a forgotten `await`."""
 
     @functools.wraps(read)
-    def call(transaction: "Transaction", /, *args: P.args, **kwargs: P.kwargs) -> Pending[T]:
+    def call(transaction: Transaction, /, *args: P.args, **kwargs: P.kwargs) -> Pending[T]:
         pending = read(transaction, *args, **kwargs)
         transaction._begun_reads.append(pending)
         return pending
@@ -351,7 +350,7 @@ class Transaction:
     def _is_read_only(self) -> bool:
         return not (self._writes or self._request.conditions or self._request.fences)
 
-    async def _run(self, function: Callable[["Transaction"], Awaitable[T]], lookup_deadline: float) -> T:
+    async def _run(self, function: Callable[[Transaction], Awaitable[T]], lookup_deadline: float) -> T:
         try:
             with Scope(self).entered():
                 result = await function(self)
@@ -475,7 +474,7 @@ def _before_lookup(deadline: float) -> float:
     return deadline - min((deadline - now()) / 4, LOOKUP_RESERVE)
 
 
-async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], timeout: float | None) -> T:
+async def transact[T](core: Core, function: Callable[[Transaction], Awaitable[T]], timeout: float | None) -> T:
     """Runs attempts of `function` until one commits. Inside another transaction of the client, it joins that one."""
     if outer := Scope.current(core):
         with outer.joined() as transaction, Scope(transaction).entered():
@@ -489,7 +488,7 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
         call.has_returned = True
 
 
-async def _run_attempts(
+async def _run_attempts[T](
     core: Core, function: Callable[[Transaction], Awaitable[T]], timeout: float | None, call: OuterCall
 ) -> T:
     history = History()

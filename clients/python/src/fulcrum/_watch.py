@@ -4,7 +4,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Iterable, Iterator
-from typing import Any, Generic, Self
+from typing import Any, Self
 
 from fulcrum._codecs import Codec, V
 from fulcrum._core import Core, Retries
@@ -19,7 +19,7 @@ from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 STALL_TIMEOUT = 60.0
 
 
-class _Buffer(Generic[V]):
+class _Buffer[V = bytes]:
     """The events of one message that the application has not taken yet.
 
     Taking an event is one atomic step, so any thread can do it, and an interrupt cannot skip the later ones.
@@ -50,7 +50,7 @@ class _Buffer(Generic[V]):
         position.part = last.ordinal + 1
 
 
-class Watch(Generic[V]):
+class Watch[V = bytes]:
     """An iterator of changes. `async with` starts the watch at once. Otherwise, the first iteration starts it.
 
     Both raise the errors of `poll`.

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, TypedDict, TypeVar
+from typing import Any, Literal, TypedDict, TypeVar
 
 from google.protobuf.message import Message
 
@@ -26,10 +26,10 @@ SECONDS_MAX = 1e11
 
 
 @dataclass(frozen=True, eq=False)
-class Method(Generic[R]):
+class Method[R: Message]:
     name: str
     response: type[R]
-    pipeline: "Method[kv.PipelineResponse] | Method[txn.TransactionPipelineResponse] | None" = None
+    pipeline: Method[kv.PipelineResponse] | Method[txn.TransactionPipelineResponse] | None = None
     field: str = ""
     """The field of the request in a message of the pipeline."""
 

@@ -53,7 +53,7 @@ class UnknownOutcomeError(FulcrumError):
     code = "UNKNOWN"
     nothing_applied = False
     _commit: _txn.CommitRequest | None = None
-    _sessions: Sequence["Session"] = ()
+    _sessions: Sequence[Session] = ()
 
 
 class TransactionAbortedError(FulcrumError):

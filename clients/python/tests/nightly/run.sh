@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the adapters with Django and LangGraph, the package behind nginx, and all its other tests with protobuf 5.
+# Tests the adapters with Django and LangGraph, the package behind nginx, and all its other tests with protobuf 6.
 #
 # Usage: clients/python/tests/nightly/run.sh FOLDER [pytest options]
 # FOLDER has the program `fulcrum`, for example target/debug. The test with nginx needs `nginx` on the PATH.

@@ -275,9 +275,9 @@ impl Guard {
     pub async fn end_expired(self: Arc<Self>) {
         let mut checks = tokio::time::interval(EXPIRY_CHECK);
         checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        for check in 1.. {
+        for check in (1..=CHECKS_BETWEEN_ERRORS).cycle() {
             checks.tick().await;
-            if check % CHECKS_BETWEEN_ERRORS == 0 {
+            if check == CHECKS_BETWEEN_ERRORS {
                 log_unreadable(&self.known.read());
             }
             self.end_those_expired_by(self.clock.now().wall_ms);

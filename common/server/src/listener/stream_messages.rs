@@ -84,7 +84,6 @@ impl StreamMessages {
     }
 
     /// Returns the messages of a pipeline. A service must read its pipelines through this method.
-    #[must_use]
     pub fn requests<M: 'static>(&self, placeholders: Streaming<Batch<M>>) -> Batches<M> {
         let this = self.clone();
         let replace = move |batch: Result<Batch<M>, Status>| {

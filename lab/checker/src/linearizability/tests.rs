@@ -227,8 +227,8 @@ impl Atomic {
                 Condition::VersionIs(v) => self.state.is_some_and(|(_, version)| version == v.0),
             };
             if !met {
-                let seen = Some(self.seen()).filter(|_| self.rng.u64(..2) == 0);
-                return Outcome::Mismatch { seen };
+                let seen = self.seen();
+                return Outcome::Mismatch { seen: (self.rng.u64(..2) == 0).then_some(seen) };
             }
         }
         self.version += 1 + self.rng.u64(..2);

@@ -184,7 +184,7 @@ async fn a_console_that_hides_values_lists_no_lost_entries() {
     let (admin, feed) = (client.admin(), client.keyspace("feed"));
     let group_in_sync = async || {
         let group = admin.status(None).await.ok()?.groups.pop()?;
-        Some((group.id, group.primary.map(fulcrum_types::NodeId)?)).filter(|_| group.in_sync.len() == 3)
+        (group.in_sync.len() == 3).then_some((group.id, group.primary.map(fulcrum_types::NodeId)?))
     };
     // On a slow machine, the lease can end before the write arrives. The test then repeats the failover.
     let began = tokio::time::Instant::now();

@@ -18,7 +18,7 @@ async fn slow_reads_without_the_right_to_write_do_not_starve() {
     root.keyspace("a").put("newest", "0").within(DEADLINE).await.unwrap();
 
     let write = async {
-        for number in 1_u64.. {
+        for number in 1..=u64::MAX {
             root.keyspace("a").put("newest", number.to_string()).within(DEADLINE).await.unwrap();
             sleep(Duration::from_millis(20)).await;
         }

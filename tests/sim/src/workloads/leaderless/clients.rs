@@ -612,7 +612,7 @@ impl World {
         let is_past_seal = has_moved && level == Level::Eventual && quorum == 1 && receipt.staleness.is_none();
         let quorum = if is_past_seal { 0 } else { quorum };
 
-        let session = Some(call.views[key]).filter(|_| level == Level::Session);
+        let session = (level == Level::Session).then_some(call.views[key]);
         let bound = receipt.staleness.filter(|_| self.plan.profile != Profile::BeyondBound);
         let guarantees = Guarantees {
             began: call.began,
