@@ -105,6 +105,7 @@ impl WeakRead {
     pub(super) fn record(&self, state: &State, operation: &str, anomaly: &Anomaly) {
         let rule = match self.level {
             _ if anomaly.is_torn => "; `linearizable` would not",
+            Level::Bounded(_) if self.keyspace.options.mode.is_strict() => "; `linearizable` would not",
             Level::Session if self.keyspace.options.mode.is_strict() => " across clients; `linearizable` would not",
             Level::Session => " across clients, unless they share a session token",
             _ => "; `session` would not, in the client that wrote",

@@ -254,7 +254,13 @@ async fn a_read_is_stale_only_while_its_level_and_its_replicas_allow_it() {
     client.keyspace("single").put("k", "new").await.unwrap();
     assert_eq!(read(&client.keyspace("single"), "k", Level::Eventual).await.unwrap(), "new");
 
-    let text = &trial.finish().await.events[0].text;
+    lowered.put("recent", "new").await.unwrap();
+    assert_eq!(read(&lowered, "recent", Level::Bounded(Duration::from_millis(500))).await, None);
+
+    let events = trial.finish().await.events;
+    let text = &events.last().unwrap().text;
+    assert!(text.ends_with("`bounded:500ms` allows that; `linearizable` would not"), "{text}");
+    let text = &events[0].text;
     let states_age = |age| text.starts_with(&format!("a get of `k` returned the value before your put of {age} ms"));
     assert!((50..=ages_ms[0]).any(states_age), "{text}");
 }
