@@ -37,7 +37,7 @@ pub fn built_programs() -> PathBuf {
 
 fn build_programs() -> PathBuf {
     let test = std::env::current_exe().expect("the test has a path");
-    let folder = test.ancestors().nth(2).expect("the test is in TARGET/PROFILE/deps");
+    let folder = test.ancestors().nth(5).expect("the test is in TARGET/PROFILE/build/PACKAGE/HASH/out");
     let target = folder.parent().expect("the profile is in a target folder");
 
     let mut build = command();
