@@ -155,7 +155,9 @@ def _run_here[T](work: Pending[T]) -> T:
         asyncio._set_running_loop(None)
         restore.callback(asyncio._set_running_loop, paused_loop)
 
-        loop = restore.enter_context(contextlib.closing(_Loop()))
+        # `enter_context` imports a module, which fails while the interpreter ends.
+        loop = _Loop()
+        restore.callback(loop.close)
         restore.callback(_end_tasks, loop)
         return loop.run_until_complete(loop.create_task(work, context=context))
 
