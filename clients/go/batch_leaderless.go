@@ -36,7 +36,7 @@ func (q requests) writeLeaderless(ctx context.Context, writes []*pb.Write) ([]er
 	failures := make([]error, len(writes))
 	for index, position := range batched {
 		switch {
-		case err != nil || isRepeated(items[index], r) || hasOutdatedContext(items[index], r):
+		case err != nil || isRepeated(items[index], r) || maySucceedAlone(items[index], r):
 			// The single write tries this context, and reads the key if it is outdated.
 			q.contexts.remember(writes[position].Key, contexts[position])
 			singles = append(singles, position)
@@ -50,8 +50,13 @@ func (q requests) writeLeaderless(ctx context.Context, writes []*pb.Write) ([]er
 	return failures, nil
 }
 
-func hasOutdatedContext(item *pb.BatchWriteResponse_Item, r *retries) bool {
-	return item.GetError() != nil && !r.isInDoubt && hasCode(errorOf(item.GetError()), outdatedContextCodes...)
+// maySucceedAlone tests for an outdated context, and for a rejection that another write of the group can have caused.
+func maySucceedAlone(item *pb.BatchWriteResponse_Item, r *retries) bool {
+	if item.GetError() == nil || r.isInDoubt {
+		return false
+	}
+	failure := errorOf(item.GetError())
+	return hasCode(failure, "INVALID") || hasCode(failure, outdatedContextCodes...)
 }
 
 // contextsOf takes the known causal contexts of writes, and reads the others. The result has them by position, and

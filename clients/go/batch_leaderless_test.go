@@ -41,7 +41,7 @@ func TestALeaderlessBatchSendsAWriteAloneAfterItsReadOrItsItemHasFailed(t *testi
 
 func TestALeaderlessBatchReplacesOnlyWhatTheClientHasRead(t *testing.T) {
 	t.Parallel()
-	spec := &fulcrum.KeyspaceSpec{Mode: new("leaderless"), Groups: new(uint32(2))}
+	spec := &fulcrum.KeyspaceSpec{Mode: new("leaderless"), Groups: new(uint32(1))}
 	mine := fulcrum.Typed(must(db.CreateKeyspace(ctx, "batch-contexts", spec)), fulcrum.Text)
 	theirs := fulcrum.Typed(connect(t, fulcrum.Config{}).Keyspace("batch-contexts"), fulcrum.Text)
 	valuesOf := func(key string) (values []string) {

@@ -209,7 +209,8 @@ export class Requests {
       const failure = item && finalFailure(item, response.retries);
       if (item?.outcome) this.rememberStored(write, item.outcome);
 
-      const isFinal = item?.outcome || (failure && !hasCode(failure, ...OUTDATED_CONTEXT_CODES));
+      // One invalid write makes its group reject the others too.
+      const isFinal = item?.outcome || (failure && !hasCode(failure, 'INVALID', ...OUTDATED_CONTEXT_CODES));
       if (isFinal) results.set(toBinary(write.key), failure);
       // The single write tries this context, and reads the key if it is outdated.
       else this.session.rememberContext(write.key, write.context!);

@@ -38,7 +38,7 @@ describe('a leaderless batch', () => {
   });
 
   it('replaces only what the client has read', async (t) => {
-    const mine = await db.createKeyspace('batch-contexts', { mode: 'leaderless', groups: 2, codec: text });
+    const mine = await db.createKeyspace('batch-contexts', { mode: 'leaderless', groups: 1, codec: text });
     const other = connect(cluster.router, PATIENT);
     t.after(() => other.close());
     const valuesOf = async (key: string) => (await mine.siblings(key)).values.map(({ value }) => value).sort();
@@ -48,7 +48,7 @@ describe('a leaderless batch', () => {
     await mine.putMany(Object.entries({ read: 'mine', unread: 'mine' }));
     assert.deepEqual([await valuesOf('read'), await valuesOf('unread')], [['mine', 'theirs'], ['mine']]);
 
-    // One invalid write makes the router reject the whole batch.
+    // One invalid write makes its group reject the others too.
     const error = await mine.putMany(Object.entries({ large: 'v'.repeat(2 ** 20 + 1), read: 'last' })).catch((e) => e);
     assert.deepEqual(
       [error.errors[0]?.code, error.errors[1], await valuesOf('read')],
