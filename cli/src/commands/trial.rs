@@ -1,6 +1,6 @@
 //! `fulcrum try`: runs a command against the worst that its guarantees allow.
 //!
-//! [`runner`] runs the command once. [`cause`] explains a failure, and [`weaken`] finds the weakest levels.
+//! `runner` runs the command once. `cause` explains a failure, and `weaken` finds the weakest levels.
 
 mod cause;
 mod runner;
