@@ -15,7 +15,8 @@ trap 'exit 130' INT TERM
 
 build_images() {
     [ ! -e "$images/fulcrum.tar" ] || return 0
-    tests/k8s/image.sh etcd:local "$(type -P "${FULCRUM_ETCD:-etcd}")" $(type -P etcdctl) >"$images/etcd.tar"
+    local etcd && etcd=$(type -P "${FULCRUM_ETCD:-etcd}")
+    tests/k8s/image.sh etcd:local "$etcd" $(type -P "${etcd%/*}/etcdctl") >"$images/etcd.tar"
     tests/k8s/image.sh fulcrum:local "$PROGRAMS"/fulcrum{,-shard-node,-router,-coordinator} >"$images/fulcrum.tar"
     [ -z "${PREVIOUS:-}" ] || tests/k8s/image.sh fulcrum:previous "$PREVIOUS"/programs/* >"$images/previous.tar"
 }

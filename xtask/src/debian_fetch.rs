@@ -52,7 +52,7 @@ pub(crate) fn fetch(folder: &Path, package: Package, tools: &Tools) -> Result<()
     };
     apt_get(&["update"])?;
     apt_get(&["download", package.name])?;
-    let archive = archive_in(folder)?;
+    let archive = archive_in(folder, package)?;
     succeeds(Command::new(&tools.dpkg_deb).arg("--extract").arg(&archive).arg(folder))?;
     for done in [&lists, &cache] {
         std::fs::remove_dir_all(done).with_context(|| format!("cannot remove {}", done.display()))?;
@@ -64,9 +64,10 @@ pub(crate) fn fetch(folder: &Path, package: Package, tools: &Tools) -> Result<()
     }
 }
 
-fn archive_in(folder: &Path) -> Result<PathBuf> {
+fn archive_in(folder: &Path, package: Package) -> Result<PathBuf> {
     let mut archives = entries_of(folder)?;
-    archives.retain(|path| path.extension().is_some_and(|extension| extension == "deb"));
+    let prefix = format!("{}_", package.name);
+    archives.retain(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix)));
     archives.pop().context("apt-get downloaded no package")
 }
 

@@ -1,6 +1,6 @@
 //! Finds or downloads etcd for tests and clusters.
 //!
-//! If the system has no etcd, `debian_fetch` unpacks Debian's package into `target/etcd`, where the tests look for
+//! If the system has no etcd, `debian_fetch` unpacks Debian's packages into `target/etcd`, where the tests look for
 //! etcd. If the download fails in CI, the command fails. If it fails outside CI, `cargo xtask clients` skips
 //! the tests that need etcd.
 
@@ -12,7 +12,11 @@ use fulcrum_test_support::etcd::find;
 
 use crate::debian_fetch::{self, Package, Tools};
 
-const PACKAGE: Package = Package { name: "etcd-server", program: "usr/bin/etcd" };
+/// The tests of the guides need `etcdctl` beside `etcd`. It comes first, because an existing `etcd` ends the downloads.
+const PACKAGES: [Package; 2] = [
+    Package { name: "etcd-client", program: "usr/bin/etcdctl" },
+    Package { name: "etcd-server", program: "usr/bin/etcd" },
+];
 
 /// Whether tests can use etcd.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,12 +36,9 @@ pub(crate) fn ensure(root: &Path) -> Result<Etcd> {
         return Ok(Etcd::There);
     }
     let folder = root.join("target/etcd");
-    eprintln!(
-        "etcd is missing: downloading Debian's package {} into {} with apt-get, without installing it",
-        PACKAGE.name,
-        folder.display()
-    );
-    judge(debian_fetch::fetch(&folder, PACKAGE, &Tools::default()), std::env::var_os("CI").is_some())
+    eprintln!("etcd is missing: unpacking Debian's packages into {}, without installing them", folder.display());
+    let fetched = PACKAGES.into_iter().try_for_each(|package| debian_fetch::fetch(&folder, package, &Tools::default()));
+    judge(fetched, std::env::var_os("CI").is_some())
 }
 
 /// The path of etcd, for commands that cannot run without it.
