@@ -8,6 +8,8 @@ mapfile -t tools < <(type -P sh bash awk cat cp cut date env grep head ls mkdir 
 mkdir -p "$folder"/root/{bin,tmp} && cp -L "$@" "${tools[@]}" "$folder/root/bin"
 cd "$folder"
 { ldd root/bin/* 2>/dev/null || true; } | grep -oP '\s\K/\S+(?= \()' | sort -u | xargs cp -L --parents -t root
+# Without the cache, the loader misses a library outside the default folders.
+cp --parents /etc/ld.so.cache root
 tar -C root --mode a+rX -cf layer.tar .
 cat >config.json <<END
 {"architecture": "$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')", "os": "linux",
