@@ -11,6 +11,8 @@ use std::time::Duration;
 pub(crate) const LOCK_TURN: Duration = Duration::from_secs(1);
 /// Interval between two renewals of an entry in the queue of a lock.
 pub(crate) const LOCK_RENEW_AFTER: Duration = Duration::from_secs(1);
+/// Interval in which a router looks for the entries that are due.
+pub(crate) const LOCK_RENEW_CHECK_EVERY: Duration = Duration::from_millis(500);
 /// How long a node waits for a change of the lock or its queue.
 pub(crate) const LOCK_POLL_WAIT: Duration = Duration::from_millis(500);
 /// Time limit of such a poll, including its retries.
@@ -23,7 +25,7 @@ const _: () = {
     assert!(LOCK_POLL_WAIT.as_millis() < LOCK_POLL_TIMEOUT.as_millis());
 
     let after_renewal_is_due = ENTRY_TTL.as_millis() - LOCK_RENEW_AFTER.as_millis();
-    assert!(LOCK_POLL_TIMEOUT.as_millis() < after_renewal_is_due, "an entry must outlast a poll");
+    assert!(LOCK_RENEW_CHECK_EVERY.as_millis() < after_renewal_is_due, "an entry must last until its renewal");
     assert!(LOCK_TURN.as_millis() < after_renewal_is_due, "an entry must outlast its turn");
 };
 

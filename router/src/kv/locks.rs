@@ -11,9 +11,11 @@
 //! the log position of the preceding read, so it misses no change. When the lock is free, the client gets its *turn*.
 //! The turn ends when the client closes the stream, or after [`LOCK_TURN`]. The router then deletes the entry.
 //!
-//! A client needs no entry if the lock is free and no other client waits.
+//! A client needs no entry if the lock is free and no other client waits. [`group_waits`] watches the keys, and renews
+//! the entries meanwhile.
 
 mod calls;
+mod group_waits;
 mod queues;
 
 pub(super) use calls::{decode_write, get, list, route_write};
@@ -21,7 +23,7 @@ pub(super) use calls::{decode_write, get, list, route_write};
 use crate::calls::charge_call;
 use crate::dispatch::{Dispatch, RoutedRequest};
 use crate::replies::{unexpected_answer, write_outcomes};
-use crate::timers::{LOCK_POLL_TIMEOUT, LOCK_POLL_WAIT, LOCK_RENEW_AFTER, LOCK_TURN};
+use crate::timers::{LOCK_RENEW_AFTER, LOCK_TURN};
 use bytes::Bytes;
 use fulcrum_advice::UsedFeature;
 use fulcrum_api::wire::{status, v1};
@@ -32,10 +34,11 @@ use fulcrum_routing::{Purpose, RequestKind};
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::pools::Account;
 use fulcrum_types::{
-    Answer, ChangesQuery, Condition, Cursor, Feature, KeyRange, Level, Mutation, Operation, Query, ReadRequest,
-    Receipt, RequestError, ScanQuery, Selection, Version, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Condition, Cursor, Feature, GroupId, KeyRange, Level, Mutation, Operation, Query, ReadRequest, Receipt,
+    RequestError, ScanQuery, Version, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
 };
 use futures::FutureExt;
+use group_waits::{GroupWaits, Wait};
 use queues::{LockQueues, QueueId};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -45,8 +48,6 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Pause after a failed poll, before the router reads the queue again.
-const POLL_PAUSE: Duration = Duration::from_millis(50);
 /// Limits of a read of the queue. With more routers than rows, a release can wake several clients.
 const ROWS_MAX: u32 = 256;
 const ROW_BYTES: u32 = 64;
@@ -60,11 +61,13 @@ pub(super) struct Locks {
     default_deadline: Duration,
     lifecycle: Lifecycle,
     queues: LockQueues,
+    waits: Arc<GroupWaits>,
 }
 
 impl Locks {
     pub(super) fn new(dispatch: Arc<Dispatch>, default_deadline: Duration, lifecycle: Lifecycle) -> Arc<Self> {
-        Arc::new(Self { dispatch, default_deadline, lifecycle, queues: LockQueues::new() })
+        let waits = GroupWaits::new(dispatch.clone(), default_deadline);
+        Arc::new(Self { dispatch, default_deadline, lifecycle, queues: LockQueues::new(), waits })
     }
 
     /// Adds a client to the queue of a lock. Returns the stream for its wake-up.
@@ -235,7 +238,7 @@ impl Waiter {
         if is_alone {
             self.check_limit()?;
         } else {
-            self.await_change(key, &receipt).await?;
+            self.await_change(key, &receipt).await;
         }
         Ok(None)
     }
@@ -249,17 +252,17 @@ impl Waiter {
         entries.into_iter().max_by_key(|(_, entry)| entry.version).map(|(key, _)| key)
     }
 
-    /// Writes the entry, or renews it when that is due. Returns whether the entry has kept its place.
-    async fn write_or_renew_entry(&mut self) -> Result<bool, RequestError> {
+    /// Writes the entry, or renews it when that is due.
+    async fn write_or_renew_entry(&mut self) -> Result<(), RequestError> {
         let now = Instant::now();
         if let Some(QueueEntry { version, renewed_at }) = self.entry {
             if now < renewed_at + LOCK_RENEW_AFTER {
-                return Ok(true);
+                return Ok(());
             }
             let renewal = self.write_entry(Condition::VersionIs(version), Mutation::Renew { ttl: ENTRY_TTL }).await?;
             if renewal.is_some() {
                 self.entry = Some(QueueEntry { version, renewed_at: now });
-                return Ok(true);
+                return Ok(());
             }
         }
 
@@ -268,42 +271,18 @@ impl Waiter {
         let put = Mutation::Put { value: Bytes::new(), ttl: Some(ENTRY_TTL) };
         self.entry =
             self.write_entry(Condition::None, put).await?.map(|version| QueueEntry { version, renewed_at: now });
-        Ok(false)
+        Ok(())
     }
 
     /// Returns when `key` may have changed since the read of `receipt`, or when the stream has ended.
-    async fn await_change(&mut self, key: Bytes, receipt: &Receipt) -> Result<(), RequestError> {
-        let mut cursor = Cursor::behind(receipt.position());
-        loop {
-            let has_kept_place = self.write_or_renew_entry().await?;
-            if !has_kept_place {
-                break;
-            }
-
-            // The cursor is valid only in the group of the receipt.
-            let selection = Selection::Key(key.clone());
-            let query =
-                ChangesQuery { after: Some(cursor), selection, max_bytes: 1, wait: LOCK_POLL_WAIT, through: None };
-            let now = Instant::now();
-            let mut poll = self.read_request(ReadRequest::new(Level::Linearizable, Query::Changes(query)));
-            poll.group = receipt.group;
-            poll.until = now + LOCK_POLL_TIMEOUT;
-            let reply = tokio::select! {
-                reply = self.locks.dispatch.run_uncounted(&poll, now) => reply,
-                () = self.stream_ended() => break,
-            };
-
-            match reply.map(|answered| answered.answer) {
-                Ok(Answer::Changes { changes, reached, split: None, .. }) if changes.is_empty() => cursor = reached,
-                Ok(_) => break,
-                // The next read reports an error that lasts.
-                Err(_) => {
-                    tokio::time::sleep(POLL_PAUSE).await;
-                    break;
-                }
-            }
+    async fn await_change(&mut self, key: Bytes, receipt: &Receipt) {
+        let Some(entry) = self.entry else { return };
+        let wait = Wait { key, cursor: Cursor::behind(receipt.position()), entry_key: self.entry_key.clone(), entry };
+        let ended = self.locks.waits.begin(&self.keyspace, receipt.group, wait);
+        tokio::select! {
+            renewed = ended => self.entry = Some(renewed.unwrap_or(entry)),
+            () = self.stream_ended() => {}
         }
-        Ok(())
     }
 
     /// Wakes the client, and waits for the end of its turn.
@@ -325,7 +304,8 @@ impl Waiter {
         let mut read = ReadRequest::new(Level::Linearizable, Query::Scan(scan));
         read.slots = Some(Box::new(std::iter::once(self.keyspace.slot_of(&self.queue.key)).collect()));
 
-        let answered = self.locks.dispatch.ask(self.read_request(read), None).await?;
+        let request = read_at_primary(&self.keyspace, self.owner(), read, self.deadline());
+        let answered = self.locks.dispatch.ask(request, None).await?;
         match answered.answer {
             Answer::Rows { rows, .. } => Ok((rows, answered.receipt)),
             other => Err(unexpected_answer(&other)),
@@ -335,7 +315,8 @@ impl Waiter {
     /// Writes the entry. Returns its version, or `None` if the condition did not hold.
     async fn write_entry(&self, condition: Condition, mutation: Mutation) -> Result<Option<Version>, RequestError> {
         let op = WriteOp { condition, ..WriteOp::new(self.entry_key.clone(), mutation) };
-        let request = self.request_to_owner(Operation::Write(vec![WriteRequest::new(None, vec![op])]));
+        let operation = Operation::Write(vec![WriteRequest::new(None, vec![op])]);
+        let request = request_to_group(&self.keyspace, self.owner(), operation, self.deadline());
         let (outcomes, _) = write_outcomes(self.locks.dispatch.ask(request, None).await?)?;
         match outcomes[..] {
             [WriteOutcome::Applied { version, .. }] => Ok(Some(version)),
@@ -343,19 +324,20 @@ impl Waiter {
         }
     }
 
-    fn read_request(&self, read: ReadRequest) -> RoutedRequest {
-        RoutedRequest {
-            kind: RequestKind::ReadAtPrimary(Level::Linearizable),
-            ..self.request_to_owner(Operation::Read(read))
-        }
+    fn owner(&self) -> GroupId {
+        self.keyspace.group_of(&self.queue.key)
     }
 
-    fn request_to_owner(&self, operation: Operation) -> RoutedRequest {
-        let group = self.keyspace.group_of(&self.queue.key);
-        let until = Instant::now() + self.locks.default_deadline;
-        RoutedRequest {
-            purpose: Purpose::AwaitLock,
-            ..RoutedRequest::write(self.keyspace.clone(), group, operation, until)
-        }
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.locks.default_deadline
     }
+}
+
+fn read_at_primary(keyspace: &Arc<Keyspace>, group: GroupId, read: ReadRequest, until: Instant) -> RoutedRequest {
+    let request = request_to_group(keyspace, group, Operation::Read(read), until);
+    RoutedRequest { kind: RequestKind::ReadAtPrimary(Level::Linearizable), ..request }
+}
+
+fn request_to_group(keyspace: &Arc<Keyspace>, group: GroupId, operation: Operation, until: Instant) -> RoutedRequest {
+    RoutedRequest { purpose: Purpose::AwaitLock, ..RoutedRequest::write(keyspace.clone(), group, operation, until) }
 }

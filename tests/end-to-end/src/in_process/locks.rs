@@ -1,16 +1,20 @@
 //! Leases, locks and elections, with two routers. `processes/locks.rs` has the faults.
 
 use crate::in_process::support::{TIMEOUT, channel, connect, create, scrape, start};
+use fulcrum_api::task;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::v1::write_lock_request::{Acquire, Action};
 use fulcrum_api::wire::v1::{self, AwaitLockRequest};
-use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Lease, Range, WatchEvent};
+use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Lease, Lock, Range, WatchEvent};
 use fulcrum_cluster::{Partitioning, locks};
+use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_test_support::eventually;
 use fulcrum_types::{Mutation, WriteOp};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use std::net::SocketAddr;
 use std::time::Duration;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
 
 /// Returns the sum of the router's series that contain all `parts`.
 async fn metric(router: SocketAddr, parts: &[&str]) -> u64 {
@@ -224,5 +228,86 @@ async fn a_repeated_acquisition_has_one_outcome_and_a_list_has_pages() {
     assert!(page.get_ref().locks.len() < 6);
     let names = client.keyspace("k").locks().await.unwrap().into_iter().map(|lock| lock.name);
     assert_eq!(Vec::from_iter(names), ["1", "2", "3", "4", "5", "6"]);
+    cluster.stop().await;
+}
+
+/// Lets one client wait for each of the locks `0..count`, and returns when all are queued.
+async fn queue_up(keyspace: &Keyspace, count: u64) -> Vec<JoinHandle<Lock>> {
+    let wait = |number: u64| {
+        let keyspace = keyspace.clone();
+        task::spawn(async move { keyspace.lock(number.to_string()).await.unwrap() })
+    };
+    let waiters = (0..count).map(wait).collect();
+    sleep(Duration::from_secs(1)).await;
+    waiters
+}
+
+async fn acquired(waiters: Vec<JoinHandle<Lock>>) -> Vec<Lock> {
+    let locks = tokio::time::timeout(TIMEOUT, task::try_join_all(waiters)).await;
+    locks.expect("each waiter gets its lock in its turn").unwrap()
+}
+
+/// Releases the locks, and returns how long their next holders take to acquire them.
+async fn hand_over(held: Vec<Lock>, next: Vec<JoinHandle<Lock>>) -> (Vec<Lock>, Duration) {
+    assert!(!next.iter().any(JoinHandle::is_finished));
+    let began = Instant::now();
+    task::try_join_all(held.into_iter().map(Lock::release)).await.unwrap();
+    (acquired(next).await, began.elapsed())
+}
+
+async fn polls(cluster: &LocalCluster) -> u64 {
+    let node = cluster.node_metrics_address(cluster.nodes().next().unwrap()).unwrap();
+    metric(node, &["fulcrum_shard_node_request_seconds_count", "\"changes\""]).await
+}
+
+#[fulcrum_simulator::test]
+async fn idle_waiters_of_a_group_share_their_polls_and_renewals() {
+    const LOCKS: u64 = 40;
+    let cluster = start(1).await;
+    let client = connect(&cluster).await;
+    let spec = KeyspaceSpec { groups: Some(1), replication_factor: Some(1), ..Default::default() };
+    client.admin().create_keyspace("k", spec).await.unwrap();
+    let keyspace = client.keyspace("k");
+    let router = cluster.router_metrics_address().unwrap();
+    let held = acquired(queue_up(&keyspace, LOCKS).await).await;
+    let waiters = queue_up(&keyspace, LOCKS).await;
+
+    let before = [polls(&cluster).await, queue_writes(router).await];
+    sleep(Duration::from_secs(4)).await;
+    let requests = [polls(&cluster).await - before[0], queue_writes(router).await - before[1]];
+    assert!(requests.iter().all(|count| (3..=9).contains(count)), "polls and renewals in 4 s: {requests:?}");
+
+    let (_held, took) = hand_over(held, waiters).await;
+    assert!(took < Duration::from_millis(200), "a release waits for no timer: {took:?}");
+    cluster.stop().await;
+}
+
+/// An entry that expired would put its router behind the other one, whose clients would then get their locks first.
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn idle_waiters_keep_their_places_and_wake_after_a_split_and_a_failover() {
+    const LOCKS: u64 = 30;
+    let mut cluster = start(3).await;
+    let client = connect(&cluster).await;
+    create(&client, "k", "sync", 1).await;
+    let near = client.keyspace("k");
+    let second = cluster.add_router().await.unwrap();
+    let far = Client::connect(Config::new(second.to_string()).deadline(TIMEOUT)).await.unwrap().keyspace("k");
+    let held = acquired(queue_up(&near, LOCKS).await).await;
+    let first = queue_up(&near, LOCKS).await;
+    sleep(2 * locks::ENTRY_TTL).await;
+    let second = queue_up(&far, LOCKS).await;
+    let (held, _) = hand_over(held, first).await;
+
+    client.admin().scale_keyspace("k", 2).await.unwrap();
+    eventually!("the group has split", near.batch_get(["a", "b", "c", "d"]).await.unwrap().receipts.len() == 2);
+    let (held, took) = hand_over(held, second).await;
+    assert!(took < Duration::from_millis(400), "after a split: {took:?}");
+
+    let third = queue_up(&far, LOCKS).await;
+    cluster.crash_node(near.put("a", "1").await.unwrap().receipt.replica).await;
+    sleep(2 * locks::ENTRY_TTL).await;
+    let (_held, took) = hand_over(held, third).await;
+    assert!(took < Duration::from_millis(400), "after a failover: {took:?}");
     cluster.stop().await;
 }
