@@ -127,11 +127,8 @@ impl Trial {
         for keyspace in self.state.map().keyspaces().values() {
             lock(&self.state.report).usage(keyspace);
         }
-        if let Some(mut cluster) = self.state.cluster.lock().await.take() {
-            // A running node could create a file while its directory is deleted.
-            for node in Vec::from_iter(cluster.nodes()) {
-                cluster.crash_node(node).await;
-            }
+        if let Some(cluster) = self.state.cluster.lock().await.take() {
+            cluster.crash().await;
         }
         std::mem::take(&mut lock(&self.state.report))
     }

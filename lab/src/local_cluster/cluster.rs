@@ -435,6 +435,16 @@ impl LocalCluster {
         task::join_all(stops).await.into_iter().flatten().collect()
     }
 
+    /// Ends all processes at once, and then deletes a temporary data directory.
+    ///
+    /// A drop would block this thread while a router waits for its clients, which may run on this thread too.
+    pub async fn crash(self) {
+        let Self { nodes, router, added_routers, .. } = self;
+        let routers = std::iter::once(router).chain(added_routers.into_values());
+        task::join_all(routers.map(RunningRouter::crash)).await;
+        task::join_all(nodes.into_values().filter_map(|slot| slot.running).map(RunningShardNode::crash)).await;
+    }
+
     /// Waits until the cluster map has the current addresses of these nodes.
     async fn wait_until_known(&self, nodes: &[NodeId]) -> Result<(), StartError> {
         let waited = tokio::time::timeout(REGISTER_WITHIN, async {
