@@ -110,7 +110,9 @@ impl WeakRead {
             Level::Session => " across clients, unless they share a session token",
             _ => "; `session` would not, in the client that wrote",
         };
-        let text = format!("a {operation} of {}; `{}` allows that{rule}", anomaly.text, self.level);
+        // A batch or a scan has further keys than those of the anomaly.
+        let subject = if operation == "get" { "a get of".to_owned() } else { format!("in a {operation},") };
+        let text = format!("{subject} {}; `{}` allows that{rule}", anomaly.text, self.level);
         if self.has_default_level {
             lock(&state.report).usage(&self.keyspace).stale_default_read = Some(text.clone());
         }
