@@ -28,6 +28,9 @@ pub(super) struct Secret {
 /// An object of another kind.
 pub(super) struct Object {
     pub created: SystemTime,
+    /// Whether its specification has changed since then.
+    pub was_changed: bool,
+    pub has_ready_pods: bool,
     /// The form in which a Secret names it as an owner.
     pub reference: Value,
 }
@@ -68,7 +71,9 @@ impl Api {
         let reference = json!({
             "apiVersion": object["apiVersion"], "kind": object["kind"], "name": name, "uid": object["metadata"]["uid"],
         });
-        Ok(Some(Object { created, reference }))
+        let was_changed = object["metadata"]["generation"].as_u64() > Some(1);
+        let has_ready_pods = object["status"]["readyReplicas"].as_u64() > Some(0);
+        Ok(Some(Object { created, was_changed, has_ready_pods, reference }))
     }
 
     pub(super) async fn secret(&self, suffix: &str) -> Result<Option<Secret>, CliError> {

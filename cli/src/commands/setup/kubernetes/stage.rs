@@ -21,7 +21,7 @@ const STAGE: &str = "STAGE";
 const APPLIED_WITHIN: Duration = Duration::from_secs(10);
 
 /// The state in which this pod finds the release.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum Installation {
     New,
     /// Its shard-nodes ran before this pod existed, and no stage is recorded.
@@ -32,6 +32,19 @@ enum Installation {
 }
 
 impl Installation {
+    /// An open release has no account for this pod, so its objects are older than that. The order of a new
+    /// installation's objects is up to the tool, but its shard-nodes cannot start before a stage is recorded.
+    fn without_record(account: &Object, claims: &[Object], shard_nodes: Option<&Object>) -> Self {
+        let is_old = |object: &Object| object.created + APPLIED_WITHIN < account.created;
+        let is_running = shard_nodes.is_some_and(|nodes| nodes.has_ready_pods && nodes.created < account.created);
+        let has_old_volumes = claims.iter().any(is_old);
+        let is_upgraded = shard_nodes.is_some_and(|nodes| nodes.was_changed && is_old(nodes));
+        if is_running || (has_old_volumes && is_upgraded) {
+            return Self::Open;
+        }
+        if has_old_volumes { Self::OldVolumes } else { Self::New }
+    }
+
     /// Returns the stage to enter, or what the operator must choose instead.
     fn next(self, choice: Option<Stage>) -> Result<Stage, &'static str> {
         match (self, choice) {
@@ -102,19 +115,38 @@ async fn installation(api: &Api, account: &Object, claims: &[Object]) -> Result<
         return stage.map(Installation::At).map_err(|why| failure(format!("cannot read {}", api.name(RECORD)), why));
     }
 
-    // A new installation has claims too, by now. An open release has no such account, so only its objects are older.
-    let is_old = |object: &Object| object.created + APPLIED_WITHIN < account.created;
-    if !claims.iter().any(is_old) {
-        return Ok(Installation::New);
-    }
     let shard_nodes = api.object("statefulsets", &api.name("shard-node")).await?;
-    Ok(if shard_nodes.as_ref().is_some_and(is_old) { Installation::Open } else { Installation::OldVolumes })
+    Ok(Installation::without_record(account, claims, shard_nodes.as_ref()))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Installation::{At, New, OldVolumes, Open};
+    use super::Installation::{self, At, New, OldVolumes, Open};
+    use super::{Duration, Object};
     use crate::args::Stage::{Accept, Closed, Connect};
+    use std::time::SystemTime;
+
+    #[test]
+    fn only_shard_nodes_from_before_the_account_make_a_release_open() {
+        let object = |age: u64, was_changed, has_ready_pods| {
+            let created = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000 - age);
+            Object { created, was_changed, has_ready_pods, reference: serde_json::Value::Null }
+        };
+        for (case, age, was_changed, has_ready_pods, expected) in [
+            ("a new release", 0, false, false, New),
+            ("its account is applied a little later", 5, false, false, New),
+            ("its account is applied much later", 100, false, false, OldVolumes),
+            ("an open release is upgraded at once", 5, true, true, Open),
+            ("its shard-nodes are not upgraded yet", 100, false, true, Open),
+            ("all its shard-nodes are down", 100, true, false, Open),
+            ("a closed release has lost its record", 0, true, true, New),
+        ] {
+            let shard_nodes = object(age, was_changed, has_ready_pods);
+            let claims = [object(age, false, false)];
+            let found = Installation::without_record(&object(0, false, false), &claims, Some(&shard_nodes));
+            assert_eq!(found, expected, "{case}");
+        }
+    }
 
     #[test]
     fn without_a_choice_a_new_release_is_closed_and_others_keep_serving() {
