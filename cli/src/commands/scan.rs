@@ -16,10 +16,11 @@ use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// All pages of a scan.
+/// What the pages of a scan contain besides their rows.
 #[derive(Default)]
 struct ScanResult {
-    rows: Vec<Row>,
+    /// Number of rows.
+    rows: u64,
     /// The token of the last page. `None` at the end of the range.
     resume: Option<Bytes>,
     /// The weakest receipt of each group.
@@ -46,7 +47,6 @@ pub(crate) async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
         return context.show(json!({"count": count}), format!("{count}\n"));
     }
 
-    // Read all pages before printing, because the table needs the widths of all rows.
     if args.reverse {
         scan = scan.reverse();
     }
@@ -56,17 +56,27 @@ pub(crate) async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     if let Some(token) = &args.resume {
         scan = scan.after(resume_token(token)?);
     }
-    let result = read(scan.limit(args.limit), &args.read.accept).await.or_fail(what)?;
+
+    // Format each row while the next pages arrive. Print only at the end, because the table needs all widths.
+    let values = if args.keys_only { None } else { Some(args.encoding.encoding()) };
+    let mut table = Table::new(&[]).whole("key").right(&["version"]);
+    if values.is_some() {
+        table = table.left(&["value"]);
+    }
+    let mut json_rows = Vec::new();
+    let add_row = |row: &Row| {
+        if context.json() { json_rows.push(row_json(row, values)) } else { table.row(row_cells(row, values)) }
+    };
+    let result = read(scan.limit(args.limit), &args.read.accept, add_row).await.or_fail(what)?;
     source.close().await;
     session.save()?;
 
-    let values = if args.keys_only { None } else { Some(args.encoding.encoding()) };
     if context.json() {
-        context.print_json(&as_json(&result, values))?
+        context.print_json(&as_json(&result, json_rows))?
     } else {
-        show(context, args, &result, values)?
+        show(context, args, &result, &table)?
     }
-    if result.rows.is_empty() && args.resume.is_none() {
+    if result.rows == 0 && args.resume.is_none() {
         suggest_tuple(context, &keyspace, args.range.prefix.as_deref(), &args.read).await;
     }
     Ok(Exit::Ok)
@@ -81,11 +91,16 @@ pub(super) fn resume_token(text: &str) -> Result<Bytes, CliError> {
 }
 
 /// Reads all pages of a scan. `accepted` lists the weaker levels of `--accept`, in their order.
-async fn read(scan: Scan, accepted: &[Level]) -> Result<ScanResult, fulcrum_client::Error> {
+async fn read(
+    scan: Scan,
+    accepted: &[Level],
+    mut add_row: impl FnMut(&Row),
+) -> Result<ScanResult, fulcrum_client::Error> {
     let mut result = ScanResult::default();
     let mut pages = std::pin::pin!(scan.pages());
     while let Some(page) = pages.try_next().await? {
-        result.rows.extend(page.rows);
+        page.rows.iter().for_each(&mut add_row);
+        result.rows += page.rows.len() as u64;
         result.resume = page.resume;
         for receipt in page.receipts {
             keep_weakest(&mut result.receipts, receipt, accepted);
@@ -116,15 +131,15 @@ fn weakness(receipt: &Receipt, accepted: &[Level]) -> Option<usize> {
     }
 }
 
-/// `values` is the encoding of the values, or `None` if the scan has read only keys.
-fn as_json(result: &ScanResult, values: Option<Encoding>) -> Value {
+fn as_json(result: &ScanResult, rows: Vec<Value>) -> Value {
     json!({
-        "rows": result.rows.iter().map(|row| row_json(row, values)).collect::<Vec<_>>(),
+        "rows": rows,
         "resume": result.resume.as_ref().map(|token| Encoding::Hex.encode(token)),
         "receipts": result.receipts.values().map(receipt_json).collect::<Vec<_>>(),
     })
 }
 
+/// `values` is the encoding of the values, or `None` if the scan has read only keys.
 fn row_json(row: &Row, values: Option<Encoding>) -> Value {
     let mut object = json!({});
     key_fields(&mut object, &row.key);
@@ -146,28 +161,23 @@ fn row_json(row: &Row, values: Option<Encoding>) -> Value {
     object
 }
 
-/// Prints the rows as a table. The summary goes to standard error, so that the output has only rows.
-fn show(context: &Context, args: &ScanArgs, result: &ScanResult, values: Option<Encoding>) -> Result<(), CliError> {
-    let mut table = Table::new(&[]).whole("key").right(&["version"]);
-    if values.is_some() {
-        table = table.left(&["value"]);
-    }
+fn row_cells(row: &Row, values: Option<Encoding>) -> impl Iterator<Item = String> {
+    // A row of a leaderless keyspace has a context instead of a version.
+    let version = match row.siblings {
+        _ if row.context.is_empty() => row.value.version.0.to_string(),
+        1 => "-".to_owned(),
+        siblings => format!("{siblings} siblings"),
+    };
+    [show_key(&row.key), version].into_iter().chain(values.map(|encoding| encoding.visible(&row.value.value)))
+}
 
-    for row in &result.rows {
-        // A row of a leaderless keyspace has a context instead of a version.
-        let version = match row.siblings {
-            _ if row.context.is_empty() => row.value.version.0.to_string(),
-            1 => "-".to_owned(),
-            siblings => format!("{siblings} siblings"),
-        };
-        let value = values.map(|encoding| encoding.visible(&row.value.value));
-        table.row([show_key(&row.key), version].into_iter().chain(value));
-    }
+/// Prints the table. The summary goes to standard error, so that the output has only rows.
+fn show(context: &Context, args: &ScanArgs, result: &ScanResult, table: &Table) -> Result<(), CliError> {
     if !table.is_empty() {
-        print(table.render(context.paint))?;
+        table.render_parts(context.paint, |part| print(part))?;
     }
 
-    let rows = number_of(result.rows.len() as u64, "row");
+    let rows = number_of(result.rows, "row");
     match &result.resume {
         // The snapshot has ended, so a resumed scan would read another cut.
         Some(_) if args.snapshot => note(format!("{rows}, there may be more: raise --limit, or use `fulcrum export`")),

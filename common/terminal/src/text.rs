@@ -11,18 +11,38 @@ const ESCAPE: char = '\u{1b}';
 /// `\x1b`.
 #[must_use]
 pub fn visible(bytes: &[u8]) -> String {
-    escaped(bytes, |_| false)
+    let mut text = String::with_capacity(bytes.len());
+    push_escaped(&mut text, bytes, |_| false);
+    text
 }
 
 /// Like [`visible`], but keeps line breaks and tabs.
 #[must_use]
 pub fn visible_lines(bytes: &[u8]) -> String {
-    escaped(bytes, |letter| matches!(letter, '\n' | '\t'))
+    let mut text = String::with_capacity(bytes.len());
+    for (index, line) in bytes.split(|byte| *byte == b'\n').enumerate() {
+        if index > 0 {
+            text.push('\n');
+        }
+        push_escaped(&mut text, line, |letter| letter == '\t');
+    }
+    text
 }
 
-/// Escapes invalid UTF-8, and all control characters except those for which `is_kept` returns true.
-fn escaped(bytes: &[u8], is_kept: fn(char) -> bool) -> String {
-    let mut text = String::with_capacity(bytes.len());
+/// Whether all bytes are printable ASCII. Such text needs no escapes, and has one column for each byte.
+pub(crate) fn is_printable(bytes: &[u8]) -> bool {
+    // Without an early exit, the compiler checks many bytes at once.
+    bytes.iter().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'))
+}
+
+/// Appends bytes. Escapes invalid UTF-8, and all control characters except those for which `is_kept` returns true.
+fn push_escaped(text: &mut String, bytes: &[u8], is_kept: fn(char) -> bool) {
+    if is_printable(bytes)
+        && let Ok(printable) = str::from_utf8(bytes)
+    {
+        return text.push_str(printable);
+    }
+
     for chunk in bytes.utf8_chunks() {
         for letter in chunk.valid().chars() {
             match letter {
@@ -38,7 +58,6 @@ fn escaped(bytes: &[u8], is_kept: fn(char) -> bool) -> String {
             let _ = write!(text, "\\x{byte:02x}");
         }
     }
-    text
 }
 
 /// Returns whether a character must be escaped: control characters from U+007F on, line separators, and characters that
@@ -55,7 +74,7 @@ pub fn is_harmful(letter: char) -> bool {
 /// Width of the text in screen columns. Colour sequences have no width.
 #[must_use]
 pub fn width(text: &str) -> usize {
-    pieces(text).map(|(_, columns)| columns).sum()
+    if is_printable(text.as_bytes()) { text.len() } else { pieces(text).map(|(_, columns)| columns).sum() }
 }
 
 /// Shortens text to this many columns and marks the end with `…`. Colour sequences are kept.
