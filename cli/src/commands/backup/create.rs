@@ -1,4 +1,4 @@
-//! `fulcrum backup create`: makes a consistent cut and writes it to a directory, one shard group after another.
+//! `fulcrum backup create`: makes a consistent cut and writes it to a directory.
 //!
 //! A **consistent cut** is a snapshot of all groups as of one moment. The command reserves the directory, makes the
 //! cut, copies its data, writes the manifest, and publishes the directory. `--verify` and `--keep` follow.
@@ -13,6 +13,7 @@ mod changes;
 mod continuous;
 mod copier;
 mod cut_guard;
+mod groups;
 mod increments;
 
 use super::{blocking, conclude, open, page_deadline, rejection, summary};
@@ -360,7 +361,7 @@ async fn copy_new_cut(
     let metadata = read_metadata(client, all_keyspaces).await?;
 
     // Copy one keyspace after another. A dropped keyspace is an error only if the command has named it.
-    let mut copier = CutCopier::new(cut, directory, background, args.rate, page_deadline(context));
+    let copier = CutCopier::new(cut, directory, background, args.rate, page_deadline(context));
     let mut keyspaces = Vec::new();
     let mut older = Vec::new();
     for keyspace in &cut.keyspaces {
