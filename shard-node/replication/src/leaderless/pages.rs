@@ -84,14 +84,18 @@ pub(super) fn with_absent_keys(
     let limit = page.objects.entries.len() + PAGE_OBJECTS;
     let local = step.read_page(Table::Objects, (&start, &end), direction, limit, 2 * MAX_PAGE_BYTES)?;
 
+    // An equal page has only keys. A merge would treat its empty objects as deletes.
+    let mut entries = if page.is_equal { Vec::new() } else { page.objects.entries.clone() };
+
     // The local page ends first if this replica has many more keys in the range.
-    let mut entries = page.objects.entries.clone();
     if let Some(boundary) = &local.next {
         entries.retain(|entry| direction.has_covered(boundary, &entry.key));
     }
 
-    for (key, _) in local.records {
-        if !page.contains(&key, direction) {
+    // Usually both pages have the same keys, which saves the search.
+    for (position, (key, _)) in local.records.into_iter().enumerate() {
+        let is_at_position = page.objects.entries.get(position).is_some_and(|entry| entry.key == key);
+        if !is_at_position && !page.contains(&key, direction) {
             entries.push(Entry::new(key, Bytes::new()));
         }
     }

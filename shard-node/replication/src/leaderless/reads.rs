@@ -136,11 +136,7 @@ impl Reads {
             return Ok(());
         };
         let direction = scan.direction;
-        let (mut entries, boundary) = with_absent_keys(step, &scan.range, direction, page)?;
-        if page.is_equal {
-            // An equal page has only keys. A merge would treat its empty objects as deletes.
-            entries.retain(|entry| !page.contains(&entry.key, direction));
-        }
+        let (entries, boundary) = with_absent_keys(step, &scan.range, direction, page)?;
 
         // Only the page of a ready member counts for the read.
         if !replica.membership().counts_for_reads(from, page.responder) {

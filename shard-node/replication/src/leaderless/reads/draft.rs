@@ -208,7 +208,7 @@ impl DraftBuilder {
             limit,
             max_bytes: scan.max_bytes as usize,
             checksum: None,
-            digest: digest_of_page(step, scan, limit)?,
+            digest: Some(digest_of_page(step, scan, limit)?),
             is_repair: false,
             wants_marks: false,
         })
@@ -267,16 +267,8 @@ pub(super) fn load_objects(
     Ok(objects)
 }
 
-/// The digest of the local page of a scan, if peers with the same page must not send its values.
-///
-/// That applies to a scan of keys, and to an object that fills a page alone. Peers would otherwise send all of that
-/// object for each attempt of a scan, and delay their other responses until they count as silent.
-fn digest_of_page(step: &mut Step<'_>, scan: &ScanQuery, limit: usize) -> Result<Option<u64>, Fault> {
+/// The digest of the local page of a scan. Peers with the same page then send only its keys.
+fn digest_of_page(step: &mut Step<'_>, scan: &ScanQuery, limit: usize) -> Result<u64, Fault> {
     let KeyRange { start, end } = &scan.range;
-    let max_bytes = scan.max_bytes as usize;
-    let limit = if scan.keys_only { limit } else { 1 };
-    let page = step.read_page(Table::Objects, (start, end), scan.direction, limit, max_bytes)?;
-
-    let is_large = page.records.first().is_some_and(|(_, record)| record.len() > max_bytes.max(KEPT_DRAFT_BYTES));
-    if scan.keys_only || is_large { Ok(Some(digest(&page.records)?)) } else { Ok(None) }
+    digest(&step.read_page(Table::Objects, (start, end), scan.direction, limit, scan.max_bytes as usize)?.records)
 }

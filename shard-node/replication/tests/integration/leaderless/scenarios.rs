@@ -301,28 +301,38 @@ fn scan_at_a_replica_that_missed_writes(direction: Direction) {
 }
 
 #[test]
-fn peers_send_values_for_a_scan_of_keys_only_if_their_pages_differ() {
-    let mut world = group(Conflicts::LastWriterWins, MAJORITIES);
-    world.fill(A, 0..20, &Mutation::put(vec![7; 10_000]));
-    world.settle();
-    let count = |world: &mut World| {
-        let keys = ScanQuery {
-            keys_only: true,
-            direction: Direction::Reverse,
-            ..ScanQuery::new(KeyRange::default(), 100, 1 << 20)
+fn peers_send_values_for_a_scan_only_if_their_pages_differ() {
+    for keys_only in [true, false] {
+        let mut world = group(Conflicts::LastWriterWins, MAJORITIES);
+        world.fill(A, 0..20, &Mutation::put(vec![7; 10_000]));
+        world.settle();
+        let sizes = |world: &mut World| {
+            let query = ScanQuery {
+                keys_only,
+                direction: Direction::Reverse,
+                ..ScanQuery::new(KeyRange::default(), 100, 1 << 20)
+            };
+            let answer = world.ask(C, ReadRequest::new(Level::Session, Query::Scan(query))).unwrap().answer;
+            let Answer::ObjectRows { rows, next: None } = answer else { panic!("{answer:?}") };
+            assert!(rows.iter().all(|(_, row)| !row.context.is_empty()));
+            Vec::from_iter(rows.iter().map(|(_, row)| row.values[0].value.len()))
         };
-        let answer = world.ask(C, ReadRequest::new(Level::Session, Query::Scan(keys))).unwrap().answer;
-        let Answer::ObjectRows { rows, next: None } = answer else { panic!("{answer:?}") };
-        assert!(rows.iter().all(|(_, row)| row.values[0].value.is_empty() && !row.context.is_empty()));
-        rows.len()
-    };
-    let before = world.sent_bytes;
-    assert_eq!(count(&mut world), 20);
-    assert!(world.sent_bytes - before < 10_000);
-    world.isolate(C);
-    world.fill(A, 5..10, &Mutation::Delete);
-    world.cuts.clear();
-    assert_eq!(count(&mut world), 15);
+        let size = |bytes| if keys_only { 0 } else { bytes };
+
+        let before = world.sent_bytes;
+        assert_eq!(sizes(&mut world), [size(10_000); 20]);
+        assert!(world.sent_bytes - before < 10_000);
+
+        // The pages first differ only in their versions, and then in their keys.
+        world.isolate(C);
+        world.fill(A, 0..20, &Mutation::put(vec![8; 500]));
+        world.cuts.clear();
+        assert_eq!(sizes(&mut world), [size(500); 20]);
+        world.isolate(C);
+        world.fill(A, 5..10, &Mutation::Delete);
+        world.cuts.clear();
+        assert_eq!(sizes(&mut world), [size(500); 15]);
+    }
 }
 
 /// Returns the bytes that all replicas send to repair 1,000 values of 100 bytes among `keys` keys.
