@@ -33,6 +33,7 @@ pub(crate) fn unexpected_answer(answer: &Answer) -> RequestError {
         Answer::Values(_) | Answer::Objects(_) => "values",
         Answer::Rows { .. } | Answer::ObjectRows { .. } => "rows",
         Answer::Pages(_) => "the pages of several groups",
+        Answer::Count { .. } => "a count",
         Answer::Changes { .. } => "changes",
         Answer::Written(_) => "write outcomes",
         Answer::Outcome(_) => "a stored outcome",

@@ -211,7 +211,7 @@ impl RoutedRequest {
             Operation::Write(requests) => validate_writes(requests.iter().flat_map(|request| &request.ops))?,
             Operation::Read(read) => match &read.query {
                 Query::Get { keys, .. } => validate_keys(keys)?,
-                Query::Scan(scan) | Query::Current(scan) => {
+                Query::Scan(scan) | Query::Current(scan) | Query::Count(scan) => {
                     validate_bound(&scan.range.start)?;
                     validate_bound(&scan.range.end)?;
                 }

@@ -224,6 +224,24 @@ pub enum Answer {
     Cut(CutAnswer),
     /// For [`Operation::Scan`]: the pages of the groups that have not failed, in ascending order of the groups.
     Pages(Vec<GroupPage>),
+    /// For [`Query::Count`].
+    Count {
+        /// Number of rows in the page.
+        keys: u32,
+        /// The [boundary](crate::range) at which the page ends, or `None` if it covers the whole range.
+        next: Option<Bytes>,
+    },
+}
+
+impl Operation {
+    /// Returns the query of an ordinary read, or of the read of a cut.
+    pub fn query_mut(&mut self) -> Option<&mut Query> {
+        match self {
+            Operation::Read(read) => Some(&mut read.query),
+            Operation::Cut(CutOperation::Read(read)) => Some(&mut read.query),
+            _ => None,
+        }
+    }
 }
 
 impl Answer {

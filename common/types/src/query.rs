@@ -30,6 +30,8 @@ pub enum Query {
     Current(ScanQuery),
     /// Changes made by applied log entries.
     Changes(ChangesQuery),
+    /// The number of rows that [`Query::Scan`] would return. It needs cluster version 2.
+    Count(ScanQuery),
 }
 
 impl Query {

@@ -16,6 +16,7 @@ pub const NEWEST: ClusterVersion = ClusterVersion::SECOND;
 const FEATURES: &[(ClusterVersion, &str)] = &[
     (ClusterVersion::SECOND, "batches and scans with whole transactions"),
     (ClusterVersion::SECOND, "smaller commits of transactions on more than 8 groups"),
+    (ClusterVersion::SECOND, "faster counts"),
 ];
 
 /// A set of formats, and a behaviour of the state machine.

@@ -237,7 +237,9 @@ pub(super) fn request(operation: &Operation) -> Content {
                 let described = reads(keys);
                 Content { text: format!("{} ({})", described.text, read.level.name()), ..described }
             }
-            Query::Scan(_) | Query::Current(_) => Content { is_read: true, ..content(Kind::Read, "a range") },
+            Query::Scan(_) | Query::Current(_) | Query::Count(_) => {
+                Content { is_read: true, ..content(Kind::Read, "a range") }
+            }
             Query::Changes(_) => heartbeat(),
         },
         Operation::Scan(_) => Content { is_read: true, ..content(Kind::Read, "a range") },

@@ -5,7 +5,7 @@
 //! reads of the groups on each node. The resume token is a key, so any router can continue the scan.
 //! [`call`] adds the moment of a whole scan to it.
 //!
-//! A count reads keys without their values. It still merges them, so that its resume token is one key too.
+//! A count begins as a scan of keys. If its range is long, [`count`] lets the groups count the rest.
 //!
 //! Each read names the slots that its group owns in one version of the cluster map. If the group has split, the read
 //! fails, and the scan continues with the new map. The scan of a snapshot always reads the groups of its cut.
@@ -13,6 +13,7 @@
 //! A *boundary* separates the keys that the scan has covered from the rest of its range.
 
 mod call;
+mod count;
 mod merge;
 mod requests;
 pub mod resume_token;
@@ -152,7 +153,7 @@ impl Scan {
     }
 
     /// Drops all progress, so that the scan reads its first page again.
-    fn restart(&mut self, snapshot: Option<SnapshotToken>) {
+    pub(crate) fn restart(&mut self, snapshot: Option<SnapshotToken>) {
         self.merge = Merge::new(&self.range, self.direction, self.limit);
         self.assigned_map = None;
         self.receipts.clear();
@@ -165,7 +166,7 @@ impl Scan {
     }
 
     /// The groups that own these slots now.
-    fn groups(&self) -> Vec<GroupId> {
+    pub(crate) fn groups(&self) -> Vec<GroupId> {
         let view = self.dispatch.table.view();
         let slots = &view.map.keyspace(self.keyspace.id).unwrap_or(&self.keyspace).slots;
         self.slot.map_or_else(|| slots.sets().keys().copied().collect(), |slot| vec![slots.group_of(slot)])
@@ -187,10 +188,16 @@ impl Scan {
         let began = Instant::now();
         let mut rounds = Vec::new();
         let mut page = Page::new(self.page_rows);
+        let mut counted = 0;
         self.merge.fill(&mut page);
         for _ in 0..ROUNDS_PER_PAGE {
             // A merge without groups would look finished.
             let is_finished = self.assigned_map.is_some() && self.merge.is_finished();
+            if !is_finished && self.lets_groups_count() {
+                counted = std::mem::take(&mut page.rows).len() as u64;
+                counted += Box::pin(self.count(&mut rounds, until, trace)).await?;
+                break;
+            }
             if self.is_ready(&page) || is_finished {
                 break;
             }
@@ -202,7 +209,9 @@ impl Scan {
         }
 
         self.record_usage(rounds, began.elapsed());
-        Ok(self.page_to_wire(page))
+        let mut page = self.page_to_wire(page);
+        page.count += counted;
+        Ok(page)
     }
 
     fn record_usage(&self, rounds: Vec<Round>, took: Duration) {
@@ -343,7 +352,7 @@ impl Scan {
         read: &Read,
         rows: Vec<Row>,
         next: Option<Bytes>,
-        mut receipt: Receipt,
+        receipt: Receipt,
     ) -> Result<(), RequestError> {
         let is_at_large_row = read.has_hard_limit && rows.is_empty() && next.as_ref() == Some(&read.from);
         let is_stuck = next.as_ref().is_some_and(|next| rank(self.direction, next) <= rank(self.direction, &read.from));
@@ -351,19 +360,23 @@ impl Scan {
             return Err(unexpected_answer(&Answer::Rows { rows: Vec::new(), next }));
         }
         self.merge.add(read, rows, next);
+        self.add_receipt(read.group, receipt);
+        Ok(())
+    }
+
+    fn add_receipt(&mut self, group: GroupId, mut receipt: Receipt) {
         if let Some(proof) = &mut self.proof {
             proof.add(&receipt);
             self.dispatch.positions.learn(&receipt);
         }
 
         // The latest receipt also stands for earlier rows, which can come from sealed slots.
-        let had_no_bound = || self.receipts.get(&read.group).is_some_and(|earlier| earlier.staleness.is_none());
+        let had_no_bound = || self.receipts.get(&group).is_some_and(|earlier| earlier.staleness.is_none());
         if receipt.achieved == Level::Eventual && had_no_bound() {
             receipt.staleness = None;
             receipt.basis = StalenessBasis::None;
         }
-        self.receipts.insert(read.group, Box::new(receipt));
-        Ok(())
+        self.receipts.insert(group, Box::new(receipt));
     }
 
     /// Tells the merge about the owners of the slots.

@@ -1,6 +1,7 @@
 //! The parts of a node that its replicas share: the store, the outputs, the cluster map, and the limits on memory and
 //! work. The node lends them to one replica at a time.
 
+mod counts;
 mod forks;
 mod node_scans;
 mod quotas;
@@ -15,6 +16,7 @@ pub(crate) use requests::{RequestProgress, quorum_read};
 use crate::event::{Observation, Output, RequestId};
 use crate::log::{LogLoad, NodeIo};
 use crate::settings::NodeSettings;
+use counts::Counts;
 use forks::Forks;
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_cluster::map::ClusterMap;
@@ -52,6 +54,7 @@ pub(crate) struct NodeContext {
     /// Unanswered requests.
     pub(crate) requests: Requests,
     node_scans: NodeScans,
+    pub(crate) counts: Counts,
     /// Calls to other groups that are in flight.
     pub(crate) calls: PendingCalls,
     pub(crate) forks: Forks,
@@ -91,6 +94,7 @@ impl NodeContext {
             map: None,
             requests: Default::default(),
             node_scans: NodeScans::default(),
+            counts: Counts::default(),
             calls: Default::default(),
             forks: Forks::default(),
             rejects_reader_pins: false,
@@ -187,8 +191,9 @@ impl NodeContext {
     }
 
     /// Answers a request, which then no longer has a deadline. The read of a node scan joins that scan's response.
-    pub(crate) fn reply(&mut self, id: RequestId, result: Result<Answered, RequestError>) {
+    pub(crate) fn reply(&mut self, id: RequestId, mut result: Result<Answered, RequestError>) {
         self.requests.remove(id);
+        self.counts.close(id, &mut result);
         let Some(scan) = self.node_scans.of_read(id) else {
             return self.io.out.push(Output::Reply { id, result });
         };

@@ -377,7 +377,8 @@ impl Node {
     }
 
     /// Passes a request to its replica, unless it is rejected or must first wait for the disk.
-    fn request(&mut self, now: Now, id: RequestId, request: GroupRequest, fetch: Fetch) {
+    fn request(&mut self, now: Now, id: RequestId, mut request: GroupRequest, fetch: Fetch) {
+        self.context.counts.open(id, &mut request.operation);
         if let GroupRequest { keyspace, group, map_version, deadline, operation: Operation::Scan(scan) } = request {
             return self.scan(now, id, GroupRequest { keyspace, group, map_version, deadline, operation: *scan });
         }
@@ -450,6 +451,7 @@ impl Node {
 
     fn cancel(&mut self, now: Now, id: RequestId) {
         let Some(group) = self.context.requests.remove(id) else { return };
+        self.context.counts.forget(id);
         if let Some(replica) = self.replicas.get_mut(group) {
             replica.forget(&mut self.context, now, id);
         }

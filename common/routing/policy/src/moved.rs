@@ -66,7 +66,7 @@ impl Target<'_> {
         let slots = &self.keyspace.slots;
         match (&read.query, read.slots.as_deref()) {
             (Query::Get { keys, .. }, _) => keys.iter().any(|key| self.lacks_key(key)),
-            (Query::Scan(_) | Query::Current(_), Some(expected)) => self.lacks_slots(expected),
+            (Query::Scan(_) | Query::Current(_) | Query::Count(_), Some(expected)) => self.lacks_slots(expected),
             // Only the start of a watch depends on the map. It must name exactly the slots of the group.
             (Query::Changes(changes), Some(expected)) => {
                 changes.after.is_none() && *expected != slots.set_of(self.group)

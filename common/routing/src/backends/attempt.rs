@@ -102,7 +102,8 @@ fn planned_wait(operation: &Operation) -> Duration {
 fn is_read_at_any_replica(request: &RoutedRequest) -> bool {
     let is_get_or_scan = matches!(
         request.operation,
-        Operation::Scan(_) | Operation::Read(ReadRequest { query: Query::Get { .. } | Query::Scan(_), .. })
+        Operation::Scan(_)
+            | Operation::Read(ReadRequest { query: Query::Get { .. } | Query::Scan(_) | Query::Count(_), .. })
     );
     request.kind.is_local() || (!request.kind.needs_primary() && is_get_or_scan)
 }

@@ -99,7 +99,7 @@ impl Work {
     fn of_query(query: &Query, path: Path) -> Option<Self> {
         match query {
             Query::Get { keys, .. } => Some(Self::new(Class::Requests, path, keys.len() as u64)),
-            Query::Scan(_) | Query::Current(_) => Some(Self::new(Class::Scans, path, SCAN)),
+            Query::Scan(_) | Query::Current(_) | Query::Count(_) => Some(Self::new(Class::Scans, path, SCAN)),
             Query::Changes(_) => None,
         }
     }
@@ -159,6 +159,7 @@ pub fn answer_cost(answer: &Answer) -> u64 {
         Answer::Objects(objects) => (0, objects.iter().map(size).sum()),
         Answer::Rows { rows, next } => (page(rows.len(), next), rows.iter().map(|row| row.1.value.len()).sum()),
         Answer::ObjectRows { rows, next } => (page(rows.len(), next), rows.iter().map(|row| size(&row.1)).sum()),
+        Answer::Count { keys, next } => (page(*keys as usize, next), 0),
         Answer::Pages(pages) => {
             // A page without rows is normal if the rows of other groups have reached the limit.
             let rows = match pages.iter().map(|found| found.keys().count()).sum::<usize>() {

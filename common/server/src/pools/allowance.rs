@@ -93,6 +93,7 @@ impl ResponseShape {
             Query::Scan(scan) | Query::Current(scan) => Self::of_page(scan.limit, scan.max_bytes),
             // Most polls of a watch wait long and find nothing, so they must not reserve a page.
             Query::Changes(_) => Self::of_keys(1),
+            Query::Count(_) => Self::of_keys(1),
         }
     }
 

@@ -28,7 +28,7 @@ use std::collections::{BinaryHeap, VecDeque};
 /// half of it.
 const BUFFER_BYTES: usize = 12 * 1024 * 1024;
 /// One round expects at most this many rows. A decoded row needs about 200 bytes, however small it is.
-const ROUND_ROWS: u64 = 12_000;
+pub(super) const ROUND_ROWS: u64 = 12_000;
 /// Limits of one read.
 const READ_ROWS: u64 = 512;
 pub(super) const READ_BYTES: usize = 1024 * 1024;
@@ -221,6 +221,21 @@ impl Merge {
         });
         self.buffers = buffers.collect();
         self.buffers.sort_unstable_by_key(|buffer| buffer.group);
+    }
+
+    /// The groups of the last [`Self::assign`], with their slots.
+    pub(super) fn owners(&self) -> impl Iterator<Item = (GroupId, SlotSet)> {
+        self.buffers.iter().map(|buffer| (buffer.group, buffer.slots))
+    }
+
+    /// Drops all buffered rows, and continues at a later boundary. `None` is the end of the range.
+    pub(super) fn skip_to(&mut self, boundary: Option<Bytes>) {
+        for buffer in &mut self.buffers {
+            *buffer = Buffer { next: boundary.clone(), ..Buffer::new(buffer.group, buffer.slots, Bytes::new()) };
+        }
+        if let Some(boundary) = boundary {
+            self.position = boundary;
+        }
     }
 
     /// The slots that a read covers.

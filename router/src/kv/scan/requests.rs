@@ -97,7 +97,7 @@ impl Scan {
         if self.snapshot.is_some() { None } else { self.consistency.fallback.as_deref() }
     }
 
-    fn level(&self) -> Level {
+    pub(super) fn level(&self) -> Level {
         if self.snapshot.is_some() { Level::Snapshot } else { self.consistency.level }
     }
 
@@ -118,20 +118,24 @@ impl Scan {
     }
 
     fn scanned_group(&self, keyspace: &Keyspace, read: &Read) -> ScannedGroup {
-        let source = match &self.snapshot {
+        let source = self.source(keyspace, read.group);
+        ScannedGroup { id: read.group, slots: Box::new(self.merge.slots(read)), source, from: read.from.clone() }
+    }
+
+    pub(super) fn source(&self, keyspace: &Keyspace, group: GroupId) -> ScanSource {
+        match &self.snapshot {
             Some(token) => {
-                let cut = token.groups.get(&read.group).expect("the token contains each owner");
+                let cut = token.groups.get(&group).expect("the token contains each owner");
                 ScanSource::Cut(token.id, cut.clone())
             }
-            None if keyspace.is_leaderless() => ScanSource::Leaderless(self.consistency.seen_clock(read.group)),
-            None => ScanSource::Log(self.consistency.seen(keyspace, read.group)),
-        };
-        ScannedGroup { id: read.group, slots: Box::new(self.merge.slots(read)), source, from: read.from.clone() }
+            None if keyspace.is_leaderless() => ScanSource::Leaderless(self.consistency.seen_clock(group)),
+            None => ScanSource::Log(self.consistency.seen(keyspace, group)),
+        }
     }
 
     /// A group stays at the level to which it was lowered, so that its latest receipt holds for all its rows. A read
     /// waits at most a third of the remaining time for a level, because further reads may follow.
-    fn fallback(&self, group: GroupId, until: Instant) -> Option<Arc<Fallback>> {
+    pub(super) fn fallback(&self, group: GroupId, until: Instant) -> Option<Arc<Fallback>> {
         let asked = self.acceptable_levels()?;
         let longest = until.saturating_duration_since(Instant::now()) / 3;
         let within = asked.within.unwrap_or(longest).min(longest);

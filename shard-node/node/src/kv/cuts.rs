@@ -147,6 +147,7 @@ impl PinnedCut {
                 Ok(Answer::Rows { rows: page.rows, next: page.next })
             }
             Query::Current(_) | Query::Changes(_) => Err(invalid("a cut serves only gets and scans".into())),
+            Query::Count(_) => unreachable!("the node turns a count into a scan"),
         })
     }
 }

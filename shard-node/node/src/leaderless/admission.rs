@@ -362,6 +362,7 @@ impl LeaderlessService {
                 RequestKind::Scan { slots: slots.clone(), only_slot }
             }
             Query::Current(_) | Query::Changes(_) => return Err(self.no_log_error()),
+            Query::Count(_) => unreachable!("the node turns a count into a scan"),
         };
         self.check_read_slots(node, &kind, may_pass_seal(request))?;
         Ok(kind)

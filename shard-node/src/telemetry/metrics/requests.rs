@@ -25,7 +25,7 @@ impl RequestLabels {
         let (level, operation) = match &request.operation {
             Operation::Read(read) => match read.query {
                 Query::Get { .. } => (read.level.name(), "get"),
-                Query::Scan(_) | Query::Current(_) => (read.level.name(), "scan"),
+                Query::Scan(_) | Query::Current(_) | Query::Count(_) => (read.level.name(), "scan"),
                 Query::Changes(_) => (read.level.name(), "changes"),
             },
             Operation::Scan(scan) if scan.reads_cut() => (NO_LEVEL, "cut_read"),

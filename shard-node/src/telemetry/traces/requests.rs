@@ -325,7 +325,7 @@ fn span_name(operation: &Operation) -> &'static str {
     match operation {
         Operation::Read(read) => match read.query {
             Query::Get { .. } => "read",
-            Query::Scan(_) | Query::Current(_) => "scan",
+            Query::Scan(_) | Query::Current(_) | Query::Count(_) => "scan",
             Query::Changes(_) => "watch",
         },
         Operation::Scan(_) => "scan",

@@ -1,6 +1,7 @@
 //! Batches and scans at `linearizable` show whole transactions. This file has their results and costs, and [`streams`]
 //! the scans of several pages.
 
+mod counts;
 mod streams;
 
 use super::pipeline::kv;

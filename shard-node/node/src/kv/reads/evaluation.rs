@@ -43,6 +43,7 @@ impl LocalReplica {
             ReadKind::Query(Query::Get { keys, coalesced }) => self.get(node, keys, *coalesced)?,
             ReadKind::Query(Query::Scan(scan) | Query::Current(scan)) => Ok(self.scan(store, read, scan)?),
             ReadKind::Query(Query::Changes(query)) => search::answer_poll(self, node, query, read.arrived)?,
+            ReadKind::Query(Query::Count(_)) => unreachable!("the node turns a count into a scan"),
             ReadKind::Outcome(key, slot) => Ok(Answer::Outcome(self.machine.outcome(store, key, *slot)?)),
             ReadKind::Transactional(wanted) => match wanted.evaluate(self, store, tasks, read.arrived) {
                 Ok(answer) => Ok(Answer::Transaction(answer)),

@@ -25,7 +25,7 @@ impl LocalReplica {
         // Each kind of query has its own limits.
         match &mut request.query {
             Query::Get { keys, .. } => self.check_keys(node, keys, request.level)?,
-            Query::Scan(scan) | Query::Current(scan) => {
+            Query::Scan(scan) | Query::Current(scan) | Query::Count(scan) => {
                 (scan.limit, scan.max_bytes) = scan_bounds(scan.limit, scan.max_bytes);
             }
             Query::Changes(poll) => {

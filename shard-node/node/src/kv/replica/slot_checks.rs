@@ -101,7 +101,7 @@ impl LocalReplica {
             ReadKind::Outcome(_, slot) | ReadKind::Transactional(TransactionRead::LookUp(_, Some(slot))) => {
                 ownership.serves(*slot)
             }
-            ReadKind::Query(Query::Scan(_) | Query::Current(_)) => ownership.serves_slots(wanted),
+            ReadKind::Query(Query::Scan(_) | Query::Current(_) | Query::Count(_)) => ownership.serves_slots(wanted),
 
             // Only the first poll of a watch depends on the state. Later polls follow the slots through the log.
             ReadKind::Query(Query::Changes(ChangesQuery { after: None, selection: Selection::Key(key), .. }))

@@ -30,7 +30,7 @@ impl Core {
                     step.read_page(Table::Objects, range, scan.direction, scan.limit as usize, max_bytes)?;
                     Ok(())
                 }
-                Query::Current(_) | Query::Changes(_) => Ok(()),
+                Query::Current(_) | Query::Changes(_) | Query::Count(_) => Ok(()),
             },
             _ => Ok(()),
         }
@@ -53,6 +53,8 @@ impl Core {
         while let Ok(body) = codec::take(&mut rest) {
             match body {
                 Body::Store { objects, .. } | Body::Pulled { objects, .. } => prefetch_objects(step, &objects)?,
+                // An equal page has no objects to merge.
+                Body::Fetched(page) if page.is_equal => {}
                 Body::Got(page) | Body::Fetched(page) => prefetch_objects(step, &page.objects)?,
                 Body::Known(known) => prefetch_objects(step, &known.objects)?,
                 Body::Get { keys, .. } => step.prefetch(keys.iter().map(|(key, _)| &key[..]))?,

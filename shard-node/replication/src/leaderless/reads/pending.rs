@@ -174,7 +174,7 @@ impl PendingRead {
                     return Ok(None);
                 }
             },
-            Query::Current(_) | Query::Changes(_) => return Err(no_log()),
+            Query::Current(_) | Query::Changes(_) | Query::Count(_) => return Err(unsupported_query()),
         };
 
         let covers_session = self.covers_session(replica);
@@ -392,7 +392,7 @@ impl PendingRead {
                 Body::Get { id: self.round_id, wants_base: !covers_session, keys }
             }
             Query::Scan(scan) => Body::Fetch(self.builder.fetch_for(step, self.round_id, scan)?),
-            Query::Current(_) | Query::Changes(_) => return Err(no_log()),
+            Query::Current(_) | Query::Changes(_) | Query::Count(_) => return Err(unsupported_query()),
         };
 
         if begins_round {
@@ -419,6 +419,6 @@ impl PendingRead {
     }
 }
 
-fn no_log() -> ReadError {
-    invalid("a leaderless group has no log to follow").into()
+fn unsupported_query() -> ReadError {
+    invalid("a leaderless group serves only gets and scans").into()
 }

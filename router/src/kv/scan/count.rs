@@ -1,0 +1,143 @@
+//! Lets the groups count the keys of a long range, so that no key travels.
+//!
+//! Each read is a [`Query::Count`] with the level, the slots and the receipt of a scan's read. [`runs`] adds up the
+//! responses, and ends a page at one boundary. The resume token is therefore that of any scan.
+
+mod runs;
+
+use super::merge::{READ_BYTES, ROUND_ROWS};
+use super::{PageContent, Scan};
+use crate::dispatch::RoutedRequest;
+use crate::replies::unexpected_answer;
+use crate::usage::{Round, call_of};
+use fulcrum_api::task;
+use fulcrum_cluster::Keyspace;
+use fulcrum_routing::{Purpose, RequestKind};
+use fulcrum_types::{Answer, Answered, ClusterVersion, Query, RequestError, ScanQuery, ScannedGroup, TraceContext};
+use runs::{CountRead, Run, Runs};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The groups count once the scan has merged so many keys for each. A shorter count is cheaper with node scans.
+const MERGED_KEYS_PER_GROUP: u64 = 32;
+/// A page ends after this time, or after half of its time limit. The end costs one further round.
+const PAGE_TIME: Duration = Duration::from_millis(250);
+/// Maximum number of keys in one round, and in one read. Other requests of the node wait during a read.
+const ROUND_KEYS: usize = 256 * 1024;
+const READ_KEYS: usize = 4_096;
+/// A `leaderless` replica needs several times as long for a key.
+const LEADERLESS_READ_KEYS: usize = 1_024;
+
+impl Scan {
+    /// Whether the groups count the rest of the range. Only the merge can find the key at which a limit is reached.
+    pub(super) fn lets_groups_count(&self) -> bool {
+        if self.content != PageContent::Count || self.limit != u64::MAX || self.assigned_map.is_none() {
+            return false;
+        }
+        let is_long = self.limit - self.merge.rows_left() >= MERGED_KEYS_PER_GROUP * self.merge.owners().count() as u64;
+        is_long && self.dispatch.table.view().map.cluster_version >= ClusterVersion::SECOND
+    }
+
+    /// Counts the keys of one page, and moves the merge past them. Adds the calls of its rounds to `rounds`.
+    pub(super) async fn count(
+        &mut self,
+        rounds: &mut Vec<Round>,
+        until: Instant,
+        trace: Option<TraceContext>,
+    ) -> Result<u64, RequestError> {
+        let now = Instant::now();
+        let closes_at = now + PAGE_TIME.min(until.saturating_duration_since(now) / 2);
+        let mut runs = Runs::new(self.range.clone(), self.direction, self.merge.position().clone());
+        loop {
+            let round = self.count_round(&mut runs, until, trace).await?;
+            if !round.is_empty() {
+                rounds.push(round);
+            }
+
+            // The caller reads a torn first page again. Like a long scan, a long count then goes straight to a cut.
+            let is_torn = self.proof.as_ref().is_some_and(|proof| !proof.is_continued() && !proof.is_whole_part());
+            if is_torn && runs.keys() >= ROUND_ROWS {
+                return Ok(0);
+            }
+
+            if Instant::now() >= closes_at {
+                runs.close();
+            }
+            if runs.is_complete() {
+                self.merge.skip_to(runs.end());
+                return Ok(runs.keys());
+            }
+        }
+    }
+
+    /// Runs one round of reads in parallel. Returns its calls if the advice needs them.
+    async fn count_round(
+        &mut self,
+        runs: &mut Runs,
+        until: Instant,
+        trace: Option<TraceContext>,
+    ) -> Result<Round, RequestError> {
+        let trace = if self.rounds < super::ROUNDS_TRACED { trace } else { None };
+        self.rounds += 1;
+
+        // All reads of a round use one map, so that each slot is counted by exactly one group.
+        let dispatch = self.dispatch.clone();
+        let view = dispatch.table.view();
+        let keyspace = view.map.keyspace(self.keyspace.id);
+        let keyspace = keyspace.ok_or_else(|| view.map.missing_keyspace(&self.keyspace.name))?;
+        self.assign_slots(keyspace)?;
+        runs.assign(self.merge.owners());
+
+        let reads = runs.plan();
+        let most = if keyspace.is_leaderless() { LEADERLESS_READ_KEYS } else { READ_KEYS };
+        let limit = most.min(ROUND_KEYS / reads.len().max(1)) as u32;
+        let query = ScanQuery { direction: self.direction, ..ScanQuery::new(runs.range(), limit, READ_BYTES as u32) };
+        let requests = Vec::from_iter(reads.iter().map(|read| self.count_request(keyspace, read, &query, until)));
+        let is_sampled = dispatch.metrics.usage().is_on() && self.snapshot.is_none();
+        let round = if is_sampled { requests.iter().map(call_of).collect() } else { Round::new() };
+
+        let responses = task::join_all(requests.into_iter().map(|request| dispatch.ask(request, trace))).await;
+        for (read, response) in reads.iter().zip(responses) {
+            // If the group of a read has split, the next round repeats it with the new map.
+            let Answered { answer, receipt } = match response {
+                Err(RequestError::WrongGroup { .. }) if dispatch.table.view().map.version() > view.map.version() => {
+                    continue;
+                }
+                response => response?,
+            };
+
+            // Each read must advance, or the count would never end.
+            match answer {
+                Answer::Count { keys, next } if runs.advances(read, next.as_ref()) => {
+                    runs.add(read, Run { keys, next })
+                }
+                other => return Err(unexpected_answer(&other)),
+            }
+            self.add_receipt(read.group, receipt);
+        }
+        runs.settle();
+        Ok(round)
+    }
+
+    fn count_request(
+        &self,
+        keyspace: &Arc<Keyspace>,
+        read: &CountRead,
+        query: &ScanQuery,
+        until: Instant,
+    ) -> RoutedRequest {
+        let source = self.source(keyspace, read.group);
+        let group = ScannedGroup { id: read.group, slots: Box::new(read.slots), source, from: read.from.clone() };
+        let mut operation = group.into_read(self.level(), self.consistency.quorum, query.clone());
+        if let Some(query) = operation.query_mut()
+            && let Query::Scan(scan) = query
+        {
+            *query = Query::Count(scan.clone());
+        }
+
+        let kind = RequestKind::of(&operation);
+        let request = RoutedRequest::new(Purpose::Scan, kind, keyspace.clone(), read.group, operation, until);
+        RoutedRequest { fallback: self.fallback(read.group, until), ..request }
+    }
+}
