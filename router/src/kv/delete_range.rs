@@ -6,8 +6,14 @@
 //! as its condition, or the causal context of its row in a `leaderless` keyspace. The batch has an idempotency key, so
 //! a retry after a failover or a split returns the first outcomes. The resume token is that of the scan.
 //!
-//! If a part of a batch fails, the router reports the other deletes with the token of the previous page, and then the
-//! error. A resumed call reads that page again, and no longer finds the deleted keys.
+//! The scan goes on while a [`window`] of batches is in flight. If a part of a batch fails, the router begins no
+//! further one. It reports all other deletes with the token from before that page, and then the error. A resumed call
+//! reads these pages again, and no longer finds the deleted keys.
+
+mod tombstones;
+mod window;
+
+pub(crate) use window::PAGES_MAX;
 
 use crate::calls::session_map_version;
 use crate::dispatch::Dispatch;
@@ -23,11 +29,13 @@ use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{ErrorAction, Level, RequestError, TraceContext};
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tonic::Status;
+use window::{PageResult, PendingPage, Window};
 
 /// Only the batches of this many pages are traced.
 const PAGES_TRACED: u64 = 8;
@@ -39,6 +47,8 @@ pub(crate) struct RangeDelete {
     dispatch: Arc<Dispatch>,
     lifecycle: Lifecycle,
     scan: Scan,
+    /// A second scan of the range, for [`tombstones`]. Only a group with a log has them.
+    second_scan: Option<Scan>,
     keyspace: String,
     session: Option<v1::SessionToken>,
     /// Time limit for reading and deleting one page.
@@ -71,27 +81,32 @@ impl RangeDelete {
 
         // The scan must see every acknowledged write. Each of its pages fits into one batch.
         dispatch.catch_up(session_map_version(session.as_ref()), Instant::now() + page_time).await?;
-        let options = Some(complete_read(&dispatch.keyspace(&keyspace)?.options));
+        let options = &dispatch.keyspace(&keyspace)?.options;
         let keys = v1::ScanRequest {
             keyspace: keyspace.clone(),
             start,
             end,
             prefix,
             resume_token,
-            options,
+            options: Some(complete_read(options)),
             keys_only: true,
             ..v1::ScanRequest::default()
         };
+        let second_scan = options.mode.is_ordered().then(|| Scan::new(dispatch.clone(), keys.clone())).transpose()?;
         let scan = Scan::new(dispatch.clone(), keys)?.with_page_rows(MAX_BATCH_OPS);
-        Ok(Self { dispatch: dispatch.clone(), lifecycle, scan, keyspace, session, page_time, pages: 0, entry })
+        let dispatch = dispatch.clone();
+        Ok(Self { dispatch, lifecycle, scan, second_scan, keyspace, session, page_time, pages: 0, entry })
     }
 
     /// Deletes until the range ends, an error occurs, or the client cancels the call.
     pub(crate) async fn run(mut self, span: Span, mut counter: CallCounter, client: ProgressSender) {
+        let pass_is_due = Notify::new();
+        let passes = tombstones::pass_when_due(self.second_scan.take(), &pass_is_due, self.page_time);
         let last = tokio::select! {
             biased;
             () = client.closed() => return,
-            last = self.delete_all(span.context(), &mut counter, &client) => last,
+            last = self.delete_all(span.context(), &mut counter, &client, &pass_is_due) => last,
+            never = Box::pin(passes) => match never {},
         };
 
         counter.record(last.as_ref().err());
@@ -107,64 +122,98 @@ impl RangeDelete {
         trace: Option<TraceContext>,
         counter: &mut CallCounter,
         client: &ProgressSender,
+        pass_is_due: &Notify,
     ) -> Result<v1::DeleteRangeProgress, RequestError> {
+        let mut messages = 0;
+        let mut count_message = || {
+            counter.record(None);
+            messages += 1;
+            if messages % tombstones::PAGES_PER_PASS == 0 {
+                pass_is_due.notify_one();
+            }
+        };
+        let mut window = Window::new(self.scan.groups().len(), self.page_time, &mut count_message);
+        let stop = self.begin_pages(&mut window, trace, client).await.err();
+        window.finish(stop).await
+    }
+
+    /// Reads pages and begins their deletes, until the range ends or a page fails.
+    async fn begin_pages<'a>(
+        &mut self,
+        window: &mut Window<'a>,
+        trace: Option<TraceContext>,
+        client: &'a ProgressSender,
+    ) -> Result<(), RequestError> {
         loop {
+            // Pages that begin early must not take the room of other calls.
+            if self.dispatch.is_crowded() {
+                window.drain().await;
+            }
+            window.await_room().await;
+            let place = window.beside(client.reserve()).await;
+            let place = place.map_err(|_| RequestError::Stopped { reason: "the client has disconnected".into() })?;
+            if window.has_failed() {
+                return Ok(());
+            }
+
             // A router stops between two pages, so that the client has the exact counts.
             if self.lifecycle.stopped().now_or_never().is_some() {
                 return Err(RequestError::Stopped { reason: "the router is stopping".into() });
             }
 
-            // Read one page, and delete its keys.
-            let until = Instant::now() + self.page_time;
+            let began = Instant::now();
+            let until = began + self.page_time;
             let previous_token = self.scan.resume_token();
             let trace = if self.pages < PAGES_TRACED { trace } else { None };
             self.pages += 1;
-            let page = self.scan.next_page(until, trace).await?;
+            let page = window.beside(self.scan.next_page(until, trace)).await?;
+            if window.has_failed() {
+                return Ok(());
+            }
 
             // The logged time precedes every delete. An attempt that cannot read its range is not logged.
             if let Some(entry) = self.entry.take() {
                 entry.write();
             }
 
-            let mut written = v1::BatchWriteResponse::default();
-            if !page.rows.is_empty() {
-                (written, _) =
-                    batch::write_items(&self.dispatch, self.batch_of_deletes(page.rows), until, trace).await?;
-            }
-            let (mut progress, error) = summarise(written);
-            self.dispatch.metrics.range_deleted(&self.keyspace, progress.deleted);
-
-            // A resumed call reads this page again, and counts its skipped keys then.
-            if let Some(error) = error {
-                if progress.deleted > 0 {
-                    let partial = v1::DeleteRangeProgress { skipped: 0, resume_token: previous_token, ..progress };
-                    counter.record(None);
-                    let _ = client.send(Ok(partial)).await;
-                }
-                return Err(error);
-            }
-
-            // An empty token marks the last page.
-            progress.resume_token = page.resume_token;
-            if progress.resume_token.is_empty() {
-                return Ok(progress);
-            }
-
-            counter.record(None);
-            let has_disconnected = client.send(Ok(progress.clone())).await.is_err();
-            if has_disconnected {
-                return Ok(progress);
+            let is_last = page.resume_token.is_empty();
+            let key_bytes = page.rows.iter().map(|row| row.key.len() + row.context.len()).sum();
+            let pending = PendingPage { place, began, key_bytes, previous_token, next_token: page.resume_token };
+            window.begin(pending, self.delete_rows(page.rows, until, trace));
+            if is_last {
+                return Ok(());
             }
         }
     }
 
-    fn batch_of_deletes(&self, rows: Vec<v1::scan_page::Row>) -> v1::BatchWriteRequest {
-        v1::BatchWriteRequest {
-            keyspace: self.keyspace.clone(),
+    /// Deletes the rows of a page in one batch.
+    fn delete_rows(
+        &self,
+        rows: Vec<v1::scan_page::Row>,
+        until: Instant,
+        trace: Option<TraceContext>,
+    ) -> BoxFuture<'static, PageResult> {
+        let dispatch = self.dispatch.clone();
+        let keyspace = self.keyspace.clone();
+        let request = v1::BatchWriteRequest {
+            keyspace: keyspace.clone(),
             writes: rows.into_iter().map(delete_if_unchanged).collect(),
             session: self.session.clone(),
             ..v1::BatchWriteRequest::default()
-        }
+        };
+
+        Box::pin(async move {
+            let mut written = v1::BatchWriteResponse::default();
+            if !request.writes.is_empty() {
+                match batch::write_items(&dispatch, request, until, trace).await {
+                    Ok((response, _)) => written = response,
+                    Err(error) => return (v1::DeleteRangeProgress::default(), Some(error)),
+                }
+            }
+            let (progress, error) = summarise(written);
+            dispatch.metrics.range_deleted(&keyspace, progress.deleted);
+            (progress, error)
+        })
     }
 }
 

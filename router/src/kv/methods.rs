@@ -183,7 +183,7 @@ impl v1::kv_server::Kv for KvService {
             }
         };
 
-        let (progress, stream) = mpsc::channel(PAGES_AHEAD);
+        let (progress, stream) = mpsc::channel(PAGES_AHEAD + super::delete_range::PAGES_MAX);
         let context = span.context();
         Account::current().spawn(delete.run(span, counter, progress));
         wire::trace::add_to_response(context, Ok(Response::new(ReceiverStream::new(stream))))

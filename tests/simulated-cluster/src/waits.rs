@@ -2,6 +2,7 @@
 //!
 //! A **wait** lasts from the start of a call to the next success. It thus includes failed calls.
 
+mod bulk;
 mod continuous_backup;
 mod hot_keys;
 mod limits;

@@ -2,7 +2,10 @@
 
 use super::*;
 use fulcrum_api::task;
+use fulcrum_client::{Mutation, Range, WriteOp};
 use fulcrum_test_support::eventually;
+use futures::TryStreamExt;
+use std::time::Duration;
 
 #[fulcrum_simulator::test]
 async fn a_range_delete_waits_for_a_locked_key_and_keeps_it_if_the_transaction_writes_it() {
@@ -24,4 +27,28 @@ async fn a_range_delete_waits_for_a_locked_key_and_keeps_it_if_the_transaction_w
     let done = delete.await.unwrap().unwrap();
     assert_eq!((done.deleted, done.skipped), (1, 1));
     assert_eq!(accounts.get(&locked.what).await.unwrap().value.unwrap().value, "1");
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn a_range_delete_that_fails_at_a_locked_key_reports_the_later_pages_and_resumes_before_that_key() {
+    const KEYS: u64 = 2_500;
+    let world = World::new().await;
+    let accounts = world.client.keyspace("accounts");
+    for first in (0..KEYS).step_by(500) {
+        let put = |number| WriteOp::new(format!("old/{number:04}"), Mutation::put("old"));
+        accounts.batch_write(Vec::from_iter((first..first + 500).map(put))).await.unwrap();
+    }
+    let writes = write_all(&[key("stock", "home"), key("accounts", "old/0000")]);
+    let (gate, commit) = held_before_the_decision(&ClusterView::of(&world).await, &writes).await;
+
+    let mut totals = std::pin::pin!(accounts.delete_prefix("old/").within(Duration::from_millis(300)).progress());
+    let partial = totals.try_next().await.unwrap().unwrap();
+    let left = async || accounts.scan(Range::prefix("old/")).allow_torn().count().await.unwrap();
+    assert!(partial.deleted > 1_024 && partial.deleted == KEYS - left().await, "{partial:?}");
+
+    gate.open.send_replace(true);
+    commit.await.unwrap().unwrap();
+    accounts.delete_prefix("old/").after(partial.resume.unwrap()).await.unwrap();
+    assert_eq!(left().await, 0);
 }
