@@ -70,8 +70,10 @@ async fn bulk_operations_in_8_groups_take_few_round_trips_and_spare_another_keys
     let first_row = async { assert!(pin!(far.scan(Range::all()).limit(1).rows()).try_next().await.unwrap().is_none()) };
     let first_row = round_trips_beside(other, "first row after it", first_row).await;
 
-    // One page at a time would take 2 round trips for each 1,024 keys. A first scan takes one for 2,048 tombstones.
-    assert!(count < 6.0 && delete < 30.0 && first_row < 15.0);
+    // The scheduler paces the count beside the other keyspace. A scan of its keys would take 15 round trips even alone.
+    assert!(count < 13.0);
+    // One page at a time would take 120, and a first pass over the tombstones 29.
+    assert!(delete < 30.0 && first_row < 4.0);
 }
 
 /// `fulcrum backup create` reads the groups in this way. Only zone a has replicas.

@@ -64,7 +64,8 @@ async fn current_values(keyspace: &Keyspace) -> Result<usize, Error> {
     }
 }
 
-async fn assert_round_trips(groups: u32) {
+/// `count` is the limit for a count, which first merges some keys of each group.
+async fn assert_round_trips(groups: u32, count: u32) {
     let site = Site::start(ROUND_TRIP).await;
     site.create_in_zone_a("k", Mode::Sync, groups).await;
     site.create_in_zone_a("other", Mode::Sync, 1).await;
@@ -90,7 +91,7 @@ async fn assert_round_trips(groups: u32) {
     sleep(ms(2_000)).await;
     assert_eq!(misses.count("scan of 100 rows", 2, scan(far, Range::prefix("k000"))).await, 100);
     assert_eq!(misses.count("scan of 4 MB", 9, scan(far, Range::all())).await, ROWS);
-    assert_eq!(misses.count("count of 20,000 keys", 9, far.scan(Range::all()).count()).await, ROWS as u64);
+    assert_eq!(misses.count("count of 20,000 keys", count, far.scan(Range::all()).count()).await, ROWS as u64);
 
     misses.count("commit in one group", 2, client.commit().put("k", key(0), "v")).await;
     misses.count("commit in two groups", 2, client.commit().put("k", key(0), "v").put("other", "k", "v")).await;
@@ -101,15 +102,15 @@ async fn assert_round_trips(groups: u32) {
     sleep(ms(2_000)).await;
     assert_eq!(misses.count("scan of 100 rows after transactions", 2, scan(far, Range::prefix("k000"))).await, 100);
     assert_eq!(
-        misses.count("torn count after transactions", 9, far.scan(Range::all()).allow_torn().count()).await,
+        misses.count("torn count after transactions", count, far.scan(Range::all()).allow_torn().count()).await,
         ROWS as u64
     );
     assert_eq!(misses.count("scan of 4 MB after transactions", 13, scan(far, Range::all())).await, ROWS);
-    assert_eq!(misses.count("count after transactions", 13, far.scan(Range::all()).count()).await, ROWS as u64);
+    assert_eq!(misses.count("count after transactions", count, far.scan(Range::all()).count()).await, ROWS as u64);
     sleep(ms(2_000)).await;
     assert_eq!(misses.count("current values of a watch, 4 MB", 7, current_values(far)).await, ROWS);
     assert_eq!(
-        misses.count("range delete of 1,000 keys", 8, far.delete_range(Range::prefix("k00")).send()).await.deleted,
+        misses.count("range delete of 1,000 keys", 5, far.delete_range(Range::prefix("k00")).send()).await.deleted,
         1_000
     );
     assert!(misses.0.is_empty(), "{:?}", misses.0);
@@ -118,13 +119,13 @@ async fn assert_round_trips(groups: u32) {
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn each_request_takes_its_round_trips_in_8_groups() {
-    assert_round_trips(8).await;
+    assert_round_trips(8, 2).await;
 }
 
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
 async fn each_request_takes_its_round_trips_in_128_groups() {
-    assert_round_trips(128).await;
+    assert_round_trips(128, 6).await;
 }
 
 #[fulcrum_simulator::test]

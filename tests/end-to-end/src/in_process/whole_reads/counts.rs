@@ -1,6 +1,6 @@
 //! Long counts, in which the groups count. The primaries are 80 ms from the router, so a count has several pages.
 
-use super::{ACCOUNTS, BANK, account, config_in, kv, open_accounts, reads_by, start_in_regions};
+use super::{ACCOUNTS, BANK, account, config_in, kv, open_accounts, pins, start_in_regions};
 use fulcrum_api::task;
 use fulcrum_api::wire::v1;
 use fulcrum_client::{Client, KeyspaceSpec, Range};
@@ -83,8 +83,8 @@ async fn a_count_survives_resumptions_a_split_and_a_failover() {
     for reverse in [false, true] {
         assert_eq!(count_with_resumptions(cluster.router_address_in(Zone::A), reverse).await, 2);
     }
+    assert_eq!(pins(&cluster).await, 0.0, "a keyspace without transactions needs no cut");
     count_beside_faults(&mut cluster, &client).await;
-    assert_eq!(reads_by(&cluster, "snapshot").await, 0.0);
 }
 
 #[fulcrum_simulator::test]
