@@ -108,6 +108,7 @@ impl Lab {
         let recorder = Recorder::default();
         let recorded = LocalClusterOptions { recorder: Some(recorder.clone()), ..cluster_options(options) };
         let cluster = LocalCluster::start(recorded).await?;
+        recorder.set_network(cluster.network().clone());
 
         let client = connect(cluster.router_address()).await?;
         let lab = Self {

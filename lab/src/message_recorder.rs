@@ -8,7 +8,7 @@
 //! - `event` defines what a recording contains.
 //! - `describe` reduces a message to its kind and a few words.
 //! - `recording` keeps the events within a limit in bytes, and assigns Lamport times.
-//! - `tracker` pairs sendings with arrivals, and requests with responses.
+//! - `tracker` pairs sendings with arrivals and requests with responses, and records the losses of messages.
 //! - `taps` connects nodes and routers to the tracker.
 
 mod describe;
@@ -25,7 +25,8 @@ pub(crate) use taps::PartyTap;
 
 use crate::mutex::lock;
 use event::Event;
-use fulcrum_types::GroupId;
+use fulcrum_shard_node::Network;
+use fulcrum_types::{GroupId, NodeId};
 use serde_json::Value;
 use std::sync::{Arc, Mutex};
 use tokio::time::Instant;
@@ -36,9 +37,10 @@ use tracker::Tracker;
 pub struct Recorder(Arc<Mutex<Tracker>>);
 
 impl Recorder {
-    /// Replaces the recording by an empty one. It records nothing until [`Self::add_diagram`] names groups.
-    pub fn begin(&self) {
-        lock(&self.0).begin();
+    /// Replaces the recording by an empty one, whose times count from `began`. It records nothing until
+    /// [`Self::add_diagram`] names groups.
+    pub fn begin(&self, began: Instant) {
+        lock(&self.0).begin(began);
     }
 
     /// Adds one diagram that shows these groups together, and records them from now on.
@@ -46,9 +48,9 @@ impl Recorder {
         lock(&self.0).recording.draw(groups);
     }
 
-    /// Marks the start of a scenario's step.
-    pub fn mark_step(&self, text: &str) {
-        self.push(Event::Step { text: text.to_owned() });
+    /// Marks the start of a scenario's step. Returns the time of the mark, unless the recording has ended.
+    pub(crate) fn mark_step(&self, text: &str) -> Option<Stamp> {
+        lock(&self.0).recording.mark_step(text)
     }
 
     /// Makes the page open the diagrams at the present moment.
@@ -103,6 +105,11 @@ impl Recorder {
         Arc::new(PartyTap { party, tracker: self.0.clone() })
     }
 
+    /// Sets the network that tells which links drop messages.
+    pub(crate) fn set_network(&self, network: Network) {
+        lock(&self.0).network = network;
+    }
+
     /// Records the faults that are in effect from now on.
     pub(crate) fn set_faults(&self, faults: Faults) {
         lock(&self.0).set_faults(faults);
@@ -110,7 +117,12 @@ impl Recorder {
 
     /// Records the crash of a router.
     pub(crate) fn record_crash(&self, router: Party) {
-        self.push(Event::Crashed { at: router });
+        lock(&self.0).router_crashed(router);
+    }
+
+    /// Records that a killed node begins to start.
+    pub(crate) fn record_restart(&self, node: NodeId) {
+        self.push(Event::Restarted { at: Party::Node(node) });
     }
 
     /// Describes the recording without its events, for the page.

@@ -28,6 +28,7 @@ use fulcrum_console::json::receipt;
 use fulcrum_console::reply::{HttpError, JsonResult};
 use fulcrum_types::NodeId;
 use serde_json::json;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Returns the routes of all controls.
@@ -138,7 +139,7 @@ async fn record(controls: State<Controls>, JsonBody(body): JsonBody<RecordBody>)
     let _shared = controls.shared()?;
     let recorder = controls.lab.recorder();
     if let Some(group) = body.group {
-        recorder.begin();
+        recorder.begin(Instant::now());
         recorder.add_diagram(&[group]);
     } else {
         recorder.finish();

@@ -12,6 +12,7 @@ pub(crate) use state::links_of;
 use crate::fault::{Fault, ZoneFault};
 use crate::lab::{Lab, LabError};
 use crate::local_cluster::{LocalCluster, Network, NodeFaults, Topology, Zone, ZoneNetwork};
+use crate::message_recorder::Party;
 use crate::mutex::lock;
 use fulcrum_metadata::EmbeddedMetadata;
 use fulcrum_os::{Clock, SystemClock};
@@ -58,6 +59,8 @@ pub(crate) struct Faults {
     zone_network: ZoneNetwork,
     metadata: EmbeddedMetadata,
     nodes: Vec<(NodeId, Arc<NodeFaults>)>,
+    /// The routers that fail with their zones. The first router survives, because it serves the page.
+    routers: [(Zone, Party); 2],
     /// The address of the second router, while it runs.
     coordinator: Mutex<Option<SocketAddr>>,
 }
@@ -72,6 +75,7 @@ impl Faults {
             network: cluster.network().clone(),
             metadata: cluster.metadata().clone(),
             nodes: nodes.filter_map(|node| Some((node, cluster.node_faults(node)?))).collect(),
+            routers: [Zone::B, Zone::C].map(|zone| (zone, Party::router(cluster.router_address_in(zone)))),
             coordinator: Mutex::default(),
         })
     }
@@ -113,7 +117,7 @@ impl Lab {
         }
 
         // The diagram and the console's time line show the new state.
-        self.recorder().set_faults(state.for_recording(&self.nodes()));
+        self.recorder().set_faults(state.for_recording(&self.nodes(), &faults.routers));
         lock(&faults.history).update(state.labels(&self.nodes()), SystemClock.now().wall_ms);
     }
 
@@ -140,12 +144,15 @@ impl Lab {
     /// Crashes a node. The node loses what it has not synced.
     async fn kill(&self, node: NodeId) {
         let Ok(mut cluster) = self.cluster().await else { return };
-        if cluster.crash_node(node).await {
-            self.change(|state| {
-                state.paused.remove(&node);
-                state.killed.insert(node);
-            });
+        if cluster.node_address(node).is_none() {
+            return;
         }
+
+        // The peers notice the crash before it is complete, so the recording must have the kill first.
+        self.change(|state| set_membership(&mut state.killed, node, true));
+        cluster.crash_node(node).await;
+        // A paused node must not run again before its crash.
+        self.change(|state| set_membership(&mut state.paused, node, false));
     }
 
     /// Resumes a paused node, or starts a killed node on its data.
@@ -161,6 +168,9 @@ impl Lab {
             )));
         }
 
+        if state.killed.contains(&node) {
+            self.recorder().record_restart(node);
+        }
         let restarted = cluster.restart_node(node).await;
         self.change(|state| {
             state.paused.remove(&node);

@@ -284,10 +284,10 @@ impl LocalCluster {
         let Some(running) = self.added_routers.remove(&router) else {
             return false;
         };
-        running.crash().await;
         if let Some(recorder) = &self.recorder {
             recorder.record_crash(Party::router(router));
         }
+        running.crash().await;
         true
     }
 

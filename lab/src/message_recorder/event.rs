@@ -228,8 +228,11 @@ pub(crate) struct Faults {
     pub(crate) labels: Vec<String>,
     pub(crate) killed: Vec<NodeId>,
     pub(crate) paused: Vec<NodeId>,
-    /// The links that drop messages, by sender and recipient.
-    pub(crate) cut: Vec<(NodeId, NodeId)>,
+    /// The nodes and routers whose zone is lost.
+    pub(crate) in_lost_zone: Vec<Party>,
+    /// The nodes that cannot reach the metadata store.
+    #[serde(skip)]
+    pub(crate) without_store: Vec<NodeId>,
 }
 
 /// Something that has happened.
@@ -247,9 +250,16 @@ pub(super) enum Event {
         message: MessageId,
         is_rejected: bool,
     },
+    /// A fault keeps a message from its recipient. If the fault ends in time, the arrival can still follow.
+    Lost {
+        message: MessageId,
+    },
     Replica(Replica),
     Faults(Faults),
     Crashed {
+        at: Party,
+    },
+    Restarted {
         at: Party,
     },
     Disconnected {

@@ -27,8 +27,7 @@ pub(super) struct Recording {
     pub(super) shows_lamport: bool,
     pub(super) shows_replication: bool,
     began: Instant,
-    /// `None` while the recording runs.
-    ended_us: Option<u64>,
+    is_running: bool,
     /// The groups that each diagram shows.
     diagrams: Vec<Vec<GroupId>>,
     /// The id of a message is the position of its sending in this list.
@@ -44,18 +43,18 @@ pub(super) struct Recording {
 impl Default for Recording {
     /// An empty recording that has already ended.
     fn default() -> Self {
-        Self { ended_us: Some(0), ..Self::new(0) }
+        Self { is_running: false, ..Self::new(0, Instant::now()) }
     }
 }
 
 impl Recording {
-    pub(super) fn new(id: u64) -> Self {
+    pub(super) fn new(id: u64, began: Instant) -> Self {
         Self {
             id,
             shows_lamport: false,
             shows_replication: true,
-            began: Instant::now(),
-            ended_us: None,
+            began,
+            is_running: true,
             diagrams: Vec::new(),
             events: Vec::new(),
             bytes: 0,
@@ -66,21 +65,19 @@ impl Recording {
 
     /// Adds a diagram of these groups, whose messages are recorded from now on.
     pub(super) fn draw(&mut self, groups: &[GroupId]) {
-        if self.is_running() && !self.diagrams.iter().any(|drawn| drawn == groups) {
+        if self.is_running && !self.diagrams.iter().any(|drawn| drawn == groups) {
             self.diagrams.push(groups.to_vec());
         }
     }
 
     /// Ends the recording. Its events remain readable.
     pub(super) fn finish(&mut self) {
-        if self.is_running() {
-            self.ended_us = Some(self.micros_since_start(Instant::now()));
-        }
+        self.is_running = false;
     }
 
     /// The groups that are being recorded. A group can appear twice.
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
-        let running = if self.is_running() { self.diagrams.as_slice() } else { &[] };
+        let running = if self.is_running { self.diagrams.as_slice() } else { &[] };
         running.iter().flatten().copied()
     }
 
@@ -91,6 +88,12 @@ impl Recording {
     /// Records an event that is no message.
     pub(super) fn push(&mut self, event: Event) {
         self.append(UNCOUNTED, event);
+    }
+
+    /// Records the start of a scenario's step, and returns its time.
+    pub(super) fn mark_step(&mut self, text: &str) -> Option<Stamp> {
+        let position = self.append(UNCOUNTED, Event::Step { text: text.to_owned() })?;
+        Some(self.events[position].stamp)
     }
 
     /// Records the sending of a message, if there is room for it.
@@ -141,6 +144,14 @@ impl Recording {
     pub(super) fn content(&self, message: MessageId) -> Option<&Content> {
         match &self.events.get(message)?.event {
             Event::Sent { content, .. } => Some(content),
+            _ => None,
+        }
+    }
+
+    /// The sender and the recipient of a recorded message.
+    pub(super) fn parties(&self, message: MessageId) -> Option<(Party, Party)> {
+        match self.events.get(message)?.event {
+            Event::Sent { from, to, .. } => Some((from, to)),
             _ => None,
         }
     }
@@ -198,24 +209,19 @@ impl Recording {
     pub(super) fn summary(&self) -> Value {
         json!({
             "id": self.id,
-            "is_running": self.is_running(),
+            "is_running": self.is_running,
             "is_thinned": self.is_thinned(),
             "is_full": self.bytes >= BYTES_MAX,
             "shows_lamport": self.shows_lamport,
             "shows_replication": self.shows_replication,
             "diagrams": self.diagrams,
             "events": self.events.len(),
-            "length_us": self.ended_us.unwrap_or_else(|| self.micros_since_start(Instant::now())),
         })
     }
 
     /// Returns the id of the recording, and up to 2,000 events from the position `from` on.
     pub(super) fn page(&self, from: usize) -> (u64, Vec<TimedEvent>) {
         (self.id, self.events.iter().skip(from).take(PAGE_EVENTS).cloned().collect())
-    }
-
-    fn is_running(&self) -> bool {
-        self.ended_us.is_none()
     }
 
     fn is_thinned(&self) -> bool {
@@ -235,7 +241,7 @@ impl Recording {
 
     /// Adds an event and returns its position, unless the recording has ended. Ends the recording when it is full.
     fn append(&mut self, lamport: u64, event: Event) -> Option<usize> {
-        if !self.is_running() {
+        if !self.is_running {
             return None;
         }
 

@@ -10,6 +10,8 @@
 //! | message between replicas | `message_sent`, `message_arrived` |
 //! | request to a group | `request_sent`, `request_arrived`, `response_sent`, `attempt_ended` |
 //! | compare-and-swap in the metadata store | `swap_sent`, `swap_decided`, `swap_ended` |
+//!
+//! A message is *lost* only if a fault drops it. Its age proves nothing, because a fault can delay it for any time.
 
 use super::describe;
 use super::event::{Content, Event, Faults, Kind, MessageId, Pairing, Party, Replica, Traffic};
@@ -19,10 +21,12 @@ use fulcrum_node::event::RequestId;
 use fulcrum_replication::Message;
 use fulcrum_replication::ordered::Body;
 use fulcrum_routing::AttemptError;
+use fulcrum_shard_node::Network;
 use fulcrum_types::{Answered, Epoch, GroupConfiguration, GroupId, NodeId, Operation, RequestError, codec};
 use serde::Serialize;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use tokio::time::Instant;
 
 /// Number of keys whose values the state of a leaderless replica includes.
 const KEYS_PER_GROUP: usize = 2;
@@ -55,7 +59,12 @@ struct Swap {
 #[derive(Debug, Default)]
 pub(super) struct Tracker {
     pub(super) recording: Recording,
+    pub(super) network: Network,
     faults: Faults,
+    /// The routers that have crashed during the recording.
+    crashed: HashSet<Party>,
+    /// The messages whose loss is recorded.
+    lost: HashSet<MessageId>,
     /// The messages and requests that have not arrived, by fingerprint, oldest first.
     in_flight: HashMap<u64, VecDeque<MessageId>>,
     /// The traffic of the messages that wait for a response on a route, by their [`Pairing`].
@@ -115,10 +124,11 @@ fn is_exempt_from_fencing(kind: Kind, message: &Message) -> bool {
 }
 
 impl Tracker {
-    /// Starts a new recording. Only the faults carry over.
-    pub(super) fn begin(&mut self) {
+    /// Starts a new recording. Only the network and the faults carry over.
+    pub(super) fn begin(&mut self, began: Instant) {
         let faults = std::mem::take(&mut self.faults);
-        *self = Self { recording: Recording::new(self.recording.id + 1), ..Self::default() };
+        let recording = Recording::new(self.recording.id + 1, began);
+        *self = Self { recording, network: self.network.clone(), ..Self::default() };
         self.set_faults(faults);
     }
 
@@ -128,6 +138,44 @@ impl Tracker {
             self.recording.push(Event::Faults(faults.clone()));
             self.faults = faults;
         }
+        self.record_losses_in_flight();
+    }
+
+    /// Records the crash of a router.
+    pub(super) fn router_crashed(&mut self, router: Party) {
+        self.recording.push(Event::Crashed { at: router });
+        self.crashed.insert(router);
+        self.record_losses_in_flight();
+    }
+
+    /// Records the losses that a new fault causes among the messages in flight.
+    fn record_losses_in_flight(&mut self) {
+        let responses = self.attempts.values().filter_map(|attempt| attempt.response);
+        for message in Vec::from_iter(self.in_flight.values().flatten().copied().chain(responses)) {
+            match self.recording.parties(message) {
+                Some((Party::Node(from), Party::Node(to))) if !self.network.connects(from, to) => self.lose(message),
+                _ => self.lose_if_unreachable(message),
+            }
+        }
+    }
+
+    /// Records the loss of a message if its recipient is dead, or is the metadata store and out of reach.
+    fn lose_if_unreachable(&mut self, message: MessageId) {
+        let is_unreachable = match self.recording.parties(message) {
+            Some((_, Party::Node(to))) => self.faults.killed.contains(&to),
+            Some((Party::Node(from), Party::Store)) => self.faults.without_store.contains(&from),
+            Some((_, to)) => self.crashed.contains(&to),
+            None => false,
+        };
+        if is_unreachable {
+            self.lose(message);
+        }
+    }
+
+    fn lose(&mut self, message: MessageId) {
+        if self.lost.insert(message) {
+            self.recording.push(Event::Lost { message });
+        }
     }
 
     /// Records that a replica has sent a message.
@@ -136,12 +184,15 @@ impl Tracker {
         let bodies = describe::message(message).into_iter().map(|body| self.inherit_traffic(route, body));
         let content = bodies.max_by_key(|body| body.traffic).unwrap_or_default();
         let sent = self.recording.send(Party::Node(route.from), Party::Node(route.to), route.group, content);
+        let Some(id) = sent else { return };
 
         // A retransmission can equal a dropped message, and must not count as its arrival.
-        let is_dropped = self.faults.cut.contains(&(route.from, route.to));
-        if !is_dropped && let Some(id) = sent {
-            self.in_flight.entry(fingerprint(route, message)).or_default().push_back(id);
+        if !self.network.connects(route.from, route.to) {
+            self.lose(id);
+            return;
         }
+        self.in_flight.entry(fingerprint(route, message)).or_default().push_back(id);
+        self.lose_if_unreachable(id);
     }
 
     /// Records an arrival at a replica that is in `epoch`.
@@ -204,6 +255,7 @@ impl Tracker {
         let fingerprint = fingerprint((to, group), operation);
         self.in_flight.entry(fingerprint).or_default().push_back(id);
         self.attempts.insert(id, Attempt { fingerprint, response: None });
+        self.lose_if_unreachable(id);
         Some(id)
     }
 
@@ -236,6 +288,7 @@ impl Tracker {
     pub(super) fn response_sent(&mut self, node: NodeId, id: RequestId, result: &Result<Answered, RequestError>) {
         let Some(request) = self.serving.remove(&(node, id)) else { return };
         let Some((response, to)) = self.recording.respond(request, describe::response(result)) else { return };
+        self.lose_if_unreachable(response);
         if to == Party::Client {
             self.recording.arrive(response);
         } else if let Some(attempt) = self.attempts.get_mut(&request) {
@@ -263,6 +316,7 @@ impl Tracker {
     pub(super) fn swap_sent(&mut self, node: NodeId, group: GroupId, proposal: &GroupConfiguration) {
         if let Some(id) = self.recording.send(Party::Node(node), Party::Store, group, describe::proposal(proposal)) {
             self.swaps.insert((node, group), Swap { request: id, response: None });
+            self.lose_if_unreachable(id);
         }
     }
 

@@ -139,8 +139,9 @@ impl Stage<'_> {
     pub(super) fn next_step(&self) {
         self.update_report(|report| {
             let text = self.scenario.steps[report.steps.len()];
-            self.lab.recorder().mark_step(text);
-            report.steps.push(StepReport { text, at_ms: report.took_ms, notes: Vec::new(), curves: Vec::new() });
+            // The page shows the time of a step beside the diagram, so both must have the same.
+            let at_ms = self.lab.recorder().mark_step(text).map_or(report.took_ms, |stamp| stamp.at_us / 1000);
+            report.steps.push(StepReport { text, at_ms, notes: Vec::new(), curves: Vec::new() });
         });
     }
 
@@ -280,7 +281,7 @@ impl Stage<'_> {
 
         self.recover().await?;
         self.lab.set_up().await?;
-        self.lab.recorder().begin();
+        self.lab.recorder().begin(self.began);
         let played = timeout(SCRIPT_WITHIN, (self.scenario.script)(self)).await;
         let seconds = SCRIPT_WITHIN.as_secs();
         played.map_err(|_| Failure::not_shown(format!("the steps did not end within {seconds} s")))?

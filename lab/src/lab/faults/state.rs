@@ -3,7 +3,7 @@
 use super::Part;
 use crate::fault::{Direction, Fault, Peers, ZoneFault};
 use crate::local_cluster::Zone;
-use crate::message_recorder;
+use crate::message_recorder::{self, Party};
 use fulcrum_types::NodeId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -154,13 +154,17 @@ impl FaultState {
         labels
     }
 
-    /// The faults as the diagram shows them.
-    pub(crate) fn for_recording(&self, nodes: &[NodeId]) -> message_recorder::Faults {
+    /// The faults as the diagram shows them. `routers` are those that fail with their zones.
+    pub(crate) fn for_recording(&self, nodes: &[NodeId], routers: &[(Zone, Party)]) -> message_recorder::Faults {
+        let parties = nodes.iter().map(|node| (Zone::of(*node), Party::Node(*node))).chain(routers.iter().copied());
+        let in_lost_zone = parties.filter(|(zone, _)| self.zones.get(zone) == Some(&ZoneFault::Lost));
+        let without_store = nodes.iter().copied().filter(|node| self.metadata_stopped || self.lacks_metadata(*node));
         message_recorder::Faults {
             labels: self.labels(nodes),
             killed: self.killed.iter().copied().collect(),
             paused: self.paused.iter().copied().collect(),
-            cut: self.links_in(Link::Cut).collect(),
+            in_lost_zone: in_lost_zone.map(|(_, party)| party).collect(),
+            without_store: without_store.collect(),
         }
     }
 

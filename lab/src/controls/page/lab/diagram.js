@@ -106,8 +106,7 @@ function layoutOf(groups, summary, width) {
   const key = JSON.stringify([recording.id, recording.events.length, groups, options, width]);
   if (cached.key === key) return cached.layout;
 
-  const lengthUs = summary.is_running ? (recording.events.at(-1)?.at_us ?? 0) : summary.length_us;
-  const layout = layOut(stepsOf(recording.events, groups, lengthUs, options), width, options.lamport);
+  const layout = layOut(stepsOf(recording.events, groups, options), width, options.lamport);
 
   // Other options give the steps other numbers, so the replay keeps its times.
   const moved = (index) =>
@@ -282,5 +281,5 @@ function legend({ initial }) {
     replica?.mode === "leaderless"
       ? [`Vector clock: the writes seen from ${replica.in_sync.map((id) => `n${id}`).join(", ")}.`]
       : ["Thick line: primary.", "Colour: epoch.", "Boxes: the log, filled if committed."];
-  return el("p.note", null, ["Cross: lost message.", ...items].join(" "));
+  return el("p.note", null, ["Cross: lost message.", "Dashed: has not arrived.", ...items].join(" "));
 }

@@ -9,7 +9,7 @@
 import { caption, dot, newestValues, vectorClock } from "./captions.js";
 import { el } from "../dom.js";
 import { duration, epochHue, sum } from "../format.js";
-import { isVoting, STORE_DOWN } from "./messages.js";
+import { isVoting } from "./messages.js";
 import { epochAt } from "./steps.js";
 
 /** Heights in pixels: the states above and below the lines, a line of the margin, and a pause between two steps. */
@@ -29,12 +29,11 @@ const CHARACTER = { margin: 7, label: 6.4, pill: 6.6 };
 const MARGIN_MIN = 260;
 /** The drawing includes the arrows that began up to so many rows above it. */
 const EARLIER_ROWS = 200;
+/** The label of the fault that stops the metadata store. */
+const STORE_DOWN = "metadata store down";
 
 /** The room of a line, relative to that of a replica. */
-function share({ id, group }) {
-  if (id === "store") return 1.15;
-  return group ? 1 : 0.85;
-}
+const share = ({ name, node }) => (node ? 1 : Math.max(0.85, (name.length * CHARACTER.name + 8) / LANE_MIN));
 
 /** Places the lines and the rows of `diagram` in `room` pixels of width. */
 export function layOut(diagram, room, showsLamport) {
@@ -146,6 +145,7 @@ function laneState({ id, node }, { replicas, faults, crashed }, { initial, campa
 
   let fault = null;
   if (faults.killed.includes(node) || crashed.includes(id)) fault = "killed";
+  else if (faults.in_lost_zone.includes(node ? `n${node}` : id)) fault = "zone lost";
   else if (id === "store" && faults.labels.includes(STORE_DOWN)) fault = "down";
   else if (faults.paused.includes(node)) fault = "paused";
 

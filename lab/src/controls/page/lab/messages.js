@@ -4,15 +4,10 @@
 // A lane is a vertical line of the diagram. The `fate` of a message is "in flight", "arrived", "lost", or "rejected" for
 // its epoch.
 
-/** A message that has not arrived after this time counts as lost. The slowest link of a scenario takes 3 s. */
-const LOST_AFTER_US = 3_500_000;
 /** Messages that timers and polls repeat. The diagram omits one that equals the last one on its route. */
 const REPEATED = new Set("read look_up close canvass canvass_reply request_vote vote stale mismatch".split(" "));
 /** Messages that a node sends to another group than its own. */
 const CALLS = new Set("close look_up resolve forget".split(" "));
-
-/** The label of the fault that stops the metadata store. */
-export const STORE_DOWN = "metadata store down";
 
 export const isVoting = ({ mode }) => mode === "raft" || mode === "paxos";
 export const isNode = (party) => /^n\d/.test(party);
@@ -31,44 +26,32 @@ const isReplication = ({ from, fromLane, to, group }) => isNode(from) && isNode(
  * The messages of `groups`, by id. Each has its `fate`, its `arrival`, its `response` or the `cause` that it answers,
  * and the ids of its lines.
  */
-export function messagesOf(events, groups, lengthUs) {
+export function messagesOf(events, groups) {
   const messages = new Map();
   const replicas = new Map();
   const names = namesOf(events);
   const isUnnamed = (party) => names.size > 0 && party.startsWith("router") && !names.has(party);
-  const crashed = new Set();
-  let faults = { labels: [], killed: [], cut: [] };
 
   for (const [id, event] of events.entries()) {
     switch (event.type) {
-      case "faults":
-        faults = event;
-        break;
-      case "crashed":
-        crashed.add(event.at);
-        break;
       case "replica":
         if (groups.includes(event.group)) replicas.set(laneId(event.at, event.group), event);
         break;
 
-      // Until its arrival appears, the fate of a message is a guess from the faults at this time.
       case "sent": {
         if (!groups.includes(event.group)) break;
         const cause = messages.get(event.request);
-        const isLost = isBlocked(event, faults) || crashed.has(event.to) || lengthUs - event.at_us > LOST_AFTER_US;
-        const message = {
-          ...event,
-          id,
-          cause,
-          fate: isLost ? "lost" : "in flight",
-          ...lanesOf(event, cause, replicas),
-        };
+        const message = { ...event, id, cause, fate: "in flight", ...lanesOf(event, cause, replicas) };
         if (cause) cause.response = message;
         if (isRoutine(message, replicas)) message.traffic = "heartbeat";
         if (message.traffic === "foreground" && isUnnamed(event.from)) message.traffic = "workload";
         messages.set(id, message);
         break;
       }
+
+      case "lost":
+        if (messages.has(event.message)) messages.get(event.message).fate = "lost";
+        break;
 
       case "arrived": {
         const message = messages.get(event.message);
@@ -85,12 +68,6 @@ export function messagesOf(events, groups, lengthUs) {
 function isRoutine({ kind, epoch, fromLane, toLane }, replicas) {
   if (kind === "compare_and_swap") return isVoting(replicas.get(fromLane) ?? {});
   return kind === "stale" && replicas.get(toLane)?.epoch >= epoch;
-}
-
-/** Whether a fault keeps a message from its recipient. */
-function isBlocked({ from, to }, { labels, killed, cut }) {
-  if (to === "store") return labels.includes(STORE_DOWN) || labels.includes(`${from} cut off`);
-  return killed.some((id) => `n${id}` === to) || cut.some(([a, b]) => `n${a}` === from && `n${b}` === to);
 }
 
 /** The lines between which a message travels. */
@@ -134,7 +111,7 @@ export class MessageFilter {
 
     // Of the other messages, only repetitions are hidden.
     const index = message.entries?.at(-1)[0].index ?? (kind === "acknowledge" ? message.position?.index : undefined);
-    const hasFailed = fate === "lost" || fate === "rejected" || response?.kind === "error";
+    const hasFailed = fate !== "arrived" || response?.kind === "error";
     if (this.#options.heartbeats || !(hasFailed || REPEATED.has(kind) || index)) return true;
 
     const route = [message.fromLane, message.toLane, kind, message.text].join();

@@ -16,8 +16,8 @@ import { isNode, isVoting, laneId, MessageFilter, messagesOf, namesOf } from "./
  * Returns the `steps` and the `lanes` from left to right. The diagram opens with the steps from `moment` on, and
  * marks the step `conclusion` if there is one.
  */
-export function stepsOf(events, groups, lengthUs, options) {
-  const builder = new StepBuilder(messagesOf(events, groups, lengthUs), groups, options);
+export function stepsOf(events, groups, options) {
+  const builder = new StepBuilder(messagesOf(events, groups), groups, options);
   events.forEach((event, id) => builder.add(event, id));
   return builder.finish(namesOf(events));
 }
@@ -26,7 +26,7 @@ export function stepsOf(events, groups, lengthUs, options) {
 class StepBuilder {
   steps = [];
   momentUs = 0;
-  world = { replicas: new Map(), faults: { labels: [], killed: [], paused: [] }, crashed: [] };
+  world = { replicas: new Map(), faults: { labels: [], killed: [], paused: [], in_lost_zone: [] }, crashed: [] };
   /** The first recorded state of each replica. */
   initial = new Map();
   /** The log entries that the diagram has shown, by group, index and epoch. */
@@ -35,6 +35,8 @@ class StepBuilder {
   campaigns = new Set();
   /** The lines that have granted their pre-vote and their vote to each line, since its last canvass. */
   votes = new Map();
+  /** The nodes that have begun to restart, and have not reported a replica since. */
+  restarting = new Set();
 
   constructor(messages, groups, options) {
     this.messages = messages;
@@ -62,6 +64,9 @@ class StepBuilder {
       case "crashed":
         this.band(event, { began: ["coordinator killed"], ended: [] });
         return this.update({ crashed: [...this.world.crashed, event.at] });
+      case "restarted":
+        this.restarting.add(event.at);
+        return;
       case "step":
         return this.band(event, { title: event.text });
       case "mark":
@@ -157,7 +162,7 @@ class StepBuilder {
 
     // A restarted node works before the lab ends its fault.
     const killed = this.world.faults.killed.filter((id) => `n${id}` !== state.at);
-    const isRestart = killed.length < this.world.faults.killed.length;
+    const isRestart = this.restarting.delete(state.at) && killed.length < this.world.faults.killed.length;
     const change = isRestart ? "restart" : before && this.changeOf(lane, before, state);
     if (change) this.push(state, { type: "state", lane, change, before, state });
     if (isRestart) this.update({ faults: { ...this.world.faults, killed } });
