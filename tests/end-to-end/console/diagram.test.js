@@ -71,6 +71,52 @@ async function concludes(conclusion, ...patterns) {
   await page.setViewportSize(TALL);
 }
 
+/** Lists the texts and boxes of the diagram that cover another one, or the tip of the arrow that they describe. */
+function overlaps() {
+  return page.locator(".figure").evaluate((figure) => {
+    const boxOf = (element) => {
+      const { left, right, top, bottom } = element.getBoundingClientRect();
+      // The box of a text includes the space between lines.
+      const space = element.localName === "text" ? 2.5 : 0;
+      return { left, right, top: top + space, bottom: bottom - space };
+    };
+    const meet = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+    const name = (element) => element.textContent || element.parentNode.textContent;
+
+    const selector = "text:not(:empty, .pill *, .entry *, .lamport *), :is(.pill, .entry) rect";
+    const parts = [...figure.querySelectorAll(selector)].map((part) => ({ name: name(part), ...boxOf(part) }));
+    const found = parts.flatMap((a, index) =>
+      parts.slice(index + 1).flatMap((b) => (meet(a, b) ? `${a.name} and ${b.name}` : [])),
+    );
+    for (const label of figure.querySelectorAll('[data-type="arrive"] .label')) {
+      const point = label.parentNode.querySelector(".point");
+      const place = `translate(${point.getAttribute("cx")} ${point.getAttribute("cy")})`;
+      const tip = figure.querySelector(`.tip[transform^="${place}"]`);
+      if (meet(boxOf(label), boxOf(tip))) found.push(`${name(label)} and its arrow`);
+    }
+    return found;
+  });
+}
+
+/** Checks the labels in a wide window, and in one whose lines have the least room. */
+async function hasSeparateLabels() {
+  for (const width of [390, TALL.width]) {
+    await page.setViewportSize({ ...TALL, width });
+    await eventually(async () => {
+      assert.equal((await count(".margin")) > 0, width === TALL.width);
+      assert.deepEqual(await overlaps(), []);
+    });
+  }
+}
+
+/** The events of the recording, as the page loads them. */
+function recordedEvents() {
+  return page.evaluate(async () => {
+    const { recording } = await import("./lab/recording.js");
+    return recording.events;
+  });
+}
+
 test("the ring names the group that serves a key, and the keys that a new group takes", async () => {
   const [consistent, modulo] = ['[data-method="consistent"]', '[data-method="modulo"]'];
   for (const key of ["ü", "cart/{7}/tea", '("order", {"ann"}, 7)', "user/42"]) {
@@ -101,6 +147,11 @@ test("an election shows lost messages, the votes, and logs that end in the new e
     "the scenario hides a keyspace that it does not use",
   );
   await pictures("election", /is committed/);
+});
+
+test("the labels of an election cover neither each other nor their arrows", async () => {
+  assert.ok((await count(".label.votes")) > 0);
+  await hasSeparateLabels();
 });
 
 test("keys, buttons, the slider and slow motion replay the steps", async () => {
@@ -162,6 +213,7 @@ test("each transaction has a line of its own", async () => {
   await play("wait-die");
   await concludes(/dies/, /waits for the lock/);
   assert.match(String(await texts(".before .name")), /^older transfer,.*,younger transfer$/);
+  await hasSeparateLabels();
 });
 
 test("four voters count their votes, and find no majority", async () => {

@@ -16,15 +16,17 @@ import { epochAt } from "./steps.js";
 const STATE_HEIGHT = 78;
 const LINE_HEIGHT = 16;
 const PAUSE_HEIGHT = 18;
-const ROW_HEIGHT = { band: 28, state: 26, text: 22, client: 22, send: 21, arrive: 11 };
+const ROW_HEIGHT = { band: 28, state: 26, text: 24, client: 22, send: 21, arrive: 11 };
+/** An arrival has its label below the arrow, so that the label does not hide the tip. */
+const LABELLED_ARRIVAL_HEIGHT = 28;
 /** Steps that are further apart get a note of the time between them. */
 const PAUSE_US = 150_000;
 /** Widths in pixels: the column of the times, the least room of a replica, and a log entry. */
 const GUTTER = 66;
 const LANE_MIN = 112;
 const ENTRY_WIDTH = 29;
-/** Width in pixels of an average character, in the margin, in a label and in a pill. */
-const CHARACTER = { margin: 7, label: 6.4, pill: 6.6 };
+/** Width in pixels of an average character, in the margin, in a label, in a pill and in the name of a line. */
+const CHARACTER = { margin: 7, label: 6.4, pill: 6.6, name: 8.6 };
 /** A narrower margin is omitted. */
 const MARGIN_MIN = 260;
 /** The drawing includes the arrows that began up to so many rows above it. */
@@ -56,13 +58,15 @@ export function layOut(diagram, room, showsLamport) {
 
     const waitUs = step.at_us - (steps[index - 1] ?? step).at_us;
     const pause = waitUs >= PAUSE_US ? PAUSE_HEIGHT : 0;
+    const hasLabelBelow = step.type === "arrive" && words.label;
     const height = Math.max(
+      hasLabelBelow ? LABELLED_ARRIVAL_HEIGHT : 0,
       words.label || showsLamport ? ROW_HEIGHT.send : 0,
       ROW_HEIGHT[step.type],
       lines.length * LINE_HEIGHT + 5,
     );
 
-    const y = top + pause + height / 2 + (step.type === "send" ? 2 : 0);
+    const y = top + pause + height / 2 + (step.type === "send" ? 2 : 0) - (hasLabelBelow ? 3 : 0);
     const row = { ...step, ...words, index, lines, waitUs, pause, top, y, bottom: top + pause + height };
     top = row.bottom;
     return row;
@@ -228,12 +232,18 @@ const point = (x, y) => el("circle.point", { cx: x, cy: y, r: 3 });
 const truncate = (text, pixels) =>
   text.length * CHARACTER.label > pixels ? `${text.slice(0, Math.max(3, pixels / CHARACTER.label - 1))}…` : text;
 
+/** The attributes that narrow a text if it is wider than `pixels`. Its end is too important to be cut. */
+const squeezed = (text, pixels) =>
+  text.length * CHARACTER.label > pixels ? { textLength: pixels, lengthAdjust: "spacingAndGlyphs" } : {};
+
 /** The side of a line that has room for a label. The margin begins to the right of the last line. */
 const freeSide = (x, { right, gap }) => (x + gap > right ? -1 : 1);
 
-/** A label beside a line. `side` is 1 for the right side and -1 for the left. */
-function label(text, x, y, side, look) {
-  return el("text.label", { x: x + side * 12, y, "text-anchor": side > 0 ? "start" : "end", class: look }, text);
+/** A label beside a line, between the times and `right`. `side` is 1 for the right side and -1 for the left. */
+function label(text, line, y, side, look, right) {
+  const x = line + side * 12;
+  const fitting = truncate(text, side > 0 ? right - x : x - GUTTER);
+  return el("text.label", { x, y, "text-anchor": side > 0 ? "start" : "end", class: look }, fitting);
 }
 
 /** A text in a rounded box around `center`. The box stays between the times and `right`. */
@@ -268,17 +278,17 @@ const MARKS = {
 
   arrive: (row, x, y, frame) => [
     point(x, y),
-    row.label && label(row.label, x, y + 4, freeSide(x, frame), row.votes ? "votes" : "bad"),
+    row.label && label(row.label, x, y + 14, freeSide(x, frame), row.votes ? "votes" : "bad", frame.right),
   ],
 
-  send({ messages, label: text }, x, y, { xs, gap }) {
+  send({ messages, label: text }, x, y, { xs, gap, right }) {
     const { toLane } = messages.find(({ fate }) => fate !== "lost") ?? messages[0];
-    return [point(x, y), label(truncate(text, gap * 1.4), x, y - 3, Math.sign(xs.get(toLane) - x) || 1)];
+    return [point(x, y), label(truncate(text, gap * 1.4), x, y - 3, Math.sign(xs.get(toLane) - x) || 1, null, right)];
   },
 
   // A client of a scenario runs beside the node that it uses, so its arrow is short.
   client({ message, label: text }, x, y, frame) {
-    const { gap, showsLamport } = frame;
+    const { gap, right, showsLamport } = frame;
     const side = freeSide(x, frame);
     const near = x + side * (showsLamport ? 9 : 4);
     const far = x + side * 26;
@@ -288,7 +298,7 @@ const MARKS = {
     return [
       stub,
       point(x, y),
-      label(truncate(text, gap), x + side * 19, y + 4, side, message.kind === "error" && "bad"),
+      label(truncate(text, gap), x + side * 19, y + 4, side, message.kind === "error" && "bad", right),
     ];
   },
 };
@@ -306,11 +316,12 @@ function state(lane, world, top, frame) {
 
   const isPeer = replica?.mode === "leaderless";
   const summary = isPeer ? `clock ${vectorClock(replica, frame)}` : replica && describeRole(role, replica);
+  const status = fault ?? summary ?? "";
   return el(
     "g.state",
     { "data-lane": lane.id, class: fault && "stopped" },
     el("text.name", { x, y: top + 16 }, name),
-    el("text.role", { x, y: top + 33, class: fault && "bad" }, fault ?? summary),
+    el("text.role", { x, y: top + 33, class: fault && "bad", ...squeezed(status, frame.gap - 8) }, status),
     replica && (isPeer ? siblings : log)(replica, x, top + 41, world, frame),
   );
 }
