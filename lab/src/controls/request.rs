@@ -43,6 +43,7 @@ pub(super) enum NodeAction {
     Pause,
     Restart,
     Isolate,
+    Reconnect,
 }
 
 #[derive(Deserialize)]

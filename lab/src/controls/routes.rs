@@ -60,7 +60,7 @@ async fn authorize_and_run(controls: State<Controls>, request: Request, next: Ne
     Ok(response.map_err(|error| LabError(format!("the control may have been applied: {error}")))?)
 }
 
-/// Kills, pauses, restarts or isolates a node, or changes its clock or its connection to the metadata store.
+/// Kills, pauses, restarts, isolates or reconnects a node, or changes its clock or its link to the metadata store.
 async fn change_node(
     controls: State<Controls>,
     Path(number): Path<String>,
@@ -78,6 +78,7 @@ async fn change_node(
         NodeBody::Do(NodeAction::Pause) => lab.begin(Fault::Pause, node).await,
         NodeBody::Do(NodeAction::Restart) => lab.restart(node).await?,
         NodeBody::Do(NodeAction::Isolate) => lab.begin(Fault::ISOLATE, node).await,
+        NodeBody::Do(NodeAction::Reconnect) => lab.reconnect(node),
         NodeBody::ClockS(seconds) => {
             lab.begin(Fault::JumpClock(check_range("clock_s", seconds, &CLOCK_S)?), node).await
         }

@@ -141,6 +141,11 @@ impl Lab {
         self.change(|state| state.set_links(links, Some(Link::Cut)));
     }
 
+    /// Ends the isolation of a node. Its links to other isolated nodes stay cut.
+    pub(crate) fn reconnect(&self, node: NodeId) {
+        self.change(|state| state.reconnect(node, &self.nodes()));
+    }
+
     /// Crashes a node. The node loses what it has not synced.
     async fn kill(&self, node: NodeId) {
         let Ok(mut cluster) = self.cluster().await else { return };

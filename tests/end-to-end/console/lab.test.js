@@ -188,6 +188,23 @@ test("the page stays usable while 3 of 5 nodes are paused or killed", async () =
   await healthy();
 });
 
+test("a node that is cut off shows its cut from the metadata store, and each cut can be undone", async () => {
+  const cuts = () => page.locator(".links .cut").count();
+  await button("Cut n4 off").click();
+  await shows(page, '[data-node="4"] .zone', /^cut off$/);
+  await button("Heal the link n4 etcd cut").waitFor();
+  await button("Reconnect n4").click();
+  await eventually(async () => assert.equal(await cuts(), 0));
+
+  await button("Cut n4 off").click();
+  for (const pair of ["n1 n4", "n2 n4", "n3 n4", "n4 n5"]) await button(`Heal the link ${pair} cut`).click();
+  await shows(page, '[data-node="4"] .zone', /^no etcd$/);
+  await button("Heal the link n4 etcd cut").click();
+  await shows(page, '[data-node="4"] .zone', /^zone a$/);
+  assert.equal(await cuts(), 0);
+  await healthy();
+});
+
 test("a write shows its receipt, and the command line reads the value", async () => {
   await page.selectOption("#keys-keyspace", "orders");
   await page.fill("#write [name=key]", '("order", "ü")');

@@ -98,6 +98,19 @@ impl FaultState {
         }
     }
 
+    /// Ends the isolation of `node`, and keeps that of the other nodes.
+    pub(crate) fn reconnect(&mut self, node: NodeId, nodes: &[NodeId]) {
+        let is_isolated = |other: &NodeId| {
+            let links = links_of(Part::Node(*other), Peers::All, Direction::Both, nodes);
+            *other != node && links.iter().all(|link| self.links.get(link) == Some(&Link::Cut))
+        };
+        let isolated = Vec::from_iter(self.without_metadata.iter().copied().filter(is_isolated));
+        self.set(Fault::ISOLATE, Part::Node(node), nodes, false);
+        for other in isolated {
+            self.set(Fault::ISOLATE, Part::Node(other), nodes, true);
+        }
+    }
+
     /// Gives links a state. `None` opens them.
     pub(crate) fn set_links(&mut self, links: Vec<(NodeId, NodeId)>, state: Option<Link>) {
         for link in links {
@@ -325,6 +338,19 @@ mod tests {
             state.set(fault, part, &nodes, false);
             assert!(state.labels(&nodes).is_empty(), "{fault}");
         }
+    }
+
+    #[test]
+    fn a_reconnected_node_still_lacks_its_links_to_an_isolated_one() {
+        let nodes = [1, 2, 3, 4].map(NodeId);
+        let mut state = FaultState::default();
+        for node in [NodeId(1), NodeId(2)] {
+            state.set(Fault::ISOLATE, Part::Node(node), &nodes, true);
+        }
+        state.reconnect(NodeId(1), &nodes);
+        assert_eq!(state.labels(&nodes), ["n2 cut off"]);
+        state.reconnect(NodeId(2), &nodes);
+        assert!(state.labels(&nodes).is_empty());
     }
 
     #[test]

@@ -8,6 +8,7 @@ import { control } from "./controls.js";
 const ICONS = {
   pause: "M7.5 5v10M12.5 5v10",
   isolate: "M2.5 10h4M13.5 10h4M12 4.5l-4 11",
+  reconnect: "M2.5 10h15M7 6.5v7M13 6.5v7",
   clock: "M10 3.8a6.2 6.2 0 1 0 0 12.4 6.2 6.2 0 0 0 0-12.4M10 7v3.2l2.2 1.3",
 };
 const EFFECTS = [
@@ -43,25 +44,30 @@ function describeNode(node, lab, locked) {
   const own = lab.nodes.find(({ id }) => id === node.id);
   if (!own) return { fault: separation(node, lab) };
 
-  const { state, clock_s } = own;
+  const { state, clock_s, metadata } = own;
+  const isIsolated = isCut(own.id, "from", lab) && isCut(own.id, "to", lab);
   return {
-    fault: { down: "killed", paused: "paused" }[state] ?? separation(node, lab),
+    fault: { down: "killed", paused: "paused" }[state] ?? (separation(node, lab) || (!metadata && "no etcd")),
     clock: clock_s && `${clock_s < 0 ? "−" : "+"}${age(Math.abs(clock_s) * 1000)}`,
-    controls: nodeControls(own, locked),
+    controls: nodeControls(own, isIsolated, locked),
   };
 }
 
+/** Whether all links are cut that have the node `id` at this `end`. */
+const isCut = (id, end, { nodes, links }) =>
+  links.filter((link) => link.cut && link[end] === id).length === nodes.length - 1;
+
 /** Names the fault that separates a node from all others, if there is one. */
-function separation({ id, zone }, { nodes, links, faults }) {
-  const inEffect = (label) => faults.some((fault) => fault.to_ms === null && fault.label === label);
+function separation({ id, zone }, lab) {
+  const inEffect = (label) => lab.faults.some((fault) => fault.to_ms === null && fault.label === label);
   if (inEffect(`zone ${zone} lost`)) return "zone lost";
-  const isCut = (end) => links.filter((link) => link.cut && link[end] === id).length === nodes.length - 1;
-  if (inEffect(`zone ${zone} cut off`) || (isCut("from") && isCut("to"))) return "cut off";
-  return isCut("from") ? "cannot send" : isCut("to") && "cannot hear";
+  const [cannotSend, cannotHear] = [isCut(id, "from", lab), isCut(id, "to", lab)];
+  if (inEffect(`zone ${zone} cut off`) || (cannotSend && cannotHear)) return "cut off";
+  return cannotSend ? "cannot send" : cannotHear && "cannot hear";
 }
 
 /** The buttons beside the name of a node. */
-function nodeControls({ id, state, clock_s }, locked) {
+function nodeControls({ id, state, clock_s }, isIsolated, locked) {
   const send = (body) => ({ off: locked, onclick: () => control(`nodes/${id}`, body) });
   const button = (name, label, body) =>
     el("button.icon", { title: label, "aria-label": label, ...send(body) }, icon(ICONS[name]));
@@ -80,7 +86,9 @@ function nodeControls({ id, state, clock_s }, locked) {
     null,
     el("button.quiet.kill", { "aria-label": `Kill n${id}`, ...send({ do: "kill" }) }, "Kill"),
     button("pause", `Pause n${id}`, { do: "pause" }),
-    button("isolate", `Cut n${id} off`, { do: "isolate" }),
+    isIsolated
+      ? button("reconnect", `Reconnect n${id}`, { do: "reconnect" })
+      : button("isolate", `Cut n${id} off`, { do: "isolate" }),
     button("clock", `Set the clock of n${id} ${clock_s ? "right" : "1 h ahead"}`, { clock_s: clock_s ? 0 : 3600 }),
   );
 }
@@ -137,7 +145,7 @@ function toggle(label, on, onclick, off) {
   );
 }
 
-/** The card with one button for each pair of nodes. */
+/** The card with one button for each pair of nodes, and for each node that is cut from the metadata store. */
 export function links(lab, locked) {
   const option = (name, options) =>
     select(`link-${name}`, `The ${name} of a click`, options, linkOptions[name], (value) => {
@@ -149,7 +157,18 @@ export function links(lab, locked) {
 
   const ids = lab.nodes.map((node) => node.id);
   const buttons = ids.map((left, index) => ids.slice(index + 1).map((right) => link(left, right, lab, locked)));
-  return card("links", { title: "Network", note, tools: heal }, el("div.links", null, buttons));
+  const toStore = lab.nodes.filter((node) => !node.metadata).map(({ id }) => cutStoreLink(id, locked));
+  return card("links", { title: "Network", note, tools: heal }, el("div.links", null, buttons, toStore));
+}
+
+function cutStoreLink(id, locked) {
+  const onclick = () => control(`nodes/${id}`, { metadata: true });
+  const title = "Heal this link to the metadata store";
+  return el("button.cut", { title, off: locked, onclick }, linkName("Heal", id, "etcd"), el("small", null, "cut"));
+}
+
+function linkName(verb, id, peer) {
+  return [el("span.unseen", null, `${verb} the link `), `n${id}`, el("i", null, " "), peer];
 }
 
 /** The button of the link between two nodes. It heals the link if a chosen direction has a fault. */
@@ -172,7 +191,7 @@ function link(left, right, lab, locked) {
 
   const look = text.includes("cut") ? "cut" : text && "slow";
   const onclick = () => control("links", { from, to, both, ...next });
-  const name = [el("span.unseen", null, `${verb} the link `), `n${left}`, el("i", null, " "), `n${right}`];
+  const name = linkName(verb, left, `n${right}`);
   const title = `${verb} this link`;
   return el("button", { class: look, title, off: locked, onclick }, name, el("small", null, text));
 }
