@@ -163,7 +163,8 @@ impl Stage<'_> {
         });
     }
 
-    /// Adds a diagram of these groups. The page opens the first diagram, and hides the keyspaces that have none.
+    /// Adds a diagram of these groups. The page opens the first diagram, and hides the keyspaces that have none
+    /// until the run ends.
     pub(super) fn draw(&self, groups: &[GroupId]) {
         self.lab.recorder().add_diagram(groups);
     }

@@ -95,7 +95,6 @@ async function playOtherScenarios(t) {
   assert.equal(ids.length, 24);
   for (const id of ids.slice(1)) {
     await t.test(id, async (t) => {
-      await page.selectOption("#filter", "");
       const lostBefore = await page.textContent("#fact-lost");
       await page.locator("#scenario").getByRole("button", { name: "Next", exact: true }).click();
       await page.click(`[data-scenario="${id}"] .play`);
@@ -107,7 +106,7 @@ async function playOtherScenarios(t) {
       for (const selector of [...beside, ".result"]) await isInView(page, selector);
       if (id === "eventually") await checkPlot();
       await picture(page, `scenario-${id}`);
-      await page.selectOption("#filter", "");
+      assert.equal(await page.inputValue("#filter"), "", "the scenario's filter ends with it");
       // Only a run that has lost writes itself may end with a warning about lost writes.
       await eventually(async () => {
         const warnings = await page.locator('[data-problem="acknowledged-writes-lost"]').count();

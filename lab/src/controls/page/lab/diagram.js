@@ -51,11 +51,12 @@ const optionsOf = ({ shows_lamport, shows_replication }) => ({
 
 export const showDiagram = () => document.getElementById("diagram")?.scrollIntoView();
 
-/** Runs `redraw`. A diagram at the top of the window stays there, although faults resize the cards above it. */
-export function keepingDiagramInView(redraw) {
-  const top = document.getElementById("diagram")?.getBoundingClientRect().top;
+/** Runs `redraw`. A drawing at the top of the window stays there, although faults resize the cards above it. */
+export function keepingDrawingInView(redraw) {
+  const isAtTop = (drawn) => Math.abs(drawn.getBoundingClientRect().top - SCROLL_PADDING) < 2;
+  const id = [...document.querySelectorAll("#diagram, #ring, #plot")].find(isAtTop)?.id;
   redraw();
-  if (Math.abs(top - SCROLL_PADDING) < 2) showDiagram();
+  if (id) document.getElementById(id)?.scrollIntoView();
 }
 
 /** `width` is the room inside the card. `busy` disables the start of a recording. */
@@ -86,8 +87,11 @@ function subject({ run, scenarios, recording: { diagrams } }) {
   return [played && `of “${played.title}”. `, diagrams.length < 2 && "Time runs downwards, not to scale."];
 }
 
-function placeholder({ id, is_running }) {
+function placeholder({ id, is_running, events }) {
+  if (!hasLabKey()) return "The messages need the key of this lab. Open the whole address that fulcrum lab printed.";
   if (!id) return "Play a scenario, or record a group and break it. The lab then draws the messages of its replicas.";
+  if (recording.error) return "The page cannot load the messages.";
+  if (!is_running && recording.events.length < events) return "Loading the messages.";
   return is_running
     ? "No message yet. Cause a fault, write a key, or show the heartbeats."
     : "No message was recorded.";

@@ -12,11 +12,20 @@ import { costs, inDoubt, primaryZones, sizes } from "../tables.js";
 import { timeline } from "../timeline.js";
 import { change, view } from "../view.js";
 import { hasLabKey, notices, post, takeLabKey } from "./controls.js";
-import { diagram, keepingDiagramInView } from "./diagram.js";
+import { diagram, keepingDrawingInView } from "./diagram.js";
 import { faults, links, nodeColumn } from "./faults.js";
+import { losses } from "./losses.js";
 import { plot } from "./plot.js";
 import { ring } from "./ring.js";
-import { catalogue, hasPlot, isAboutRing, isPlaying, scenario, withoutEarlierWarnings } from "./scenarios.js";
+import {
+  catalogue,
+  focusOnRun,
+  hasPlot,
+  isAboutRing,
+  isPlaying,
+  scenario,
+  withoutEarlierWarnings,
+} from "./scenarios.js";
 import { tradeoff } from "./tradeoff.js";
 
 const NO_KEY = "The controls need the key of this lab. Open the whole address that fulcrum lab printed.";
@@ -27,6 +36,7 @@ const rememberCosts = remembered();
 function cards({ state, history, widths, lost }) {
   const { live } = history;
   const { lab } = live;
+  focusOnRun(lab);
   const busy = Boolean(lost || !hasLabKey() || isPlaying(lab) || lab.tradeoff?.running);
   // At a past moment, the controls show past faults.
   const locked = busy || view.moment !== null;
@@ -83,6 +93,6 @@ start({
   },
   footer: "This cluster exists only while the lab runs.",
   prepare: withoutEarlierWarnings,
-  redraw: keepingDiagramInView,
+  redraw: keepingDrawingInView,
   cards,
 });

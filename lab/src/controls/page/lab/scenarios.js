@@ -2,7 +2,7 @@
 
 import { card, el, icon, remembered } from "../dom.js";
 import { withCode } from "../format.js";
-import { showMoment } from "../timeline.js";
+import { showLive, showMoment } from "../timeline.js";
 import { change, view } from "../view.js";
 import { control } from "./controls.js";
 import { showDiagram, showScenarioStep } from "./diagram.js";
@@ -18,11 +18,16 @@ const VERDICTS = {
 
 /** The problems that summarise the last minute. */
 const ABOUT_LAST_MINUTE = ["request-errors", "latency-budget-burns"];
-/** Makes the page show only the keyspaces of the scenario that it has started. */
+/** Makes the page show only the keyspaces of the scenario that is playing. */
 const FOCUS = { label: "Scenario's keyspaces", keyspaces: scenarioKeyspaces };
+/** An older state does not stand for a moment. The polls of a lab with a paused node take 2 s. */
+const STATE_AGE_MAX_MS = 5000;
+const NO_STATE = "This tab has no data from the time of some steps. Their links move only the diagram.";
 
 /** The id of the scenario that the user has chosen. */
 let chosenId = null;
+/** Whether the last redraw showed a scenario live. */
+let wasWatching = false;
 
 export const isPlaying = (lab) => Boolean(lab.run && !lab.run.outcome);
 
@@ -30,6 +35,15 @@ export const isPlaying = (lab) => Boolean(lab.run && !lab.run.outcome);
 function scenarioKeyspaces({ lab, groups }) {
   const drawn = lab.recording.diagrams.flat();
   return groups.filter(({ id }) => drawn.includes(id)).map(({ keyspace }) => keyspace);
+}
+
+/** Applies `FOCUS` while the page shows a scenario live. Afterwards, it would hide the effects of the user's faults. */
+export function focusOnRun(lab) {
+  const isWatching = isPlaying(lab) && view.moment === null;
+  if (isWatching === wasWatching) return;
+  wasWatching = isWatching;
+  // The caller is a redraw, which must end before the next one.
+  queueMicrotask(() => change({ focus: isWatching && !view.keyspace ? FOCUS : null }));
 }
 
 /** Omits the warnings about the last minute while that minute began before the scenario. */
@@ -61,7 +75,7 @@ function choose(id) {
 
 function play(id) {
   chosenId = id;
-  change({ moment: null, chartEnd: null, keyspace: "", focus: FOCUS });
+  change({ moment: null, chartEnd: null, keyspace: "" });
   if (id === LESSON.id) showRing();
   else if (id === PLOTTED) document.getElementById("plot").scrollIntoView();
   else showDiagram();
@@ -102,6 +116,7 @@ export function scenario(history, busy) {
     el("div.start", null, start),
     el("div", { role: "status" }, status),
     el("ol.steps", null, items),
+    run?.steps.some((_, index) => !hasState(endOf(run, index), history)) && el("p.note", null, NO_STATE),
     run && [LESSON.id, PLOTTED].includes(id) && el("a.link.more", { href: "#diagram" }, "See the messages"),
     run && notesButton(),
   );
@@ -116,18 +131,28 @@ function notesButton() {
   return el("button.link.more", { onclick: toggleNotes, "aria-expanded": String(showsNotes()) }, text);
 }
 
+/** The time of day at which a step has ended, or has last changed. Its effect is visible then. */
+const endOf = (run, index) => run.began_ms + (run.steps[index + 1]?.at_ms ?? run.took_ms);
+
+/** Whether the tab has received the state of a moment. It has none from before its last reload. */
+function hasState(moment, history) {
+  const ageMs = moment - history.at(moment).time_ms;
+  return ageMs >= 0 && ageMs <= STATE_AGE_MAX_MS;
+}
+
 function stepOf(text, index, run, history) {
   const begun = run?.steps[index];
   if (!begun) return el("li", null, el("div", null, withCode(text)));
 
   const current = !run.outcome && index === run.steps.length - 1;
   const seconds = `at ${(begun.at_ms / 1000).toFixed(1)} s`;
-  // The effect of a step is visible at its end.
-  const end = run.began_ms + (run.steps[index + 1]?.at_ms ?? run.took_ms);
-  const label = `Began ${seconds} of the run. Show its messages, and the page at its end`;
+  const end = endOf(run, index);
+  const isKnown = hasState(end, history);
+  const label = `Began ${seconds} of the run. Show its messages${isKnown ? ", and the page at its end" : ""}`;
   const show = () => {
     showScenarioStep(index);
-    showMoment(end, history);
+    if (isKnown) showMoment(end, history);
+    else showLive();
   };
 
   return el(
