@@ -17,6 +17,7 @@ use crate::scenarios::{self, Report};
 use crate::tradeoff;
 use access::LabKey;
 use axum::http::StatusCode;
+use fulcrum_client::Certificate;
 use fulcrum_console::assets::Asset;
 use fulcrum_console::reply::HttpError;
 use fulcrum_console::{Console, ConsoleOptions, Extension, RunningConsole};
@@ -94,6 +95,13 @@ struct TradeoffRun {
     table: Option<Value>,
 }
 
+/// The progress or the result of the last return of the replicas and primaries to their zones.
+#[derive(Default, Serialize)]
+struct PrimaryReturn {
+    running: bool,
+    error: Option<String>,
+}
+
 /// The state of the routes. Clones share it.
 #[derive(Clone)]
 struct Controls {
@@ -105,6 +113,7 @@ struct Controls {
     activity: Arc<RwLock<()>>,
     scenario: Arc<Mutex<Option<ScenarioRun>>>,
     tradeoff: Arc<Mutex<Option<TradeoffRun>>>,
+    primary_return: Arc<Mutex<PrimaryReturn>>,
     /// The task that moves the primaries back after the faults were healed.
     primary_return_task: Arc<Mutex<Option<AbortOnDropHandle<()>>>>,
 }
@@ -117,6 +126,7 @@ impl Extension for Controls {
         state["recording"] = self.lab.recorder().summary();
         state["run"] = json!(*lock(&self.scenario));
         state["tradeoff"] = json!(*lock(&self.tradeoff));
+        state["primary_return"] = json!(*lock(&self.primary_return));
         state
     }
 
@@ -138,6 +148,7 @@ impl Controls {
             activity: Arc::default(),
             scenario: Arc::default(),
             tradeoff: Arc::default(),
+            primary_return: Arc::default(),
             primary_return_task: Arc::default(),
         }
     }
@@ -156,8 +167,9 @@ impl Controls {
     async fn play(&self, scenario: &'static scenarios::Scenario, exclusive: OwnedRwLockWriteGuard<()>) {
         // A scenario chooses its own primaries.
         *lock(&self.primary_return_task) = None;
-        // A failure only leaves the warning of the last run on the page.
-        let _ = self.dismiss_losses().await;
+        *lock(&self.primary_return) = PrimaryReturn::default();
+        // The warning about earlier losses must not stand above this scenario. A failure only leaves it on the page.
+        let _ = self.dismiss_losses(|_| true).await;
 
         let began_ms = SystemClock.now().wall_ms;
         // The page enables its controls when it sees an outcome, so the outcome is published after the lock is free.
@@ -168,7 +180,7 @@ impl Controls {
             }
         };
         let report = scenario.play(&self.lab, observer).await;
-        return_primaries(self.lab.clone()).await;
+        return_primaries(self.lab.clone(), self.primary_return.clone()).await;
 
         // Free the controls and publish the outcome under one lock, so that the next run cannot publish in between.
         let mut published = lock(&self.scenario);
@@ -176,11 +188,11 @@ impl Controls {
         *published = Some(ScenarioRun { began_ms, report });
     }
 
-    /// Dismisses the lost writes of earlier runs, so that their warning does not stand above the next scenario.
-    async fn dismiss_losses(&self) -> Result<(), fulcrum_client::Error> {
+    /// Dismisses the lost writes of the certificates that `is_selected` accepts. The certificates stay.
+    async fn dismiss_losses(&self, is_selected: impl Fn(&Certificate) -> bool) -> Result<(), fulcrum_client::Error> {
         let admin = self.lab.client().admin();
         for certificate in admin.failover_report(None, false).await?.certificates {
-            if certificate.acknowledged_lost > 0 && !certificate.closed {
+            if certificate.acknowledged_lost > 0 && !certificate.closed && is_selected(&certificate) {
                 admin.close_losses(certificate.group, vec![certificate.loss_id]).await?;
             }
         }
@@ -220,9 +232,12 @@ impl Controls {
     }
 }
 
-/// Undoes the failovers. A new fault can prevent that, and the table of costs then shows a warning.
-async fn return_primaries(lab: Lab) {
-    let _ = lab.move_primaries_to(PRIMARY_ZONE).await;
+/// Undoes the rebuilds and the failovers. A new fault can prevent that, and the table of costs then shows the reason.
+async fn return_primaries(lab: Lab, progress: Arc<Mutex<PrimaryReturn>>) {
+    *lock(&progress) = PrimaryReturn { running: true, error: None };
+    let spread = lab.spread_replicas().await;
+    let moved = lab.move_primaries_to(PRIMARY_ZONE).await;
+    *lock(&progress) = PrimaryReturn { running: false, error: spread.and(moved).err().map(|error| error.0) };
 }
 
 fn busy() -> HttpError {

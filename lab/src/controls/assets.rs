@@ -14,6 +14,7 @@ pub(super) const ASSETS: &[Asset] = fulcrum_console::page_assets![
     "lab/diagram.js",
     "lab/drawing.js",
     "lab/faults.js",
+    "lab/losses.js",
     "lab/main.js",
     "lab/messages.js",
     "lab/plot.js",

@@ -7,7 +7,7 @@ use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
 use axum::http::StatusCode;
 use fulcrum_console::reply::HttpError;
-use fulcrum_types::{GroupId, NodeId};
+use fulcrum_types::{Epoch, GroupId, NodeId};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Display;
@@ -88,6 +88,12 @@ pub(super) struct LoadBody {
 #[serde(deny_unknown_fields)]
 pub(super) struct RecordBody {
     pub(super) group: Option<GroupId>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct DismissBody {
+    /// The group and the new epoch of each loss certificate.
+    pub(super) losses: Vec<(GroupId, Epoch)>,
 }
 
 #[derive(Deserialize)]

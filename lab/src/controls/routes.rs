@@ -6,8 +6,8 @@
 //! same lock exclusively, so the two kinds of controls reject each other with `BUSY`.
 
 use super::request::{
-    ADDED, CLIENTS, CLOCK_S, EventsBody, JsonBody, LinksBody, LoadBody, NodeAction, NodeBody, RecordBody, RingBody,
-    TopologyBody, UpBody, WriteBody, check_range, parse_key,
+    ADDED, CLIENTS, CLOCK_S, DismissBody, EventsBody, JsonBody, LinksBody, LoadBody, NodeAction, NodeBody, RecordBody,
+    RingBody, TopologyBody, UpBody, WriteBody, check_range, parse_key,
 };
 use super::{Controls, return_primaries};
 use crate::fault::{Direction, Fault, Peers, ZoneFault};
@@ -42,6 +42,7 @@ pub(super) fn all(controls: Controls) -> Router {
         .route("/coordinator", post(kill_coordinator))
         .route("/load", post(set_load))
         .route("/heal", post(heal))
+        .route("/dismiss", post(dismiss_losses))
         .route("/record", post(record))
         .route("/events", post(recorded_events))
         .route("/write", post(write))
@@ -126,12 +127,20 @@ async fn set_load(controls: State<Controls>, JsonBody(body): JsonBody<LoadBody>)
     empty_response()
 }
 
-/// Ends all faults, and starts to return the primaries in the background.
+/// Ends all faults, and starts to return the replicas and the primaries in the background.
 async fn heal(controls: State<Controls>) -> JsonResult {
     let _shared = controls.shared()?;
     controls.lab.heal().await?;
-    let task = task::spawn(return_primaries(controls.lab.clone()));
+    let task = task::spawn(return_primaries(controls.lab.clone(), controls.primary_return.clone()));
     *lock(&controls.primary_return_task) = Some(AbortOnDropHandle::new(task));
+    empty_response()
+}
+
+/// Dismisses only the losses that the request names, because the user has not seen a later one.
+async fn dismiss_losses(controls: State<Controls>, JsonBody(body): JsonBody<DismissBody>) -> JsonResult {
+    let _shared = controls.shared()?;
+    let dismissed = controls.dismiss_losses(|loss| body.losses.contains(&(loss.group, loss.new_epoch)));
+    dismissed.await.map_err(LabError::from)?;
     empty_response()
 }
 

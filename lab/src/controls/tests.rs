@@ -4,6 +4,7 @@ use super::access::KEY_HEADER;
 use super::*;
 use axum::body::{Body, to_bytes};
 use axum::http::request::{Builder, Request};
+use fulcrum_client::PlacementChange;
 use fulcrum_test_support::eventually;
 use fulcrum_types::{Level, NodeId};
 use tokio::time::Instant;
@@ -80,6 +81,7 @@ async fn a_rejected_request_changes_nothing() {
         ("links", r#"{"from":1,"to":2,"delay_ms":2001}"#, 400),
         ("links", r#"{"form":1,"cut":true}"#, 400),
         ("load", r#"{"clients":33}"#, 400),
+        ("dismiss", "{}", 400),
         ("metadata", "", 400),
         ("ring", r#"{"keyspace":"orders","key":"k","added":4}"#, 400),
         ("ring", r#"{"keyspace":"unknown","key":"k","added":0}"#, 400),
@@ -174,6 +176,55 @@ async fn controls_break_and_heal_the_cluster() {
         let groups = lab.settle().await.unwrap().groups;
         groups.iter().filter_map(|group| group.primary).all(|node| Zone::of(NodeId(node)) == PRIMARY_ZONE)
     });
+    lab.stop().await;
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn healing_returns_replicas_and_primaries_to_a_zone_whose_replicas_were_rebuilt_elsewhere() {
+    let options = crate::LabOptions { nodes: 5, groups: 1, ..Default::default() };
+    let controls = Controls::new(Lab::start(options).await.unwrap(), LabKey::random().unwrap());
+    let (lab, admin) = (&controls.lab, controls.lab.client().admin());
+    let rebuild_after = |ms| PlacementChange { rebuild_after_ms: Some(ms), ..PlacementChange::default() };
+    let groups_in_zone = async || {
+        let map = lab.map().await.unwrap();
+        let is_in_zone = |node: &NodeId| Zone::of(*node) == PRIMARY_ZONE;
+        map.groups().keys().filter(|group| map.replicas(**group).iter().any(is_in_zone)).count()
+    };
+
+    // The default is 5 minutes.
+    admin.placement(rebuild_after(1000)).await.unwrap();
+    for node in ["nodes/2", "nodes/5"] {
+        controls.apply(node, r#"{"do":"kill"}"#).await;
+    }
+    // The leaderless group keeps its dead replica, which can have the only copy of a write.
+    eventually!("rebuilds have moved the other groups", groups_in_zone().await == 1);
+    admin.placement(rebuild_after(600_000)).await.unwrap();
+
+    controls.apply("heal", "{}").await;
+    let returning = lock(&controls.primary_return_task).take();
+    returning.unwrap().await.unwrap();
+    assert_eq!(groups_in_zone().await, crate::KEYSPACES.len());
+    let groups = lab.settle().await.unwrap().groups;
+    assert!(groups.iter().filter_map(|group| group.primary).all(|node| Zone::of(NodeId(node)) == PRIMARY_ZONE));
+    assert_eq!(controls.state()["primary_return"], json!({ "running": false, "error": null }));
+    let settings = admin.placement(PlacementChange::default()).await.unwrap();
+    assert_eq!((settings.rebalance_interval_ms, settings.rebuild_after_ms), (0, 600_000));
+    lab.stop().await;
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn healing_keeps_a_drain_and_reports_the_zone_that_it_cannot_fill() {
+    let options = crate::LabOptions { nodes: 4, groups: 1, ..Default::default() };
+    let controls = Controls::new(Lab::start(options).await.unwrap(), LabKey::random().unwrap());
+    let lab = &controls.lab;
+    lab.client().admin().drain_node(NodeId(2)).await.unwrap();
+    eventually!("the only node of the zone is empty", lab.map().await.unwrap().groups_on(NodeId(2)).next().is_none());
+
+    return_primaries(lab.clone(), controls.primary_return.clone()).await;
+    let error = controls.state()["primary_return"]["error"].to_string();
+    assert!(error.contains("has no replica in zone b"), "{error}");
     lab.stop().await;
 }
 

@@ -1,4 +1,5 @@
 //! Gives the lab the keyspaces and the placement that its scenarios describe, at the start and before each scenario.
+//! "Heal everything" restores only the placement.
 //!
 //! Every command works on the lab's cluster, so a user may have changed both. The setup never deletes a key.
 
@@ -8,6 +9,7 @@ use fulcrum_client::{Admin, Client, Config, KeyspaceSpec, PlacementChange};
 use fulcrum_cluster::placement::PlacementTimeouts;
 use fulcrum_cluster::{ClusterMap, KeyspaceOptions};
 use fulcrum_types::{Mode, NodeId};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -18,8 +20,7 @@ impl Lab {
     /// Cancels all drains, and gives the [`KEYSPACES`] their initial options and one replica per zone. Creates those
     /// that are missing. Returns when all groups are healthy.
     pub(crate) async fn set_up(&self) -> Result<(), LabError> {
-        let admin = Client::connect(Config::new(self.router_address().to_string()).deadline(SET_UP_WITHIN));
-        let admin = admin.await?.admin();
+        let admin = self.setup_admin().await?;
         for node in admin.status(None).await?.nodes {
             if node.draining {
                 admin.abort_drain(NodeId(node.id)).await?;
@@ -29,7 +30,33 @@ impl Lab {
             set_up_keyspace(&admin, name, mode, self.inner.groups).await?;
         }
 
-        if unfinished_keyspace(&*self.map().await?).is_some() {
+        let rebuild_after_ms = millis(PlacementTimeouts::default().rebuild_after);
+        admin.placement(PlacementChange { rebuild_after_ms, ..PlacementChange::default() }).await?;
+        self.balance_while(&admin, unfinished_keyspace).await
+    }
+
+    /// Returns the replicas of the [`KEYSPACES`] to the zones from which rebuilds have taken them. Unlike
+    /// [`Self::set_up`], it keeps the user's drains and options.
+    pub(crate) async fn spread_replicas(&self) -> Result<(), LabError> {
+        let admin = self.setup_admin().await?;
+        let nodes = admin.status(None).await?.nodes;
+        let usable = Vec::from_iter(nodes.iter().filter(|node| !node.draining).map(|node| NodeId(node.id)));
+        self.balance_while(&admin, |map| keyspace_to_spread(map, &usable)).await
+    }
+
+    async fn setup_admin(&self) -> Result<Admin, LabError> {
+        let config = Config::new(self.router_address().to_string()).deadline(SET_UP_WITHIN);
+        Ok(Client::connect(config).await?.admin())
+    }
+
+    /// Balances for as long as `unfinished` names a keyspace, and then turns balancing off. Returns when all groups are
+    /// healthy.
+    async fn balance_while(
+        &self,
+        admin: &Admin,
+        unfinished: impl Fn(&ClusterMap) -> Option<&'static str>,
+    ) -> Result<(), LabError> {
+        if unfinished(&*self.map().await?).is_some() {
             // Only balancing returns replicas to a zone.
             let eager = PlacementChange {
                 rebalance_interval_ms: Some(1000),
@@ -39,18 +66,18 @@ impl Lab {
             };
             admin.placement(eager).await?;
         }
-        let finished = self.until_finished().await;
+        let finished = self.until_finished(&unfinished).await;
         admin.placement(without_balancing()).await?;
         finished?;
 
         // Balancing can have begun one more relocation.
-        self.until_finished().await?;
+        self.until_finished(&unfinished).await?;
         self.settle().await.map(drop)
     }
 
-    async fn until_finished(&self) -> Result<(), LabError> {
+    async fn until_finished(&self, unfinished: impl Fn(&ClusterMap) -> Option<&'static str>) -> Result<(), LabError> {
         let until = Instant::now() + SET_UP_WITHIN;
-        while let Some(name) = unfinished_keyspace(&*self.map().await?) {
+        while let Some(name) = unfinished(&*self.map().await?) {
             if Instant::now() >= until {
                 return Err(LabError(format!("'{name}' is still changing; see `fulcrum status`, and try again")));
             }
@@ -105,15 +132,33 @@ fn unfinished_keyspace(map: &ClusterMap) -> Option<&'static str> {
     })
 }
 
-/// The default timeouts, with balancing off. A primary that moves for balancing would look like an effect of a fault.
+/// One of the [`KEYSPACES`] with a group that is replacing a replica, or that could cover more zones on `usable` nodes.
+fn keyspace_to_spread(map: &ClusterMap, usable: &[NodeId]) -> Option<&'static str> {
+    let count_zones = |nodes: &[NodeId]| BTreeSet::from_iter(nodes.iter().copied().map(Zone::of)).len();
+    let is_spread = |group, wanted: usize| {
+        let allowed = Vec::from_iter(usable.iter().copied().filter(|node| map.allows_replica(group, *node)));
+        let replicas = map.replicas(group);
+        replicas.len() <= wanted && count_zones(replicas) >= count_zones(&allowed).min(wanted)
+    };
+    KEYSPACES.map(|(name, _)| name).into_iter().find(|name| {
+        map.keyspace_by_name(name).is_some_and(|keyspace| {
+            let wanted = keyspace.options.replication_factor as usize;
+            !map.groups_of(keyspace.id).all(|group| is_spread(group, wanted))
+        })
+    })
+}
+
+/// Turns balancing off. A primary that moves for balancing would look like an effect of a fault.
 fn without_balancing() -> PlacementChange {
     let defaults = PlacementTimeouts::default();
-    let ms = |time: Duration| u64::try_from(time.as_millis()).ok();
     PlacementChange {
         rebalance_interval_ms: Some(0),
-        rebalance_after_ms: ms(defaults.rebalance_after),
-        failover_cooldown_ms: ms(defaults.failover_cooldown),
-        rebuild_after_ms: ms(defaults.rebuild_after),
+        rebalance_after_ms: millis(defaults.rebalance_after),
+        failover_cooldown_ms: millis(defaults.failover_cooldown),
         ..PlacementChange::default()
     }
+}
+
+fn millis(time: Duration) -> Option<u64> {
+    u64::try_from(time.as_millis()).ok()
 }

@@ -45,11 +45,12 @@ function cards({ state, history, widths, lost }) {
   const width = widths.replicas;
   const nodes = [replicas(state, width, nodeColumn(state.lab, locked)), links(state.lab, locked)];
   const course = el("a.play", { href: "#course" }, `${lab.scenarios.length} guided scenarios ↓`);
+  const requests = timeline(state, history, widths.timeline, lab.faults);
   const stage = [isAboutRing(lab) && ring(live), hasPlot(lab) && plot(lab.run, width), diagram(live, width, busy)];
   const costInputs = [Math.floor(state.time_ms / COSTS_MS), ...Object.values(view)];
   return [
     el("p.notice", { hidden: hasLabKey() }, NO_KEY),
-    columns("cluster", nodes, [timeline(state, history, widths.timeline, lab.faults), course]),
+    columns("cluster", nodes, [requests, losses(state, locked), course]),
     columns("course", [stage, catalogue(lab, busy)], scenario(history, busy)),
     columns(
       "effects",
@@ -72,7 +73,13 @@ function comparison(state) {
   const zones = new Set(state.keyspaces.flatMap(({ name }) => primaryZones(state, name)));
   if (zones.size <= 1) return el("p.note", null, "The clients are in zone a. The rows differ only by their mode.");
   const text = "The primaries are in different zones, so the rows do not compare the modes.";
-  return el("p.note.bad", null, `${text} “Heal everything” moves them back.`);
+  return el("p.note.bad", null, `${text} ${remedy(state.lab.primary_return)}`);
+}
+
+function remedy({ running, error }) {
+  if (running) return "The lab moves replicas and primaries back while all groups are healthy.";
+  if (error) return `The lab could not move them back: ${error}. “Heal everything” tries again.`;
+  return "“Heal everything” moves those of the lab's five keyspaces back.";
 }
 
 takeLabKey();
