@@ -134,18 +134,21 @@ test("the ring names the group that serves a key, and the keys that a new group 
 });
 
 test("an election shows lost messages, the votes, and logs that end in the new epoch", async () => {
-  await play("failover-without-etcd");
+  const playing = play("failover-without-etcd");
+  await eventually(async () =>
+    assert.doesNotMatch(
+      await page.textContent("#replicas"),
+      /carts/,
+      "the scenario hides a keyspace that it does not use",
+    ),
+  );
+  await playing;
   await explains(/is killed/, /becomes a candidate/, /only vote of epoch/, /is now the primary/, /is committed/);
   assert.ok((await count('.message.lost[data-kind="request_vote"] .cross')) > 0);
   assert.equal(await count(".message.heartbeat"), 0);
   const [, epoch] = /primary, epoch (\d+)/.exec(await texts(".after .role"));
   assert.equal(await page.locator("#diagram .after .state", { hasText: `of epoch ${epoch},` }).count(), 2);
   assert.equal(await page.locator("#diagram .before .state", { hasText: `of epoch ${epoch},` }).count(), 0);
-  assert.doesNotMatch(
-    await page.textContent("#replicas"),
-    /carts/,
-    "the scenario hides a keyspace that it does not use",
-  );
   await pictures("election", /is committed/);
 });
 
@@ -235,6 +238,75 @@ test("a message of an old epoch is marked as rejected", async () => {
     await page.keyboard.press("PageDown");
     assert.ok((await count(".message.rejected")) > 0);
   });
+});
+
+test("a late request for a vote has no cross, and one to the killed node has", async () => {
+  await play("split-vote");
+  await explains(/is killed/, /asks for votes/);
+  const [killed] = (await recordedEvents()).flatMap((event) => event.killed ?? []);
+  // A lost message ends shortly before the line of its recipient.
+  const recipients = new Set();
+  await page.locator(".figure").press("Home");
+  do {
+    await page.keyboard.press("PageDown");
+    const names = await page.locator('.lost[data-kind="request_vote"] .cross').evaluateAll((crosses) => {
+      const names = [...document.querySelectorAll("#diagram .before .name")];
+      const distance = (a, b) => Math.abs(a.transform.baseVal[0].matrix.e - b.getAttribute("x"));
+      return crosses.map((cross) => names.toSorted((a, b) => distance(cross, a) - distance(cross, b))[0].textContent);
+    });
+    for (const name of names) recipients.add(name);
+  } while (!(await button("Next step").isDisabled()));
+  assert.deepEqual([...recipients], [`n${killed}`]);
+});
+
+test("the lines of a lost zone are dead, and each step has the same time in the list and in the diagram", async (t) => {
+  await play("lose-a-region");
+  await shows(page, "#caption", /the write to regional fails/);
+  await t.test("lines", async () => {
+    const states = await texts(".after .state.stopped :is(.name, .role)");
+    assert.match(String(states), /^client in b,zone lost(,n\d,zone lost){2}$/);
+  });
+  await t.test("times", async () => {
+    for (const step of await page.locator(".steps li").all()) {
+      await step.locator(".link").click();
+      const listed = Number(/[\d.]+/.exec(await step.locator(".link").textContent()));
+      const drawn = parseFloat((await texts(".marks:has(.pill.title) .time"))[0]);
+      assert.ok(Math.abs(listed - drawn) < 0.052, `${listed} s and ${drawn} s`);
+    }
+  });
+  await button("Back to live").click();
+});
+
+test("a recorded election shows the kill before its effects, in each of 3 recordings", async () => {
+  const returnedGroup = async () => {
+    const { groups, nodes } = await lab.cli("status");
+    const inZoneB = ({ primary }) => nodes.find(({ id }) => id === primary)?.zone === "b";
+    assert.ok(groups.every((group) => group.ready && (group.mode === "leaderless" || inZoneB(group))));
+    return groups.find(({ keyspace }) => keyspace === "ledger");
+  };
+  for (let round = 0; round < 3; round++) {
+    const { id, primary, replicas } = await eventually(returnedGroup);
+    const isEffect = ({ peer, at }) => peer === `n${primary}` && replicas.some(({ node }) => at === `n${node}`);
+    await page.locator(`.cell[data-group="${id}"]`).first().click();
+    await button(`Record g${id} of ledger`).click();
+    await button("Stop recording").waitFor();
+    await button(`Kill n${primary}`).click();
+    await eventually(async () => {
+      const events = await recordedEvents();
+      assert.ok(events.some(({ role, at }) => role === "primary" && at !== `n${primary}`));
+      assert.ok(events.some(isEffect));
+    });
+    await button("Stop recording").click();
+
+    const events = await recordedEvents();
+    const kill = events.findIndex((event) => event.killed?.includes(primary));
+    const effect = events.findIndex(isEffect);
+    assert.ok(kill >= 0 && kill < effect, `the kill is event ${kill}, and its first effect ${effect}`);
+    assert.equal(await page.locator("#diagram .pill", { hasText: "restarts" }).count(), 0);
+    await button("Heal everything").click();
+  }
+  await eventually(returnedGroup);
+  await page.locator('.cell[data-group="1"]').first().click();
 });
 
 test("a user records a group, and sees an isolated node", async () => {

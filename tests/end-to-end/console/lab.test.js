@@ -16,6 +16,7 @@ const {
 } = require("./support");
 
 const NEEDS_IDLE = { skip: process.env.FULCRUM_SHARED_MACHINE === "true" };
+const SCENARIO_TIMEOUT_MS = 180_000;
 let browser, lab, page;
 
 before(async () => {
@@ -225,6 +226,59 @@ test("a leaderless keyspace has ready replicas, no problem, and siblings in the 
   await shows(page, "#key-list", /cart2 siblings/);
   await shows(page, "#receipt", /(milkeggs|eggsmilk).*2 concurrent values/);
   await page.selectOption("#filter", "");
+});
+
+test("after a scenario, the page shows a loss in another keyspace, its keys, and dismisses it", async () => {
+  await page.click('[data-play="siblings"]');
+  await page.locator('[data-scenario="siblings"] .result').waitFor({ timeout: SCENARIO_TIMEOUT_MS });
+  await shows(page, "#replicas", /feed/);
+
+  // The workload writes to feed until the isolated primary's lease ends. A busy machine can send no write in that time.
+  const feed = async () => (await lab.cli("status")).groups.filter(({ keyspace }) => keyspace === "feed");
+  const certificates = async () => (await lab.cli("failover", "report")).certificates;
+  const openLosses = async () => (await certificates()).filter((loss) => loss.acknowledged_lost && !loss.closed);
+  for (let attempts = 1; !(await openLosses()).length; attempts++) {
+    assert.ok(attempts <= 5, "feed loses no write");
+    await shows(page, "#costs", /differ only by their mode/);
+    const [{ primary }] = await feed();
+    await button(`Cut n${primary} off`).click();
+    await eventually(async () => assert.ok((await feed()).every((group) => group.ready && group.primary !== primary)));
+    await button("Heal everything").click();
+    await eventually(async () => assert.ok((await certificates()).every((loss) => loss.extent_known)));
+  }
+  await shows(page, "#problems", /feed lost \d+ acknowledged write/);
+  await shows(page, "#fact-lost", /^[1-9]/);
+  await shows(page, "#losses", /^feed lost [1-9]\d* write/);
+  await page.evaluate(() => scrollTo(0, 0));
+  await picture(page, "lost-writes");
+
+  await page.getByRole("link", { name: "Show keys" }).click();
+  await shows(page, "#certificates .entries li:not(.never)", /^item/);
+  await isInView(page, "#certificates h2");
+  await page.locator("#losses").getByRole("button", { name: "Dismiss" }).click();
+  await page.locator("#losses").waitFor({ state: "hidden" });
+  assert.deepEqual(await openLosses(), []);
+  assert.doesNotMatch(await page.textContent("#problems"), /feed lost/);
+});
+
+test("a step's link shows no other moment in a tab that lacks the step's own", async () => {
+  const later = await openPage(browser, lab.url);
+  await later.waitForSelector("#diagram .message");
+  await later.locator(".steps .link").first().click();
+  const step = await later.locator(".steps li > div").first().textContent();
+  await shows(later, "#diagram .pill.title", new RegExp(`^${step.slice(0, 12)}`));
+  assert.equal(await later.textContent("#live"), "Live");
+  await shows(later, "#scenario", /This tab has no data from the time of some steps/);
+  assert.deepEqual(later.faults, []);
+  await later.close();
+});
+
+test("a tab without the key does not deny the recording", async () => {
+  const stranger = await openPage(browser, new URL(lab.url).origin);
+  await shows(stranger, "#diagram .none", /^The messages need the key/);
+  await stranger.goto(`${stranger.url()}#key=0123`);
+  await shows(stranger, "#diagram", /cannot load the messages.*the key is wrong/);
+  await stranger.close();
 });
 
 test("a control needs the key and the page's own origin", async () => {
