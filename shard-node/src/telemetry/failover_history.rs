@@ -5,8 +5,8 @@ use fulcrum_types::{Epoch, GroupId, Mono, NodeId};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Number of failovers that a node keeps.
-const FAILOVERS_MAX: usize = 64;
+/// Number of failovers that a node keeps. The loss of one peer can cause hundreds at once.
+const FAILOVERS_MAX: usize = 1024;
 
 /// A failover after which this node led a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(crate) struct PastFailover {
     pub(crate) first_acknowledgement: Option<Duration>,
 }
 
-/// The last 64 failovers to this node, oldest first.
+/// The last 1,024 failovers to this node, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct FailoverHistory(VecDeque<PastFailover>);
 
@@ -70,13 +70,13 @@ mod tests {
     }
 
     #[test]
-    fn the_history_keeps_the_last_64_failovers_and_not_the_start_of_a_group() {
+    fn the_history_keeps_the_last_1024_failovers_and_not_the_start_of_a_group() {
         let mut history = FailoverHistory::default();
         history.observe(Mono::default(), &took_over(1));
         assert_eq!(history.to_vec(), []);
-        (2..=100).for_each(|epoch| history.observe(Mono::default(), &took_over(epoch)));
+        (2..=1060).for_each(|epoch| history.observe(Mono::default(), &took_over(epoch)));
         let epochs: Vec<u64> = history.to_vec().iter().map(|one| one.epoch.0).collect();
-        assert_eq!(epochs, (37..=100).collect::<Vec<_>>());
+        assert_eq!(epochs, (37..=1060).collect::<Vec<_>>());
     }
 
     #[test]
