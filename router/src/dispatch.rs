@@ -46,9 +46,11 @@ pub(crate) struct Dispatch {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) sampler: Arc<Sampler>,
     pub(crate) positions: Arc<KnownPositions>,
+    /// Whether the requests count as the traffic of clients.
+    pub(crate) is_counted: bool,
     /// Makes the attempts, with `table` and `backends`.
-    groups: StreamedGroupClient,
-    admission: Admission,
+    groups: Arc<StreamedGroupClient>,
+    admission: Arc<Admission>,
     /// Whether near backups may serve linearizable gets.
     local_reads: bool,
     /// Counts the requests, to spread them over equally good replicas.
@@ -81,9 +83,11 @@ impl Dispatch {
         metrics: Metrics,
         in_flight_max: u32,
     ) -> Self {
+        let admission = Admission::new(in_flight_max as usize, metrics.requests_in_flight.clone(), backends.contact());
         Self {
-            groups: StreamedGroupClient::new(table.clone(), backends.clone()),
-            admission: Admission::new(in_flight_max as usize, metrics.requests_in_flight.clone(), backends.contact()),
+            is_counted: true,
+            groups: Arc::new(StreamedGroupClient::new(table.clone(), backends.clone())),
+            admission: Arc::new(admission),
             table,
             backends,
             key_issuer,
@@ -100,6 +104,25 @@ impl Dispatch {
 
     pub(crate) fn with_local_reads(self, local_reads: bool) -> Self {
         Self { local_reads, ..self }
+    }
+
+    /// Returns a sender with the same connections and limits, whose requests do not count as the traffic of clients.
+    pub(crate) fn uncounted(&self) -> Self {
+        Self {
+            table: self.table.clone(),
+            backends: self.backends.clone(),
+            key_issuer: self.key_issuer.clone(),
+            metrics: self.metrics.clone(),
+            sampler: self.sampler.clone(),
+            positions: self.positions.clone(),
+            is_counted: false,
+            groups: self.groups.clone(),
+            admission: self.admission.clone(),
+            rotation: AtomicU64::new(0),
+            read_history: Mutex::default(),
+            log_limiter: Mutex::default(),
+            ..*self
+        }
     }
 
     /// Sends a request until it is answered, fails with a final error, or its deadline passes. Calls `callback` with

@@ -75,6 +75,11 @@ impl KvService {
         }
     }
 
+    /// The service for the console's key browser. Its gets and scans would make an idle keyspace look used.
+    pub(crate) fn uncounted(self) -> Self {
+        Self { dispatch: Arc::new(self.dispatch.uncounted()), ..self }
+    }
+
     fn reads(&self) -> Reads {
         Reads { dispatch: self.dispatch.clone(), snapshots: self.snapshots.clone() }
     }

@@ -92,7 +92,7 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, Ro
         .add_service(AuthenticationCheck::for_clients(&guard, AdminServer::new(admin.clone())))
         .add_service(AuthenticationCheck::for_clients(&guard, backup_server));
 
-    let inspector = RouterInspector { runtime: Handle::current(), admin, kv };
+    let inspector = RouterInspector { runtime: Handle::current(), admin, kv: kv.uncounted() };
     (routes, inspector)
 }
 

@@ -168,6 +168,10 @@ impl<D: RequestCallback> Requester<D> {
         let result = result.map_err(|error| request.retryable_after_mode_change(error));
 
         let dispatch = &self.permit.dispatch;
+        if !dispatch.is_counted {
+            return self.return_to_caller(request, result, attempts);
+        }
+
         let sample = CompletedRequest {
             left_zone: attempts.last_node().is_some_and(|node| dispatch.table.view().is_outside_zone(node)),
             is_lowered: self.is_lowered,

@@ -208,7 +208,9 @@ impl Scan {
             self.merge.fill(&mut page);
         }
 
-        self.record_usage(rounds, began.elapsed());
+        if self.dispatch.is_counted {
+            self.record_usage(rounds, began.elapsed());
+        }
         let mut page = self.page_to_wire(page);
         page.count += counted;
         Ok(page)

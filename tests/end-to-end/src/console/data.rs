@@ -58,7 +58,7 @@ async fn a_page_shows_a_dead_node_its_failover_and_the_loss_certificate() {
 }
 
 #[fulcrum_simulator::test]
-async fn keys_come_in_pages_and_their_reads_appear_in_the_costs() {
+async fn keys_come_in_pages_and_their_reads_are_no_traffic() {
     let cluster = support::cluster(1).await;
     let client = support::client(&cluster, None).await;
     support::keyspace(&cluster, &client, "orders", "sync").await;
@@ -90,8 +90,10 @@ async fn keys_come_in_pages_and_their_reads_appear_in_the_costs() {
     assert_eq!(one["value"]["text"], long[..65_536]);
     assert_eq!((&one["value"]["length"], &one["receipt"]["asked"]), (&json!(70_000), &json!("eventual")));
     let is_measured = |cost: &Value| cost["answered"].is_f64();
-    let has_cost = |state: &Value| find(&state["costs"], "level", "eventual").is_some_and(is_measured);
-    page.until("the cost of the read", has_cost).await;
+    let has_cost = |state: &Value| find(&state["costs"], "level", "linearizable").is_some_and(is_measured);
+    orders.get("a1").within(TIMEOUT).await.unwrap();
+    let state = page.until("the cost of the client's read", has_cost).await;
+    assert!(find(&state["costs"], "level", "eventual").is_none());
 
     orders.put((7, "tea"), "").within(TIMEOUT).await.unwrap();
     let tuples = eventually!("the tuple keys", read("/api/keys?keyspace=orders&prefix=(7)").await);
