@@ -47,8 +47,10 @@ pub(crate) const ASSETS: &[Asset] = page_assets![
     "matrix.js",
     "operations.js",
     "replicas.js",
+    "runbook.js",
     "staleness.js",
     "tables.js",
+    "tabs.js",
     "timeline.js",
     "view.js"
 ];

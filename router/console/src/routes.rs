@@ -11,10 +11,10 @@ use crate::poll::Feed;
 use crate::reply::{HttpError, JsonResult};
 use crate::{events, runbooks, security};
 use axum::extract::{DefaultBodyLimit, Path, Query, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::{from_fn, from_fn_with_state, map_response};
 use axum::response::sse::{Event, Sse};
-use axum::response::{IntoResponse, Response};
+use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use fulcrum_server::auth::Caller;
@@ -107,8 +107,14 @@ fn api_routes(inspector: Arc<dyn Inspector>, options: &ConsoleOptions, feed: Arc
         .with_state(Arc::new(api))
 }
 
-async fn runbook(Path(name): Path<String>) -> Result<&'static str, HttpError> {
-    runbooks::find(&name).ok_or_else(not_found)
+/// Returns a runbook as Markdown. A browser first gets a page, which then requests the Markdown and draws it.
+async fn runbook(Path(name): Path<String>, headers: HeaderMap) -> Result<Response, HttpError> {
+    let markdown = runbooks::find(&name).ok_or_else(not_found)?;
+    let accepted = headers.get(header::ACCEPT).and_then(|types| types.to_str().ok());
+    if accepted.is_some_and(|types| types.contains("text/html")) {
+        return Ok(Html(include_str!("runbook.html")).into_response());
+    }
+    Ok(markdown.into_response())
 }
 
 async fn page_events(

@@ -1,5 +1,7 @@
 // Calls the console's HTTP API, and keeps the token for the lifetime of the tab.
 
+import { claimStream } from "./tabs.js";
+
 const REQUEST_TIMEOUT_MS = 35_000;
 /** The page reconnects if the event stream is silent for this long. */
 const SILENCE_TIMEOUT_MS = 10_000;
@@ -8,10 +10,11 @@ const RECONNECT_MS = 1000;
 export const hasToken = () => sessionStorage.getItem("token") !== null;
 export const isTokenRejected = (error) => error?.status === 401 || error?.status === 403;
 
-/** Stores the token, or removes it if it is null. The reload discards all data of the previous token. */
+/** Stores the token, or removes it if it is null. It discards all data and the filter of the last token. */
 export function useToken(token) {
   if (token === null) sessionStorage.removeItem("token");
   else sessionStorage.setItem("token", token);
+  sessionStorage.removeItem("keyspace");
   location.reload();
 }
 
@@ -42,6 +45,8 @@ async function readEvents(onEvent) {
   const abort = new AbortController();
   const startWatchdog = () => setTimeout(() => abort.abort(), SILENCE_TIMEOUT_MS);
   let watchdog = startWatchdog();
+  // The other tabs do not hear a frozen tab, so it must release its connection.
+  document.addEventListener("freeze", () => abort.abort(), { signal: abort.signal });
   try {
     const response = await send("api/events", { signal: abort.signal }, "The router does not answer.");
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
@@ -57,6 +62,7 @@ async function readEvents(onEvent) {
         const [, name, data] = /^event: (\w+)\ndata: (.*)$/s.exec(event) ?? [];
         if (name) onEvent(name, JSON.parse(data));
       }
+      if (events.length > 0 && !claimStream()) return;
     }
   } finally {
     clearTimeout(watchdog);

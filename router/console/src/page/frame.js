@@ -8,6 +8,9 @@ import { change, view } from "./view.js";
 
 /** The value of the keyspace filter while `view.focus` replaces it. No keyspace can have this name. */
 const FOCUS = " ";
+/** The router does not tell a client why its token is invalid. */
+const INVALID_TOKEN = "This token is wrong, expired or revoked. The router's log has the reason.";
+const NO_READ_RIGHT = "This token is valid, but has no right to read.";
 const THEME_ICON = "M10 3.5a6.5 6.5 0 1 0 0 13 6.5 6.5 0 0 0 0-13v13M12 4.5v11M14 5.5v9";
 
 /** Applies the theme that the user chose earlier. Without a choice, the page follows the system. */
@@ -127,7 +130,7 @@ function login(error) {
     el("p", null, "This cluster requires a token with the right to read. The token stays in this tab."),
     el("label", { for: "token" }, "Token"),
     el("div.fields", null, el("input", input), el("button.play", { type: "submit" }, "Sign in")),
-    hasToken() && el("p.bad", { role: "alert" }, error.message),
+    hasToken() && el("p.bad", { role: "alert" }, error.status === 401 ? INVALID_TOKEN : NO_READ_RIGHT),
     el(
       "p",
       null,

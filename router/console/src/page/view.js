@@ -1,8 +1,8 @@
 // What the user has chosen to see, and the redraw that follows a change of it.
 
 export const view = {
-  /** The keyspace filter. Empty for all keyspaces. */
-  keyspace: "",
+  /** The keyspace filter. Empty for all keyspaces. It survives a reload of the tab. */
+  keyspace: sessionStorage.getItem("keyspace") ?? "",
   /** Replaces the keyspace filter until the user changes it: a `label`, and a function `keyspaces` of the live state. */
   focus: null,
   /** The past moment that the page shows, or null while it is live. */
@@ -30,5 +30,6 @@ export function onChange(redraw) {
 /** Applies the changes to `view`, and draws the page. */
 export function change(changes) {
   Object.assign(view, changes);
+  if (changes?.keyspace !== undefined) sessionStorage.setItem("keyspace", view.keyspace);
   listener();
 }
