@@ -81,16 +81,13 @@ pub(crate) async fn keys(inspector: &dyn Inspector, caller: Caller, query: &Para
         ..v1::ScanRequest::default()
     };
     let page = inspector.scan(caller.clone(), request.clone(), query.key("after")?).await?;
-    if page.rows.is_empty() {
-        let suggestion = suggest_tuple(inspector, caller, request, query.text("prefix").unwrap_or_default()).await;
-        return Ok(json!({"rows": [], "next": null, "suggestion": suggestion}));
-    }
+    let suggestion = suggest_tuple(inspector, caller, request, query.text("prefix").unwrap_or_default()).await;
 
     // If the scan has more keys, the page continues after the last one. It passes `next` as `after`.
     let last = if page.resume_token.is_empty() { None } else { page.rows.last() };
     let rows: Vec<Value> =
         page.rows.iter().map(|found| row(&found.key, found.value.as_ref(), &found.siblings, PREVIEW_BYTES)).collect();
-    Ok(json!({"rows": rows, "next": last.map(|last| show_key(&last.key))}))
+    Ok(json!({"rows": rows, "next": last.map(|last| show_key(&last.key)), "suggestion": suggestion}))
 }
 
 /// Returns a prefix such as `("order")` if a tuple key begins with a text such as `order`.

@@ -14,10 +14,9 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The page gets at most so many elements of each of these lists.
-const FAILOVERS_SHOWN: usize = 20;
-const CERTIFICATES_SHOWN: usize = 50;
-const IN_DOUBT_SHOWN: usize = 50;
+/// The page gets at most so many certificates and transactions of each keyspace. With one limit for all keyspaces, the
+/// page's filter could find none.
+const SHOWN_PER_KEYSPACE: usize = 50;
 
 /// One server-sent event.
 #[derive(Debug)]
@@ -97,16 +96,16 @@ impl PageState {
     fn of(view: &View<'_>) -> Self {
         let snapshot = view.snapshot;
         let problems = problems::find(view);
-        let failovers = first(&view.failovers, FAILOVERS_SHOWN);
-        let certificates = first(&view.certificates, CERTIFICATES_SHOWN);
+        let certificates = first_of_each_keyspace(&view.certificates, |certificate| &certificate.keyspace);
+        let in_doubt = first_of_each_keyspace(&view.in_doubt, |transaction| &transaction.keyspace);
 
         // A group and an epoch identify these elements across polls, so that each is announced once.
         let mut announced = BTreeMap::new();
-        for failover in failovers {
+        for failover in &view.failovers {
             let id = Announcement { event: "failover", group: failover.group, epoch: failover.epoch };
             announced.insert(id, json(failover));
         }
-        for certificate in certificates {
+        for certificate in &certificates {
             let id = Announcement { event: "certificate", group: certificate.group, epoch: certificate.new_epoch };
             announced.insert(id, json(certificate));
         }
@@ -123,9 +122,9 @@ impl PageState {
                 ("costs", json(&view.costs)),
                 ("visibility", json(&view.visibility)),
                 ("weak_reads", json(&view.weak_reads)),
-                ("failovers", json(failovers)),
-                ("certificates", json(certificates)),
-                ("in_doubt", json(first(&view.in_doubt, IN_DOUBT_SHOWN))),
+                ("failovers", json(&view.failovers)),
+                ("certificates", json(&certificates)),
+                ("in_doubt", json(&in_doubt)),
                 ("lab", json(&snapshot.lab)),
             ],
             merged: [
@@ -190,9 +189,18 @@ impl PageState {
     }
 }
 
-/// Returns the first `most` elements, or all if there are fewer.
-fn first<T>(all: &[T], most: usize) -> &[T] {
-    &all[..all.len().min(most)]
+/// Returns the first [`SHOWN_PER_KEYSPACE`] elements of each keyspace, in their order.
+fn first_of_each_keyspace<T>(all: &[T], keyspace_of: fn(&T) -> &String) -> Vec<&T> {
+    let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
+    let mut shown = Vec::new();
+    for element in all {
+        let count = counts.entry(keyspace_of(element)).or_default();
+        *count += 1;
+        if *count <= SHOWN_PER_KEYSPACE {
+            shown.push(element);
+        }
+    }
+    shown
 }
 
 /// Encodes a value on one line. The encoding cannot fail, because all maps of the model have text keys.
@@ -271,6 +279,17 @@ mod tests {
         let announced = json!(["change", "certificate", "failover"]);
         assert_eq!(names(after.events_after(Some(&before))), announced);
         assert_eq!(names(page(&after_a_loss(), 3).events_after(Some(&after))), json!(["change"]));
+    }
+
+    #[test]
+    fn the_certificates_of_one_keyspace_do_not_displace_those_of_another() {
+        let mut snapshot = after_a_loss();
+        let mut other = snapshot.certificates[0].clone();
+        other.status.keyspace = "orders".to_owned();
+        snapshot.certificates.splice(..0, vec![other; 60]);
+        let (_, state) = parse(&page(&snapshot, 1).events_after(None)).remove(0);
+        let shown = state["certificates"].as_array().unwrap();
+        assert_eq!((shown.len(), &shown[50]["keyspace"]), (51, &json!("feed")));
     }
 
     #[test]

@@ -80,6 +80,8 @@ impl Deref for Node {
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Keyspace {
+    /// Differs from that of a dropped keyspace with the same name.
+    pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) mode: &'static str,
     pub(crate) groups: Vec<u64>,
@@ -92,8 +94,9 @@ pub(crate) struct Keyspace {
     pub(crate) survival: Option<status_response::Survival>,
     /// The read levels that the mode allows.
     pub(crate) levels: &'static [&'static str],
-    pub(crate) keys: u64,
-    pub(crate) bytes: u64,
+    /// `None` if no replica of some group answers. A partial sum would look like lost data.
+    pub(crate) keys: Option<u64>,
+    pub(crate) bytes: Option<u64>,
     #[serde(skip)]
     pub(crate) quota: Option<Quota>,
     /// Acknowledged writes that the keyspace's certificates list as lost.
@@ -314,8 +317,11 @@ pub(crate) struct Failover {
     /// The new primary.
     pub(crate) to: u64,
     pub(crate) epoch: u64,
-    /// Time without a serving primary: the sum of the first three phases.
+    /// Time without a serving primary: the sum of the phases before the first write. Without `from`, it is only a lower
+    /// limit, because the new primary may have started during the pause.
     pub(crate) pause_ms: f64,
+    /// For how long the polls had seen the pause before the new primary began to measure it.
+    pub(crate) earlier_ms: Option<f64>,
     pub(crate) detect_ms: f64,
     pub(crate) fence_ms: f64,
     pub(crate) catch_up_ms: f64,

@@ -40,6 +40,8 @@ use traffic::TrafficMeter;
 
 /// Minimum time between two reads of the metadata store.
 const METADATA_EVERY: Duration = Duration::from_secs(1);
+/// The polls continue this long after the last page has closed, so that a reload loses no measurement.
+const LINGER: Duration = Duration::from_secs(5);
 /// Above this number of groups, reads of the metadata store get more time.
 const SMALL_CLUSTER_GROUPS: f64 = 500.0;
 /// A prepared transaction is listed from this age on. Younger ones are part of ordinary commits.
@@ -70,25 +72,34 @@ impl Feed {
         feed
     }
 
-    /// Subscribes a page. The polls end when the last receiver is dropped.
+    /// Subscribes a page. The polls end [`LINGER`] after the last receiver is dropped.
     pub(crate) fn subscribe(&self) -> Snapshots {
         let snapshots = self.snapshots.subscribe();
         self.subscribed.notify_one();
         snapshots
     }
 
-    /// Polls while a page is subscribed. Each such period has a new poller, without memory of the last one.
+    /// Polls while a page is subscribed. Each such period has a new poller, which inherits only the history.
     async fn run(self: Arc<Self>, source: Source) {
+        let mut poller = Poller::default();
         loop {
             self.subscribed.notified().await;
+            // The notification can be left over from a page of the last period.
+            if self.snapshots.is_closed() {
+                continue;
+            }
 
-            let mut poller = Poller::default();
+            poller = Poller { history: poller.history, ..Poller::default() };
             let mut ticks = tokio::time::interval(source.options.interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             ticks.tick().await;
-            while !self.snapshots.is_closed() {
+            let mut watched_at = Instant::now();
+            while watched_at.elapsed() < LINGER {
                 self.snapshots.send_replace(Some(Arc::new(poller.poll(&source).await)));
                 ticks.tick().await;
+                if !self.snapshots.is_closed() {
+                    watched_at = Instant::now();
+                }
             }
 
             // The next page must not receive an old snapshot.
@@ -159,6 +170,7 @@ impl Poller {
     /// polls can show.
     fn describe(&mut self, map: &ClusterMap, status: &v1::StatusResponse, time_ms: u64) -> Snapshot {
         let certificates = self.history.certificates();
+        self.history.note_pauses(self.cluster.paused_since());
         let groups = self.cluster.groups(map, status, time_ms);
         let mut keyspaces = cluster::keyspaces(map, status, &groups, &certificates);
         self.slots.add(&mut keyspaces, status, time_ms);

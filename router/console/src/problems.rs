@@ -182,6 +182,8 @@ fn risks(view: &View<'_>) -> Vec<Problem> {
 pub(crate) struct Headline {
     level: Severity,
     text: String,
+    /// Whether the counts cover the whole cluster. The token limits them otherwise.
+    sees_all: bool,
     groups: usize,
     writable: usize,
     replicas: usize,
@@ -198,6 +200,7 @@ pub(crate) fn headline(view: &View<'_>, problems: &[Problem]) -> Headline {
 
     let text = match (groups, groups - writable, rejecting) {
         (0, ..) if !view.snapshot.nodes.iter().any(|node| node.reachable) => "No shard-node answers".to_owned(),
+        (0, ..) if !view.sees_all => "No keyspace that this token may read".to_owned(),
         (0, ..) => "No keyspace yet".to_owned(),
         (1, 0, 0) => format!("The only group accepts writes{redundancy}"),
         (1, 0, _) => "The only group rejects new data".to_owned(),
@@ -213,6 +216,7 @@ pub(crate) fn headline(view: &View<'_>, problems: &[Problem]) -> Headline {
     Headline {
         level: problems.iter().map(|problem| problem.severity).min().unwrap_or(Severity::Ok),
         text,
+        sees_all: view.sees_all,
         groups,
         writable,
         replicas: view.groups.iter().map(|group| group.replicas.len()).sum(),

@@ -14,6 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct View<'a> {
     /// Read only those fields of the snapshot that are not about keyspaces.
     pub(crate) snapshot: &'a Snapshot,
+    /// Whether the token may read every keyspace.
+    pub(crate) sees_all: bool,
     pub(crate) keyspaces: Vec<&'a Keyspace>,
     pub(crate) unreadable: Vec<&'a String>,
     pub(crate) groups: Vec<&'a Group>,
@@ -61,6 +63,7 @@ impl<'a> View<'a> {
 
         Self {
             snapshot,
+            sees_all: sees(Scope::ALL),
             keyspaces: snapshot.keyspaces.iter().filter(|keyspace| sees(&keyspace.name)).collect(),
             unreadable: snapshot.unreadable.iter().filter(|name| sees(name)).collect(),
             groups,

@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { card, el, segments, select } from "./dom.js";
-import { withCode } from "./format.js";
+import { ago, withCode } from "./format.js";
 import { matrix } from "./matrix.js";
 import { change, view } from "./view.js";
 
@@ -12,29 +12,34 @@ const INTRODUCTION =
 
 /** What the user has entered. */
 const form = { keyspace: null, within: "" };
-/** The newest request: its `keyspace`, later its `report` or `error`, and the chosen `tab`. */
+/** The newest request: its `keyspace`, `settings` and `time`, later its `report` or `error`, and the chosen `tab`. */
 let asked = null;
 
+/** What an advice presumes about its keyspace. A keyspace that was created again has another id. */
+const settingsOf = ({ id, mode, primary_zone, replication_factor, min_in_sync }) =>
+  [id, mode, primary_zone, replication_factor, min_in_sync].join();
+
 async function ask(keyspace) {
-  const request = { keyspace };
+  const request = { keyspace: keyspace.name, settings: settingsOf(keyspace), time: Date.now() };
   asked = request;
-  change();
   try {
-    request.report = (await get("advice", { keyspace, within_ms: form.within })).report;
+    request.report = (await get("advice", { keyspace: keyspace.name, within_ms: form.within })).report;
   } catch (error) {
     request.error = error.message;
   }
   change();
 }
 
-/** The card. It asks the router only after a click, because the router then asks every node. */
+/** The card. The router asks every node for an advice, so only a click or a change of the keyspace requests one. */
 export function advice({ keyspaces }) {
   const header = { title: "Advice", note: "which mode suits this traffic" };
   const names = keyspaces.map(({ name }) => name).filter((name) => !view.keyspace || name === view.keyspace);
   if (!names.length) return card("advice", header);
 
-  const keyspace = names.includes(form.keyspace) ? form.keyspace : names[0];
-  return card("advice", { ...header, tools: question(names, keyspace) }, answer(keyspace));
+  const chosen = names.includes(form.keyspace) ? form.keyspace : names[0];
+  const keyspace = keyspaces.find(({ name }) => name === chosen);
+  if (asked?.keyspace === chosen && asked.settings !== settingsOf(keyspace)) ask(keyspace);
+  return card("advice", { ...header, tools: question(names, keyspace) }, answer(chosen));
 }
 
 function question(names, keyspace) {
@@ -45,6 +50,7 @@ function question(names, keyspace) {
   const onsubmit = (event) => {
     event.preventDefault();
     ask(keyspace);
+    change();
   };
   const target = {
     type: "number",
@@ -58,7 +64,7 @@ function question(names, keyspace) {
   return el(
     "form.tools.fields",
     { onsubmit },
-    select("advice-keyspace", "Keyspace of the advice", options, keyspace, choose),
+    select("advice-keyspace", "Keyspace of the advice", options, keyspace.name, choose),
     el("label.note", null, "within ", el("input", target), " ms"),
     el("button.quiet", { type: "submit" }, "Advise"),
   );
@@ -75,7 +81,7 @@ function answer(keyspace) {
   return [
     el("ul.verdict", null, verdict.map(finding)),
     tables.length > 0 && choices(tables),
-    facts.length > 0 && el("p.inputs.note", null, facts.join(" ")),
+    el("p.inputs.note", null, el("time", null, `Computed ${ago(Date.now() - asked.time)}. `), facts.join(" ")),
   ];
 }
 

@@ -12,3 +12,9 @@ export function shortened(name, entries, limit) {
   const button = el("button.link.more", { onclick: toggle, "aria-expanded": String(all) }, text);
   return [all ? entries : entries.slice(0, limit), button];
 }
+
+/** The router sends at most so many certificates and transactions of each keyspace. */
+const PER_KEYSPACE = 50;
+
+/** The end of a card's note if the router may have omitted entries of such a list. */
+export const cutNote = (entries) => (entries.length < PER_KEYSPACE ? "" : `; at most ${PER_KEYSPACE} per keyspace`);

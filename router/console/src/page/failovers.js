@@ -2,11 +2,12 @@
 
 import { get } from "./api.js";
 import { card, el } from "./dom.js";
-import { shortened } from "./expand.js";
+import { cutNote, shortened } from "./expand.js";
 import { ago, duration, groupName, hue, number, plural, printable } from "./format.js";
 import { change } from "./view.js";
 
 const PHASES = [
+  ["earlier_ms", "already paused"],
   ["detect_ms", "detect failure"],
   ["fence_ms", "elect primary"],
   ["catch_up_ms", "catch up"],
@@ -32,7 +33,7 @@ function failover(record, now) {
       el("b", null, keyspace),
       el("span", null, `${from === null ? "" : `from n${from} `}to n${to}`),
       el("time", null, ago(now - at_ms)),
-      el("b", null, duration(pause_ms)),
+      el("b", null, from === null && "at least ", duration(pause_ms)),
     ),
     el(
       "div.bar",
@@ -44,6 +45,7 @@ function failover(record, now) {
       null,
       el("span", null, `n${to} became the primary of ${groupName(group)}, in epoch ${epoch}`),
       phases.map(([name, ms]) => el("span", null, `${name} ${duration(ms)}`)),
+      from === null && el("span", null, `n${to} heard no old primary, so the pause may have begun earlier`),
     ),
   );
 }
@@ -55,7 +57,7 @@ export function certificates(state) {
   const [shown, more] = shortened("certificates", sorted, 2);
 
   const items = shown.map((record) => certificate(record, state));
-  const header = { title: "Loss certificates", note: "what each single failover lost" };
+  const header = { title: "Loss certificates", note: `what each single failover lost${cutNote(sorted)}` };
   return items.length > 0 && card("certificates", header, el("ol.records", null, items), more);
 }
 
@@ -100,9 +102,9 @@ function entries(record) {
   const pages = loaded.get(id);
   const [shown, more] = shortened(`entries/${id}`, pages.entries, 8);
   const chip = ({ acknowledged, index, writes, write_count }) => {
-    const keys = writes.length ? writes.map(({ key }) => printable(key)).join(", ") : `index ${number(index)}`;
+    const keys = writes.map(({ key }, place) => [place > 0 && ", ", printable(key)]);
     const title = `index ${index}, ${plural(write_count, "key")}, ${acknowledged ? "acknowledged" : "never acknowledged"}`;
-    return el("li", { class: !acknowledged && "never", title }, keys);
+    return el("li", { class: !acknowledged && "never", title }, keys.length ? keys : `index ${number(index)}`);
   };
 
   const incomplete = pages.error || (shown === pages.entries && pages.next < pages.pages);

@@ -4,7 +4,10 @@ import { el } from "./dom.js";
 
 const integers = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
 
-export const number = (value) => integers.format(value);
+/** The router sends null for a figure that it does not know. */
+export const number = (value) => (value === null ? "?" : integers.format(value));
+/** A rate per second. A low one keeps its first digit, so that only 0 means no traffic. */
+export const perSecond = (rate) => (rate && rate < 1 ? String(Number(rate.toPrecision(1))) : number(rate));
 export const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
 export const sum = (items, valueOf) => items.reduce((total, item) => total + (valueOf(item) ?? 0), 0);
 export const nodeNames = (ids) => list(ids.toSorted((a, b) => a - b).map((id) => `n${id}`));
@@ -42,11 +45,15 @@ export function age(ms) {
 
 export const ago = (ms) => (ms < 2000 ? "just now" : `${age(ms)} ago`);
 
+/** A time of day in milliseconds since the Unix epoch. A client can set an expiry beyond the range of `Date`. */
+export const utcTime = (ms) => new Date(ms).toJSON()?.replace(/T(.{8}).*/, " $1 UTC") ?? "after the year 275000";
+
 /** A share between 0 and 1. It rounds down, so that "100 %" means all. */
 export const percent = (share) => `${Math.floor(share * 1000 + 1e-9) / 10} %`;
 
 /** A size in binary units, as the command line prints it. */
 export function size(bytes) {
+  if (bytes === null) return "?";
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   let power = 0;
   while (bytes / 1024 ** power >= 1000 && power + 1 < units.length) power += 1;
@@ -54,15 +61,24 @@ export function size(bytes) {
   return `${scaled.toFixed(power && scaled < 10 ? 1 : 0)} ${units[power]}`;
 }
 
+/** Characters that can hide or reorder other text, or look like a space. Then spaces that a reader would overlook. */
+const INVISIBLE = /((?:(?! )[\p{Cc}\p{Cf}\p{Z}])+|^ +| +$| {2,})/u;
+const ESCAPES = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };
+
 /**
- * A key or value of the API as text. Bytes that are not UTF-8 appear in hexadecimal. Control and formatting
- * characters appear as escapes, because they can hide or reorder other text.
+ * A key or value of the API. Bytes that are not UTF-8 appear in hexadecimal, and invisible characters as escapes. Both
+ * have their own style, so that they differ from text that spells the same escapes.
  */
 export function printable({ text, base64, truncated }) {
   const hex = (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, "0")}`;
-  const escape = (character) => (character === "\n" ? "\\n" : `\\u{${character.codePointAt(0).toString(16)}}`);
-  const shown = text?.replace(/[\p{Cc}\p{Cf}]/gu, escape) ?? [...atob(base64)].map(hex).join("");
-  return truncated ? `${shown}…` : shown;
+  const escape = (character) => ESCAPES[character] ?? `\\u{${character.codePointAt(0).toString(16)}}`;
+  const marked = (part) =>
+    part.startsWith(" ")
+      ? el("mark.spaces", null, part)
+      : el("mark", { class: part.endsWith("\n") && "line-end" }, [...part].map(escape).join(""));
+
+  const parts = text?.split(INVISIBLE).map((part, index) => (index % 2 ? marked(part) : part));
+  return el("bdi.data", null, parts ?? el("mark", null, [...atob(base64)].map(hex).join("")), truncated && "…");
 }
 
 /** Shows the parts of a text between backticks as code, and keeps numbers on one line with their units. */

@@ -2,7 +2,8 @@
 
 import { el } from "./dom.js";
 import { shortened } from "./expand.js";
-import { age, ago, duration, number, plural, sum } from "./format.js";
+import { age, ago, duration, number, perSecond, plural, sum } from "./format.js";
+import { requestRate } from "./history.js";
 import { isOverdue, staleShare, visibilityDelay } from "./staleness.js";
 import { view } from "./view.js";
 
@@ -50,7 +51,7 @@ function summaryOf({ nodes, groups, failovers, time_ms }) {
   const inSync = replicas.filter(({ group, node, reachable }) => reachable && group.in_sync.includes(node));
   const last = failovers.length
     ? `Last failover ${ago(time_ms - failovers[0].at_ms)}.`
-    : "No failover since the nodes started.";
+    : "No failover is known.";
   return `${plural(nodes.length, "node")}, ${number(inSync.length)} of ${plural(replicas.length, "replica")} in sync. ${last}`;
 }
 
@@ -77,7 +78,8 @@ function problem({ id, severity, what, effect, command, runbook }, more) {
 /** The request rate, the write latency or the current pause, the measured staleness, and the lost writes. */
 function facts(state, samples) {
   const paused = state.groups.filter((group) => group.paused_since_ms !== null);
-  const pause = state.time_ms - Math.min(...paused.map((group) => group.paused_since_ms));
+  // A pause can be older than the polls, which run only while a page is open.
+  const pause = (state.time_ms - Math.min(...paused.map((group) => group.paused_since_ms))) / 1000;
   const p99Of = (level) => state.costs.find((row) => row.level === level)?.p99_ms;
   const p99 = view.keyspace ? (p99Of("write") ?? p99Of("transaction")) : state.sample.write_p99_ms;
   const overdue = state.visibility.some(isOverdue);
@@ -86,9 +88,9 @@ function facts(state, samples) {
   const unknown = state.keyspaces.some((keyspace) => keyspace.lost_unknown);
   const known = view.moment === null ? " known so far" : " known at that time";
   return [
-    fact("rate", number(rate(state, samples)), "requests per second"),
-    paused.length ? fact("pause", `${(pause / 1000).toFixed(1)} s`, "longest write pause", true) : latency(p99),
-    fact("visibility", visibilityDelay(state.visibility), "visibility delay, slowest zone", overdue),
+    fact("rate", perSecond(requestRate(samples, state.time_ms, state.keyspaces)), "requests per second"),
+    paused.length ? fact("pause", `≥${pause.toFixed(1)} s`, "longest write pause, at least", true) : latency(p99),
+    fact("visibility", visibilityDelay(state.visibility), "visibility delay, p99, worst zone", overdue),
     fact("stale", staleShare(state.weak_reads), "share of stale weak reads"),
     fact("lost", `${number(lost)}${unknown ? known : ""}`, "writes lost in all failovers", lost > 0),
   ];
@@ -98,13 +100,6 @@ function latency(p99) {
   return p99 == null
     ? fact("latency", "–", "write latency")
     : fact("latency", duration(p99), "or less for 99\u00a0% of writes");
-}
-
-/** Acknowledged requests per second, over the 2 s before the state. */
-function rate({ time_ms, keyspaces }, samples) {
-  const recent = samples.filter((sample) => sample.time_ms <= time_ms && sample.time_ms > time_ms - 2000);
-  const requests = sum(recent, (sample) => sample.seconds * sum(keyspaces, ({ name }) => sample.keyspaces[name]?.ok));
-  return requests / (sum(recent, (sample) => sample.seconds) || 1);
 }
 
 function fact(id, text, name, bad) {

@@ -2,9 +2,13 @@
 //
 // States are never modified, so they share what has not changed. All times are on the router's clock.
 
+import { sum } from "./format.js";
+
 export const HISTORY_MS = 600_000;
 /** The history holds about this many groups over all its states. Larger clusters keep fewer states. */
 const GROUP_BUDGET = 60_000;
+/** A lower rate per second is the mean of a minute, because 2 s have too few requests for it. The costs do the same. */
+const LOW_RATE = 2;
 
 export class History {
   /** The newest state, or null before the first event. */
@@ -33,6 +37,8 @@ export class History {
 
   #record(state) {
     const time = state.time_ms;
+    // After a reconnect, the router can repeat its last poll.
+    const isNewPoll = time !== this.live?.time_ms;
 
     // Another cluster, or a clock that went back, makes the history meaningless.
     if (this.live && (time < this.live.time_ms || state.cluster.id !== this.live.cluster.id)) {
@@ -44,7 +50,7 @@ export class History {
     this.live = state;
     const spacing = (HISTORY_MS * state.groups.length) / GROUP_BUDGET;
     if (time - (this.states.at(-1)?.time_ms ?? -Infinity) >= spacing) this.states.push(state);
-    if (state.sample.seconds > 0) this.samples.push({ time_ms: time, ...state.sample });
+    if (isNewPoll && state.sample.seconds > 0) this.samples.push({ time_ms: time, ...state.sample });
 
     for (const entries of [this.states, this.samples]) {
       while (entries[0]?.time_ms < time - HISTORY_MS) entries.shift();
@@ -77,6 +83,17 @@ function merged(elements, changed) {
 function ordered(state) {
   const keyspaces = state.keyspaces.toSorted((a, b) => a.groups[0] - b.groups[0]);
   return { ...state, keyspaces };
+}
+
+/** Acknowledged requests per second to these keyspaces, shortly before `time`. Null without a sample from then. */
+export function requestRate(samples, time, keyspaces) {
+  const mean = (ms) => {
+    const recent = samples.filter((sample) => sample.time_ms <= time && sample.time_ms > time - ms);
+    const requests = sum(recent, (sample) => sample.seconds * sum(keyspaces, ({ name }) => sample.keyspaces[name]?.ok));
+    return recent.length ? requests / sum(recent, (sample) => sample.seconds) : null;
+  };
+  const ofMinute = mean(60_000);
+  return ofMinute < LOW_RATE ? ofMinute : (mean(2000) ?? ofMinute);
 }
 
 /** The part of a state that concerns the keyspaces with these names. An empty list selects everything. */

@@ -1,12 +1,14 @@
 // The key browser. It reads only when the user asks, and shows the receipt of each read or write.
 
 import { get } from "./api.js";
-import { card, el, select } from "./dom.js";
-import { duration, groupName, nodeNames, number, plural, printable, size } from "./format.js";
+import { card, el, remembered, select } from "./dom.js";
+import { ago, duration, groupName, nodeNames, number, plural, printable, size, utcTime } from "./format.js";
 import { filtered } from "./history.js";
 import { change, chosenKeyspaces } from "./view.js";
 
 const PAGE_SIZE = 8;
+/** A value can consist of thousands of elements. */
+const rememberSlip = remembered();
 
 /** What proves the staleness bound of a read, by `staleness_basis` of the receipt. */
 const PROOFS = {
@@ -20,11 +22,15 @@ const PROOFS = {
 
 const browser = {
   keyspace: null,
+  /** The id of the keyspace. It changes if the keyspace is dropped and created again. */
+  id: null,
+  /** The number of its keys at the last `refillEmptyList`. */
+  keyCount: null,
   level: null,
   prefix: "",
   /** The `after` parameter of each page up to the current one. */
   cursors: [null],
-  /** The response with the current page, or `{ error }`. */
+  /** The response with the current page, or `{ error }`. Like `result`, it has the `time` of its arrival. */
   page: null,
   /** The chosen key. */
   key: null,
@@ -42,10 +48,11 @@ export function keys(live, sendWrite = null) {
   const { keyspaces } = filtered(live, chosenKeyspaces());
   const keyspace = keyspaces.find(({ name }) => name === browser.keyspace) ?? keyspaces[0];
   if (!keyspace) return card("keys", { title: "Keys" });
-  if (keyspace.name !== browser.keyspace) open(keyspace);
+  if (keyspace.id !== browser.id) open(keyspace);
+  refillEmptyList(keyspace.keys);
 
-  const left = el("div", null, searchForm(), keyList());
-  const right = el("div", null, slip(), sendWrite && writeForm(sendWrite));
+  const left = el("div", null, searchForm(), tupleHint(), keyList(), arrival("Listed", browser.page));
+  const right = el("div", null, slip(), arrival("Answered", browser.result), sendWrite && writeForm(sendWrite));
   const note = "each read returns a receipt that states its guarantee";
   return card("keys", { title: "Keys", note, tools: tools(keyspaces, keyspace) }, el("div.browser", null, left, right));
 }
@@ -67,11 +74,19 @@ function tools(keyspaces, chosen) {
 }
 
 /** Shows the first keys of a keyspace, and ignores the responses for the previous one. */
-function open({ name, levels, default_level }) {
+function open({ id, name, levels, default_level }) {
   const level = levels.includes(default_level) ? default_level : levels[0];
-  Object.assign(browser, { keyspace: name, level, prefix: "", page: null, key: null, result: null });
+  Object.assign(browser, { id, keyspace: name, level, prefix: "", page: null, key: null, result: null });
+  browser.keyCount = null;
   browser.latest.result += 1;
   list([null]);
+}
+
+/** Lists the keys again if their number has changed, so that an empty list or an error does not outlast its cause. */
+function refillEmptyList(keyCount) {
+  if (!browser.page || browser.page.rows?.length || browser.prefix || keyCount === browser.keyCount) return;
+  browser.keyCount = keyCount;
+  if (keyCount > 0) list([null]);
 }
 
 function setLevel(level) {
@@ -84,7 +99,7 @@ async function request(field, response) {
   const id = ++browser.latest[field];
   const outcome = await response.catch((error) => ({ error: error.message }));
   if (id !== browser.latest[field]) return false;
-  browser[field] = outcome;
+  browser[field] = { ...outcome, time: Date.now() };
   change();
   return !outcome.error;
 }
@@ -105,7 +120,8 @@ function read(key) {
 async function write(sendWrite, key, value) {
   Object.assign(browser, { key: { text: key }, result: null });
   const written = sendWrite({ keyspace: browser.keyspace, key, value });
-  const result = written.then(({ receipt }) => ({ receipt, value: { text: value }, written: true }));
+  const shown = { text: value, length: new Blob([value]).size };
+  const result = written.then(({ receipt }) => ({ receipt, value: shown, written: true }));
   if (await request("result", result)) list(browser.cursors);
 }
 
@@ -114,7 +130,7 @@ function form(name, submit, ...children) {
     event.preventDefault();
     submit(Object.fromEntries(new FormData(event.target)));
   };
-  return el("form.fields", { id: name, key: browser.keyspace, onsubmit }, children);
+  return el("form.fields", { id: name, key: browser.id, onsubmit }, children);
 }
 
 function field(name, label, required) {
@@ -143,14 +159,24 @@ function writeForm(sendWrite) {
   );
 }
 
+/** The card does not follow changes of keys, so it says how old each response is. */
+function arrival(verb, response) {
+  return el("time.note", null, response && `${response.error ? "Failed" : verb} ${ago(Date.now() - response.time)}`);
+}
+
+function tupleHint() {
+  const prefix = browser.page?.suggestion;
+  const text = prefix && [
+    `Text does not match tuple keys such as ${prefix.slice(0, -1)}, …). `,
+    el("button.link", { onclick: () => search({ prefix }) }, `List ${prefix}`),
+  ];
+  return el("p.none", { id: "tuple-hint", hidden: !prefix }, text);
+}
+
 function keyList() {
   const { page, cursors } = browser;
   if (!page) return el("p.none", null, "Reading.");
   if (page.error) return el("p.bad", null, page.error);
-  if (page.suggestion) {
-    const button = el("button.link", { onclick: () => search({ prefix: page.suggestion }) }, `List ${page.suggestion}`);
-    return el("p.none", null, "Text does not match tuple keys. ", button);
-  }
   if (!page.rows.length) return el("p.none", null, "No key found.");
 
   const entry = ({ key, value, siblings }) => {
@@ -171,7 +197,8 @@ function keyList() {
 
 /** The value of the chosen key, with the receipt of its read or write. */
 function slip() {
-  return el("div.slip", { id: "receipt", "aria-live": "polite" }, slipContent(browser));
+  const describe = () => el("div.slip", { id: "receipt", "aria-live": "polite" }, slipContent(browser));
+  return rememberSlip([browser.key, browser.result], describe);
 }
 
 function slipContent({ key, result }) {
@@ -189,17 +216,27 @@ function slipContent({ key, result }) {
       content ? printable(content) : "no value",
     );
   };
-  return [subject, (siblings ?? [value]).map(box), receiptLines(receipt, value, written)];
+  return [subject, (siblings ?? [value]).map(box), value && valueLines(result), receiptLines(receipt, written)];
 }
 
-function receiptLines(receipt, value, written) {
-  const lines = (name, pairs) =>
-    el(
-      name,
-      null,
-      pairs.filter(([, text]) => text).map(([term, text]) => [el("dt", null, term), el("dd", null, text)]),
-    );
+/** A list of terms. It omits those without a text. */
+function lines(name, pairs) {
+  const shown = pairs.filter(([, text]) => text);
+  return el(name, null, ...shown.map(([term, text]) => [el("dt", null, term), el("dd", null, text)]));
+}
 
+/** A leaderless value has the version 0, and the response to a write has neither version nor expiry. */
+function valueLines({ value, siblings, version, expires_at_ms, written }) {
+  const describe = ({ length, text, truncated }) =>
+    `${size(length)} of ${text === undefined ? "binary data" : "text"}${truncated ? ", shown in part" : ""}`;
+  return lines("dl.about", [
+    ["size", (siblings ?? [value]).map(describe).join("; ")],
+    ["version", version],
+    ["expires", !written && (expires_at_ms ? utcTime(expires_at_ms) : "never")],
+  ]);
+}
+
+function receiptLines(receipt, written) {
   const { quorum } = receipt;
   const staleness = receipt.staleness_us == null ? "not bounded" : duration(receipt.staleness_us / 1000);
   const total = written
@@ -208,7 +245,6 @@ function receiptLines(receipt, value, written) {
 
   return [
     lines("dl", [
-      ["size", value?.truncated && size(value.length)],
       ["level asked", receipt.asked],
       ["level achieved", receipt.achieved],
       ["served by", `n${receipt.replica}, ${receipt.role}`],

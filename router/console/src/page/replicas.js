@@ -12,8 +12,8 @@ const MAX_COLUMNS = 200;
 const VISIBLE_LAG = 10;
 /** A leaderless replica shows its repair backlog from this age. Repair confirms a write within a few seconds. */
 const VISIBLE_BACKLOG_MS = 5000;
-/** Widths in pixels: a card whose nodes need rows of their own, a cell with its whole text, and a square cell. */
-const WIDTH = { narrowCard: 560, textCell: 56, squareCell: 11 };
+/** Widths in pixels: a card whose nodes need rows of their own, a cell with its whole text, a square, and a gap. */
+const WIDTH = { narrowCard: 560, textCell: 56, squareCell: 11, gap: 12 };
 
 /** The first column of the matrix. The lab replaces it with one that has faults and controls. */
 const PLAIN_COLUMN = {
@@ -57,6 +57,7 @@ export function replicas(state, width, nodeColumn = PLAIN_COLUMN) {
 
   const summarised = state.groups.length > MAX_COLUMNS;
   const groups = summarised ? state.groups.filter(hasProblem).slice(0, MAX_COLUMNS) : state.groups;
+  const omitted = el("p.note", { id: "omitted", hidden: !summarised }, summarised && omission(state, groups));
   const columns = state.keyspaces.flatMap(({ name }) => groups.filter((group) => group.keyspace === name));
   const chosen = columns.find((group) => group.id === view.group) ?? columns[0];
   const step = (by) => change({ group: columns.at((columns.indexOf(chosen) + by) % columns.length).id });
@@ -65,9 +66,10 @@ export function replicas(state, width, nodeColumn = PLAIN_COLUMN) {
     "replicas",
     header,
     el("div.counts", { hidden: !summarised }, summarised && counts(state)),
+    omitted,
     matrix(state, columns, width, nodeColumn),
     chosen && legend,
-    el("div.detail", null, chosen ? detail(chosen, step) : el("p", null, empty(summarised))),
+    el("div.detail", { hidden: summarised && !chosen }, chosen ? detail(chosen, step) : el("p", null, empty(state))),
   );
 }
 
@@ -75,8 +77,8 @@ export function replicas(state, width, nodeColumn = PLAIN_COLUMN) {
 function matrix(state, columns, width, nodeColumn) {
   const room = width < WIDTH.narrowCard ? width : width - nodeColumn.width;
   const look = matrixLook(columns.length, room);
-  const parts = chunks(columns, look === "dense" ? Math.floor(room / WIDTH.squareCell) : MAX_LABELLED);
-  const tables = parts.map((part) => table(state, part, { fullLength: parts[0].length, nodeColumn, room }));
+  const parts = look === "dense" ? chunks(columns, room) : [columns];
+  const tables = parts.map((part) => table(state, part, { isDense: look === "dense", nodeColumn, room }));
   return el("div.matrix", { class: look }, tables);
 }
 
@@ -86,8 +88,17 @@ function matrixLook(count, room) {
   return room / count < WIDTH.textCell ? "brief" : "";
 }
 
-function empty(summarised) {
-  if (summarised) return `With more than ${MAX_COLUMNS} groups, only groups with a problem get a column.`;
+/** Says which groups have no column. */
+function omission({ groups }, shown) {
+  const troubled = groups.filter(hasProblem).length;
+  const which = troubled > shown.length ? `the first of ${number(troubled)}` : "only those";
+  const share = `${number(shown.length)} of ${plural(groups.length, "group")}`;
+  return `The matrix shows ${share}: ${which} with a problem. The keyspace filter narrows it.`;
+}
+
+function empty({ headline }) {
+  if (view.keyspace) return `${view.keyspace} has no groups at this moment.`;
+  if (!headline.sees_all) return "This token may read none of the cluster's keyspaces. Sign in with another token.";
   return ["No keyspace exists yet. Create one with ", el("code.command", null, "fulcrum keyspace create NAME")];
 }
 
@@ -95,11 +106,16 @@ function hasProblem({ writable, replicas, in_sync }) {
   return !writable || replicas.some(({ reachable, silent, node }) => !reachable || silent || !in_sync.includes(node));
 }
 
-/** Splits the columns into parts of equal length, each with at most `limit` columns. */
-function chunks(columns, limit) {
-  const count = Math.max(1, Math.ceil(columns.length / limit));
-  const length = Math.ceil(columns.length / count);
-  return Array.from({ length: count }, (_, index) => columns.slice(index * length, (index + 1) * length));
+/** Splits square columns into parts that each fit into `room` pixels. */
+function chunks(columns, room) {
+  const needed = (part) =>
+    sum([...Map.groupBy(part, (group) => group.keyspace)], ([name, own]) => denseWidth(name, own.length, room));
+  const parts = [[]];
+  for (const group of columns) {
+    if (parts.at(-1).length && needed([...parts.at(-1), group]) > room) parts.push([]);
+    parts.at(-1).push(group);
+  }
+  return parts;
 }
 
 function counts({ keyspaces, groups }) {
@@ -112,27 +128,29 @@ function counts({ keyspaces, groups }) {
 }
 
 /** The pixels that the name of a keyspace needs, with the gap after it. */
-const nameWidth = ({ name }) => name.length * 8.5 + 12;
+const nameWidth = (name) => name.length * 8.5 + WIDTH.gap;
+/** The same for the name and `count` square columns below it. */
+const denseWidth = (name, count, room) =>
+  Math.max(Math.min(nameWidth(name), room), count * WIDTH.squareCell + WIDTH.gap);
 
 /** One row per node. Every row has the same sets of columns, one set per keyspace, so that they line up. */
-function table(state, columns, { fullLength, nodeColumn, room }) {
+function table(state, columns, { isDense, nodeColumn, room }) {
   const sets = state.keyspaces
     .map((keyspace) => ({ keyspace, groups: columns.filter((group) => group.keyspace === keyspace.name) }))
     .filter(({ groups }) => groups.length);
 
   // A set of few columns is still as wide as its name, if the names leave enough room for the other columns.
-  const namesFit = sum(sets, ({ keyspace }) => nameWidth(keyspace)) <= room * 0.9;
-  const widthOf = ({ keyspace, groups }) => ({
-    "--columns": groups.length,
-    "--least": `${namesFit ? nameWidth(keyspace) - 12 : 0}px`,
-  });
+  const namesFit = sum(sets, ({ keyspace }) => nameWidth(keyspace.name)) <= room * 0.9;
+  const widthOf = ({ keyspace: { name }, groups }) => {
+    const least = isDense ? denseWidth(name, groups.length, room) : namesFit ? nameWidth(name) : WIDTH.gap;
+    return { "--columns": groups.length, "--least": `${least - WIDTH.gap}px` };
+  };
   const row = (attributes, first, content) =>
     el(
       "div.row",
       { role: "row", ...attributes },
       first,
       sets.map((set) => el("div.set", { class: hue(set.keyspace.mode), ...widthOf(set) }, content(set))),
-      columns.length < fullLength && el("div.set", { "--columns": fullLength - columns.length }),
     );
 
   const headings = [
@@ -247,7 +265,7 @@ function appearance(group, replica) {
 function peerAppearance({ role, reachable, silent, lag_entries, lag_ms }) {
   const backlog = `repair backlog of ${plural(lag_entries, "write")}`;
   const lag = { text: `lag ${number(lag_entries)}`, meaning: `ready, ${backlog}` };
-  if (!reachable) return { look: "gone", text: "down", brief: "×", meaning: `no answer, ${backlog}` };
+  if (!reachable) return { look: "gone", text: "down", brief: "×", meaning: "no answer" };
   if (role !== "peer") return { look: "learner", text: lag.text, meaning: `catching up, ${backlog}` };
   if (silent) return { look: "gone", text: "silent", brief: "?", meaning: `no peer hears it, ${backlog}` };
   return lag_ms >= VISIBLE_BACKLOG_MS ? { look: "backup", ...lag } : { look: "backup", text: "ready" };
@@ -262,6 +280,9 @@ function leaderlessSentences({ quorums, replicas, state }) {
 }
 
 function orderedSentences(group) {
+  const isReported = group.replicas.some(({ reachable }) => reachable);
+  if (!isReported) return ["No replica answers, so its epoch and log are unknown."];
+
   const inSync = group.replicas.filter(({ node, reachable }) => reachable && group.in_sync.includes(node));
   const others = group.replicas.filter((replica) => !inSync.includes(replica));
   const commit = Math.max(0, ...group.replicas.map((replica) => replica.commit_index));

@@ -1,7 +1,7 @@
 // The tables of the page: costs by keyspace and level, transactions in doubt, slots, zones, and sizes.
 
 import { card, el } from "./dom.js";
-import { shortened } from "./expand.js";
+import { cutNote, shortened } from "./expand.js";
 import {
   duration,
   groupName,
@@ -11,6 +11,7 @@ import {
   list,
   number,
   percent,
+  perSecond,
   plural,
   sentence,
   size,
@@ -50,7 +51,7 @@ function row(name, cells, attributes) {
 export function costs(state, remark) {
   const header = {
     title: "What each choice costs",
-    note: "latency and rate of the last 5 s; success and staleness of the last minute",
+    note: "latency and rate of the last 5 s; success, staleness and rates below 2/s of the last minute",
   };
 
   const levels = Object.keys(PROMISES);
@@ -114,7 +115,7 @@ function cost(keyspace, level, measured) {
   return [
     p50_ms !== null && el("div", null, el("b", null, duration(p50_ms)), " ", el("span.tail", null, "median")),
     p99_ms !== null && line(`99 % within ${duration(p99_ms)}`),
-    line(`${number(rate)}/s, ${percent(answered)} ok`, answered < 0.99),
+    line(`${perSecond(rate)}/s, ${percent(answered)} ok`, answered < 0.99),
     level === "write" ? losses : isRead && line(provedBound(level === "linearizable" ? (stale_ms ?? 0) : stale_ms)),
   ];
 }
@@ -130,7 +131,7 @@ function measuredStaleness(state, name, level) {
   if (level === "write") {
     const zones = state.visibility.filter(({ keyspace }) => keyspace === name);
     if (!zones.length) return line("visible", "unknown");
-    const label = ({ zone }) => (zone ? `visible in ${zone}` : "visible");
+    const label = ({ zone }) => (zone ? `99 % visible in ${zone}` : "99 % visible");
     return zones.map((entry) => line(label(entry), visibilityDelay([entry]), isOverdue(entry)));
   }
 
@@ -159,7 +160,7 @@ export function inDoubt(state) {
 
   return card(
     "in-doubt",
-    { title: "Transactions in doubt", note: "hold locks until commit or abort is known" },
+    { title: "Transactions in doubt", note: `hold locks until commit or abort is known${cutNote(state.in_doubt)}` },
     el("ul.records", null, transactions.map(entry)),
     more,
   );
@@ -216,10 +217,10 @@ export function sizes(state) {
     row(keyspaceLabel(keyspace), [number(keyspace.groups.length), number(keyspace.keys), size(keyspace.bytes)], {
       "data-keyspace": keyspace.name,
     });
-  const nodeRow = ({ id, primaries, replicas, disk }) =>
-    row(el("b", null, `n${id}`), [number(primaries), number(replicas), disk ? size(disk.free_bytes) : "–"], {
-      "data-node": id,
-    });
+  const nodeRow = ({ id, reachable, primaries, replicas, disk }) => {
+    const counts = [primaries, replicas].map((count) => number(reachable ? count : null));
+    return row(el("b", null, `n${id}`), [...counts, size(disk?.free_bytes ?? null)], { "data-node": id });
+  };
 
   return card(
     "sizes",

@@ -1,8 +1,8 @@
 // The chart of acknowledged requests with faults and pauses, and the slider that moves the page to a past moment.
 
 import { card, el, segments } from "./dom.js";
-import { age, groupName, hue, list, number, plural, sum } from "./format.js";
-import { HISTORY_MS } from "./history.js";
+import { age, groupName, hue, list, perSecond, plural, sum } from "./format.js";
+import { HISTORY_MS, requestRate } from "./history.js";
 import { change, view } from "./view.js";
 
 const MAX_LANES = 6;
@@ -96,7 +96,9 @@ function chart(state, history, faults, scale) {
   }));
   const lanes = keyspaces.map((keyspace, index) => {
     const base = TOP + (index + 1) * (height + GAP);
-    return lane(keyspace, samples, pauses(keyspace.name, samples, history.live), { ...scale, base, height });
+    const rate = requestRate(history.samples, view.moment ?? end, [keyspace]);
+    const paused = pauses(keyspace.name, samples, history.live);
+    return lane({ ...keyspace, rate }, samples, paused, { ...scale, base, height });
   });
 
   const drawing = el(
@@ -177,7 +179,7 @@ function bands(faults, { start, end, width, x }, bottom) {
 }
 
 /** The times in which groups of a keyspace accepted no writes, from the polls and from the recorded failovers. */
-function pauses(name, samples, { failovers, certificates }) {
+function pauses(name, samples, { groups, failovers, certificates, time_ms: now }) {
   const polled = samples
     .filter((sample) => sample.keyspaces[name]?.paused.length)
     .map(({ time_ms, seconds, keyspaces }) => ({
@@ -185,6 +187,10 @@ function pauses(name, samples, { failovers, certificates }) {
       to: time_ms,
       groups: keyspaces[name].paused,
     }));
+  // The router can have seen a pause for longer than this page.
+  const current = groups
+    .filter((group) => group.keyspace === name && group.paused_since_ms !== null)
+    .map((group) => ({ from: group.paused_since_ms, to: now, groups: [group.id] }));
   const recorded = failovers
     .filter((failover) => failover.keyspace === name)
     .map((failover) => ({
@@ -194,11 +200,18 @@ function pauses(name, samples, { failovers, certificates }) {
       failover,
     }));
 
-  return joined([...polled, ...recorded], PAUSE_SLACK_MS).map((pause) => describePause(pause, samples, certificates));
+  // The polls have measured a whole pause only if they saw writes accepted just before and just after it.
+  const writable = samples.filter((sample) => !sample.keyspaces[name]?.paused.length);
+  const wasWritable = (from, to) => writable.some(({ time_ms }) => time_ms > from && time_ms < to);
+  const isWhole = ({ from, to }) =>
+    wasWritable(from - CURVE_GAP_MS, from + PAUSE_SLACK_MS) && wasWritable(to, to + CURVE_GAP_MS);
+
+  const spans = joined([...polled, ...current, ...recorded], PAUSE_SLACK_MS);
+  return spans.map((span) => describePause({ ...span, isWhole: isWhole(span) }, samples, certificates));
 }
 
 /** Adds the texts for the label of a pause, from the longest to the shortest. */
-function describePause({ from, to, parts }, samples, certificates) {
+function describePause({ from, to, parts, isWhole }, samples, certificates) {
   const groups = [...new Set(parts.flatMap((part) => part.groups))].sort((a, b) => a - b);
   const ended = parts.map((part) => part.failover).filter(Boolean);
   const losses = certificates.filter((certificate) =>
@@ -215,10 +228,12 @@ function describePause({ from, to, parts }, samples, certificates) {
 
   // A failover is measured exactly. The polls add up to one interval, so they count only if they show much more.
   const longest = Math.max(0, ...ended.map((failover) => failover.pause_ms));
-  const ms = ended.length && to - from < longest + 1000 ? longest : to - from;
+  const isMeasured = ended.length > 0 && to - from < longest + 1000;
+  const ms = isMeasured ? longest : to - from;
+  const isExact = isMeasured ? ended.some((failover) => failover.from !== null) : isWhole;
 
   const subject = groups.length > 2 ? `${groups.length} groups` : list(groups.map(groupName));
-  const seconds = `${(ms / 1000).toFixed(1)} s`;
+  const seconds = `${isExact ? "" : "≥"}${(ms / 1000).toFixed(1)} s`;
   const texts = [
     `${subject} paused ${seconds}${loss}${loss && " in this failover"}`,
     `${subject} paused ${seconds}${loss}`,
@@ -256,7 +271,7 @@ function ceiling(rates) {
 }
 
 /** The curve of one keyspace, with its title and its pauses. `base` is the position of the rate 0. */
-function lane({ name, mode }, samples, allPauses, { start, end, width, x, base, height }) {
+function lane({ name, mode, rate }, samples, allPauses, { start, end, width, x, base, height }) {
   const runs = curves(name, samples, end - start);
   const top = ceiling(runs.flat().map((point) => point.rate));
   const level = (rate) => (base - Math.min(1, rate / top) * (height - 2)).toFixed(1);
@@ -264,9 +279,8 @@ function lane({ name, mode }, samples, allPauses, { start, end, width, x, base, 
 
   const visible = allPauses.filter(({ from, to }) => to > start && from < end);
   const y = base - height - 4;
-  const shown = runs.flat().findLast((point) => point.time <= (view.moment ?? end));
-  const rate = `, ${number(shown?.rate ?? 0)}/s`;
-  const titleEnd = (name.length + mode.length + rate.length + 3) * CHARACTER;
+  const title = ` ${mode}, ${perSecond(rate)}/s`;
+  const titleEnd = (name.length + title.length + 2) * CHARACTER;
   const mark = ({ from, to, texts }) =>
     el("path.pause", { d: `M${x(from)} ${base}H${Math.max(x(to), x(from) + 2)}` }, el("title", null, texts[0]));
 
@@ -276,7 +290,7 @@ function lane({ name, mode }, samples, allPauses, { start, end, width, x, base, 
     el("path.area", { d: runs.map((run) => `M${x(run[0].time)} ${base}L${points(run)}V${base}Z`).join("") }),
     el("path.grid", { d: `M0 ${base + 0.5}H${width}` }),
     el("path.curve", { d: runs.map((run) => `M${points(run)}`).join("") }),
-    el("text", { x: 0, y }, el("tspan.label", null, name), ` ${mode}${rate}`),
+    el("text", { x: 0, y }, el("tspan.label", null, name), title),
     visible.map(mark),
     labels(
       "text.pause-text",

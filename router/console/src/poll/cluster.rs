@@ -33,6 +33,11 @@ impl ClusterTracker {
         status.nodes.iter().map(node).collect()
     }
 
+    /// Since when each group has accepted no writes, as of the last poll.
+    pub(crate) fn paused_since(&self) -> &BTreeMap<u64, u64> {
+        &self.paused_since
+    }
+
     /// Describes the groups, and records which of them have stopped accepting writes. Omits the groups of keyspaces
     /// that are being dropped.
     pub(crate) fn groups(&mut self, map: &ClusterMap, status: &StatusResponse, now_ms: u64) -> Vec<Group> {
@@ -100,7 +105,9 @@ pub(crate) fn keyspaces(
         let options = &keyspace.options;
         let groups = by_keyspace.remove(keyspace.name.as_str()).unwrap_or_default();
         let losses = || certificates.iter().filter(|loss| loss.keyspace == keyspace.name);
+        let is_size_known = groups.iter().all(|group| group.replicas.iter().any(|replica| replica.status.reachable));
         keyspaces.push(Keyspace {
+            id: keyspace.id.to_string(),
             name: keyspace.name.clone(),
             mode: options.mode.name(),
             groups: keyspace.slots.sets().keys().map(|group| group.0).collect(),
@@ -110,8 +117,8 @@ pub(crate) fn keyspaces(
             primary_zone: options.primary_zone.clone(),
             survival: status.survival.get(&keyspace.name).cloned(),
             levels: levels_of(options.mode),
-            keys: groups.iter().map(|group| group.data.keys).sum(),
-            bytes: groups.iter().map(|group| group.data.bytes).sum(),
+            keys: is_size_known.then(|| groups.iter().map(|group| group.data.keys).sum()),
+            bytes: is_size_known.then(|| groups.iter().map(|group| group.data.bytes).sum()),
             quota: Quota::of(&keyspace.name, status),
             lost: losses().map(|loss| loss.acknowledged_lost).sum(),
             lost_unknown: losses().any(|loss| !loss.extent_known),

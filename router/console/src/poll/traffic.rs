@@ -15,6 +15,8 @@ use tokio::time::Instant;
 const SHORT_WINDOW: Duration = Duration::from_secs(5);
 /// Window of the share of answered calls, the staleness and the errors. A failover stays visible for this long.
 const LONG_WINDOW: Duration = Duration::from_secs(60);
+/// A lower rate per second comes from the long window, because the short one has too few calls for it.
+const LOW_RATE: f64 = 2.0;
 /// Order of the levels in the costs.
 const LEVELS: [&str; 7] = ["write", "transaction", "linearizable", "snapshot", "bounded", "session", "eventual"];
 /// Minimum number of commit waits in the short window from which a node can count as the slowest.
@@ -114,11 +116,12 @@ fn traffic_in(map: &ClusterMap, windows: &Windows<'_>, now: &Counters) -> Traffi
         outcomes.timed += long.latencies.count();
         outcomes.slow += long.slow;
 
+        let long_rate = per_second(long.answered(), windows.long.seconds);
         traffic.costs.push(Cost {
             keyspace: name.clone(),
             mode: keyspace.options.mode.name(),
             level: level.clone(),
-            rate: per_second(short.answered(), windows.short.seconds),
+            rate: if long_rate < LOW_RATE { long_rate } else { per_second(short.answered(), windows.short.seconds) },
             p50_ms: short.latencies.quantile_ms(0.5),
             p99_ms: short.latencies.quantile_ms(0.99),
             answered: answered_share(&long),
@@ -164,9 +167,9 @@ fn add_staleness(traffic: &mut Traffic, map: &ClusterMap, start: &Counters, now:
     }
 }
 
-/// A rate with one decimal. 0 for an empty window.
+/// A rate with two decimals. 0 for an empty window.
 fn per_second(count: u64, seconds: f64) -> f64 {
-    if seconds > 0.0 { (count as f64 / seconds * 10.0).round() / 10.0 } else { 0.0 }
+    if seconds > 0.0 { (count as f64 / seconds * 100.0).round() / 100.0 } else { 0.0 }
 }
 
 /// The share of the calls that got an answer. `None` without calls.
