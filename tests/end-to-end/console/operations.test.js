@@ -47,12 +47,12 @@ test("the page equals fulcrum status, and pages through the keys", async () => {
     assert.deepEqual(await rows(page, "[data-keyspace]"), [["orders sync mode", `${groups}`, "12", `${data.bytes} B`]]);
   });
   await listKeys("order/");
-  await shows(page, "#receipt", /order\/10paid 10level askedlinearizable/);
+  await shows(page, "#receipt", /order\/10paid 10size.*level askedlinearizable/);
   await shows(page, "#receipt .total", /proved by(the primary's lease|asking the backups)$/);
   await page.getByRole("button", { name: "Next", exact: true }).click();
   await page.getByRole("button", { name: "order/21" }).click();
   await page.selectOption("#keys-level", "eventual");
-  await shows(page, "#receipt", /paid 21level askedeventual/);
+  await shows(page, "#receipt", /paid 21size.*level askedeventual/);
 });
 
 test("with little traffic, stale reads are unknown, and the advice predicts nothing", async () => {

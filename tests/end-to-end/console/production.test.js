@@ -1,84 +1,18 @@
 // The page of a production router that requires tokens. etcd, the shard-nodes and the router are separate processes.
 
 const assert = require("node:assert/strict");
-const { once } = require("node:events");
-const fs = require("node:fs/promises");
-const net = require("node:net");
-const os = require("node:os");
-const path = require("node:path");
 const { after, afterEach, before, test } = require("node:test");
-const {
-  eventually,
-  fulcrum,
-  matchesStatus,
-  openPage,
-  picture,
-  ready,
-  review,
-  shows,
-  sleep,
-  start,
-  startBrowser,
-} = require("./support");
+const { run, startProcesses, stopProcesses } = require("./processes");
+const { matchesStatus, openPage, picture, review, shows, sleep, startBrowser } = require("./support");
 
-const { FULCRUM_ETCD, FULCRUM_PROGRAM } = process.env;
+const { FULCRUM_PROGRAM } = process.env;
 const KEYSPACES = { orders: "sync", feed: "async", ledger: "raft" };
-const processes = [];
-let browser, folder, url, page, nodes, client;
+let browser, url, page, nodes, client, cli;
 
-const cli = (...args) => fulcrum(args, client);
 const createToken = async (name, right) => (await cli("token", "create", name, "--right", right)).text;
 
-function run(program, args, env) {
-  processes.push(start(program, args.map(String), env));
-  return processes.at(-1);
-}
-
-/** Two addresses with free ports. */
-async function freeUrls() {
-  const servers = [0, 1].map(() => net.createServer().listen(0, "127.0.0.1"));
-  await Promise.all(servers.map((server) => once(server, "listening")));
-  const urls = servers.map((server) => `http://127.0.0.1:${server.address().port}`);
-  await Promise.all(servers.map((server) => once(server.close(), "close")));
-  return urls;
-}
-
-async function startEtcd() {
-  const [clients, peers] = await freeUrls();
-  const etcd = run(FULCRUM_ETCD, [
-    `--data-dir=${path.join(folder, "etcd")}`,
-    `--listen-client-urls=${clients}`,
-    `--advertise-client-urls=${clients}`,
-    `--listen-peer-urls=${peers}`,
-    `--initial-advertise-peer-urls=${peers}`,
-    `--initial-cluster=default=${peers}`,
-  ]);
-  await Promise.race([etcd.failed, eventually(async () => assert.ok((await fetch(`${clients}/health`)).ok))]);
-  return clients;
-}
-
-async function secretFile(name, text) {
-  await fs.writeFile(path.join(folder, name), text, { mode: 0o600 });
-  return path.join(folder, name);
-}
-
 before(async () => {
-  folder = await fs.mkdtemp(path.join(os.tmpdir(), "fulcrum-console-"));
-  const [root, internal] = await Promise.all(["root", "internal"].map((name) => fulcrum(["token", "generate", name])));
-  const settings = {
-    FULCRUM__AUTH__REQUIRED: "true",
-    FULCRUM__AUTH__ROOT_TOKEN_FILE: await secretFile("root", root.hash),
-    FULCRUM__AUTH__INTERNAL_SECRET_FILE: await secretFile("internal", internal.text),
-  };
-  const common = ["--etcd", await startEtcd(), "--cluster-id", "shop", "--listen", "127.0.0.1:0"];
-  const service = (name, ...args) => run(`${FULCRUM_PROGRAM}-${name}`, [...common, ...args], settings);
-  nodes = ["a", "b", "c"].map((zone, index) =>
-    service("shard-node", "--node", index + 1, "--zone", zone, "--data-dir", path.join(folder, zone)),
-  );
-  const [router] = await Promise.all([service("router", "--console-listen", "127.0.0.1:0"), ...nodes].map(ready));
-  url = `http://${router.console}/`;
-  client = { FULCRUM_ROUTER: router.address, FULCRUM_TOKEN: root.text };
-  await eventually(async () => assert.equal((await cli("status")).nodes.length, nodes.length));
+  ({ url, nodes, client, cli } = await startProcesses());
   for (const [name, mode] of Object.entries(KEYSPACES)) {
     await cli("keyspace", "create", name, "--mode", mode, "--groups", "3");
     await cli("put", name, `${name}/1`, `value in ${name}`);
@@ -87,10 +21,7 @@ before(async () => {
   page = await openPage(browser, url);
 });
 afterEach(() => assert.deepEqual(page.faults.splice(0), []));
-after(async () => {
-  await Promise.all([browser?.close(), ...processes.map((one) => one.stop("SIGKILL"))]);
-  await fs.rm(folder, { recursive: true });
-});
+after(() => Promise.all([browser?.close(), stopProcesses()]));
 
 async function signIn(token) {
   await page.getByLabel("Token").fill(token);
@@ -110,6 +41,24 @@ test("without a token or with a wrong one, the page shows only the login", async
   await shows(page, "[role=alert]", /token/);
   await showsOnlyLogin();
   await review(page, "login");
+});
+
+test("the sign-in says why a token cannot be used, and not how to send a header", async () => {
+  await signIn("nonsense");
+  await shows(page, "[role=alert]", /^This token is wrong, expired or revoked\./);
+  assert.doesNotMatch(await page.textContent("main"), /Bearer/);
+  await signIn(await createToken("writer", "orders:write"));
+  await shows(page, "[role=alert]", /^This token is valid, but has no right to read\.$/);
+});
+
+test("a token without any keyspace does not read that none exists", async (t) => {
+  const token = await createToken("stranger", "absent:read");
+  const withToken = (tab) => tab.addInitScript((text) => sessionStorage.setItem("token", text), token);
+  const other = await openPage(browser, url, withToken);
+  t.after(() => other.close());
+  await shows(other, "#headline", /^No keyspace that this token may read$/);
+  await shows(other, "#replicas", /This token may read none/);
+  assert.doesNotMatch(await other.textContent("main"), /exists yet|keyspace create/);
 });
 
 test("a limited token sees only its keyspace, and nothing after its revocation", async () => {
@@ -133,6 +82,28 @@ test("a token for all keyspaces sees the whole cluster, and stays in the tab", a
     [page.url(), await page.context().cookies(), await page.evaluate(() => localStorage.length)],
     [url, [], 0],
   );
+});
+
+test("a new primary zone, or a new keyspace with the same name, gets fresh advice and keys with an age", async (t) => {
+  const create = async (key) => {
+    await cli("keyspace", "create", "scratch", "--groups", 1);
+    await cli("put", "scratch", key, "value");
+  };
+  const drop = () => cli("keyspace", "drop", "scratch", "--yes");
+  await create("old");
+  t.after(() => drop().then(() => page.selectOption("#filter", "")));
+  await page.selectOption("#filter", "scratch");
+  await shows(page, "#key-list", /^oldvalue$/);
+
+  const advised = async (cause) => {
+    await Promise.all([page.waitForResponse(/api\/advice/), cause()]);
+    await shows(page, "#advice time", /^Computed (just now|\d+ s ago)/);
+  };
+  await advised(() => page.getByRole("button", { name: "Advise" }).click());
+  await advised(() => cli("keyspace", "alter", "scratch", "--primary-zone", "b"));
+  await advised(() => drop().then(() => create("new")));
+  await shows(page, "#key-list", /^newvalue$/);
+  await shows(page, "#keys", /Listed (just now|\d+ s ago).*Answered (just now|\d+ s ago)/);
 });
 
 test("the page shows a killed shard-node under load, with its failovers and without any control", async () => {
