@@ -12,7 +12,10 @@ CHANGE_AHEAD = 5.0
 
 
 class ClientId:
-    """A client id and its sequence numbers. Groups keep the outcomes of all writes from the lowest unfinished one."""
+    """A client id and its sequence numbers. Groups keep the outcomes of all writes from the lowest unfinished one.
+
+    Threads share an id without a lock, like a `Session`. No call stands between reading a number and taking it.
+    """
 
     def __init__(self, issued: kv.OpenSessionResponse) -> None:
         self.client = issued.client
@@ -31,21 +34,24 @@ class ClientId:
 
     def begin_write(self, key: pb.IdempotencyKey) -> int:
         """Fills `key` and returns its number. The number holds back the low-water mark while it is `unfinished`."""
-        self._last_sequence += 1
-        self.unfinished.add(self._last_sequence)
-        while self._low_water not in self.unfinished:
-            self._low_water += 1
+        sequence = self._last_sequence = self._last_sequence + 1
+        self.unfinished.add(sequence)
+        # Under a debugger, another thread can pass the number before it is in the set.
+        low_water = min(self._low_water, sequence)
+        while low_water not in self.unfinished:
+            low_water += 1
+        self._low_water = low_water
 
-        key.sequence = self._last_sequence
+        key.sequence = sequence
         key.client = self.client
         key.issued_at_ms = self._issued_at_ms
-        key.low_water = self._low_water
+        key.low_water = low_water
         key.tracked = True
-        return self._last_sequence
+        return sequence
 
     def begin_transaction(self) -> pb.TransactionId:
-        self._last_sequence += 1
-        return pb.TransactionId(begun_at_ms=self.time_ms(), client=self.client, sequence=self._last_sequence)
+        sequence = self._last_sequence = self._last_sequence + 1
+        return pb.TransactionId(begun_at_ms=self.time_ms(), client=self.client, sequence=sequence)
 
     def time_ms(self) -> int:
         """An estimate of the cluster's time. It does not depend on the wall clock of this machine."""
