@@ -118,7 +118,8 @@ class Row[V = bytes]:
     @property
     def value(self) -> V:
         """The value. Raises `ConflictError` if the key has siblings, and `DecodeError` if the codec fails."""
-        stored = self._only()
+        values = self._values
+        stored = values[0] if len(values) == 1 else self._only()
         if self._codec is BYTES:
             return stored.value  # type: ignore[return-value]
         if self._decoded is None:
