@@ -12,7 +12,7 @@ from fulcrum._core import NEW_ID_CODES, Core, Retries, backoff
 from fulcrum._history import History
 from fulcrum._keys import shown
 from fulcrum._results import Batch, Entry, HeldLock, Row, Written, held_lock_of, values_of
-from fulcrum._runtime import Closing, now
+from fulcrum._runtime import Closing, now, on_loop, sleep
 from fulcrum._scope import check_outside_transaction
 from fulcrum._session import Session
 from fulcrum._wire import BatchOptions, Method, R, ReadOptions, ScanOptions, WriteOptions
@@ -351,7 +351,9 @@ class Access:
             else:
                 errors[write.key] = retries.final(error) if error.nothing_applied else error
                 history.keep_failed()
-        await asyncio.gather(*repeats)
+        if repeats:
+            await on_loop()
+            await asyncio.gather(*repeats)
         return versions
 
     def _single_request(self, write: pb.Write) -> kv.PutRequest | kv.DeleteRequest:
@@ -432,11 +434,13 @@ class Access:
         held_back = [page] if _may_have_cut(page) else []
         if not held_back:
             yield page
+        await on_loop()
         async for page in self.pages(wire.SCAN, request, timeout, history):
             has_more = self._advance_scan(request, page)
             if held_back:
                 yield held_back.pop()
             yield page
+            await on_loop()
             if not has_more:
                 return
 
@@ -495,4 +499,4 @@ async def until_unchanged[T](key: bytes, attempt: Callable[[], Awaitable[T]], de
         pause = backoff(failures)
         if now() + 2 * pause >= deadline:
             raise TransactionAbortedError(f"{shown(key)} kept changing; nothing was applied; retry later")
-        await asyncio.sleep(pause)
+        await sleep(pause)

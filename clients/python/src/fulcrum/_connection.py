@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import socket
+from collections.abc import Iterable
 from typing import Any
 
 import grpclib.client
@@ -10,8 +11,10 @@ from google.protobuf import any_pb2, empty_pb2, unknown_fields
 from grpclib.config import Configuration
 from grpclib.const import Status
 from grpclib.encoding.base import StatusDetailsCodecBase
+from grpclib.metadata import decode_bin_value
 from grpclib.protocol import H2Protocol
 from h2.events import TrailersReceived
+from h2.settings import SettingCodes
 from hyperframe.frame import GoAwayFrame
 
 from fulcrum._runtime import detach, now, spawn
@@ -33,6 +36,8 @@ RELAPSE_WITHIN = 30.0
 PING_AFTER_BYTES = 16 << 10
 # nginx ends a connection after 1,000 calls. The client changes earlier, so that nginx refuses none.
 CALLS_MAX = 900
+# Each received frame costs time in h2, so large responses need more than the default of 16 KiB.
+FRAME_BYTES_MAX = 256 << 10
 # The reason with which a call ends if the peer has not accepted it before its GOAWAY.
 REFUSED = "refused by GOAWAY"
 # The number of the field `details` of `google.rpc.Status`.
@@ -56,6 +61,15 @@ class _ErrorDetails(StatusDetailsCodecBase):
         return None
 
 
+def error_in_trailers(trailers: Iterable[tuple[str, str]]) -> pb.Error | None:
+    encoded = dict(trailers).get("grpc-status-details-bin", "")
+    return _ErrorDetails().decode(Status.UNKNOWN, None, decode_bin_value(encoded.encode()))
+
+
+def authorization(token: str) -> list[tuple[str, str]]:
+    return [("authorization", f"Bearer {token}")] if token else []
+
+
 class _Protocol(H2Protocol):
     """Adds the graceful end of a connection, and a keepalive for which any received byte counts as an answer."""
 
@@ -68,6 +82,7 @@ class _Protocol(H2Protocol):
         """Whether the peer has sent GOAWAY."""
         self._silent_ticks = 0
         self._sent_at_last_sign = 0
+        self._suspected_until = now()
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
@@ -76,6 +91,10 @@ class _Protocol(H2Protocol):
         self.connection.data_send_process = self._after_data_frame  # type: ignore[method-assign]
         self.h2._frame_dispatch_table[GoAwayFrame] = self._receive_goaway
         self.processor.processors[TrailersReceived] = self._receive_trailers
+        self.h2.update_settings({SettingCodes.MAX_FRAME_SIZE: FRAME_BYTES_MAX})
+        # h2 would reject a large frame that it reads together with the peer's acknowledgement of the setting.
+        self.h2.max_inbound_frame_size = FRAME_BYTES_MAX
+        self.connection.flush()
 
     def _receive_goaway(self, frame: GoAwayFrame) -> tuple[list[Any], list[Any]]:
         """Lets the accepted calls continue. h2 would reject all further frames."""
@@ -137,22 +156,24 @@ class _Protocol(H2Protocol):
             self.h2.ping(bytes(8))
             self.connection.flush()
 
+    def tick(self) -> None:
+        """Silence is counted in ticks instead of time, so that a stalled client does not blame the peer."""
+        self._silent_ticks += 1
+        if self._silent_ticks * PING_EVERY > PING_TIMEOUT:
+            self.fail(f"a ping was not answered within {PING_TIMEOUT:g} s")
+        elif self._silent_ticks == LAPSE_TICKS and now() < self._suspected_until:
+            self.fail("the router has stalled again")
+        elif self._silent_ticks:
+            self._ping()
+
+        if self._silent_ticks == LAPSE_TICKS:
+            self._suspected_until = now() + RELAPSE_WITHIN
+
     async def keep_alive(self) -> None:
-        """Counts ticks instead of time, so that a stalled event loop does not blame the peer."""
-        suspected_until = now()
         try:
             while not self.failure:
                 await asyncio.sleep(PING_EVERY)
-                self._silent_ticks += 1
-                if self._silent_ticks * PING_EVERY > PING_TIMEOUT:
-                    self.fail(f"a ping was not answered within {PING_TIMEOUT:g} s")
-                elif self._silent_ticks == LAPSE_TICKS and now() < suspected_until:
-                    self.fail("the router has stalled again")
-                elif self._silent_ticks:
-                    self._ping()
-
-                if self._silent_ticks == LAPSE_TICKS:
-                    suspected_until = now() + RELAPSE_WITHIN
+                self.tick()
         except asyncio.CancelledError:
             self.fail("the event loop has ended")
             raise
@@ -171,6 +192,7 @@ class Connection(grpclib.client.Channel):
 
     async def open(self, target: tuple[Any, ...]) -> Connection:
         """Connects to one result of `getaddrinfo`, and waits for the peer's first frame."""
+        self._target = target
         family, kind, protocol, _, peer = target
         self._socket = socket.socket(family, kind, protocol)
         try:
@@ -185,9 +207,28 @@ class Connection(grpclib.client.Channel):
         detach(self.protocol.keep_alive())
         return self
 
+    def connect_again(self, credentials: Credentials) -> socket.socket:
+        """Opens another socket to the same peer, with the current certificates. The call blocks."""
+        family, kind, protocol, _, peer = self._target
+        with socket.socket(family, kind, protocol) as plain:
+            plain.settimeout(HANDSHAKE_TIMEOUT)
+            plain.connect(peer)
+            context = credentials.context()
+            opened = context.wrap_socket(plain, server_hostname=self._server_name) if context else plain.dup()
+        opened.setblocking(False)
+        return opened
+
+    def new_protocol(self) -> _Protocol:
+        return _Protocol(grpclib.client.Handler(), self._config, self._h2_config)
+
+    def headers(self, path: str, token: str) -> list[tuple[str, str]]:
+        """The headers of a call that bypasses grpclib."""
+        target = [(":method", "POST"), (":scheme", self._scheme), (":path", path), (":authority", self._authority)]
+        return [*target, ("te", "trailers"), ("content-type", "application/grpc"), *authorization(token)]
+
     async def _handshake(self) -> None:
         _, self.protocol = await self._loop.create_connection(
-            lambda: _Protocol(grpclib.client.Handler(), self._config, self._h2_config),
+            self.new_protocol,
             sock=self._socket,
             ssl=self._ssl,
             server_hostname=self._server_name,

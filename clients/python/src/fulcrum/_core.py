@@ -14,10 +14,10 @@ from fulcrum._client_id import ClientId
 from fulcrum._history import ANSWERED, NO_RESPONSE, History, State, state_after
 from fulcrum._pipeline import Router
 from fulcrum._routers import Choice, Routers
-from fulcrum._runtime import Closing, forget_closed_loops, now, spawn
+from fulcrum._runtime import Closing, forget_closed_loops, now, on_loop, sleep, spawn
 from fulcrum._session import Session
 from fulcrum._settings import Address, Credentials
-from fulcrum._threads import background_loop
+from fulcrum._threads import background_loop, started_loop
 from fulcrum._wire import AWAIT_LOCK, SCAN, WATCH, Method, R, Seconds, seconds
 from fulcrum.errors import FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import kv_pb2 as kv
@@ -36,6 +36,8 @@ NEW_ID_CODES = ("OUTCOME_EXPIRED", "IDEMPOTENCY_KEY_REUSED")
 # Routers report the progress of a watch within 10 s. Behind a proxy that answers pings, only this limit shows a frozen
 # router. It applies once until the next progress, so that a slow message still arrives.
 WATCH_SILENCE_MAX = 12.0
+
+BatchResponse = kv.BatchGetResponse | kv.BatchWriteResponse
 
 
 def backoff(failures: int) -> float:
@@ -91,7 +93,7 @@ class Retries:
 
         is_transient = (is_lost or isinstance(error, UnavailableError)) and error.code not in FINAL_CODES
         if is_transient and now() + pause < self.deadline:
-            await asyncio.sleep(pause)
+            await sleep(pause)
             is_allowed = not is_lost or await self._may_repeat_after_loss()
             if is_allowed and now() < self.deadline:
                 return
@@ -146,14 +148,22 @@ class Core:
             lasting.call_soon_threadsafe(lambda: self._is_closed or self._routers().current())
         return self._loops.setdefault(asyncio.get_running_loop(), Routers(self._choice, self._credentials))
 
-    def _observe_items(self, response: Message, router: Router, deadline: float) -> State:
+    def _direct_router(self) -> Router | None:
+        """The router for an attempt in the thread of a synchronous caller. `None` on an event loop."""
+        if asyncio._get_running_loop():
+            return None
+        loop = started_loop()
+        routers = self._loops.get(loop) if loop else None
+        return routers.settled() if routers else None
+
+    async def _observe_items(self, response: BatchResponse, router: Router | None, deadline: float) -> State:
         """The response to a batch reports its failures per item. Returns the state of the call."""
         state = ANSWERED
-        if isinstance(response, (kv.BatchGetResponse, kv.BatchWriteResponse)):
-            for item in response.items:
-                if item.HasField("error"):
-                    self._observe(item.error.code, router, deadline)
-                    state = max(state, state_after(item.error))
+        for item in response.items:
+            if item.HasField("error"):
+                await on_loop()
+                self._observe(item.error.code, router, deadline)
+                state = max(state, state_after(item.error))
         return state
 
     def _observe(self, code: str, router: Router | None, deadline: float) -> None:
@@ -174,12 +184,20 @@ class Core:
             state = NO_RESPONSE
             sent = history.begin_request() if history else None
             try:
-                with self._routers().current() as router:
-                    response = await router.call(method, request, retries.deadline, sent)
-                state = self._observe_items(response, router, retries.deadline)
+                router = self._direct_router()
+                response = router.call_directly(method, request, retries.deadline, sent) if router else None
+                if response is None:
+                    router = None
+                    await on_loop()
+                    with self._routers().current() as router:
+                        response = await router.call(method, request, retries.deadline, sent)
+                state = ANSWERED
+                if isinstance(response, BatchResponse):
+                    state = await self._observe_items(response, router, retries.deadline)
                 return response
             except FulcrumError as error:
                 state = state_after(error.details)
+                await on_loop()
                 self._observe(error.code, router, retries.deadline)
                 failure = error
             finally:
@@ -231,6 +249,11 @@ class Core:
 
     async def client_id(self, deadline: float) -> ClientId:
         """Returns the id for a new call."""
+        direct = self._direct_router()
+        if direct and (current := direct.usable_id()) and now() < current.renew_at:
+            return current
+
+        await on_loop()
         routers = self._routers()
         if current := routers.current().usable_id():
             if now() < current.renew_at:

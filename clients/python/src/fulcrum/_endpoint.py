@@ -13,7 +13,7 @@ import grpclib.client
 from google.protobuf.message import Message
 from grpclib.const import Cardinality, Status
 
-from fulcrum._connection import REFUSED, Connection, open_connection
+from fulcrum._connection import REFUSED, Connection, authorization, open_connection
 from fulcrum._runtime import cancel, current_trace, detach, now
 from fulcrum._settings import Address, Credentials
 from fulcrum._wire import Method, R, error_of
@@ -157,13 +157,12 @@ class Endpoint:
 def _new_call(
     connection: Connection, method: Method[Any], token: str, deadline: float, history: CallHistory | None
 ) -> Call:
-    headers: dict[str, str | bytes] = {"authorization": f"Bearer {token}"} if token else {}
+    headers: dict[str, str | bytes] = dict(authorization(token))
     if trace := current_trace():
         headers["traceparent"] = f"00-{trace[:16].hex()}-{trace[16:24].hex()}-{trace[24:].hex()}"
     if history is not None:
         headers["fulcrum-call-bin"] = history.SerializeToString()
 
-    path = f"/fulcrum.v1.{method.name}"
     timeout = None if deadline == math.inf else min(max(deadline - now(), CALL_TIMEOUT_MIN), CALL_TIMEOUT_MAX)
     kind = Cardinality.STREAM_STREAM
-    return connection.request(path, kind, Message, method.response, timeout=timeout, metadata=headers)
+    return connection.request(method.path, kind, Message, method.response, timeout=timeout, metadata=headers)

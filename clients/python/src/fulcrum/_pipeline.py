@@ -2,31 +2,29 @@
 
 import asyncio
 import contextlib
-from dataclasses import dataclass
 from typing import Any, Self, cast
 
 from google.protobuf.message import Message
 
 from fulcrum._client_id import ClientId
 from fulcrum._connection import Connection
-from fulcrum._endpoint import Call, Endpoint
-from fulcrum._runtime import cancel, current_trace, detach, now, spawn
+from fulcrum._direct import IS_SUPPORTED, DirectConnection
+from fulcrum._endpoint import CONNECT_EVERY, Call, Endpoint
+from fulcrum._pipeline_stream import Answer, PipelineMethod, PipelineStream, UnsentCall
+from fulcrum._runtime import cancel, detach, now, spawn
 from fulcrum._settings import Address, Credentials
-from fulcrum._wire import BATCH_MAX, CALL_BYTES_MAX, KV_PIPELINE, OPEN_SESSION, Method, R, error_of
+from fulcrum._threads import in_thread
+from fulcrum._wire import BATCH_MAX, OPEN_SESSION, Method, R, error_of
 from fulcrum.errors import FulcrumError, UnavailableError, UnknownOutcomeError
-from fulcrum.v1 import kv_pb2 as kv, transactions_pb2 as txn
+from fulcrum.v1 import kv_pb2 as kv
 from fulcrum.v1.types_pb2 import CallHistory
 
 # A larger request gets its own gRPC call, so that it does not delay others.
 PIPELINED_BYTES_MAX = 64 << 10
 # With this size, a message of batches stays below the router's limit for decoded lists.
 MESSAGE_BYTES_MAX = 256 << 10
-# The longest deadline that a router allows, in seconds.
-DEADLINE_MAX = 60
-# The id, deadline, trace and framing of a call need at most this many bytes.
-CALL_OVERHEAD_BYTES = 64
-# Seconds between two checks whether the token has changed.
-TOKEN_CHECK_EVERY = 1.0
+# A direct connection opens after this many synchronous calls without one, so a short program never pays for it.
+DIRECT_AFTER_CALLS = 16
 
 
 class Router(Endpoint):
@@ -41,7 +39,11 @@ class Router(Endpoint):
         self.is_left = False
         self.client_id: ClientId | None = None
         self._id_connection: Connection | None = None
-        self._pipelines: dict[Method[Any], Pipeline] = {}
+        self._pipelines: dict[PipelineMethod, Pipeline] = {}
+        self._loop = asyncio.get_running_loop()
+        self._direct: DirectConnection | None = None
+        self._direct_task: asyncio.Future[None] | None = None
+        self._calls_without_direct = 0
 
     def __enter__(self) -> Self:
         self.users += 1
@@ -83,75 +85,86 @@ class Router(Endpoint):
             pipeline = Pipeline(self, method.pipeline)
             self._pipelines[method.pipeline] = pipeline
 
-        answer = await pipeline.call(method.field, request, size, deadline, history)
+        return cast(R, self._response(await pipeline.call(method.field, request, size, deadline, history), pipeline))
+
+    def call_directly(
+        self, method: Method[R], request: Message, deadline: float, history: CallHistory | None
+    ) -> R | None:
+        """Makes one attempt of a call in the caller's thread. After `None`, nothing was sent, and `call` must do it."""
+        if not (method.pipeline and IS_SUPPORTED):
+            return None
+        if direct := self._direct:
+            answered = direct.call(method.pipeline, method.field, request, deadline, history)
+            return cast(R, self._response(*answered)) if answered else None
+
+        self._calls_without_direct += 1
+        if self._calls_without_direct >= DIRECT_AFTER_CALLS:
+            self._calls_without_direct = 0
+            self._loop.call_soon_threadsafe(self._open_direct)
+        return None
+
+    def _open_direct(self) -> None:
+        main = next(filter(Connection.accepts_calls, self._connections), None)
+        if main and (not self._direct_task or self._direct_task.done()):
+            self._direct_task = detach(self._keep_direct(main))
+
+    async def _keep_direct(self, main: Connection) -> None:
+        """Calls use the event loop while a direct connection is missing, so its failure needs no report."""
+        if self.is_left:
+            return
+        try:
+            with contextlib.suppress(OSError), self:
+                self._direct = DirectConnection(self, main, await in_thread(main.connect_again, self.credentials))
+                await self._direct.keep_open(lambda: not self.is_left)
+        finally:
+            self._direct = None
+        await asyncio.sleep(CONNECT_EVERY)
+
+    def _response(self, answer: Answer, pipeline: PipelineStream) -> Any:
         field = answer.WhichOneof("answer")
-        if field in ("error", None):
+        if field is None or field == "error":
             if answer.error.code == "RECONNECT":
                 pipeline.retire()
             raise self.unless_token_changed(error_of(answer.error), pipeline.token)
-        return cast(R, getattr(answer, field))
+        return getattr(answer, field)
 
     def close(self) -> None:
+        if self._direct_task:
+            cancel(self._direct_task)
         for pipeline in self._pipelines.values():
             cancel(pipeline.reader)
         super().close()
 
 
-@dataclass(slots=True)
-class _UnsentCall:
-    field: str
-    """The field of the request in a message of the pipeline."""
-    request: Message
-    size: int
-    deadline: float
-    trace: bytes
-    history: CallHistory | None
-
-
-class Pipeline:
+class Pipeline(PipelineStream):
     """One stream. Each unsent call has a caller that waits for it, and leaves the queue at its deadline.
 
-    The stream keeps the token that opened it. After a change of the token, or before a proxy's limit of bytes, it
-    completes its calls and ends. A new stream takes the later calls.
+    A retired stream completes its calls and ends. A new stream takes the later calls.
     """
 
-    def __init__(self, endpoint: Endpoint, method: Method[Any]) -> None:
-        self.token = endpoint.credentials.token()
-        self._token_checked_at = now()
-        self._bytes_left = CALL_BYTES_MAX
+    def __init__(self, endpoint: Endpoint, method: PipelineMethod) -> None:
+        super().__init__(method, endpoint.credentials)
         self._is_open = True
-        self._is_retired = False
         self._endpoint = endpoint
-        self._method = method
         self._loop = asyncio.get_running_loop()
 
-        self._last_id = 0
-        self._unsent: dict[int, _UnsentCall] = {}
+        self._unsent: dict[int, UnsentCall] = {}
         self._has_unsent = asyncio.Event()
         self._callers: dict[int, asyncio.Future[Any]] = {}
         self._writer: asyncio.Future[None] | None = None
         self.reader = detach(self._read())
 
     def accepts_calls(self) -> bool:
-        if self.token and now() >= self._token_checked_at + TOKEN_CHECK_EVERY:
-            self._token_checked_at = now()
-            self._is_retired |= self._endpoint.credentials.token() != self.token
-
-        if self._is_retired or self._bytes_left <= 0:
-            self.retire()
-        return self._is_open and not self._is_retired
+        return super().accepts_calls() and self._is_open
 
     def retire(self) -> None:
-        self._is_retired = True
+        super().retire()
         self._has_unsent.set()
 
     async def call(self, field: str, request: Message, size: int, deadline: float, history: CallHistory | None) -> Any:
-        if history is not None:
-            size += history.ByteSize()
-        self._last_id += 1
-        call_id = self._last_id
-        self._unsent[call_id] = _UnsentCall(field, request, size, deadline, current_trace(), history)
-        self._bytes_left -= size + CALL_OVERHEAD_BYTES
+        call = self.new_call(field, request, size, deadline, history)
+        call_id = call.id
+        self._unsent[call_id] = call
         self._has_unsent.set()
 
         answer = self._loop.create_future()
@@ -169,8 +182,9 @@ class Pipeline:
             self._writer = spawn(self._write(call))
 
         failure = None
+        method: Method[Any] = self.method
         try:
-            async for message in self._endpoint.responses(self._method, start_writing):
+            async for message in self._endpoint.responses(method, start_writing):
                 for answer in message.answers:
                     if (caller := self._callers.get(answer.id)) and not caller.done():
                         caller.set_result(answer)
@@ -198,22 +212,13 @@ class Pipeline:
                 self.reader.cancel()
 
     def _take_message(self) -> Message:
-        message = kv.PipelineRequest() if self._method is KV_PIPELINE else txn.TransactionPipelineRequest()
-        add = message.ops.add if isinstance(message, kv.PipelineRequest) else message.calls.add
+        message = self.new_message()
         total_size = 0
-        sent_at = now()
 
         for call_id in list(self._unsent)[:BATCH_MAX]:
             call = self._unsent.pop(call_id)
             if not self._callers[call_id].done():
-                time_left = min(call.deadline - sent_at, DEADLINE_MAX)
-                # 0 would select the router's default.
-                deadline_ms = max(int(time_left * 1000), 1)
-                sent = add(id=call_id, deadline_ms=deadline_ms, **{call.field: call.request})
-                if call.trace:
-                    sent.trace = call.trace
-                if call.history is not None:
-                    sent.history.CopyFrom(call.history)
+                call.add_to(message)
 
             total_size += call.size
             if total_size > MESSAGE_BYTES_MAX:

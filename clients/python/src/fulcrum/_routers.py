@@ -106,6 +106,12 @@ class Routers:
             self._follow_choice()
         return self._current
 
+    def settled(self) -> Router | None:
+        """Like `current`, for other threads. Returns `None` if the event loop must first update the connections."""
+        self._is_used = True
+        router = self._current
+        return router if self._planner and not self._planner.done() and router.index == self._choice.index else None
+
     def has_returned_from(self, router: Router) -> bool:
         """Whether `router` is a spare, and the first router serves the client again."""
         current = self.current()

@@ -6,6 +6,7 @@ import contextvars
 import functools
 import sys
 import time
+import types
 import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from typing import Any, TypeVar, cast
@@ -39,6 +40,18 @@ def spawn[T](work: Awaitable[T]) -> asyncio.Future[T]:
 def detach[T](work: Awaitable[T]) -> asyncio.Future[T]:
     """Like `spawn`, for a task that outlives the call. It joins neither the trace nor the transaction of the caller."""
     return contextvars.Context().run(spawn, work)
+
+
+@types.coroutine
+def on_loop() -> Generator[None]:
+    """Moves a coroutine of `run_eagerly` to the background loop. It must precede each use of asyncio."""
+    if not asyncio._get_running_loop():
+        yield
+
+
+async def sleep(seconds: float) -> None:
+    await on_loop()
+    await asyncio.sleep(seconds)
 
 
 def deferred[T](name: str, start: Callable[[], Awaitable[T]]) -> Pending[T]:

@@ -1,4 +1,4 @@
-"""The synchronous client. Each call runs its asyncio counterpart on the background loop, and shares its docs.
+"""The synchronous client. Each call runs its asyncio counterpart, and shares its docs.
 
 Iterators, codecs and functions of the application run in the caller's thread, because they may block or query a
 database. Calls whose type depends on the codec have their own signature, which a type checker cannot derive.
@@ -17,7 +17,7 @@ from fulcrum._keyspace import DeleteKey, K
 from fulcrum._results import Batch, Change, Entry, HeldLock, Row, Written
 from fulcrum._runtime import Pending, now
 from fulcrum._scope import Scope
-from fulcrum._threads import in_caller, run
+from fulcrum._threads import in_caller, run, run_eagerly
 from fulcrum._transaction import Handle
 from fulcrum._wire import (
     BatchOptions,
@@ -56,6 +56,10 @@ def _blocking[**P, T](method: Callable[Concatenate[Any, P], Pending[T]]) -> Call
     return _derive(method, run)
 
 
+def _eager[**P, T](method: Callable[Concatenate[Any, P], Pending[T]]) -> Callable[Concatenate[Any, P], T]:
+    return _derive(method, run_eagerly)
+
+
 class _Wrapper:
     def __init_subclass__(cls) -> None:
         """Copies missing docs from the asyncio class of the same name."""
@@ -80,7 +84,7 @@ class Scan[V = bytes](_Wrapper):
         async def advance() -> Batch[Row[V]] | None:
             return await anext(pages, None)
 
-        return iter(lambda: run(advance()), None)
+        return iter(lambda: run_eagerly(advance()), None)
 
 
 class Watch[V = bytes](_Wrapper):
@@ -176,10 +180,10 @@ class Keyspace[V = bytes](_Wrapper):
         return Keyspace(self._inner.with_session(token))
 
     def get(self, key: Key, **options: Unpack[ReadOptions]) -> Entry[V] | None:
-        return run(self._inner.get(key, **options))
+        return run_eagerly(self._inner.get(key, **options))
 
     def siblings(self, key: Key, **options: Unpack[ReadOptions]) -> Entry[V]:
-        return run(self._inner.siblings(key, **options))
+        return run_eagerly(self._inner.siblings(key, **options))
 
     @overload
     def put(
@@ -199,7 +203,7 @@ class Keyspace[V = bytes](_Wrapper):
         self, key: Key, value: Any, *, ttl: Seconds = None, keep_expiry: bool = False, **options: Unpack[WriteOptions]
     ) -> Written:
         request = self._inner._put_request(key, value, ttl, keep_expiry)
-        return run(self._access.replace(request, options, self._access.core.deadline(options.get("timeout"))))
+        return run_eagerly(self._access.replace(request, options, self._access.core.deadline(options.get("timeout"))))
 
     def update(
         self, key: Key, merge: Callable[[list[V]], V | DeleteKey], *, ttl: Seconds = None, timeout: Seconds = None
@@ -207,10 +211,10 @@ class Keyspace[V = bytes](_Wrapper):
         def change(entry: Row[V]) -> bytes | None:
             return self._inner._encode_merged(merge(entry.values))
 
-        return run(self._inner._update(key, lambda entry: in_caller(change, entry), ttl, timeout))
+        return run_eagerly(self._inner._update(key, lambda entry: in_caller(change, entry), ttl, timeout))
 
     def get_many(self, keys: Iterable[Key], **options: Unpack[BatchOptions]) -> Batch[Row[V] | None]:
-        return run(self._inner.get_many(keys, **options))
+        return run_eagerly(self._inner.get_many(keys, **options))
 
     @overload
     def put_many(
@@ -229,10 +233,10 @@ class Keyspace[V = bytes](_Wrapper):
         self, values: Mapping[K, Any], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
     ) -> Batch[int]:
         request = self._inner._puts_request(values, ttl, keep_expiry)
-        return run(self._access.write_many(request, self._access.core.deadline(timeout)))
+        return run_eagerly(self._access.write_many(request, self._access.core.deadline(timeout)))
 
     def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Batch[int]:
-        return run(self._inner.delete_many(keys, timeout=timeout))
+        return run_eagerly(self._inner.delete_many(keys, timeout=timeout))
 
     def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> Scan[V]:
         return Scan(self._inner.scan(prefix, **options))
@@ -275,10 +279,10 @@ class Keyspace[V = bytes](_Wrapper):
         return run(self._inner.locks(timeout=timeout))
 
     session_token = _plain(aio.Keyspace.session_token)
-    delete = _blocking(aio.Keyspace.delete)
-    increment = _blocking(aio.Keyspace.increment)
-    touch = _blocking(aio.Keyspace.touch)
-    count = _blocking(aio.Keyspace.count)
+    delete = _eager(aio.Keyspace.delete)
+    increment = _eager(aio.Keyspace.increment)
+    touch = _eager(aio.Keyspace.touch)
+    count = _eager(aio.Keyspace.count)
     delete_prefix = _blocking(aio.Keyspace.delete_prefix)
     delete_range = _blocking(aio.Keyspace.delete_range)
     lease = _derive(aio.Keyspace.lease, Lease)
@@ -295,10 +299,10 @@ class Transaction(_Wrapper):
         """The receipts of the commit, after it has succeeded."""
 
     def get(self, keyspace: Handle[V] | str, key: Key) -> Row[V] | None:
-        return run(self._inner.get(keyspace, key))
+        return run_eagerly(self._inner.get(keyspace, key))
 
     def get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> list[Row[V] | None]:
-        return run(self._inner.get_many(keyspace, keys))
+        return run_eagerly(self._inner.get_many(keyspace, keys))
 
     def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[Range]) -> list[Row[V]]:
         return run(self._inner.scan(keyspace, prefix, **options))
@@ -333,17 +337,17 @@ class Snapshot(_Wrapper):
         self._token = inner._token
 
     def get(self, keyspace: Handle[V] | str, key: Key, *, timeout: Seconds = None) -> Entry[V] | None:
-        return run(self._inner.get(keyspace, key, timeout=timeout))
+        return run_eagerly(self._inner.get(keyspace, key, timeout=timeout))
 
     def get_many(
         self, keyspace: Handle[V] | str, keys: Iterable[Key], *, timeout: Seconds = None
     ) -> Batch[Row[V] | None]:
-        return run(self._inner.get_many(keyspace, keys, timeout=timeout))
+        return run_eagerly(self._inner.get_many(keyspace, keys, timeout=timeout))
 
     def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]) -> Scan[V]:
         return Scan(self._inner.scan(keyspace, prefix, **options))
 
-    count = _blocking(aio.Snapshot.count)
+    count = _eager(aio.Snapshot.count)
     close = _blocking(aio.Snapshot.close)
     __exit__ = _blocking(aio.Snapshot.__aexit__)
 
@@ -393,7 +397,7 @@ class Client(_Wrapper):
         if outer := Scope.current(self._inner._core):
             with outer.joined() as t, outer.inner_sync_call:
                 return attempt(t)
-        return run(self._inner.transact(lambda t: in_caller(attempt, t), timeout=timeout))
+        return run_eagerly(self._inner.transact(lambda t: in_caller(attempt, t), timeout=timeout))
 
     @overload
     def transactional(self, function: Callable[Concatenate[Transaction, P], T]) -> Callable[P, T]: ...

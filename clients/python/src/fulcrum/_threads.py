@@ -17,7 +17,7 @@ import os
 import sys
 from collections.abc import Callable
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
 from fulcrum._runtime import Pending, spawn
 
@@ -33,6 +33,10 @@ class _Loop(asyncio.SelectorEventLoop):
 _loops: dict[int, _Loop] = {}
 # Passes a job to the thread that waits for the current task. `None` on a temporary loop.
 _caller: contextvars.ContextVar[Callable[[Job], None] | None] = contextvars.ContextVar("caller")
+# The threads that are in `run_eagerly`.
+_calling_threads: set[int] = set()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_calling_threads.clear)
 
 
 def unpatched(module: ModuleType, name: str) -> Any:
@@ -51,6 +55,10 @@ def _start_thread(function: Callable[[], object]) -> bool:
     except RuntimeError:
         return False
     return True
+
+
+def started_loop() -> _Loop | None:
+    return _loops.get(os.getpid())
 
 
 def background_loop() -> _Loop | None:
@@ -96,9 +104,13 @@ class _GreenletQueue:
                 return self._jobs.get(timeout=3600)
 
 
-def _job_queue() -> _queue.SimpleQueue[Job] | _GreenletQueue:
+def _uses_gevent() -> bool:
     monkey = sys.modules.get("gevent.monkey")
-    if monkey and monkey.is_module_patched("socket"):
+    return bool(monkey and monkey.is_module_patched("socket"))
+
+
+def _job_queue() -> _queue.SimpleQueue[Job] | _GreenletQueue:
+    if _uses_gevent():
         gevent = sys.modules["gevent"]
         # A finalizer can run in the hub, which cannot switch to other greenlets.
         if gevent.getcurrent() is not gevent.get_hub():
@@ -121,7 +133,7 @@ def run[T](work: Pending[T], undo: Callable[[T], Pending[object]] | None = None)
 
     def start() -> None:
         _caller.set(jobs.put)
-        tasks.append(loop.create_task(work))
+        tasks.append(loop.create_task(work, eager_start=True))
         tasks[0].add_done_callback(lambda _: jobs.put(None))
 
     def abandon() -> None:
@@ -139,6 +151,28 @@ def run[T](work: Pending[T], undo: Callable[[T], Pending[object]] | None = None)
         loop.call_soon_threadsafe(abandon)
         raise
     return tasks[0].result()
+
+
+def run_eagerly[T](work: Pending[T]) -> T:
+    """Like `run`, but the coroutine runs in this thread until it awaits `on_loop`.
+
+    On a direct connection, most calls never do. Sessions and client ids rely on the GIL when threads share them.
+    """
+    if asyncio._get_running_loop() or sys.is_finalizing() or _uses_gevent() or not sys._is_gil_enabled():
+        return run(work)
+
+    thread = _thread.get_ident()
+    try:
+        _calling_threads.add(thread)
+        # On the loop, concurrent calls share their messages, which saves more.
+        if len(_calling_threads) == 1:
+            try:
+                work.send(None)
+            except StopIteration as end:
+                return cast("T", end.value)
+        return run(work)
+    finally:
+        _calling_threads.discard(thread)
 
 
 def _run_here[T](work: Pending[T]) -> T:
@@ -172,7 +206,7 @@ def _end_tasks(loop: _Loop) -> None:
 
 async def in_caller[T](function: Callable[..., T], *arguments: object) -> T:
     """Runs a function of the application in the thread that waits in `run`. There it may block and call the client."""
-    return await _delegate(_caller.get(), function, *arguments)
+    return await _delegate(_caller.get() if asyncio._get_running_loop() else None, function, *arguments)
 
 
 async def in_thread[T](function: Callable[..., T], *arguments: object) -> T:

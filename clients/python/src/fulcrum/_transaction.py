@@ -1,6 +1,5 @@
 """Transactions. The client buffers the writes, and the commit checks that no read has changed."""
 
-import asyncio
 import contextlib
 import functools
 import inspect
@@ -19,7 +18,7 @@ from fulcrum._increments import apply_increment, combine_increments
 from fulcrum._keys import OMITTED, Key, encode_key, encode_keys, shown
 from fulcrum._reader import Place, Reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
-from fulcrum._runtime import Pending, deferred, now
+from fulcrum._runtime import Pending, deferred, now, sleep
 from fulcrum._scanned import RangeScan, ScannedRows, Span, contains
 from fulcrum._scope import OuterCall, Scope, check_outside_transaction
 from fulcrum._session import Session
@@ -118,7 +117,8 @@ class Transaction:
         if missing:
             observed = await self._read(self._reader.get(missing))
             # Of two concurrent reads of a key, the first response counts.
-            self._reads = dict(zip(missing, observed, strict=True)) | self._reads
+            for place, found in zip(missing, observed, strict=True):
+                self._reads.setdefault(place, found)
         return [self._overlay(place, self._reads.get(place), _codec_of(keyspace)) for place in places]
 
     @_tracked
@@ -273,8 +273,7 @@ class Transaction:
     def _place(self, keyspace: Handle[Any] | str, key: Key) -> Place:
         if self._has_ended:
             raise InvalidError("the transaction has ended; nothing was applied; use it only inside its function")
-        if self._outer_call.pid != os.getpid():
-            raise InvalidError("the transaction belongs to the parent process; nothing was applied; start a new one")
+        self._check_process()
 
         if isinstance(keyspace, str):
             name = keyspace
@@ -285,6 +284,10 @@ class Transaction:
             raise TypeError(f"the first argument must be a keyspace or its name, not {type(keyspace).__name__}")
         self._reader.sessions[name].add(self._core.sessions[name])
         return name, encode_key(key)
+
+    def _check_process(self) -> None:
+        if self._outer_call.pid != os.getpid():
+            raise InvalidError("the transaction belongs to the parent process; nothing was applied; start a new one")
 
     def _written_sessions(self) -> list[Session]:
         return [session for name in {name for name, _ in self._writes} for session in self._reader.sessions[name]]
@@ -379,6 +382,7 @@ class Transaction:
     async def _commit(self, lookup_deadline: float) -> txn.CommitResponse:
         request = self._request
         self._has_ended = True
+        self._check_process()
         if self._failure:
             raise self._failure
         # Only the transaction of another client can enclose this one.
@@ -392,7 +396,8 @@ class Transaction:
         if now() > self._begun + AGE_MAX:
             raise TransactionAbortedError(f"the attempt took more than {AGE_MAX:g} s")
 
-        for (name, key), observed in self._reads.items():
+        # The read of another thread can still arrive.
+        for (name, key), observed in self._reads.copy().items():
             request.reads.add(keyspace=name, key=key, version=observed.version, exists=observed.HasField("value"))
         for (name, key), write in self._writes.items():
             request.writes.add(keyspace=name, write=write).write.key = key
@@ -526,7 +531,7 @@ async def _run_attempts[T](
             reader.release()
 
         aborted = transaction
-        await asyncio.sleep(pause)
+        await sleep(pause)
 
 
 async def rewrite_in_transaction(
@@ -567,4 +572,4 @@ async def rewrite_in_transaction(
         pause = backoff(transaction.attempt)
         if now() + 2 * pause >= min(deadline, history.begun + AGE_MAX):
             return None
-        await asyncio.sleep(pause)
+        await sleep(pause)

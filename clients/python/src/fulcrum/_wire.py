@@ -33,6 +33,10 @@ class Method[R: Message]:
     field: str = ""
     """The field of the request in a message of the pipeline."""
 
+    @property
+    def path(self) -> str:
+        return f"/fulcrum.v1.{self.name}"
+
 
 KV_PIPELINE = Method("Kv/Pipeline", kv.PipelineResponse)
 OPEN_SESSION = Method("Kv/OpenSession", kv.OpenSessionResponse)
