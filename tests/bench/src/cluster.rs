@@ -16,6 +16,7 @@ mod work;
 
 mod etcd;
 mod fulcrum;
+mod grpc;
 mod redis;
 
 use crate::Plan;

@@ -49,6 +49,29 @@ pub(crate) fn median(mut figures: Vec<f64>) -> f64 {
     figures.get(figures.len().saturating_sub(1) / 2).copied().unwrap_or(0.0)
 }
 
+/// The ratio of two systems' figures.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub(crate) struct Ratio {
+    /// The ratio of their medians.
+    pub(crate) ratio: f64,
+    /// The lowest and the highest ratio within one round.
+    range: [f64; 2],
+}
+
+impl Ratio {
+    /// Divides `own` by `theirs`. Each has one figure per round. Returns `None` if there is no round.
+    pub(crate) fn of(own: &[f64], theirs: &[f64]) -> Option<Self> {
+        let rounds = || own.iter().zip(theirs).map(|(own, theirs)| own / theirs);
+        let range = [rounds().reduce(f64::min)?, rounds().reduce(f64::max)?];
+        Some(Self { ratio: median(own.to_vec()) / median(theirs.to_vec()), range })
+    }
+
+    /// The cells of a table for the ratio and its range.
+    pub(crate) fn cells(self) -> [String; 2] {
+        [format!("{:.2}", self.ratio), format!("{:.2}-{:.2}", self.range[0], self.range[1])]
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -61,6 +84,12 @@ mod tests {
         assert_eq!(row.clone().at_most(0.4).passes(), Some(false));
         let text = table(&[row.at_most(0.25)]);
         assert!(text.contains("0.50 of echo") && text.contains("MISS"), "{text}");
+    }
+
+    #[test]
+    fn the_range_of_a_ratio_compares_figures_of_the_same_round() {
+        assert_eq!(Ratio::of(&[8.0, 2.0, 6.0], &[1.0, 4.0, 3.0]), Some(Ratio { ratio: 2.0, range: [0.5, 8.0] }));
+        assert_eq!(Ratio::of(&[8.0], &[]), None);
     }
 
     #[test]

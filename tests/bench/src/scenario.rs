@@ -94,6 +94,13 @@ pub(crate) async fn put(keyspace: &Keyspace, number: u64, value: Bytes) -> Resul
     Ok(())
 }
 
+/// Fails unless a read has returned `count` values of the right size.
+pub(crate) fn check_values<'a>(values: impl Iterator<Item = &'a [u8]>, count: u64) -> Result<()> {
+    let found = values.filter(|value| value.len() == VALUE_BYTES).count() as u64;
+    ensure!(found == count, "a read returned {found} values of {VALUE_BYTES} bytes, expected {count}");
+    Ok(())
+}
+
 /// Parses the value of an account.
 pub(crate) fn balance(value: Option<&[u8]>) -> Result<i64> {
     let value = value.context("an account is missing")?;

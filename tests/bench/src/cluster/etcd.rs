@@ -1,14 +1,14 @@
 //! The etcd cluster that Fulcrum is compared with. It has three members, and acknowledges a put after an fsync on a
 //! majority.
 //!
-//! The callers share 16 connections to the leader, so that no member forwards requests. Gets are linearizable.
+//! The callers share 16 connections to the leader, so that no member forwards requests. Reads are linearizable.
 
 use super::driver::{self, CLIENTS, Sample, Turn};
 use super::sandbox::{Sandbox, until_ready};
-use super::work::Work;
-use crate::scenario::{self, VALUE, VALUE_BYTES};
-use anyhow::{Result, bail, ensure};
-use etcd_client::{Client, KvClient, Txn, TxnOp};
+use super::work::{SCAN_ROWS, Work};
+use crate::scenario::{self, VALUE};
+use anyhow::{Result, bail};
+use etcd_client::{Client, GetOptions, KeyValue, KvClient, Txn, TxnOp};
 use fastrand::Rng;
 use fulcrum_lab::ycsb::Caller;
 use fulcrum_test_support::etcd;
@@ -53,17 +53,21 @@ impl Members {
             urls.push(url);
         }
         let members = Self { urls, _servers: servers };
-        until_ready("etcd", async || members.leader().await.map(drop)).await?;
+        until_ready("etcd", async || members.leader_url().await.map(drop)).await?;
         Ok(members)
     }
 
     /// Opens a new connection to the leader.
     async fn leader(&self) -> Result<Client> {
+        Ok(Client::connect([self.leader_url().await?], None).await?)
+    }
+
+    async fn leader_url(&self) -> Result<&str> {
         for url in &self.urls {
             let mut client = Client::connect([url.as_str()], None).await?;
             let status = client.status().await?;
             if status.header().map(|header| header.member_id()) == Some(status.leader()) {
-                return Ok(client);
+                return Ok(url);
             }
         }
         bail!("etcd has no leader")
@@ -87,16 +91,25 @@ impl Etcd {
         Ok(Self { version, members, keys })
     }
 
+    /// The URL of the current leader.
+    pub(super) async fn leader_url(&self) -> Result<String> {
+        self.members.leader_url().await.map(str::to_owned)
+    }
+
     /// Returns a client for each caller. The clients share up to 16 new connections.
     async fn clients(&self, callers: usize) -> Result<Vec<KvClient>> {
+        let url = self.members.leader_url().await?;
         let mut connections = Vec::new();
         for _ in 0..CLIENTS.min(callers) {
-            connections.push(self.members.leader().await?);
+            let mut client = Client::connect([url], None).await?;
+            // The client connects at its first call.
+            client.status().await?;
+            connections.push(client);
         }
         Ok(connections.iter().cycle().take(callers).map(Client::kv_client).collect())
     }
 
-    /// Measures puts or gets.
+    /// Measures puts, gets or scans.
     pub(super) async fn measure(&self, turn: Turn) -> Result<Sample> {
         let clients = self.clients(turn.callers).await?;
         let callers = clients.into_iter().map(|client| EtcdCaller { client, work: turn.work, keys: self.keys });
@@ -122,14 +135,18 @@ struct EtcdCaller {
 
 impl Caller for EtcdCaller {
     async fn call(&mut self, draw: &mut Rng) -> Result<()> {
+        if self.work == Work::Scan {
+            let first = draw.u64(..self.keys - SCAN_ROWS);
+            let range = GetOptions::new().with_range(scenario::key(first + SCAN_ROWS));
+            let got = self.client.get(scenario::key(first), Some(range)).await?;
+            return scenario::check_values(got.kvs().iter().map(KeyValue::value), SCAN_ROWS);
+        }
         let key = scenario::key(draw.u64(..self.keys));
         if self.work.is_get() {
             let got = self.client.get(key, None).await?;
-            let found = got.kvs().first().is_some_and(|pair| pair.value().len() == VALUE_BYTES);
-            ensure!(found, "a key has no value of {VALUE_BYTES} bytes");
-        } else {
-            self.client.put(key, VALUE, None).await?;
+            return scenario::check_values(got.kvs().iter().map(KeyValue::value), 1);
         }
+        self.client.put(key, VALUE, None).await?;
         Ok(())
     }
 }

@@ -5,9 +5,10 @@
 
 use super::ClusterOptions;
 use super::driver::{self, CLIENTS, CpuTimes, Sample, Turn};
+use super::grpc;
 use super::processes::{Processes, ROUTER};
 use super::sandbox::{Sandbox, until_ready};
-use super::work::{ACCOUNTS, HOT_ACCOUNTS, Work};
+use super::work::{ACCOUNTS, HOT_ACCOUNTS, SCAN_ROWS, Work};
 use crate::Plan;
 use crate::process::{cpu_seconds, cpu_seconds_of, resident_mib_of};
 use crate::scenario::{self, FEW_KEYS, VALUE_BYTES, annotate, balance};
@@ -82,6 +83,10 @@ impl Fulcrum {
 
     /// Measures the workload of `turn`, which can be of any kind. Gets and puts use the large keyspace.
     pub(super) async fn measure(&self, turn: Turn) -> Result<Sample> {
+        if matches!(turn.work, Work::GrpcPut | Work::GrpcGet) {
+            let callers = grpc::callers(self.processes.router_address(), LARGE, self.keys, turn).await?;
+            return driver::measure(callers, turn, || self.cpu_times()).await;
+        }
         self.measure_in(LARGE, self.keys, turn).await
     }
 
@@ -188,6 +193,8 @@ impl Caller for FulcrumCaller {
             Work::Get => scenario::get(&self.keyspace, draw.u64(..self.keys)).await,
             Work::PipelinedPut => self.pipelined_puts(draw).await,
             Work::PipelinedGet => self.pipelined_gets(draw).await,
+            Work::GrpcPut | Work::GrpcGet => unreachable!("plain gRPC has its own callers"),
+            Work::Scan => self.scan(draw.u64(..self.keys - SCAN_ROWS)).await,
             Work::Transfer | Work::Increments => self.transfer(draw, ACCOUNTS).await,
             Work::HotTransfer | Work::HotIncrements => self.transfer(draw, HOT_ACCOUNTS).await,
         }
@@ -220,6 +227,12 @@ impl FulcrumCaller {
             ensure!(found, "a key has no value of {VALUE_BYTES} bytes");
         }
         Ok(())
+    }
+
+    async fn scan(&self, first: u64) -> Result<()> {
+        let range = Range::between(scenario::key(first), scenario::key(first + SCAN_ROWS));
+        let rows: Vec<_> = self.keyspace.scan(range).limit(SCAN_ROWS).rows().try_collect().await.map_err(annotate)?;
+        scenario::check_values(rows.iter().map(|row| &row.value.value[..]), SCAN_ROWS)
     }
 
     /// Draws two of the first `accounts` accounts. Increments both, or reads both in one round and then writes them.

@@ -1,8 +1,8 @@
-//! The report of the scenario `cluster`, as text of at most 100 columns or as JSON.
+//! The report of the scenario `cluster`, as text of at most 120 columns or as JSON.
 
 use super::driver::{CpuTimes, Sample};
 use super::work::{Case, System};
-use crate::report::median;
+use crate::report::{Ratio, median};
 use crate::scenario::VALUE_BYTES;
 use fulcrum_terminal::{Paint, Table};
 use serde::Serialize;
@@ -48,8 +48,9 @@ struct PeerResult {
     peer: &'static str,
     #[serde(flatten)]
     medians: Medians,
-    /// Fulcrum's median rate divided by the peer's median rate.
-    ratio: f64,
+    /// Fulcrum's rate divided by the peer's rate.
+    #[serde(flatten)]
+    ratio: Ratio,
     goal: Option<f64>,
 }
 
@@ -77,9 +78,11 @@ impl CaseResult {
     pub(super) fn new(case: &Case, samples: &BTreeMap<System, Vec<Sample>>) -> Self {
         let own = samples.get(&System::Fulcrum).map(Vec::as_slice).unwrap_or_default();
         let fulcrum = Medians::of(own);
+        let rates = |samples: &[Sample]| samples.iter().map(|sample| sample.per_second).collect::<Vec<_>>();
         let peers = case.peers.iter().filter_map(|(peer, goal)| {
-            let medians = Medians::of(samples.get(peer)?);
-            Some(PeerResult { peer: peer.name(), ratio: fulcrum.per_second / medians.per_second, goal: *goal, medians })
+            let theirs = samples.get(peer)?;
+            let ratio = Ratio::of(&rates(own), &rates(theirs))?;
+            Some(PeerResult { peer: peer.name(), medians: Medians::of(theirs), ratio, goal: *goal })
         });
         let peers: Vec<PeerResult> = peers.collect();
         Self {
@@ -114,7 +117,8 @@ impl Display for Report {
 impl Report {
     fn ratios(&self) -> Table {
         let own_columns = Table::new(&["work"]).right(&["callers", "Fulcrum op/s"]);
-        let mut table = own_columns.left(&["peer"]).right(&["peer op/s", "ratio"]).left(&["goal", ""]);
+        let mut table =
+            own_columns.left(&["peer"]).right(&["peer op/s", "its p99 ms", "ratio", "range"]).left(&["goal", ""]);
 
         for case in &self.results {
             let own = [case.work.to_owned(), case.callers.to_string(), with_commas(case.fulcrum.per_second)];
@@ -124,13 +128,15 @@ impl Report {
             for peer in &case.peers {
                 let goal = peer.goal.map(|goal| goal.to_string()).unwrap_or_default();
                 let verdict = match peer.goal {
-                    Some(goal) if peer.ratio >= goal => "met",
+                    Some(goal) if peer.ratio.ratio >= goal => "met",
                     Some(_) => "missed",
                     None => "",
                 };
                 let rate = with_commas(peer.medians.per_second);
-                let ratio = format!("{:.2}", peer.ratio);
-                table.row(own.iter().cloned().chain([peer.peer.to_owned(), rate, ratio, goal, verdict.to_owned()]));
+                let p99 = format!("{:.2}", peer.medians.p99_us / 1e3);
+                let [ratio, range] = peer.ratio.cells();
+                let theirs = [peer.peer.to_owned(), rate, p99, ratio, range, goal, verdict.to_owned()];
+                table.row(own.iter().cloned().chain(theirs));
             }
         }
         table
@@ -179,7 +185,7 @@ impl Report {
 }
 
 /// Rounds a positive number to an integer, and separates its thousands with commas.
-fn with_commas(number: f64) -> String {
+pub(super) fn with_commas(number: f64) -> String {
     let mut text = format!("{number:.0}");
     for at in (1..text.len().saturating_sub(2)).rev().step_by(3) {
         text.insert(at, ',');
@@ -218,7 +224,7 @@ mod tests {
             ..Report::default()
         };
         let text = report.to_string();
-        assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
+        assert!(text.lines().all(|line| line.chars().count() <= 120), "{text}");
         let words = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
         words.map(|words| words.join(" ")).collect()
     }
@@ -227,9 +233,9 @@ mod tests {
     fn the_tables_show_ratios_goals_and_cpu_time() {
         let lines = lines(Some(CpuTimes { client: 100.0, router: 250.0, nodes: 900.0 }));
         for expected in [
-            "durable put 1 1,200,000 etcd 200,000 6.00",
-            "durable put 64 1,200,000 etcd 200,000 6.00 5 met",
-            "pipelined put 64 1,200,000 Fulcrum, 10,000 keys 2,400,000 0.50 0.8 missed",
+            "durable put 1 1,200,000 etcd 200,000 4.00 6.00 6.00-6.00",
+            "durable put 64 1,200,000 etcd 200,000 4.00 6.00 6.00-6.00 5 met",
+            "pipelined put 64 1,200,000 Fulcrum, 10,000 keys 2,400,000 4.00 0.50 0.50-0.50 0.8 missed",
             "transfer 64 1,200,000",
             "transfer 64 1.50 4.00 1.00 2.50 9.00",
         ] {
