@@ -7,6 +7,7 @@
 //! [`report`] prints the results. Each system has its own module, which states its settings.
 
 pub(crate) mod growth;
+pub(crate) mod packages;
 
 mod driver;
 mod processes;
@@ -17,6 +18,7 @@ mod work;
 mod etcd;
 mod fulcrum;
 mod grpc;
+mod postgres;
 mod redis;
 
 use crate::Plan;
@@ -28,7 +30,9 @@ use fulcrum::Fulcrum;
 use redis::Redis;
 use report::{CaseResult, Report};
 use sandbox::{Sandbox, find_program};
+use serde::Serialize;
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::LocalSet;
@@ -37,10 +41,10 @@ use work::{CASES, Case, System, Work};
 /// Options of the scenario `cluster`.
 #[derive(Args)]
 pub(crate) struct ClusterOptions {
-    /// Peers in the scenario `cluster`, separated by commas. A peer that is not installed is skipped.
+    /// Peers, separated by commas. A peer that is not installed is skipped. Only `packages` runs `postgres`.
     /// `redis` runs valkey-server if it is on PATH, and otherwise redis-server.
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "etcd,redis")]
-    #[arg(value_parser = ["none", "etcd", "redis"])]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "etcd,redis,postgres")]
+    #[arg(value_parser = ["none", "etcd", "redis", "postgres"])]
     peers: Vec<String>,
     /// Measure only this work in the scenario `cluster`. Repeat the flag to select more.
     #[arg(long, value_name = "NAME", value_enum)]
@@ -74,8 +78,12 @@ impl ClusterOptions {
 /// Runs the scenario and prints its report.
 pub(crate) fn run(plan: Plan, options: &ClusterOptions, json: bool) -> Result<()> {
     let report = in_sandbox(async |sandbox| measure_all(sandbox, plan, options).await)?;
+    print(&report, json)
+}
+
+fn print(report: &(impl Display + Serialize), json: bool) -> Result<()> {
     if json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
+        println!("{}", serde_json::to_string_pretty(report)?);
     } else {
         print!("{report}");
     }

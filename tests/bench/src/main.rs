@@ -5,7 +5,8 @@
 //!
 //! The default scenario is [`cluster`]. It compares real processes with etcd and Redis Cluster.
 //!
-//! The scenario [`cluster::growth`] measures the storage with many keys.
+//! The scenario [`cluster::packages`] measures single calls of the packages, and [`cluster::growth`] the storage with
+//! many keys.
 
 mod cluster;
 mod process;
@@ -14,7 +15,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::growth;
+use cluster::{growth, packages};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -32,14 +33,15 @@ struct Options {
     only: Scenario,
     /// Number of rounds. The medians of all rounds are reported.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
-    #[arg(default_value_if("short", "true", "1"))]
+    #[arg(default_value_if("short", "true", "1"), default_value_if("only", "packages", "3"))]
     rounds: u32,
     /// Duration of each measurement of a round, in milliseconds.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(10..=600_000))]
+    #[arg(default_value_if("only", "packages", "300"))]
     round_ms: u64,
     /// Number of keys in the large keyspace.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(20_000..=100_000_000))]
-    #[arg(default_value_if("short", "true", "100000"))]
+    #[arg(default_value_if("short", "true", "100000"), default_value_if("only", "packages", "100000"))]
     keys: u64,
     /// Change the defaults to 100,000 keys and 1 round.
     #[arg(long)]
@@ -56,6 +58,8 @@ struct Options {
     #[command(flatten)]
     cluster: cluster::ClusterOptions,
     #[command(flatten)]
+    packages: packages::PackagesOptions,
+    #[command(flatten)]
     growth: growth::GrowthOptions,
 }
 
@@ -63,6 +67,9 @@ struct Options {
 enum Scenario {
     /// Compares Fulcrum with etcd and Redis
     Cluster,
+    /// Compares one caller in Python, TypeScript and Go with Redis, PostgreSQL and etcd. Its defaults are 3 rounds of
+    /// 300 ms, and 100,000 keys
+    Packages,
     /// Fills one node, and measures CPU time, cold reads, starts, memory and disk writes at several sizes
     Growth,
 }
@@ -87,6 +94,9 @@ fn main() -> Result<ExitCode> {
     let (plan, cluster) = (options.plan(), &options.cluster);
     let rows = match options.only {
         Scenario::Cluster => return cluster::run(plan, cluster, options.json).map(|()| ExitCode::SUCCESS),
+        Scenario::Packages => {
+            return packages::run(plan, cluster, &options.packages, options.json).map(|()| ExitCode::SUCCESS);
+        }
         Scenario::Growth => growth::run(plan, cluster, &options.growth)?,
     };
     if options.json {
@@ -111,6 +121,7 @@ mod tests {
         };
         assert_eq!(size("bench --peers etcd,redis --work pipelined-put"), (1_000_000, 7));
         assert_eq!(size("bench --short"), (100_000, 1));
+        assert_eq!(size("bench --only packages --short"), (100_000, 1));
         assert_eq!(size("bench --short --rounds 3"), (100_000, 3));
     }
 }

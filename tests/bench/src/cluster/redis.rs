@@ -38,15 +38,14 @@ appendonly yes
 appendfsync always
 auto-aof-rewrite-percentage 0
 repl-diskless-sync-delay 0
-cluster-enabled yes
-cluster-replica-no-failover yes
 ";
+const CLUSTER_SETTINGS: &str = "cluster-enabled yes\ncluster-replica-no-failover yes\n";
 
 /// The encoded reply to a `GET` of a key of the benchmark.
 static VALUE_REPLY: LazyLock<Vec<u8>> =
     LazyLock::new(|| [format!("${VALUE_BYTES}\r\n").as_bytes(), &VALUE[..], b"\r\n"].concat());
 
-/// A running Redis Cluster that holds the keys.
+/// Running servers that hold the keys.
 pub(super) struct Redis {
     pub(super) version: String,
     primaries: Vec<Primary>,
@@ -62,22 +61,9 @@ struct Primary {
 impl Redis {
     /// Starts the servers, forms the cluster and writes the keys. Returns `None` if Redis is not installed.
     pub(super) async fn start(sandbox: &Sandbox, keys: u64) -> Result<Option<Self>> {
-        let Some(program) = ["valkey-server", "redis-server"].iter().find_map(|name| find_program(Path::new(name)))
-        else {
+        let Some((ports, servers)) = start_servers(sandbox, PRIMARIES, CLUSTER_SETTINGS).await? else {
             return Ok(None);
         };
-        let (mut ports, mut servers) = (Vec::new(), Vec::new());
-        for number in 1..=PRIMARIES * (1 + REPLICAS) {
-            let (name, port) = (format!("redis-{number}"), sandbox.port()?);
-            let file = format!("{name}/redis.conf");
-            std::fs::create_dir(sandbox.path().join(&name))?;
-            std::fs::write(sandbox.path().join(&file), format!("port {port}\ndir {name}\n{SETTINGS}"))?;
-            let mut server = Command::new(&program);
-            server.arg(&file);
-            servers.push(sandbox.start(&name, server)?);
-            until_ready(&name, async || command(port, "PING").await).await?;
-            ports.push(port);
-        }
         form_cluster(&ports).await?;
 
         let mut shares: Vec<Vec<u64>> = vec![Vec::new(); PRIMARIES];
@@ -85,14 +71,33 @@ impl Redis {
             shares[owner(slot(scenario::key(number).as_bytes()))].push(number);
         }
         let primaries = ports.iter().zip(shares).map(|(port, share)| Primary { port: *port, keys: share.into() });
-        let primaries: Vec<Primary> = primaries.collect();
+        Self::filled(primaries.collect(), servers).await.map(Some)
+    }
+
+    /// Like [`Self::start`], with one primary and no cluster. A cluster rejects an `MGET` of keys in several slots.
+    pub(super) async fn start_unsharded(sandbox: &Sandbox, keys: u64) -> Result<Option<Self>> {
+        let Some((ports, servers)) = start_servers(sandbox, 1, "").await? else { return Ok(None) };
+        let port = ports[0];
+        for &replica in &ports[1..] {
+            command(replica, &format!("REPLICAOF 127.0.0.1 {port}")).await?;
+        }
+        until_ready("the Redis primary", async || check_replicas(port).await).await?;
+        Self::filled(vec![Primary { port, keys: (0..keys).collect() }], servers).await.map(Some)
+    }
+
+    async fn filled(primaries: Vec<Primary>, servers: Vec<Process>) -> Result<Self> {
         try_join_all(primaries.iter().map(fill)).await?;
-        let info = command(ports[0], "INFO server").await?;
+        let info = command(primaries[0].port, "INFO server").await?;
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
         let valkey = field("valkey_version:").map(|version| format!("Valkey {version}"));
         let version = valkey.or(field("redis_version:").map(str::to_owned));
         let version = version.context("Redis does not report its version")?;
-        Ok(Some(Self { version, primaries, _servers: servers }))
+        Ok(Self { version, primaries, _servers: servers })
+    }
+
+    /// The URL of the first primary.
+    pub(super) fn url(&self) -> String {
+        format!("redis://127.0.0.1:{}", self.primaries[0].port)
     }
 
     /// Measures puts or gets, pipelined or not.
@@ -107,6 +112,26 @@ impl Redis {
         }
         driver::measure(callers, turn, || None).await
     }
+}
+
+/// Starts the servers for so many primaries and their replicas. Returns `None` if Redis is not installed.
+async fn start_servers(sandbox: &Sandbox, primaries: usize, more: &str) -> Result<Option<(Vec<u16>, Vec<Process>)>> {
+    let Some(program) = ["valkey-server", "redis-server"].iter().find_map(|name| find_program(Path::new(name))) else {
+        return Ok(None);
+    };
+    let (mut ports, mut servers) = (Vec::new(), Vec::new());
+    for number in 1..=primaries * (1 + REPLICAS) {
+        let (name, port) = (format!("redis-{number}"), sandbox.port()?);
+        let file = format!("{name}/redis.conf");
+        std::fs::create_dir(sandbox.path().join(&name))?;
+        std::fs::write(sandbox.path().join(&file), format!("port {port}\ndir {name}\n{SETTINGS}{more}"))?;
+        let mut server = Command::new(&program);
+        server.arg(&file);
+        servers.push(sandbox.start(&name, server)?);
+        until_ready(&name, async || command(port, "PING").await).await?;
+        ports.push(port);
+    }
+    Ok(Some((ports, servers)))
 }
 
 /// A connection that pipelines commands. It uses the encoder and the parser of the library directly. The library's own
@@ -195,6 +220,10 @@ async fn form_cluster(ports: &[u16]) -> Result<()> {
 async fn check_primary(port: u16) -> Result<()> {
     let cluster = command(port, "CLUSTER INFO").await?;
     ensure!(cluster.contains("cluster_state:ok"), "the cluster does not serve all slots");
+    check_replicas(port).await
+}
+
+async fn check_replicas(port: u16) -> Result<()> {
     let online = command(port, "INFO replication").await?.matches("state=online").count();
     ensure!(online == REPLICAS, "{online} of {REPLICAS} replicas are online");
     Ok(())

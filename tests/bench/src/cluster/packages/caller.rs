@@ -1,0 +1,64 @@
+//! Runs the programs of `tests/bench/packages`, each of which is one caller of one system.
+//!
+//! The arguments of a program are the system, its address and the number of keys. Each line of its input has the name
+//! of a call and a number of seconds. The program repeats the call for that time, and exits after a wrong result. It
+//! then prints the number of calls and the seconds that they took.
+//!
+//! The programs measure the time themselves, so an unoptimised build of this crate does not change the figures.
+
+use anyhow::{Context, Result};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::time::timeout;
+
+/// Time limit for the start of a program, and for its last call.
+const GRACE: Duration = Duration::from_secs(60);
+
+/// A language, and the command of its caller.
+pub(super) struct Language {
+    pub(super) name: &'static str,
+    /// The installed program. Its path and that of the interpreter start at the folder of the callers.
+    pub(super) file: &'static str,
+    interpreter: Option<&'static str>,
+    /// The etcd project has no client for Python or Node.
+    pub(super) has_etcd_client: bool,
+}
+
+pub(super) const LANGUAGES: [Language; 3] = [
+    Language { name: "Python", file: "caller.py", interpreter: Some("venv/bin/python"), has_etcd_client: false },
+    Language { name: "TypeScript", file: "caller.mjs", interpreter: Some("node"), has_etcd_client: false },
+    Language { name: "Go", file: "./caller", interpreter: None, has_etcd_client: true },
+];
+
+/// A running program. Dropping this value kills it.
+pub(super) struct Caller {
+    child: Child,
+    output: Lines<BufReader<ChildStdout>>,
+}
+
+impl Caller {
+    /// Starts the program that is installed in `folder`.
+    pub(super) fn start(folder: &Path, language: &Language, system: &str, address: &str, keys: u64) -> Result<Self> {
+        let mut command = Command::new(language.interpreter.unwrap_or(language.file));
+        command.args(language.interpreter.map(|_| language.file)).args([system, address, &keys.to_string()]);
+        command.current_dir(folder).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut child = command.spawn().with_context(|| format!("cannot start the caller in {}", language.name))?;
+        let output = BufReader::new(child.stdout.take().context("the caller has no output")?).lines();
+        Ok(Self { child, output })
+    }
+
+    /// Repeats a call for `length`. Returns the number of calls, and their mean time in microseconds.
+    pub(super) async fn repeat(&mut self, call: &str, length: Duration) -> Result<(i64, f64)> {
+        const ENDED: &str = "the caller has ended; see its error above";
+        let input = self.child.stdin.as_mut().context("the caller has no input")?;
+        input.write_all(format!("{call} {}\n", length.as_secs_f64()).as_bytes()).await.context(ENDED)?;
+        let line = timeout(length + GRACE, self.output.next_line()).await.context("the caller does not respond")?;
+        let line = line?.context(ENDED)?;
+        let (count, seconds) = line.split_once(' ').with_context(|| format!("cannot parse the output `{line}`"))?;
+        let count: i64 = count.parse()?;
+        Ok((count, seconds.parse::<f64>()? * 1e6 / count as f64))
+    }
+}
