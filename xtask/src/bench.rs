@@ -1,5 +1,7 @@
 //! `cargo xtask bench` and `cargo xtask cost`: build and run `fulcrum-bench` and `fulcrum-cost`.
 
+mod callers;
+
 use std::process::Command;
 
 use anyhow::Result;
@@ -10,8 +12,11 @@ use crate::{etcd, process};
 /// `cargo xtask bench`
 ///
 /// # Errors
-/// A program cannot be started, or etcd is missing.
+/// A program cannot be started, etcd is missing, or a package cannot be built.
 pub(crate) fn run(flags: &[String]) -> Result<u8> {
+    if flags == ["--install"] {
+        return callers::install().map(|()| 0);
+    }
     let built = build(&["fulcrum-bench", "fulcrum-shard-node", "fulcrum-router"])?;
     if built != 0 {
         return Ok(built);
@@ -19,6 +24,9 @@ pub(crate) fn run(flags: &[String]) -> Result<u8> {
     let mut bench = Command::new(target().join("release/fulcrum-bench"));
     if needs_etcd(flags) {
         bench.env(etcd::VARIABLE, etcd::required(root())?);
+    }
+    if runs_packages(flags) {
+        callers::install()?;
     }
     process::run(bench.args(flags))
 }
@@ -36,6 +44,11 @@ pub(crate) fn cost(flags: &[String]) -> Result<u8> {
 fn build(programs: &[&str]) -> Result<u8> {
     let mut build = cargo(&["build", "--locked", "--release", "--workspace"]);
     process::run(build.args(programs.iter().flat_map(|program| ["--bin", program])))
+}
+
+fn runs_packages(flags: &[String]) -> bool {
+    let words: Vec<&str> = flags.iter().flat_map(|flag| flag.split('=')).collect();
+    words.array_windows().any(|pair| *pair == ["--only", "packages"])
 }
 
 /// Whether this command must provide etcd: the flags run a scenario and do not include `--etcd`.

@@ -128,6 +128,8 @@ enum Command {
         cargo xtask bench                              compare Fulcrum with etcd and Redis\n  \
         cargo xtask bench --short                      the same with 100,000 keys and 1 round\n  \
         cargo xtask bench --peers none --work get      only Fulcrum, and only gets\n  \
+        cargo xtask bench --only packages              one caller in Python, TypeScript and Go, beside the peers\n  \
+        cargo xtask bench --install                    only install these callers, into target/bench\n  \
         cargo xtask bench --only growth --enforce      fill one node, and fail if a bound is missed\n  \
         cargo xtask bench -- --help                    all flags")]
     Bench(PassThrough),
