@@ -25,6 +25,8 @@ def total() -> int:
 def main(count: int = 50_000, reports: int = 10) -> list[int]:
     """Opens accounts with 100 each, and returns the sums of the reports."""
     accounts.put_many({("account", number): 100 for number in range(count)})
+    # A scan that begins before the first transaction of a keyspace can fail with `NOT_WHOLE`.
+    transfer(0, 1, 1)
     stop = threading.Event()
 
     def transfer_meanwhile(_: int) -> None:
