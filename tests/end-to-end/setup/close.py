@@ -20,6 +20,7 @@ import time
 import tomllib
 from http.client import HTTPException
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 from loopback import NETWORK, PROGRAMS, LoopbackTest, main
@@ -102,6 +103,9 @@ class Closing(LoopbackTest):
         opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
         try:
             return opener.open(url, timeout=TIMEOUT).read().decode()
+        except HTTPError as error:
+            error.close()
+            return None
         except (OSError, HTTPException):
             return None
 
