@@ -1126,7 +1126,7 @@ type StatusResponse struct {
 	Placement *StatusResponse_Placement `protobuf:"bytes,5,opt,name=placement,proto3" json:"placement,omitempty"`
 	// A message that says that the metadata store was restored to an older state. Absent if it was not.
 	MetadataRollback *string `protobuf:"bytes,6,opt,name=metadata_rollback,json=metadataRollback,proto3,oneof" json:"metadata_rollback,omitempty"`
-	// The last 64 failovers to each reachable node since that node started, newest first.
+	// Up to 1,024 failovers to each reachable node since that node started, newest first.
 	Failovers []*Failover `protobuf:"bytes,7,rep,name=failovers,proto3" json:"failovers,omitempty"`
 	// The keyspaces whose metadata cannot be decoded. They serve no request, and `groups` lacks their groups.
 	UnreadableKeyspaces []*StatusResponse_UnreadableKeyspace `protobuf:"bytes,8,rep,name=unreadable_keyspaces,json=unreadableKeyspaces,proto3" json:"unreadable_keyspaces,omitempty"`

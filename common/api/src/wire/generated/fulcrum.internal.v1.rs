@@ -128,7 +128,7 @@ pub struct NodeStatusResponse {
     /// `leaderless` replica also lists its peers, with their lag and silence.
     #[prost(message, repeated, tag = "2")]
     pub groups: ::prost::alloc::vec::Vec<super::super::v1::status_response::Group>,
-    /// The last 64 failovers to this node, oldest first.
+    /// Up to 1,024 failovers to this node, oldest first.
     #[prost(message, repeated, tag = "3")]
     pub failovers: ::prost::alloc::vec::Vec<super::super::v1::Failover>,
     /// How often a commit at this node waited only for one other node, by the id of that node.

@@ -3665,7 +3665,7 @@ pub struct StatusResponse {
     /// A message that says that the metadata store was restored to an older state. Absent if it was not.
     #[prost(string, optional, tag = "6")]
     pub metadata_rollback: ::core::option::Option<::prost::alloc::string::String>,
-    /// The last 64 failovers to each reachable node since that node started, newest first.
+    /// Up to 1,024 failovers to each reachable node since that node started, newest first.
     #[prost(message, repeated, tag = "7")]
     pub failovers: ::prost::alloc::vec::Vec<Failover>,
     /// The keyspaces whose metadata cannot be decoded. They serve no request, and `groups` lacks their groups.
