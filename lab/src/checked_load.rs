@@ -2,8 +2,6 @@
 //! tool, the simulated cluster and the end-to-end tests combine its parts.
 //!
 //! - [`traffic`] reads and writes shared keys. Each of its clients records a history with a [`RecordingClient`].
-//! - [`ledger`] knows the exact state of keys that have one writer at a time.
-//! - [`inserts`] writes new keys, and finds the lost ones in any mode.
 //! - [`leaderless`] replaces siblings and increments counters.
 //! - [`bank`] moves money in transactions.
 //! - [`whole_reads`] sends batches and scans beside transactions.
@@ -15,10 +13,8 @@
 pub mod bank;
 mod client;
 pub mod health;
-pub mod inserts;
 pub mod judge;
 pub mod leaderless;
-pub mod ledger;
 pub mod traffic;
 pub mod whole_reads;
 

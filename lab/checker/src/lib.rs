@@ -14,14 +14,12 @@
 //! | [`epochs`] | each epoch has one primary, and old primaries are fenced | Fulcrum's replication protocol |
 //! | [`receipts`] | no receipt claims more than what happened | Fulcrum's receipts |
 //! | [`serializability`] | transactions are strictly serializable | Adya 1999; Kingsbury & Alvaro 2020 |
-//! | [`serial_order`] | the same with ranges, counters, leases and locks, for few clients | Lowe 2017 |
 //! | [`bank`] | transfers are applied completely and once, and the total is constant | Jepsen's bank workload |
 //! | [`snapshots`] | a snapshot shows one cut, with all earlier writes and whole transactions | Fulcrum's cuts |
 //! | [`whole_reads`] | a batch or scan has one moment, and each key is linearizable | Fulcrum's whole reads |
-//! | [`convergence`] | replicas that applied the same entries hold the same data | Fulcrum's state machine |
 //!
-//! A [`History`] covers one keyspace. A [`TransactionHistory`] covers the transactions over all keyspaces. Only
-//! [`serial_order`] supports expiring values. To the other checkers, an expired key looks like a lost write.
+//! A [`History`] covers one keyspace. A [`TransactionHistory`] covers the transactions over all keyspaces. To these
+//! checkers, an expired key looks like a lost write. Only the simulation's check `serial_order` supports expiry.
 //!
 //! ```
 //! use fulcrum_checker::{Call, ClientLog, History, ObservedValue, Outcome, ValueId, linearizability};
@@ -43,12 +41,10 @@ pub mod transactions;
 pub mod violation;
 
 pub mod bank;
-pub mod convergence;
 pub mod durability;
 pub mod epochs;
 pub mod linearizability;
 pub mod receipts;
-pub mod serial_order;
 pub mod serializability;
 pub mod sessions;
 pub mod snapshots;

@@ -19,7 +19,9 @@ pub struct Violation {
 }
 
 impl Violation {
-    pub(crate) fn new(property: &'static str, operations: Vec<usize>, explanation: String) -> Self {
+    /// Creates a violation that concerns no single key.
+    #[must_use]
+    pub fn new(property: &'static str, operations: Vec<usize>, explanation: String) -> Self {
         Violation { property, key: None, operations, explanation }
     }
 

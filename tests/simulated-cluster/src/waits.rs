@@ -24,8 +24,8 @@ mod updates;
 
 use crate::site::{Part, Zone, ms};
 use fulcrum_client::{Client, Config};
-use fulcrum_lab::checked_load::inserts::Inserter;
 use fulcrum_simulator::elapsed;
+use fulcrum_test_load::inserts::Inserter;
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

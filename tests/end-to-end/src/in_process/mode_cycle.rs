@@ -7,7 +7,7 @@ use crate::in_process::alter::{alter, to_mode, until_changed};
 use crate::in_process::support::{TIMEOUT, World};
 use fulcrum_client::Client;
 use fulcrum_lab::checked_load::LoadContext;
-use fulcrum_lab::checked_load::inserts::Inserter;
+use fulcrum_test_load::inserts::Inserter;
 use fulcrum_types::{Mode, NodeId};
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,9 +7,9 @@ use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Level, Mode, Mutati
 use fulcrum_cluster::{ClusterMap, SlotTable};
 use fulcrum_lab::checked_load::LoadContext;
 use fulcrum_lab::checked_load::bank::{Account, Bank, Statement, TransactionLimits};
-use fulcrum_lab::checked_load::ledger::{Ledger, WriteKind};
 use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_os::entropy::random_u64;
+use fulcrum_test_load::ledger::{Ledger, WriteKind};
 use fulcrum_test_support::eventually;
 use fulcrum_types::{GroupId, NodeId, SlotSet};
 use futures::TryStreamExt;

@@ -1,8 +1,8 @@
 //! Reads a machine's disk as a node would after a power loss. Unsynced data is ignored.
 
+use crate::checks::convergence::ReplicaState;
 use bytes::Bytes;
 use fulcrum_checker::SurvivingLog;
-use fulcrum_checker::convergence::ReplicaState;
 use fulcrum_node::state_machine::{Limits, StateMachine};
 use fulcrum_replication::HardState;
 use fulcrum_storage::{

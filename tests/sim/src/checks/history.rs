@@ -1,5 +1,6 @@
 //! Checks a finished run. All checkers examine the responses to clients and the data on the disks.
 
+use crate::checks::convergence;
 use crate::checks::disks::Inspection;
 use crate::plan::features::Feature;
 use crate::plan::{Plan, Profile};
@@ -9,8 +10,8 @@ use crate::world::RunFailure;
 use bytes::Bytes;
 use fulcrum_checker::durability::Certificates;
 use fulcrum_checker::{
-    History, ObservedValue, Operation, SurvivingLog, Violation, convergence, durability, epochs, linearizability,
-    receipts, sessions, staleness,
+    History, ObservedValue, Operation, SurvivingLog, Violation, durability, epochs, linearizability, receipts,
+    sessions, staleness,
 };
 use fulcrum_types::{Epoch, GroupId, LogPosition, Mode, NodeId, StalenessBasis};
 use std::collections::{BTreeMap, BTreeSet};

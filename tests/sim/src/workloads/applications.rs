@@ -14,6 +14,7 @@
 mod jobs;
 mod requests;
 
+use crate::checks::serial_order::{self, Operation, Verdict};
 use crate::environment::rng::Rng;
 use crate::environment::time::{MS, SEC, Time};
 use crate::faults::Fault;
@@ -25,7 +26,6 @@ use crate::workloads::splits;
 use crate::workloads::transactions::TransactionEvent;
 use crate::workloads::transactions::checks::UNDECIDED;
 use crate::world::{RunFailure, World};
-use fulcrum_checker::serial_order::{self, Operation, Verdict};
 use jobs::{Job, KEYS, Lease, Role, Workload};
 use requests::ActiveJob;
 

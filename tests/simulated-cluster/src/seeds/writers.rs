@@ -5,7 +5,7 @@ use crate::site::ms;
 use fulcrum_api::task;
 use fulcrum_client::{Error, Keyspace, Level, Range, Session, WatchEvent, WatchEvents, WriteOp, WriteOutcome};
 use fulcrum_lab::checked_load::judge::Check;
-use fulcrum_lab::checked_load::ledger::{Ledger, WriteKind};
+use fulcrum_test_load::ledger::{Ledger, WriteKind};
 use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
 use parking_lot::Mutex;

@@ -3,8 +3,8 @@
 use crate::processes::support::TIMEOUT;
 use fulcrum_api::task;
 use fulcrum_client::{Error, Keyspace, Lock, Range, WatchEvent, WatchEvents};
-use fulcrum_lab::checked_load::inserts::Inserter;
 use fulcrum_lab::checked_load::{Failures, LoadContext};
+use fulcrum_test_load::inserts::Inserter;
 use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
 use std::collections::BTreeSet;

@@ -7,9 +7,9 @@ use fulcrum_lab::checked_load::bank::{Account, Bank, Statement, TransactionLimit
 use fulcrum_lab::checked_load::health::{
     LossCertificates, TransactionStage, create_keyspaces, until_decided, until_healthy,
 };
-use fulcrum_lab::checked_load::inserts::Inserter;
 use fulcrum_lab::checked_load::traffic::{OperationMix, Pace, Traffic};
 use fulcrum_lab::checked_load::{ClientRecords, LoadContext, PlacedKey, between, judge, spec};
+use fulcrum_test_load::inserts::Inserter;
 use fulcrum_types::{GroupId, Level, Mode};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -4,11 +4,11 @@
 //! partition keys hold items, the next two hold counters, and the last two hold one lock each.
 //! The first lock is a key of a lease, which ranges and watches see. The second is stored as routers store a lock.
 
+use crate::checks::serial_order::{Fact, Key, Test, Write};
 use crate::environment::rng::Rng;
 use crate::environment::time::{MS, Time};
 use crate::run::situations::Situation;
 use bytes::Bytes;
-use fulcrum_checker::serial_order::{Fact, Key, Test, Write};
 use fulcrum_cluster::{Partitioning, locks};
 use fulcrum_types::{Condition, Direction, KeyRange, KeyspaceId, RangeRead, Version};
 use std::ops::Range;

@@ -2,6 +2,7 @@
 //! definite outcome, because unknown outcomes hide violations from the checker.
 
 use super::jobs::{COUNTER_MIN, Job, KEYS, Lease, NAMED_LOCK, Role, Shape, Span, Workload, keyspace_of};
+use crate::checks::serial_order::{self, Fact, Key, Read, Write};
 use crate::environment::network::Endpoint;
 use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
 use crate::plan::features::Feature;
@@ -10,7 +11,6 @@ use crate::workloads::transactions::workload::{Call, CoordinatorRequest};
 use crate::world::World;
 use crate::world::group_calls::Owner;
 use bytes::Bytes;
-use fulcrum_checker::serial_order::{self, Fact, Key, Read, Write};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_two_phase::{PlannedRead, Reply, plan_range, range_rows};
 use fulcrum_types::{

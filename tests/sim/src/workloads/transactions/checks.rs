@@ -3,10 +3,11 @@
 use super::clients::Client;
 use super::coordinators::Coordinator;
 use super::jobs::Job;
+use crate::checks::convergence;
 use crate::environment::time::{MS, SEC, Time};
 use crate::world::{RunFailure, World};
 use fulcrum_checker::bank::{self, BankLog, Ledger};
-use fulcrum_checker::{History, TransactionHistory, TransactionOutcome, convergence, serializability};
+use fulcrum_checker::{History, TransactionHistory, TransactionOutcome, serializability};
 use fulcrum_node::UnfinishedTransactions;
 use fulcrum_types::{GroupId, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,9 +6,9 @@
 //! Unlike a history, the ledger needs constant memory per key, so it suits long loads on millions of keys. It does no
 //! I/O. The caller sends the requests in any form, for example in batches.
 
-use super::judge::Check;
 use bytes::Bytes;
 use fulcrum_client::{Change, ChangeKind, Condition, Mutation, Version, VersionedValue, WriteOp, WriteOutcome};
+use fulcrum_lab::checked_load::judge::Check;
 use std::fmt;
 
 /// Size of a value that the ledger creates.

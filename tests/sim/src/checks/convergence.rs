@@ -3,7 +3,7 @@
 //! The replicas agree because the state machine is deterministic, and because replicas install snapshots completely or
 //! not at all.
 
-use crate::violation::Violation;
+use fulcrum_checker::Violation;
 use fulcrum_types::{GroupId, Index, NodeId};
 use std::collections::BTreeMap;
 

@@ -15,7 +15,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::violation::Violation;
+use fulcrum_checker::Violation;
 use std::collections::HashSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 

@@ -3,13 +3,13 @@
 //! Each key is written once, so a read shows whether its write has survived. This needs no knowledge of the log. It
 //! therefore also works in a leaderless keyspace, and across changes of the mode.
 
-use super::{Failures, LoadContext, between, now};
-use crate::mutex::lock;
 use anyhow::{Result, ensure};
 use fulcrum_api::task;
 use fulcrum_client::{Certificate, Error, Keyspace};
+use fulcrum_lab::checked_load::{Failures, LoadContext, between, now};
 use fulcrum_types::{Level, LogPosition, Receipt};
-use std::sync::{Arc, Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The value of all keys. A key with another value counts as lost.
@@ -79,7 +79,7 @@ impl Inserter {
 
     /// Locks the records.
     pub fn records(&self) -> MutexGuard<'_, InsertRecords> {
-        lock(&self.records)
+        self.records.lock()
     }
 
     /// Writes keys until the load ends, with a pause after each. Each writer needs its own number.
@@ -136,7 +136,7 @@ impl Inserter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{KEYSPACES, Lab, LabOptions};
+    use fulcrum_lab::{KEYSPACES, Lab, LabOptions};
 
     #[fulcrum_simulator::test]
     #[ignore = "slow"]
