@@ -16,6 +16,8 @@ const HANDSHAKE_STEP_MS = 2000;
 /** The client also tries the next address of a name if an address has not answered in this time. */
 const NEXT_ADDRESS_MS = 250;
 const WINDOW_BYTES = 4 << 20;
+/** The router writes each frame with a system call of its own. The default size is 16 KiB. */
+const FRAME_BYTES_MAX = 256 << 10;
 
 /** Silence is counted in ticks, so that a blocked event loop does not count against the peer. */
 const TICK_MS = 500;
@@ -34,7 +36,7 @@ const FAST_PART_MS = 100;
 const PART_SHARE = 1 / 16;
 
 const SESSION_OPTIONS = {
-  settings: { enablePush: false, initialWindowSize: WINDOW_BYTES },
+  settings: { enablePush: false, initialWindowSize: WINDOW_BYTES, maxFrameSize: FRAME_BYTES_MAX },
   maxOutstandingPings: 1024,
   // In megabytes. The windows bound the memory. Node's default of 10 would reject streams beside a large scan.
   maxSessionMemory: 1 << 20,

@@ -65,6 +65,9 @@ pub const MAX_SCAN_BYTES: u32 = 4 * 1024 * 1024;
 pub const MAX_CHANGES_BYTES: u32 = 1024 * 1024;
 /// Maximum size of a message on any stream or call. It exceeds the largest batch with its framing.
 pub const MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
+/// Maximum size of the HTTP/2 frames of responses. The sender writes each frame with a system call of its own. A
+/// router's keepalive counts only whole frames as signs of life, so a slow link must carry one within 2 s.
+pub const FRAME_BYTES_MAX: u32 = 64 * 1024;
 /// Maximum memory that the lists of one request may need after decoding. A session token with all groups of the largest
 /// cluster needs less than 1 MiB, or 20 MiB if each is leaderless and has 32 actors.
 pub const MAX_DECODED_BYTES: usize = 32 * 1024 * 1024;

@@ -6,7 +6,7 @@ use crate::timers::{CONNECT_TIMEOUT, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT};
 use fulcrum_api::error::Unreachable;
 use fulcrum_api::recipient::{CallHeaders, ClusterCredentials};
 use fulcrum_api::wire::internal::shard_client::ShardClient;
-use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
+use fulcrum_cluster::limits::{FRAME_BYTES_MAX, MAX_MESSAGE_BYTES};
 use fulcrum_server::tls::Dialer;
 use fulcrum_types::NodeId;
 use parking_lot::Mutex;
@@ -104,6 +104,7 @@ fn endpoint_of(address: &str) -> Result<Endpoint, tonic::transport::Error> {
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
+        .max_frame_size(FRAME_BYTES_MAX)
         // Disable the limit on stream errors. The HTTP/2 library counts late responses to cancelled calls as
         // protocol errors, and would close the connection at the limit.
         .http2_max_local_error_reset_streams(None);

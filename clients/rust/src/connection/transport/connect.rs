@@ -11,6 +11,7 @@ use fulcrum_api::error::Unreachable;
 use fulcrum_api::task;
 use fulcrum_api::tls::{ClientTls, ReportingStream, handshake};
 use fulcrum_api::{platform, sockets};
+use fulcrum_cluster::limits::FRAME_BYTES_MAX;
 use http::uri::Authority;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -141,6 +142,7 @@ impl Connection {
         http2
             .timer(timer)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES_MAX)
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_INTERVAL)
             // Disable the limit on stream errors. The HTTP/2 library counts responses to cancelled calls as protocol
