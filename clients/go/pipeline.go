@@ -58,6 +58,8 @@ type pipeline[A answer] struct {
 
 	start sync.Once
 	queue chan *pendingCall[A]
+	// callers counts the goroutines in send.
+	callers atomic.Int32
 	// spareCalls has each *pendingCall that was answered. After a failure, the writer may still hold the call.
 	spareCalls sync.Pool
 }
@@ -141,6 +143,9 @@ func (p *pipeline[A]) send(ctx context.Context, request []byte) (none A, _ error
 		go p.write(p.router.lifetime)
 	})
 
+	p.callers.Add(1)
+	defer p.callers.Add(-1)
+
 	call := p.spareCalls.Get().(*pendingCall[A])
 	call.request = request
 	call.deadline, _ = ctx.Deadline()
@@ -204,8 +209,11 @@ func (p *pipeline[A]) write(lifetime context.Context) {
 	for {
 		select {
 		case call := <-p.queue:
-			// One response wakes many callers. Their next calls join this message if they run first.
-			runtime.Gosched()
+			// One response wakes many callers. Their next calls join this message if they run first. A single caller
+			// would only pay for the thread that the scheduler wakes.
+			if p.callers.Load() > 1 {
+				runtime.Gosched()
+			}
 			w.add(lifetime, call)
 			for range len(p.queue) {
 				w.add(lifetime, <-p.queue)
