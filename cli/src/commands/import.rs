@@ -68,8 +68,7 @@ impl ConflictRule {
             (ConflictRule::Keep, None) => Overwrite::Nothing,
             (ConflictRule::Stop, None) => Overwrite::NothingCompared,
             (_, Some(options)) => {
-                let overlapping = (options.replication_factor + 1).saturating_sub(options.write_quorum);
-                let quorum = overlapping.max(options.read_quorum);
+                let quorum = options.overlapping_read_quorum();
                 Overwrite::NothingRead { quorum, compares: self == ConflictRule::Stop }
             }
         }

@@ -149,7 +149,7 @@ impl CallCounter {
     /// The caller must have checked the rights for `request`.
     pub(super) fn begin(dispatch: &Dispatch, request: &impl Counted, progress: CallProgress) -> Self {
         let CallTarget { operation, keyspace, key, access } = request.target();
-        let keyspace = dispatch.keyspace(keyspace).ok().filter(|_| dispatch.is_counted);
+        let keyspace = if dispatch.is_counted { dispatch.keyspace(keyspace).ok() } else { None };
         Self {
             metrics: dispatch.metrics.calls().clone(),
             group: keyspace.as_ref().zip(key).map(|(keyspace, key)| keyspace.group_of(key)),

@@ -222,10 +222,9 @@ impl RangeDelete {
 /// Without a session token, only a primary with a valid lease serves a `session` read. In a `leaderless` keyspace, the
 /// read quorum must overlap every write quorum.
 fn complete_read(options: &KeyspaceOptions) -> v1::ReadOptions {
-    let overlapping = (options.replication_factor + 1).saturating_sub(options.write_quorum);
     v1::ReadOptions {
         consistency: Some(Level::Session.into()),
-        read_quorum: if options.mode.is_ordered() { 0 } else { overlapping.max(options.read_quorum) },
+        read_quorum: if options.mode.is_ordered() { 0 } else { options.overlapping_read_quorum() },
         ..v1::ReadOptions::default()
     }
 }

@@ -125,6 +125,17 @@ struct QueueEntry {
     renewed_at: Instant,
 }
 
+impl QueueEntry {
+    /// Returns the write that renews the entry at `key`, if that is due.
+    fn due_renewal(&self, key: &Bytes, now: Instant) -> Option<WriteOp> {
+        if now < self.renewed_at + LOCK_RENEW_AFTER {
+            return None;
+        }
+        let renewal = WriteOp::new(key.clone(), Mutation::Renew { ttl: ENTRY_TTL });
+        Some(WriteOp { condition: Condition::VersionIs(self.version), ..renewal })
+    }
+}
+
 /// One waiting client.
 struct Waiter {
     locks: Arc<Locks>,
@@ -167,7 +178,7 @@ impl Waiter {
 
         if self.may_have_entry {
             // If the delete fails, the entry expires.
-            let _ = self.write_entry(Condition::None, Mutation::Delete).await;
+            let _ = self.write_entry(WriteOp::new(self.entry_key.clone(), Mutation::Delete)).await;
         }
         // Leave the queue before `_head` is unlocked, so that the next client does not count this one.
         drop(self);
@@ -255,22 +266,18 @@ impl Waiter {
     /// Writes the entry, or renews it when that is due.
     async fn write_or_renew_entry(&mut self) -> Result<(), RequestError> {
         let now = Instant::now();
-        if let Some(QueueEntry { version, renewed_at }) = self.entry {
-            if now < renewed_at + LOCK_RENEW_AFTER {
-                return Ok(());
-            }
-            let renewal = self.write_entry(Condition::VersionIs(version), Mutation::Renew { ttl: ENTRY_TTL }).await?;
-            if renewal.is_some() {
-                self.entry = Some(QueueEntry { version, renewed_at: now });
+        if let Some(entry) = self.entry {
+            let Some(renewal) = entry.due_renewal(&self.entry_key, now) else { return Ok(()) };
+            if self.write_entry(renewal).await?.is_some() {
+                self.entry = Some(QueueEntry { renewed_at: now, ..entry });
                 return Ok(());
             }
         }
 
         // The entry is new or has expired, so it goes to the end of the queue.
         self.may_have_entry = true;
-        let put = Mutation::Put { value: Bytes::new(), ttl: Some(ENTRY_TTL) };
-        self.entry =
-            self.write_entry(Condition::None, put).await?.map(|version| QueueEntry { version, renewed_at: now });
+        let put = WriteOp::new(self.entry_key.clone(), Mutation::Put { value: Bytes::new(), ttl: Some(ENTRY_TTL) });
+        self.entry = self.write_entry(put).await?.map(|version| QueueEntry { version, renewed_at: now });
         Ok(())
     }
 
@@ -313,8 +320,7 @@ impl Waiter {
     }
 
     /// Writes the entry. Returns its version, or `None` if the condition did not hold.
-    async fn write_entry(&self, condition: Condition, mutation: Mutation) -> Result<Option<Version>, RequestError> {
-        let op = WriteOp { condition, ..WriteOp::new(self.entry_key.clone(), mutation) };
+    async fn write_entry(&self, op: WriteOp) -> Result<Option<Version>, RequestError> {
         let operation = Operation::Write(vec![WriteRequest::new(None, vec![op])]);
         let request = request_to_group(&self.keyspace, self.owner(), operation, self.deadline());
         let (outcomes, _) = write_outcomes(self.locks.dispatch.ask(request, None).await?)?;

@@ -252,15 +252,25 @@ impl Scan {
 
     /// Runs one round of reads in parallel. Returns its calls if the advice needs them.
     async fn read_round(&mut self, until: Instant, trace: Option<TraceContext>) -> Result<Round, RequestError> {
-        let trace = if self.rounds < ROUNDS_TRACED { trace } else { None };
-        self.rounds += 1;
-
         if let Some(snapshot) = &self.snapshot {
             self.dispatch.catch_up(snapshot.map_version, until).await?;
         }
-
-        // All reads of a round use one map, so that each slot is read from exactly one group.
         let view = self.dispatch.table.view();
+        let keyspace = self.begin_round(&view)?;
+
+        let reads = self.merge.plan();
+        self.run_reads(&view, keyspace, &reads, until, self.round_trace(trace)).await?;
+
+        if !self.samples_calls() {
+            return Ok(Round::new());
+        }
+        let call = |read: &Read| (read.group, access_of(self.kind(keyspace, read.group), keyspace.options.mode));
+        Ok(reads.iter().map(call).collect())
+    }
+
+    /// Assigns the slots by the map of `view`. All reads of the round use it, so exactly one group reads each slot.
+    fn begin_round<'a>(&mut self, view: &'a RoutingView) -> Result<&'a Arc<Keyspace>, RequestError> {
+        self.rounds += 1;
         let map = &view.map;
         let keyspace = map.keyspace(self.keyspace.id);
         let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
@@ -268,15 +278,29 @@ impl Scan {
             self.assign_slots(keyspace)?;
             self.assigned_map = Some(map.version());
         }
+        Ok(keyspace)
+    }
 
-        let reads = self.merge.plan();
-        self.run_reads(&view, keyspace, &reads, until, trace).await?;
+    fn round_trace(&self, trace: Option<TraceContext>) -> Option<TraceContext> {
+        if self.rounds <= ROUNDS_TRACED { trace } else { None }
+    }
 
-        if !self.dispatch.metrics.usage().is_on() || self.snapshot.is_some() {
-            return Ok(Round::new());
+    /// Whether the advice needs the calls of each round.
+    fn samples_calls(&self) -> bool {
+        self.dispatch.metrics.usage().is_on() && self.snapshot.is_none()
+    }
+
+    /// Returns `None` if the group of a read has split since `view`. The next round repeats that read with the new map.
+    fn unless_split(
+        &self,
+        view: &RoutingView,
+        response: Result<Answered, RequestError>,
+    ) -> Result<Option<Answered>, RequestError> {
+        let has_newer_map = || self.dispatch.table.view().map.version() > view.map.version();
+        match response {
+            Err(RequestError::WrongGroup { .. }) if has_newer_map() => Ok(None),
+            response => response.map(Some),
         }
-        let call = |read: &Read| (read.group, access_of(self.kind(keyspace, read.group), keyspace.options.mode));
-        Ok(reads.iter().map(call).collect())
     }
 
     /// Sends the reads of a round, and buffers their rows.
@@ -305,13 +329,7 @@ impl Scan {
                 continue;
             };
 
-            // If the group of a read has split, the next round repeats it with the new map.
-            let Answered { answer, receipt } = match response {
-                Err(RequestError::WrongGroup { .. }) if dispatch.table.view().map.version() > view.map.version() => {
-                    continue;
-                }
-                response => response?,
-            };
+            let Some(Answered { answer, receipt }) = self.unless_split(view, response)? else { continue };
             match answer {
                 Answer::Rows { rows, next } => self.add_rows(read, rows_of(rows, Vec::new()), next, receipt)?,
                 Answer::ObjectRows { rows, next } => self.add_rows(read, rows_of(Vec::new(), rows), next, receipt)?,

@@ -13,6 +13,12 @@ use fulcrum_types::{
 };
 
 impl KeyspaceOptions {
+    /// The number of replicas with which a `leaderless` read overlaps every write quorum. It is at least `read_quorum`.
+    #[must_use]
+    pub fn overlapping_read_quorum(&self) -> u32 {
+        (self.replication_factor + 1).saturating_sub(self.write_quorum).max(self.read_quorum)
+    }
+
     /// Rejects invalid quorums in `leaderless`, and all options of that mode in the other modes.
     pub(super) fn validate_leaderless(&self) -> Result<(), OptionsError> {
         let mode = || format!("mode = {}", self.mode);

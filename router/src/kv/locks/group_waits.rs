@@ -10,14 +10,13 @@
 use super::{QueueEntry, read_at_primary, request_to_group};
 use crate::dispatch::Dispatch;
 use crate::replies::write_outcomes;
-use crate::timers::{LOCK_POLL_TIMEOUT, LOCK_POLL_WAIT, LOCK_RENEW_AFTER, LOCK_RENEW_CHECK_EVERY};
+use crate::timers::{LOCK_POLL_TIMEOUT, LOCK_POLL_WAIT, LOCK_RENEW_CHECK_EVERY};
 use bytes::Bytes;
 use fulcrum_api::task;
 use fulcrum_cluster::Keyspace;
-use fulcrum_cluster::locks::ENTRY_TTL;
 use fulcrum_types::{
-    Answer, Change, ChangesQuery, Condition, Cursor, GroupId, Index, Level, Mutation, Operation, Query, ReadRequest,
-    Selection, SelectionHash, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Change, ChangesQuery, Cursor, GroupId, Index, Level, Operation, Query, ReadRequest, Selection,
+    SelectionHash, WriteOp, WriteOutcome, WriteRequest,
 };
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
@@ -223,10 +222,10 @@ impl GroupTask {
     /// Returns the writes that renew the entries that are due.
     fn renew(&mut self, now: Instant) -> Option<BoxFuture<'static, Renewals>> {
         let mut due = Vec::new();
-        for open in self.waits.iter_mut().filter(|open| now >= open.wait.entry.renewed_at + LOCK_RENEW_AFTER) {
+        for open in &mut self.waits {
+            let Some(renewal) = open.wait.entry.due_renewal(&open.wait.entry_key, now) else { continue };
             open.is_renewing = true;
-            let renewal = WriteOp::new(open.wait.entry_key.clone(), Mutation::Renew { ttl: ENTRY_TTL });
-            due.push(WriteOp { condition: Condition::VersionIs(open.wait.entry.version), ..renewal });
+            due.push(renewal);
         }
         if due.is_empty() {
             return None;

@@ -78,15 +78,10 @@ impl Scan {
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<Round, RequestError> {
-        let trace = if self.rounds < super::ROUNDS_TRACED { trace } else { None };
-        self.rounds += 1;
-
-        // All reads of a round use one map, so that each slot is counted by exactly one group.
         let dispatch = self.dispatch.clone();
         let view = dispatch.table.view();
-        let keyspace = view.map.keyspace(self.keyspace.id);
-        let keyspace = keyspace.ok_or_else(|| view.map.missing_keyspace(&self.keyspace.name))?;
-        self.assign_slots(keyspace)?;
+        let keyspace = self.begin_round(&view)?;
+        let trace = self.round_trace(trace);
         runs.assign(self.merge.owners());
 
         let reads = runs.plan();
@@ -94,18 +89,11 @@ impl Scan {
         let limit = most.min(ROUND_KEYS / reads.len().max(1)) as u32;
         let query = ScanQuery { direction: self.direction, ..ScanQuery::new(runs.range(), limit, READ_BYTES as u32) };
         let requests = Vec::from_iter(reads.iter().map(|read| self.count_request(keyspace, read, &query, until)));
-        let is_sampled = dispatch.metrics.usage().is_on() && self.snapshot.is_none();
-        let round = if is_sampled { requests.iter().map(call_of).collect() } else { Round::new() };
+        let round = if self.samples_calls() { requests.iter().map(call_of).collect() } else { Round::new() };
 
         let responses = task::join_all(requests.into_iter().map(|request| dispatch.ask(request, trace))).await;
         for (read, response) in reads.iter().zip(responses) {
-            // If the group of a read has split, the next round repeats it with the new map.
-            let Answered { answer, receipt } = match response {
-                Err(RequestError::WrongGroup { .. }) if dispatch.table.view().map.version() > view.map.version() => {
-                    continue;
-                }
-                response => response?,
-            };
+            let Some(Answered { answer, receipt }) = self.unless_split(&view, response)? else { continue };
 
             // Each read must advance, or the count would never end.
             match answer {

@@ -22,6 +22,7 @@ use fulcrum_api::wire::v1;
 use fulcrum_types::{Direction, GroupId, KeyRange, SlotSet, VersionedValue};
 use prost::Message;
 use std::cmp::Reverse;
+use std::collections::binary_heap::PeekMut;
 use std::collections::{BinaryHeap, VecDeque};
 
 /// While the buffers hold this many bytes, the scan reads only the group at the frontier. One read of every group fills
@@ -416,9 +417,11 @@ fn rows_in_order(buffers: &[Buffer], direction: Direction) -> impl Iterator<Item
     };
     let mut heads: BinaryHeap<_> = (0..buffers.len()).filter_map(|source| head(source, 0)).collect();
     std::iter::from_fn(move || {
-        let Reverse((_, source, index)) = heads.pop()?;
-        if let Some(next) = head(source, index + 1) {
-            heads.push(next);
+        let mut first = heads.peek_mut()?;
+        let Reverse((_, source, index)) = *first;
+        match head(source, index + 1) {
+            Some(next) => *first = next,
+            None => _ = PeekMut::pop(first),
         }
         Some((source, &buffers[source].rows[index]))
     })

@@ -12,17 +12,12 @@ use crate::loader::{LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overw
 use crate::outage::OUTAGE;
 use fulcrum_client::{Keyspace, KeyspaceOptions};
 
-/// The number of replicas with which a leaderless read overlaps every write quorum.
-pub(super) fn overlapping_quorum(options: &KeyspaceOptions) -> u32 {
-    (options.replication_factor + 1).saturating_sub(options.write_quorum).max(options.read_quorum)
-}
-
 /// The rule of the loader that replaces no value.
 pub(super) fn overwrite_nothing(options: &KeyspaceOptions) -> Overwrite {
     if options.mode.is_ordered() {
         return Overwrite::Nothing;
     }
-    Overwrite::NothingRead { quorum: overlapping_quorum(options), compares: false }
+    Overwrite::NothingRead { quorum: options.overlapping_read_quorum(), compares: false }
 }
 
 /// Each item of `keys` has the records of one key.

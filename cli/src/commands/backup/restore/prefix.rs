@@ -214,7 +214,7 @@ impl PrefixTarget<'_> {
         let read_all = || async {
             let mut read = self.keyspace.batch_get(by_key.iter().map(|records| &records[0].record.key)).allow_torn();
             if !options.mode.is_ordered() {
-                read = read.quorum(absent::overlapping_quorum(options));
+                read = read.quorum(options.overlapping_read_quorum());
             }
             read.siblings().await?.items.into_iter().collect::<Result<Vec<_>, _>>().map_err(Error::Request)
         };

@@ -138,9 +138,12 @@ impl Runs {
 
     /// Ends the page at the frontier. Does nothing if the page has an end, or if the frontier is not suitable yet.
     pub(super) fn close(&mut self) {
+        if self.end.is_some() {
+            return;
+        }
         // A read between two keys of locks would count the reserved keys.
         let is_suitable = |frontier: &&Bytes| **frontier != self.start && !locks::is_lock_key(frontier);
-        let Some(end) = self.frontier.as_ref().filter(is_suitable).filter(|_| self.end.is_none()) else { return };
+        let Some(end) = self.frontier.as_ref().filter(is_suitable) else { return };
         for runs in self.groups.values_mut() {
             runs.ahead.clear();
             runs.next.take_if(|next| next == end);
