@@ -55,7 +55,7 @@ pub enum Pool {
     Requests,
     /// Responses, from before a shard-node sends them until the socket has taken them.
     Responses,
-    /// Open watches. They can stay forever, so they must not use up the memory of other calls.
+    /// Open watches, and waits for locks. They can stay forever, so they must not use up the memory of other calls.
     Watches,
 }
 

@@ -20,7 +20,6 @@ mod queues;
 
 pub(super) use calls::{decode_write, get, list, route_write};
 
-use crate::calls::charge_call;
 use crate::dispatch::{Dispatch, RoutedRequest};
 use crate::replies::{unexpected_answer, write_outcomes};
 use crate::timers::{LOCK_RENEW_AFTER, LOCK_TURN};
@@ -78,7 +77,8 @@ impl Locks {
     ) -> Result<ReceiverStream<Result<v1::AwaitLockResponse, Status>>, RequestError> {
         let keyspace = keyspace_with_locks(&self.dispatch, &request.keyspace)?;
         validate_key(&request.name)?;
-        charge_call(WAITER_BYTES)?;
+        let account = Account::current();
+        account.keep(account.admit_watch(WAITER_BYTES)?);
 
         // From here on, dropping the waiter removes it from the queue.
         let key = locks::key_of(&request.name, keyspace.options.partitioning());
@@ -103,7 +103,7 @@ impl Locks {
         if !self.queues.has_one_waiter(&waiter.queue) {
             waiter.check_limit()?;
         }
-        Account::current().spawn(waiter.run(head));
+        account.spawn(waiter.run(head));
         Ok(ReceiverStream::new(stream))
     }
 }

@@ -127,6 +127,7 @@ fn admit_call(account: &Account, head: &http::request::Parts) -> Result<Charge, 
     let header_bytes: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     match head.uri.path() {
         "/fulcrum.v1.Kv/Watch" => account.admit_watch(WATCH_CALL_BYTES + header_bytes),
+        "/fulcrum.v1.Kv/AwaitLock" => account.admit_watch(CALL_BYTES + header_bytes),
         _ => account.admit(CALL_BYTES + header_bytes),
     }
 }

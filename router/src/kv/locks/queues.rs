@@ -9,8 +9,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// Maximum number of waiting clients of one keyspace, and of one connection. It is far below the calls that a
-/// connection may have, so that the waiting clients of a process cannot block its renewals.
-const WAITERS_MAX: usize = 2_048;
+/// connection may have, so that the waiting clients of a process cannot block its renewals. A rejected client polls,
+/// which costs far more CPU time than a wait.
+const WAITERS_MAX: usize = 8_192;
 
 /// Identifies the queue of one lock.
 #[derive(Clone, PartialEq, Eq, Hash)]

@@ -282,6 +282,30 @@ async fn idle_waiters_of_a_group_share_their_polls_and_renewals() {
     cluster.stop().await;
 }
 
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn thousands_of_waiters_of_one_client_stay_queued_beside_its_other_calls() {
+    // They need more memory than the pool of calls has.
+    const WAITERS: u64 = 6_000;
+    let cluster = start(1).await;
+    let client = connect(&cluster).await;
+    let spec = KeyspaceSpec { groups: Some(1), replication_factor: Some(1), ..Default::default() };
+    client.admin().create_keyspace("k", spec).await.unwrap();
+    let keyspace = client.keyspace("k");
+    let router = cluster.router_metrics_address().unwrap();
+    let held = keyspace.lock("crowded").await.unwrap();
+    let wait = |keyspace: Keyspace| task::spawn(async move { keyspace.lock("crowded").await.map(drop) });
+    let waiters = Vec::from_iter((0..WAITERS).map(|_| wait(keyspace.clone())));
+
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(metric(router, &["fulcrum_router_lock_waiters"]).await, WAITERS);
+    assert_eq!(keyspace.locks().await.unwrap().len(), 1);
+
+    waiters.iter().for_each(JoinHandle::abort);
+    held.release().await.unwrap();
+    cluster.stop().await;
+}
+
 /// An entry that expired would put its router behind the other one, whose clients would then get their locks first.
 #[fulcrum_simulator::test]
 #[ignore = "slow"]
