@@ -128,7 +128,9 @@ function matchesStatus(page, cluster) {
       }),
     );
     assert.deepEqual(cells.sort(), expected.sort());
-    const nodes = status.nodes.map(({ id, primaries, replicas }) => [`n${id}`, `${primaries}`, `${replicas}`]);
+    const nodes = status.nodes.map(({ id, reachable, primaries, replicas }) =>
+      reachable ? [`n${id}`, `${primaries}`, `${replicas}`] : [`n${id}`, "?", "?"],
+    );
     assert.deepEqual(
       (await rows(page, "#sizes [data-node]")).map((row) => row.slice(0, 3)),
       nodes,
