@@ -149,6 +149,8 @@ test("links, clocks, metadata store and workload work by keyboard, and keep the 
   await page.selectOption("#link-direction", "back");
   await button("Slow the link n1 n3").press("Enter");
   await shows(page, ":focus small", /^←.40 ms$/);
+  await page.selectOption("#link-effect", "0");
+  await page.selectOption("#link-direction", "both");
   await button("Set the clock of n4 1 h ahead").press("Space");
   await shows(page, '[data-node="4"] .zone', /^\+1 h$/);
   await page.getByRole("switch", { name: "Metadata store answers" }).press("Space");
