@@ -33,7 +33,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
-        let key = KeyPair::generate().map_err(signing_error)?;
+        let key = generate_key()?;
         let certificate = params.self_signed(&key).map_err(signing_error)?.pem();
         Ok(Self { name, identity: Identity { certificate, key: key.serialize_pem() } })
     }
@@ -53,7 +53,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages.to_vec();
 
-        let key = KeyPair::generate().map_err(signing_error)?;
+        let key = generate_key()?;
         let certificate = params.signed_by(&key, &self.issuer()?).map_err(signing_error)?.pem();
         Ok(Identity { certificate, key: key.serialize_pem() })
     }
@@ -65,6 +65,12 @@ impl Authority {
         let key = KeyPair::from_pem(&self.identity.key).map_err(signing_error)?;
         Ok(Issuer::new(params, key))
     }
+}
+
+/// Creates a key on the curve P-256. The library defaults to P-384, whose handshakes take several times the CPU time.
+/// After a restart, all processes connect at once, and each handshake must end within the time limit of a connection.
+fn generate_key() -> Result<KeyPair, CliError> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(signing_error)
 }
 
 /// Returns certificate parameters with this common name and these alternative names, valid for `days` days.
@@ -79,4 +85,18 @@ fn base_params(name: &str, names: &[String], days: u64) -> Result<CertificatePar
 
 fn signing_error(error: rcgen::Error) -> CliError {
     CliError::usage("cannot create the certificates", error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_keys_are_on_the_fast_curve() {
+        let authority = Authority::generate("test", 1).unwrap();
+        let signed = [authority.sign_process(&["localhost".to_owned()], 1), authority.sign_client(1)];
+        for identity in signed.map(Result::unwrap).iter().chain([&authority.identity]) {
+            assert_eq!(KeyPair::from_pem(&identity.key).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+        }
+    }
 }

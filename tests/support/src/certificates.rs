@@ -4,7 +4,7 @@
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    date_time_ymd,
+    PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use std::path::{Path, PathBuf};
 
@@ -43,7 +43,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
         params.distinguished_name.push(DnType::CommonName, name.as_ref());
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = params.self_signed(&key).unwrap();
         std::fs::write(folder.join("authority.pem"), certificate.pem()).unwrap();
         Self { issuer: Issuer::new(params, key), folder: folder.to_owned() }
@@ -81,7 +81,7 @@ impl Authority {
             Holds::Expired => params.not_after = date_time_ymd(2001, 1, 1),
             Holds::NotYet => params.not_before = date_time_ymd(2999, 1, 1),
         }
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let signed = Signed {
             certificate: self.folder.join(format!("{file}.pem")),
