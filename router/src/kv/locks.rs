@@ -31,7 +31,7 @@ use fulcrum_cluster::key::validate_key;
 use fulcrum_cluster::locks::{self, ENTRY_TTL};
 use fulcrum_routing::{Purpose, RequestKind};
 use fulcrum_server::lifecycle::Lifecycle;
-use fulcrum_server::pools::Account;
+use fulcrum_server::pools::{Account, Charge, Pool};
 use fulcrum_types::{
     Answer, Condition, Cursor, Feature, GroupId, KeyRange, Level, Mutation, Operation, Query, ReadRequest, Receipt,
     RequestError, ScanQuery, Version, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
@@ -77,8 +77,6 @@ impl Locks {
     ) -> Result<ReceiverStream<Result<v1::AwaitLockResponse, Status>>, RequestError> {
         let keyspace = keyspace_with_locks(&self.dispatch, &request.keyspace)?;
         validate_key(&request.name)?;
-        let account = Account::current();
-        account.keep(account.admit_watch(WAITER_BYTES)?);
 
         // From here on, dropping the waiter removes it from the queue.
         let key = locks::key_of(&request.name, keyspace.options.partitioning());
@@ -88,7 +86,7 @@ impl Locks {
         let head = self.queues.join(&queue, peer);
         self.dispatch.metrics.lock_waiters.inc();
         self.dispatch.metrics.usage().feature(&keyspace, UsedFeature::Locks);
-        let waiter = Waiter {
+        let mut waiter = Waiter {
             locks: self.clone(),
             keyspace,
             queue,
@@ -96,14 +94,15 @@ impl Locks {
             entry_key,
             entry: None,
             may_have_entry: false,
+            memory: None,
             responses,
         };
 
-        // A client that is alone may find the lock free. The limit applies to it only if it must wait.
+        // A client that is alone may find the lock free. The limits apply to it only if it must wait.
         if !self.queues.has_one_waiter(&waiter.queue) {
-            waiter.check_limit()?;
+            waiter.admit()?;
         }
-        account.spawn(waiter.run(head));
+        Account::current().spawn(waiter.run(head));
         Ok(ReceiverStream::new(stream))
     }
 }
@@ -149,6 +148,8 @@ struct Waiter {
     entry: Option<QueueEntry>,
     /// Whether the entry may exist, even if its put has failed.
     may_have_entry: bool,
+    /// Set once the client may wait.
+    memory: Option<Charge>,
     responses: mpsc::Sender<Result<v1::AwaitLockResponse, Status>>,
 }
 
@@ -192,11 +193,18 @@ impl Waiter {
         }
     }
 
-    /// Fails if too many clients wait in this keyspace or on this connection.
-    fn check_limit(&self) -> Result<(), RequestError> {
-        if self.locks.queues.is_overfull(&self.queue, self.peer) {
+    /// Lets the client wait. Fails if too many clients wait in this keyspace or on this connection, or memory is short.
+    fn admit(&mut self) -> Result<(), RequestError> {
+        if self.memory.is_some() {
+            return Ok(());
+        }
+
+        // A call that has found the pool of watches full uses the memory of other calls, so it must end soon.
+        let account = Account::current();
+        if !account.holds(Pool::Watches) || self.locks.queues.is_overfull(&self.queue, self.peer) {
             return Err(RequestError::Overloaded);
         }
+        self.memory = Some(account.admit_watch(WAITER_BYTES)?);
         Ok(())
     }
 
@@ -246,9 +254,8 @@ impl Waiter {
             },
         };
 
-        if is_alone {
-            self.check_limit()?;
-        } else {
+        self.admit()?;
+        if !is_alone {
             self.await_change(key, &receipt).await;
         }
         Ok(None)

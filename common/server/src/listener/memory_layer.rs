@@ -125,10 +125,12 @@ where
 /// Charges the fixed memory of a call and its headers. Fails if the pool has no room for this connection.
 fn admit_call(account: &Account, head: &http::request::Parts) -> Result<Charge, RequestError> {
     let header_bytes: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    let call_bytes = CALL_BYTES + header_bytes;
     match head.uri.path() {
         "/fulcrum.v1.Kv/Watch" => account.admit_watch(WATCH_CALL_BYTES + header_bytes),
-        "/fulcrum.v1.Kv/AwaitLock" => account.admit_watch(CALL_BYTES + header_bytes),
-        _ => account.admit(CALL_BYTES + header_bytes),
+        // A free lock needs no wait, so a full pool of watches must not reject the call yet.
+        "/fulcrum.v1.Kv/AwaitLock" => account.admit_watch(call_bytes).or_else(|_| account.admit(call_bytes)),
+        _ => account.admit(call_bytes),
     }
 }
 

@@ -114,6 +114,12 @@ impl Account {
         self.call().is_some_and(|call| call.connection.is_evicted())
     }
 
+    /// Returns whether the call holds bytes of a pool. The default account counts as a holder of all.
+    #[must_use]
+    pub fn holds(&self, pool: Pool) -> bool {
+        self.call().is_none_or(|call| call.held(pool) > 0)
+    }
+
     /// Keeps a charge until the last clone of this account is dropped.
     pub fn keep(&self, charge: Charge) {
         if let Some(state) = &self.0 {

@@ -1,7 +1,8 @@
 //! Leases, locks and elections, with two routers. `processes/locks.rs` has the faults.
 
-use crate::in_process::support::{TIMEOUT, channel, connect, create, scrape, start};
+use crate::in_process::support::{TIMEOUT, channel, connect, create, scrape, start, wide_channel};
 use fulcrum_api::task;
+use fulcrum_api::wire::status::error_from_status;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::v1::write_lock_request::{Acquire, Action};
 use fulcrum_api::wire::v1::{self, AwaitLockRequest};
@@ -9,12 +10,13 @@ use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Lease, Lock, Range,
 use fulcrum_cluster::{Partitioning, locks};
 use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_test_support::eventually;
-use fulcrum_types::{Mutation, WriteOp};
+use fulcrum_types::{Mutation, RequestError, WriteOp};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
+use tonic::{Request, Streaming};
 
 /// Returns the sum of the router's series that contain all `parts`.
 async fn metric(router: SocketAddr, parts: &[&str]) -> u64 {
@@ -157,11 +159,8 @@ async fn a_lease_renews_its_keys_until_one_changes(keyspace: &Keyspace) {
 
 #[fulcrum_simulator::test]
 async fn no_call_for_keys_reaches_the_key_of_a_lock() {
-    let cluster = start(1).await;
+    let (cluster, keyspace) = one_replica().await;
     let client = connect(&cluster).await;
-    let spec = KeyspaceSpec { groups: Some(1), replication_factor: Some(1), ..Default::default() };
-    client.admin().create_keyspace("k", spec).await.unwrap();
-    let keyspace = client.keyspace("k");
     let lock = keyspace.lock("a").await.unwrap();
     let key = &locks::key_of(b"a", Partitioning::HashTag);
     let range = || Range::prefix(&key[..20]);
@@ -255,6 +254,15 @@ async fn hand_over(held: Vec<Lock>, next: Vec<JoinHandle<Lock>>) -> (Vec<Lock>, 
     (acquired(next).await, began.elapsed())
 }
 
+/// Starts a node with the keyspace `k`, which has one group.
+async fn one_replica() -> (LocalCluster, Keyspace) {
+    let cluster = start(1).await;
+    let client = connect(&cluster).await;
+    let spec = KeyspaceSpec { groups: Some(1), replication_factor: Some(1), ..Default::default() };
+    client.admin().create_keyspace("k", spec).await.unwrap();
+    (cluster, client.keyspace("k"))
+}
+
 async fn polls(cluster: &LocalCluster) -> u64 {
     let node = cluster.node_metrics_address(cluster.nodes().next().unwrap()).unwrap();
     metric(node, &["fulcrum_shard_node_request_seconds_count", "\"changes\""]).await
@@ -263,11 +271,7 @@ async fn polls(cluster: &LocalCluster) -> u64 {
 #[fulcrum_simulator::test]
 async fn idle_waiters_of_a_group_share_their_polls_and_renewals() {
     const LOCKS: u64 = 40;
-    let cluster = start(1).await;
-    let client = connect(&cluster).await;
-    let spec = KeyspaceSpec { groups: Some(1), replication_factor: Some(1), ..Default::default() };
-    client.admin().create_keyspace("k", spec).await.unwrap();
-    let keyspace = client.keyspace("k");
+    let (cluster, keyspace) = one_replica().await;
     let router = cluster.router_metrics_address().unwrap();
     let held = acquired(queue_up(&keyspace, LOCKS).await).await;
     let waiters = queue_up(&keyspace, LOCKS).await;
@@ -287,11 +291,7 @@ async fn idle_waiters_of_a_group_share_their_polls_and_renewals() {
 async fn thousands_of_waiters_of_one_client_stay_queued_beside_its_other_calls() {
     // They need more memory than the pool of calls has.
     const WAITERS: u64 = 6_000;
-    let cluster = start(1).await;
-    let client = connect(&cluster).await;
-    let spec = KeyspaceSpec { groups: Some(1), replication_factor: Some(1), ..Default::default() };
-    client.admin().create_keyspace("k", spec).await.unwrap();
-    let keyspace = client.keyspace("k");
+    let (cluster, keyspace) = one_replica().await;
     let router = cluster.router_metrics_address().unwrap();
     let held = keyspace.lock("crowded").await.unwrap();
     let wait = |keyspace: Keyspace| task::spawn(async move { keyspace.lock("crowded").await.map(drop) });
@@ -303,6 +303,47 @@ async fn thousands_of_waiters_of_one_client_stay_queued_beside_its_other_calls()
 
     waiters.iter().for_each(JoinHandle::abort);
     held.release().await.unwrap();
+    cluster.stop().await;
+}
+
+#[fulcrum_simulator::test]
+#[ignore = "slow"]
+async fn a_connection_with_a_full_pool_of_watches_gets_free_locks_but_cannot_wait() {
+    let (cluster, keyspace) = one_replica().await;
+    let mut raw = KvClient::new(wide_channel(cluster.router_address()));
+    let mut watches = Vec::new();
+    // Headers count too, so fewer watches fill the pool. Small watches then take the rest.
+    for padding in [12_000, 0] {
+        let full = loop {
+            let mut request = Request::new(v1::WatchRequest { keyspace: "k".into(), ..Default::default() });
+            request.metadata_mut().insert("padding", "x".repeat(padding).parse().unwrap());
+            match raw.watch(request).await {
+                Ok(watch) => watches.push(watch),
+                Err(status) => break error_from_status(&status),
+            }
+        };
+        assert_eq!(full, RequestError::Overloaded);
+    }
+
+    let _held = [keyspace.lock("a").await.unwrap(), keyspace.lock("b").await.unwrap()];
+    let mut open = async |name: &'static str| {
+        raw.await_lock(AwaitLockRequest { keyspace: "k".into(), name: name.into() }).await.unwrap().into_inner()
+    };
+    let rejection = async |mut turn: Streaming<v1::AwaitLockResponse>| {
+        error_from_status(&tokio::time::timeout(TIMEOUT, turn.message()).await.unwrap().unwrap_err())
+    };
+    assert!(open("free").await.message().await.unwrap().is_some());
+    assert_eq!(rejection(open("a").await).await, RequestError::Overloaded);
+
+    // The first call takes the last room. The second has the memory of ordinary calls, so it must never wait.
+    let node = cluster.nodes().next().unwrap();
+    cluster.network().set_paused(node, true);
+    let _first = open("a").await;
+    let second = open("b").await;
+    watches.truncate(watches.len() - 10);
+    sleep(Duration::from_millis(50)).await;
+    cluster.network().set_paused(node, false);
+    assert_eq!(rejection(second).await, RequestError::Overloaded);
     cluster.stop().await;
 }
 

@@ -108,6 +108,12 @@ pub fn channel(address: SocketAddr) -> Channel {
     Dialer::default().lazy(&Channel::from_shared(format!("http://{address}")).unwrap())
 }
 
+/// Returns a channel with the window of the Rust package, so that unread streams do not stop the others.
+pub fn wide_channel(address: SocketAddr) -> Channel {
+    let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
+    Dialer::default().lazy(&endpoint.initial_connection_window_size(1 << 30))
+}
+
 /// Creates a keyspace.
 pub async fn create(client: &Client, name: &str, mode: impl ToString, groups: u32) {
     let spec = KeyspaceSpec { mode: Some(mode.to_string()), groups: Some(groups), ..KeyspaceSpec::default() };

@@ -1,6 +1,6 @@
 //! Watches through a real router and real nodes, compared with the acknowledged writes.
 
-use crate::in_process::support::{connect, create, scrape, start};
+use crate::in_process::support::{connect, create, scrape, start, wide_channel};
 use fulcrum_api::task;
 use fulcrum_api::wire::v1::WatchRequest;
 use fulcrum_api::wire::v1::kv_client::KvClient;
@@ -9,7 +9,6 @@ use fulcrum_client::{
     Change, ChangeKind, Client, Condition, GroupId, NodeId, Snapshot, WatchEvent, WatchEvents, WatchState, WatchToken,
 };
 use fulcrum_lab::local_cluster::LocalCluster;
-use fulcrum_server::tls::Dialer;
 use fulcrum_test_support::eventually;
 use fulcrum_types::{Mutation, SnapshotToken, WriteOp};
 use futures::{StreamExt, TryStreamExt};
@@ -105,9 +104,7 @@ async fn a_watch_reports_only_the_selected_keys() {
 #[ignore = "slow"]
 async fn one_connection_holds_ten_thousand_watches() {
     let (cluster, client) = cluster("raft", 1).await;
-    let endpoint = tonic::transport::Endpoint::new(format!("http://{}", cluster.router_address())).unwrap();
-    // The window must hold the unread messages of all watches.
-    let kv = KvClient::new(Dialer::default().lazy(&endpoint.initial_connection_window_size(1 << 30)));
+    let kv = KvClient::new(wide_channel(cluster.router_address()));
     let open = async |number: usize| {
         let keys = if number < 1_000 { Keys::Prefix("k/".into()) } else { Keys::Key(format!("k/{number}").into()) };
         let request = WatchRequest { keyspace: "k".into(), keys: Some(keys), ..Default::default() };
