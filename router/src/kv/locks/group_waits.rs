@@ -176,14 +176,18 @@ impl GroupTask {
         let mut after: Option<Cursor> = None;
         for OpenWait { wait, poll, .. } in self.waits.iter_mut().filter(|open| open.poll.is_none()) {
             *poll = Some(number);
-            keys.push(SelectionHash::from(&Selection::Key(wait.key.clone())));
+            keys.push(Selection::Key(wait.key.clone()));
             if after.is_none_or(|oldest| index_of(wait.cursor) < index_of(oldest)) {
                 after = Some(wait.cursor);
             }
         }
         after?;
 
-        let selection = Selection::Filter(Box::new(keys.into_iter().collect()));
+        // A node finds the polls of one key in an index, but tests each filter against every change.
+        let selection = match &keys[..] {
+            [key] => key.clone(),
+            _ => Selection::Filter(Box::new(keys.iter().map(SelectionHash::from).collect())),
+        };
         let query = ChangesQuery { after, selection, max_bytes: POLL_BYTES, wait: LOCK_POLL_WAIT, through: None };
         let read = ReadRequest::new(Level::Linearizable, Query::Changes(query));
         let now = Instant::now();
