@@ -25,10 +25,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{env, fmt, future, thread};
 use tokio::runtime::{Builder, Handle};
+use tokio::sync::Semaphore;
 
-/// The client repeats a failed request for this long, so that a backup survives a restart of the server. Each
-/// attempt has the library's time limit of 30 s, so a data file needs about 300 kB/s.
+/// The client repeats a failed request for this long, so that a backup survives a restart of the server.
 const RETRY_FOR: Duration = Duration::from_secs(60);
+/// Maximum size of all uploads in flight. They share the link, and each attempt has the library's time limit of 30 s.
+/// The link must therefore carry about 300 kB/s.
+const UPLOAD_BYTES_MAX: usize = super::writer::FILE_BYTES;
 /// Shortest and longest pause between two attempts.
 const PAUSES: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(4);
 /// Time limit for the first credentials. Outside a cloud, the service that provides them never answers.
@@ -45,6 +48,8 @@ struct Prefix {
     path: Path,
     /// Set when a search has found credentials. It precedes the first request.
     credentials_check: Arc<OnceLock<()>>,
+    /// Has a permit for each byte that uploads may add.
+    uploads: Arc<Semaphore>,
 }
 
 /// The HTTP client uses the default cryptography provider of the process.
@@ -60,10 +65,7 @@ pub(super) fn open(location: &str) -> anyhow::Result<Directory> {
         bail!("'{bucket}' is not the name of a bucket; use s3://BUCKET/PREFIX");
     }
     let path = Path::parse(path)?;
-
-    let store = build_client(bucket)?;
-    let runtime = start_runtime().map_err(|error| anyhow!("cannot start the S3 client: {error}"))?;
-    Ok(Arc::new(Prefix { store, runtime, bucket: bucket.to_owned(), path, credentials_check: Arc::default() }))
+    Ok(Arc::new(Prefix::new(build_client(bucket)?, bucket, path)?))
 }
 
 /// Creates a client that trusts the certificate authorities of the system, or those in `SSL_CERT_FILE`.
@@ -178,6 +180,12 @@ fn start_runtime() -> io::Result<Handle> {
 }
 
 impl Prefix {
+    fn new(store: AmazonS3, bucket: &str, path: Path) -> anyhow::Result<Self> {
+        let runtime = start_runtime().map_err(|error| anyhow!("cannot start the S3 client: {error}"))?;
+        let uploads = Arc::new(Semaphore::new(UPLOAD_BYTES_MAX));
+        Ok(Self { store, runtime, bucket: bucket.to_owned(), path, credentials_check: Arc::default(), uploads })
+    }
+
     fn object(&self, name: &str) -> Path {
         self.path.clone().join(name)
     }
@@ -256,6 +264,8 @@ impl Storage for Prefix {
     }
 
     fn write(&self, name: &str, content: Bytes) -> io::Result<()> {
+        let bytes = content.len().min(UPLOAD_BYTES_MAX) as u32;
+        let _room = self.runtime.block_on(self.uploads.acquire_many(bytes));
         self.wait(name, self.store.put(&self.object(name), content.into())).map(drop)
     }
 
@@ -292,3 +302,6 @@ impl Storage for Prefix {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -106,9 +106,8 @@ pub(super) fn is_certificate_problem(cause: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+    use object_store::ObjectStoreExt;
     use object_store::path::Path;
-    use object_store::{ClientConfigKey, ObjectStoreExt};
     use std::io::{self, BufRead, BufReader, Write};
     use std::net::TcpListener;
 
@@ -124,7 +123,7 @@ mod tests {
     #[tokio::test]
     async fn a_delete_is_retried_after_a_reset() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        let store = crate::backup::s3::tests::client_of(&listener);
         std::thread::spawn(move || {
             // Closing a socket with unread data resets the connection.
             let (first, _) = listener.accept().unwrap();
@@ -139,16 +138,6 @@ mod tests {
             let _ = io::copy(&mut second, &mut io::sink());
         });
 
-        crate::backup::s3::install_default_provider();
-        let store = AmazonS3Builder::new()
-            .with_bucket_name("bucket")
-            .with_endpoint(endpoint)
-            .with_allow_http(true)
-            .with_skip_signature(true)
-            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true")
-            .with_http_connector(ReclassifyingConnector)
-            .build()
-            .unwrap();
         store.delete(&Path::from("object")).await.unwrap();
     }
 }
