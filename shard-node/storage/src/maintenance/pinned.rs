@@ -111,7 +111,10 @@ impl Maintenance {
     fn pin_contents(&self) -> Vec<PinContents> {
         let mut pins: Vec<PinContents> = Vec::new();
         loop {
-            let more = self.engine.pins.lock().contents(pins.last().map(|pin| &pin.id), PINS_PER_LOCK);
+            let table = self.engine.pins.lock();
+            let more = table.contents(pins.last().map(|pin| &pin.id), PINS_PER_LOCK);
+            // After a plain unlock, this thread would take the lock again before the event loop wakes.
+            parking_lot::MutexGuard::unlock_fair(table);
             if more.is_empty() {
                 return pins;
             }
