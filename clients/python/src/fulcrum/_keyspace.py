@@ -4,7 +4,7 @@ import enum
 import inspect
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
+from typing import Any, Final, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire, errors
 from fulcrum._access import Access, until_unchanged
@@ -20,9 +20,7 @@ from fulcrum._transaction import rewrite_in_transaction
 from fulcrum._watch import STALL_TIMEOUT, Watch
 from fulcrum._wire import BatchOptions, Data, ReadOptions, ScanOptions, Seconds, WriteOptions, ttl_ms
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
-
-if TYPE_CHECKING:
-    from fulcrum._snapshot import Snapshot
+lazy from fulcrum._snapshot import Snapshot
 
 K = TypeVar("K", bound=Key)
 W = TypeVar("W")

@@ -13,13 +13,10 @@ import contextvars
 import os
 import threading
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from fulcrum._core import Core
 from fulcrum.errors import InvalidError
-
-if TYPE_CHECKING:
-    from fulcrum._transaction import Transaction
+lazy from fulcrum._transaction import Transaction
 
 # Innermost first.
 _scopes: contextvars.ContextVar[tuple[Scope, ...]] = contextvars.ContextVar("scopes", default=())

@@ -8,12 +8,9 @@ The documentation of each call names the errors that are special to it. Every ca
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from fulcrum.v1 import transactions_pb2 as _txn, types_pb2 as _pb
-
-if TYPE_CHECKING:
-    from fulcrum._session import Session
+lazy from fulcrum._session import Session
 
 
 class FulcrumError(Exception):
