@@ -1,3 +1,5 @@
+//! Tests the uploads with a local server that holds back its responses.
+
 use super::*;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
