@@ -29,8 +29,8 @@ use tokio::sync::Semaphore;
 
 /// The client repeats a failed request for this long, so that a backup survives a restart of the server.
 const RETRY_FOR: Duration = Duration::from_secs(60);
-/// Maximum size of all uploads in flight. They share the link, and each attempt has the library's time limit of 30 s.
-/// The link must therefore carry about 300 kB/s.
+/// Maximum size of the uploads in flight to one directory. They share the link, and each attempt has the library's time
+/// limit of 30 s. The link must therefore carry about 300 kB/s.
 const UPLOAD_BYTES_MAX: usize = super::writer::FILE_BYTES;
 /// Shortest and longest pause between two attempts.
 const PAUSES: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(4);
@@ -239,7 +239,9 @@ impl fmt::Debug for Prefix {
 
 impl Storage for Prefix {
     fn child(&self, name: &str) -> Directory {
-        Arc::new(Self { path: self.object(name), ..self.clone() })
+        // With a limit of its own, an increment does not wait for the files of the next full backup.
+        let uploads = Arc::new(Semaphore::new(UPLOAD_BYTES_MAX));
+        Arc::new(Self { path: self.object(name), uploads, ..self.clone() })
     }
 
     fn list(&self) -> io::Result<Listing> {
