@@ -7,8 +7,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::time::Duration;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -223,36 +222,44 @@ fn back_up_during(
 /// kill, and a later release must find a commit. An abort would prove nothing, because a lost prepare gives one too.
 fn leave_transaction_undecided(cluster: &mut Cluster, workload: &mut Workload, scratch: &Path) -> Result<String> {
     const ATTEMPTS: u32 = 5;
-    const STORED_WITHIN: Duration = Duration::from_secs(3);
     let router = cluster.config(DOOMED_ROUTER).address().to_owned();
     let doomed = Cli { router, ..workload.cli.clone() };
-
     for attempt in 1..=ATTEMPTS {
-        // This lets the router find both primaries, and measure their rounds.
         let value = &format!("prepared-in-both-groups-{attempt}");
+        // This lets the router find both primaries, and measure their rounds.
         for keyspace in ["sync", "stalled"] {
             doomed.run(&format!("put {keyspace} undecided replaced-by-the-commit"))?;
             workload.expect(keyspace, "undecided", &[value]);
         }
+        let Some(_client) = stall_prepare(cluster, &doomed, value, scratch)? else { continue };
 
-        fs::write(scratch.join("failpoints"), "sync stall\n")?;
-        let is_set = || contains(&scratch.join("failpoints.seen"), "sync stall");
-        until(TIMEOUT, is_set).context("the failpoint is not set")?;
-        let command = doomed.transaction(&["sync", "stalled"], "undecided", value);
-        let mut client = Process::start(command, &scratch.join("transaction.log"))?;
-        let files = entries_of(&cluster.config(Member::Node(NODES)).data)?;
-        if until(STORED_WITHIN, || files.iter().any(|file| contains(file, value))).is_some() {
-            let in_doubt = || text(&workload.cli.run("txn list sync").ok()?["transactions"][0]["id"]).ok();
-            let id = until(TIMEOUT, in_doubt).context("the home group does not prepare the transaction")?;
-            cluster.kill(DOOMED_ROUTER);
-            return Ok(id);
-        }
-
-        // The failpoint has caught an earlier fsync, and the prepare waits behind that.
-        fs::write(scratch.join("failpoints"), "")?;
-        until(TIMEOUT, || client.exit_status()).context("the transaction does not end")?;
+        let in_doubt = || text(&workload.cli.run("txn list sync").ok()?["transactions"][0]["id"]).ok();
+        let id = until(TIMEOUT, in_doubt).context("the home group does not prepare the transaction")?;
+        cluster.kill(DOOMED_ROUTER);
+        return Ok(id);
     }
     bail!("the last node stores no prepare in {ATTEMPTS} attempts")
+}
+
+/// Stalls the last node's disk, and starts a transaction. Returns its client once that node has stored the prepare.
+///
+/// The failpoint can catch an earlier fsync, which then blocks the prepare. In that case, the function ends the stall
+/// and the transaction, and returns `None`.
+fn stall_prepare(cluster: &Cluster, cli: &Cli, value: &str, scratch: &Path) -> Result<Option<Process>> {
+    const STORED_WITHIN: Duration = Duration::from_secs(3);
+    fs::write(scratch.join("failpoints"), "sync stall\n")?;
+    until(TIMEOUT, || contains(&scratch.join("failpoints.seen"), "sync stall")).context("the failpoint is not set")?;
+
+    let command = cli.transaction(&["sync", "stalled"], "undecided", value);
+    let mut client = Process::start(command, &scratch.join("transaction.log"))?;
+    let files = entries_of(&cluster.config(Member::Node(NODES)).data)?;
+    if until(STORED_WITHIN, || files.iter().any(|file| contains(file, value))).is_some() {
+        return Ok(Some(client));
+    }
+
+    fs::write(scratch.join("failpoints"), "")?;
+    until(TIMEOUT, || client.exit_status()).context("the transaction does not end")?;
+    Ok(None)
 }
 
 fn contains(file: &Path, text: &str) -> bool {
