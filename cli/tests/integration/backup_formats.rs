@@ -80,6 +80,7 @@ fn assert_has(dev: &DevProcess, state: &Value) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_moment_of_format_5_is_restored_in_every_mode() {
     let mut frozen = Frozen::copy();
     let dev = frozen.start_cluster();

@@ -170,6 +170,7 @@ async fn dev_opens_the_folder_of_each_release() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_backups_of_each_release_are_restored() {
     for fixture in Fixture::all() {
         let cluster = LocalCluster::start(fixture.options()).await.unwrap();

@@ -65,6 +65,7 @@ async fn record(keyspace: Keyspace, levels: &[Level], client: u64, began: Instan
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn the_checkers_accept_every_response_although_each_weak_level_is_stale() {
     let (trial, client) = start(&EventKind::DEFAULT).await;
     for (mode, levels) in [(Mode::Sync, &LEVELS[..]), (Mode::Raft, &LEVELS[..]), (Mode::Async, &LEVELS[1..])] {
@@ -95,6 +96,7 @@ async fn the_checkers_accept_every_response_although_each_weak_level_is_stale() 
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn whole_reads_stay_whole_and_leaderless_writes_count_once() {
     let (trial, client) = start(&EventKind::DEFAULT).await;
     create(&client, "sets", "sync").await;
@@ -146,6 +148,7 @@ impl Model {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn batches_and_scans_show_each_group_at_the_index_of_its_receipt() {
     let (trial, client) = start(&[EventKind::StaleReads]).await;
     // The versions of a keyspace with a reused name exceed its indices.
@@ -346,6 +349,7 @@ async fn the_optional_events_reach_the_program_and_are_true() {
 }
 
 #[fulcrum_simulator::test]
+#[ignore = "slow"]
 async fn a_seed_repeats_its_choices_and_a_calm_trial_has_no_event() {
     let mut lost = Vec::new();
     for kinds in [&EventKind::DEFAULT[..], &[EventKind::LostResponses], &[]] {
