@@ -21,7 +21,7 @@ x-encrypted: &encrypted
 services:
   # The new volume inherits the owner of this folder in the image.
   certificates:
-    image: ${FULCRUM_IMAGE:-fulcrum:0.2.0}
+    image: ${FULCRUM_IMAGE:-fulcrum:0.3.0}
     command:
       - sh
       - -c

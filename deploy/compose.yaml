@@ -10,7 +10,7 @@
 name: fulcrum
 
 x-fulcrum: &fulcrum
-  image: ${FULCRUM_IMAGE:-fulcrum:0.2.0}
+  image: ${FULCRUM_IMAGE:-fulcrum:0.3.0}
   restart: unless-stopped
   read_only: true
   cap_drop: [ALL]

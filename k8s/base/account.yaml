@@ -10,5 +10,5 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: account
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 automountServiceAccountToken: false

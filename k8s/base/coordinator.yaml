@@ -10,7 +10,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: coordinator
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -44,7 +44,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: coordinator
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   maxUnavailable: 1
   selector:
@@ -63,7 +63,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: coordinator
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   type: ClusterIP
   selector:
@@ -86,7 +86,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: coordinator
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   clusterIP: None
   selector:
@@ -113,7 +113,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: coordinator
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   replicas: 2
   minReadySeconds: 5
@@ -168,7 +168,7 @@ spec:
       terminationGracePeriodSeconds: 20
       containers:
       - name: coordinator
-        image: fulcrum:0.2.0
+        image: fulcrum:0.3.0
         imagePullPolicy: IfNotPresent
         command:
         - fulcrum-coordinator

@@ -10,7 +10,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: etcd
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -75,7 +75,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: etcd
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   maxUnavailable: 1
   selector:
@@ -94,7 +94,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: etcd
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -134,7 +134,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: etcd
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   serviceName: fulcrum-etcd
   replicas: 3

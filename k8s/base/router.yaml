@@ -10,7 +10,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: router
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -49,7 +49,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: router
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   maxUnavailable: 1
   selector:
@@ -68,7 +68,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: router
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   type: ClusterIP
   trafficDistribution: PreferClose
@@ -92,7 +92,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: router
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   clusterIP: None
   selector:
@@ -119,7 +119,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: router
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   selector:
     app.kubernetes.io/name: fulcrum
@@ -141,7 +141,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: router
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   replicas: 2
   minReadySeconds: 5
@@ -196,7 +196,7 @@ spec:
       terminationGracePeriodSeconds: 20
       containers:
       - name: router
-        image: fulcrum:0.2.0
+        image: fulcrum:0.3.0
         imagePullPolicy: IfNotPresent
         command:
         - fulcrum-router

@@ -10,7 +10,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: setup
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -23,7 +23,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: setup
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
 - apiGroups:
   - ''
@@ -87,7 +87,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: setup
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -107,7 +107,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: setup
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   replicas: 1
   strategy:
@@ -142,7 +142,7 @@ spec:
         - /bin/sh
         - -ec
         - fulcrum setup kubernetes renew; fulcrum setup kubernetes stage
-        image: fulcrum:0.2.0
+        image: fulcrum:0.3.0
         imagePullPolicy: IfNotPresent
         resources:
           requests:
@@ -179,7 +179,7 @@ spec:
         - /bin/sh
         - -ec
         - while true; do fulcrum setup kubernetes renew; sleep 3600; done
-        image: fulcrum:0.2.0
+        image: fulcrum:0.3.0
         imagePullPolicy: IfNotPresent
         resources:
           requests:

@@ -10,7 +10,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: shard-node
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -53,7 +53,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: shard-node
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   maxUnavailable: 1
   selector:
@@ -72,7 +72,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: shard-node
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -100,7 +100,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: shard-node
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   serviceName: fulcrum-shard-node
   replicas: 3
@@ -169,7 +169,7 @@ spec:
       terminationGracePeriodSeconds: 86433
       containers:
       - name: shard-node
-        image: fulcrum:0.2.0
+        image: fulcrum:0.3.0
         imagePullPolicy: IfNotPresent
         command:
         - /bin/sh

@@ -7,7 +7,7 @@ metadata:
     app.kubernetes.io/instance: fulcrum
     app.kubernetes.io/component: router
     app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: fulcrum-router}
   minReplicas: 3

@@ -3,7 +3,7 @@
 # The documents use the default images, and write files to the current folder.
 tests/k8s/image.sh quay.io/coreos/etcd:v3.5.21 "$(type -P "${FULCRUM_ETCD:-etcd}")" >"$K8S_RUN/image.tar"
 machine load "$K8S_RUN/image.tar"
-tests/k8s/image.sh fulcrum:0.2.0 "$PROGRAMS"/fulcrum{,-shard-node,-router,-coordinator} >"$K8S_RUN/image.tar"
+tests/k8s/image.sh fulcrum:0.3.0 "$PROGRAMS"/fulcrum{,-shard-node,-router,-coordinator} >"$K8S_RUN/image.tar"
 machine load "$K8S_RUN/image.tar"
 root=$PWD PATH=$PROGRAMS:$PATH
 mkdir "$K8S_RUN/reader" && cd "$K8S_RUN/reader" && ln -s "$root"/{deploy,k8s} .
