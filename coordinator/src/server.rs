@@ -57,7 +57,7 @@ mod tests {
         Dialer::default().now(&Channel::from_shared(format!("http://{address}")).unwrap()).await
     }
 
-    #[fulcrum_simulator::test]
+    #[fulcrum_sim_hosts::test]
     async fn the_coordinator_serves_requests_reports_its_health_and_stops() {
         let store = store().await;
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -81,10 +81,10 @@ mod tests {
         assert_eq!(error_from_status(&nameless).code(), "INVALID");
 
         let at = running.metrics_address().unwrap();
-        let metrics = fulcrum_simulator::http::get(at, "/metrics").await.unwrap().text().await.unwrap();
+        let metrics = fulcrum_sim_hosts::http::get(at, "/metrics").await.unwrap().text().await.unwrap();
         assert!(metrics.contains("\nfulcrum_coordinator_aborts_total{cause=\"abandoned\"} 0\n"));
         assert!(metrics.contains("\nfulcrum_coordinator_calls_in_flight 0\n"));
-        assert_eq!(fulcrum_simulator::http::get(at, "/readyz").await.unwrap().status, 200);
+        assert_eq!(fulcrum_sim_hosts::http::get(at, "/readyz").await.unwrap().status, 200);
         running.shutdown().await;
         assert!(connect(address).await.is_err(), "the coordinator still accepts connections");
     }
@@ -111,7 +111,7 @@ mod tests {
         v1::TransactionCall { id, call, deadline_ms: 500, ..Default::default() }
     }
 
-    #[fulcrum_simulator::test]
+    #[fulcrum_sim_hosts::test]
     async fn each_call_of_a_pipeline_gets_its_own_response() {
         let (running, mut transactions) = connected().await;
 
@@ -148,7 +148,7 @@ mod tests {
         running.shutdown().await;
     }
 
-    #[fulcrum_simulator::test]
+    #[fulcrum_sim_hosts::test]
     async fn an_open_pipeline_ends_without_an_error_when_the_coordinator_stops() {
         let (running, mut transactions) = connected().await;
         let (asked, waiting) = tokio::sync::mpsc::channel(1);

@@ -250,7 +250,7 @@ mod tests {
     }
 
     /// An overloaded machine can hide an effect, so the test repeats the measurement until all effects show.
-    #[fulcrum_simulator::test]
+    #[fulcrum_sim_hosts::test]
     #[ignore = "slow"]
     async fn the_matrix_shows_what_each_mode_costs_and_gives_up() {
         let expected = [

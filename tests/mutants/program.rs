@@ -2,15 +2,15 @@
 //! workspace has this file as the program `mutants`, which `cargo xtask mutants` calls.
 
 use clap::Parser;
-use fulcrum_sim::plan::PlanOptions;
-use fulcrum_sim::plan::features::{Feature, Features};
-use fulcrum_sim::run::kinds::Kind;
-use fulcrum_sim::run::{SeedReport, pool, quiet_panics};
+use fulcrum_sim_nodes::plan::PlanOptions;
+use fulcrum_sim_nodes::plan::features::{Feature, Features};
+use fulcrum_sim_nodes::run::kinds::Kind;
+use fulcrum_sim_nodes::run::{SeedReport, pool, quiet_panics};
 use fulcrum_types::planted::{self, Bug};
 use std::process::ExitCode;
 
-/// The folder of the bugs in the workspace. This program is in `target/planted/tests/sim`.
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../../tests/mutants");
+/// The folder of the bugs in the workspace. This program is in `target/planted/tests/sim/nodes`.
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../../../tests/mutants");
 
 /// Plants bugs and counts the seeds that the simulation needs to find each.
 #[derive(Parser)]

@@ -14,7 +14,7 @@ use crate::workspace::root;
 
 /// The folders of the crates that use no runtime, transport, clock, randomness or I/O.
 pub(crate) const PURE_CRATES: [&str; 5] =
-    ["common/types", "common/cluster", "common/advice", "shard-node/replication", "coordinator/two-phase"];
+    ["common/types", "common/cluster", "control/advice", "shard-node/replication", "coordinator/two-phase"];
 
 /// Checks licences, sources, banned crates, layers and purity.
 pub(crate) fn check() -> Result<u8> {

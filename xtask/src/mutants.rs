@@ -14,7 +14,7 @@ use crate::workspace::{entries_of, root};
 const FOLDER: &str = "tests/mutants";
 /// The files of [`FOLDER`] that the copy compiles, and their paths in the copy.
 const ADDED: [(&str, &str); 2] =
-    [("switch.rs", "common/types/src/planted.rs"), ("program.rs", "tests/sim/src/bin/mutants.rs")];
+    [("switch.rs", "common/types/src/planted.rs"), ("program.rs", "tests/sim/nodes/src/bin/mutants.rs")];
 /// The build folder of the copy, relative to it. No program with planted bugs may replace one of the workspace.
 const BUILD_FOLDER: &str = "../planted-build";
 

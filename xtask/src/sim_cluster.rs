@@ -1,4 +1,4 @@
-//! `cargo xtask sim-cluster`: the long searches of `tests/simulated-cluster`.
+//! `cargo xtask sim-cluster`: the long searches of `tests/sim/cluster`.
 
 use anyhow::Result;
 use clap::Args;

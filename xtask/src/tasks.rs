@@ -13,7 +13,7 @@ use crate::{code_size, compatibility, dependencies, generate, mutants, process, 
 /// The optimised build of the simulations of nodes and of clusters. Each command selects both packages, because another
 /// selection has other features, and would compile the node again.
 pub(crate) const OPTIMISED: [&str; 3] =
-    ["--profile=sim", "--package=fulcrum-sim", "--package=fulcrum-simulated-cluster"];
+    ["--profile=sim", "--package=fulcrum-sim-nodes", "--package=fulcrum-sim-cluster"];
 
 /// `cargo xtask sim` and `cargo xtask conformance`
 pub(crate) fn simulate(program: &str, flags: &[String]) -> Result<u8> {
@@ -37,7 +37,7 @@ fn build_simulation(program: &str) -> Command {
     cargo(&[&["build", "--locked", "--examples", "--bin", program], &OPTIMISED[..]].concat())
 }
 
-/// Returns the command for a program of `tests/sim` that Cargo has just built in the folder `target`.
+/// Returns the command for a program of `tests/sim/nodes` that Cargo has just built in the folder `target`.
 pub(crate) fn built_simulation(target: &Path, program: &str) -> Command {
     Command::new(target.join("sim").join(program))
 }

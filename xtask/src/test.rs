@@ -18,10 +18,10 @@ const WITH_TOOLS: [&str; 3] = ["--workspace", "--exclude", "fulcrum-generate"];
 /// The packages of the simulations. Their searches take longer than an optimised build. Each step selects all of them,
 /// because another selection has other features, and would compile the node again.
 const SIMULATIONS: [&str; 4] = [
-    "--package=fulcrum-sim",
+    "--package=fulcrum-sim-nodes",
     "--package=fulcrum-replication",
     "--package=fulcrum-two-phase",
-    "--package=fulcrum-simulated-cluster",
+    "--package=fulcrum-sim-cluster",
 ];
 /// The unit tests that also need that build.
 const SEARCHING_UNITS: [&str; 3] = ["--lib", "--package=fulcrum-checker", "--package=fulcrum-cluster"];

@@ -23,7 +23,7 @@
 //! bounded search selects the simplest cycle of each strongly connected component. The report contains one cycle per
 //! component and up to ten violations of each anomaly.
 //!
-//! Not checked: ranges (see `serial_order` in `tests/sim`), and the order of one client's transactions beyond real time.
+//! Not checked: ranges (see `serial_order` in `tests/sim/nodes`), and the order of one client's transactions beyond real time.
 //!
 //! ```
 //! use bytes::Bytes;

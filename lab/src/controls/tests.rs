@@ -49,7 +49,7 @@ impl Controls {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_rejected_request_changes_nothing() {
     let controls = start().await;
@@ -104,7 +104,7 @@ async fn a_rejected_request_changes_nothing() {
     controls.lab.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn the_lab_listens_only_on_loopback() {
     let listen = SocketAddr::from(([0, 0, 0, 0], 0));
     let options = crate::LabOptions { listen, ..Default::default() };
@@ -115,7 +115,7 @@ async fn the_lab_listens_only_on_loopback() {
     lab.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn flapping_links_put_their_node_on_probation() {
     let controls = start().await;
@@ -132,7 +132,7 @@ async fn flapping_links_put_their_node_on_probation() {
     lab.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn controls_break_and_heal_the_cluster() {
     let controls = start().await;
@@ -179,7 +179,7 @@ async fn controls_break_and_heal_the_cluster() {
     lab.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn healing_returns_replicas_and_primaries_to_a_zone_whose_replicas_were_rebuilt_elsewhere() {
     let options = crate::LabOptions { nodes: 5, groups: 1, ..Default::default() };
@@ -213,7 +213,7 @@ async fn healing_returns_replicas_and_primaries_to_a_zone_whose_replicas_were_re
     lab.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn healing_keeps_a_drain_and_reports_the_zone_that_it_cannot_fill() {
     let options = crate::LabOptions { nodes: 4, groups: 1, ..Default::default() };
@@ -228,7 +228,7 @@ async fn healing_keeps_a_drain_and_reports_the_zone_that_it_cannot_fill() {
     lab.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_topology_delays_requests_and_a_lost_zone_loses_no_write() {
     let controls = start().await;
@@ -256,7 +256,7 @@ async fn the_topology_delays_requests_and_a_lost_zone_loses_no_write() {
     lab.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
     let controls = start().await;
@@ -280,7 +280,7 @@ async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
     lab.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_write_is_recorded_from_the_router_to_every_replica_in_each_mode() {
     use crate::message_recorder::{Kind, Party};
@@ -312,14 +312,14 @@ async fn a_write_is_recorded_from_the_router_to_every_replica_in_each_mode() {
     lab.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_console_serves_the_labs_page_and_limits_the_bodies_of_its_controls() {
     let lab = start().await.lab;
     let page = LabPage::start(&lab, SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
     let send = async |request: Builder, body: &str| {
         let request = request.header("host", HOST).header("origin", ORIGIN).header(KEY_HEADER, page.key.text());
-        let response = fulcrum_simulator::http::send(page.console.address(), request, body).await.unwrap();
+        let response = fulcrum_sim_hosts::http::send(page.console.address(), request, body).await.unwrap();
         assert_ne!(response.header("content-security-policy"), "");
         response
     };

@@ -203,7 +203,7 @@ mod tests {
         (caller, (node.accept().await.unwrap().open)().unwrap())
     }
 
-    #[fulcrum_simulator::test]
+    #[fulcrum_sim_hosts::test]
     async fn bytes_and_the_end_of_a_stream_arrive_in_order_after_half_a_round_trip() {
         let network = ZoneNetwork::start(Topology::OneRoom).await.unwrap();
         let (mut caller, mut node) = connect(&network, false, Zone::C).await;
@@ -220,7 +220,7 @@ mod tests {
         assert!(received == sent && began.elapsed() >= Duration::from_millis(80));
     }
 
-    #[fulcrum_simulator::test]
+    #[fulcrum_sim_hosts::test]
     async fn a_fault_holds_bytes_back_until_it_ends() {
         let network = ZoneNetwork::start(Topology::OneRoom).await.unwrap();
         for (fault, survives, zone, passes) in [

@@ -141,31 +141,31 @@ async fn play_each_scenario_twice(topology: Topology) {
     lab.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "long search"]
 async fn long_search_plays_each_scenario_in_one_room() {
     play_each_scenario_twice(Topology::OneRoom).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "long search"]
 async fn long_search_plays_each_scenario_in_three_zones() {
     play_each_scenario_twice(Topology::ThreeZones).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "long search"]
 async fn long_search_plays_each_scenario_in_two_regions() {
     play_each_scenario_twice(Topology::TwoRegions).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "long search"]
 async fn long_search_plays_each_scenario_in_three_regions() {
     play_each_scenario_twice(Topology::ThreeRegions).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn each_scenario_shows_its_effect_and_fails_without_its_fault() {
     let cases = Mutex::new(cases());

@@ -64,7 +64,7 @@ async fn record(keyspace: Keyspace, levels: &[Level], client: u64, began: Instan
     log
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_checkers_accept_every_response_although_each_weak_level_is_stale() {
     let (trial, client) = start(&EventKind::DEFAULT).await;
@@ -95,7 +95,7 @@ async fn the_checkers_accept_every_response_although_each_weak_level_is_stale() 
     assert!(trial.finish().await.counts[&EventKind::LostResponses] > 0);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn whole_reads_stay_whole_and_leaderless_writes_count_once() {
     let (trial, client) = start(&EventKind::DEFAULT).await;
@@ -147,7 +147,7 @@ impl Model {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn batches_and_scans_show_each_group_at_the_index_of_its_receipt() {
     let (trial, client) = start(&[EventKind::StaleReads]).await;
@@ -223,7 +223,7 @@ async fn batches_and_scans_show_each_group_at_the_index_of_its_receipt() {
     assert!(halves >= 5, "{halves}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_read_is_stale_only_while_its_level_and_its_replicas_allow_it() {
     let (trial, client) = start(&[EventKind::StaleReads]).await;
     let mut ages_ms = Vec::new();
@@ -268,7 +268,7 @@ async fn a_read_is_stale_only_while_its_level_and_its_replicas_allow_it() {
     assert!((50..=ages_ms[0]).any(states_age), "{text}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_package_hides_the_default_events_and_applies_each_write_once() {
     let (trial, client) = start(&EventKind::DEFAULT).await;
     let shop = create(&client, "shop", "sync").await;
@@ -321,7 +321,7 @@ async fn a_package_hides_the_default_events_and_applies_each_write_once() {
     assert_eq!(kinds, EventKind::DEFAULT[1..]);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn the_optional_events_reach_the_program_and_are_true() {
     let (trial, client) = start(&[EventKind::UnknownOutcomes]).await;
     let shop = create(&client, "shop", "sync").await;
@@ -348,7 +348,7 @@ async fn the_optional_events_reach_the_program_and_are_true() {
     assert_eq!(trial.finish().await.counts[&EventKind::LostWrites], 1);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_seed_repeats_its_choices_and_a_calm_trial_has_no_event() {
     let mut lost = Vec::new();

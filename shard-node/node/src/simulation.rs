@@ -1,7 +1,7 @@
 //! A cluster of whole nodes in memory and on one thread, for tests and benchmarks. No program contains it.
 //!
 //! A [`Cluster`] starts the nodes, queues their events and runs their outputs. Its [`Environment`] supplies the clocks,
-//! the metadata store and the faults. `tests/sim` has the large simulation, which also checks histories.
+//! the metadata store and the faults. `tests/sim/nodes` has the large simulation, which also checks histories.
 
 use crate::event::{Event, Observation, Output, RequestId};
 use crate::settings::NodeSettings;

@@ -194,7 +194,7 @@ mod tests {
         (AbortOnDropHandle::new(task::spawn(link)), reports)
     }
 
-    #[fulcrum_simulator::test]
+    #[fulcrum_sim_hosts::test]
     async fn a_requested_attempt_reaches_a_restarted_peer_during_a_pause() {
         let port = ReservedPort::any().unwrap();
         let retry = Arc::default();
@@ -208,7 +208,7 @@ mod tests {
         assert!(requested_at.elapsed() < Duration::from_millis(10), "connected after {:?}", requested_at.elapsed());
     }
 
-    #[fulcrum_simulator::test]
+    #[fulcrum_sim_hosts::test]
     async fn requested_attempts_neither_add_nor_delay_reports() {
         let port = ReservedPort::any().unwrap();
         let retry = Arc::default();

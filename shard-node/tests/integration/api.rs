@@ -20,7 +20,7 @@ fn one(mode: Mode) -> KeyspaceOptions {
     KeyspaceOptions::of(mode, 1)
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn errors_keep_their_details_over_the_network() {
     let cluster = Cluster::start(1).await;
     cluster.create("fast", one(Mode::Async)).await;
@@ -44,7 +44,7 @@ async fn errors_keep_their_details_over_the_network() {
 
 /// With `min_in_sync` of 2, a partitioned primary cannot acknowledge writes. The client must still get a response (an
 /// unknown outcome) before its deadline.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_ordered_write_has_an_unknown_outcome_at_its_deadline() {
     let cluster = Cluster::start(2).await;
     cluster.create("users", KeyspaceOptions { min_in_sync: 2, ..KeyspaceOptions::of(Mode::Sync, 2) }).await;
@@ -59,7 +59,7 @@ async fn an_ordered_write_has_an_unknown_outcome_at_its_deadline() {
     cluster.all_in_sync().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_router_exchanges_batches() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", one(Mode::Sync)).await;
@@ -106,7 +106,7 @@ async fn a_router_exchanges_batches() {
     assert!(matches!(&seen[&7], Err(RequestError::Invalid { reason }) if reason.contains("newer release")));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_operator_moves_a_primary() {
     let cluster = Cluster::start(3).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 3)).await;
@@ -124,7 +124,7 @@ async fn an_operator_moves_a_primary() {
     assert!(matches!(error_from_status(&forced), RequestError::Invalid { .. }));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_async_failover_records_the_lost_writes() {
     let mut cluster = Cluster::start(3).await;
     cluster.create("events", KeyspaceOptions::of(Mode::Async, 3)).await;
@@ -158,7 +158,7 @@ async fn an_async_failover_records_the_lost_writes() {
     assert!(metrics.contains(line), "{metrics}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn metrics_cover_requests_replicas_and_disks() {
     let cluster = Cluster::start(3).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 3)).await;

@@ -16,7 +16,7 @@ fn value(answer: &v1::GetResponse) -> Option<&[u8]> {
     answer.value.as_ref().map(|value| &*value.value)
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_write_is_replicated_and_its_receipts_prove_it() {
     let cluster = Cluster::start(3).await;
     cluster.create("users", sync()).await;
@@ -44,7 +44,7 @@ fn with_long_grace() -> KeyspaceOptions {
     options
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_crashed_primary_is_replaced_and_can_return() {
     let mut cluster = Cluster::start(3).await;
     cluster.create("users", with_long_grace()).await;
@@ -69,7 +69,7 @@ async fn a_crashed_primary_is_replaced_and_can_return() {
     assert_eq!(value(&answer), Some(&b"crash"[..]));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_shutdown_transfers_the_primary_role_first() {
     let mut cluster = Cluster::start(3).await;
     cluster.create("users", with_long_grace()).await;
@@ -84,7 +84,7 @@ async fn a_shutdown_transfers_the_primary_role_first() {
     assert!(!left.contains(&fulcrum_types::NodeId(primary)), "{left:?}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_partitioned_backup_leaves_the_in_sync_set_and_returns() {
     let cluster = Cluster::start(3).await;
     cluster.create("users", sync()).await;
@@ -103,7 +103,7 @@ async fn a_partitioned_backup_leaves_the_in_sync_set_and_returns() {
     assert_eq!(value(&answer), Some(&b"new"[..]));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn acknowledged_writes_survive_a_crash_and_a_shutdown_of_all_nodes() {
     let mut cluster = Cluster::start(3).await;
     cluster.create("users", sync()).await;

@@ -80,7 +80,7 @@ fn prepare() -> TransactionOperation {
     }))
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_participant_learns_the_decision_of_its_home_group_through_a_third_node() {
     let mut cluster = Cluster::start(3).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
-pub use fulcrum_simulator::http::scrape;
+pub use fulcrum_sim_hosts::http::scrape;
 
 const CLUSTER: &str = "test";
 

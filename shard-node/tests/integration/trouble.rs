@@ -89,7 +89,7 @@ async fn each_failed_start_has_its_own_error() {
     cluster.start_node(1).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn random_bytes_on_the_port_do_not_stop_the_node() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
@@ -110,7 +110,7 @@ async fn random_bytes_on_the_port_do_not_stop_the_node() {
     assert_eq!(cluster.write("users", "k", "v").await, 1);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn calls_and_links_for_another_cluster_or_node_are_rejected() {
     let cluster = Cluster::start(1).await;
     let channel = channel(cluster.nodes[&1].local_addr()).await;
@@ -131,7 +131,7 @@ async fn calls_and_links_for_another_cluster_or_node_are_rejected() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn invalid_links_are_rejected() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
@@ -149,7 +149,7 @@ async fn invalid_links_are_rejected() {
     assert_eq!(cluster.write("users", "k", "v").await, 1);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn unknown_messages_are_counted_and_the_link_stays_open() {
     let cluster = Cluster::start(1).await;
     let unknown = |format| vec![PeerMessage { group: 1, body: vec![format, 255].into(), ..Default::default() }];
@@ -165,7 +165,7 @@ async fn unknown_messages_are_counted_and_the_link_stays_open() {
     assert_eq!(counter.unwrap().get_metric()[0].get_counter().get_value(), 2.0);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_link_from_a_previous_incarnation_is_closed() {
     let cluster = Cluster::start(1).await;
     let address = cluster.nodes[&1].local_addr();

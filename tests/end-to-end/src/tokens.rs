@@ -82,7 +82,7 @@ async fn streamed(calls: &TokenClients, commit: v1::CommitRequest) -> Option<Str
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn unauthenticated_callers_get_the_same_error_everywhere() {
     let world = World::new().await;
     let good = world.token("app", &["*:admin"]).await;
@@ -164,7 +164,7 @@ async fn internal_service_errors(world: &World, header: Option<&str>) -> Vec<Sta
     vec![status, exchange, force, link]
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn each_right_allows_the_same_operations_at_every_service() {
     let world = World::new().await;
@@ -273,7 +273,7 @@ async fn at_the_router_only(calls: &TokenClients, read: Option<&str>, write: Opt
     assert_eq!(needs(transactions.commit(checks).await).as_deref(), read);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_keyspace_without_a_right_looks_like_a_missing_one() {
     let world = World::new().await;
     let calls = world.calls(world.router(), &world.token("a", &["a:read", "a:write"]).await);
@@ -303,7 +303,7 @@ async fn a_keyspace_without_a_right_looks_like_a_missing_one() {
     assert_eq!(needs(calls.transactions.clone().commit(alone).await), None);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn lists_contain_only_readable_keyspaces() {
     let world = World::new().await;
     let mut reader = world.calls(world.router(), &world.token("reader", &["a:read"]).await);
@@ -330,7 +330,7 @@ async fn lists_contain_only_readable_keyspaces() {
     assert_eq!(needs(reader.transactions.list_in_doubt(of_b).await).unwrap(), "b:read");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn operator_commands_require_admin_and_are_audited() {
     let world = World::new().await;
     let data = world.token("data", &["*:read", "*:write"]).await;
@@ -400,7 +400,7 @@ async fn operator_commands_require_admin_and_are_audited() {
     assert!(of("root", "keyspace.create").starts_with(&["begin".into(), "end".into()]));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn the_client_library_sends_its_token_with_every_request() {
     let world = World::new().await;
     let address = world.router().to_string();

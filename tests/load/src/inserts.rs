@@ -138,7 +138,7 @@ mod tests {
     use super::*;
     use fulcrum_lab::{KEYSPACES, Lab, LabOptions};
 
-    #[fulcrum_simulator::test]
+    #[fulcrum_sim_hosts::test]
     #[ignore = "slow"]
     async fn a_missing_key_and_a_key_with_another_value_are_lost() {
         let lab = Lab::start(LabOptions { nodes: 3, groups: 1, ..LabOptions::default() }).await.unwrap();

@@ -99,11 +99,12 @@ fn commands(files: &Files) -> Result<Names> {
     Ok(names)
 }
 
-/// No reference lists these flags. Each is a field that follows `#[arg(long`. Those of `common` have no owner.
+/// No reference lists these flags. Each is a field that follows `#[arg(long`. Those of shared code have no owner.
 fn server_flags(files: &Files) -> Result<Names> {
     let mut names = Names::new();
-    for server in ["common", "coordinator", "router", "shard-node"] {
-        let owner = if server == "common" { String::new() } else { format!("fulcrum-{server}") };
+    for server in ["common", "service", "coordinator", "router", "shard-node"] {
+        let is_shared = matches!(server, "common" | "service");
+        let owner = if is_shared { String::new() } else { format!("fulcrum-{server}") };
         for after in product_code(files, server).flat_map(|code| code.split("#[arg(long").skip(1)) {
             let (options, field) = after.split_once(")]").context("an attribute `arg` does not end")?;
             let field = field.split(':').next().and_then(|declaration| declaration.split_whitespace().last());

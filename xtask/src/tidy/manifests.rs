@@ -8,7 +8,7 @@ use crate::dependencies::PURE_CRATES;
 const INHERITED: [&str; 5] = ["version", "edition", "rust-version", "license", "publish"];
 const DEPENDENCIES: [&str; 3] = ["dependencies", "dev-dependencies", "build-dependencies"];
 /// The only crate with lints of its own. It replaces two functions of the C library, which needs unsafe code.
-const SIMULATOR: &str = "fulcrum-simulator";
+const SIMULATOR: &str = "fulcrum-sim-hosts";
 
 /// Each crate inherits its versions and lints from the root manifest.
 pub(super) fn inheritance(tree: &Tree) -> Vec<Finding> {

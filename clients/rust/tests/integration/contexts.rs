@@ -13,7 +13,7 @@ async fn send(write: Write<'_>, pipeline: Option<&Pipeline>) -> Result<WriteResu
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_put_reads_its_context_only_if_the_client_knows_none() {
     for is_pipelined in [false, true] {
         let (fake, client) = connected().await;
@@ -37,7 +37,7 @@ async fn a_put_reads_its_context_only_if_the_client_knows_none() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_put_fails_if_a_leaderless_keyspace_has_replaced_the_ordered_one() {
     for is_pipelined in [false, true] {
         let (fake, client) = connected().await;
@@ -52,7 +52,7 @@ async fn a_put_fails_if_a_leaderless_keyspace_has_replaced_the_ordered_one() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_lost_put_without_siblings_is_repeated_only_if_write_quorums_overlap() {
     for is_pipelined in [false, true] {
         let (fake, client) = connected().await;

@@ -15,7 +15,7 @@ async fn add(client: &Client, is_pipelined: bool) -> Result<WriteResult, Error> 
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_ordered_increment_with_a_lost_response_is_retried() {
     for is_pipelined in IS_PIPELINED {
         let (fake, client) = connected().await;
@@ -25,7 +25,7 @@ async fn an_ordered_increment_with_a_lost_response_is_retried() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_leaderless_increment_is_retried_only_if_it_was_not_applied() {
     for is_pipelined in IS_PIPELINED {
         let (fake, client) = connected().await;

@@ -15,7 +15,7 @@ async fn behind_proxy(streams_max: u32) -> (FakeServer, Client, Keyspace) {
     (fake, client, keyspace)
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn streams_behind_a_proxy_carry_less_than_1_mib_and_a_pipeline_keeps_its_order() {
     const PUTS: usize = 100;
     let (fake, client, keyspace) = behind_proxy(128).await;
@@ -44,7 +44,7 @@ async fn streams_behind_a_proxy_carry_less_than_1_mib_and_a_pipeline_keeps_its_o
     });
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn calls_above_the_limit_of_streams_get_another_connection() {
     const CALLS: usize = 10;
     let (fake, _, keyspace) = behind_proxy(4).await;
@@ -63,7 +63,7 @@ async fn calls_above_the_limit_of_streams_get_another_connection() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn all_first_calls_without_a_server_name_the_cause() {
     let client = Client::new(Config::new("127.0.0.1:1").deadline(Duration::from_secs(2))).unwrap();
     let keyspace = client.keyspace("k");

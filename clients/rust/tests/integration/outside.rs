@@ -4,7 +4,7 @@ use crate::support::connected;
 use fulcrum_client::{Error, Mutation, WriteOp, outside_transaction};
 use std::time::Duration;
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn every_plain_write_inside_a_closure_is_rejected() {
     let (_fake, client) = connected().await;
     let (_other_fake, other) = connected().await;
@@ -29,7 +29,7 @@ async fn every_plain_write_inside_a_closure_is_rejected() {
     assert!(outer.await.unwrap().committed());
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn explicit_writes_outlast_a_failed_transaction() {
     let (fake, client) = connected().await;
     let outer = client.transaction(async |_| -> Result<(), Error> {

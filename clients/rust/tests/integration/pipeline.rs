@@ -6,7 +6,7 @@ use fulcrum_client::{Client, Config, ErrorAction, RequestError};
 use futures::FutureExt;
 use std::time::Duration;
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn each_response_reaches_its_request() {
     let (_fake, client) = connected().await;
     let (pipeline, orders) = (client.pipeline(), client.keyspace("k"));
@@ -26,7 +26,7 @@ async fn each_response_reaches_its_request() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_broken_stream_is_reopened_and_no_write_is_applied_twice() {
     let (fake, client) = connected().await;
     let (pipeline, orders) = (client.pipeline(), client.keyspace("k"));
@@ -45,7 +45,7 @@ async fn a_broken_stream_is_reopened_and_no_write_is_applied_twice() {
     });
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn requests_without_a_response_fail_at_their_deadline() {
     let (fake, client) = connected().await;
     let (pipeline, orders) = (client.pipeline(), client.keyspace("k"));
@@ -58,7 +58,7 @@ async fn requests_without_a_response_fail_at_their_deadline() {
     assert!(orders.get("a").submit(&pipeline).await.unwrap().await.is_ok(), "the stream still works");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn submitted_requests_complete_after_the_pipeline_is_dropped() {
     let (_fake, client) = connected().await;
     let pipeline = client.pipeline();
@@ -67,7 +67,7 @@ async fn submitted_requests_complete_after_the_pipeline_is_dropped() {
     assert!(written.await.unwrap().applied());
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn writes_are_sent_in_order_even_if_they_are_large_or_wait_for_room() {
     const WRITES: usize = 5_000;
     let (fake, client) = connected().await;
@@ -87,7 +87,7 @@ async fn writes_are_sent_in_order_even_if_they_are_large_or_wait_for_room() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_write_whose_response_is_dropped_is_retried_and_holds_the_low_water_mark() {
     let (fake, client) = connected().await;
     let (pipeline, orders) = (client.pipeline(), client.keyspace("k"));
@@ -104,7 +104,7 @@ async fn a_write_whose_response_is_dropped_is_retried_and_holds_the_low_water_ma
     assert!(fake.with(|state| state.writes.iter().all(|key| key.low_water == 1)));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn writes_keep_their_order_after_a_broken_stream() {
     const WRITES: usize = 200;
     let (fake, client) = connected().await;
@@ -129,7 +129,7 @@ async fn writes_keep_their_order_after_a_broken_stream() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_busy_pipeline_keeps_its_router_until_its_own_stream_fails() {
     let first = FakeServer::new(1);
     let second = FakeServer::new(2);
@@ -158,7 +158,7 @@ async fn a_busy_pipeline_keeps_its_router_until_its_own_stream_fails() {
     assert_eq!(server_of_next_put().await, 1, "an idle pipeline follows the client");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_get_keeps_its_key_beside_requests_of_other_sizes_and_dropped_ones() {
     let (_fake, client) = connected().await;
     let pipeline = client.pipeline();
@@ -177,7 +177,7 @@ async fn a_get_keeps_its_key_beside_requests_of_other_sizes_and_dropped_ones() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn the_session_takes_the_receipt_of_a_write_that_is_never_awaited() {
     let (_fake, client) = connected().await;
     let pipeline = client.pipeline();

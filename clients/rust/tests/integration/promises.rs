@@ -8,7 +8,7 @@ use std::time::Duration;
 
 const SHORT: Duration = Duration::from_millis(150);
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_write_with_a_lost_response_is_retried_with_the_same_idempotency_key() {
     let (fake, client) = connected().await;
     fake.react([Reaction::Lose, Reaction::Refuse(RequestError::Overloaded)]);
@@ -21,7 +21,7 @@ async fn a_write_with_a_lost_response_is_retried_with_the_same_idempotency_key()
     });
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_unknown_outcome_can_be_looked_up() {
     let (fake, client) = connected().await;
     fake.react([Reaction::Hang]);
@@ -44,7 +44,7 @@ async fn an_unknown_outcome_can_be_looked_up() {
     assert_eq!(last.low_water, last.sequence);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_error_that_needs_another_request_is_not_retried() {
     let (fake, client) = connected().await;
     let expected = RequestError::UnknownKeyspace { keyspace: "k".into() };
@@ -56,7 +56,7 @@ async fn an_error_that_needs_another_request_is_not_retried() {
     assert_eq!(fake.with(|state| state.requests), 1);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn the_deadline_ends_all_retries() {
     let (fake, client) = connected().await;
     fake.react(std::iter::repeat_n(Reaction::Refuse(RequestError::NotReady), 10_000));
@@ -67,7 +67,7 @@ async fn the_deadline_ends_all_retries() {
     assert!(fake.with(|state| state.requests) > 1);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_expired_client_id_is_renewed() {
     let (fake, client) = connected().await;
     fake.react([Reaction::Refuse(RequestError::OutcomeExpired)]);
@@ -78,7 +78,7 @@ async fn an_expired_client_id_is_renewed() {
     });
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn the_client_switches_to_another_router() {
     let fake = FakeServer::new(1);
     let address = fake.start().await;
@@ -90,7 +90,7 @@ async fn the_client_switches_to_another_router() {
     assert_eq!(fake.with(|state| state.index), 1);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn without_a_router_the_error_suggests_fulcrum_dev() {
     let port = ReservedPort::any().unwrap();
     let unused_address = port.address().unwrap();
@@ -100,7 +100,7 @@ async fn without_a_router_the_error_suggests_fulcrum_dev() {
     assert!(error.to_string().contains("fulcrum dev"), "{error}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn reads_send_the_positions_that_the_session_has_seen() {
     let (fake, client) = connected().await;
     let session = Session::new();
@@ -114,7 +114,7 @@ async fn reads_send_the_positions_that_the_session_has_seen() {
     assert_eq!(session.token().groups[&fulcrum_types::GroupId(1)].index.0, 3);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_scan_resumes_after_its_stream_has_broken() {
     let (fake, client) = connected().await;
     let orders = client.keyspace("k");
@@ -132,7 +132,7 @@ async fn a_scan_resumes_after_its_stream_has_broken() {
     assert!(none.is_empty());
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_short_scan_needs_its_own_call_only_for_a_second_page_or_after_a_failure() {
     let (fake, client) = connected().await;
     let orders = client.keyspace("k");
@@ -147,7 +147,7 @@ async fn a_short_scan_needs_its_own_call_only_for_a_second_page_or_after_a_failu
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_range_delete_resumes_after_a_broken_stream_and_never_hides_deleted_keys() {
     let (fake, client) = connected().await;
     let orders = client.keyspace("orders");
@@ -161,7 +161,7 @@ async fn a_range_delete_resumes_after_a_broken_stream_and_never_hides_deleted_ke
     assert!(error.action() == ErrorAction::CheckOutcome && error.to_string().contains("at least 10 keys"), "{error}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_failed_item_of_a_batch_is_in_doubt_after_a_lost_response() {
     let (fake, client) = connected().await;
     for (reaction, code) in [(Reaction::Answer, "UNREACHABLE"), (Reaction::Lose, "UNKNOWN")] {

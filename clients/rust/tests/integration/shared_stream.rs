@@ -8,7 +8,7 @@ use std::time::Duration;
 /// A value size above the limit of 64 KiB for requests on the shared stream.
 const LARGE_BYTES: usize = 65 * 1024;
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn concurrent_calls_of_two_clients_share_one_stream_and_few_messages() {
     const CALLERS: usize = 200;
     let fake = FakeServer::new(1);
@@ -33,7 +33,7 @@ async fn concurrent_calls_of_two_clients_share_one_stream_and_few_messages() {
     });
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_call_in_an_unsampled_trace_stays_on_the_stream() {
     let fake = FakeServer::new(1);
     let config = Config::new(fake.start().await.to_string());
@@ -44,7 +44,7 @@ async fn a_call_in_an_unsampled_trace_stays_on_the_stream() {
     assert_eq!(fake.with(|state| (state.unary_calls, state.messages)), (0, 1));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_large_value_is_sent_as_a_unary_call() {
     let (fake, client) = connected().await;
     let orders = client.keyspace("k");
@@ -54,7 +54,7 @@ async fn a_large_value_is_sent_as_a_unary_call() {
     assert_eq!(fake.with(|state| (state.unary_calls, state.messages)), (1, 1));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_unary_write_with_a_lost_response_is_retried_with_the_same_idempotency_key() {
     let (fake, client) = connected().await;
     fake.react([Reaction::Lose, Reaction::Refuse(RequestError::Overloaded)]);
@@ -84,7 +84,7 @@ async fn send_stuck_gets(fake: &FakeServer, keyspace: &Keyspace, count: usize) {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn calls_pass_a_stuck_stream_and_wait_only_if_all_streams_are_full() {
     const ROOM: usize = 4096;
     let (fake, client) = connected().await;
@@ -99,7 +99,7 @@ async fn calls_pass_a_stuck_stream_and_wait_only_if_all_streams_are_full() {
     assert_eq!(fake.with(|state| (state.requests, state.unary_calls)), (ROOM, 0));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_rejected_stream_leaves_its_writes_in_doubt() {
     let (fake, client) = connected().await;
     let invalid = RequestError::Invalid { reason: "the message has too many operations".into() };

@@ -35,7 +35,7 @@ fn conflict() -> RequestError {
     RequestError::Aborted { id, cause }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn reads_are_cached_and_writes_are_sent_in_one_commit() {
     let (fake, client) = connected().await;
     let done = client
@@ -79,7 +79,7 @@ async fn reads_are_cached_and_writes_are_sent_in_one_commit() {
     assert_eq!(value(&fake, "accounts", "anne").as_deref(), Some("9"));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_aborted_transaction_is_retried_with_a_new_id_and_the_same_priority() {
     let (fake, client) = connected().await;
     let mut runs = 0;
@@ -111,7 +111,7 @@ async fn an_aborted_transaction_is_retried_with_a_new_id_and_the_same_priority()
 
 /// Simulates a client that was suspended while replicated time advanced, so its attempt fails with `OutcomeExpired`.
 /// The client must request a new client id, which gives the next attempt a current begin time.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn after_an_expired_attempt_the_client_requests_a_new_client_id() {
     let (fake, client) = connected().await;
     fake.react([Reaction::Refuse(RequestError::OutcomeExpired)]);
@@ -129,7 +129,7 @@ async fn after_an_expired_attempt_the_client_requests_a_new_client_id() {
     assert_ne!(sent[0].id.client, sent[1].id.client);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_transaction_restarts_if_its_reads_expire_before_validation() {
     let (fake, client) = connected().await;
     fake.react([Reaction::Answer, Reaction::Answer, Reaction::Refuse(RequestError::OutcomeExpired)]);
@@ -148,7 +148,7 @@ fn text(value: Option<bytes::Bytes>) -> String {
     String::from_utf8(value.unwrap().to_vec()).unwrap()
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_failed_condition_is_an_outcome_and_not_an_error() {
     let (fake, client) = connected().await;
     let done = client
@@ -178,7 +178,7 @@ impl From<Error> for WithdrawalError {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_error_of_the_closure_ends_the_transaction_without_a_commit() {
     let (fake, client) = connected().await;
     let ended = client
@@ -199,7 +199,7 @@ async fn an_error_of_the_closure_ends_the_transaction_without_a_commit() {
     assert!(commits(&fake).is_empty());
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_transaction_with_a_failed_read_is_not_committed() {
     let (fake, client) = connected().await;
     fake.react([Reaction::Refuse(RequestError::UnknownKeyspace { keyspace: "nowhere".into() })]);
@@ -214,7 +214,7 @@ async fn a_transaction_with_a_failed_read_is_not_committed() {
     assert!(commits(&fake).is_empty());
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_read_only_transaction_validates_two_or_more_reads() {
     let (fake, client) = connected().await;
     let one = client.transaction(async |t| t.get("accounts", "anne").await).await.unwrap();
@@ -234,7 +234,7 @@ async fn a_read_only_transaction_validates_two_or_more_reads() {
     assert!(fake.with(|state| state.transactions.reads.last().unwrap().consistent));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn the_number_of_attempts_and_the_total_time_are_limited() {
     let (fake, client) = connected().await;
     fake.react(std::iter::repeat_n(Reaction::Refuse(conflict()), 3));
@@ -258,7 +258,7 @@ async fn write_anne(t: fulcrum_client::Transaction) -> Result<(), Error> {
     Ok(())
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_closure_that_never_returns_is_cancelled_at_the_deadline() {
     let (_fake, client) = connected().await;
     let ended =
@@ -266,7 +266,7 @@ async fn a_closure_that_never_returns_is_cancelled_at_the_deadline() {
     assert_eq!(ended.unwrap_err().request_error(), Some(&RequestError::DeadlineExceeded));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_commit_with_a_lost_response_is_resent_unchanged() {
     let (fake, client) = connected().await;
     fake.react([Reaction::Lose, Reaction::Vanish, Reaction::Refuse(RequestError::Overloaded)]);
@@ -278,7 +278,7 @@ async fn a_commit_with_a_lost_response_is_resent_unchanged() {
     assert_eq!(fake.with(|state| state.transactions.version), 3, "applied once");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn concurrent_callers_share_a_stream_and_get_their_own_responses() {
     let (fake, client) = connected().await;
     let callers = (0..200).map(|caller| {
@@ -295,7 +295,7 @@ async fn concurrent_callers_share_a_stream_and_get_their_own_responses() {
     assert_eq!(fake.with(|state| state.transactions.version), 202, "each commit is applied once");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn every_commit_gets_a_response_although_streams_break() {
     let (fake, client) = connected().await;
     let broken = [Reaction::Answer, Reaction::Hang, Reaction::Lose];
@@ -321,7 +321,7 @@ fn the_stream_is_reopened_after_its_runtime_has_stopped() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_abort_is_certain_even_after_lost_responses() {
     let (fake, client) = connected().await;
     let aborted = |cause| RequestError::Aborted { id: TransactionId::default(), cause };
@@ -336,7 +336,7 @@ async fn an_abort_is_certain_even_after_lost_responses() {
     assert!(ended.nothing_applied());
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_unanswered_commit_is_settled_by_an_outcome_lookup() {
     let (fake, client) = connected().await;
     // The client reserves a quarter of the deadline for the outcome lookup. The deadline is long so that this quarter
@@ -370,7 +370,7 @@ async fn an_unanswered_commit_is_settled_by_an_outcome_lookup() {
 
 /// A commit's response is lost, and the outcome lookup returns only the receipt of the home group. The session
 /// therefore lacks the positions of the other groups, so the client must report an unknown outcome.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_commit_in_a_session_stays_unknown_if_receipts_are_missing() {
     let (fake, client) = connected().await;
     let session = Session::new();
@@ -390,7 +390,7 @@ async fn a_commit_in_a_session_stays_unknown_if_receipts_are_missing() {
     assert!(done.committed() && done.versions.is_empty(), "without a session, missing receipts do not matter");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_unknown_outcome_is_reported_and_can_be_looked_up() {
     let (fake, client) = connected().await;
     fake.with(|state| state.transactions.forgetful = true);
@@ -410,7 +410,7 @@ async fn an_unknown_outcome_is_reported_and_can_be_looked_up() {
     assert_eq!(settled, TransactionOutcome::Aborted(AbortCause::Client));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_session_is_sent_and_observes_all_receipts() {
     let (fake, client) = connected().await;
     let session = Session::new();
@@ -432,7 +432,7 @@ async fn a_session_is_sent_and_observes_all_receipts() {
     assert_eq!(session.token().groups[&fulcrum_types::GroupId(1)].index.0, 4);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn one_commit_writes_many_keys_with_conditions() {
     let (fake, client) = connected().await;
     let order = || {
@@ -451,7 +451,7 @@ async fn one_commit_writes_many_keys_with_conditions() {
     assert_eq!(again.outcome.unwrap_err().keyspace, "savings");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_transaction_that_outlives_its_closure_is_not_committed() {
     let (fake, client) = connected().await;
     let ended = client
@@ -465,7 +465,7 @@ async fn a_transaction_that_outlives_its_closure_is_not_committed() {
     assert!(commits(&fake).is_empty());
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn transactions_can_be_spawned_and_their_reads_joined() {
     let (fake, client) = connected().await;
     let (from, to) = (String::from("anne"), String::from("bert"));
@@ -482,7 +482,7 @@ async fn transactions_can_be_spawned_and_their_reads_joined() {
     assert_eq!(value(&fake, "savings", "bert").as_deref(), Some("10"));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn operators_can_list_and_abort_transactions() {
     let (fake, client) = connected().await;
     let id: TransactionId = "5-6-7".parse().unwrap();
@@ -504,7 +504,7 @@ async fn operators_can_list_and_abort_transactions() {
     assert_eq!(outcome, TransactionOutcome::Aborted(AbortCause::Operator));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_abort_without_a_response_has_an_unknown_outcome() {
     let fake = FakeServer::new(1);
     let address = fake.start().await;
@@ -523,7 +523,7 @@ async fn an_abort_without_a_response_has_an_unknown_outcome() {
     assert_eq!(error.action(), ErrorAction::Retry, "a plain lookup changes nothing: {error}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn inner_calls_join_the_outer_transaction() {
     let (fake, client) = connected().await;
     let charge = || {
@@ -544,7 +544,7 @@ async fn inner_calls_join_the_outer_transaction() {
     assert_eq!(commits(&fake).iter().map(|commit| commit.writes.len()).collect::<Vec<_>>(), [2]);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn half_of_an_inner_call_is_never_committed() {
     let (fake, client) = connected().await;
     let outer = client.transaction(async |_| -> Result<_, Error> {
@@ -558,7 +558,7 @@ async fn half_of_an_inner_call_is_never_committed() {
     assert!(commits(&fake).is_empty());
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_repeated_audit_reads_a_snapshot_and_validates_only_if_it_reads_more() {
     for (later_key, validations) in [("bert", 1), ("carl", 2)] {
         let (fake, client) = connected().await;

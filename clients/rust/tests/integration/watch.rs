@@ -64,7 +64,7 @@ fn value(event: &WatchEvent) -> Option<String> {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_broken_watch_resumes_at_its_position() {
     let (fake, client) = connected().await;
     fake.with(|state| {
@@ -90,7 +90,7 @@ async fn a_broken_watch_resumes_at_its_position() {
     );
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn the_token_moves_past_each_event() {
     let (fake, client) = connected().await;
     fake.with(|state| state.scripts.push_back(vec![start(behind(4)), reported(5, 2)]));
@@ -104,7 +104,7 @@ async fn the_token_moves_past_each_event() {
     assert_eq!(events.token(), Some(token(behind(5))));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_token_that_advances_as_a_whole_causes_an_event() {
     let (fake, client) = connected().await;
     fake.with(|state| state.scripts.push_back(vec![start(behind(4)), reported(5, 0), start(behind(9))]));
@@ -115,7 +115,7 @@ async fn a_token_that_advances_as_a_whole_causes_an_event() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_resumed_watch_repeats_an_incomplete_page_of_current_values() {
     let (fake, client) = connected().await;
     let to_load = WatchPosition { cursor: Cursor::default(), loading: [("".into(), SlotSet::ALL)].into() };
@@ -137,7 +137,7 @@ async fn a_resumed_watch_repeats_an_incomplete_page_of_current_values() {
     assert!(fake.with(|state| state.watches[0].include_current));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_watch_that_cannot_be_resumed_ends_with_an_error() {
     let (fake, client) = connected().await;
     let lost = RequestError::HistoryLost { group: GroupId(1), seen: at(5) };
@@ -149,7 +149,7 @@ async fn a_watch_that_cannot_be_resumed_ends_with_an_error() {
     assert_eq!(fake.with(|state| state.watches.len()), 3);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_broken_watch_fails_after_its_stall_timeout() {
     let (_fake, client) = connected().await;
     let watch = client.keyspace("k").watch().stall_timeout(Duration::from_millis(200));
@@ -157,7 +157,7 @@ async fn a_broken_watch_fails_after_its_stall_timeout() {
     assert!(matches!(last, Some(Err(Error::Unreachable { .. }))), "{last:?}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_watch_that_breaks_after_its_stall_timeout_still_reconnects() {
     let (fake, client) = connected().await;
     fake.with(|state| state.scripts.extend([vec![start(behind(4))], vec![start(behind(4)), reported(5, 1)]]));

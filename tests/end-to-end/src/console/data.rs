@@ -13,7 +13,7 @@ fn has_problem(state: &Value, id: &str) -> bool {
     find(&state["problems"], "id", id).is_some()
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_page_shows_a_dead_node_its_failover_and_the_loss_certificate() {
     let mut cluster = support::cluster(3).await;
@@ -57,7 +57,7 @@ async fn a_page_shows_a_dead_node_its_failover_and_the_loss_certificate() {
     page.until("the store is back", |state| !no_store(state)).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn keys_come_in_pages_and_their_reads_are_no_traffic() {
     let cluster = support::cluster(1).await;
     let client = support::client(&cluster, None).await;
@@ -121,7 +121,7 @@ impl Extension for PollCounter {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn pages_share_their_polls_and_without_a_page_there_are_none() {
     let cluster = support::cluster(1).await;
     let counter = Arc::new(PollCounter::default());

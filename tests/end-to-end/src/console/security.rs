@@ -11,7 +11,7 @@ use tokio::io::AsyncReadExt;
 const API: [&str; 4] =
     ["/api/events", "/api/keys?keyspace=open", "/api/value?keyspace=open&key=k", "/api/certificates/1"];
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_console_without_an_extension_has_no_lab_and_accepts_only_get() {
     let cluster = support::cluster(1).await;
     let console = support::console(&cluster, |_| {}).await;
@@ -36,7 +36,7 @@ async fn a_console_without_an_extension_has_no_lab_and_accepts_only_get() {
     assert!(state["lab"].is_null());
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_console_with_a_prefix_serves_only_below_it() {
     let cluster = support::cluster(1).await;
     let console = support::console(&cluster, |options| options.prefix = "/db/a".to_owned()).await;
@@ -50,7 +50,7 @@ async fn a_console_with_a_prefix_serves_only_below_it() {
     Page::of(events).until("a state", |_| true).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn other_hosts_and_sites_are_rejected_and_every_response_has_the_policy() {
     let cluster = support::cluster(1).await;
     let console = support::console(&cluster, |options| options.hosts = vec!["db.example.com".to_owned()]).await;
@@ -75,7 +75,7 @@ async fn other_hosts_and_sites_are_rejected_and_every_response_has_the_policy() 
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_console_can_hide_keys_and_values() {
     let cluster = support::cluster(1).await;
     let console = support::console(&cluster, |options| options.values = false).await;
@@ -105,7 +105,7 @@ async fn cluster_with_tokens(folder: &std::path::Path) -> (LocalCluster, String)
     (LocalCluster::start(options).await.unwrap(), root)
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn data_needs_a_token_and_a_token_sees_only_its_keyspaces_until_it_is_revoked() {
     let folder = tempfile::tempdir().unwrap();
     let (cluster, root) = cluster_with_tokens(folder.path()).await;
@@ -148,7 +148,7 @@ async fn data_needs_a_token_and_a_token_sees_only_its_keyspaces_until_it_is_revo
     assert_eq!(with(&reader, API[0]).await.status, 401);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn at_the_limit_a_new_connection_replaces_the_oldest_unauthenticated_one() {
     let folder = tempfile::tempdir().unwrap();
     let (cluster, root) = cluster_with_tokens(folder.path()).await;
@@ -175,7 +175,7 @@ async fn at_the_limit_a_new_connection_replaces_the_oldest_unauthenticated_one()
     oldest.until("the oldest page still gets events", is_current).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_console_that_hides_values_lists_no_lost_entries() {
     let mut cluster = support::cluster(3).await;

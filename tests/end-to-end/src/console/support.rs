@@ -51,11 +51,11 @@ pub async fn send(console: &RunningConsole, request: &str, headers: &[&str]) -> 
         let (name, value) = line.split_once(": ").unwrap();
         request = request.header(name, value);
     }
-    fulcrum_simulator::http::send(console.address(), request, "").await.unwrap()
+    fulcrum_sim_hosts::http::send(console.address(), request, "").await.unwrap()
 }
 
 pub async fn get(console: &RunningConsole, path: &str) -> Response {
-    fulcrum_simulator::http::get(console.address(), path).await.unwrap()
+    fulcrum_sim_hosts::http::get(console.address(), path).await.unwrap()
 }
 
 pub async fn json(response: Response) -> Value {

@@ -26,7 +26,7 @@ async fn serves_page(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'stati
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_encrypted_console_serves_only_clients_with_a_certificate() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());

@@ -20,7 +20,7 @@ pub async fn alter(client: &Client, name: &str, spec: KeyspaceSpec) {
     until_changed(client, name).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn no_read_at_the_default_level_fails_during_changes_to_async() {
     let world = World::new().await;
@@ -39,7 +39,7 @@ async fn no_read_at_the_default_level_fails_during_changes_to_async() {
     tokio::join!(join_all((0..16).map(&reader)), changes);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn transactions_finish_and_keep_their_outcomes_after_a_change_to_async() {
     let world = World::new().await;
@@ -73,7 +73,7 @@ async fn transactions_finish_and_keep_their_outcomes_after_a_change_to_async() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_lower_min_in_sync_lets_a_group_accept_writes_again() {
     let mut world = World::new().await;
@@ -87,7 +87,7 @@ async fn a_lower_min_in_sync_lets_a_group_accept_writes_again() {
     assert_eq!(stock.put("a", "2").await.unwrap().receipt.acknowledged_by, [NodeId(2), NodeId(3)]);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_replication_factor_grows_and_shrinks() {
     let world = World::new().await;

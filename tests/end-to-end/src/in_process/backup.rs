@@ -29,7 +29,7 @@ async fn read_all(cut: &Cut) -> Result<BTreeMap<Bytes, Bytes>, fulcrum_client::E
     Ok(found)
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_cut_survives_a_node_crash_and_is_deleted_at_its_end() {
     let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
@@ -61,7 +61,7 @@ async fn a_cut_survives_a_node_crash_and_is_deleted_at_its_end() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn the_client_does_not_retry_a_failed_cut() {
     let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
     let client = connect(&cluster).await;

@@ -55,7 +55,7 @@ fn calls_of_each_kind(config: &Config) -> Vec<LocalBoxFuture<'_, Result<(), Erro
     ]
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_call_counts_once_if_it_is_repeated_at_any_router_or_cancelled() {
     let cluster = start(3).await;
@@ -86,7 +86,7 @@ async fn a_call_counts_once_if_it_is_repeated_at_any_router_or_cancelled() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_transaction_is_one_call_whose_latency_includes_all_attempts() {
     const WORK: Duration = Duration::from_millis(100);
     let cluster = start(1).await;
@@ -124,7 +124,7 @@ async fn a_transaction_is_one_call_whose_latency_includes_all_attempts() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn one_false_history_sets_no_pause_and_adds_few_attempts() {
     let mut world = World::new().await;
     let router = world.cluster.router_metrics_address().unwrap();
@@ -145,7 +145,7 @@ async fn one_false_history_sets_no_pause_and_adds_few_attempts() {
     assert!(pause < 10.0, "{pause}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_lookup_recovers_a_call_only_if_its_transaction_has_committed() {
     let mut world = World::new().await;
     let router = world.cluster.router_metrics_address().unwrap();

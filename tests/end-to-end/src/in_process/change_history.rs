@@ -13,7 +13,7 @@ const KEYS: u8 = 8;
 /// Each round exceeds the log that replication keeps.
 const WRITES_PER_ROUND: u8 = 112;
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_history_survives_a_split_new_nodes_and_restarts() {
     let times = TimesConfig { node_lease: Duration::from_secs(2), ..TimesConfig::default() };
@@ -63,7 +63,7 @@ async fn the_history_survives_a_split_new_nodes_and_restarts() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_watch_waits_for_an_unavailable_replica_before_it_fails_as_compacted() {
     let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();

@@ -18,7 +18,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn the_rust_package_passes_the_shared_scenarios() {
     let file = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/scenarios.json"));
     let file: Value = serde_json::from_str(&file.unwrap()).unwrap();

@@ -79,7 +79,7 @@ async fn recovers(client: &Client, keyspaces: &[&str], when: &str) {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn clients_can_write_soon_after_all_clocks_were_changed() {
     let clock = ShiftedClock::by(TWO_HOURS_MS);
@@ -115,7 +115,7 @@ async fn clients_can_write_soon_after_all_clocks_were_changed() {
     recovers(&after, &["busy", "idle", "new"], "ahead again").await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_router_with_a_wrong_clock_accepts_writes() {
     let cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
     let right = client(cluster.router_address()).await;
@@ -135,7 +135,7 @@ async fn a_router_with_a_wrong_clock_accepts_writes() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn leases_survive_steps_of_all_clocks_also_during_a_restart() {
     let clock = ShiftedClock::by(0);
     let mut cluster = LocalCluster::start_with_clock(LocalClusterOptions::default(), clock.clone()).await.unwrap();

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 const READERS: usize = 32;
 const PUTS: usize = 10;
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn puts_succeed_while_many_transactions_read_their_key() {
     let world = World::new().await;
@@ -50,7 +50,7 @@ async fn puts_succeed_while_many_transactions_read_their_key() {
     assert!(attempts < 2 * commits + (PUTS * READERS) as u32, "{attempts} attempts for {commits} commits");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn slow_transactions_commit_beside_steady_increments() {
     let world = World::new().await;

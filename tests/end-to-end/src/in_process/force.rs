@@ -71,7 +71,7 @@ fn refused_with(reason: &'static str) -> impl Fn(&Result<GroupPrimary, Error>) -
     move |result| result.as_ref().is_err_and(|error| error.to_string().contains(reason))
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_forced_start_recovers_a_group_without_in_sync_replicas() {
     let (mut cluster, client) = start_without_minimum(Duration::from_secs(3)).await;
@@ -102,7 +102,7 @@ async fn a_forced_start_recovers_a_group_without_in_sync_replicas() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_lone_survivor_serves_weak_reads_and_all_reads_after_a_forced_start() {
     let (mut cluster, client) = start(Mode::Sync, Duration::from_secs(3)).await;
     let users = client.keyspace("users");
@@ -121,7 +121,7 @@ async fn a_lone_survivor_serves_weak_reads_and_all_reads_after_a_forced_start() 
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn only_a_live_replica_with_a_longer_log_prevents_a_forced_start() {
     // The node lease is long, because a live node on a busy machine could fail to renew a shorter one.
@@ -151,7 +151,7 @@ async fn only_a_live_replica_with_a_longer_log_prevents_a_forced_start() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_leaderless_group_stops_after_the_loss_of_a_write_quorum_until_its_start_is_forced() {
     let (mut cluster, client) = start(Mode::Leaderless, Duration::from_secs(10)).await;
@@ -187,7 +187,7 @@ async fn without_majority() -> (LocalCluster, Client, NodeId, Vec<NodeId>) {
     (cluster, client, left, gone)
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn without_a_majority_requests_fail_quickly_and_name_the_reason() {
     let (mut cluster, client, _, gone) = without_majority().await;
@@ -216,7 +216,7 @@ async fn without_a_majority_requests_fail_quickly_and_name_the_reason() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_forced_start_recovers_a_voting_group_without_a_majority() {
     let (mut cluster, client, left, gone) = without_majority().await;
@@ -235,7 +235,7 @@ async fn a_forced_start_recovers_a_voting_group_without_a_majority() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn one_new_node_and_a_drain_make_a_group_writable_after_two_of_three_nodes_are_lost() {
     let (mut cluster, client, left, gone) = without_majority().await;
@@ -249,7 +249,7 @@ async fn one_new_node_and_a_drain_make_a_group_writable_after_two_of_three_nodes
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_relocated_child_starts_from_a_disk_that_precedes_its_split() {
     let times = TimesConfig { node_lease: Duration::from_secs(3), ..TimesConfig::default() };
@@ -267,7 +267,7 @@ async fn a_relocated_child_starts_from_a_disk_that_precedes_its_split() {
     let folder = cluster.data_dir().to_owned();
     let (disk, copy) = (|node: NodeId| folder.join(format!("node-{}", node.0)), folder.join("copy"));
     cluster.crash_node(old).await;
-    fulcrum_simulator::copy_disk(&disk(old), &copy);
+    fulcrum_sim_hosts::copy_disk(&disk(old), &copy);
     cluster.restart_node(old).await.unwrap();
 
     admin.scale_keyspace("users", 2).await.unwrap();
@@ -284,7 +284,7 @@ async fn a_relocated_child_starts_from_a_disk_that_precedes_its_split() {
         cluster.crash_node(node).await;
         std::fs::remove_dir_all(disk(node)).unwrap();
     }
-    fulcrum_simulator::copy_disk(&copy, &disk(old));
+    fulcrum_sim_hosts::copy_disk(&copy, &disk(old));
     for node in [new, old] {
         cluster.restart_node(node).await.unwrap();
     }

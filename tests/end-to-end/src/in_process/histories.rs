@@ -55,7 +55,7 @@ async fn assert_foreign(client: &Client, old: &Tokens) {
     assert_eq!(carts.get("alice").siblings().await.unwrap().values.len(), 2, "the old context replaces nothing");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn tokens_of_another_cluster_or_of_a_dropped_keyspace_do_not_continue() {
     let start = || LocalCluster::start(LocalClusterOptions { random_ids: true, ..LocalClusterOptions::default() });
     let first = start().await.unwrap();

@@ -128,7 +128,7 @@ fn counter(outcome: Option<v1::WriteOutcome>) -> i64 {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn every_read_returns_siblings_and_a_context_that_replaces_them() {
     let mut world = World::new(Mode::Leaderless, |_| {}).await;
     let mut node = world.at(world.replicas[2]);
@@ -176,7 +176,7 @@ async fn every_read_returns_siblings_and_a_context_that_replaces_them() {
     assert_eq!(receipt(all.receipt).acknowledged_by.len(), 3);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn errors_name_the_modes_and_limits_that_apply() {
     let mut world = World::new(Mode::Leaderless, |_| {}).await;
@@ -234,7 +234,7 @@ async fn errors_name_the_modes_and_limits_that_apply() {
     assert_eq!(error(world.kv.get(get("k")).await).code(), "UNKNOWN_KEYSPACE");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn an_ordered_increment_is_exact_and_its_failure_affects_no_other_write() {
     let mut world = World::new(Mode::Raft, |_| {}).await;
@@ -316,7 +316,7 @@ async fn only_a_batch_renews(client: &Client, cluster: &LocalCluster) {
     assert!(committed.unwrap_err().to_string().contains("cannot renew"));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_router_avoids_a_silent_node_and_reports_a_missing_quorum() {
     let mut world = World::new(Mode::Leaderless, |spec| spec.conflicts = Some("counter".into())).await;
@@ -349,7 +349,7 @@ async fn the_router_avoids_a_silent_node_and_reports_a_missing_quorum() {
     assert_eq!(receipt(ok(world.kv.get(timed(eventual)).await).receipt).replica, third);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_session_read_goes_to_the_replica_that_has_the_sessions_write() {
     let mut world =
         World::new(Mode::Leaderless, |spec| (spec.write_quorum, spec.read_quorum) = (Some(1), Some(1))).await;

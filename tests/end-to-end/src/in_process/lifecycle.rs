@@ -61,7 +61,7 @@ async fn data_survives_a_node_crash_and_a_cluster_restart() {
     assert_eq!(cluster.stop().await, []);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_temporary_cluster_deletes_its_directory() {
     let cluster =
         LocalCluster::start(LocalClusterOptions { nodes: 1, ..LocalClusterOptions::default() }).await.unwrap();
@@ -75,7 +75,7 @@ async fn a_temporary_cluster_deletes_its_directory() {
 
 /// `promote` must return only after the new primary has taken over. The response names the new primary, and every node
 /// must report the same primary.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_promotion_returns_after_the_new_primary_has_taken_over() {
     let cluster = start(3).await;
     let client = connect(&cluster).await;
@@ -103,7 +103,7 @@ async fn a_promotion_returns_after_the_new_primary_has_taken_over() {
 
 /// A planned hand-over loses no entries and opens no loss certificate. The failover report must stay empty, even after
 /// the old primary has recorded that it lost nothing.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_planned_hand_over_reports_no_losses() {
     let cluster = start(3).await;
     let client = connect(&cluster).await;

@@ -34,7 +34,7 @@ async fn is_local(accounts: &Keyspace) -> bool {
     got.receipt.basis == StalenessBasis::ReadLease
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn plain_gets_and_batches_are_local_but_scans_are_not() {
     let (cluster, accounts) = start_with_lease().await;
@@ -62,7 +62,7 @@ async fn plain_gets_and_batches_are_local_but_scans_are_not() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_session_begins_at_the_primary_and_reads_locally_after_its_own_writes() {
     let (cluster, accounts) = start_with_lease().await;
     let session = accounts.in_session(&Session::new());
@@ -76,7 +76,7 @@ async fn a_session_begins_at_the_primary_and_reads_locally_after_its_own_writes(
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_local_read_without_a_token_leaves_the_position_of_a_session_unknown() {
     let (cluster, accounts) = start_with_lease().await;
     let receipt = accounts.get("k").await.unwrap().receipt;
@@ -90,7 +90,7 @@ async fn a_local_read_without_a_token_leaves_the_position_of_a_session_unknown()
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_dirty_key_neither_delays_nor_lowers_the_gets_of_other_keys() {
     let (cluster, accounts) = start_with_lease().await;
@@ -122,7 +122,7 @@ async fn a_dirty_key_neither_delays_nor_lowers_the_gets_of_other_keys() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn gets_continue_without_the_near_backup_and_return_to_it() {
     let (mut cluster, accounts) = start_with_lease().await;
@@ -133,7 +133,7 @@ async fn gets_continue_without_the_near_backup_and_return_to_it() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_router_with_the_setting_off_asks_only_the_primary() {
     let (cluster, _) = start_with_lease().await;
@@ -156,7 +156,7 @@ async fn a_router_with_the_setting_off_asks_only_the_primary() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_cluster_in_one_place_takes_no_read_leases() {
     let cluster = start(3).await;
     let client = connect(&cluster).await;

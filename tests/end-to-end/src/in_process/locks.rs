@@ -29,7 +29,7 @@ async fn queue_writes(router: SocketAddr) -> u64 {
     metric(router, &["fulcrum_router_requests_total", "\"await_lock\"", "\"write\""]).await
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn locks_have_one_holder_and_a_queue_that_never_stalls() {
     let mut cluster = start(1).await;
     let client = connect(&cluster).await;
@@ -157,7 +157,7 @@ async fn a_lease_renews_its_keys_until_one_changes(keyspace: &Keyspace) {
     assert_eq!([expiry("a").await, expiry("b").await], [Some(0), None]);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn no_call_for_keys_reaches_the_key_of_a_lock() {
     let (cluster, keyspace) = one_replica().await;
     let client = connect(&cluster).await;
@@ -196,7 +196,7 @@ async fn no_call_for_keys_reaches_the_key_of_a_lock() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_repeated_acquisition_has_one_outcome_and_a_list_has_pages() {
     let cluster = start(3).await;
     let client = connect(&cluster).await;
@@ -268,7 +268,7 @@ async fn polls(cluster: &LocalCluster) -> u64 {
     metric(node, &["fulcrum_shard_node_request_seconds_count", "\"changes\""]).await
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn idle_waiters_of_a_group_share_their_polls_and_renewals() {
     const LOCKS: u64 = 40;
     let (cluster, keyspace) = one_replica().await;
@@ -286,7 +286,7 @@ async fn idle_waiters_of_a_group_share_their_polls_and_renewals() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn thousands_of_waiters_of_one_client_stay_queued_beside_its_other_calls() {
     // They need more memory than the pool of calls has.
@@ -306,7 +306,7 @@ async fn thousands_of_waiters_of_one_client_stay_queued_beside_its_other_calls()
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_connection_with_a_full_pool_of_watches_gets_free_locks_but_cannot_wait() {
     let (cluster, keyspace) = one_replica().await;
@@ -348,7 +348,7 @@ async fn a_connection_with_a_full_pool_of_watches_gets_free_locks_but_cannot_wai
 }
 
 /// An entry that expired would put its router behind the other one, whose clients would then get their locks first.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn idle_waiters_keep_their_places_and_wake_after_a_split_and_a_failover() {
     const LOCKS: u64 = 30;

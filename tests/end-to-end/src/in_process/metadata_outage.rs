@@ -31,7 +31,7 @@ async fn common_primary(client: &Client) -> (NodeId, BTreeSet<GroupId>) {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn only_voting_groups_fail_over_without_the_metadata_store() {
     let mut cluster = start(NODES).await;
     let client = connect(&cluster).await;

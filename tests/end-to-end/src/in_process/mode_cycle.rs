@@ -76,7 +76,7 @@ async fn first_primary(world: &World) -> Option<NodeId> {
     world.client.admin().status(Some("cache")).await.unwrap().groups[0].primary.map(NodeId)
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn no_write_fails_while_a_keyspace_goes_through_all_modes() {
     let mut world = World::new().await;
@@ -140,7 +140,7 @@ async fn crash_during_change(world: &mut World, mode: Mode, writers: &Writers) {
     until_changed(&world.client, "cache").await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_crash_during_each_change_loses_exactly_the_certified_async_writes() {
     let mut world = World::new().await;

@@ -90,7 +90,7 @@ async fn requests_at_nodes(world: &World, operation: &str) -> u64 {
     requests as u64
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn coalesced_gets_keep_their_own_levels_and_sessions() {
     const KEYS: u64 = 150;
@@ -164,7 +164,7 @@ async fn coalesced_gets_keep_their_own_levels_and_sessions() {
     assert!(metrics.contains("fulcrum_router_requests_in_flight 0"));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn gets_with_large_values_are_sent_separately() {
     const TOO_MANY: usize = MAX_BATCH_BYTES / MAX_VALUE_BYTES + 4;
@@ -215,7 +215,7 @@ fn version(answer: &Answer) -> u64 {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn coalesced_writes_have_separate_outcomes() {
     const KEYS: u64 = 150;
     let world = World::new().await;
@@ -270,7 +270,7 @@ async fn coalesced_writes_have_separate_outcomes() {
     assert!(metrics.contains("fulcrum_router_requests_in_flight 0"));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn writes_of_one_key_are_applied_in_the_order_of_the_message() {
     const ROUNDS: u64 = 40;
     let world = World::new().await;
@@ -288,7 +288,7 @@ async fn writes_of_one_key_are_applied_in_the_order_of_the_message() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_retry_of_a_coalesced_write_or_a_batch_is_recognized() {
     let world = World::new().await;

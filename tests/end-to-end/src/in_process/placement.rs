@@ -73,13 +73,13 @@ fn key(i: u32) -> String {
     format!("key/{i}")
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_lost_node_is_replaced_without_data_loss() {
     lose_and_drain_nodes("sync").await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn lost_voters_are_replaced_without_data_loss() {
     lose_and_drain_nodes("raft").await;
@@ -129,7 +129,7 @@ async fn lose_and_drain_nodes(mode: &str) {
     assert_eq!(cluster.stop().await, []);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_new_node_receives_its_share_in_every_mode() {
     const MODES: [&str; 4] = ["sync", "async", "raft", "paxos"];
@@ -156,7 +156,7 @@ async fn a_new_node_receives_its_share_in_every_mode() {
     assert_eq!(cluster.stop().await, []);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn the_status_names_the_hottest_slots() {
     let cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
     let client = connect(&cluster).await;

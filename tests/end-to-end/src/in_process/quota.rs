@@ -80,24 +80,24 @@ async fn stops_and_resumes_without_the_metadata_store(mode: Mode) {
     assert!(deleted_at.elapsed() < Duration::from_secs(10));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_sync_keyspace_stops_at_its_quota() {
     stops_and_resumes_without_the_metadata_store(Mode::Sync).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn an_async_keyspace_stops_at_its_quota() {
     stops_and_resumes_without_the_metadata_store(Mode::Async).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_leaderless_keyspace_stops_at_its_quota() {
     stops_and_resumes_without_the_metadata_store(Mode::Leaderless).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn splits_count_no_key_twice() {
     let cluster = start(3).await;

@@ -41,7 +41,7 @@ async fn place(client: &Client, customer: &str, order: u64, may_close: bool) -> 
     open < MOST_OPEN
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn concurrent_clients_cannot_exceed_three_open_orders_even_during_a_scale() {
     let scene = Scene::new(3, Mode::Raft, 1).await;
     let client = &scene.client;
@@ -136,7 +136,7 @@ async fn error_of<T>(client: &Client, call: impl AsyncFn(&Transaction) -> Result
     done.await.unwrap_err().to_string()
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn ranges_have_10_000_rows_in_all_however_often_they_are_read() {
     let Scene { cluster: _cluster, client, orders, .. } = &Scene::new(3, Mode::Sync, 4).await;
@@ -170,7 +170,7 @@ async fn ranges_have_10_000_rows_in_all_however_often_they_are_read() {
     assert!(error.contains("plain range delete"), "{error}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn only_the_values_of_a_result_count_towards_its_size() {
     let Scene { cluster: _cluster, client, orders, .. } = &Scene::new(3, Mode::Sync, 4).await;
@@ -188,7 +188,7 @@ async fn only_the_values_of_a_result_count_towards_its_size() {
 }
 
 /// Each transaction adds the key with the number of rows that it has found, so a phantom would lose a key.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn groups_split_beside_transactions_that_lock_all_of_them() {
     let scene = Scene::new(3, Mode::Sync, 2).await;

@@ -32,7 +32,7 @@ async fn all_get(keyspace: &Keyspace, second: Level, achieved: Level, reason: Op
     gets.iter().all(|got| got.value.is_some()) && receipts.into_iter().all(is_expected)
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn reads_are_lowered_while_the_primary_is_silent() {
     let cluster = start(3).await;
     let client = connect(&cluster).await;
@@ -58,7 +58,7 @@ async fn reads_are_lowered_while_the_primary_is_silent() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn far_reads_are_lowered_by_distance_and_lag_only_if_they_have_a_target() {
     let cluster = start_in_regions().await;
     let client = Client::connect(config_in(&cluster, Zone::C)).await.unwrap();

@@ -118,31 +118,31 @@ async fn check(mode: Mode) {
     process.check_requests_of_copy().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn sync_tells_a_retry_from_another_request() {
     check(Mode::Sync).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn async_tells_a_retry_from_another_request() {
     check(Mode::Async).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn raft_tells_a_retry_from_another_request() {
     check(Mode::Raft).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn paxos_tells_a_retry_from_another_request() {
     check(Mode::Paxos).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn leaderless_tells_a_retry_from_another_request() {
     check(Mode::Leaderless).await;
 }

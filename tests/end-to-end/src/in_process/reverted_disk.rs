@@ -4,7 +4,7 @@
 use crate::in_process::support::connect;
 use fulcrum_client::{Client, Keyspace, KeyspaceSpec};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
-use fulcrum_simulator::copy_disk;
+use fulcrum_sim_hosts::copy_disk;
 use fulcrum_test_support::eventually;
 use fulcrum_types::NodeId;
 use std::path::{Path, PathBuf};
@@ -54,7 +54,7 @@ async fn until_in_sync(client: &Client) {
     eventually!("all replicas are in sync", client.admin().status(None).await.unwrap().groups[0].in_sync.len() >= 3);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn one_older_copy_causes_no_loss_when_all_nodes_restart() {
     let (data, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -79,7 +79,7 @@ async fn one_older_copy_causes_no_loss_when_all_nodes_restart() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_older_copy_of_a_backup_does_not_become_primary() {
     let (data, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (data, copies) = (data.path(), copies.path());
@@ -109,7 +109,7 @@ async fn an_older_copy_of_a_backup_does_not_become_primary() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn if_all_disks_are_older_copies_the_group_serves_them_and_reports_a_loss() {
     let (data, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

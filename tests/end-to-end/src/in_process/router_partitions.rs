@@ -5,7 +5,7 @@ use fulcrum_client::{Client, Config, Range};
 use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_os::SystemClock;
 use fulcrum_router::{Router, RouterConfig, RunningRouter};
-use fulcrum_simulator::{Host, LinkState, http};
+use fulcrum_sim_hosts::{Host, LinkState, http};
 use fulcrum_test_support::eventually;
 use fulcrum_types::{Mutation, WriteOp};
 use futures::TryStreamExt;
@@ -29,7 +29,7 @@ pub(super) async fn is_ready(router: &RunningRouter) -> bool {
     http::is_ready(router.metrics_address().unwrap()).await
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_router_that_reaches_no_node_is_not_ready_and_every_kind_of_call_leaves_it() {
     let cluster = start(3).await;
     create(&connect(&cluster).await, "k", "sync", 2).await;
@@ -60,7 +60,7 @@ async fn a_router_that_reaches_no_node_is_not_ready_and_every_kind_of_call_leave
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_router_serves_all_groups_while_it_reaches_any_node() {
     let cluster = start(3).await;

@@ -39,7 +39,7 @@ fn undecided_seconds(cluster: &LocalCluster, router: SocketAddr) -> f64 {
     family.unwrap().get_metric()[0].get_gauge().get_value()
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn clients_switch_to_another_router_and_every_transaction_is_applied_once() {
     let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
     let first = cluster.router_address();

@@ -43,36 +43,36 @@ async fn scale_under_load(mode: Mode) {
     scene.check_rows().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_sync_keyspace_scales_without_errors() {
     scale_under_load(Mode::Sync).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn an_async_keyspace_scales_without_errors() {
     scale_under_load(Mode::Async).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_raft_keyspace_scales_without_errors() {
     scale_under_load(Mode::Raft).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_paxos_keyspace_scales_without_errors() {
     scale_under_load(Mode::Paxos).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_leaderless_keyspace_scales_without_errors() {
     scale_under_load(Mode::Leaderless).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn groups_split_for_their_size_without_a_command() {
     let scene = Scene::new(3, Mode::Sync, 1).await;
@@ -145,7 +145,7 @@ impl RepeatedWrites {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn retried_writes_get_their_first_outcome_from_the_child() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
@@ -168,7 +168,7 @@ async fn retried_writes_get_their_first_outcome_from_the_child() {
     assert!(rows(&scene).await == before, "a retry has changed a row");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_repeated_commit_gets_its_first_outcome_from_the_child() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
@@ -207,7 +207,7 @@ async fn a_repeated_commit_gets_its_first_outcome_from_the_child() {
     assert!(rows(&scene).await == before, "a repeated commit has changed a row");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn scans_resume_and_values_expire_after_a_split() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
@@ -226,7 +226,7 @@ async fn scans_resume_and_values_expire_after_a_split() {
     scene.until_key_count(scene.fixed.len()).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_session_from_before_several_splits_reads_its_writes() {
     let scene = Scene::new(3, Mode::Sync, 1).await;
@@ -244,7 +244,7 @@ async fn a_session_from_before_several_splits_reads_its_writes() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn commits_of_increments_succeed_once_during_splits() {
     let scene = Scene::new(3, Mode::Sync, 2).await;

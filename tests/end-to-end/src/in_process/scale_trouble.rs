@@ -17,7 +17,7 @@ fn rejected<T: std::fmt::Debug>(result: Result<T, Error>, phrases: &[&str]) {
     assert!(phrases.iter().all(|phrase| text.contains(phrase)), "{text}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_scale_waits_for_a_dead_replica_and_can_be_cancelled() {
     let mut scene = Scene::new(3, Mode::Sync, 2).await;
@@ -48,7 +48,7 @@ async fn a_scale_waits_for_a_dead_replica_and_can_be_cancelled() {
     scene.check_rows().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn only_sealed_slots_wait_for_the_metadata_store() {
     let scene = Scene::new(3, Mode::Raft, 1).await;
@@ -89,13 +89,13 @@ async fn crash_primaries_during_a_split(mode: Mode) {
     scene.check_rows().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_sync_group_survives_crashes_of_its_primary_before_and_after_the_decision() {
     crash_primaries_during_a_split(Mode::Sync).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_raft_group_survives_crashes_of_its_primary_before_and_after_the_decision() {
     crash_primaries_during_a_split(Mode::Raft).await;
@@ -119,7 +119,7 @@ async fn check_cut(scene: &Scene, load: &Load, cut: Cut) {
     assert_eq!(with(ACCOUNT).map(|row| balance(Some(&row.value.value))).sum::<i64>(), load.total_balance);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn every_backup_succeeds_during_a_series_of_splits() {
     let scene = Scene::new(3, Mode::Sync, 1).await;
@@ -141,7 +141,7 @@ async fn every_backup_succeeds_during_a_series_of_splits() {
     load.finish().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_drop_during_a_split_removes_the_parent_and_the_plan() {
     let scene = Scene::new(3, Mode::Sync, 1).await;

@@ -230,25 +230,25 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
     assert_eq!(live.reported, writer.written);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn watches_of_a_sync_keyspace_follow_children_and_their_children() {
     watches_report_every_version_once_and_in_order(Mode::Sync).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn watches_of_an_async_keyspace_follow_children_and_their_children() {
     watches_report_every_version_once_and_in_order(Mode::Async).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn watches_of_a_raft_keyspace_follow_children_and_their_children() {
     watches_report_every_version_once_and_in_order(Mode::Raft).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_watch_that_begins_during_a_seal_reports_exactly_the_later_changes() {
     let scene = Scene::new(3, Mode::Paxos, 1).await;
@@ -262,7 +262,7 @@ async fn a_watch_that_begins_during_a_seal_reports_exactly_the_later_changes() {
     assert_eq!(observer.reported, writer.written);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_watch_reports_each_expiry_once_if_values_expire_throughout_a_split() {
     const KEYS: u64 = 400;
@@ -290,7 +290,7 @@ async fn a_watch_reports_each_expiry_once_if_values_expire_throughout_a_split() 
     timeout(LIMIT, read).await.expect("expiries are missing");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn an_initial_load_continues_across_splits() {
     // A page has 512 rows, so each of the two groups needs three pages.

@@ -101,7 +101,7 @@ async fn scan_and_delete(client: &Client, mode: Mode) {
     assert_eq!(keyspace.delete_all().await.unwrap().deleted, 3);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn every_mode_scans_in_reverse_counts_and_deletes_ranges() {
     let cluster = start(3).await;
@@ -125,7 +125,7 @@ async fn check_short_scans(scan: Scan, all: &[String]) {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn groups_that_share_a_request_keep_sessions_and_snapshots_and_survive_their_node() {
     for mode in [Mode::Raft, Mode::Leaderless] {
@@ -155,7 +155,7 @@ async fn groups_that_share_a_request_keep_sessions_and_snapshots_and_survive_the
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_sealed_group_delays_a_scan_although_the_other_groups_of_its_node_respond() {
     let scene = Scene::new(3, Mode::Sync, 8).await;
@@ -170,7 +170,7 @@ async fn a_sealed_group_delays_a_scan_although_the_other_groups_of_its_node_resp
     assert_eq!(waiting.await.unwrap(), all);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_range_delete_counts_each_key_once_across_a_failover_and_a_split() {
     let mut scene = Scene::new(3, Mode::Sync, 1).await;
@@ -209,7 +209,7 @@ async fn a_range_delete_counts_each_key_once_across_a_failover_and_a_split() {
     assert_eq!(keyspace.scan(Range::prefix("k/")).count().await.unwrap(), 0);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_range_within_one_partition_key_follows_its_slot_and_needs_no_other_group() {
     let mut cluster = start(2).await;

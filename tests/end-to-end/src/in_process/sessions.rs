@@ -8,7 +8,7 @@ const KEYS: usize = 40;
 
 /// A client must read its own writes at the `session` level, the default of `async` keyspaces. The test matters because
 /// a backup can learn of a commit some milliseconds after the client does.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_client_without_a_session_reads_its_own_writes() {
     let cluster = start(3).await;
     let router = cluster.router_address().to_string();

@@ -53,7 +53,7 @@ fn put(key: &'static str, value: &'static str) -> WriteOp {
     WriteOp::new(key, Mutation::put(value))
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn concurrent_writes_become_siblings_until_a_write_covers_them() {
     let cluster = start(3).await;
     let carts = create(&cluster, "carts", Mode::Leaderless, None).await.keyspace("carts");
@@ -92,7 +92,7 @@ async fn concurrent_writes_become_siblings_until_a_write_covers_them() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn batches_scans_and_pipelines_return_and_replace_siblings() {
     let cluster = start(3).await;
@@ -128,7 +128,7 @@ async fn batches_scans_and_pipelines_return_and_replace_siblings() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn concurrent_updates_and_increments_are_not_lost_in_any_mode() {
     let cluster = start(3).await;
@@ -153,7 +153,7 @@ async fn concurrent_updates_and_increments_are_not_lost_in_any_mode() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn requests_use_the_other_replicas_while_one_is_down() {
     let mut cluster = start(3).await;
     create(&cluster, "carts", Mode::Leaderless, None).await;
@@ -166,7 +166,7 @@ async fn requests_use_the_other_replicas_while_one_is_down() {
 }
 
 /// A group returns a row above the router's byte limit only when the router asks for its key.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_scan_returns_rows_of_the_largest_size_between_small_ones() {
     let cluster = start(3).await;

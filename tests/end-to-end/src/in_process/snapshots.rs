@@ -27,7 +27,7 @@ async fn check_fixed(snapshot: &Snapshot, fixed: &[Row]) {
     assert!(items.into_iter().map(|item| item.unwrap().unwrap()).eq(fixed.iter().map(|row| row.value.clone())));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn readers_at_two_routers_see_whole_transfers_and_starve_no_split() {
     let mut scene = Scene::new(3, Mode::Sync, 2).await;
@@ -95,7 +95,7 @@ async fn a_snapshot_ends_alone_and_needs_a_log_but_no_metadata_store() {
     check_fixed(&kept, &scene.fixed).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_watch_ends_at_a_cut_between_the_decision_of_a_split_and_its_settling_entry() {
     let scene = Scene::new(3, Mode::Sync, 1).await;

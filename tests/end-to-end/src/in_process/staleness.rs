@@ -59,7 +59,7 @@ impl MeasuredKeyspace {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_cut_off_replica_looks_stale_in_every_mode_and_idle_groups_stay_quiescent() {
     let cluster = start_in_regions().await;

@@ -24,7 +24,7 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-pub use fulcrum_simulator::http::scrape;
+pub use fulcrum_sim_hosts::http::scrape;
 
 /// The deadline of calls. It outlasts several failovers.
 pub const TIMEOUT: Duration = Duration::from_secs(20);

@@ -20,7 +20,7 @@ fn aborted(result: Result<Committed, RequestError>) -> AbortCause {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_committed_transaction_is_visible_in_all_groups_and_keyspaces() {
     let world = World::new().await;
     let named = [("accounts", "a"), ("accounts", "b"), ("stock", "x"), ("stock", "y")];
@@ -62,7 +62,7 @@ async fn a_committed_transaction_is_visible_in_all_groups_and_keyspaces() {
     assert!(world.settled().await < Duration::from_secs(3));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn conditions_and_reads_are_validated() {
     let world = World::new().await;
@@ -122,7 +122,7 @@ async fn conditions_and_reads_are_validated() {
     world.settled().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn invalid_transactions_are_rejected_and_leave_no_locks() {
     let world = World::new().await;
     let transactions = &world.transactions;
@@ -194,7 +194,7 @@ async fn commit_despite_timeouts(world: &World, attempt: impl Fn() -> CommitRequ
 }
 
 /// A transaction of the maximum size must fit the size limit of every queue and message on its path.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_transaction_of_the_maximum_size_succeeds() {
     let world = World::new().await;
@@ -217,7 +217,7 @@ async fn a_transaction_of_the_maximum_size_succeeds() {
 
 /// Sends several copies of one commit concurrently, together with different transactions that reuse its id. At most one
 /// transaction takes effect, and only once. All callers of the same transaction receive the same outcome.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn an_id_identifies_at_most_one_transaction() {
     let world = World::new().await;
@@ -250,7 +250,7 @@ async fn an_id_identifies_at_most_one_transaction() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_settled_transaction_can_no_longer_commit() {
     let world = World::new().await;
     let request = writes(vec![put("accounts", "a", "1"), put("stock", "x", "1")]);
@@ -284,7 +284,7 @@ async fn a_settled_transaction_can_no_longer_commit() {
 }
 
 /// A call that is dropped at any moment must leave no locks. Its transaction must be applied completely or not at all.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_disconnected_client_leaves_no_locks() {
     let world = World::new().await;
@@ -321,7 +321,7 @@ async fn a_disconnected_client_leaves_no_locks() {
     assert!(there > 0, "no call reached its commit before it was dropped");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_commit_after_its_deadline_has_no_effect() {
     let world = World::new().await;
     let request = writes(vec![put("accounts", "a", "1"), put("stock", "x", "1")]);
@@ -335,7 +335,7 @@ async fn a_commit_after_its_deadline_has_no_effect() {
     assert_eq!(reported.await.unwrap().outcome, TransactionOutcome::Aborted(AbortCause::Client));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn metrics_count_transactions() {
     let world = World::new().await;

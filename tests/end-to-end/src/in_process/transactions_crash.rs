@@ -204,13 +204,13 @@ async fn die(cluster_view: &ClusterView, request: &CommitRequest, after: usize, 
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn transactions_stay_atomic_if_a_coordinator_crashes_at_any_step() {
     crash_at_each_step(write_all).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn parallel_commits_stay_atomic_if_a_coordinator_crashes_at_any_step() {
     crash_at_each_step(write_all_at_once).await;
@@ -256,7 +256,7 @@ async fn crash_at_each_step(write_all: fn(&[NamedKey]) -> CommitRequest) {
     world.settled().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn transactions_stay_atomic_if_a_primary_crashes() {
     let mut world = World::new().await;
@@ -294,7 +294,7 @@ async fn transactions_stay_atomic_if_a_primary_crashes() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn transactions_stay_atomic_if_a_coordinator_and_a_primary_crash() {
     let mut world = World::new().await;
@@ -350,7 +350,7 @@ async fn held_before(
     (gate, commit)
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_client_can_settle_an_undecided_transaction_without_its_first_key() {
     let world = World::new().await;
@@ -379,7 +379,7 @@ async fn a_client_can_settle_an_undecided_transaction_without_its_first_key() {
 }
 
 /// A node times out a lock wait after 600 ms. The router must retry until the lock is released.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_plain_write_waits_for_a_lock_until_its_deadline() {
     let world = World::new().await;
@@ -404,7 +404,7 @@ async fn a_plain_write_waits_for_a_lock_until_its_deadline() {
 }
 
 /// Writes in one pipeline message are coalesced. Only the write to the locked key may wait.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_lock_does_not_delay_other_writes_of_the_same_message() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;
@@ -441,7 +441,7 @@ async fn a_lock_does_not_delay_other_writes_of_the_same_message() {
     assert_eq!(texts, ["1", "2", "1"]);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn an_operator_can_abort_a_transaction_in_doubt() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;

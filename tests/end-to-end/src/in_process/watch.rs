@@ -66,7 +66,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_watch_reports_only_the_selected_keys() {
     let (_cluster, client) = cluster("sync", 2).await;
@@ -100,7 +100,7 @@ async fn a_watch_reports_only_the_selected_keys() {
     assert_eq!(reported(&mut one).await, "b = 1");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn one_connection_holds_ten_thousand_watches() {
     let (cluster, client) = cluster("raft", 1).await;
@@ -122,7 +122,7 @@ async fn one_connection_holds_ten_thousand_watches() {
     tokio::time::timeout(WITHIN, delivery).await.expect("each watch of the key gets the change");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_token_of_an_idle_watch_advances_in_all_groups_beside_many_watches() {
     let (_cluster, client) = cluster("raft", 4).await;
@@ -144,7 +144,7 @@ async fn the_token_of_an_idle_watch_advances_in_all_groups_beside_many_watches()
     tokio::time::timeout(WITHIN, advancing).await.expect("the token must pass the unwatched writes");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_resumed_watch_has_no_gaps_and_no_repetitions() {
     let (_cluster, client) = cluster("async", 3).await;
@@ -177,7 +177,7 @@ async fn a_resumed_watch_has_no_gaps_and_no_repetitions() {
 }
 
 /// Applying all later changes to the initial rows must give the same result as a scan.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn current_values_and_changes_add_up_to_the_state() {
     let (_cluster, client) = cluster("sync", 2).await;
@@ -260,7 +260,7 @@ async fn apply_next(events: &mut WatchEvents, copy: &mut BTreeMap<String, String
     false
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_copy_that_resumes_among_the_current_values_misses_no_delete_and_no_expiry() {
     let (_cluster, client) = cluster("sync", 2).await;
@@ -298,7 +298,7 @@ async fn a_copy_that_resumes_among_the_current_values_misses_no_delete_and_no_ex
     assert!(converged.await.is_ok(), "{copy:?}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_watch_continues_without_gaps_after_failovers() {
     let (mut cluster, client) = cluster("sync", 2).await;
     let keys = client.keyspace("k");
@@ -329,7 +329,7 @@ async fn a_watch_continues_without_gaps_after_failovers() {
     assert_eq!(seen, acknowledged, "every change is reported once");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
     let (_cluster, client) = cluster("async", 1).await;
@@ -358,7 +358,7 @@ async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
     assert_eq!(ended.code(), "UNKNOWN_KEYSPACE");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn only_a_watch_with_unsent_changes_has_a_lag() {
     let (cluster, client) = cluster("async", 2).await;
@@ -386,7 +386,7 @@ async fn only_a_watch_with_unsent_changes_has_a_lag() {
 
 /// A watch must not repeat an initial value as a change. This is a risk for cross-group transactions, which become
 /// visible in a group only when that group resolves them, after the client has received the response.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn present_values_are_not_repeated_as_changes_of_transactions() {
     let (_cluster, client) = cluster("sync", 4).await;
@@ -425,7 +425,7 @@ async fn present_values_are_not_repeated_as_changes_of_transactions() {
     writer.abort();
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn changes_name_their_transaction_and_the_end_of_their_entry() {
     let (_cluster, client) = cluster("sync", 2).await;
     let keys = client.keyspace("k");
@@ -450,7 +450,7 @@ async fn changes_name_their_transaction_and_the_end_of_their_entry() {
 }
 
 /// Takes snapshots until three of them include a transaction that some group has not resolved yet.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_watch_after_a_snapshot_continues_each_counter() {
     let (_cluster, client) = cluster("sync", 3).await;

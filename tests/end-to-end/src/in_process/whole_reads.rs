@@ -101,7 +101,7 @@ async fn pins(cluster: &LocalCluster) -> f64 {
     sum(cluster.node_metrics_address(NodeId(1)).unwrap(), "fulcrum_shard_node_backup_snapshots", &[]).await
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn batches_and_scans_beside_transfers_have_the_total_unless_they_allow_torn_results() {
     let (cluster, client, bank) = start_bank("sync", 20, 0).await;
     let keys = Vec::from_iter((0..20).map(account));
@@ -117,7 +117,7 @@ async fn batches_and_scans_beside_transfers_have_the_total_unless_they_allow_tor
     assert!(weak.receipts.iter().all(|receipt| !receipt.is_whole));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn reads_take_one_round_and_no_entry_unless_a_transaction_overtakes_them() {
     let (cluster, client, bank) = start_bank("raft", 4_000, 1_000).await;
@@ -141,7 +141,7 @@ async fn reads_take_one_round_and_no_entry_unless_a_transaction_overtakes_them()
     assert_eq!(reads_by(&cluster, "").await, 22.0);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_batch_of_several_calls_is_whole() {
     let (cluster, client, bank) = start_bank("paxos", 2_500, 0).await;
@@ -162,7 +162,7 @@ async fn a_batch_of_several_calls_is_whole() {
     assert_eq!(batch_total(&bank, &[&ends[..8], &large, &ends[8..]].concat(), false).await, (1_600, true));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_keys_of_an_unavailable_group_fail_alone() {
     let mut cluster = start(3).await;
@@ -188,7 +188,7 @@ async fn the_keys_of_an_unavailable_group_fail_alone() {
     assert!(failed.iter().all(Result::is_err) && is_whole(&result.receipts));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn across_regions_idle_keys_stay_local_and_hot_ones_are_whole_or_lowered() {
     let cluster = start_in_regions().await;
@@ -224,7 +224,7 @@ async fn across_regions_idle_keys_stay_local_and_hot_ones_are_whole_or_lowered()
     });
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn one_caller_gets_15_snapshots_per_second() {
     let (cluster, _, _) = start_bank("sync", 1, 0).await;

@@ -41,7 +41,7 @@ pub(super) async fn start_in_regions() -> LocalCluster {
     cluster
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn weak_reads_stay_in_their_zone_and_primaries_return_to_theirs() {
     let mut cluster = start_in_regions().await;
@@ -103,7 +103,7 @@ async fn weak_reads_stay_in_their_zone_and_primaries_return_to_theirs() {
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_leaderless_session_sees_its_writes_through_the_router_of_another_zone() {
     let cluster = start_in_regions().await;
     let spec = KeyspaceSpec {
@@ -132,7 +132,7 @@ async fn a_leaderless_session_sees_its_writes_through_the_router_of_another_zone
     cluster.stop().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_metrics_show_that_a_frozen_node_pauses_sync_longer_than_leaderless() {
     let cluster = start(3).await;

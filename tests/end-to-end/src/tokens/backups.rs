@@ -15,7 +15,7 @@ fn begin(keyspaces: &[&str]) -> v1::BeginCutRequest {
     v1::BeginCutRequest { keyspaces: keyspaces.iter().map(ToString::to_string).collect(), ..Default::default() }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_reader_backs_up_only_what_it_can_read() {
     let world = World::new().await;
     let mut backup = world.calls(world.router(), &world.token("of-a", &["a:read"]).await).backup;
@@ -57,7 +57,7 @@ async fn a_reader_backs_up_only_what_it_can_read() {
     backup.record_verified(v1::RecordVerifiedRequest::default()).await.unwrap();
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn without_read_every_call_is_rejected_and_audited() {
     let world = World::new().await;
     let mut backup = world.calls(world.router(), &world.token("writer", &["*:write"]).await).backup;
@@ -74,7 +74,7 @@ async fn without_read_every_call_is_rejected_and_audited() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_reader_of_one_keyspace_cannot_prevent_a_backup_of_all() {
     let world = World::new().await;
@@ -92,7 +92,7 @@ async fn a_reader_of_one_keyspace_cannot_prevent_a_backup_of_all() {
     eventually!("the cut is made", of_all.clone().begin(begin(&[])).await.is_ok());
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_reader_cannot_use_the_pause_of_a_drop() {
     let world = World::new().await;
     let mut backup = world.calls(world.router(), &world.token("of-all", &["*:read"]).await).backup;
@@ -101,7 +101,7 @@ async fn a_reader_cannot_use_the_pause_of_a_drop() {
     assert!(status.message().contains("cut.id"), "{status}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_snapshot_needs_read_and_its_token_gives_no_right() {
     let world = World::new().await;
     let token = world.token("of-a", &["a:read"]).await;
@@ -122,7 +122,7 @@ async fn a_snapshot_needs_read_and_its_token_gives_no_right() {
     assert!(needs(kv.end_snapshot(v1::EndSnapshotRequest { snapshot }).await).is_some());
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_moment_and_a_range_delete_have_one_audit_entry_each() {
     let world = World::new().await;
     let mut calls = world.calls(world.router(), &world.token("app", &["*:read", "a:write"]).await);

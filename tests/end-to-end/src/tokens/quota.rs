@@ -3,7 +3,7 @@
 use super::world::World;
 use fulcrum_client::KeyspaceSpec;
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn only_an_administrator_of_the_cluster_lifts_a_quota() {
     let world = World::new().await;
     let root = world.client(&world.root).await.admin();
@@ -24,7 +24,7 @@ async fn only_an_administrator_of_the_cluster_lifts_a_quota() {
     tenant.drop_keyspace("a").await.unwrap();
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn only_an_administrator_of_the_cluster_chooses_the_zones() {
     let mut world = World::new().await;
     world.cluster.add_node(Some("eu")).await.unwrap();

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 /// Enough for many slow attempts on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn slow_reads_without_the_right_to_write_do_not_starve() {
     let world = World::new().await;

@@ -11,7 +11,7 @@ async fn status_for(client: &Client) -> ClusterStatus {
     client.admin().status_with_verdict(None).await.unwrap()
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn hot_keys_need_the_read_right_and_clients_need_an_administrator_of_the_cluster() {
     let mut world = World::new().await;
@@ -55,7 +55,7 @@ async fn problems(client: &Client, id: &str) -> Vec<String> {
     all.into_iter().filter(|problem| problem.id == id).map(|problem| problem.what).collect()
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_verdict_names_crashes_a_wrong_clock_and_the_problems_of_another_router() {
     let mut world = World::new().await;
@@ -86,7 +86,7 @@ async fn the_verdict_names_crashes_a_wrong_clock_and_the_problems_of_another_rou
     assert_eq!(problems(&tenant, "calls-rejected").await, [""; 0]);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_tenant_learns_which_zones_may_fail_only_for_its_keyspaces() {
     let mut world = World::new().await;
     for zone in ["x", "y"] {

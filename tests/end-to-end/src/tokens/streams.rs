@@ -54,7 +54,7 @@ async fn ended(streams: Vec<tokio::task::JoinHandle<Status>>) -> Vec<Code> {
     codes
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn streams_end_with_their_token_at_every_service() {
     let mut world = World::new().await;
@@ -93,7 +93,7 @@ async fn streams_end_with_their_token_at_every_service() {
     assert_eq!(ended(streams).await, unauthenticated);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_watch_and_a_waiting_lock_survive_the_replacement_of_their_token() {
     let world = World::new().await;
     let root = world.client(&world.root).await;

@@ -16,7 +16,7 @@ mod writers;
 use crate::parallel;
 use crate::site::{Site, Zone, ms};
 use fulcrum_lab::checked_load::judge::Check;
-use fulcrum_simulator::{REPLAYS, elapsed};
+use fulcrum_sim_hosts::{REPLAYS, elapsed};
 use load::Load;
 use moves::Moves;
 use plan::{Event, Plan};

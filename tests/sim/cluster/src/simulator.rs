@@ -4,7 +4,7 @@ use crate::site::ms;
 use fulcrum_api::platform::Socket;
 use fulcrum_api::sockets::{self, ReservedPort};
 use fulcrum_api::task;
-use fulcrum_simulator::{Host, Link, LinkState, elapsed, set_endpoints};
+use fulcrum_sim_hosts::{Host, Link, LinkState, elapsed, set_endpoints};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -32,7 +32,7 @@ async fn echo_time(socket: &mut Socket, bytes: usize) -> Duration {
     elapsed() - began
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn delay_bandwidth_and_a_share_of_a_cpu_take_their_time() {
     let (server, address) = start_echo_server().await;
     let mut socket = sockets::connect(address).await.unwrap();
@@ -47,7 +47,7 @@ async fn delay_bandwidth_and_a_share_of_a_cpu_take_their_time() {
     assert_eq!(echo_time(&mut socket, 200_000).await, ms(2_041));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_cut_delays_data_and_a_firewall_resets_the_connection() {
     let (server, address) = start_echo_server().await;
     let mut socket = sockets::connect(address).await.unwrap();
@@ -62,7 +62,7 @@ async fn a_cut_delays_data_and_a_firewall_resets_the_connection() {
     assert_eq!(socket.read_u8().await.unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_frozen_host_accepts_data_until_its_buffer_is_full_and_fires_its_timers_afterwards() {
     let (server, address) = start_echo_server().await;
     let timer = server.spawn(async { sleep(ms(500)).await });
@@ -78,7 +78,7 @@ async fn a_frozen_host_accepts_data_until_its_buffer_is_full_and_fires_its_timer
     socket.write_u8(1).await.unwrap();
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_connection_outlives_its_endpoint_of_a_service_but_not_a_crash() {
     let (server, address) = start_echo_server().await;
     let service = "127.0.0.1:1".parse().unwrap();
@@ -93,7 +93,7 @@ async fn a_connection_outlives_its_endpoint_of_a_service_but_not_a_crash() {
     assert_eq!(sockets::connect(address).await.err().unwrap().kind(), ErrorKind::ConnectionRefused);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[should_panic(expected = "a task has panicked")]
 async fn the_panic_of_a_detached_task_fails_the_test() {
     Host::named("server").spawn(async { panic!("a bug") });
@@ -111,13 +111,13 @@ fn libraries_see_the_simulated_clock_and_the_random_numbers_of_the_seed() {
         let numbers: std::collections::HashSet<u8> = (0..100).collect();
         (std::time::SystemTime::now(), Vec::from_iter(numbers))
     };
-    assert_eq!(fulcrum_simulator::run(1, observe), fulcrum_simulator::run(1, observe));
-    assert_ne!(fulcrum_simulator::run(1, observe), fulcrum_simulator::run(2, observe));
+    assert_eq!(fulcrum_sim_hosts::run(1, observe), fulcrum_sim_hosts::run(1, observe));
+    assert_ne!(fulcrum_sim_hosts::run(1, observe), fulcrum_sim_hosts::run(2, observe));
 }
 
 /// Other systems keep the clock of their C library, so each runtime starts from the real time there.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_host_that_starts_later_has_the_same_clock() {
     use tokio::time::Instant;
 

@@ -18,7 +18,7 @@ use fulcrum_lab::fault::Fault;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_router::RouterConfig;
 use fulcrum_server::memory::ByteSize;
-use fulcrum_simulator::{Host, Link};
+use fulcrum_sim_hosts::{Host, Link};
 use fulcrum_test_support::eventually;
 use fulcrum_types::KeyspaceId;
 use routers::RouterProcess;

@@ -24,7 +24,7 @@ mod updates;
 
 use crate::site::{Part, Zone, ms};
 use fulcrum_client::{Client, Config};
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use fulcrum_test_load::inserts::Inserter;
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};

@@ -21,7 +21,7 @@ mod sockets;
 mod world;
 
 pub use disks::copy_disk;
-pub use fulcrum_simulator_attribute::test;
+pub use fulcrum_sim_hosts_attribute::test;
 pub use host::Host;
 pub use network::{Link, LinkState, set_endpoints};
 pub use world::elapsed;

@@ -36,7 +36,7 @@ async fn present(world: &World, keys: &[NamedKey]) -> usize {
     present
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn dropping_a_keyspace_first_finishes_its_transactions() {
     let world = World::new().await;
@@ -55,7 +55,7 @@ async fn dropping_a_keyspace_first_finishes_its_transactions() {
     assert!(matches!(dropped.request_error(), Some(RequestError::UnknownKeyspace { .. })), "{dropped}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_commit_that_is_repeated_after_a_drop_is_not_reported_as_unapplied() {
     let world = World::new().await;
     let orders = [["accounts", "stock"], ["stock", "accounts"]];
@@ -70,7 +70,7 @@ async fn a_commit_that_is_repeated_after_a_drop_is_not_reported_as_unapplied() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_commit_that_is_repeated_in_a_recreated_keyspace_is_neither_applied_again_nor_reported_as_unapplied() {
     let world = World::new().await;
     let add = |name: &str, key: &'static str| InKeyspace {
@@ -111,7 +111,7 @@ async fn a_commit_that_is_repeated_in_a_recreated_keyspace_is_neither_applied_ag
 }
 
 /// A coordinator with an old map prepares transactions after their home group was removed.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_transaction_without_its_home_group_is_aborted() {
     let world = World::new().await;
     let map = world.map().await;
@@ -124,7 +124,7 @@ async fn a_transaction_without_its_home_group_is_aborted() {
     world.settled().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn an_operator_can_end_transactions_after_a_forced_drop_of_their_home_group() {
     let world = World::new().await;
@@ -155,7 +155,7 @@ fn with_home_in_stock(world: &World, map: &fulcrum_cluster::ClusterMap, name: &s
     (write_all_at_once(&keys), others)
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_drop_waits_until_the_votes_of_its_groups_are_counted() {
     let world = World::new().await;
@@ -173,7 +173,7 @@ async fn a_drop_waits_until_the_votes_of_its_groups_are_counted() {
     world.settled().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_commit_fails_for_certain_if_a_participant_is_dropped_before_its_vote() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;
@@ -197,7 +197,7 @@ async fn a_commit_fails_for_certain_if_a_participant_is_dropped_before_its_vote(
     assert_eq!(present(&world, &others).await, 0);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn an_operator_can_end_a_transaction_whose_vote_a_forced_drop_has_removed() {
     let world = World::new().await;
@@ -217,7 +217,7 @@ async fn an_operator_can_end_a_transaction_whose_vote_a_forced_drop_has_removed(
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn another_router_finishes_a_drop() {
     let world = World::new().await;

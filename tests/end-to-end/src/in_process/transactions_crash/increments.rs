@@ -25,7 +25,7 @@ fn is_committed(result: &CommitResult) -> bool {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn increments_do_not_abort_each_other_and_concurrent_duplicates_count_once() {
     let world = World::new().await;
     let cluster_view = ClusterView::of(&world).await;
@@ -52,7 +52,7 @@ async fn increments_do_not_abort_each_other_and_concurrent_duplicates_count_once
     world.settled().await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn increments_have_one_outcome_if_their_coordinator_crashes_at_any_step() {
     let world = World::new().await;

@@ -7,7 +7,7 @@ use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
 use std::time::Duration;
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_range_delete_waits_for_a_locked_key_and_keeps_it_if_the_transaction_writes_it() {
     let world = World::new().await;
     let (map, cluster_view) = (world.map().await, ClusterView::of(&world).await);
@@ -29,7 +29,7 @@ async fn a_range_delete_waits_for_a_locked_key_and_keeps_it_if_the_transaction_w
     assert_eq!(accounts.get(&locked.what).await.unwrap().value.unwrap().value, "1");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_range_delete_that_fails_at_a_locked_key_reports_the_later_pages_and_resumes_before_that_key() {
     const KEYS: u64 = 2_500;

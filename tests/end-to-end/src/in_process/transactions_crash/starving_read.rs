@@ -37,7 +37,7 @@ impl GroupClient for WritesBeforeValidations {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_starving_read_locks_its_keys_and_ranges_and_the_groups_release_them() {
     let world = World::new().await;
     let (map, cluster_view) = (world.map().await, ClusterView::of(&world).await);

@@ -76,7 +76,7 @@ async fn count_beside_faults(cluster: &mut LocalCluster, client: &Client) {
     tokio::join!(biased; faults, resumed, streamed);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_count_survives_resumptions_a_split_and_a_failover() {
     let (mut cluster, client) = start().await;
@@ -87,7 +87,7 @@ async fn a_count_survives_resumptions_a_split_and_a_failover() {
     count_beside_faults(&mut cluster, &client).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_count_is_whole_while_transactions_move_keys_to_the_end_of_its_range() {
     let (mut cluster, client) = start().await;

@@ -78,7 +78,7 @@ fn assert_names_the_option(error: &RequestError) {
     assert!(error.code() == "NOT_WHOLE" && error.to_string().contains("`allow_torn`"), "{error}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_scan_keeps_its_cut_across_a_split_a_failover_and_a_change_of_router() {
     let (mut cluster, client, _) = start_bank("sync", ROWS, ROW_BYTES).await;
@@ -92,7 +92,7 @@ async fn a_scan_keeps_its_cut_across_a_split_a_failover_and_a_change_of_router()
     assert_eq!(scan.finish(cluster.router_address()).await, Ok(TOTAL));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn without_transactions_a_scan_needs_no_cut_until_the_first_one_writes_into_its_rest() {
     let (mut cluster, client, _) = start_bank("raft", ROWS, ROW_BYTES).await;
@@ -122,7 +122,7 @@ async fn without_transactions_a_scan_needs_no_cut_until_the_first_one_writes_int
     assert_eq!(overtaken.finish(other).await, Ok(TOTAL + 50));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_reader_can_pause_for_5_minutes() {
     let (cluster, client, _) = start_bank("sync", ROWS, ROW_BYTES).await;
@@ -134,7 +134,7 @@ async fn a_reader_can_pause_for_5_minutes() {
     assert_eq!(paused.finish(router).await, Ok(TOTAL));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn an_overtaken_scan_that_accepts_a_weaker_level_never_claims_to_be_whole_again() {
     let (_cluster, client, bank) = start_bank("sync", 2 * ROWS, ROW_BYTES).await;
@@ -153,7 +153,7 @@ async fn an_overtaken_scan_that_accepts_a_weaker_level_never_claims_to_be_whole_
     assert!(third.receipts.iter().all(|receipt| !receipt.is_whole));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_batch_does_not_continue_in_a_keyspace_that_was_created_again() {
     let (cluster, client, _) = start_bank("sync", 1, 0).await;
@@ -168,7 +168,7 @@ async fn a_batch_does_not_continue_in_a_keyspace_that_was_created_again() {
     assert_eq!(error_from_status(&router.batch_get(request).await.unwrap_err()).code(), "HISTORY_LOST");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn each_page_of_a_list_is_a_read_of_its_own() {
     let (_cluster, client, bank) = start_bank("sync", ROWS, ROW_BYTES).await;
@@ -183,7 +183,7 @@ async fn each_page_of_a_list_is_a_read_of_its_own() {
     assert_eq!(Vec::from_iter(rows.iter().map(|row| balance(&row.value.value))), [BALANCE + 50]);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_thousand_abandoned_reads_displace_no_snapshot() {
     let (cluster, client, bank) = start_bank("sync", 4, 0).await;

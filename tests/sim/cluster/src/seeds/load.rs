@@ -231,6 +231,6 @@ impl Load {
         }
 
         let history = std::mem::take(&mut *self.shared.history.lock());
-        Outcome { checks, history, took: fulcrum_simulator::elapsed() }
+        Outcome { checks, history, took: fulcrum_sim_hosts::elapsed() }
     }
 }

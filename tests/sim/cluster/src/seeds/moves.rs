@@ -8,7 +8,7 @@ use fulcrum_client::{Admin, KeyspaceSpec, NodeId};
 use fulcrum_cluster::placement::ClusterState;
 use fulcrum_lab::checked_load::judge::Check;
 use fulcrum_metadata::ClusterStore;
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;

@@ -47,7 +47,7 @@ pub(super) fn run(seed: u64, bug: Option<&str>) -> Outcome {
 pub(super) fn serve_parent() -> bool {
     let Ok(job) = env::var(JOB) else { return false };
     let job: Job = serde_json::from_str(&job).unwrap();
-    let outcome = fulcrum_simulator::run(job.seed, async || {
+    let outcome = fulcrum_sim_hosts::run(job.seed, async || {
         #[cfg(planted)]
         let _active = job.bug.as_deref().map(fulcrum_types::planted::activate);
         simulate(job.seed).await

@@ -8,7 +8,7 @@ use fulcrum_metadata::{
     Compare, EmbeddedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome,
     WatchStream,
 };
-use fulcrum_simulator::{Host, LinkState, elapsed};
+use fulcrum_sim_hosts::{Host, LinkState, elapsed};
 use futures::StreamExt;
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use super::routers::RouterProcess;
 use super::{Part, Site, healthy_link, ms, pairs};
 use fulcrum_lab::fault::{FLAP, Fault, Peers, ZoneFault};
-use fulcrum_simulator::{Link, LinkState};
+use fulcrum_sim_hosts::{Link, LinkState};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 

@@ -10,7 +10,7 @@ use fulcrum_client::{Client, Config, KeyspaceSpec, NodeId};
 use fulcrum_lab::checked_load::health;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_router::RouterConfig;
-use fulcrum_simulator::{Host, Link, LinkState};
+use fulcrum_sim_hosts::{Host, Link, LinkState};
 use fulcrum_test_support::eventually;
 use std::collections::BTreeMap;
 use std::time::Duration;

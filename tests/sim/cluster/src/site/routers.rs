@@ -5,7 +5,7 @@ use fulcrum_api::task;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_os::SystemClock;
 use fulcrum_router::{Router, RouterConfig};
-use fulcrum_simulator::{Host, http, set_endpoints};
+use fulcrum_sim_hosts::{Host, http, set_endpoints};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;

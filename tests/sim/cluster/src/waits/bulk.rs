@@ -9,7 +9,7 @@ use fulcrum_api::task;
 use fulcrum_client::{Client, CutGroup, KeyspaceSpec, Mode, Mutation, Range, WatchEvent, WriteOp};
 use fulcrum_lab::checked_load::spec;
 use fulcrum_lab::fault::Fault;
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use fulcrum_types::{ChangeKind, CutId, CutRetention};
 use futures::TryStreamExt;
 use std::collections::BTreeSet;
@@ -52,7 +52,7 @@ async fn round_trips_beside(other: &Application, kind: &str, work: impl Future<O
     round_trips
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn bulk_operations_in_8_groups_take_few_round_trips_and_spare_another_keyspace() {
     const ROWS: usize = 60_000;
@@ -77,7 +77,7 @@ async fn bulk_operations_in_8_groups_take_few_round_trips_and_spare_another_keys
 }
 
 /// `fulcrum backup create` reads the groups in this way. Only zone a has replicas.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_groups_of_a_backup_share_their_round_trips_and_spare_another_keyspace() {
     let site = Site::start(ROUND_TRIP).await;
@@ -106,7 +106,7 @@ async fn the_groups_of_a_backup_share_their_round_trips_and_spare_another_keyspa
     assert!(4.0 * round_trips_beside(other, "8 groups at a time", together).await <= in_turn);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_watch_sees_each_key_once_although_a_range_delete_loses_its_router_and_a_primary() {
     const ROWS: usize = 16_000;

@@ -4,7 +4,7 @@ use crate::site::{Part, Site, Zone, listing_routers, ms};
 use fulcrum_api::task;
 use fulcrum_client::{Client, Error, Mode};
 use fulcrum_lab::checked_load::spec;
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use fulcrum_types::{CutId, CutRetention};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -25,7 +25,7 @@ async fn transfers(client: &Client) -> Vec<Duration> {
     task::join_all((0..400).map(transfer)).await
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn across_80_ms_few_transactions_wait_for_the_cuts_of_a_continuous_backup() {
     let site = Site::start(ms(80)).await;

@@ -2,7 +2,7 @@
 
 use crate::site::{Site, Zone, listing_routers, ms};
 use fulcrum_client::{Client, Error, Mode};
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use futures::future::join_all;
 use futures::future::pending;
 use std::cell::Cell;
@@ -73,31 +73,31 @@ async fn assert_turns(callers: usize, work: Duration, written: [&str; 2]) {
     assert!(time <= ms(3 * 80 + 30) + work, "a commit has three log entries");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn two_routers_take_turns_on_a_key_of_the_home_group() {
     assert_turns(6, ms(0), ["stock", "orders"]).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn two_routers_take_turns_on_a_key_of_another_participant() {
     assert_turns(6, ms(0), ["orders", "stock"]).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn two_routers_take_turns_with_work_inside_the_function() {
     assert_turns(6, ms(50), ["stock", "orders"]).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_read_locks_of_the_first_losers_cause_no_further_conflicts() {
     assert_turns(12, ms(50), ["stock", "orders"]).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn routers_that_read_two_keys_in_opposite_orders_do_not_wait_in_a_cycle() {
     let shop = Shop::open(ms(0)).await;
@@ -117,7 +117,7 @@ async fn routers_that_read_two_keys_in_opposite_orders_do_not_wait_in_a_cycle() 
     assert!(shop.measure(6, swap).await.1 < ms(40), "one attempt takes 20 ms");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_reservation_of_a_dead_client_ends_within_a_second_and_delays_no_plain_request() {
     let shop = Shop::open(ms(0)).await;

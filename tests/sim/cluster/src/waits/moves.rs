@@ -6,7 +6,7 @@ use super::Application;
 use crate::site::{Geography, MODES, REGIONS, Regions, ms, zone_list};
 use fulcrum_client::{KeyspaceSpec, Mode, Mutation, Range, WriteOp};
 use fulcrum_lab::checked_load::spec;
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -58,6 +58,6 @@ async fn move_keyspace(mode: Mode, megabytes: usize) -> (usize, Duration) {
 #[ignore = "slow"]
 fn a_move_to_another_region_fails_no_call_and_delays_none_for_a_second() {
     let megabytes = std::env::var("MOVED_MB").map_or(40, |text| text.parse().expect("MOVED_MB must be a number"));
-    let results = MODES.map(|mode| fulcrum_simulator::run_test(move || move_keyspace(mode, megabytes)));
+    let results = MODES.map(|mode| fulcrum_sim_hosts::run_test(move || move_keyspace(mode, megabytes)));
     assert!(results.iter().all(|(failed, longest)| *failed == 0 && *longest <= ms(1_000)), "{results:?}");
 }

@@ -4,7 +4,7 @@ use super::Application;
 use crate::site::{Part, Site, Zone, listing_routers, ms, name_of, node_in};
 use fulcrum_client::Mode;
 use fulcrum_lab::checked_load::spec;
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use fulcrum_test_support::eventually;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -34,20 +34,20 @@ async fn rolling_restart(cpu_percent: u64) -> Duration {
     longest
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_rolling_restart_pauses_calls_for_at_most_200_ms() {
     assert!(rolling_restart(100).await <= LIMIT);
 }
 
 /// This shows why chaos runs miss the limit on a saturated machine.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_rolling_restart_of_starved_nodes_pauses_calls_for_longer() {
     assert!((LIMIT..ms(1_300)).contains(&rolling_restart(2).await));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn leaderless_replicas_prove_staleness_bounds_soon_after_a_drain() {
     let mut site = Site::start(ms(30)).await;

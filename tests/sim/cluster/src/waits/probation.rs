@@ -5,7 +5,7 @@ use crate::site::{Part, Site, Zone, listing_routers, ms, node_in};
 use fulcrum_api::task;
 use fulcrum_client::{GroupStatus, Mode};
 use fulcrum_lab::fault::{Direction, Fault, Peers, ZoneFault};
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use fulcrum_types::GroupId;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -56,7 +56,7 @@ impl Site {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_flapping_zone_stops_delaying_writes_and_returns_within_two_minutes() {
     let mut site = start(ms(80), 1).await;
@@ -77,7 +77,7 @@ async fn a_flapping_zone_stops_delaying_writes_and_returns_within_two_minutes() 
     site.assert_whole_within(ms(110_000)).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn stalls_below_all_timeouts_stop_blocking_reads_and_writes() {
     let mut site = start(ms(0), 1).await;
@@ -89,7 +89,7 @@ async fn stalls_below_all_timeouts_stop_blocking_reads_and_writes() {
     assert_eq!(applications[0].take_waits().without_service(ms(50)), ms(0));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_stalling_primary_hands_over_and_does_not_get_its_role_back() {
     let mut site = start(ms(0), 1).await;
@@ -102,7 +102,7 @@ async fn a_stalling_primary_hands_over_and_does_not_get_its_role_back() {
     assert_eq!(applications.map(|application| application.take_waits().without_service(ms(50))), [ms(0); 2]);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_new_group_and_a_new_primary_know_a_probation_which_yields_to_min_in_sync() {
     let mut site = start(ms(0), 1).await;
@@ -123,7 +123,7 @@ async fn a_new_group_and_a_new_primary_know_a_probation_which_yields_to_min_in_s
     assert!(longest < ms(700), "{longest:?}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn both_ends_of_a_flapping_link_keep_each_other_out() {
     let mut site = start(ms(0), 2).await;
@@ -137,7 +137,7 @@ async fn both_ends_of_a_flapping_link_keep_each_other_out() {
     assert_eq!(applications.map(|application| application.take_waits().without_service(ms(50))), [ms(0); 2]);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_first_return_has_no_probation_however_many_groups_notice_it() {
     let mut site = start(ms(0), 8).await;
@@ -149,7 +149,7 @@ async fn the_first_return_has_no_probation_however_many_groups_notice_it() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn no_node_stays_out_if_all_stall_in_turns() {
     let mut site = start(ms(0), 4).await;
@@ -157,7 +157,7 @@ async fn no_node_stays_out_if_all_stall_in_turns() {
     site.assert_whole_within(ms(1_000)).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_old_probation_of_a_healthy_node_does_not_excuse_a_flapping_one() {
     let mut site = start(ms(0), 1).await;

@@ -2,7 +2,7 @@
 
 use crate::site::{Site, Zone, address_of, ms};
 use fulcrum_client::{Client, Config, Error, Mode, Mutation, Range, Transaction, WriteOp};
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use futures::future::{join_all, pending};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -113,7 +113,7 @@ async fn assert_turns(case: &str, site: &Site, routers: &[SocketAddr], workload:
     all.jobs_per_second / one.jobs_per_second
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn workers_take_turns_in_one_zone() {
     let site = start(Site::start(ms(0)).await, Mode::Sync).await;
@@ -125,7 +125,7 @@ async fn workers_take_turns_in_one_zone() {
     assert_turns("one zone, 50 ms of work", &site, &routers[..2], Workload { work: ms(50), ..GUIDE }).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn workers_take_turns_across_regions_in_sync() {
     let site = start(Site::start_in_regions().await, Mode::Sync).await;
@@ -133,7 +133,7 @@ async fn workers_take_turns_across_regions_in_sync() {
     assert_turns("sync, from a and b", &site, &[Zone::A, Zone::B].map(address_of), GUIDE).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn workers_take_turns_across_regions_in_raft() {
     let site = start(Site::start_in_regions().await, Mode::Raft).await;
@@ -142,7 +142,7 @@ async fn workers_take_turns_across_regions_in_raft() {
 }
 
 /// The turns of 16 workers take longer than the default deadline.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn far_workers_wait_as_long_as_their_deadline_allows() {
     let site = start(Site::start_in_regions().await, Mode::Sync).await;
@@ -151,7 +151,7 @@ async fn far_workers_wait_as_long_as_their_deadline_allows() {
     assert_turns("sync, from all zones", &site, &Zone::ALL.map(address_of), workload).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn several_queues_let_workers_scale() {
     let site = start(Site::start_in_regions().await, Mode::Raft).await;
@@ -159,7 +159,7 @@ async fn several_queues_let_workers_scale() {
     assert!(assert_turns("raft, 8 queues", &site, &[address_of(Zone::A)], workload).await >= 5.0);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn workers_take_turns_during_a_split() {
     let site = start(Site::start(ms(0)).await, Mode::Sync).await;
@@ -175,7 +175,7 @@ async fn workers_take_turns_during_a_split() {
     assert!(rates.attempts_per_job <= 1.5);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_turn_of_a_dead_worker_ends_within_a_second() {
     let site = start(Site::start(ms(0)).await, Mode::Sync).await;
@@ -200,7 +200,7 @@ async fn the_turn_of_a_dead_worker_ends_within_a_second() {
 }
 
 /// Plain deletes take the first job every 10 ms, so it changes while the read locks of a slow worker are on their way.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn read_locks_follow_the_first_job_and_spare_the_producer() {
     let site = start(Site::start_in_regions().await, Mode::Raft).await;

@@ -2,7 +2,7 @@
 
 use crate::site::{Site, Zone, listing_routers, ms};
 use fulcrum_client::{Client, Error, Mode, Mutation, Range, WriteOp};
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use futures::future::join_all;
 use std::cell::Cell;
 use std::time::Duration;
@@ -44,7 +44,7 @@ async fn entries(site: &Site) -> Vec<u64> {
     groups.iter().map(|group| group.replicas.iter().map(|replica| replica.last_index).max().unwrap()).collect()
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_scan_of_eight_groups_and_a_put_take_at_most_two_rounds_of_replication() {
     let (_site, client) = start(8).await;
@@ -60,7 +60,7 @@ async fn a_scan_of_eight_groups_and_a_put_take_at_most_two_rounds_of_replication
     assert!(times[2] <= SCAN_AND_PUT_FROM_A, "{times:?}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_range_costs_two_entries_per_group_and_none_without_writes() {
     const COMMITS: u64 = 10;
@@ -84,7 +84,7 @@ async fn a_range_costs_two_entries_per_group_and_none_without_writes() {
 }
 
 /// The shared locks of the scanners overlap, so a writer gets its turn only if new ones give way.
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn neither_plain_writers_nor_transactions_that_scan_their_range_starve() {
     const SCANNERS: u64 = 4;

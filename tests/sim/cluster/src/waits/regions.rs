@@ -7,7 +7,7 @@ use super::limits::{Ailment, Victim, limits};
 use crate::site::{Geography, MODES, REGIONS, Regions, ms, zone_list};
 use fulcrum_client::{Client, Error, KeyspaceSpec, Mode};
 use fulcrum_lab::checked_load::spec;
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -45,7 +45,7 @@ async fn slowest<T, R: IntoFuture<Output = Result<T, Error>>>(request: impl Fn(S
     slowest
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn writes_from_the_region_of_a_keyspace_cross_no_other_region() {
     let regions = start(REGIONS[2][0], &[Mode::Sync]).await;
@@ -66,7 +66,7 @@ async fn writes_from_the_region_of_a_keyspace_cross_no_other_region() {
 #[ignore = "slow"]
 fn the_loss_of_one_of_its_zones_costs_the_waits_of_a_cluster_in_one_region() {
     for ailment in [Ailment::Dead, Ailment::Frozen] {
-        let waits = fulcrum_simulator::run_test(|| async move {
+        let waits = fulcrum_sim_hosts::run_test(|| async move {
             let mut regions = start(REGIONS[1][0], &MODES).await;
             let applications = start_applications().await;
             match ailment {
@@ -87,7 +87,7 @@ fn the_loss_of_one_of_its_zones_costs_the_waits_of_a_cluster_in_one_region() {
 #[ignore = "slow"]
 fn the_loss_of_another_region_fails_and_delays_no_call() {
     for (lost, etcd, is_killed) in [(1, 2, false), (2, 1, true)] {
-        fulcrum_simulator::run_test(|| async move {
+        fulcrum_sim_hosts::run_test(|| async move {
             let mut regions = start(REGIONS[etcd][0], &MODES).await;
             let applications = start_applications().await;
             let client = Client::new(Regions::client_in(HOME[0])).unwrap();
@@ -123,7 +123,7 @@ fn the_loss_of_another_region_fails_and_delays_no_call() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_advice_offers_the_region_of_the_clients_and_names_its_outage() {
     let regions = start(REGIONS[1][0], &[]).await;

@@ -5,7 +5,7 @@
 use crate::site::{Site, Zone, listing_routers, ms};
 use fulcrum_api::task;
 use fulcrum_client::{Client, Error, Keyspace, Level, Mode, Mutation, Range, WatchEvent, WriteOp};
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
 use std::time::Duration;
@@ -116,19 +116,19 @@ async fn assert_round_trips(groups: u32, count: u32) {
     assert!(misses.0.is_empty(), "{:?}", misses.0);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn each_request_takes_its_round_trips_in_8_groups() {
     assert_round_trips(8, 2).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn each_request_takes_its_round_trips_in_128_groups() {
     assert_round_trips(128, 6).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn scans_and_watches_return_rows_that_exceed_the_share_of_their_group() {
     let site = Site::start(ms(0)).await;
@@ -143,7 +143,7 @@ async fn scans_and_watches_return_rows_that_exceed_the_share_of_their_group() {
     assert_eq!(current_values(&site.observer.keyspace("sync")).await.unwrap(), 60);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn snapshots_across_150_ms_begin_within_the_default_deadline_beside_transfers() {
     let site = Site::start(ms(150)).await;

@@ -7,7 +7,7 @@ use fulcrum_client::{
     Client, Config, Error, Keyspace, Mode, Mutation, Range, RequestError, WatchEvent, WatchEvents, WriteOp,
 };
 use fulcrum_lab::fault::{Direction, Fault, Peers};
-use fulcrum_simulator::{Host, LinkState, elapsed, set_endpoints};
+use fulcrum_sim_hosts::{Host, LinkState, elapsed, set_endpoints};
 use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
 use std::time::Duration;
@@ -72,7 +72,7 @@ async fn assert_clients_leave(faults: &[(Fault, Part)]) {
     assert!(longest[0] < LIMIT && longest[1] < ms(6_000));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn calls_watches_and_locks_leave_a_cut_off_router() {
     assert_clients_leave(&cut_off(Zone::A)).await;
@@ -124,7 +124,7 @@ async fn call(client: &Client, keyspace: &Keyspace, kind: &str) -> Result<(), Er
     Ok(())
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn each_kind_of_call_succeeds_once_if_its_router_is_cut_off_meanwhile() {
     let in_all_modes =
@@ -162,13 +162,13 @@ async fn each_kind_of_call_succeeds_once_if_its_router_is_cut_off_meanwhile() {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn calls_watches_and_locks_leave_a_frozen_router() {
     assert_clients_leave(&[(Fault::Pause, Part::Router(Zone::A))]).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_wait_for_a_lock_leaves_a_cut_off_router() {
     let mut site = start(ms(0), ms(300_000)).await;
@@ -186,7 +186,7 @@ async fn a_wait_for_a_lock_leaves_a_cut_off_router() {
     assert!(!acquired.unwrap().unwrap().is_lost());
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_client_returns_to_its_first_router_within_a_minute() {
     let mut site = start(ms(80), ms(300_000)).await;
@@ -201,7 +201,7 @@ async fn a_client_returns_to_its_first_router_within_a_minute() {
     eventually!("the get is local again", is_local().await);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_age_of_a_connection_moves_its_client_without_a_failure_or_a_delay() {
     const WRITES: usize = 1_200;
@@ -268,19 +268,19 @@ async fn assert_few_connections(faults: &[(Fault, Part)]) {
     Client::new(behind_balancer()).unwrap().admin().status(None).await.unwrap();
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_client_connects_at_most_once_per_second_while_all_routers_are_cut_off() {
     assert_few_connections(&Zone::ALL.map(cut_off).concat()).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_client_connects_at_most_once_per_second_while_its_keyspace_is_down() {
     assert_few_connections(&[Zone::A, Zone::B].map(|zone| (Fault::Kill, Part::Node(zone)))).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_call_keeps_its_key_on_a_new_connection_and_the_next_call_has_a_new_client_id() {
     let _site = start(ms(0), ms(300_000)).await;
     let keyspace = Client::new(behind_balancer()).unwrap().keyspace("k");

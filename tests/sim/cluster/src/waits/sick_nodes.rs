@@ -3,14 +3,14 @@
 use crate::site::{Part, Site, Zone, listing_routers, ms, node_in};
 use fulcrum_client::{Client, Mode, WatchEvent};
 use fulcrum_lab::fault::Fault;
-use fulcrum_simulator::{Link, elapsed};
+use fulcrum_sim_hosts::{Link, elapsed};
 use fulcrum_test_support::eventually;
 use fulcrum_types::{ErrorAction, GroupId};
 use futures::TryStreamExt;
 use futures::future::join_all;
 use tokio::time::sleep;
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 async fn a_write_that_waits_for_a_silent_backup_ends_with_the_recovery_of_its_group() {
     let mut site = Site::start(ms(0)).await;
     site.create_in_zone_a("k", Mode::Sync, 1).await;
@@ -41,7 +41,7 @@ async fn a_write_that_waits_for_a_silent_backup_ends_with_the_recovery_of_its_gr
     assert!(delays.iter().all(|delay| *delay <= ms(200)), "{delays:?}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn watches_that_are_far_behind_keep_their_progress_if_each_page_takes_seconds() {
     const WRITES: usize = 40;
@@ -69,7 +69,7 @@ async fn watches_that_are_far_behind_keep_their_progress_if_each_page_takes_seco
     assert!(elapsed() - began < ms(24_000), "the link needs 20 s, the watches took {:?}", elapsed() - began);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_promotion_that_a_failover_overtakes_is_not_invalid() {
     let mut site = Site::start(ms(0)).await;

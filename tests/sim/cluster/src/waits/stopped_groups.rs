@@ -64,38 +64,38 @@ async fn assert_outage_stays_in_its_group(mode: Mode, replicas: u32, primary: Zo
     timeout(ms(500), transfer(&client, ORDERS[0])).await.unwrap().unwrap();
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_group_whose_only_replica_is_dead_locks_no_other() {
     assert_outage_stays_in_its_group(Mode::Sync, 1, Zone::C, Fault::Kill).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_group_whose_only_replica_is_frozen_locks_no_other() {
     assert_outage_stays_in_its_group(Mode::Raft, 1, Zone::C, Fault::Pause).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_primary_with_too_few_replicas_in_sync_locks_no_other_group() {
     assert_outage_stays_in_its_group(Mode::Sync, 3, Zone::A, Fault::Kill).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_raft_group_without_a_majority_locks_no_other() {
     assert_outage_stays_in_its_group(Mode::Raft, 3, Zone::A, Fault::Pause).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_paxos_group_that_is_partitioned_locks_no_other() {
     let fault = Fault::Partition(Peers::All, Direction::Both);
     assert_outage_stays_in_its_group(Mode::Paxos, 3, Zone::B, fault).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn commits_continue_through_a_relay_and_right_after_a_new_primary() {
     let (mut site, client) = start(Mode::Sync, 3, Zone::C).await;

@@ -80,7 +80,7 @@ fn writes_continue_after_the_loss_of_exactly_the_zones_that_the_status_names() {
     let mut contradictions = Vec::new();
     println!("| layout | keyspace | statement | writes continued without | writes stopped without |");
     for layout in layouts() {
-        let runs = parallel::map(1..=layout.zones, |zone| fulcrum_simulator::run_test(|| layout.cut_off(zone)));
+        let runs = parallel::map(1..=layout.zones, |zone| fulcrum_sim_hosts::run_test(|| layout.cut_off(zone)));
         for (index, (name, spec)) in layout.keyspaces.iter().enumerate() {
             let mut outcomes = [Vec::new(), Vec::new()];
             for (number, run) in (1..).zip(&runs) {

@@ -73,7 +73,7 @@ impl Row {
 
 /// Prints the rows in Markdown, and fails if a cell misses a limit.
 fn check(rows: &[Row]) {
-    let measured = parallel::map(rows.iter(), |row| fulcrum_simulator::run_test(|| row.measure()));
+    let measured = parallel::map(rows.iter(), |row| fulcrum_sim_hosts::run_test(|| row.measure()));
     let mut failures = Vec::new();
 
     println!("\nLongest wait, and time without service, as measured/limit. Bold cells miss a limit.\n");

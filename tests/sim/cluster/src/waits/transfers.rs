@@ -4,7 +4,7 @@
 
 use crate::site::{Site, Zone, listing_routers, ms, name_of};
 use fulcrum_client::{Client, Error, Mode};
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use futures::future::join_all;
 use serde_json::Value;
 use std::time::Duration;
@@ -59,7 +59,7 @@ fn assert_within_bounds(rows: &[(&str, Duration, Duration)]) {
     assert!(rows.iter().all(|(_, took, bound)| took <= bound));
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_gets_of_a_transfer_are_local_in_sync() {
     let _site = start(Mode::Sync).await;
@@ -70,7 +70,7 @@ async fn the_gets_of_a_transfer_are_local_in_sync() {
     ]);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_commit_of_a_transfer_waits_only_for_majorities_in_raft() {
     let _site = start(Mode::Raft).await;
@@ -80,7 +80,7 @@ async fn the_commit_of_a_transfer_waits_only_for_majorities_in_raft() {
     ]);
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn the_advice_predicts_local_reads_of_transactions_only_in_sync() {
     let site = start(Mode::Sync).await;

@@ -6,7 +6,7 @@ use fulcrum_api::task;
 use fulcrum_client::v1::PlacementRequest;
 use fulcrum_client::{KeyspaceSpec, Mode};
 use fulcrum_lab::checked_load::spec;
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -105,13 +105,13 @@ async fn lose_each_site(nodes: u64) {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn writes_survive_the_loss_of_each_site() {
     lose_each_site(4).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn replicas_that_were_rebuilt_at_the_larger_site_return_to_the_other() {
     lose_each_site(7).await;
@@ -141,19 +141,19 @@ async fn cut_between_the_sites(nodes: u64) {
     }
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn each_group_continues_at_one_side_of_a_cut() {
     cut_between_the_sites(4).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_cut_between_unequal_sites_stops_no_group_at_the_smaller_one() {
     cut_between_the_sites(7).await;
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_new_keyspace_waits_for_a_majority_of_its_replicas() {
     let mut regions = start(4).await;

@@ -2,7 +2,7 @@
 
 use crate::site::{Part, Site, Zone, listing_routers, ms};
 use fulcrum_client::{Client, Keyspace, Mode};
-use fulcrum_simulator::elapsed;
+use fulcrum_sim_hosts::elapsed;
 use fulcrum_types::WriteOutcome;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ async fn append_byte(keyspace: &Keyspace) {
     assert!(matches!(written.outcome, WriteOutcome::Applied { existed: true, .. }), "{written:?}");
 }
 
-#[fulcrum_simulator::test]
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn near_clients_do_not_starve_the_updates_of_a_far_client() {
     const FAR_UPDATES: usize = 3;

@@ -1,4 +1,4 @@
-//! The attribute `#[fulcrum_simulator::test]`. Rust needs a crate of its own for it.
+//! The attribute `#[fulcrum_sim_hosts::test]`. Rust needs a crate of its own for it.
 
 use proc_macro::{Delimiter, Group, TokenStream, TokenTree};
 
@@ -10,7 +10,7 @@ pub fn test(_arguments: TokenStream, function: TokenStream) -> TokenStream {
     signature.retain(|token| token.to_string() != "async");
 
     let closure = code("|| async").chain(body);
-    let call = code("::fulcrum_simulator::run_test").chain([enclose(Delimiter::Parenthesis, closure)]);
+    let call = code("::fulcrum_sim_hosts::run_test").chain([enclose(Delimiter::Parenthesis, closure)]);
     code("#[::core::prelude::v1::test]").chain(signature).chain([enclose(Delimiter::Brace, call)]).collect()
 }
 

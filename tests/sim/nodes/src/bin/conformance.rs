@@ -2,10 +2,10 @@
 //! fails. `cargo xtask conformance` calls this program.
 
 use clap::{Parser, ValueEnum};
-use fulcrum_sim::conformance::properties::{Cell, MODES, check};
-use fulcrum_sim::conformance::scenarios;
-use fulcrum_sim::conformance::{matrix, properties};
-use fulcrum_sim::run::{pool, quiet_panics};
+use fulcrum_sim_nodes::conformance::properties::{Cell, MODES, check};
+use fulcrum_sim_nodes::conformance::scenarios;
+use fulcrum_sim_nodes::conformance::{matrix, properties};
+use fulcrum_sim_nodes::run::{pool, quiet_panics};
 use fulcrum_types::Mode;
 use serde_json::json;
 use std::collections::BTreeSet;

@@ -1,12 +1,12 @@
 //! Runs seeds of the simulation. Exits with 1 if one fails. `cargo xtask sim` calls this program.
 
 use clap::Parser;
-use fulcrum_sim::environment::time::MS;
-use fulcrum_sim::plan::features::Features;
-use fulcrum_sim::plan::{PlanOptions, Profile};
-use fulcrum_sim::run::kinds::{Kind, SeedRun};
-use fulcrum_sim::run::summary::Summary;
-use fulcrum_sim::run::{SeedReport, pool, quiet_panics, recorded_seeds};
+use fulcrum_sim_nodes::environment::time::MS;
+use fulcrum_sim_nodes::plan::features::Features;
+use fulcrum_sim_nodes::plan::{PlanOptions, Profile};
+use fulcrum_sim_nodes::run::kinds::{Kind, SeedRun};
+use fulcrum_sim_nodes::run::summary::Summary;
+use fulcrum_sim_nodes::run::{SeedReport, pool, quiet_panics, recorded_seeds};
 use fulcrum_types::Mode;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;

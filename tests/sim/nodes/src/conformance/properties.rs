@@ -399,7 +399,7 @@ mod tests {
     #[test]
     fn the_lab_has_the_scenarios_that_the_matrix_names() {
         for id in LAB_SCENARIOS {
-            let path = format!("{}/../../lab/src/scenarios/{}.rs", env!("CARGO_MANIFEST_DIR"), id.replace('-', "_"));
+            let path = format!("{}/../../../lab/src/scenarios/{}.rs", env!("CARGO_MANIFEST_DIR"), id.replace('-', "_"));
             assert!(std::fs::read_to_string(path).is_ok_and(|code| code.contains(&format!("id: {id:?}"))), "{id}");
         }
     }

@@ -5,7 +5,7 @@
 //! map if its disk is empty.
 //!
 //! **Real code:** what a node does with an old map, without a map, and with a late disk version. **Simulated:** the
-//! relay and the exchange of copies (`common/metadata/src/peers`), with their real delays.
+//! relay and the exchange of copies (`control/metadata/src/peers`), with their real delays.
 
 use crate::checks::disks::hard_state;
 use crate::environment::network::Endpoint;

@@ -1,10 +1,10 @@
 //! Runs with applications must reach the situations that their checks are about.
 
 use crate::searches::search;
-use fulcrum_sim::plan::features::{Feature, Features};
-use fulcrum_sim::plan::{PlanOptions, Profile, Workload};
-use fulcrum_sim::run::situations::Situation;
-use fulcrum_sim::run::summary::Summary;
+use fulcrum_sim_nodes::plan::features::{Feature, Features};
+use fulcrum_sim_nodes::plan::{PlanOptions, Profile, Workload};
+use fulcrum_sim_nodes::run::situations::Situation;
+use fulcrum_sim_nodes::run::summary::Summary;
 
 fn assert_reached(summary: &Summary, situations: &[Situation], least: u64) {
     for situation in situations {

@@ -2,9 +2,9 @@
 //! to write afterwards, and no write may be applied twice.
 
 use crate::searches::{ORDERED_MODES, in_mode, search};
-use fulcrum_sim::faults::Fault;
-use fulcrum_sim::plan::features::Feature;
-use fulcrum_sim::plan::{PlanOptions, Profile, Workload};
+use fulcrum_sim_nodes::faults::Fault;
+use fulcrum_sim_nodes::plan::features::Feature;
+use fulcrum_sim_nodes::plan::{PlanOptions, Profile, Workload};
 use fulcrum_types::Mode;
 
 fn step_clocks(options: PlanOptions) {

@@ -2,13 +2,13 @@
 //! numbers. `DAMAGE_SEEDS` sets the number of seeds per mode, and `DAMAGE_TRACE` prints all events.
 
 use crate::searches::{in_mode, keep_whole_logs};
-use fulcrum_sim::checks::recovery::finish;
-use fulcrum_sim::environment::rng::Rng;
-use fulcrum_sim::environment::time::{MS, SEC};
-use fulcrum_sim::faults::Fault;
-use fulcrum_sim::plan::features::Features;
-use fulcrum_sim::plan::{GroupPlan, Plan};
-use fulcrum_sim::world::World;
+use fulcrum_sim_nodes::checks::recovery::finish;
+use fulcrum_sim_nodes::environment::rng::Rng;
+use fulcrum_sim_nodes::environment::time::{MS, SEC};
+use fulcrum_sim_nodes::faults::Fault;
+use fulcrum_sim_nodes::plan::features::Features;
+use fulcrum_sim_nodes::plan::{GroupPlan, Plan};
+use fulcrum_sim_nodes::world::World;
 use fulcrum_storage::{GroupStore, OpenedGroup, Space, StateKind, Store, state_key};
 use fulcrum_types::{Fsync, GroupId, Mode, NodeId};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! The same seed must produce the same run, event by event.
 
-use fulcrum_sim::environment::time::SEC;
-use fulcrum_sim::plan::{Plan, PlanOptions, Profile, Workload};
-use fulcrum_sim::run::record::RunRecord;
-use fulcrum_sim::run::run_plan;
+use fulcrum_sim_nodes::environment::time::SEC;
+use fulcrum_sim_nodes::plan::{Plan, PlanOptions, Profile, Workload};
+use fulcrum_sim_nodes::run::record::RunRecord;
+use fulcrum_sim_nodes::run::run_plan;
 use fulcrum_types::Mode;
 
 fn all_options() -> [PlanOptions; 7] {

@@ -1,11 +1,11 @@
 //! Runs in three zones, with round trips of up to 150 ms.
 
 use crate::searches::{MODES, ORDERED_MODES, in_mode, search_plans};
-use fulcrum_sim::faults::Fault;
-use fulcrum_sim::plan::features::Feature;
-use fulcrum_sim::plan::{Plan, PlanOptions, Profile, Workload};
-use fulcrum_sim::run::situations::Situation;
-use fulcrum_sim::run::summary::Summary;
+use fulcrum_sim_nodes::faults::Fault;
+use fulcrum_sim_nodes::plan::features::Feature;
+use fulcrum_sim_nodes::plan::{Plan, PlanOptions, Profile, Workload};
+use fulcrum_sim_nodes::run::situations::Situation;
+use fulcrum_sim_nodes::run::summary::Summary;
 
 /// Runs the first seeds that have at least three replicas in a group, and so span all zones.
 fn run_in_zones(count: usize, options: PlanOptions, change: impl Fn(&mut Plan) + Sync) -> Summary {

@@ -1,11 +1,11 @@
 //! In the ordered modes, each increment counts exactly once, although faults make its client repeat it.
 
 use bytes::Bytes;
-use fulcrum_sim::environment::time::{MS, SEC, WALL_ORIGIN_MS};
-use fulcrum_sim::plan::features::Features;
-use fulcrum_sim::plan::{Plan, PlanOptions, Profile};
-use fulcrum_sim::run::situations::Situation;
-use fulcrum_sim::world::World;
+use fulcrum_sim_nodes::environment::time::{MS, SEC, WALL_ORIGIN_MS};
+use fulcrum_sim_nodes::plan::features::Features;
+use fulcrum_sim_nodes::plan::{Plan, PlanOptions, Profile};
+use fulcrum_sim_nodes::run::situations::Situation;
+use fulcrum_sim_nodes::world::World;
 use fulcrum_types::{
     ClientId, Fsync, IdempotencyKey, Mode, Mutation, Operation, Participant, Sequence, WriteOp, WriteOutcome,
     WriteRequest,

@@ -1,9 +1,9 @@
 //! Transactions on contended keys wait in the queues of their coordinator.
 
 use crate::searches::search_plans;
-use fulcrum_sim::plan::features::{Feature, Features};
-use fulcrum_sim::plan::{Plan, PlanOptions, Profile, Workload};
-use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim_nodes::plan::features::{Feature, Features};
+use fulcrum_sim_nodes::plan::{Plan, PlanOptions, Profile, Workload};
+use fulcrum_sim_nodes::run::situations::Situation;
 
 #[test]
 #[ignore = "slow"]

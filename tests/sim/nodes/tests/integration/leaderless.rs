@@ -1,10 +1,10 @@
 //! Tests of the simulation of leaderless keyspaces. `cargo xtask sim --kind leaderless` runs more seeds.
 
 use crate::searches::{in_mode, search};
-use fulcrum_sim::plan::Profile;
-use fulcrum_sim::plan::features::Feature;
-use fulcrum_sim::run::run;
-use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim_nodes::plan::Profile;
+use fulcrum_sim_nodes::plan::features::Feature;
+use fulcrum_sim_nodes::run::run;
+use fulcrum_sim_nodes::run::situations::Situation;
 use fulcrum_types::Mode;
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests whole nodes on small disks. `DISK_SEEDS=0..1000` selects the seeds of each mode.
 
 use crate::searches::{MODES, in_mode, search, seeds};
-use fulcrum_sim::plan::features::Feature;
+use fulcrum_sim_nodes::plan::features::Feature;
 
 #[test]
 #[ignore = "long search"]

@@ -1,11 +1,11 @@
 //! Tests liveness while faults remain. `LIVENESS_SEEDS=0..1000` selects the seeds of each mode.
 
 use crate::searches::{in_mode, search, seeds};
-use fulcrum_sim::faults::lasting::checks::{REPAIRS_END, SERVES};
-use fulcrum_sim::plan::features::Feature;
-use fulcrum_sim::plan::{Plan, PlanOptions, Profile, Workload};
-use fulcrum_sim::run::run_plan;
-use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim_nodes::faults::lasting::checks::{REPAIRS_END, SERVES};
+use fulcrum_sim_nodes::plan::features::Feature;
+use fulcrum_sim_nodes::plan::{Plan, PlanOptions, Profile, Workload};
+use fulcrum_sim_nodes::run::run_plan;
+use fulcrum_sim_nodes::run::situations::Situation;
 use fulcrum_types::Mode;
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ fn long_search_splits_end_while_faults_remain() {
 #[ignore = "long search"]
 fn long_search_the_check_reveals_a_replica_that_removes_members_without_hearing_the_store() {
     let options = in_mode(Mode::Sync).in_profile(Profile::Calm).with(Feature::LastingFaults);
-    let plan = |seed| Plan { safety_phase: 2 * fulcrum_sim::environment::time::SEC, ..Plan::of(seed, options) };
+    let plan = |seed| Plan { safety_phase: 2 * fulcrum_sim_nodes::environment::time::SEC, ..Plan::of(seed, options) };
 
     let active = fulcrum_types::planted::activate("SwapWithoutHearingStore");
     let seed = (0..300).find(|seed| violated_property(plan(*seed)) == Some(SERVES)).expect("no seed finds the bug");

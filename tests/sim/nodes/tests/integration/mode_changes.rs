@@ -2,10 +2,10 @@
 //! `MODE_CHANGE_SEEDS=0..1000` selects the seeds.
 
 use crate::searches::{search_plans, seeds};
-use fulcrum_sim::environment::rng::Rng;
-use fulcrum_sim::plan::features::Feature;
-use fulcrum_sim::plan::{Plan, PlanOptions, Workload};
-use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim_nodes::environment::rng::Rng;
+use fulcrum_sim_nodes::plan::features::Feature;
+use fulcrum_sim_nodes::plan::{Plan, PlanOptions, Workload};
+use fulcrum_sim_nodes::run::situations::Situation;
 use fulcrum_types::Mode;
 
 fn plan(seed: u64) -> Plan {

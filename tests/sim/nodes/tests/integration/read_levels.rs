@@ -4,9 +4,9 @@
 //! have taken that a read did not send, which the rules need and real nodes cannot tell.
 
 use fulcrum_routing_policy::levels::{Candidate, LevelChoice, LevelStep, ReadHistory, ReadPath, SILENT_AFTER};
-use fulcrum_sim::environment::queue::Queue;
-use fulcrum_sim::environment::rng::Rng;
-use fulcrum_sim::environment::time::{MS, SEC, Time};
+use fulcrum_sim_nodes::environment::queue::Queue;
+use fulcrum_sim_nodes::environment::rng::Rng;
+use fulcrum_sim_nodes::environment::time::{MS, SEC, Time};
 use fulcrum_types::{GroupId, Level, LoweredBy, Mono, NodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -2,13 +2,13 @@
 //! seeds of each kind of run.
 
 use crate::searches::{MODES, in_mode, search_plans, seeds};
-use fulcrum_sim::environment::host::Engine;
-use fulcrum_sim::environment::time::SEC;
-use fulcrum_sim::faults::Fault;
-use fulcrum_sim::plan::features::Feature;
-use fulcrum_sim::plan::{Plan, PlanOptions, Profile, Workload};
-use fulcrum_sim::run::run_plan;
-use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim_nodes::environment::host::Engine;
+use fulcrum_sim_nodes::environment::time::SEC;
+use fulcrum_sim_nodes::faults::Fault;
+use fulcrum_sim_nodes::plan::features::Feature;
+use fulcrum_sim_nodes::plan::{Plan, PlanOptions, Profile, Workload};
+use fulcrum_sim_nodes::run::run_plan;
+use fulcrum_sim_nodes::run::situations::Situation;
 use fulcrum_storage::{Backend, BatchDone, MemoryBackend, MemoryDisk, SimulatedDisk, StorageError};
 use std::time::Duration;
 

@@ -2,9 +2,9 @@
 //! seeds.
 
 use crate::searches::{search, seeds};
-use fulcrum_sim::plan::features::Feature;
-use fulcrum_sim::plan::{PlanOptions, Workload};
-use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim_nodes::plan::features::Feature;
+use fulcrum_sim_nodes::plan::{PlanOptions, Workload};
+use fulcrum_sim_nodes::run::situations::Situation;
 
 fn compare_often(options: PlanOptions) {
     let summary = search(seeds("SCRUB_SEEDS", 0..12), options.with(Feature::Scrubs));

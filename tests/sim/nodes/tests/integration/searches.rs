@@ -1,8 +1,8 @@
 //! Shared code of the tests that run many seeds.
 
-use fulcrum_sim::plan::{Plan, PlanOptions};
-use fulcrum_sim::run::summary::Summary;
-use fulcrum_sim::run::{pool, run_plan};
+use fulcrum_sim_nodes::plan::{Plan, PlanOptions};
+use fulcrum_sim_nodes::run::summary::Summary;
+use fulcrum_sim_nodes::run::{pool, run_plan};
 use fulcrum_types::Mode;
 use std::ops::Range;
 

@@ -1,11 +1,11 @@
 //! The recorded seeds, which once found bugs, must pass.
 
 use crate::searches::in_mode;
-use fulcrum_sim::plan::features::{Feature, Features};
-use fulcrum_sim::plan::{Plan, PlanOptions, Profile};
-use fulcrum_sim::run::kinds::{Kind, SeedRun};
-use fulcrum_sim::run::situations::Situation;
-use fulcrum_sim::run::{pool, recorded_seeds, run, run_plan};
+use fulcrum_sim_nodes::plan::features::{Feature, Features};
+use fulcrum_sim_nodes::plan::{Plan, PlanOptions, Profile};
+use fulcrum_sim_nodes::run::kinds::{Kind, SeedRun};
+use fulcrum_sim_nodes::run::situations::Situation;
+use fulcrum_sim_nodes::run::{pool, recorded_seeds, run, run_plan};
 use fulcrum_types::Mode;
 
 #[test]

@@ -1,11 +1,11 @@
 //! Measures what one fault costs a group of three nodes. Random runs check the guarantees, but not these amounts.
 
-use fulcrum_sim::checks::recovery::finish;
-use fulcrum_sim::environment::time::{MS, SEC, Time};
-use fulcrum_sim::plan::features::Feature;
-use fulcrum_sim::plan::zones::with_default_timers;
-use fulcrum_sim::plan::{Plan, PlanOptions, Workload};
-use fulcrum_sim::world::World;
+use fulcrum_sim_nodes::checks::recovery::finish;
+use fulcrum_sim_nodes::environment::time::{MS, SEC, Time};
+use fulcrum_sim_nodes::plan::features::Feature;
+use fulcrum_sim_nodes::plan::zones::with_default_timers;
+use fulcrum_sim_nodes::plan::{Plan, PlanOptions, Workload};
+use fulcrum_sim_nodes::world::World;
 use fulcrum_types::{GroupId, Mode, NodeId};
 
 const GROUP: GroupId = GroupId(1);

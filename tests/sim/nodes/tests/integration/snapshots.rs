@@ -1,9 +1,9 @@
 //! Tests snapshots and the history of watches in each ordered mode. `SNAPSHOT_SEEDS=0..1000` selects the seeds.
 
 use crate::searches::{ORDERED_MODES, search, seeds};
-use fulcrum_sim::plan::features::{Feature, Features};
-use fulcrum_sim::plan::{PlanOptions, Workload};
-use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim_nodes::plan::features::{Feature, Features};
+use fulcrum_sim_nodes::plan::{PlanOptions, Workload};
+use fulcrum_sim_nodes::run::situations::Situation;
 
 #[test]
 #[ignore = "long search"]

@@ -4,11 +4,11 @@
 //! Each row runs in one replication mode. `SPLIT_CRASHES_FULL=1` runs each row in all five.
 
 use crate::searches::MODES;
-use fulcrum_sim::environment::time::MS;
-use fulcrum_sim::plan::{Plan, PlanOptions, Workload};
-use fulcrum_sim::run::run_plan;
-use fulcrum_sim::run::situations::Situation;
-use fulcrum_sim::workloads::splits::stages::{SplitFault, Stage};
+use fulcrum_sim_nodes::environment::time::MS;
+use fulcrum_sim_nodes::plan::{Plan, PlanOptions, Workload};
+use fulcrum_sim_nodes::run::run_plan;
+use fulcrum_sim_nodes::run::situations::Situation;
+use fulcrum_sim_nodes::workloads::splits::stages::{SplitFault, Stage};
 use fulcrum_types::{Fsync, Mode};
 use strum::VariantArray;
 

@@ -1,9 +1,9 @@
 //! Runs with splits must reach the situations that their checks are about.
 
 use crate::searches::search;
-use fulcrum_sim::plan::features::Feature;
-use fulcrum_sim::plan::{PlanOptions, Workload};
-use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim_nodes::plan::features::Feature;
+use fulcrum_sim_nodes::plan::{PlanOptions, Workload};
+use fulcrum_sim_nodes::run::situations::Situation;
 use fulcrum_types::Mode;
 
 #[test]

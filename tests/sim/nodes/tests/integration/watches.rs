@@ -1,9 +1,9 @@
 //! Tests watches under all simulated faults. No change may be missing, duplicated or wrong.
 
 use crate::searches::{in_mode, keep_whole_logs, search, search_plans};
-use fulcrum_sim::plan::features::Feature;
-use fulcrum_sim::plan::{Plan, Profile};
-use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim_nodes::plan::features::Feature;
+use fulcrum_sim_nodes::plan::{Plan, Profile};
+use fulcrum_sim_nodes::run::situations::Situation;
 use fulcrum_types::Mode;
 
 /// Runs `count` seeds. Half of them never compact their logs, so that their watches receive all changes.

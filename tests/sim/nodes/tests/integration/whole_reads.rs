@@ -1,9 +1,9 @@
 //! Whole batches and scans beside transactions, faults, splits and local reads.
 
 use crate::searches::{search, seeds};
-use fulcrum_sim::plan::features::Feature;
-use fulcrum_sim::plan::{PlanOptions, Workload};
-use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim_nodes::plan::features::Feature;
+use fulcrum_sim_nodes::plan::{PlanOptions, Workload};
+use fulcrum_sim_nodes::run::situations::Situation;
 
 #[test]
 #[ignore = "long search"]
