@@ -87,7 +87,7 @@ pub(super) fn decompress(stored: &[u8]) -> Option<Vec<u8>> {
     if size / LZ4_RATIO_MAX > stored.len() {
         return None;
     }
-    lz4_flex::decompress_size_prepended(stored).ok()
+    lz4_flex::block::decompress_size_prepended(stored).ok()
 }
 
 /// Whether a block with this filter can hold the key with this hash.
@@ -248,7 +248,7 @@ impl BlockBuilder {
 
         let is_worth_trying = self.plain_blocks < PROBE_EVERY || self.plain_blocks.is_multiple_of(PROBE_EVERY);
         if compression == Compression::Lz4 && is_worth_trying {
-            let mut compressed = lz4_flex::compress_prepend_size(&self.bytes);
+            let mut compressed = lz4_flex::block::compress_prepend_size(&self.bytes);
             if compressed.len() <= self.bytes.len() / 8 * 7 {
                 compressed.push(LZ4);
                 self.plain_blocks = 0;

@@ -182,6 +182,6 @@ fn encode_delta(old: &Manifest, new: &Manifest) -> Vec<u8> {
 /// Turns an encoded delta into an element of the sequence.
 pub(super) fn compress_delta(encoded: &[u8]) -> Vec<u8> {
     let mut element = Vec::new();
-    codec::put_bytes(&mut element, &lz4_flex::compress_prepend_size(encoded));
+    codec::put_bytes(&mut element, &lz4_flex::block::compress_prepend_size(encoded));
     element
 }
