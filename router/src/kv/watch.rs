@@ -26,10 +26,12 @@ mod fan_out;
 mod follow;
 mod limiter;
 mod members;
+mod memory;
 mod output;
 mod poll;
 mod progress;
 mod start;
+mod steps;
 mod subscription;
 mod task;
 
@@ -47,6 +49,7 @@ use fulcrum_server::pools::{Account, Charge};
 use fulcrum_types::{Change, Feature, GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext};
 use futures::{Stream, StreamExt};
 use limiter::StepLimiter;
+use memory::WatchMemory;
 use output::{QueuedMessage, WatchOutput};
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,9 +116,9 @@ impl Watches {
         // A resumed watch holds a position in every group from the start.
         let group_count = start::owners(&keyspace, &selection).len();
         let active = if is_resumed { group_count } else { 0 };
-        let included = from.as_ref().map_or(0, |token| token.included.len()) * task::INCLUDED_TRANSACTION_BYTES;
+        let included = from.as_ref().map_or(0, |token| token.included.len()) * memory::INCLUDED_TRANSACTION_BYTES;
         let end_bytes = end.as_ref().map_or(0, |end| bounded::memory_for(end, group_count));
-        let memory = Account::current().admit_watch(task::memory_for(group_count, active) + included + end_bytes)?;
+        let memory = Account::current().admit_watch(memory::memory_for(group_count, active) + included + end_bytes)?;
 
         // Find the position at which the watch starts in each group.
         let mut opening = None;
@@ -230,7 +233,7 @@ impl Watch {
         let follow = async move {
             match &self.end {
                 Some(end) => Box::pin(end.follow(&self)).await,
-                None => WatchTask::new(self, memory, opening).follow().await.map(Some),
+                None => WatchTask::new(self.clone(), WatchMemory::new(self, memory, opening)).follow().await.map(Some),
             }
         };
         let (cause, error) = tokio::select! {

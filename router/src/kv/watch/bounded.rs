@@ -10,9 +10,9 @@
 //! - the entry that settles a split whose child is in the cut. Only it tells where the child's log begins.
 
 use super::follow::{GroupWatcher, TOKEN_GROUP_BYTES};
+use super::memory::STEP_BYTES;
 use super::output::QueuedMessage;
 use super::poll::{GroupReader, Resolved, WatchPage};
-use super::task::STEP_BYTES;
 use super::{Watch, start};
 use crate::cuts::{decode_with_map, owners_at};
 use crate::dispatch::Dispatch;

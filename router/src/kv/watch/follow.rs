@@ -7,7 +7,7 @@
 //! position of one group, or the whole token.
 
 use super::Watch;
-use super::fan_out::FanOut;
+use super::fan_out::{FanOut, Lookup};
 use super::output::QueuedMessage;
 use super::poll::{GroupReader, Origin, PAGE_BYTES_MAX, WATCH_PAGE_BYTES, WatchPage};
 use crate::timers::WATCH_SHORT_WAIT;
@@ -263,5 +263,38 @@ impl<'a> GroupWatcher<'a> {
             current_complete: false,
             ended: false,
         }
+    }
+
+    /// Reads from the subscription, and reserves the memory of the changes. Holds no changes while it waits for memory.
+    pub(super) async fn read_subscription(&mut self) -> Result<Lookup, RequestError> {
+        if !self.position.loading.is_empty() {
+            return Ok(Lookup::Behind(self.position.cursor));
+        }
+
+        // Usually, the memory is available at once.
+        let mut reserved = None;
+        let lookup = self.look_up(WATCH_PAGE_BYTES, |bytes| {
+            reserved = Account::current().try_reserve_response(bytes);
+            reserved.is_some()
+        });
+        self.reserved = reserved.unwrap_or_default();
+        let bytes = match lookup {
+            Lookup::NeedsMemory(bytes) => bytes,
+            lookup => return Ok(lookup),
+        };
+
+        // Wait for the memory, and then read no more than it covers.
+        self.watch.lag.begin(Some(self.group));
+        self.reserved = self.watch.reserve_response(bytes).await?;
+        Ok(self.look_up(bytes, |_| true))
+    }
+
+    /// Calls [`FanOut::read`]. A watch without a subscription is behind.
+    fn look_up(&self, max_bytes: usize, reserve: impl FnOnce(usize) -> bool) -> Lookup {
+        let Watch { memberships, selection, .. } = self.watch;
+        let cursor = self.position.cursor;
+        memberships
+            .with(self.group, |fan_out, _| fan_out.read(&memberships.subscriber, cursor, selection, max_bytes, reserve))
+            .unwrap_or(Lookup::Behind(cursor))
     }
 }
