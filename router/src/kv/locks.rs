@@ -15,15 +15,17 @@
 //! the entries meanwhile.
 
 mod calls;
+mod entries;
 mod group_waits;
 mod queues;
 
 pub(super) use calls::{decode_write, get, list, route_write};
 
 use crate::dispatch::{Dispatch, RoutedRequest};
-use crate::replies::{unexpected_answer, write_outcomes};
-use crate::timers::{LOCK_RENEW_AFTER, LOCK_TURN};
+use crate::replies::unexpected_answer;
+use crate::timers::LOCK_TURN;
 use bytes::Bytes;
+use entries::{EntryWriter, QueueEntry};
 use fulcrum_advice::UsedFeature;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
@@ -33,8 +35,8 @@ use fulcrum_routing::{Purpose, RequestKind};
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::pools::{Account, Charge, Pool};
 use fulcrum_types::{
-    Answer, Condition, Cursor, Feature, GroupId, KeyRange, Level, Mutation, Operation, Query, ReadRequest, Receipt,
-    RequestError, ScanQuery, Version, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Cursor, Feature, GroupId, KeyRange, Level, Mutation, Operation, Query, ReadRequest, Receipt, RequestError,
+    ScanQuery, VersionedValue, WriteOp, WriteOutcome,
 };
 use futures::FutureExt;
 use group_waits::{GroupWaits, Wait};
@@ -65,8 +67,7 @@ pub(super) struct Locks {
 
 impl Locks {
     pub(super) fn new(dispatch: Arc<Dispatch>, default_deadline: Duration, lifecycle: Lifecycle) -> Arc<Self> {
-        let waits = GroupWaits::new(dispatch.clone(), default_deadline);
-        Arc::new(Self { dispatch, default_deadline, lifecycle, queues: LockQueues::new(), waits })
+        Arc::new(Self { dispatch, default_deadline, lifecycle, queues: LockQueues::new(), waits: Arc::default() })
     }
 
     /// Adds a client to the queue of a lock. Returns the stream for its wake-up.
@@ -116,25 +117,6 @@ fn keyspace_with_locks(dispatch: &Dispatch, name: &str) -> Result<Arc<Keyspace>,
     }
 }
 
-/// This router's place in the queue that the group stores.
-#[derive(Clone, Copy)]
-struct QueueEntry {
-    version: Version,
-    /// When the entry was last written or renewed.
-    renewed_at: Instant,
-}
-
-impl QueueEntry {
-    /// Returns the write that renews the entry at `key`, if that is due.
-    fn due_renewal(&self, key: &Bytes, now: Instant) -> Option<WriteOp> {
-        if now < self.renewed_at + LOCK_RENEW_AFTER {
-            return None;
-        }
-        let renewal = WriteOp::new(key.clone(), Mutation::Renew { ttl: ENTRY_TTL });
-        Some(WriteOp { condition: Condition::VersionIs(self.version), ..renewal })
-    }
-}
-
 /// One waiting client.
 struct Waiter {
     locks: Arc<Locks>,
@@ -179,7 +161,7 @@ impl Waiter {
 
         if self.may_have_entry {
             // If the delete fails, the entry expires.
-            let _ = self.write_entry(WriteOp::new(self.entry_key.clone(), Mutation::Delete)).await;
+            let _ = self.writer().write(vec![WriteOp::new(self.entry_key.clone(), Mutation::Delete)]).await;
         }
         // Leave the queue before `_head` is unlocked, so that the next client does not count this one.
         drop(self);
@@ -264,7 +246,7 @@ impl Waiter {
     /// Returns the key of the newest entry that is older than the client's own.
     fn predecessor(&self, mut entries: Vec<(Bytes, VersionedValue)>) -> Option<Bytes> {
         entries.retain(|(key, _)| *key != self.entry_key);
-        if let Some(own) = self.entry {
+        if let Some(own) = &self.entry {
             entries.retain(|(_, entry)| entry.version < own.version);
         }
         entries.into_iter().max_by_key(|(_, entry)| entry.version).map(|(key, _)| key)
@@ -272,29 +254,33 @@ impl Waiter {
 
     /// Writes the entry, or renews it when that is due.
     async fn write_or_renew_entry(&mut self) -> Result<(), RequestError> {
-        let now = Instant::now();
-        if let Some(entry) = self.entry {
-            let Some(renewal) = entry.due_renewal(&self.entry_key, now) else { return Ok(()) };
-            if self.write_entry(renewal).await?.is_some() {
-                self.entry = Some(QueueEntry { renewed_at: now, ..entry });
-                return Ok(());
-            }
+        if let Some(entry) = &self.entry
+            && entry.is_due(Instant::now())
+        {
+            self.entry = self.writer().renew(vec![entry.clone()]).await?.pop();
+        }
+        if self.entry.is_some() {
+            return Ok(());
         }
 
         // The entry is new or has expired, so it goes to the end of the queue.
         self.may_have_entry = true;
-        let put = WriteOp::new(self.entry_key.clone(), Mutation::Put { value: Bytes::new(), ttl: Some(ENTRY_TTL) });
-        self.entry = self.write_entry(put).await?.map(|version| QueueEntry { version, renewed_at: now });
+        let key = self.entry_key.clone();
+        let renewed_at = Instant::now();
+        let put = WriteOp::new(key.clone(), Mutation::Put { value: Bytes::new(), ttl: Some(ENTRY_TTL) });
+        if let [WriteOutcome::Applied { version, .. }] = self.writer().write(vec![put]).await?[..] {
+            self.entry = Some(QueueEntry { key, version, renewed_at });
+        }
         Ok(())
     }
 
     /// Returns when `key` may have changed since the read of `receipt`, or when the stream has ended.
     async fn await_change(&mut self, key: Bytes, receipt: &Receipt) {
-        let Some(entry) = self.entry else { return };
-        let wait = Wait { key, cursor: Cursor::behind(receipt.position()), entry_key: self.entry_key.clone(), entry };
-        let ended = self.locks.waits.begin(&self.keyspace, receipt.group, wait);
+        let Some(entry) = self.entry.clone() else { return };
+        let wait = Wait { key, cursor: Cursor::behind(receipt.position()), entry };
+        let ended = self.locks.waits.begin(EntryWriter { group: receipt.group, ..self.writer() }, wait);
         tokio::select! {
-            renewed = ended => self.entry = Some(renewed.unwrap_or(entry)),
+            renewed = ended => self.entry = renewed.ok().or(self.entry.take()),
             () = self.stream_ended() => {}
         }
     }
@@ -318,7 +304,7 @@ impl Waiter {
         let mut read = ReadRequest::new(Level::Linearizable, Query::Scan(scan));
         read.slots = Some(Box::new(std::iter::once(self.keyspace.slot_of(&self.queue.key)).collect()));
 
-        let request = read_at_primary(&self.keyspace, self.owner(), read, self.deadline());
+        let request = read_at_primary(&self.keyspace, self.owner(), read, Instant::now() + self.locks.default_deadline);
         let answered = self.locks.dispatch.ask(request, None).await?;
         match answered.answer {
             Answer::Rows { rows, .. } => Ok((rows, answered.receipt)),
@@ -326,23 +312,18 @@ impl Waiter {
         }
     }
 
-    /// Writes the entry. Returns its version, or `None` if the condition did not hold.
-    async fn write_entry(&self, op: WriteOp) -> Result<Option<Version>, RequestError> {
-        let operation = Operation::Write(vec![WriteRequest::new(None, vec![op])]);
-        let request = request_to_group(&self.keyspace, self.owner(), operation, self.deadline());
-        let (outcomes, _) = write_outcomes(self.locks.dispatch.ask(request, None).await?)?;
-        match outcomes[..] {
-            [WriteOutcome::Applied { version, .. }] => Ok(Some(version)),
-            _ => Ok(None),
+    fn writer(&self) -> EntryWriter {
+        let dispatch = self.locks.dispatch.clone();
+        EntryWriter {
+            dispatch,
+            keyspace: self.keyspace.clone(),
+            group: self.owner(),
+            timeout: self.locks.default_deadline,
         }
     }
 
     fn owner(&self) -> GroupId {
         self.keyspace.group_of(&self.queue.key)
-    }
-
-    fn deadline(&self) -> Instant {
-        Instant::now() + self.locks.default_deadline
     }
 }
 

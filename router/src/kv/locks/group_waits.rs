@@ -7,23 +7,20 @@
 //! A wait ends whenever its key *may* have changed, and after any failure. Its client then reads the queue again, which
 //! reports an error that lasts.
 
-use super::{QueueEntry, read_at_primary, request_to_group};
-use crate::dispatch::Dispatch;
-use crate::replies::write_outcomes;
+use super::entries::{EntryWriter, QueueEntry};
+use super::read_at_primary;
 use crate::timers::{LOCK_POLL_TIMEOUT, LOCK_POLL_WAIT, LOCK_RENEW_CHECK_EVERY};
 use bytes::Bytes;
 use fulcrum_api::task;
-use fulcrum_cluster::Keyspace;
 use fulcrum_types::{
-    Answer, Change, ChangesQuery, Cursor, GroupId, Index, Level, Operation, Query, ReadRequest, Selection,
-    SelectionHash, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Change, ChangesQuery, Cursor, GroupId, Index, Level, Query, ReadRequest, Selection, SelectionHash,
 };
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
@@ -42,15 +39,12 @@ pub(super) struct Wait {
     pub(super) key: Bytes,
     /// The key has not changed up to here. The cursor is valid only in the group that the client has read.
     pub(super) cursor: Cursor,
-    pub(super) entry_key: Bytes,
     pub(super) entry: QueueEntry,
 }
 
 /// The waits of a router, with one task for each group that has any.
+#[derive(Default)]
 pub(super) struct GroupWaits {
-    dispatch: Arc<Dispatch>,
-    /// Time limit of a renewal.
-    default_deadline: Duration,
     /// The limits of waiting clients bound these inboxes.
     inboxes: Mutex<HashMap<GroupId, Inbox>>,
 }
@@ -79,25 +73,15 @@ impl OpenWait {
 }
 
 impl GroupWaits {
-    pub(super) fn new(dispatch: Arc<Dispatch>, default_deadline: Duration) -> Arc<Self> {
-        Arc::new(Self { dispatch, default_deadline, inboxes: Mutex::default() })
-    }
-
     /// Begins a wait, which returns the entry as of its last renewal. Dropping the receiver cancels the wait.
-    pub(super) fn begin(
-        self: &Arc<Self>,
-        keyspace: &Arc<Keyspace>,
-        group: GroupId,
-        wait: Wait,
-    ) -> oneshot::Receiver<QueueEntry> {
+    pub(super) fn begin(self: &Arc<Self>, writer: EntryWriter, wait: Wait) -> oneshot::Receiver<QueueEntry> {
         let (ended, receiver) = oneshot::channel();
         let mut inboxes = self.inboxes.lock();
-        let inbox = match inboxes.entry(group) {
+        let inbox = match inboxes.entry(writer.group) {
             Entry::Occupied(inbox) => inbox.into_mut(),
             Entry::Vacant(vacant) => {
                 let inbox = vacant.insert(Inbox::default());
-                let shared = self.clone();
-                let group_task = GroupTask { shared, keyspace: keyspace.clone(), group, waits: Vec::new() };
+                let group_task = GroupTask { shared: self.clone(), writer, waits: Vec::new() };
                 task::spawn(group_task.run(inbox.filled.clone()));
                 inbox
             }
@@ -111,18 +95,10 @@ impl GroupWaits {
 /// The number of a poll, and what it has found. It has found nothing if it has failed or reached a split.
 type PollResult = (u64, Option<(Vec<Change>, Cursor)>);
 
-/// The result of one round of renewals.
-struct Renewals {
-    began: Instant,
-    /// The keys of the entries that have kept their places.
-    renewed: HashSet<Bytes>,
-}
-
 /// Serves the waits in one group.
 struct GroupTask {
     shared: Arc<GroupWaits>,
-    keyspace: Arc<Keyspace>,
-    group: GroupId,
+    writer: EntryWriter,
     waits: Vec<OpenWait>,
 }
 
@@ -161,11 +137,11 @@ impl GroupTask {
     fn take_inbox(&mut self) -> bool {
         self.waits.retain(|open| !open.ended.is_closed());
         let mut inboxes = self.shared.inboxes.lock();
-        if let Some(inbox) = inboxes.get_mut(&self.group) {
+        if let Some(inbox) = inboxes.get_mut(&self.writer.group) {
             self.waits.append(&mut inbox.waits);
         }
         if self.waits.is_empty() {
-            inboxes.remove(&self.group);
+            inboxes.remove(&self.writer.group);
         }
         !self.waits.is_empty()
     }
@@ -191,8 +167,8 @@ impl GroupTask {
         let query = ChangesQuery { after, selection, max_bytes: POLL_BYTES, wait: LOCK_POLL_WAIT, through: None };
         let read = ReadRequest::new(Level::Linearizable, Query::Changes(query));
         let now = Instant::now();
-        let request = read_at_primary(&self.keyspace, self.group, read, now + LOCK_POLL_TIMEOUT);
-        let dispatch = self.shared.dispatch.clone();
+        let request = read_at_primary(&self.writer.keyspace, self.writer.group, read, now + LOCK_POLL_TIMEOUT);
+        let dispatch = self.writer.dispatch.clone();
         let poll = async move {
             match dispatch.run_uncounted(&request, now).await.map(|answered| answered.answer) {
                 Ok(Answer::Changes { changes, reached, split: None, .. }) => return (number, Some((changes, reached))),
@@ -223,46 +199,30 @@ impl GroupTask {
         }
     }
 
-    /// Returns the writes that renew the entries that are due.
-    fn renew(&mut self, now: Instant) -> Option<BoxFuture<'static, Renewals>> {
+    /// Returns the writes that renew the entries that are due. They yield the entries that were certainly renewed.
+    fn renew(&mut self, now: Instant) -> Option<BoxFuture<'static, Vec<QueueEntry>>> {
         let mut due = Vec::new();
-        for open in &mut self.waits {
-            let Some(renewal) = open.wait.entry.due_renewal(&open.wait.entry_key, now) else { continue };
+        for open in self.waits.iter_mut().filter(|open| open.wait.entry.is_due(now)) {
             open.is_renewing = true;
-            due.push(renewal);
+            due.push(open.wait.entry.clone());
         }
         if due.is_empty() {
             return None;
         }
 
-        let writes = task::join_all(due.chunks(RENEWALS_PER_WRITE).map(|ops| self.write(ops.to_vec())));
-        Some(writes.map(move |keys| Renewals { began: now, renewed: keys.into_iter().flatten().collect() }).boxed())
-    }
-
-    /// Returns the keys of the writes that were certainly applied.
-    fn write(&self, ops: Vec<WriteOp>) -> impl Future<Output = Vec<Bytes>> + use<> {
-        let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
-        let operation = Operation::Write(vec![WriteRequest::new(None, ops)]);
-        let until = Instant::now() + self.shared.default_deadline;
-        let request = request_to_group(&self.keyspace, self.group, operation, until);
-        let dispatch = self.shared.dispatch.clone();
-        async move {
-            let Ok((outcomes, _)) = dispatch.ask(request, None).await.and_then(write_outcomes) else {
-                return Vec::new();
-            };
-            let applied = outcomes.iter().map(|outcome| matches!(outcome, WriteOutcome::Applied { .. }));
-            keys.into_iter().zip(applied).filter_map(|(key, is_applied)| is_applied.then_some(key)).collect()
-        }
+        let writes = due.chunks(RENEWALS_PER_WRITE).map(|entries| self.writer.clone().renew(entries.to_vec()));
+        Some(task::join_all(writes).map(|results| results.into_iter().flatten().flatten().collect()).boxed())
     }
 
     /// Ends the waits whose entries were not renewed. These are still due, so their clients try again themselves.
-    fn end_renewals(&mut self, Renewals { began, renewed }: &Renewals) {
-        let has_failed = |open: &mut OpenWait| open.is_renewing && !renewed.contains(&open.wait.entry_key);
-        self.waits.extract_if(.., has_failed).for_each(OpenWait::end);
+    fn end_renewals(&mut self, renewed: &[QueueEntry]) {
+        let times: HashMap<&Bytes, Instant> = renewed.iter().map(|entry| (&entry.key, entry.renewed_at)).collect();
         for open in self.waits.iter_mut().filter(|open| open.is_renewing) {
+            let Some(time) = times.get(&open.wait.entry.key) else { continue };
             open.is_renewing = false;
-            open.wait.entry.renewed_at = *began;
+            open.wait.entry.renewed_at = *time;
         }
+        self.waits.extract_if(.., |open| open.is_renewing).for_each(OpenWait::end);
     }
 }
 
