@@ -101,6 +101,17 @@ pub(crate) struct Scan {
     receipts: BTreeMap<GroupId, Box<Receipt>>,
     /// Number of rounds of reads so far.
     rounds: u64,
+    /// The calls of each round of the current page, if the advice needs them.
+    sampled: Vec<Round>,
+}
+
+/// What all reads of one round share, whether they return rows or counts. They use one cluster map, so exactly one
+/// group reads each slot.
+struct ScanRound {
+    view: Arc<RoutingView>,
+    keyspace: Arc<Keyspace>,
+    until: Instant,
+    trace: Option<TraceContext>,
 }
 
 impl Scan {
@@ -144,6 +155,7 @@ impl Scan {
             assigned_map: None,
             receipts: BTreeMap::new(),
             rounds: 0,
+            sampled: Vec::new(),
         })
     }
 
@@ -186,7 +198,7 @@ impl Scan {
         trace: Option<TraceContext>,
     ) -> Result<v1::ScanPage, RequestError> {
         let began = Instant::now();
-        let mut rounds = Vec::new();
+        self.sampled.clear();
         let mut page = Page::new(self.page_rows);
         let mut counted = 0;
         self.merge.fill(&mut page);
@@ -195,31 +207,29 @@ impl Scan {
             let is_finished = self.assigned_map.is_some() && self.merge.is_finished();
             if !is_finished && self.lets_groups_count() {
                 counted = std::mem::take(&mut page.rows).len() as u64;
-                counted += Box::pin(self.count(&mut rounds, until, trace)).await?;
+                counted += Box::pin(self.count(until, trace)).await?;
                 break;
             }
             if self.is_ready(&page) || is_finished {
                 break;
             }
-            let round = self.read_round(until, trace).await?;
-            if !round.is_empty() {
-                rounds.push(round);
-            }
+            let round = self.begin_round(until, trace).await?;
+            self.read_rows(&round).await?;
             self.merge.fill(&mut page);
         }
 
         if self.dispatch.is_counted {
-            self.record_usage(rounds, began.elapsed());
+            self.record_usage(began.elapsed());
         }
         let mut page = self.page_to_wire(page);
         page.count += counted;
         Ok(page)
     }
 
-    fn record_usage(&self, rounds: Vec<Round>, took: Duration) {
+    fn record_usage(&mut self, took: Duration) {
         let kind = if self.slot.is_some() { Request::PartitionScan } else { Request::Scan };
         let is_lowered = self.receipts.values().any(|receipt| receipt.lowered.is_some());
-        let sample = Sample { rounds, keys: 0, took: (!is_lowered).then_some(took) };
+        let sample = Sample { rounds: std::mem::take(&mut self.sampled), keys: 0, took: (!is_lowered).then_some(took) };
         self.dispatch.metrics.usage().sample(&self.keyspace, kind, sample);
     }
 
@@ -250,86 +260,66 @@ impl Scan {
         resume_token::at(self.keyspace.id, self.merge.position())
     }
 
-    /// Runs one round of reads in parallel. Returns its calls if the advice needs them.
-    async fn read_round(&mut self, until: Instant, trace: Option<TraceContext>) -> Result<Round, RequestError> {
+    /// Assigns the slots by the newest map.
+    async fn begin_round(&mut self, until: Instant, trace: Option<TraceContext>) -> Result<ScanRound, RequestError> {
         if let Some(snapshot) = &self.snapshot {
             self.dispatch.catch_up(snapshot.map_version, until).await?;
         }
-        let view = self.dispatch.table.view();
-        let keyspace = self.begin_round(&view)?;
-
-        let reads = self.merge.plan();
-        self.run_reads(&view, keyspace, &reads, until, self.round_trace(trace)).await?;
-
-        if !self.samples_calls() {
-            return Ok(Round::new());
-        }
-        let call = |read: &Read| (read.group, access_of(self.kind(keyspace, read.group), keyspace.options.mode));
-        Ok(reads.iter().map(call).collect())
-    }
-
-    /// Assigns the slots by the map of `view`. All reads of the round use it, so exactly one group reads each slot.
-    fn begin_round<'a>(&mut self, view: &'a RoutingView) -> Result<&'a Arc<Keyspace>, RequestError> {
         self.rounds += 1;
-        let map = &view.map;
-        let keyspace = map.keyspace(self.keyspace.id);
-        let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
-        if self.assigned_map != Some(map.version()) {
-            self.assign_slots(keyspace)?;
-            self.assigned_map = Some(map.version());
+        let view = self.dispatch.table.view();
+        let keyspace = view.map.keyspace(self.keyspace.id).cloned();
+        let keyspace = keyspace.ok_or_else(|| view.map.missing_keyspace(&self.keyspace.name))?;
+        if self.assigned_map != Some(view.map.version()) {
+            self.assign_slots(&keyspace)?;
+            self.assigned_map = Some(view.map.version());
         }
-        Ok(keyspace)
+        let trace = if self.rounds <= ROUNDS_TRACED { trace } else { None };
+        Ok(ScanRound { view, keyspace, until, trace })
     }
 
-    fn round_trace(&self, trace: Option<TraceContext>) -> Option<TraceContext> {
-        if self.rounds <= ROUNDS_TRACED { trace } else { None }
+    /// Notes the groups that a round reads, if the advice needs them.
+    fn sample(&mut self, ScanRound { keyspace, .. }: &ScanRound, groups: impl ExactSizeIterator<Item = GroupId>) {
+        if self.dispatch.metrics.usage().is_on() && self.snapshot.is_none() && groups.len() > 0 {
+            let calls = groups.map(|group| (group, access_of(self.kind(keyspace, group), keyspace.options.mode)));
+            self.sampled.push(calls.collect());
+        }
     }
 
-    /// Whether the advice needs the calls of each round.
-    fn samples_calls(&self) -> bool {
-        self.dispatch.metrics.usage().is_on() && self.snapshot.is_none()
-    }
-
-    /// Returns `None` if the group of a read has split since `view`. The next round repeats that read with the new map.
+    /// Returns `None` if the group of a read has split during its round. The next round repeats that read.
     fn unless_split(
         &self,
-        view: &RoutingView,
+        round: &ScanRound,
         response: Result<Answered, RequestError>,
     ) -> Result<Option<Answered>, RequestError> {
-        let has_newer_map = || self.dispatch.table.view().map.version() > view.map.version();
+        let has_newer_map = || self.dispatch.table.view().map.version() > round.view.map.version();
         match response {
             Err(RequestError::WrongGroup { .. }) if has_newer_map() => Ok(None),
             response => response.map(Some),
         }
     }
 
-    /// Sends the reads of a round, and buffers their rows.
-    async fn run_reads(
-        &mut self,
-        view: &RoutingView,
-        keyspace: &Arc<Keyspace>,
-        reads: &[Read],
-        until: Instant,
-        trace: Option<TraceContext>,
-    ) -> Result<(), RequestError> {
+    /// Sends the reads that the merge plans for a round, and buffers their rows.
+    async fn read_rows(&mut self, round: &ScanRound) -> Result<(), RequestError> {
+        let reads = self.merge.plan();
+        self.sample(round, reads.iter().map(|read| read.group));
         let dispatch = self.dispatch.clone();
         let mut responses = FuturesUnordered::new();
-        for request in self.requests(view, keyspace, reads, until) {
-            responses.push(send(&dispatch, request, trace));
+        for request in self.requests(round, &reads) {
+            responses.push(send(&dispatch, request, round.trace));
         }
 
         while let Some((reads, node, response)) = responses.next().await {
             let [read] = reads[..] else {
                 let silent_node = if matches!(response, Err(RequestError::Unreachable { .. })) { node } else { None };
                 for failed in self.add_pages(reads, response)? {
-                    let (mut request, reads) = self.group_request(keyspace, failed, until);
+                    let (mut request, reads) = self.group_request(round, failed);
                     request.failed_attempt = Some(Box::new(FailedAttempt { silent_node }));
-                    responses.push(send(&dispatch, (request, reads), trace));
+                    responses.push(send(&dispatch, (request, reads), round.trace));
                 }
                 continue;
             };
 
-            let Some(Answered { answer, receipt }) = self.unless_split(view, response)? else { continue };
+            let Some(Answered { answer, receipt }) = self.unless_split(round, response)? else { continue };
             match answer {
                 Answer::Rows { rows, next } => self.add_rows(read, rows_of(rows, Vec::new()), next, receipt)?,
                 Answer::ObjectRows { rows, next } => self.add_rows(read, rows_of(Vec::new(), rows), next, receipt)?,

@@ -6,16 +6,12 @@
 mod runs;
 
 use super::merge::{READ_BYTES, ROUND_ROWS};
-use super::{PageContent, Scan};
+use super::{PageContent, Scan, ScanRound};
 use crate::dispatch::RoutedRequest;
 use crate::replies::unexpected_answer;
-use crate::usage::{Round, call_of};
 use fulcrum_api::task;
-use fulcrum_cluster::Keyspace;
-use fulcrum_routing::{Purpose, RequestKind};
 use fulcrum_types::{Answer, Answered, ClusterVersion, Query, RequestError, ScanQuery, ScannedGroup, TraceContext};
 use runs::{CountRead, Run, Runs};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -39,21 +35,14 @@ impl Scan {
         is_long && self.dispatch.table.view().map.cluster_version >= ClusterVersion::SECOND
     }
 
-    /// Counts the keys of one page, and moves the merge past them. Adds the calls of its rounds to `rounds`.
-    pub(super) async fn count(
-        &mut self,
-        rounds: &mut Vec<Round>,
-        until: Instant,
-        trace: Option<TraceContext>,
-    ) -> Result<u64, RequestError> {
+    /// Counts the keys of one page, and moves the merge past them.
+    pub(super) async fn count(&mut self, until: Instant, trace: Option<TraceContext>) -> Result<u64, RequestError> {
         let now = Instant::now();
         let closes_at = now + PAGE_TIME.min(until.saturating_duration_since(now) / 2);
         let mut runs = Runs::new(self.range.clone(), self.direction, self.merge.position().clone());
         loop {
-            let round = self.count_round(&mut runs, until, trace).await?;
-            if !round.is_empty() {
-                rounds.push(round);
-            }
+            let round = self.begin_round(until, trace).await?;
+            self.read_counts(&round, &mut runs).await?;
 
             // The caller reads a torn first page again. Like a long scan, a long count then goes straight to a cut.
             let is_torn = self.proof.as_ref().is_some_and(|proof| !proof.is_continued() && !proof.is_whole_part());
@@ -71,29 +60,19 @@ impl Scan {
         }
     }
 
-    /// Runs one round of reads in parallel. Returns its calls if the advice needs them.
-    async fn count_round(
-        &mut self,
-        runs: &mut Runs,
-        until: Instant,
-        trace: Option<TraceContext>,
-    ) -> Result<Round, RequestError> {
-        let dispatch = self.dispatch.clone();
-        let view = dispatch.table.view();
-        let keyspace = self.begin_round(&view)?;
-        let trace = self.round_trace(trace);
+    /// Sends the reads that `runs` plans for a round, and adds their counts.
+    async fn read_counts(&mut self, round: &ScanRound, runs: &mut Runs) -> Result<(), RequestError> {
         runs.assign(self.merge.owners());
-
         let reads = runs.plan();
-        let most = if keyspace.is_leaderless() { LEADERLESS_READ_KEYS } else { READ_KEYS };
+        self.sample(round, reads.iter().map(|read| read.group));
+
+        let most = if round.keyspace.is_leaderless() { LEADERLESS_READ_KEYS } else { READ_KEYS };
         let limit = most.min(ROUND_KEYS / reads.len().max(1)) as u32;
         let query = ScanQuery { direction: self.direction, ..ScanQuery::new(runs.range(), limit, READ_BYTES as u32) };
-        let requests = Vec::from_iter(reads.iter().map(|read| self.count_request(keyspace, read, &query, until)));
-        let round = if self.samples_calls() { requests.iter().map(call_of).collect() } else { Round::new() };
-
-        let responses = task::join_all(requests.into_iter().map(|request| dispatch.ask(request, trace))).await;
+        let requests = reads.iter().map(|read| self.count_request(round, read, &query));
+        let responses = task::join_all(requests.map(|request| self.dispatch.ask(request, round.trace))).await;
         for (read, response) in reads.iter().zip(responses) {
-            let Some(Answered { answer, receipt }) = self.unless_split(&view, response)? else { continue };
+            let Some(Answered { answer, receipt }) = self.unless_split(round, response)? else { continue };
 
             // Each read must advance, or the count would never end.
             match answer {
@@ -105,27 +84,18 @@ impl Scan {
             self.add_receipt(read.group, receipt);
         }
         runs.settle();
-        Ok(round)
+        Ok(())
     }
 
-    fn count_request(
-        &self,
-        keyspace: &Arc<Keyspace>,
-        read: &CountRead,
-        query: &ScanQuery,
-        until: Instant,
-    ) -> RoutedRequest {
-        let source = self.source(keyspace, read.group);
+    fn count_request(&self, round: &ScanRound, read: &CountRead, query: &ScanQuery) -> RoutedRequest {
+        let source = self.source(&round.keyspace, read.group);
         let group = ScannedGroup { id: read.group, slots: Box::new(read.slots), source, from: read.from.clone() };
-        let mut operation = group.into_read(self.level(), self.consistency.quorum, query.clone());
-        if let Some(query) = operation.query_mut()
+        let mut request = self.request_to(round, group, query.clone());
+        if let Some(query) = request.operation.query_mut()
             && let Query::Scan(scan) = query
         {
             *query = Query::Count(scan.clone());
         }
-
-        let kind = RequestKind::of(&operation);
-        let request = RoutedRequest::new(Purpose::Scan, kind, keyspace.clone(), read.group, operation, until);
-        RoutedRequest { fallback: self.fallback(read.group, until), ..request }
+        request
     }
 }

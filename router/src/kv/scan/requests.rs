@@ -4,10 +4,10 @@
 //! with the usual retries.
 
 use super::merge::{READ_BYTES, Read};
-use super::{PageContent, Scan};
+use super::{PageContent, Scan, ScanRound};
 use crate::dispatch::RoutedRequest;
 use fulcrum_cluster::Keyspace;
-use fulcrum_routing::{Fallback, Purpose, RequestKind, RoutingView};
+use fulcrum_routing::{Fallback, Purpose, RequestKind};
 use fulcrum_types::{GroupId, Level, NodeId, NodeScan, Operation, Receipt, ScanQuery, ScanSource, ScannedGroup};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,15 +19,18 @@ const NODE_SCAN_ROWS: u32 = 1_024;
 /// A request, with the reads that it carries.
 pub(super) type ScanRequest<'a> = (RoutedRequest, Vec<&'a Read>);
 
+impl ScanRound {
+    fn request(&self, group: GroupId, operation: Operation) -> RoutedRequest {
+        let kind = RequestKind::of(&operation);
+        RoutedRequest::new(Purpose::Scan, kind, self.keyspace.clone(), group, operation, self.until)
+    }
+}
+
 impl Scan {
     /// Divides the reads of a round into requests.
-    pub(super) fn requests<'a>(
-        &self,
-        view: &RoutingView,
-        keyspace: &Arc<Keyspace>,
-        reads: &'a [Read],
-        until: Instant,
-    ) -> Vec<ScanRequest<'a>> {
+    pub(super) fn requests<'a>(&self, round: &ScanRound, reads: &'a [Read]) -> Vec<ScanRequest<'a>> {
+        let ScanRound { view, keyspace, .. } = round;
+
         // With acceptable levels, each group chooses its own level and replicas.
         let may_share = reads.len() > 1 && self.acceptable_levels().is_none();
         let mut requests = Vec::new();
@@ -39,7 +42,7 @@ impl Scan {
             {
                 by_node.entry(node).or_default().push(read);
             } else {
-                requests.push(self.group_request(keyspace, read, until));
+                requests.push(self.group_request(round, read));
             }
         }
 
@@ -49,8 +52,8 @@ impl Scan {
             let with_equal_limits = reads.chunk_by(|left, right| limits(left) == limits(right));
             for reads in with_equal_limits.flat_map(|reads| reads.chunks(groups_per_request(reads[0]))) {
                 requests.push(match *reads {
-                    [read] => self.group_request(keyspace, read, until),
-                    _ => self.node_request(keyspace, node, reads, until),
+                    [read] => self.group_request(round, read),
+                    _ => self.node_request(round, node, reads),
                 });
             }
         }
@@ -58,37 +61,26 @@ impl Scan {
     }
 
     /// Builds the request for one read.
-    pub(super) fn group_request<'a>(
-        &self,
-        keyspace: &Arc<Keyspace>,
-        read: &'a Read,
-        until: Instant,
-    ) -> ScanRequest<'a> {
-        let group = self.scanned_group(keyspace, read);
-        let operation = group.into_read(self.level(), self.consistency.quorum, self.query(read));
-        let kind = RequestKind::of(&operation);
-        let request = RoutedRequest::new(Purpose::Scan, kind, keyspace.clone(), read.group, operation, until);
-        (RoutedRequest { fallback: self.fallback(read.group, until), ..request }, vec![read])
+    pub(super) fn group_request<'a>(&self, round: &ScanRound, read: &'a Read) -> ScanRequest<'a> {
+        (self.request_to(round, self.scanned_group(&round.keyspace, read), self.query(read)), vec![read])
+    }
+
+    pub(super) fn request_to(&self, round: &ScanRound, group: ScannedGroup, query: ScanQuery) -> RoutedRequest {
+        let id = group.id;
+        let operation = group.into_read(self.level(), self.consistency.quorum, query);
+        RoutedRequest { fallback: self.fallback(id, round.until), ..round.request(id, operation) }
     }
 
     /// Builds the request for several reads with equal limits. Together they return no more bytes than one read may.
-    fn node_request<'a>(
-        &self,
-        keyspace: &Arc<Keyspace>,
-        node: NodeId,
-        reads: &[&'a Read],
-        until: Instant,
-    ) -> ScanRequest<'a> {
+    fn node_request<'a>(&self, round: &ScanRound, node: NodeId, reads: &[&'a Read]) -> ScanRequest<'a> {
         debug_assert!(reads.is_sorted_by_key(|read| read.group), "the pages arrive in this order");
         let mut query = self.query(reads[0]);
         query.max_bytes = query.max_bytes.min((READ_BYTES / reads.len()) as u32);
         let total_limit = self.merge.rows_left().min(u64::from(query.limit) * reads.len() as u64) as u32;
 
-        let groups = reads.iter().map(|read| self.scanned_group(keyspace, read)).collect();
+        let groups = reads.iter().map(|read| self.scanned_group(&round.keyspace, read)).collect();
         let scan = NodeScan { level: self.level(), quorum: self.consistency.quorum, query, total_limit, groups };
-        let operation = Operation::Scan(Box::new(scan));
-        let kind = RequestKind::of(&operation);
-        let request = RoutedRequest::new(Purpose::Scan, kind, keyspace.clone(), reads[0].group, operation, until);
+        let request = round.request(reads[0].group, Operation::Scan(Box::new(scan)));
         (RoutedRequest { only_node: Some(node), ..request }, reads.to_vec())
     }
 
@@ -97,7 +89,7 @@ impl Scan {
         if self.snapshot.is_some() { None } else { self.consistency.fallback.as_deref() }
     }
 
-    pub(super) fn level(&self) -> Level {
+    fn level(&self) -> Level {
         if self.snapshot.is_some() { Level::Snapshot } else { self.consistency.level }
     }
 
@@ -135,7 +127,7 @@ impl Scan {
 
     /// A group stays at the level to which it was lowered, so that its latest receipt holds for all its rows. A read
     /// waits at most a third of the remaining time for a level, because further reads may follow.
-    pub(super) fn fallback(&self, group: GroupId, until: Instant) -> Option<Arc<Fallback>> {
+    fn fallback(&self, group: GroupId, until: Instant) -> Option<Arc<Fallback>> {
         let asked = self.acceptable_levels()?;
         let longest = until.saturating_duration_since(Instant::now()) / 3;
         let within = asked.within.unwrap_or(longest).min(longest);
