@@ -30,7 +30,7 @@ pub enum Query {
     Current(ScanQuery),
     /// Changes made by applied log entries.
     Changes(ChangesQuery),
-    /// The number of rows that [`Query::Scan`] would return. It needs cluster version 2.
+    /// The number of rows that [`Query::Scan`] would return.
     Count(ScanQuery),
 }
 

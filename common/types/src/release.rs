@@ -7,16 +7,17 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The oldest cluster version in which this release can run.
+/// The oldest cluster version in which this release can run. A stopped cluster opens in the version that it had.
 const OLDEST: ClusterVersion = ClusterVersion::FIRST;
+/// The newest version of the previous release. Processes that lack it cannot decode all that this release sends.
+const PREVIOUS: ClusterVersion = ClusterVersion::SECOND;
 /// The newest cluster version that this release supports.
-pub const NEWEST: ClusterVersion = ClusterVersion::SECOND;
+pub const NEWEST: ClusterVersion = ClusterVersion::THIRD;
 
 /// What each version enables, in the words of `fulcrum status`. A feature that waits for a version adds its line here.
 const FEATURES: &[(ClusterVersion, &str)] = &[
     (ClusterVersion::SECOND, "batches and scans with whole transactions"),
     (ClusterVersion::SECOND, "smaller commits of transactions on more than 8 groups"),
-    (ClusterVersion::SECOND, "faster counts"),
 ];
 
 /// A set of formats, and a behaviour of the state machine.
@@ -28,6 +29,8 @@ impl ClusterVersion {
     pub const FIRST: Self = Self(1);
     /// The version that release 0.2.0 adds.
     pub const SECOND: Self = Self(2);
+    /// The version that release 0.3.0 adds.
+    pub const THIRD: Self = Self(3);
 
     /// Returns what a change from `active` to this version enables. `None` if this release does not know the version.
     #[must_use]
@@ -65,6 +68,12 @@ impl Release {
     #[must_use]
     pub fn current() -> Self {
         Self::new(env!("CARGO_PKG_VERSION"), OLDEST, NEWEST)
+    }
+
+    /// Whether a process of this release can run beside this program.
+    #[must_use]
+    pub fn is_recent(&self) -> bool {
+        self.newest >= PREVIOUS
     }
 
     /// Checks that the release can run while `version` is active.

@@ -74,9 +74,15 @@ impl PeerService {
         let from = NodeId(hello.from);
         let boot = BootId(hello.boot);
 
+        let release = Release::from(&hello.release.unwrap_or_default());
+        if !release.is_recent() {
+            let advice = "upgrade a serving cluster by one release at a time, or stop all its processes first";
+            let reason = format!("{from} cannot take part: {release} cannot run beside {}", Release::current());
+            return Err(Status::failed_precondition(format!("{reason}; {advice}")));
+        }
+
         // Reject a peer whose release is too old for the cluster version. With an old map, it may not know that yet.
         // Accept a release that seems too new, because this node's own map may be the old one.
-        let release = Release::from(&hello.release.unwrap_or_default());
         let checked = release.check(self.map.borrow().cluster_version.max(release.oldest));
         checked.map_err(|error| Status::failed_precondition(format!("{from} cannot take part: {error}")))?;
 

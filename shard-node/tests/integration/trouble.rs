@@ -15,7 +15,7 @@ use fulcrum_os::{Clock, SystemClock};
 use fulcrum_shard_node::{ShardNode, ShardNodeConfig};
 use fulcrum_test_support::eventually;
 use fulcrum_types::codec::FORMAT;
-use fulcrum_types::{Mode, NodeId, Now, Release};
+use fulcrum_types::{ClusterVersion, Mode, NodeId, Now, Release};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -135,10 +135,12 @@ async fn calls_and_links_for_another_cluster_or_node_are_rejected() {
 async fn invalid_links_are_rejected() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
+    let up_to = |newest| Some(Release::new("old", ClusterVersion::FIRST, newest).into());
     let cases = [
         (None, "must contain `hello`"),
         (Some(Hello { from: 1, ..hello() }), "two processes"),
-        (Some(Hello { release: Some(Default::default()), ..hello() }), "n2 cannot take part: cluster version"),
+        (Some(Hello { release: up_to(ClusterVersion::SECOND), ..hello() }), "n2 cannot take part: cluster version"),
+        (Some(Hello { release: up_to(ClusterVersion::FIRST), ..hello() }), "by one release at a time"),
     ];
     for (hello, why) in cases {
         let mut peer = PeerClient::new(channel(cluster.nodes[&1].local_addr()).await);

@@ -3,8 +3,8 @@
 
 Usage: tests/end-to-end/setup/close.py target/debug [OLD_PROGRAMS]
 
-With the programs of release 0.1.0, the test upgrades from them first. It also repeats each step, waits for the status
-to forget the last plain client, and opens the cluster again. That takes about 4 minutes.
+With the programs of the previous release, the test upgrades from them first. It also repeats each step, waits for the
+status to forget the last plain client, and opens the cluster again. That takes about 4 minutes.
 """
 
 import copy

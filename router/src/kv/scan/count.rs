@@ -10,7 +10,7 @@ use super::{PageContent, Scan, ScanRound};
 use crate::dispatch::RoutedRequest;
 use crate::replies::unexpected_answer;
 use fulcrum_api::task;
-use fulcrum_types::{Answer, Answered, ClusterVersion, Query, RequestError, ScanQuery, ScannedGroup, TraceContext};
+use fulcrum_types::{Answer, Answered, Query, RequestError, ScanQuery, ScannedGroup, TraceContext};
 use runs::{CountRead, Run, Runs};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -31,8 +31,7 @@ impl Scan {
         if self.content != PageContent::Count || self.limit != u64::MAX || self.assigned_map.is_none() {
             return false;
         }
-        let is_long = self.limit - self.merge.rows_left() >= MERGED_KEYS_PER_GROUP * self.merge.owners().count() as u64;
-        is_long && self.dispatch.table.view().map.cluster_version >= ClusterVersion::SECOND
+        self.limit - self.merge.rows_left() >= MERGED_KEYS_PER_GROUP * self.merge.owners().count() as u64
     }
 
     /// Counts the keys of one page, and moves the merge past them.

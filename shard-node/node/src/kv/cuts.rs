@@ -23,8 +23,8 @@ use fulcrum_cluster::key::validate_keys;
 use fulcrum_storage::{Generation, PinId, PinRoom, StorageError, Store, StoreSnapshot};
 use fulcrum_types::cut::{PIN_LEASE, READ_KEEP_EVERY, READ_PIN_LEASE};
 use fulcrum_types::{
-    Answer, ClusterVersion, CutAnswer, CutId, CutPause, CutPoint, CutRead, CutRetention, CutStep, Entry, GroupId,
-    Index, Level, Mono, PAUSE_FOREVER, Payload, Query, ReplicatedTime, RequestError, ScanQuery, codec,
+    Answer, CutAnswer, CutId, CutPause, CutPoint, CutRead, CutRetention, CutStep, Entry, GroupId, Index, Level, Mono,
+    PAUSE_FOREVER, Payload, Query, ReplicatedTime, RequestError, ScanQuery, codec,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -228,10 +228,6 @@ impl Cuts {
                 if id.is_restricted() && replica.log.is_primary() && !replica.machine.has_pause(*id) =>
             {
                 return self.admit_reader(*id, now);
-            }
-            // A client's token can cause this step during an upgrade, and a replica of version 1 cannot decode it.
-            CutStep::Leave { .. } if replica.machine.cluster_version() < ClusterVersion::SECOND => {
-                return Err(invalid("whole reads need cluster version 2; finalize the upgrade".into()));
             }
             CutStep::Release { readers } | CutStep::Leave { readers } => {
                 self.limit_release(readers);

@@ -81,9 +81,9 @@ async fn upgrade(order: Order) {
     let backup = Backup::create(&cluster.world, &load);
     old_command::assert_locks_exclude(&cluster.world);
     cluster.client.admin().scale_keyspace(BANK, 4).await.unwrap();
-    assert!(!claims_whole_reads(&cluster).await);
+    assert!(claims_whole_reads(&cluster).await);
     cluster.finalize().await;
-    fulcrum_test_support::eventually!("reads are whole", claims_whole_reads(&cluster).await);
+    assert!(claims_whole_reads(&cluster).await);
     cluster.split(BANK, 4).await;
     old_command::assert_locks_exclude(&cluster.world);
     cluster.assert_replicas_are_equal(1).await;

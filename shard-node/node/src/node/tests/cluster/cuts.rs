@@ -223,17 +223,6 @@ fn a_filling_disk_releases_the_pin_of_a_whole_read_before_a_costlier_snapshot() 
 }
 
 #[test]
-fn a_group_in_cluster_version_1_logs_no_leave() {
-    let mut world = world();
-    let primary = world.primary();
-    world.share(7, &[70]);
-    let leave = CutStep::Leave { readers: vec![CutId(70)] };
-    assert_eq!(world.ask(primary, step(leave.clone())).unwrap_err().code(), "INVALID");
-    world.upgrade();
-    assert_eq!(world.step(primary, leave), CutAnswer::Done);
-}
-
-#[test]
 #[ignore = "slow"]
 fn a_replica_pins_a_limited_number_of_snapshots() {
     let mut world = world();
