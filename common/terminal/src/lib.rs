@@ -4,12 +4,14 @@
 
 mod paint;
 mod progress;
+mod shell;
 mod table;
 mod text;
 mod units;
 
 pub use paint::Paint;
 pub use progress::ProgressDisplay;
+pub use shell::shell_quote;
 pub use table::Table;
 pub use text::{is_harmful, shorten, visible, visible_lines, width, wrap};
 pub use units::{bytes, count, names, number_of, percent, rate, span, words};
