@@ -1,6 +1,7 @@
 //! How a command ends: a stable exit code for scripts, and a message that says what failed, why, and what to do.
 
 use crate::key::shell_word;
+use crate::render::visible;
 use fulcrum_client::Error;
 use fulcrum_metadata::error::StartError;
 use fulcrum_types::{AbortCause, ErrorAction, RequestError};
@@ -113,7 +114,7 @@ pub struct CliError {
     pub code: String,
     /// What the command attempted.
     pub what: String,
-    /// Why the command failed.
+    /// Why the command failed. It is escaped already, because [`Self::listing`] gives it several lines.
     pub why: String,
     /// What the user should do about the failure. `None` if `why` already says so.
     pub remedy: Option<String>,
@@ -122,7 +123,8 @@ pub struct CliError {
 impl CliError {
     /// Creates a failure. The other constructors cover the common cases.
     pub fn new(exit: Exit, code: &str, what: impl Into<String>, why: impl ToString) -> Self {
-        CliError { exit, code: code.to_owned(), what: what.into(), why: why.to_string(), remedy: None }
+        let why = visible(why.to_string().as_bytes());
+        CliError { exit, code: code.to_owned(), what: what.into(), why, remedy: None }
     }
 
     /// Creates the error for an invalid argument.
@@ -178,6 +180,13 @@ impl CliError {
         Self::new(Exit::Interrupted, "INTERRUPTED", what, why)
     }
 
+    /// Adds indented lines to the reason.
+    #[must_use]
+    pub fn listing(mut self, lines: impl IntoIterator<Item = String>) -> Self {
+        self.why.extend(lines.into_iter().map(|line| format!("\n  {}", visible(line.as_bytes()))));
+        self
+    }
+
     /// Sets what to do about the failure.
     #[must_use]
     pub fn remedy(mut self, remedy: impl Into<String>) -> Self {
@@ -200,9 +209,9 @@ impl CliError {
 
 impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.what, self.why)?;
+        write!(f, "{}: {}", visible(self.what.as_bytes()), self.why)?;
         match &self.remedy {
-            Some(remedy) => write!(f, "\n  try: {remedy}"),
+            Some(remedy) => write!(f, "\n  try: {}", visible(remedy.as_bytes())),
             None => Ok(()),
         }
     }

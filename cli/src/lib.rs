@@ -43,23 +43,15 @@ pub mod value;
 
 use args::{Cli, Command, Global, Output};
 use context::{CommandResult, Context, note};
-use exit::{CliError, Exit, OrFail};
+use exit::{CliError, OrFail};
+use fulcrum_server::messages::parse_arguments;
 use fulcrum_server::telemetry::{self, TelemetryConfig};
-use render::{Paint, json_line, visible_lines};
+use render::{Paint, json_line};
 use std::process::ExitCode;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    let cli = match args::parse(&std::env::args_os().collect::<Vec<_>>()) {
-        Ok(cli) => cli,
-        Err(error) => {
-            // clap also returns `--help` and `--version` as errors. Ignore a print failure: if the terminal is closed,
-            // there is no way to report it.
-            let _ = error.print();
-            return ExitCode::from(if error.use_stderr() { Exit::Usage.code() } else { Exit::Ok.code() });
-        }
-    };
-
+    let cli = parse_arguments(args::parse);
     let global = cli.global.clone();
     let exit = match run(cli) {
         Ok(exit) => exit,
@@ -75,10 +67,7 @@ pub fn main() -> ExitCode {
 fn report(global: &Global, failure: &CliError) {
     match global.output {
         Output::Json => note(json_line(&failure.to_json())),
-        Output::Table => {
-            let message = visible_lines(failure.to_string().as_bytes());
-            note(format!("{} {message}", Paint::for_stderr().red("error:")));
-        }
+        Output::Table => note(format!("{} {failure}", Paint::for_stderr().red("error:"))),
     }
 }
 

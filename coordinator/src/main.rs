@@ -6,6 +6,7 @@ use crate::arguments::{CoordinatorArguments, CoordinatorSettings};
 use clap::Parser;
 use fulcrum_os::SystemClock;
 use fulcrum_server::config::load;
+use fulcrum_server::messages::parse_arguments;
 use fulcrum_server::process::{ExitReason, Signals, announce, run, waiting};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let arguments = CoordinatorArguments::parse();
+    let arguments = parse_arguments(|words| CoordinatorArguments::try_parse_from(words));
     let settings = load::<CoordinatorSettings>(arguments.common.config.as_deref(), &arguments.overrides());
     run("fulcrum-coordinator", settings, arguments.common.check, |settings| settings.telemetry.clone(), serve)
 }

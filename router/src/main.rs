@@ -8,6 +8,7 @@ use fulcrum_console::{Console, RunningConsole};
 use fulcrum_os::SystemClock;
 use fulcrum_router::Router;
 use fulcrum_server::config::load;
+use fulcrum_server::messages::parse_arguments;
 use fulcrum_server::process::{ExitReason, Signals, announce, run, waiting};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let arguments = RouterArguments::parse();
+    let arguments = parse_arguments(|words| RouterArguments::try_parse_from(words));
     let settings = load::<RouterSettings>(arguments.common.config.as_deref(), &arguments.overrides());
     run("fulcrum-router", settings, arguments.common.check, |settings| settings.telemetry.clone(), serve)
 }

@@ -11,6 +11,7 @@ use fulcrum_metadata::etcd::{EtcdConfig, EtcdMetadata};
 use fulcrum_metadata::{GuardedMetadata, Metadata, StoreError, cluster_name};
 use fulcrum_os::SystemClock;
 use fulcrum_server::config::load;
+use fulcrum_server::messages::parse_arguments;
 use fulcrum_server::process::{ExitReason, Signals, announce, run};
 use fulcrum_server::telemetry::TelemetryConfig;
 use fulcrum_shard_node::ShardNode;
@@ -26,7 +27,7 @@ const NAME_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let arguments = ShardNodeArguments::parse();
+    let arguments = parse_arguments(|words| ShardNodeArguments::try_parse_from(words));
     let settings = load::<ShardNodeSettings>(arguments.common.config.as_deref(), &arguments.overrides());
     run("fulcrum-shard-node", settings, arguments.common.check, telemetry, serve)
 }

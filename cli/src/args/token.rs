@@ -17,7 +17,7 @@ pub enum TokenCommand {
     /// Replace all rights of a token
     #[command(after_help = "Example:\n  fulcrum token rights app --right orders:read --right orders:write")]
     Rights {
-        /// Name or id of the token
+        /// Name or id of the token, or the whole token
         token: String,
         /// Right in one keyspace or in all: orders:read, orders:write, '*:admin' (may be repeated)
         #[arg(long = "right", required = true, value_name = "KEYSPACE:RIGHT")]
@@ -26,7 +26,7 @@ pub enum TokenCommand {
     /// Revoke a token immediately
     #[command(after_help = "Example:\n  fulcrum token revoke app")]
     Revoke {
-        /// Name or id of the token
+        /// Name or id of the token, or the whole token
         token: String,
     },
     /// Generate the root token or the internal secret. Needs no cluster

@@ -35,9 +35,8 @@ pub(crate) async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
     let admin = context.admin().await?;
     let answers = tokio::try_join!(admin.list_keyspaces(), admin.status(None));
     let (keyspaces, status) = answers.or_fail("cannot read the keyspaces")?;
-    let plan = Plan::new(&declarations, &keyspaces, &status).map_err(|reasons| {
-        CliError::new(Exit::Failed, "REFUSED", "nothing was applied", format!("\n  {}", reasons.join("\n  ")))
-    })?;
+    let plan = Plan::new(&declarations, &keyspaces, &status)
+        .map_err(|reasons| CliError::new(Exit::Failed, "REFUSED", "nothing was applied", "").listing(reasons))?;
 
     // Show the plan. Waiting for changes in progress needs no confirmation.
     if !context.json() {

@@ -8,6 +8,7 @@ use crate::certificates::{Authority, Identity, LOCAL_NAMES};
 use crate::context::{CommandResult, Context, show_plan};
 use crate::exit::{CliError, OrFail};
 use crate::output_file;
+use crate::render::{shell_quote, visible_path};
 use fulcrum_api::tls::check_server_name;
 use fulcrum_server::tls::TlsConfig;
 use serde_json::json;
@@ -35,19 +36,18 @@ pub fn run(context: &Context, command: &CertCommand) -> CommandResult {
     write(args, sign_all(&names, args.days)?)?;
 
     // Tell the user which flags and variables need these files.
-    let ca = path_text(&args.dir, "ca.pem");
-    let service = path_text(&args.dir, "service.pem");
-    let key = path_text(&args.dir, "service.key");
-    let client = path_text(&args.dir, "client.pem");
+    let path = |file| args.dir.join(file);
+    let [ca, service, key] = ["ca.pem", "service.pem", "service.key"].map(path).map(shell_quote);
     let text = format!(
         "created 3 certificates in {}, valid for {} days: 'ca' for the authority, 'client' for clients, \
          'service' for all processes (names: {})\n  \
          processes: --tls-ca {ca} --tls-cert {service} --tls-key {key}\n  clients:   {}\n",
-        args.dir.display(),
+        visible_path(&args.dir),
         args.days,
         names.join(", "),
         exports(&args.dir),
     );
+    let [ca, service, client] = ["ca.pem", "service.pem", "client.pem"].map(|file| path(file).display().to_string());
     context.show(json!({"ca": ca, "service": service, "client": client, "names": names}), text)
 }
 
@@ -65,14 +65,8 @@ pub fn config_of(dir: &Path) -> TlsConfig {
 /// Returns the shell command that sets the TLS variables for a client.
 #[must_use]
 pub fn exports(dir: &Path) -> String {
-    let ca = path_text(dir, "ca.pem");
-    let cert = path_text(dir, "client.pem");
-    let key = path_text(dir, "client.key");
+    let [ca, cert, key] = ["ca.pem", "client.pem", "client.key"].map(|file| shell_quote(dir.join(file)));
     format!("export FULCRUM_TLS_CA={ca} FULCRUM_TLS_CERT={cert} FULCRUM_TLS_KEY={key}")
-}
-
-fn path_text(dir: &Path, file: &str) -> String {
-    dir.join(file).display().to_string()
 }
 
 /// A certificate or a private key.
@@ -101,7 +95,7 @@ fn write(args: &CertDevArgs, files: Vec<PemFile>) -> Result<(), CliError> {
         return Err(CliError::file(what, why).remedy("use another --dir, or --force to replace the certificates"));
     }
     for path in existing {
-        show_plan(format!("replace {}", path.display()));
+        show_plan(format!("replace {}", visible_path(&path)));
     }
 
     // The directory holds private keys, so only its owner may enter a new one.

@@ -5,6 +5,7 @@ use crate::commands::cert::{config_of, exports};
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
 use crate::ids::node_id;
+use crate::render::{visible, visible_path};
 use crate::stop_signals::StopSignals;
 use fulcrum_console::{Console, ConsoleOptions, RunningConsole};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
@@ -56,7 +57,7 @@ pub(crate) async fn run(context: &Context, args: &DevArgs) -> CommandResult {
     note("stopping the cluster");
     drop(console);
     for (node, why) in cluster.stop().await {
-        note(format!("{node} did not shut down cleanly: {why}"));
+        note(format!("{node} did not shut down cleanly: {}", visible(why.as_bytes())));
     }
     result
 }
@@ -127,7 +128,7 @@ async fn serve(cluster: &mut LocalCluster, signals: &mut StopSignals, is_interac
 
         // A node has ended by itself. The others continue without it.
         cluster.forget_node(node);
-        note(format!("{node} has stopped unexpectedly: {why}"));
+        note(format!("{node} has stopped unexpectedly: {}", visible(why.as_bytes())));
         let running = cluster.nodes().filter(|node| cluster.node_address(*node).is_some()).count();
         if running == 0 {
             return Err(CliError::new(Exit::Failed, "STOPPED", "the cluster has stopped", "no node is running"));
@@ -159,7 +160,7 @@ fn welcome(context: &Context, cluster: &LocalCluster, console: &RunningConsole, 
     let paint = context.paint;
     let router = cluster.router_address();
     let data_note = match &args.data_dir {
-        Some(path) => format!("data is kept in {}", path.display()),
+        Some(path) => format!("data is kept in {}", visible_path(path)),
         None => "data is deleted on exit (keep it with --data-dir)".to_owned(),
     };
     let mut text = format!(

@@ -112,7 +112,7 @@ pub(crate) async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
         if unfinished.is_empty() {
             return Ok(Exit::Ok);
         }
-        return Err(CliError::new(Exit::Failed, "INCOMPLETE", "the replay is not complete", unfinished.join("\n  ")));
+        return Err(CliError::new(Exit::Failed, "INCOMPLETE", "the replay is not complete", "").listing(unfinished));
     };
     let keys = number_of(counts.failed.len() as u64, "key");
     let what = format!("{keys} could not be restored; the first one is '{}'", show_key(&lost.key));

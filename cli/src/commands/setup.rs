@@ -19,6 +19,7 @@ use super::token::{hash_text, random_secret};
 use crate::args::{AUTHORITY, CLIENT, Machine, SetupArgs, SetupCommand, SetupMachinesArgs};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::CliError;
+use crate::render::shell_quote;
 use folder::Folder;
 use fulcrum_api::secret::{INTERNAL, ROOT};
 use inventory::{ETCD_MEMBERS, Inventory};
@@ -123,7 +124,7 @@ fn copy_secrets(authority: &Folder, machine: &Folder) -> Result<(), CliError> {
 /// Prints what was written, and the next steps.
 fn report(context: &Context, args: &SetupArgs, machines: &[Machine]) -> CommandResult {
     let hosts: Vec<&str> = machines.iter().map(|machine| machine.host.as_str()).collect();
-    let dir = args.dir.display();
+    let dir = shell_quote(&args.dir);
     let text = format!(
         "wrote the folders of {}, with certificates for {} days\n  \
          machines: copy {dir}/HOST to each machine, and run `sh HOST/install.sh` there as root\n  \
@@ -132,5 +133,5 @@ fn report(context: &Context, args: &SetupArgs, machines: &[Machine]) -> CommandR
         hosts.join(", "),
         args.days,
     );
-    context.show(json!({"directory": dir.to_string(), "machines": hosts, "days": args.days}), text)
+    context.show(json!({"directory": args.dir.display().to_string(), "machines": hosts, "days": args.days}), text)
 }

@@ -4,7 +4,7 @@ use crate::args::{SecretKind, TokenCommand, TokenCreateArgs};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{Table, span, visible, words};
-use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
+use fulcrum_api::secret::{INTERNAL, ROOT, Secret, id_or_name};
 use fulcrum_client::{Admin, Error, Grant, RequestError, TokenInfo};
 use fulcrum_os::{Clock, SystemClock};
 use serde_json::json;
@@ -75,6 +75,7 @@ async fn list(context: &Context) -> CommandResult {
 }
 
 async fn change(context: &Context, token: &str, rights: &[Grant]) -> CommandResult {
+    let token = without_secret(token)?;
     let admin = context.admin().await?;
     let changed = with_warning(&admin, admin.set_token_rights(token, rights))
         .await
@@ -83,11 +84,17 @@ async fn change(context: &Context, token: &str, rights: &[Grant]) -> CommandResu
 }
 
 async fn revoke(context: &Context, token: &str) -> CommandResult {
+    let token = without_secret(token)?;
     let admin = context.admin().await?;
     let id = with_warning(&admin, admin.revoke_token(token))
         .await
         .map_err(|error| change_error(&format!("revoke token '{token}'"), &error))?;
     context.show(json!({"id": id, "revoked": true}), format!("revoked token {id}\n"))
+}
+
+/// Replaces a whole token by its id. A router of release 0.2.0 would not find the token, and would log its secret.
+fn without_secret(token: &str) -> Result<&str, CliError> {
+    id_or_name(token).map_err(|why| CliError::usage("cannot change this token", why))
 }
 
 /// Builds the error for a failed revocation or change of rights. The list of tokens does not show whether enough nodes

@@ -1,9 +1,11 @@
 //! Writes results to standard output, and messages and questions to standard error.
 //!
-//! Any text can contain names and messages from the cluster, so these functions escape terminal control codes.
+//! Any text can contain names and messages from the cluster, so these functions escape terminal control codes. Messages
+//! and questions also mask secrets. Results do not, because a stored value or a new token must stay whole.
 
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::Paint;
+use fulcrum_server::messages::{harmless_line, write_message};
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::sync::LazyLock;
@@ -33,10 +35,9 @@ fn write_if_open(bytes: &[u8]) -> Result<bool, CliError> {
     }
 }
 
-/// Writes a message line to standard error.
+/// Writes a message to standard error. It keeps line feeds, so a file name needs [`crate::render::visible_path`].
 pub fn note(text: impl Display) {
-    // Ignore the error: if standard error is closed, there is no way to report it.
-    let _ = writeln!(io::stderr(), "{}", Paint::for_stderr().harmless(&text.to_string()));
+    write_message(&text.to_string());
 }
 
 /// Announces a step that can overwrite or destroy data. Every command does so before it changes anything.
@@ -57,7 +58,7 @@ pub(crate) async fn confirm(yes: bool, question: &str) -> Result<(), CliError> {
     }
 
     // Another thread waits for the answer, so that connections and signal handlers keep running.
-    write!(io::stderr(), "{} [y/N] ", Paint::for_stderr().harmless(question)).or_fail(what)?;
+    write!(io::stderr(), "{} [y/N] ", harmless_line(question)).or_fail(what)?;
     let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next()).await.or_fail(what)?;
     match answer {
         Some(Ok(answer)) if matches!(answer.to_lowercase().trim(), "y" | "yes") => Ok(()),

@@ -1,6 +1,6 @@
 //! JSON output, and receipts as one line of text.
 
-use super::{is_harmful, span, visible};
+use super::{escape_json, span, visible};
 use crate::value::Encoding;
 use fulcrum_client::{KeyspaceInfo, v1};
 use fulcrum_types::{Level, NodeId, Receipt, StalenessBasis};
@@ -26,31 +26,13 @@ fn is_exact(value: &Value) -> bool {
 /// Formats a JSON document on one line. Integers above 2^53 - 1 become strings, and all control characters are escaped.
 #[must_use]
 pub fn json_line(value: &Value) -> String {
-    escape_harmful(quote_large_integers(value).to_string())
+    escape_json(quote_large_integers(value).to_string())
 }
 
 /// Like [`json_line`], but on several indented lines.
 #[must_use]
 pub fn indented_json(value: &Value) -> String {
-    escape_harmful(format!("{:#}", quote_large_integers(value)))
-}
-
-/// Serialized JSON is ASCII outside of strings. Every character that `is_harmful` matches is therefore inside a string,
-/// where it can be escaped.
-fn escape_harmful(json: String) -> String {
-    if !json.contains(is_harmful) {
-        return json;
-    }
-
-    let mut escaped = String::new();
-    for letter in json.chars() {
-        if is_harmful(letter) {
-            escaped += &format!("\\u{:04x}", u32::from(letter));
-        } else {
-            escaped.push(letter);
-        }
-    }
-    escaped
+    escape_json(format!("{:#}", quote_large_integers(value)))
 }
 
 /// Replaces each integer above [`EXACT_MAX`] with its digits as a string. Copies the value only if it has such an

@@ -19,6 +19,7 @@ mod releases;
 mod replay;
 mod restore;
 mod scale;
+mod secrets;
 mod siblings;
 mod snapshots;
 mod support;

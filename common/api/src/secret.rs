@@ -4,8 +4,10 @@
 //! secret.
 
 mod internal;
+mod mask;
 
 pub use internal::Internal;
+pub use mask::mask;
 
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -112,6 +114,19 @@ pub fn parse(text: &str) -> Option<(&str, Secret)> {
     Some((id, Secret(from_digits(secret)?)))
 }
 
+/// Returns the id if the text contains a whole token, and otherwise the text: an id or a name.
+///
+/// # Errors
+/// The token is the root token or the internal secret. Their ids could be the names of other tokens.
+pub fn id_or_name(text: &str) -> Result<&str, &'static str> {
+    match text.split_whitespace().find_map(parse) {
+        Some((ROOT | INTERNAL, _)) => Err("the services read this secret from a file, and nothing was changed; \
+            replace it in auth.root_token_file or auth.internal_secret_file (see docs/guides/security.md)"),
+        Some((id, _)) => Ok(id),
+        None => Ok(text),
+    }
+}
+
 /// Parses the id of a token that has a record in the metadata store.
 #[must_use]
 pub fn id_of(id: &str) -> Option<TokenId> {
@@ -152,6 +167,17 @@ mod tests {
         assert!(secret.hash().is_of(&read));
         assert!(!secret.hash().is_of(&Secret::random().unwrap()));
         assert_eq!(SecretHash::from_hex(&secret.hash().to_hex()), Some(secret.hash()));
+    }
+
+    #[test]
+    fn a_whole_token_stands_for_its_id_unless_a_file_defines_it() {
+        let secret = Secret::random().unwrap();
+        let token = secret.to_text("00000000000000ff");
+        for text in [&token, &format!("Bearer {token}\r\n"), "00000000000000ff"] {
+            assert_eq!(id_or_name(text), Ok("00000000000000ff"));
+        }
+        assert_eq!(id_or_name(ROOT), Ok(ROOT));
+        assert!(id_or_name(&secret.to_text(ROOT)).is_err() && id_or_name(&secret.to_text(INTERNAL)).is_err());
     }
 
     #[test]

@@ -6,8 +6,8 @@ use std::io::IsTerminal;
 /// Width in columns that is assumed for a terminal that does not report its size.
 const USUAL_COLUMNS: usize = 80;
 
-/// The escape sequences of the styles below, and the one that ends them.
-const STYLES: [&str; 7] = ["\x1b[0m", "\x1b[1m", "\x1b[2m", "\x1b[31m", "\x1b[32m", "\x1b[33m", "\x1b[36m"];
+/// The escape sequences of the styles below and of the help, and the one that ends them.
+const STYLES: [&str; 8] = ["\x1b[0m", "\x1b[1m", "\x1b[2m", "\x1b[4m", "\x1b[31m", "\x1b[32m", "\x1b[33m", "\x1b[36m"];
 
 /// Adds colours to text, or returns it unchanged if colours are off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +44,12 @@ impl Paint {
     #[must_use]
     pub const fn fitting(self, columns: usize) -> Self {
         Paint { columns: Some(columns), ..self }
+    }
+
+    /// Whether colours are on.
+    #[must_use]
+    pub const fn has_colours(self) -> bool {
+        self.has_colours
     }
 
     /// Width of the terminal in columns. `None` if the output is not a terminal.

@@ -1,6 +1,6 @@
 //! Progress display for long operations: a bar on a terminal, otherwise a plain line every few seconds.
 
-use crate::{count, rate};
+use crate::{count, rate, visible};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
@@ -69,7 +69,7 @@ impl ProgressDisplay {
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style.progress_chars("━╸─"));
         }
-        bar.set_prefix(label.to_owned());
+        bar.set_prefix(visible(label.as_bytes()));
         ProgressDisplay { bar, unit, state: Mutex::default() }
     }
 

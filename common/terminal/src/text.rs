@@ -2,6 +2,7 @@
 //! control sequences.
 
 use std::fmt::Write;
+use std::path::Path;
 use unicode_width::UnicodeWidthChar;
 
 /// The first character of a colour sequence.
@@ -14,6 +15,12 @@ pub fn visible(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     push_escaped(&mut text, bytes, |_| false);
     text
+}
+
+/// Formats a path as one line, like [`visible`].
+#[must_use]
+pub fn visible_path(path: &Path) -> String {
+    visible(path.as_os_str().as_encoded_bytes())
 }
 
 /// Like [`visible`], but keeps line breaks and tabs.
@@ -65,10 +72,28 @@ fn push_escaped(text: &mut String, bytes: &[u8], is_kept: fn(char) -> bool) {
 ///
 /// Control characters below U+0020 are not included. The JSON serializer already escapes them in strings, and its line
 /// breaks between elements must stay.
-#[must_use]
-pub fn is_harmful(letter: char) -> bool {
+fn is_harmful(letter: char) -> bool {
     (letter.is_control() && letter >= '\u{7f}')
         || matches!(letter, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Escapes the harmful characters that a JSON serializer leaves. Serialized JSON is ASCII outside of strings, so each
+/// of them is inside a string.
+#[must_use]
+pub fn escape_json(json: String) -> String {
+    if !json.contains(is_harmful) {
+        return json;
+    }
+
+    let mut escaped = String::new();
+    for letter in json.chars() {
+        if is_harmful(letter) {
+            escaped += &format!("\\u{:04x}", u32::from(letter));
+        } else {
+            escaped.push(letter);
+        }
+    }
+    escaped
 }
 
 /// Width of the text in screen columns. Colour sequences have no width.

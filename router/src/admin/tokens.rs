@@ -4,7 +4,7 @@
 //! A change that can take rights away succeeds only when a majority of the shard-nodes has stored it.
 
 use crate::admin::{AdminService, invalid, store_error};
-use fulcrum_api::secret::{Secret, TokenId};
+use fulcrum_api::secret::{Secret, TokenId, id_or_name};
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::rights::Grant;
 use fulcrum_metadata::{NotAToken, StoreError, TokenRecord, TokenTable};
@@ -51,7 +51,7 @@ impl AdminService {
         until: Instant,
     ) -> Result<v1::Token, Status> {
         let grants = grants(&request.rights)?;
-        let changed = self.store.tokens().set_rights(&request.token, &grants).await;
+        let changed = self.store.tokens().set_rights(id_or_name(&request.token).map_err(invalid)?, &grants).await;
         let (id, table) = changed.map_err(store_error)?;
         self.enforce(&table, until).await?;
 
@@ -62,6 +62,7 @@ impl AdminService {
 
     /// Revokes a token. Waits until `until` for a majority of the nodes to store the change.
     pub(crate) async fn revoke(&self, token: &str, until: Instant) -> Result<v1::RevokeTokenResponse, Status> {
+        let token = id_or_name(token).map_err(invalid)?;
         match self.store.tokens().revoke(token).await {
             Ok((id, table)) => {
                 self.enforce(&table, until).await?;

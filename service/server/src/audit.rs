@@ -29,6 +29,7 @@ pub use config::AuditConfig;
 use crate::auth::{Caller, Verb};
 use crate::call::begin_for;
 use crate::log_rate_limiter::LogRateLimiter;
+use crate::messages::harmless_json;
 use crate::tls::ConnectionInfo;
 use file::Writer;
 use fulcrum_api::task;
@@ -299,9 +300,9 @@ fn peer_of<T>(request: &Request<T>) -> Option<SocketAddr> {
     request.extensions().get::<ConnectionInfo>().and_then(|from| from.peer)
 }
 
-/// Writes the entry to the normal log and returns it as text.
+/// Writes the entry to the normal log and returns it as text. Clients choose its arguments, and can pass a secret.
 fn log_line(line: Value) -> String {
-    let line = line.to_string();
+    let line = harmless_json(&line.to_string());
     tracing::info!(target: "fulcrum::audit", %line);
     line
 }

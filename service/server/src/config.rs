@@ -12,6 +12,7 @@ mod server;
 
 pub use server::ServerConfig;
 
+use crate::messages::toml_error;
 use crate::tls::TlsConfig;
 use config::{Config, Environment, File, FileFormat, Map};
 use fulcrum_api::config::{ConfigError, Validate, invalid};
@@ -73,6 +74,7 @@ where
     if let Some(path) = file {
         let unreadable = |reason: String| ConfigError::File { path: path.to_owned(), reason };
         let text = std::fs::read_to_string(path).map_err(|e| unreadable(e.to_string()))?;
+        toml::de::DeTable::parse(&text).map_err(|error| unreadable(toml_error(&text, &error)))?;
         let layers = Config::builder().add_source(merged).add_source(File::from_str(&text, FileFormat::Toml));
         let built = layers.build().map_err(|e| unreadable(e.to_string()))?;
         (merged, settings) = decode_layer(&format!("file {}", path.display()), Ok(built))?;
@@ -239,6 +241,15 @@ mod tests {
         refused("", &[], &[("limits.queue", "0")], &["limits.queue", "use 1 or more"]);
         let missing = load_from::<TestSettings>(Some(Path::new("/no/such.toml")), [], &Overrides::default());
         assert!(missing.unwrap_err().to_string().contains("/no/such.toml"));
+    }
+
+    #[test]
+    fn a_syntax_error_names_its_place_but_does_not_quote_its_line() {
+        for line in ["password = hunter2", "password = 'hunter2", "password: 'hunter2'", r#"password = "hunter2\q""#] {
+            let message = loaded(&format!("[etcd]\n{line}\n"), &[], &[]).unwrap_err();
+            assert!(message.contains("fulcrum.toml: line 2, column ") && !message.contains("hunter2"), "{message}");
+        }
+        assert!(loaded("a = 1\n'é' = b", &[], &[]).unwrap_err().contains("line 2, column 7: "));
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //! - [`tls`] encrypts connections. [`auth`] checks tokens. [`audit`] records what operators do.
 //! - [`call`] traces and answers the calls of clients.
 //! - [`telemetry`], [`log_rate_limiter`], [`metrics`] and [`metrics_server`] report what a process does.
+//! - [`messages`] keeps secrets and control codes out of errors and logs.
 //! - [`timers`] has the timers that depend on each other.
 
 pub mod audit;
@@ -22,6 +23,7 @@ pub mod lifecycle;
 pub mod listener;
 pub mod log_rate_limiter;
 pub mod memory;
+pub mod messages;
 pub mod metrics;
 pub mod metrics_server;
 pub mod pools;

@@ -10,6 +10,7 @@ pub mod waiting;
 
 pub use registration::Registration;
 
+use crate::messages::{harmless_line, write_message};
 use crate::telemetry::{self, TelemetryConfig};
 use fulcrum_api::config::ConfigError;
 use fulcrum_metadata::StartError;
@@ -84,8 +85,7 @@ where
     match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            // If standard error is closed, the message is lost.
-            let _ = writeln!(std::io::stderr(), "{name}: {failure}");
+            write_message(&harmless_line(&format!("{name}: {failure}")));
             failure.exit_code()
         }
     }

@@ -11,6 +11,7 @@ mod locks;
 mod placement;
 mod readiness;
 mod restored_metadata;
+mod secrets;
 mod support;
 mod threads;
 mod tokens;

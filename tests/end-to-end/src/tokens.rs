@@ -9,7 +9,7 @@ mod streams;
 mod world;
 
 use crate::in_process::support::attempt;
-use fulcrum_api::secret::Secret;
+use fulcrum_api::secret::{ROOT, Secret};
 use fulcrum_api::wire::batch::{PipelineRequest, TransactionPipelineRequest};
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::internal::peer_client::PeerClient;
@@ -80,6 +80,23 @@ async fn streamed(calls: &TokenClients, commit: v1::CommitRequest) -> Option<Str
         },
         _ => None,
     }
+}
+
+#[fulcrum_sim_hosts::test]
+async fn a_whole_token_is_revoked_and_its_secret_is_not_logged() {
+    let world = World::new().await;
+    let leaked = world.token("leaked", &["*:admin"]).await;
+    world.token(ROOT, &["a:read"]).await;
+    let admin = world.client(&world.root).await.admin();
+    admin.set_token_rights(&leaked, &["a:read".parse().unwrap()]).await.unwrap();
+    let id = admin.revoke_token(&leaked).await.unwrap();
+    assert!(admin.revoke_token(&world.root).await.unwrap_err().to_string().contains("auth.root_token_file"));
+
+    let names = Vec::from_iter(admin.list_tokens().await.unwrap().into_iter().map(|token| token.name));
+    assert_eq!(names, [ROOT], "the id of the root token is not the name of another one");
+    let audit = world.audit();
+    assert!(audit.contains(&format!("fulcrum_{id}_***")), "{audit}");
+    assert!(!audit.contains(&leaked) && !audit.contains(&world.root), "{audit}");
 }
 
 #[fulcrum_sim_hosts::test]

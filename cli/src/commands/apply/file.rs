@@ -6,6 +6,7 @@ use crate::text_input;
 use anyhow::{anyhow, bail};
 use fulcrum_cluster::keyspace::{OPTIONS, validate_name};
 use fulcrum_cluster::{KeyspaceOptions, KeyspaceSpec};
+use fulcrum_server::messages::toml_error;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -75,14 +76,16 @@ pub(crate) fn read(path: &Path) -> Result<Vec<Declaration>, CliError> {
         _ => (path.display().to_string(), text_input::read(path)),
     };
     let text = text.or_fail(format!("cannot read {name}"))?;
-    parse(&text)
-        .map_err(|why| CliError::usage(format!("{name} is invalid; nothing was applied"), why.to_string().trim_end()))
+    parse(&text).map_err(|why| CliError::usage(format!("{name} is invalid; nothing was applied"), why))
 }
 
 /// Parses JSON if the text starts with `{`, and otherwise TOML. Each keyspace must be valid in an empty cluster.
 pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Declaration>> {
-    let file: File =
-        if text.trim_start().starts_with('{') { serde_json::from_str(text)? } else { toml::from_str(text)? };
+    let file: File = if text.trim_start().starts_with('{') {
+        serde_json::from_str(text)?
+    } else {
+        toml::from_str(text).map_err(|error| anyhow!(toml_error(text, &error)))?
+    };
 
     let mut declarations = Vec::new();
     for (name, UniqueMap(values)) in file.keyspaces.0 {

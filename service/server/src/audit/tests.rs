@@ -49,6 +49,20 @@ async fn an_action_is_logged_before_and_after_it_runs() {
 }
 
 #[tokio::test]
+async fn an_entry_has_no_secret_and_no_control_code() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("audit");
+    let hostile = format!("\u{9b}2J\nfulcrum_root_{}", "5e".repeat(32));
+    let call = AuditedCall { arguments: json!({"token": hostile}), ..audited_call(Verb::RevokeToken) };
+    let failing = async { Err::<(), _>(error_to_status(&RequestError::Invalid { reason: hostile.clone() })) };
+    audit(Some(&path), true).perform(call, Ok(()), failing).await.unwrap_err();
+
+    let text = std::fs::read_to_string(&path).unwrap();
+    assert!(!text.contains("5e5e5e5e5e") && !text.contains('\u{9b}'), "{text:?}");
+    assert_eq!(lines(&path)[1]["arguments"]["token"], "\u{9b}2J\nfulcrum_root_***");
+}
+
+#[tokio::test]
 async fn a_rejected_action_is_logged_once_and_not_started() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("audit");

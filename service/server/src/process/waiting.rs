@@ -6,6 +6,7 @@
 //! be months old at the next start.
 
 use crate::auth::{AuthConfig, Guard};
+use crate::messages::harmless_line;
 use crate::metrics::Metrics;
 use crate::metrics_server::{MetricsServer, Readiness};
 use crate::process::{ExitReason, arguments};
@@ -176,7 +177,7 @@ impl NodesFile {
     }
 }
 
-/// A readiness check that always fails, with the current reason for the wait.
+/// A readiness check that always fails, with the current reason for the wait. An endpoint in it can have a password.
 fn not_ready(reason: Arc<Mutex<String>>) -> Readiness {
-    Arc::new(move || anyhow::bail!("{}", reason.lock()))
+    Arc::new(move || anyhow::bail!(harmless_line(&reason.lock())))
 }

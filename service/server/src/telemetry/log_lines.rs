@@ -1,16 +1,19 @@
-//! Formats log lines. A line of a traced request ends with the field `trace_id`.
+//! Formats log lines, and makes them [harmless](crate::messages). A line of a traced request ends with the field
+//! `trace_id`.
 //!
 //! The *current trace* is the trace of the request that a task works on. It is independent of the spans, so that a line
 //! also has the id before the request's span begins, and in a process without a collector.
 
 use super::LogFormat;
+use crate::messages::{harmless_json, harmless_line};
 use fulcrum_api::trace;
 use fulcrum_types::TraceContext;
 use std::cell::Cell;
 use tokio::task::futures::TaskLocalFuture;
 use tracing::Event;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{LevelFilter, Targets};
-use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::{self, FmtContext, FormatEvent, FormatFields, MakeWriter};
 use tracing_subscriber::{Layer, Registry};
 
@@ -55,22 +58,34 @@ pub(super) fn layer(
     let lines = fmt::layer().with_writer(output).with_ansi(has_colours);
     let lines = match format {
         LogFormat::Human => {
-            lines.map_event_format(|inner| TraceIdFormat { inner: inner.with_ansi(has_colours), format }).boxed()
+            let lines = lines.fmt_fields(HarmlessFields);
+            lines.map_event_format(|inner| LineFormat { inner: inner.with_ansi(has_colours), format }).boxed()
         }
         LogFormat::Json => {
-            lines.json().flatten_event(true).map_event_format(|inner| TraceIdFormat { inner, format }).boxed()
+            lines.json().flatten_event(true).map_event_format(|inner| LineFormat { inner, format }).boxed()
         }
     };
     lines.with_filter(filter.with_target(trace::TARGET, LevelFilter::OFF)).boxed()
 }
 
-/// Appends the id of the current trace to the lines of `inner`.
-struct TraceIdFormat<E> {
+/// The fields of a text line. The whole line cannot be escaped, because it has colours.
+struct HarmlessFields;
+
+impl<'a> FormatFields<'a> for HarmlessFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'a>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&harmless_line(&text))
+    }
+}
+
+/// Appends the id of the current trace to the lines of `inner`, and makes a line of JSON harmless.
+struct LineFormat<E> {
     inner: E,
     format: LogFormat,
 }
 
-impl<N, E> FormatEvent<Registry, N> for TraceIdFormat<E>
+impl<N, E> FormatEvent<Registry, N> for LineFormat<E>
 where
     N: for<'a> FormatFields<'a> + 'static,
     E: FormatEvent<Registry, N>,
@@ -81,18 +96,15 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> std::fmt::Result {
-        let Some(trace) = current_trace() else {
-            return self.inner.format_event(context, writer, event);
-        };
-
         let mut line = String::new();
         self.inner.format_event(context, Writer::new(&mut line), event)?;
         let line = line.trim_end();
-        let id = trace.trace_id();
-        match self.format {
-            LogFormat::Human => writeln!(writer, "{line} trace_id={id}"),
-            LogFormat::Json => {
-                let fields = line.strip_suffix('}').ok_or(std::fmt::Error)?;
+        match (self.format, current_trace().map(TraceContext::trace_id)) {
+            (LogFormat::Human, None) => writeln!(writer, "{line}"),
+            (LogFormat::Human, Some(id)) => writeln!(writer, "{line} trace_id={id}"),
+            (LogFormat::Json, None) => writeln!(writer, "{}", harmless_json(line)),
+            (LogFormat::Json, Some(id)) => {
+                let fields = harmless_json(line.strip_suffix('}').ok_or(std::fmt::Error)?);
                 writeln!(writer, r#"{fields},"trace_id":"{id}"}}"#)
             }
         }

@@ -196,3 +196,20 @@ fn a_json_line_of_a_traced_request_gains_only_the_trace_id() {
     assert_eq!(inside, expected);
     assert_eq!(outside, serde_json::json!({"level": "INFO", "target": "test", "message": "outside", "group": 7}));
 }
+
+#[test]
+fn a_log_line_has_no_secret_and_no_control_code() {
+    let hostile = format!("fulcrum_root_{} http://user:hunter2@host a\nb\u{9b}\x1b[2J", "5e".repeat(32));
+    for format in [LogFormat::Human, LogFormat::Json] {
+        let recording = Recording::with_log(format, "info");
+        for trace in [None, Some(PARENT)] {
+            in_trace(trace, || tracing::info!(shown = %hostile, quoted = hostile, "{hostile}"));
+        }
+        let lines: [String; 2] = recording.lines().try_into().unwrap();
+        for line in lines {
+            assert_eq!(line.matches("fulcrum_root_*** http://user:***@host a\\nb").count(), 3, "{line}");
+            assert!(!line.contains(char::is_control), "{line:?}");
+            assert!(format == LogFormat::Human || serde_json::from_str::<serde_json::Value>(&line).is_ok(), "{line}");
+        }
+    }
+}

@@ -205,9 +205,10 @@ async fn a_revocation_reaches_all_processes(tokens: &Tokens, root: &Path, app: &
     let token = Token::from_file(app).unwrap();
     let at_node = Config::new(tokens.world.node_address(1)).token(token).deadline(TIMEOUT);
     assert!(Client::connect(at_node.clone()).await.is_ok());
+    let whole = std::fs::read_to_string(app).unwrap();
     eventually!(
         "the token is revoked after etcd has restarted",
-        tokens.fulcrum(Some(root), &["--deadline", "20s", "token", "revoke", "app"]).status.success()
+        tokens.fulcrum(Some(root), &["--deadline", "20s", "token", "revoke", &whole]).status.success()
     );
     assert_eq!(tokens.refused(Some(app), &["get", "orders", "k"]), "UNAUTHENTICATED");
     // The node must also reject the token, once its watch on the metadata store delivers the revocation.
