@@ -97,12 +97,13 @@ pub struct BackupVerifyArgs {
 }
 
 /// Arguments of `fulcrum backup restore`.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct BackupRestoreArgs {
     /// Directory of a backup or of several ones, or s3://BUCKET/PREFIX
     pub directory: PathBuf,
     /// Restore the last moment up to this time: 2027-01-02T14:31:00Z, 2027-01-02T15:31:00+01:00, '5m ago' or -5m. A
-    /// time inside a gap or after the newest moment is refused
+    /// time inside a gap or after the newest moment is refused. Only the exact time of a moment accepts keyspaces with
+    /// older data
     #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "newest", allow_hyphen_values = true)]
     pub at: RestoreTime,
     /// Write only the absent keys with this prefix into one existing keyspace, and report the others. '' selects all

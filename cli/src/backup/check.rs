@@ -1,4 +1,4 @@
-//! Checks a backup without a cluster. All files must match the manifest, and the directory must contain no other files.
+//! Checks a backup without a cluster. All files must match the manifest, and none may seem to be part of another backup.
 //!
 //! There are three checks of increasing cost:
 //!
@@ -158,7 +158,7 @@ impl Backup {
             }
         }
 
-        self.unlisted_files().into_iter().next()
+        self.misplaced_files().next()
     }
 
     /// Checks all data files against the manifest, and returns all problems. Stops when the storage fails. Calls
@@ -180,16 +180,25 @@ impl Backup {
             }
         }
 
-        problems.extend(self.unlisted_files());
+        problems.extend(self.misplaced_files());
         problems
     }
 
+    /// Reports the unlisted files that show damage: two backups were mixed, or increments were moved or renamed. Nothing
+    /// reads the others, such as notes, so they must not stop a restore.
+    fn misplaced_files(&self) -> impl Iterator<Item = Problem> {
+        self.unlisted_files().filter(|Problem { file: name, .. }| {
+            file::is_name(name) || name.ends_with(".changes") || name.to_lowercase().starts_with(INCREMENTS)
+        })
+    }
+
     /// Reports files that the manifest does not list.
-    fn unlisted_files(&self) -> Vec<Problem> {
+    pub(super) fn unlisted_files(&self) -> impl Iterator<Item = Problem> {
         let files = self.manifest.files().map(|file| file.name.as_str());
         let listed: BTreeSet<&str> = files.chain([MANIFEST, MANIFEST_SUM, INCREMENTS]).collect();
-        let unlisted = self.listing.keys().filter(|name| !listed.contains(name.as_str()) && !name.starts_with(CLAIM));
-        unlisted.map(|name| Problem::damaged(name, "the manifest does not list it", REMOVE)).collect()
+        let unlisted =
+            self.listing.keys().filter(move |name| !listed.contains(name.as_str()) && !name.starts_with(CLAIM));
+        unlisted.map(|name| Problem::damaged(name, "the manifest does not list it", REMOVE))
     }
 }
 

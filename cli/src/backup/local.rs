@@ -1,7 +1,9 @@
 //! Backups on a disk. A backup is written to `NAME.partial`, and renamed after everything is synced.
 
-use super::storage::{Directory, Entry, Listing, Storage, already_exists};
+use super::storage::{Directory, Entry, Listing, Storage, already_exists, is_clutter};
+use crate::render::visible_path;
 use bytes::Bytes;
+use std::ffi::OsString;
 use std::fmt;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -27,7 +29,7 @@ pub struct LocalDirectory {
 
 /// Returns a closure that adds `path` to an I/O error.
 fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
-    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", visible_path(path)))
 }
 
 fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
@@ -60,7 +62,7 @@ impl LocalDirectory {
         let partial = self.partial_path();
         let mut reason = "no such directory".to_owned();
         if partial.exists() {
-            reason += &format!(", but {} exists: the backup was never finished", partial.display());
+            reason += &format!(", but {} exists: the backup was never finished", visible_path(&partial));
         }
         io::Error::new(ErrorKind::NotFound, reason)
     }
@@ -68,11 +70,15 @@ impl LocalDirectory {
 
 impl fmt::Display for LocalDirectory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.path.display().fmt(f)
+        f.write_str(&visible_path(&self.path))
     }
 }
 
 impl Storage for LocalDirectory {
+    fn location(&self) -> OsString {
+        self.path.clone().into()
+    }
+
     fn child(&self, name: &str) -> Directory {
         Self::at(&self.path.join(name))
     }
@@ -97,6 +103,7 @@ impl Storage for LocalDirectory {
             };
             listing.insert(entry.file_name().to_string_lossy().into_owned(), kind);
         }
+        listing.retain(|name, _| !is_clutter(name));
         Ok(listing)
     }
 

@@ -9,7 +9,7 @@
 mod retries;
 
 use super::file::ARCHIVED;
-use super::storage::{CLAIM, Directory, Entry, Listing, Storage, already_exists};
+use super::storage::{CLAIM, Directory, Entry, Listing, Storage, already_exists, is_clutter};
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use fulcrum_api::tls::material;
@@ -62,7 +62,8 @@ fn install_default_provider() {
 pub(super) fn open(location: &str) -> anyhow::Result<Directory> {
     let (bucket, path) = location.split_once('/').unwrap_or((location, ""));
     if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)) {
-        bail!("'{bucket}' is not the name of a bucket; use s3://BUCKET/PREFIX");
+        // The text can be the start of `KEY:SECRET@BUCKET`, in which the secret is no longer recognisable.
+        bail!("the name of the bucket is invalid; use s3://BUCKET/PREFIX");
     }
     let path = Path::parse(path)?;
     Ok(Arc::new(Prefix::new(build_client(bucket)?, bucket, path)?))
@@ -245,7 +246,8 @@ impl Storage for Prefix {
     }
 
     fn list(&self) -> io::Result<Listing> {
-        let entries = self.entries()?;
+        let mut entries = self.entries()?;
+        entries.retain(|name, _| !is_clutter(name));
         if entries.is_empty() {
             return Err(io::Error::new(ErrorKind::NotFound, "no object has this prefix"));
         }

@@ -51,7 +51,7 @@ pub fn names(series: &Directory) -> io::Result<Vec<String>> {
     Ok(entries.filter(|(_, entry)| *entry == Entry::Directory).map(|(name, _)| name).collect())
 }
 
-/// Fails if the directory of a series is itself a backup. A subdirectory would make that backup count as damaged.
+/// Fails if the directory of a series is itself a backup. `--keep` could not remove the outer backup then.
 pub fn check_is_no_backup(series: &Directory) -> io::Result<()> {
     match series.list() {
         Ok(listing) if listing.contains_key(MANIFEST_SUM) => {
@@ -63,13 +63,12 @@ pub fn check_is_no_backup(series: &Directory) -> io::Result<()> {
     }
 }
 
-/// Returns the manifest of a backup if exactly its files exist, with their sizes. Reads no data file.
-pub fn manifest_if_complete(directory: &Directory) -> Result<Manifest, Problem> {
+/// Returns the manifest of a backup if exactly its files exist, with their sizes. Reads no data file. `--keep` must not
+/// remove a file that a user has added.
+fn manifest_if_complete(directory: &Directory) -> Result<Manifest, Problem> {
     let backup = Backup::open(directory)?;
-    match backup.first_problem_of_listing() {
-        Some(problem) => Err(problem),
-        None => Ok(backup.manifest),
-    }
+    let problem = backup.first_problem_of_listing().or_else(|| backup.unlisted_files().next());
+    problem.map_or(Ok(backup.manifest), Err)
 }
 
 /// Returns the highest sequence of these chains or a higher one. They are in the order of their names.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fmt::{Debug, Display};
 use std::io;
 use std::ops::Range;
@@ -21,6 +22,25 @@ pub const INCREMENTS: &str = "increments";
 /// Number of requests that [`in_parallel`] sends at the same time.
 pub(super) const PARALLEL_REQUESTS: usize = 32;
 
+/// The entries that Finder, Explorer, Dolphin, archivers and file servers add to a folder by themselves.
+const CLUTTER: [&str; 10] = [
+    ".DS_Store",
+    ".localized",
+    ".AppleDouble",
+    "__MACOSX",
+    "Icon\r",
+    "Thumbs.db",
+    "ehthumbs.db",
+    "desktop.ini",
+    ".directory",
+    "@eaDir",
+];
+
+/// Whether a program has added this entry by itself. macOS keeps the attributes of a file `NAME` in `._NAME`.
+pub(super) fn is_clutter(name: &str) -> bool {
+    name.starts_with("._") || CLUTTER.iter().any(|known| known.eq_ignore_ascii_case(name))
+}
+
 /// An entry of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry {
@@ -34,12 +54,19 @@ pub enum Entry {
     Special,
 }
 
-/// Operations on a [`Directory`]. All of them that return a result block, and their errors name the file.
+/// Operations on a [`Directory`]. All of them that return a result block, and their errors name the file. `Display`
+/// escapes the path for a message.
 pub trait Storage: Debug + Display + Send + Sync {
+    /// The exact path or URL.
+    fn location(&self) -> OsString {
+        self.to_string().into()
+    }
+
     /// Returns a subdirectory, which need not exist.
     fn child(&self, name: &str) -> Directory;
 
-    /// Lists the entries. Fails with [`io::ErrorKind::NotFound`] if the directory does not exist.
+    /// Lists the entries, without those of file managers, such as `.DS_Store`. Fails with
+    /// [`io::ErrorKind::NotFound`] if the directory does not exist.
     fn list(&self) -> io::Result<Listing>;
 
     /// Reads a range of a file. Returns fewer bytes if the file ends within the range.

@@ -8,7 +8,8 @@ use super::check::{Backup, Problem, ProblemKind};
 use super::increment::{Increment, IncrementName, KeyChange};
 use super::local::LocalDirectory;
 use super::manifest::{
-    FORMAT, FileEntry, GroupEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, OlderKeyspace, checksum,
+    ContinuousEntry, FORMAT, FileEntry, GroupEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, OlderKeyspace,
+    checksum,
 };
 use super::reader::GroupRecords;
 use super::storage::Directory;
@@ -377,6 +378,28 @@ fn missing_extra_and_swapped_files_are_detected() {
         }
     }
     assert!(check(&folder, |_| {}).is_ok());
+}
+
+#[test]
+fn stray_files_are_no_damage_but_misplaced_increments_are() {
+    let parent = tempfile::tempdir().unwrap();
+    let (folder, manifest) = backup(parent.path());
+    for name in [".DS_Store", "._group-4-00001.data", "._increments", "Thumbs.db", "notes.txt", "MANIFEST.json.bak"] {
+        fs::write(folder.join(name), "view").unwrap();
+    }
+    fs::create_dir(folder.join("lost+found")).unwrap();
+    assert_eq!(check(&folder, |_| {}), Ok(manifest.clone()));
+
+    for name in ["increments 2", "Increments.bak", "3-6-4_1-5-2_7.changes"] {
+        fs::create_dir(folder.join(name)).unwrap();
+        assert!(names_it(&problems(&folder), name), "{name}");
+        fs::remove_dir(folder.join(name)).unwrap();
+    }
+
+    // In a chain without increments, any folder can be the renamed one.
+    let continuous = ContinuousEntry { token: String::new(), every_ms: 1, selection: [].into() };
+    rewrite(&folder, &Manifest { continuous: Some(continuous), ..manifest });
+    assert!(names_it(&problems(&folder), "lost+found"));
 }
 
 /// Rewrites the manifest and its checksum. The check can then fail only because the manifest does not match the data

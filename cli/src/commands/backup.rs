@@ -22,7 +22,7 @@ use crate::backup::{Manifest, Problem};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit};
 use crate::outage::{OUTAGE, RETRY_PAUSE, RetryTimer, is_temporary};
-use crate::render::span;
+use crate::render::{shell_quote, span};
 use fulcrum_api::platform::run_blocking;
 use fulcrum_client::{Error, Keyspace, Range, Row};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -116,12 +116,13 @@ fn rejection(directory: &Directory, problems: &[Problem]) -> CliError {
         return CliError::new(Exit::Failed, "UNKNOWN_FORMAT", what, why).remedy(first.remedy);
     }
 
-    let line = |problem: &Problem| format!("\n  {}: {}\n    try: {}", problem.file, problem.reason, problem.remedy);
-    let mut why: String = problems.iter().take(LISTED_MAX).map(line).collect();
+    let describe =
+        |Problem { file, reason, remedy, .. }: &Problem| [format!("{file}: {reason}"), format!("  try: {remedy}")];
+    let mut lines = Vec::from_iter(problems.iter().take(LISTED_MAX).flat_map(describe));
     if problems.len() > LISTED_MAX {
-        why.push_str(&format!("\n  and {} more", problems.len() - LISTED_MAX));
+        lines.push(format!("and {} more", problems.len() - LISTED_MAX));
     }
-    CliError::new(Exit::Failed, DAMAGED, format!("{directory} is damaged or not a backup"), why)
+    CliError::new(Exit::Failed, DAMAGED, format!("{directory} is damaged or not a backup"), "").listing(lines)
 }
 
 /// Like [`rejection`], for a chain whose full backup is intact.
@@ -133,7 +134,8 @@ fn chain_rejection(directory: &Directory, problems: &[Problem], last_good: Optio
     let Some(time) = last_good.map(|moment| show_time(moment.time_ms)) else { return failure };
 
     let what = format!("{directory} has damaged increments; the last good moment is {time}");
-    CliError { what, ..failure }.remedy(format!("`fulcrum backup restore {directory} --at {time}` restores it"))
+    let location = shell_quote(directory.location());
+    CliError { what, ..failure }.remedy(format!("`fulcrum backup restore {location} --at {time}` restores it"))
 }
 
 /// Says once what a recovery to a time cannot promise for these keyspaces.
@@ -162,7 +164,7 @@ fn summary(directory: &Directory, manifest: &Manifest, took: Duration) -> Value 
         })
     });
     json!({
-        "directory": directory.to_string(), "cluster": manifest.cluster_id, "cut": manifest.cut,
+        "directory": directory.location().to_string_lossy(), "cluster": manifest.cluster_id, "cut": manifest.cut,
         "begun_at_ms": manifest.begun_at_ms, "keys": manifest.keys(), "bytes": manifest.bytes(),
         "moment": show_time(manifest.moment_ms), "size": manifest.size(), "tokens": manifest.metadata.tokens.len(),
         "keyspaces": keyspaces.collect::<Vec<Value>>(), "seconds": took.as_secs_f64(),

@@ -103,8 +103,16 @@ fn a_full_backup_and_the_newest_moment_of_format_5_are_restored() {
         let mut frozen = Frozen::copy();
         let dev = frozen.start_cluster();
         dev.ok(&["token", "create", "shop", "--right", "other:read"]);
-        assert!(frozen.ends(2, &format!("backup restore DIR/{folder} --metadata")).contains("saved tokens shop"));
-        assert!(frozen.ends(code, &format!("backup restore DIR/{folder}")).contains(words));
+        assert!(frozen.ends(2, "backup restore DIR/full --metadata").contains("saved tokens shop"));
+        let output = frozen.ends(code, &format!("backup restore DIR/{folder}"));
+        assert!(output.contains(words), "{output}");
+
+        // The leaderless keyspaces of the newest moment are older.
+        let options = output.split_once("pass `").and_then(|(_, rest)| rest.split_once('`'));
+        assert_eq!(options.is_some(), state == "newest", "{output}");
+        if let Some((options, _)) = options {
+            frozen.ends(0, &format!("backup restore DIR/{folder} {options}"));
+        }
         assert_has(&dev, &frozen.expected()[state]);
     }
 }

@@ -200,10 +200,10 @@ async fn a_moment_has_the_keyspaces_options_tokens_and_versions_of_its_time() {
     let count = |extension: &str| files.iter().filter(|path| path.extension().unwrap() == extension).count();
     assert!(count("idle") <= count("changes") + 2, "idle increments replace each other: {files:?}");
 
-    for keyspace in ["orders", "users", "carts"] {
+    for keyspace in ["orders", "users"] {
         assert_eq!(world.restored(keyspace, "").0, world.records(keyspace));
     }
-    assert!(world.restored("carts", "").1.contains("older: its data is from"));
+    only_the_exact_time_accepts_older_data(&world);
     assert!(world.run("backup restore SERIES --as orders=newest --metadata").contains("these tokens: none"));
     assert_eq!(world.json("keyspace show newest")["options"]["max_bytes"], 1_000_000);
     assert_eq!(world.json("get newest leased")["expires_at_ms"], world.json("get orders leased")["expires_at_ms"]);
@@ -261,6 +261,23 @@ async fn a_damaged_chain_gives_way_to_a_newer_backup() {
     assert_eq!(world.restored("orders", &world.offered("orders", "")).0, saved);
 }
 
+/// The series must have the leaderless keyspace `carts`, and `orders`.
+fn only_the_exact_time_accepts_older_data(world: &Followed) {
+    let at = world.offered("carts", "");
+    assert!(world.ends(1, "backup restore SERIES --keyspace carts --prefix a").contains(&at));
+
+    let failed = world.ends(1, "backup restore SERIES --as orders=first --as carts=second --metadata");
+    let (_, error) = failed.split_once("error: ").unwrap();
+    assert!(error.contains("no tokens: keyspace 'carts' is ") && error.contains("older: its data is from"), "{error}");
+    assert!(error.contains(&format!("pass `{at} --as carts=second`")) && !failed.contains("these tokens"), "{failed}");
+    assert_eq!(world.records("first"), world.records("orders"));
+    world.ends(1, "keyspace show second");
+
+    let accepted = world.run(&format!("backup restore SERIES {at} --as carts=second --metadata"));
+    assert!(accepted.contains("older: its data is from") && accepted.contains("these tokens"), "{accepted}");
+    assert_eq!(world.records("second"), world.records("carts"));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn unavailable_caches_hold_back_only_themselves() {
@@ -302,9 +319,9 @@ async fn unavailable_caches_hold_back_only_themselves() {
     assert_eq!(world.restored("orders", &format!("--at {time}")).0, world.records("orders"));
     let refused = world.ends(1, &format!("backup restore SERIES --as cache=no --at {time}"));
     assert!(refused.contains("keyspace 'cache' has no moment"), "{refused}");
-    let (records, output) = world.restored("cache", "");
+    let (records, output) = world.restored("cache", &world.offered("cache", ""));
     assert!(records == late && output.contains("older: its data is from"), "{records}{output}");
-    assert_eq!(world.restored("carts", "").0, world.records("carts"));
+    assert_eq!(world.restored("carts", &world.offered("carts", "")).0, world.records("carts"));
 
     // Without the data of its increments, the old chain still has the empty keyspace of its full backup.
     for entry in fs::read_dir(world.chains()[0].join("increments")).unwrap() {

@@ -205,7 +205,7 @@ class PointInTime(WithCluster):
         self.cluster.kill("continuous")
 
         self.assertEqual(self.restored("users"), self.cluster.records("users"))
-        self.assertEqual(self.restored("carts"), self.cluster.records("carts"))
+        self.assertEqual(self.restored("carts", self.offered("--as carts=no")), self.cluster.records("carts"))
         self.assertIn("'carts' is leaderless", run(f"backup verify {self.series}").stderr)
         [name] = self.states()
         increments = f"{self.prefix}/{name}/increments"

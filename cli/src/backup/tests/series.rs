@@ -146,3 +146,19 @@ fn an_unfinished_backup_is_removed_after_a_day() {
     prune(&LocalDirectory::at(series), &newest, keep(5), |_| {}).unwrap();
     assert_eq!(names(series), [name_at(HOUR), name_at(5 * HOUR) + ".partial", name_at(28 * HOUR)]);
 }
+
+#[test]
+fn the_files_of_a_file_manager_go_with_their_backup_but_those_of_a_user_protect_it() {
+    let parent = tempfile::tempdir().unwrap();
+    let series = LocalDirectory::at(parent.path());
+    for (hour, name) in [(1, ".DS_Store"), (2, "notes.txt"), (3, "._MANIFEST.json"), (4, "THUMBS.DB")] {
+        fs::write(backup_at(parent.path(), hour, |_| {}).0.join(name), "view").unwrap();
+    }
+    fs::remove_file(parent.path().join(name_at(HOUR)).join(MANIFEST_SUM)).unwrap();
+    fs::create_dir(parent.path().join("@eaDir")).unwrap();
+
+    let (_, newest) = backup_at(parent.path(), 99, |_| {});
+    let pruned = prune(&series, &newest, keep(2), |_| {}).unwrap();
+    assert_eq!(pruned.ignored, [(name_at(2 * HOUR), "notes.txt: the manifest does not list it".to_owned())]);
+    assert_eq!(crate::backup::series::names(&series).unwrap(), at(&[2, 4, 99]));
+}

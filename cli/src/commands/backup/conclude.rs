@@ -6,6 +6,7 @@ use crate::backup::storage::Directory;
 use crate::backup::{Manifest, series, writer};
 use crate::context::{note, show_plan};
 use crate::exit::{CliError, OrFail};
+use crate::render::visible;
 use fulcrum_client::Client;
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
@@ -55,7 +56,7 @@ pub(super) async fn prune(
     let report = report.map_err(|error| CliError::file(what, error))?;
 
     for (name, reason) in &report.ignored {
-        note(format!("warning: --keep neither counts nor removes {name}: {reason}"));
+        note(format!("warning: --keep neither counts nor removes {name}: {}", visible(reason.as_bytes())));
     }
     Ok(report.removed)
 }

@@ -25,7 +25,7 @@ use crate::backup::writer::BackupWriter;
 use crate::backup::{Manifest, series};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::render::{number_of, span};
+use crate::render::{number_of, shell_quote, span};
 use crate::stop_signals::StopSignals;
 use crate::timers::{ABANDON_TIMEOUT, CLEANUP_TIMEOUT};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -66,7 +66,7 @@ pub(crate) async fn run(context: &Context, args: &BackupCreateArgs) -> CommandRe
     if (args.keep.is_some() || args.follow) && !is_series {
         let what = if args.follow { "cannot use --follow" } else { "cannot use --keep" };
         let failure = CliError::usage(what, "it applies only to backups that are named after the time");
-        return Err(failure.remedy(format!("end the directory with a slash: {}/", args.directory.display())));
+        return Err(failure.remedy(format!("end the directory with a slash: {}/", shell_quote(&args.directory))));
     }
 
     let location = open(&args.directory)?;

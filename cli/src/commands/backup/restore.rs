@@ -12,6 +12,7 @@
 mod absent;
 mod input;
 mod last_batches;
+mod left_out;
 mod prefix;
 mod records;
 mod report;
@@ -116,13 +117,8 @@ async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interrupt
         return prefix::run(context, args, &input, &interruption.has_begun).await;
     }
 
-    let exit = restore_keyspaces(context, args, &input, interruption).await?;
-    if input.unsaved.is_empty() {
-        return Ok(exit);
-    }
-    let why = format!("the backups have no data of these keyspaces: {}", input.unsaved.join(", "));
-    let failure = CliError::new(Exit::Failed, "NOT_SAVED", "the restore has only the other keyspaces", why);
-    Err(failure.remedy("create them, or restore them from another backup"))
+    let exit = restore_keyspaces(context, &input.left_out.narrow(args), &input, interruption).await?;
+    input.left_out.failure(args).map_or(Ok(exit), Err)
 }
 
 async fn restore_keyspaces(

@@ -1,5 +1,6 @@
 //! Prepares the files that a restore reads. It changes nothing in the cluster.
 
+use super::left_out::LeftOut;
 use super::prefix;
 use super::source::{Series, SourceError};
 use crate::args::{BackupRestoreArgs, RestoreTime};
@@ -20,8 +21,8 @@ pub(super) struct RestoreInput {
     pub(super) moment: String,
     /// The `--at` that selects the same data again, if the command's own could select other data.
     pub(super) fixed_at: Option<String>,
-    /// The keyspaces that the moment lists, but that no backup has saved. The manifest omits them.
-    pub(super) unsaved: Vec<String>,
+    /// The manifest omits these keyspaces.
+    pub(super) left_out: LeftOut,
     /// Whether every byte has been checked.
     pub(super) is_checked: bool,
     /// Whether the names and sizes of the files are right.
@@ -57,7 +58,7 @@ async fn open_moment(
     let mut source = blocking(move || shared.open()).await?;
     let is_followed = source.manifest.continuous.is_some();
     let selected = plan::select_keyspaces(&source.manifest, args)?;
-    let ids = BTreeSet::from_iter(selected.iter().map(|(entry, _)| entry.id));
+    let mut ids = BTreeSet::from_iter(selected.iter().map(|(entry, _)| entry.id));
     if is_followed || args.at != RestoreTime::Newest {
         series.show();
         warn_of_modes(selected.into_iter().map(|(entry, _)| entry));
@@ -67,16 +68,20 @@ async fn open_moment(
     let wanted = ids.clone();
     let names = !plan::selects_all(args) || !args.prefix.is_empty();
     let mut source = blocking(move || shared.complete(&mut source, &wanted, names).map(|()| source)).await?;
-    let unsaved = Vec::from_iter(source.manifest.older.extract_if(.., |older| older.moment.is_none()));
-    source.manifest.keyspaces.retain(|entry| unsaved.iter().all(|older| older.id != entry.id));
+    let left_out = series.leave_out(&mut source);
+    ids.retain(|id| source.manifest.keyspaces.iter().any(|entry| entry.id == *id));
+    if ids.is_empty() && !left_out.older.is_empty() {
+        return Err(left_out.refusal().into());
+    }
+    let args = &left_out.narrow(args);
 
     let can_move = matches!(args.at, RestoreTime::Ago(_)) || (is_followed && args.at == RestoreTime::Newest);
     let input = RestoreInput {
         directory: source.chain().backup.directory.clone(),
         manifest: source.manifest.clone(),
         moment: show_time(series.selected().moment.time_ms),
-        fixed_at: can_move.then(|| show_time(series.selected().last_change.time_ms)),
-        unsaved: unsaved.into_iter().map(|older| older.name).collect(),
+        fixed_at: can_move.then(|| left_out.exact_at.clone()),
+        left_out,
         is_checked: false,
         is_complete: source.chain().backup.first_problem_of_listing().is_none(),
     };

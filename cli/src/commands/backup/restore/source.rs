@@ -5,6 +5,7 @@
 //! The restore never takes older data than it was asked for, because that data goes live. Inside a gap or after damage
 //! it fails, and names the moment that it can restore. The exact time of a moment asks for that moment as it is.
 
+use super::left_out::LeftOut;
 use crate::backup::chain::{Chain, Link, last_listed_ms, open_all};
 use crate::backup::manifest::{Moment, OlderKeyspace};
 use crate::backup::merge::{MergeError, SORT_BYTES, Selection, merge};
@@ -127,6 +128,24 @@ impl Series {
             note(format!("warning: {}", describe_older(keyspace, self.selected.moment.time_ms)));
         }
         Ok(())
+    }
+
+    /// Removes the keyspaces without data from a completed source, and also those with older data, unless `--at` has
+    /// the exact time of the moment.
+    pub(super) fn leave_out(&self, source: &mut Source) -> LeftOut {
+        let is_left_out = |older: &mut OlderKeyspace| older.moment.is_none() || !self.has_exact_time();
+        let removed = Vec::from_iter(source.manifest.older.extract_if(.., is_left_out));
+        let is_kept = |id: u64| removed.iter().all(|older| older.id != id);
+        source.manifest.keyspaces.retain(|entry| is_kept(entry.id));
+        source.others.retain(|(id, _)| is_kept(*id));
+
+        let (older, unsaved): (_, Vec<_>) = removed.into_iter().partition(|older| older.moment.is_some());
+        LeftOut {
+            unsaved: unsaved.into_iter().map(|older| older.name).collect(),
+            older,
+            moment_ms: self.selected.moment.time_ms,
+            exact_at: show_time(self.selected.last_change.time_ms),
+        }
     }
 
     /// Looks for newer data of a keyspace in the other chains, up to the selected moment.
