@@ -32,6 +32,7 @@ pub mod scratch;
 pub mod series;
 pub mod storage;
 pub mod timeline;
+pub mod times;
 pub mod writer;
 
 pub use crate::records::KeyValueRecord;

@@ -12,8 +12,8 @@ use super::file::{self, Block, Damage, HEADER_BYTES};
 use super::format_5;
 use super::increment::{Increment, IncrementName, StoredChange, checked_json};
 use super::manifest::{FileEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, Moment, OlderKeyspace, checksum};
-use super::series::{is_named_after_time, show_time};
 use super::storage::{Directory, INCREMENTS, Listing, PARALLEL_REQUESTS, in_parallel, list_if_present};
+use super::times::{is_named_after_time, show_time};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 

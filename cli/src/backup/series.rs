@@ -5,45 +5,18 @@
 
 use super::chain::{Chain, OpenedChain};
 use super::check::{Backup, Problem, ProblemKind};
-use super::local::PARTIAL;
 use super::manifest::{MANIFEST, MANIFEST_SUM, Manifest};
 use super::storage::{CLAIM, Directory, Entry, INCREMENTS};
+use super::times::{is_named_after_time, name_at};
 use super::{file, writer};
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
 use std::cell::Cell;
 use std::cmp::Reverse;
 use std::io;
-use std::time::{Duration, UNIX_EPOCH};
-use time::OffsetDateTime;
 
-/// The form of a name. `0` stands for any digit. The order of such names is the order of their times.
-const PATTERN: &str = "00000000T000000.000Z";
 /// An unfinished backup counts as abandoned when a backup starts this much later.
 const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1_000;
-
-/// Returns the name of a backup that starts at this time, such as `20261228T031500.250Z`.
-#[must_use]
-pub fn name_at(wall_ms: u64) -> String {
-    let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(wall_ms) * 1_000_000);
-    let time = time.unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let (year, month, day) = time.to_calendar_date();
-    let (hour, minute, second, millis) = time.to_hms_milli();
-    format!("{year:04}{:02}{day:02}T{hour:02}{minute:02}{second:02}.{millis:03}Z", u8::from(month))
-}
-
-/// Formats a time in the form that `--at` accepts.
-#[must_use]
-pub fn show_time(wall_ms: u64) -> String {
-    const END_OF_YEAR_9999_MS: u64 = 253_402_300_799_999;
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(wall_ms.min(END_OF_YEAR_9999_MS))).to_string()
-}
-
-/// Whether a name has the form of [`PATTERN`]. The name of an unfinished backup also counts.
-pub(super) fn is_named_after_time(name: &str) -> bool {
-    let name = name.strip_suffix(PARTIAL).unwrap_or(name);
-    name.replace(|letter: char| letter.is_ascii_digit(), "0") == PATTERN
-}
 
 /// Returns the names of the subdirectories, in ascending order.
 pub fn names(series: &Directory) -> io::Result<Vec<String>> {

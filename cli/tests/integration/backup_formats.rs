@@ -3,7 +3,7 @@
 use crate::backup_trouble::until;
 use crate::support::{DevProcess, FULCRUM, fulcrum, text};
 use fulcrum_cli::backup::manifest::MANIFEST;
-use fulcrum_cli::backup::series::show_time;
+use fulcrum_cli::backup::times::show_time;
 use fulcrum_test_support::process::Process;
 use fulcrum_test_support::wait::TIMEOUT;
 use serde_json::Value;

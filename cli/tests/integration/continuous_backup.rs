@@ -4,7 +4,7 @@ use crate::backup_trouble::until;
 use crate::support::{FULCRUM, fulcrum, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use fulcrum_cli::backup::manifest::{MANIFEST, MANIFEST_SUM, Manifest, checksum};
-use fulcrum_cli::backup::series::show_time;
+use fulcrum_cli::backup::times::show_time;
 use fulcrum_client::{Client, Config};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
 use fulcrum_os::clock::{Clock, SystemClock};

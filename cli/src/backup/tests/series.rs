@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::backup::chain::open_all;
-use crate::backup::series::{Retention, SeriesClock, check_is_no_backup, highest_sequence, name_at, prune};
+use crate::backup::series::{Retention, SeriesClock, check_is_no_backup, highest_sequence, prune};
+use crate::backup::times::name_at;
 
 const HOUR: u64 = 3_600_000;
 

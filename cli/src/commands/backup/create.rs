@@ -22,7 +22,7 @@ use crate::backup::chain::open_all;
 use crate::backup::manifest::{ContinuousEntry, FORMAT, GroupEntry, KeyspaceEntry, OlderKeyspace};
 use crate::backup::storage::Directory;
 use crate::backup::writer::BackupWriter;
-use crate::backup::{Manifest, series};
+use crate::backup::{Manifest, series, times};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{number_of, shell_quote, span};
@@ -76,7 +76,7 @@ pub(crate) async fn run(context: &Context, args: &BackupCreateArgs) -> CommandRe
     }
 
     let began = SystemClock.now();
-    let directory = if is_series { location.child(&series::name_at(began.wall_ms)) } else { location.clone() };
+    let directory = if is_series { location.child(&times::name_at(began.wall_ms)) } else { location.clone() };
 
     let mut signals = StopSignals::listen()?;
 

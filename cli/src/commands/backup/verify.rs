@@ -3,8 +3,8 @@
 use super::{blocking, chain_rejection, describe_older, open, rejection, summary, warn_of_modes};
 use crate::args::BackupVerifyArgs;
 use crate::backup::chain::{Chain, open_all};
-use crate::backup::series::show_time;
 use crate::backup::storage::Directory;
+use crate::backup::times::show_time;
 use crate::backup::{Backup, Manifest};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::CliError;

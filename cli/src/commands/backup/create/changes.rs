@@ -1,7 +1,7 @@
 //! Reads the changes between two cuts, and writes them to the data files of an increment.
 
 use super::copier::is_dropped;
-use super::increments::IncrementError;
+use super::{BackupError, storage_error};
 use crate::backup::KeyValueRecord;
 use crate::backup::increment::KeyChange;
 use crate::backup::manifest::{FileEntry, checksum};
@@ -25,6 +25,26 @@ const KEYSPACES_AT_ONCE: usize = 16;
 const PAGES_AHEAD: usize = 4;
 /// Time limit for a message of the watch of an `async` keyspace. The other keyspaces wait meanwhile.
 const ASYNC_SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// Why an increment was not stored.
+pub(super) enum IncrementError {
+    /// The chain cannot continue, for this reason.
+    Gap(String),
+    /// A later increment can succeed, and then has the changes of this one.
+    Temporary(CliError),
+}
+
+impl From<BackupError> for IncrementError {
+    fn from((BackupError::Temporary(failure) | BackupError::Permanent(failure)): BackupError) -> Self {
+        Self::Temporary(failure)
+    }
+}
+
+impl From<io::Error> for IncrementError {
+    fn from(error: io::Error) -> Self {
+        Self::Temporary(storage_error("cannot store the changes", &error))
+    }
+}
 
 /// Why the changes of an `async` or leaderless keyspace are incomplete.
 pub(super) struct FailedRead {

@@ -4,14 +4,16 @@
 //! is due, damaged or has a gap. The old chain goes on until the new one has caught up, so a full backup costs no
 //! moments.
 
-use super::increments::{ChainWriter, IncrementError};
+use super::changes::IncrementError;
+use super::increments::ChainWriter;
 use super::{BackupStart, WrittenBackup, selected_names, write_backup};
 use crate::args::BackupCreateArgs;
 use crate::backup::chain::{OpenedChain, open_all};
 use crate::backup::check::ProblemKind;
 use crate::backup::manifest::{FORMAT, KeyspaceEntry, Moment, OlderKeyspace};
-use crate::backup::series::{SeriesClock, highest_sequence, name_at, show_time};
+use crate::backup::series::{SeriesClock, highest_sequence};
 use crate::backup::storage::Directory;
+use crate::backup::times::{name_at, show_time};
 use crate::backup::{Manifest, Problem, writer};
 use crate::commands::backup::{DAMAGED, blocking, conclude, rejection};
 use crate::context::{CommandResult, Context, note};

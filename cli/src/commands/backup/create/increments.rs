@@ -6,10 +6,10 @@
 //! An `async` or leaderless keyspace that cannot be read does not stop the others. The increment lists it as *older*,
 //! and keeps its place in the token. A later increment catches up, or copies the keyspace if its changes are lost.
 
-use super::changes::{ChangeReader, FailedRead};
+use super::changes::{ChangeReader, FailedRead, IncrementError};
 use super::copier::GROUP_UNAVAILABLE;
 use super::cut_guard::CutGuard;
-use super::{BackgroundTasks, BackupError, is_omitted, keyspace_entry, moment_of, read_metadata, storage_error};
+use super::{BackgroundTasks, is_omitted, keyspace_entry, moment_of, read_metadata};
 use crate::backup::Manifest;
 use crate::backup::chain::{Link, RollingCheck};
 use crate::backup::increment::{Increment, IncrementName};
@@ -33,26 +33,6 @@ use tokio::time::Instant;
 const REST_FACTOR: u32 = 10;
 /// The wall clock has jumped if it has gained more than this on the monotonic clock since the last moment.
 const CLOCK_JUMP_MS: u64 = 10_000;
-
-/// Why an increment was not stored.
-pub(super) enum IncrementError {
-    /// The chain cannot continue, for this reason.
-    Gap(String),
-    /// A later increment can succeed, and then has the changes of this one.
-    Temporary(CliError),
-}
-
-impl From<BackupError> for IncrementError {
-    fn from((BackupError::Temporary(failure) | BackupError::Permanent(failure)): BackupError) -> Self {
-        Self::Temporary(failure)
-    }
-}
-
-impl From<io::Error> for IncrementError {
-    fn from(error: io::Error) -> Self {
-        Self::Temporary(storage_error("cannot store the changes", &error))
-    }
-}
 
 /// The end of a chain.
 pub(super) struct ChainWriter {
