@@ -10,7 +10,7 @@ pub use rolling_check::RollingCheck;
 use super::check::{ANOTHER_COPY, Backup, Problem, ProblemKind, REMOVE, read_whole_file, regular_file_size};
 use super::file::{self, Block, Damage, HEADER_BYTES};
 use super::format_5;
-use super::increment::{Increment, IncrementName, StoredChange, checked_json};
+use super::increment::{Increment, IncrementName, StoredChange, checked_json, listed_data_bytes};
 use super::manifest::{FileEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, Moment, OlderKeyspace, checksum};
 use super::storage::{Directory, INCREMENTS, Listing, PARALLEL_REQUESTS, in_parallel, list_if_present};
 use super::times::{is_named_after_time, show_time};
@@ -42,6 +42,8 @@ pub struct Chain {
     directory: Directory,
     listing: Listing,
     increments: BTreeMap<Moment, IncrementName>,
+    /// The descriptions of a chain of format 5.
+    converted: BTreeMap<Moment, Result<Increment, Problem>>,
 }
 
 /// Opens one backup, or the finished backups of a series in the order of their names.
@@ -81,8 +83,13 @@ impl Chain {
     /// See [`Backup::open`].
     pub fn open(directory: &Directory) -> Result<Self, Problem> {
         let backup = Backup::open(directory)?;
-        let mut chain =
-            Self { backup, directory: directory.child(INCREMENTS), listing: Listing::new(), increments: [].into() };
+        let mut chain = Self {
+            backup,
+            directory: directory.child(INCREMENTS),
+            listing: Listing::new(),
+            increments: [].into(),
+            converted: [].into(),
+        };
         if chain.backup.listing.contains_key(INCREMENTS) {
             chain.list(u64::MAX)?;
         }
@@ -90,23 +97,21 @@ impl Chain {
         if chain.is_broken() {
             chain.list(chain.last_moment().sequence)?;
         }
+        if chain.backup.manifest.format == format_5::FORMAT {
+            let read = |file: &str, name| chain.read_file(file, name);
+            (chain.increments, chain.converted) =
+                format_5::convert_increments(&chain.backup.manifest, &chain.listing, read);
+        }
         Ok(chain)
     }
 
     /// Lists the increments up to a sequence.
     fn list(&mut self, last_sequence: u64) -> Result<(), Problem> {
         self.listing = list_if_present(&self.directory).map_err(|error| Problem::unreadable(INCREMENTS, error))?;
-        let is_format_5 = self.is_format_5();
-        let names = self.listing.keys().filter_map(|name| {
-            if is_format_5 { format_5::parse_name(name, &self.listing) } else { IncrementName::parse(name) }
-        });
+        let names = self.listing.keys().filter_map(|name| IncrementName::parse(name));
         let names = names.filter(|name| name.is_idle || name.moment.sequence <= last_sequence);
         self.increments = names.map(|name| (name.moment, name)).collect();
         Ok(())
-    }
-
-    fn is_format_5(&self) -> bool {
-        self.backup.manifest.format == format_5::FORMAT
     }
 
     /// The moment of the full backup.
@@ -135,14 +140,13 @@ impl Chain {
         self.increments.keys().next_back().map_or(self.first(), |last| self.first().max(*last))
     }
 
-    /// Returns the keyspaces whose data is older than a moment. It reads one description, or in format 5 a path.
+    /// Returns the keyspaces whose data is older than a moment. It reads one description.
     ///
     /// # Errors
     /// That description is missing or damaged.
     pub fn older_at(&self, moment: Moment) -> Result<Vec<OlderKeyspace>, Problem> {
         let moment = self.last_change(moment);
         match self.increments.get(&moment) {
-            Some(_) if self.is_format_5() => Ok(self.manifest_after(&self.path(moment)?).older),
             Some(name) => Ok(self.read(*name)?.1.older),
             None if moment == self.first() => Ok(self.backup.manifest.older.clone()),
             None => Err(missing(moment)),
@@ -231,9 +235,6 @@ impl Chain {
             }
             path.push(link?);
         }
-        if self.is_format_5() {
-            format_5::add_older(&self.backup.manifest, &mut path);
-        }
         if start == self.first() { Ok(path) } else { Err(missing(start)) }
     }
 
@@ -249,21 +250,22 @@ impl Chain {
     }
 
     fn read(&self, name: IncrementName) -> Result<Link, Problem> {
-        let file = if self.is_format_5() { format_5::file_name(name) } else { name.to_string() };
-        let content = read_whole_file(&self.directory, &self.listing, &file).map_err(in_increments)?;
-        let damaged = |reason: &str, remedy| in_increments(Problem::damaged(&file, reason, remedy));
+        let converted = self.converted.get(&name.moment).cloned();
+        Ok((name, converted.unwrap_or_else(|| self.read_file(&name.to_string(), name))?))
+    }
 
-        let json = checked_json(&file, &content);
+    fn read_file(&self, file: &str, name: IncrementName) -> Result<Increment, Problem> {
+        let content = read_whole_file(&self.directory, &self.listing, file).map_err(in_increments)?;
+        let damaged = |reason: &str, remedy| in_increments(Problem::damaged(file, reason, remedy));
+
+        let json = checked_json(file, &content);
         let json = json.ok_or_else(|| damaged("the file does not match its checksum", ANOTHER_COPY))?;
-        let decoded = if self.is_format_5() { format_5::decode_increment(json) } else { serde_json::from_str(json) };
-        let increment = decoded.map_err(|error| in_increments(Problem::unknown_format(&file, error)))?;
+        let decoded = serde_json::from_str::<Increment>(json);
+        let increment = decoded.map_err(|error| in_increments(Problem::unknown_format(file, error)))?;
         if increment.backup != self.backup.manifest.cut {
             return Err(damaged("the increment belongs to another backup", REMOVE));
         }
-        if self.is_format_5() && increment.data_bytes() != name.data_bytes {
-            return Err(incomplete(name.moment));
-        }
-        Ok((name, increment))
+        if increment.data_bytes() == name.data_bytes { Ok(increment) } else { Err(incomplete(name.moment)) }
     }
 
     /// Checks that the files of the full backup and of the path to a moment exist, without reading them.
@@ -331,12 +333,7 @@ impl Chain {
     /// It does not rely on the listing, which can have missed the files of the newest increment.
     fn read_data(&self, name: String, entry: &FileEntry) -> Result<ChangeFile, Problem> {
         let listed = self.listing.contains_key(&name).then(|| regular_file_size(&self.listing, &name));
-        let size = listed.unwrap_or(Ok(entry.size))?.min(READ_AHEAD_BYTES);
-
-        let content = self.directory.read(&name, 0..size).map_err(|error| Problem::of_damage(&name, error.into()))?;
-        if checksum(&content) != entry.checksum {
-            return Err(Problem::damaged(&name, "the file does not match its checksum", ANOTHER_COPY));
-        }
+        let content = read_checked(&self.directory, &name, listed.unwrap_or(Ok(entry.size))?, entry)?;
         Ok(ChangeFile { name, content })
     }
 
@@ -353,7 +350,9 @@ impl Chain {
         }
 
         let intact = self.connected(|name| !problems.contains_key(&name.moment));
-        (problems.into_values().collect(), intact)
+        let mut problems = Vec::from_iter(problems.into_values());
+        problems.dedup();
+        (problems, intact)
     }
 
     fn check_some(&self, names: &[IncrementName], problems: &mut BTreeMap<Moment, Problem>) {
@@ -396,10 +395,14 @@ impl ChangeFile {
     }
 }
 
-/// The total size of the data files that the increment of a moment has in a listing.
-pub(super) fn listed_data_bytes(listing: &Listing, moment: Moment) -> u64 {
-    let sizes = (1..).map_while(|number| regular_file_size(listing, &file::name(moment.id, number)).ok());
-    sizes.fold(0, u64::saturating_add)
+/// Reads a data file of this size, and compares it with the checksum in its entry.
+fn read_checked(directory: &Directory, name: &str, size: u64, entry: &FileEntry) -> Result<bytes::Bytes, Problem> {
+    let content = directory.read(name, 0..size.min(READ_AHEAD_BYTES));
+    let content = content.map_err(|error| Problem::of_damage(name, error.into()))?;
+    if checksum(&content) != entry.checksum {
+        return Err(Problem::damaged(name, "the file does not match its checksum", ANOTHER_COPY));
+    }
+    Ok(content)
 }
 
 fn incomplete(moment: Moment) -> Problem {

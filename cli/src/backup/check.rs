@@ -1,4 +1,4 @@
-//! Checks a backup without a cluster. All files must match the manifest, and none may seem to be part of another backup.
+//! Checks a backup without a cluster. All files must match the manifest, and none may be misplaced.
 //!
 //! There are three checks of increasing cost:
 //!
@@ -63,6 +63,10 @@ impl Problem {
         Self { kind: ProblemKind::Damaged, file: file.to_owned(), reason: reason.to_string(), remedy }
     }
 
+    fn absent(reason: impl ToString) -> Self {
+        Self { kind: ProblemKind::Absent, ..Self::damaged(MANIFEST, reason, ANOTHER_BACKUP) }
+    }
+
     pub(super) fn unreadable(file: &str, reason: impl ToString) -> Self {
         Self {
             kind: ProblemKind::Unreadable,
@@ -111,18 +115,13 @@ impl Backup {
     /// The backup is absent or unfinished, or its manifest is damaged or written in another format.
     pub fn open(directory: &Directory) -> Result<Self, Problem> {
         let listing = directory.list().map_err(|error| match error.kind() {
-            ErrorKind::NotFound => {
-                Problem { kind: ProblemKind::Absent, ..Problem::damaged(MANIFEST, error, ANOTHER_BACKUP) }
-            }
+            ErrorKind::NotFound => Problem::absent(error),
             _ => Problem::unreadable(MANIFEST, error),
         })?;
 
         // A second continuous backup can add an increment while `--keep` removes the chain.
         if listing.keys().eq([INCREMENTS]) {
-            return Err(Problem {
-                kind: ProblemKind::Absent,
-                ..Problem::damaged(MANIFEST, "it was removed", ANOTHER_BACKUP)
-            });
+            return Err(Problem::absent("it was removed"));
         }
         // Only a finished backup gets increments.
         if listing.contains_key(INCREMENTS) && listing.contains_key(MANIFEST) {
@@ -184,11 +183,14 @@ impl Backup {
         problems
     }
 
-    /// Reports the unlisted files that show damage: two backups were mixed, or increments were moved or renamed. Nothing
-    /// reads the others, such as notes, so they must not stop a restore.
+    /// Reports the unlisted files that show damage: two backups were mixed, or increments were moved or renamed.
+    /// Nothing reads the others, such as notes, so they must not stop a restore.
     fn misplaced_files(&self) -> impl Iterator<Item = Problem> {
-        self.unlisted_files().filter(|Problem { file: name, .. }| {
-            file::is_name(name) || name.ends_with(".changes") || name.to_lowercase().starts_with(INCREMENTS)
+        let lacks_increments = self.manifest.continuous.is_some() && !self.listing.contains_key(INCREMENTS);
+        self.unlisted_files().filter(move |Problem { file: name, .. }| {
+            let may_be_increments = lacks_increments && self.listing[name] == Entry::Directory;
+            let is_named_alike = name.ends_with(".changes") || name.to_lowercase().starts_with(INCREMENTS);
+            file::is_name(name) || may_be_increments || is_named_alike
         })
     }
 
@@ -233,7 +235,7 @@ fn decode_manifest(text: &[u8], sum: &[u8]) -> Result<Manifest, Problem> {
     let format = serde_json::from_slice(text).map_or(FORMAT, |header: Header| header.format);
     let decoded = match format {
         FORMAT => serde_json::from_slice(text),
-        format_5::FORMAT => format_5::decode_manifest(text),
+        format_5::FORMAT => serde_json::from_slice(text).map(format_5::convert_manifest),
         _ => {
             let reason = format!("it has format {format}, but this program reads {} to {FORMAT}", format_5::FORMAT);
             return Err(Problem::unknown_format(MANIFEST, reason));

@@ -6,8 +6,9 @@
 //!
 //! An *idle* increment has no changes, and is never a parent. The next idle one replaces it.
 
-use super::KeyValueRecord;
 use super::manifest::{FileEntry, KeyspaceEntry, Manifest, Moment, OlderKeyspace, checksum};
+use super::storage::{Entry, Listing};
+use super::{KeyValueRecord, file};
 use bytes::{Buf, Bytes};
 use fulcrum_client::v1;
 use serde::{Deserialize, Serialize};
@@ -80,6 +81,15 @@ impl fmt::Display for IncrementName {
     }
 }
 
+/// The total size of the data files that the increment of a moment has in a listing.
+pub(super) fn listed_data_bytes(listing: &Listing, moment: Moment) -> u64 {
+    let sizes = (1..).map_while(|number| match listing.get(&file::name(moment.id, number)) {
+        Some(Entry::File(size)) => Some(*size),
+        _ => None,
+    });
+    sizes.fold(0, u64::saturating_add)
+}
+
 /// The description of an increment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -95,6 +105,7 @@ pub struct Increment {
     /// The ids of the keyspaces that begin here. The files have a put for each of their values.
     pub copied: Vec<u64>,
     /// All keyspaces whose changes it lacks. Their records in its files are incomplete, and do not count.
+    #[serde(default)]
     pub older: Vec<OlderKeyspace>,
     /// All keyspaces without their groups, if one was created, altered or dropped.
     pub keyspaces: Option<Vec<KeyspaceEntry>>,

@@ -32,6 +32,7 @@ pub struct Manifest {
     /// The cut lacks all writes that began after this time, in milliseconds since the Unix epoch.
     pub moment_ms: u64,
     /// The place of the cut in its series. See [`Moment::sequence`].
+    #[serde(default)]
     pub sequence: u64,
     /// Set if this full backup belongs to a continuous backup.
     #[serde(rename = "follower")]
@@ -45,6 +46,7 @@ pub struct Manifest {
     /// The keyspaces in the backup.
     pub keyspaces: Vec<KeyspaceEntry>,
     /// Those of them that were unavailable. Only a continuous backup goes on without their data.
+    #[serde(default)]
     pub older: Vec<OlderKeyspace>,
 }
 

@@ -31,7 +31,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-/// Maximum number of defects that are listed individually. The others are only counted.
+/// Maximum number of defects or differences that are listed individually. The others are only counted.
 const LISTED_MAX: usize = 20;
 /// The error code for a backup that cannot be restored.
 const DAMAGED: &str = "DAMAGED";

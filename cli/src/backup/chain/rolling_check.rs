@@ -3,10 +3,10 @@
 //! A *round* reads every file on the path to the newest moment once. Its order is random, so that a continuous backup
 //! which restarts often still reaches all files. A listing finds missing and truncated files earlier.
 
-use super::{Chain, READ_AHEAD_BYTES};
-use crate::backup::check::{ANOTHER_COPY, Problem, ProblemKind};
+use super::{Chain, read_checked};
+use crate::backup::check::{Problem, ProblemKind};
 use crate::backup::increment::IncrementName;
-use crate::backup::manifest::{FileEntry, Moment, checksum};
+use crate::backup::manifest::{FileEntry, Moment};
 use crate::backup::storage::{Directory, in_parallel};
 use fulcrum_os::entropy::random_u64;
 use fulcrum_types::Mono;
@@ -114,14 +114,7 @@ impl PendingFile {
                 let (_, increment) = chain.read(*name)?;
                 Ok(increment.files.into_iter().map(|file| Self::Data(chain.directory.clone(), file)).collect())
             }
-            Self::Data(directory, file) => {
-                let content = directory.read(&file.name, 0..file.size.min(READ_AHEAD_BYTES));
-                let content = content.map_err(|error| Problem::of_damage(&file.name, error.into()))?;
-                if checksum(&content) != file.checksum {
-                    return Err(Problem::damaged(&file.name, "the file does not match its checksum", ANOTHER_COPY));
-                }
-                Ok(Vec::new())
-            }
+            Self::Data(directory, file) => read_checked(directory, &file.name, file.size, file).map(|_| Vec::new()),
         }
     }
 }

@@ -12,7 +12,7 @@
 //!
 //! In a leaderless keyspace, a key can have several concurrent values (siblings). Each is compared separately.
 
-use super::{SortKey, blocking, sort_key, sorted_pages};
+use super::{LISTED_MAX, SortKey, blocking, sort_key, sorted_pages};
 use crate::backup::KeyValueRecord;
 use crate::backup::manifest::KeyspaceEntry;
 use crate::backup::reader::{GroupRecords, MergedRecords};
@@ -28,8 +28,6 @@ use futures::{Stream, TryStreamExt, stream};
 use serde::Serialize;
 use std::cmp::Ordering;
 
-/// Maximum number of differences that are listed individually.
-const LISTED_MAX: usize = 20;
 /// The merge passes its records to the comparison in batches of about this size.
 const BATCH_BYTES: u64 = 256 * 1024;
 

@@ -5,7 +5,7 @@
 //!
 //! The command renews the cut while it reads. It always releases the cut at the end, even if Ctrl-C arrives while the
 //! cut is being made. The cut can be lost early if all replicas of a group lose it. The command then starts again
-//! with a new cut, for up to `ATTEMPTS_MAX` attempts. Reading runs a few pages ahead of compression and writing.
+//! with a new cut, for up to three attempts. Reading runs a few pages ahead of compression and writing.
 //!
 //! Leaderless keyspaces are not part of the cut. The command scans each of them with its read quorum.
 
@@ -28,25 +28,22 @@ use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{number_of, shell_quote, span};
 use crate::stop_signals::StopSignals;
 use crate::timers::{ABANDON_TIMEOUT, CLEANUP_TIMEOUT};
+use backon::{BackoffBuilder, ConstantBuilder};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use copier::{CutCopier, SavedKeyspace};
 use cut_guard::CutGuard;
 use fulcrum_client::{Client, Cut, Error, KeyspaceInfo, RequestError, v1};
 use fulcrum_os::clock::{Clock, SystemClock};
-use fulcrum_os::entropy::random_u64;
 use fulcrum_types::{CutRetention, ErrorAction, Mode};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::task::TaskTracker;
 
-/// Maximum number of backup attempts, including the first. Each attempt makes a new consistent cut.
-const ATTEMPTS_MAX: u32 = 3;
-/// Shortest pause between two attempts.
-const PAUSE_MIN: Duration = Duration::from_millis(300);
-/// Range of the random jitter added to the pause between attempts. It is much longer than the time needed to make a
-/// cut.
-const PAUSE_SPREAD_MS: u64 = 2_000;
+/// The pauses of 1 to 2 s before the second and the third attempt. Each attempt makes a new consistent cut. The pauses
+/// are random, so that backups that blocked each other do not collide again.
+const PAUSES: ConstantBuilder =
+    ConstantBuilder::new().with_delay(Duration::from_secs(1)).with_jitter().with_max_times(2);
 
 const INTERRUPTED: &str = "the command was interrupted";
 
@@ -252,17 +249,16 @@ async fn write_with_retries(
     let client = context.client().await?;
 
     // Files of different cuts must not mix, so each further attempt starts with an empty directory.
-    let mut attempts = 1;
+    let mut pauses = PAUSES.build();
     let (manifest, cut_guard) = loop {
         match copy_new_cut(context, &client, args, writer.directory(), start, background).await {
-            Err(BackupError::Temporary(failure)) if attempts < ATTEMPTS_MAX => {
+            Err(BackupError::Temporary(failure)) if let Some(pause) = pauses.next() => {
                 note(format!("{failure}\nrestarting the backup with a new cut"));
-                attempts += 1;
 
                 let writer = writer.clone();
                 let cleared = background.write(move || writer.clear()).await;
                 cleared.map_err(|error| storage_error("cannot remove the files written so far", &error))?;
-                tokio::time::sleep(retry_pause(random_u64())).await;
+                tokio::time::sleep(pause).await;
             }
             Err(BackupError::Temporary(failure) | BackupError::Permanent(failure)) => return Err(failure),
             Ok((manifest, cut_guard)) => break (manifest, args.follow.then_some(cut_guard)),
@@ -274,12 +270,6 @@ async fn write_with_retries(
     let completed = background.write(move || writer.complete(&manifest).map(|()| manifest)).await;
     let manifest = completed.map_err(|error| storage_error("cannot write the manifest", &error))?;
     Ok(WrittenBackup { client, manifest, cut_guard })
-}
-
-/// Returns the pause before another attempt. It is random, so that backups that blocked each other do not collide
-/// again.
-fn retry_pause(random: u64) -> Duration {
-    PAUSE_MIN + Duration::from_millis(random % PAUSE_SPREAD_MS)
 }
 
 /// Why an attempt failed.
@@ -483,13 +473,5 @@ mod tests {
             assert_eq!(moment_at(50_400, 50_300, vec![wrong_ms]), 50_401);
             assert_eq!(moment_at(50_400, wrong_ms, Vec::new()), 50_401);
         }
-    }
-
-    #[test]
-    fn pauses_are_random_and_bounded() {
-        let most = PAUSE_MIN + Duration::from_millis(PAUSE_SPREAD_MS);
-        let pauses: std::collections::BTreeSet<Duration> = (0..100).map(|_| retry_pause(random_u64())).collect();
-        assert!(pauses.len() > 50, "{pauses:?}");
-        assert!(pauses.iter().all(|retry_pause| (PAUSE_MIN..most).contains(retry_pause)), "{pauses:?}");
     }
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 const INSTANCE_CHARS: usize = 8;
 
 /// A line of the list. Only a complete backup has more than a name and a state.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct ListedBackup {
     name: String,
     state: &'static str,
@@ -116,14 +116,17 @@ fn list_backups(directory: &Directory) -> io::Result<Vec<ListedBackup>> {
                 }
                 backup
             }
-            Err(problem) => match problem.kind {
-                ProblemKind::Absent => continue,
-                ProblemKind::Unfinished => ListedBackup::unusable(name, "unfinished"),
-                ProblemKind::Damaged => ListedBackup::unusable(name, "damaged"),
-                ProblemKind::UnknownFormat => ListedBackup::unusable(name, "unknown format"),
-                ProblemKind::Archived => ListedBackup::unusable(name, "archived"),
-                ProblemKind::Unreadable => ListedBackup::unusable(name, "unreadable"),
-            },
+            Err(problem) => {
+                let state = match problem.kind {
+                    ProblemKind::Absent => continue,
+                    ProblemKind::Unfinished => "unfinished",
+                    ProblemKind::Damaged => "damaged",
+                    ProblemKind::UnknownFormat => "unknown format",
+                    ProblemKind::Archived => "archived",
+                    ProblemKind::Unreadable => "unreadable",
+                };
+                ListedBackup { name, state, ..ListedBackup::default() }
+            }
         };
         backups.push((sequence, backup));
     }
@@ -148,20 +151,6 @@ impl ListedBackup {
             older: older.unwrap_or_default(),
             last: Some(chain.last_moment()),
             is_followed: manifest.continuous.is_some(),
-        }
-    }
-
-    fn unusable(name: String, state: &'static str) -> Self {
-        Self {
-            name,
-            state,
-            cluster: None,
-            keys: None,
-            size: None,
-            spans: Vec::new(),
-            older: Vec::new(),
-            last: None,
-            is_followed: false,
         }
     }
 }

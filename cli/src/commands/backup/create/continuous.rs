@@ -20,18 +20,20 @@ use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit};
 use crate::render::{bytes, number_of, span};
 use crate::stop_signals::StopSignals;
+use backon::{BackoffBuilder, ExponentialBuilder, Retryable};
 use fulcrum_client::Client;
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::KeyspaceId;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::task::TaskTracker;
 
-/// The pause after a failure. It doubles up to `--every` for increments, and up to the limit for everything else.
+/// The pause after a failure doubles from 1 s: up to `--every` for increments, and up to 30 s for everything else.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const PAUSES: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(PAUSE_MIN).with_max_delay(Duration::from_secs(30)).without_max_times();
 /// The continuous backup warns of a history below these limits.
 const SHORT_HISTORY: Duration = Duration::from_secs(3_600);
 const SHORT_HISTORY_BYTES: u64 = 1_000_000_000;
@@ -58,6 +60,13 @@ pub(super) async fn run(context: &Context, args: &BackupCreateArgs, series: Dire
     tokio::select! {
         ended = continuous.follow_series() => ended,
         () = stopped => Ok(Exit::Ok),
+    }
+}
+
+fn warn_of_retry(failure: &CliError, pause: Duration) {
+    if failure.exit != Exit::Interrupted {
+        let failure = CliError { remedy: None, ..failure.clone() };
+        note(format!("warning: {failure}; trying again in {}", span(pause)));
     }
 }
 
@@ -102,32 +111,17 @@ impl ContinuousBackup<'_> {
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<T, CliError> {
-        let mut pause = PAUSE_MIN;
-        loop {
-            match attempt().await {
-                Ok(result) => return Ok(result),
-                Err(failure) => self.pause_after(failure, pause).await?,
-            }
-            pause = PAUSE_MAX.min(2 * pause);
-        }
+        attempt.retry(PAUSES).when(|failure| self.may_pass(failure)).notify(warn_of_retry).await
     }
 
-    /// Fails if no attempt has succeeded yet, and only the user can remove the cause.
-    async fn pause_after(&self, failure: CliError, pause: Duration) -> Result<(), CliError> {
+    /// Returns false if no attempt has succeeded yet, and only the user can remove the cause.
+    fn may_pass(&self, failure: &CliError) -> bool {
         let is_mistake = match failure.code.as_str() {
             "USAGE" | "UNAUTHENTICATED" | "PERMISSION_DENIED" | "UNKNOWN_KEYSPACE" => true,
             "FILE" => failure.remedy.is_some(),
             _ => false,
         };
-        if is_mistake && !self.has_succeeded.get() {
-            return Err(failure);
-        }
-
-        if failure.exit != Exit::Interrupted {
-            note(format!("warning: {}: {}; trying again in {}", failure.what, failure.why, span(pause)));
-        }
-        sleep(pause).await;
-        Ok(())
+        !is_mistake || self.has_succeeded.get()
     }
 
     /// Continues a chain that began after a sequence, or begins one. Two commands thus share their full backups.
@@ -200,7 +194,8 @@ impl ContinuousBackup<'_> {
     ) -> Result<Option<ChainWriter>, CliError> {
         let Some(mut chain) = chain else { return Ok(None) };
         let mut due = Instant::now() + delay;
-        let mut pause = PAUSE_MIN;
+        let backoff = PAUSES.with_max_delay(self.args.every.max(PAUSE_MIN));
+        let mut pauses = backoff.build();
 
         loop {
             sleep_until(due).await;
@@ -209,11 +204,13 @@ impl ContinuousBackup<'_> {
                 Ok(()) if length_of(&chain) >= length => return Ok(Some(chain)),
                 Ok(()) => {
                     due = began + self.args.every;
-                    pause = PAUSE_MIN;
+                    pauses = backoff.build();
                 }
+                Err(IncrementError::Temporary(failure)) if !self.may_pass(&failure) => return Err(failure),
                 Err(IncrementError::Temporary(failure)) => {
-                    self.pause_after(failure, pause).await?;
-                    pause = self.args.every.min(2 * pause).max(PAUSE_MIN);
+                    let pause = pauses.next().expect("the pauses have no limit");
+                    warn_of_retry(&failure, pause);
+                    due = Instant::now() + pause;
                 }
                 Err(IncrementError::Gap(reason)) => {
                     let end = show_time(chain.last_moment().time_ms);

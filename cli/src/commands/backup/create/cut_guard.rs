@@ -6,6 +6,7 @@
 use super::{BackgroundTasks, BackupError};
 use crate::context::note;
 use crate::exit::{CliError, Exit};
+use backon::{ConstantBuilder, Retryable};
 use fulcrum_api::task;
 use fulcrum_client::{Client, Cut, Error, RequestError};
 use fulcrum_os::entropy::random_u64;
@@ -62,16 +63,14 @@ impl CutGuard {
 
 /// Renews the cut forever. If no renewal arrives within 60 s, reading the cut fails.
 async fn renew_forever(cut: Cut) {
+    let pauses = ConstantBuilder::new().with_delay(RENEW_RETRY_PAUSE).without_max_times();
+    let warn = |error: &Error, pause: Duration| {
+        note(format!("cannot renew {} on all nodes, retrying in {} s: {error}", cut.name(), pause.as_secs()));
+    };
     loop {
         tokio::time::sleep(KEEP_EVERY).await;
-        while let Err(error) = cut.keep().await {
-            note(format!(
-                "cannot renew {} on all nodes, retrying in {} s: {error}",
-                cut.name(),
-                RENEW_RETRY_PAUSE.as_secs()
-            ));
-            tokio::time::sleep(RENEW_RETRY_PAUSE).await;
-        }
+        // The attempts end only with a success.
+        let _ = (|| cut.keep()).retry(pauses).notify(warn).await;
     }
 }
 
