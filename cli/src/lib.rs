@@ -24,6 +24,7 @@ pub mod context;
 pub mod exit;
 mod ids;
 mod outage;
+mod stop_safety;
 mod stop_signals;
 mod text_input;
 mod timers;
