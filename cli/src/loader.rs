@@ -17,7 +17,7 @@ pub(crate) use requests::write_batch;
 use crate::outage::is_temporary;
 use crate::records::KeyValueRecord;
 use fulcrum_client::{Error, Keyspace, KeyspaceOptions};
-use fulcrum_types::{Conflicts, Version};
+use fulcrum_types::{Conflicts, Version, WriteOutcome};
 use futures::stream::{FuturesOrdered, StreamExt};
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -33,6 +33,9 @@ pub struct NumberedRecord {
     /// The record.
     pub record: KeyValueRecord,
 }
+
+/// A record, with the result of its last attempt.
+type AttemptedRecord = (NumberedRecord, Result<WriteOutcome, Error>);
 
 /// Options for loading.
 #[derive(Clone, Copy, Debug)]
@@ -243,7 +246,7 @@ async fn run_batches<F: Future<Output = LoadResult>>(
 mod tests {
     use super::requests::{WriteKind, keys_to_repeat, split_into_requests};
     use super::*;
-    use fulcrum_types::{RequestError, WriteOutcome};
+    use fulcrum_types::RequestError;
 
     fn numbered(line: u64, size: usize) -> NumberedRecord {
         NumberedRecord {

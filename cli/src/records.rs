@@ -20,6 +20,7 @@ mod dialect;
 mod json_array;
 mod json_lines;
 mod key_template;
+mod lines;
 mod reader;
 mod table;
 mod tsv;

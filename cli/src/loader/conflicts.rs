@@ -5,8 +5,7 @@
 //! An ordered keyspace gets puts with the condition `absent`, and only the keys that fail it are read. A leaderless
 //! keyspace has no conditions, so all keys are read first.
 
-use super::requests::{AttemptedRecord, parse_counter};
-use super::{LoadedValues, NumberedRecord, RejectedRecord};
+use super::{AttemptedRecord, LoadedValues, NumberedRecord, RejectedRecord};
 use crate::key::show_key;
 use crate::records::KeyValueRecord;
 use bytes::Bytes;
@@ -125,6 +124,10 @@ fn is_equal(record: &KeyValueRecord, stored: &Sibling, values: LoadedValues) -> 
         return parse_counter(&record.value) == parse_counter(&stored.value);
     }
     record.value == stored.value && (record.expires_at_ms == 0) == (stored.expires_at_ms == 0)
+}
+
+pub(super) fn parse_counter(value: &[u8]) -> Option<i64> {
+    std::str::from_utf8(value).ok()?.parse().ok()
 }
 
 fn conflict(numbered: &NumberedRecord) -> RejectedRecord {

@@ -7,16 +7,13 @@
 //! - A counter cannot be put. The attempt reads it, and increments it by the difference.
 //! - There are no conditional writes. To keep newer values, the attempt first reads the keys and omits those records.
 
-use super::conflicts;
-use super::{LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, RejectedRecord};
+use super::conflicts::{self, parse_counter};
+use super::{AttemptedRecord, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, RejectedRecord};
 use crate::outage::{RETRY_PAUSE, RetryTimer};
 use bytes::Bytes;
 use fulcrum_client::{BatchWriteResult, Error, Keyspace};
 use fulcrum_types::{Condition, Level, Mutation, RequestError, Sibling, Version, WriteOp, WriteOutcome};
 use std::collections::{HashMap, HashSet};
-
-/// A record, with the result of its last attempt.
-pub(super) type AttemptedRecord = (NumberedRecord, Result<WriteOutcome, Error>);
 
 /// Writes a batch, and retries its failed keys for [`LoadOptions::retry_for`].
 pub(crate) async fn write_batch(
@@ -194,10 +191,6 @@ fn valid_counters(batch: Vec<NumberedRecord>, refused: &mut Vec<RejectedRecord>)
         }
     }
     counters
-}
-
-pub(super) fn parse_counter(value: &[u8]) -> Option<i64> {
-    std::str::from_utf8(value).ok()?.parse().ok()
 }
 
 /// Increments each counter by the difference between its record and its current value.

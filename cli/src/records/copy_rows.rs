@@ -5,7 +5,7 @@
 //! `pg_dumpall` has several databases, whose tables can have the same names.
 
 use super::csv_rows::Row;
-use super::reader::next_line;
+use super::lines::next_line;
 use super::{Input, quoted_names};
 use std::io;
 

@@ -4,13 +4,22 @@
 //! A fault in a row of one line concerns only that row. A fault in a longer row ends the input, because the start of
 //! the next row is then unknown.
 
-use super::dialect::Dialect;
 use super::{Input, MAX_LINE_BYTES, Quoting};
 use anyhow::bail;
 use std::io;
 
 const REMEDY: &str = "correct the quotes, or add `--quoting none` if all quotes are ordinary text";
 const INNER_REMEDY: &str = "correct the quotes, or add `--quoting inner` if it is ordinary text";
+
+/// How a table separates its columns.
+#[derive(Clone, Copy)]
+pub(super) struct Dialect {
+    pub(super) delimiter: u8,
+    /// Whether the first line names the delimiter, and is no row.
+    pub(super) has_sep_line: bool,
+    /// Whether spaces after a delimiter belong to it, as in `id, name`.
+    pub(super) skips_spaces: bool,
+}
 
 /// A row of the input.
 #[derive(Default)]

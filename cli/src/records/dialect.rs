@@ -4,20 +4,10 @@
 //! header into the wanted columns. A table without a header must have only one delimiter that fits its rows.
 
 use super::csv_file::HEADER;
-use super::csv_rows::{Row, RowReader};
+use super::csv_rows::{Dialect, Row, RowReader};
 use super::{InputFormat, KeyTemplate, Layout, Quoting};
 use anyhow::bail;
 use std::io::Cursor;
-
-/// How a table separates its columns.
-#[derive(Clone, Copy)]
-pub(super) struct Dialect {
-    pub(super) delimiter: u8,
-    /// Whether the first line names the delimiter, and is no row.
-    pub(super) has_sep_line: bool,
-    /// Whether spaces after a delimiter belong to it, as in `id, name`.
-    pub(super) skips_spaces: bool,
-}
 
 impl Dialect {
     /// Returns the dialect of the table that begins with `start`.

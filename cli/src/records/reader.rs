@@ -5,24 +5,19 @@
 //! the next one.
 
 use super::json_array::ArrayReader;
+use super::lines::{NOT_TEXT, START_BYTES, next_line};
 use super::table::TableReader;
-use super::{Input, InputFormat, KeyTemplate, KeyValueRecord, Layout, LineError, MAX_LINE_BYTES, ParsedRecord};
+use super::{Input, InputFormat, KeyTemplate, KeyValueRecord, Layout, LineError, ParsedRecord};
 use super::{copy_rows, csv_file, json_lines, tsv};
 use crate::text_input;
 use anyhow::anyhow;
 use flate2::read::MultiGzDecoder;
-use fulcrum_cluster::limits::MAX_KEY_BYTES;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use thiserror::Error;
 
 const BUFFER_BYTES: usize = 64 * 1024;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-/// No format allows a zero byte. An export escapes it.
-const NOT_TEXT: &str = "it has zero bytes, as in a workbook, an archive or UTF-16 without a byte order mark; save the \
-                        data as CSV or JSON Lines in UTF-8";
-/// So many bytes determine the format and the dialect.
-pub(super) const START_BYTES: usize = 2 * MAX_KEY_BYTES + 2;
 
 /// What the numbers of the records count. All elements of an array can be on one line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -168,29 +163,6 @@ impl RecordReader {
     }
 }
 
-/// Returns a line without its line feed, or the reason why it is malformed.
-pub(super) fn next_line(input: &mut impl BufRead) -> io::Result<Option<anyhow::Result<Vec<u8>>>> {
-    // Read one byte more than the maximum, to detect a longer line without holding all of it.
-    let mut line = Vec::new();
-    input.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
-    if line.is_empty() {
-        return Ok(None);
-    }
-    if line.len() > MAX_LINE_BYTES {
-        if !line.ends_with(b"\n") {
-            input.skip_until(b'\n')?;
-        }
-        return Ok(Some(Err(anyhow!("the line is longer than {MAX_LINE_BYTES} bytes, the maximum for a record"))));
-    }
-
-    // Some shells append UTF-16 to a file in UTF-8.
-    if line.contains(&0) {
-        return Ok(Some(Err(anyhow!(NOT_TEXT))));
-    }
-    line.pop_if(|last| *last == b'\n');
-    Ok(Some(Ok(line)))
-}
-
 /// Returns the first `count` bytes of the input, or all if it is shorter, and a reader of the whole input.
 fn peek(mut input: impl BufRead + Send + 'static, count: usize) -> io::Result<(Vec<u8>, Input)> {
     let mut start = Vec::new();
@@ -251,6 +223,7 @@ impl Iterator for RecordReader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::records::MAX_LINE_BYTES;
     use bytes::Bytes;
     use fastrand::Rng;
     use flate2::{Compression, write::GzEncoder};

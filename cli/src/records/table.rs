@@ -5,8 +5,8 @@
 
 use super::copy_rows::{self, CopyReader, USE_COPY};
 use super::csv_file::{HEADER, parse_exported};
-use super::csv_rows::{Row, RowReader};
-use super::dialect::{Dialect, is_same_name};
+use super::csv_rows::{Dialect, Row, RowReader};
+use super::dialect::is_same_name;
 use super::{Input, InputFormat, KeyTemplate, KeyValueRecord, Layout, ParsedRecord, Quoting, quoted_names};
 use crate::key::parse_key;
 use crate::value::Encoding;

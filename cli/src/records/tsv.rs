@@ -10,7 +10,7 @@
 
 use super::KeyValueRecord;
 use super::copy_rows::{USE_COPY, is_marker};
-use super::reader::START_BYTES;
+use super::lines::START_BYTES;
 use crate::key::{parse_tuple, resembles_tuple};
 use anyhow::{Context, anyhow, bail};
 use fulcrum_client::TupleKey;
