@@ -57,22 +57,35 @@ pub struct LoadOptions {
 pub enum Overwrite {
     /// Every value.
     All,
-    /// In an ordered keyspace: no value.
-    Nothing,
+    /// In an ordered keyspace: no value. Each write has a condition.
+    Nothing(OnDifference),
     /// In an ordered keyspace: the keys that were neither set nor deleted after this version.
     UpToVersion(Version),
     /// In a leaderless keyspace: the values from before this time in milliseconds. The loader reads them first, so it
     /// can miss a concurrent write.
     BeforeTime(u64),
-    /// In an ordered keyspace: no value. A record whose key has a different value is a conflict.
-    NothingCompared,
-    /// In a leaderless keyspace: no value. The loader reads the keys first.
-    NothingRead {
-        /// Number of replicas that the read needs to overlap every write quorum.
-        quorum: u32,
-        /// Whether a record whose key has a different value is a conflict. Otherwise it counts as kept.
-        compares: bool,
-    },
+    /// In a leaderless keyspace: no value. The loader first reads the keys from this many replicas.
+    NothingRead(OnDifference, u32),
+}
+
+impl Overwrite {
+    /// Returns the choice that replaces no value in a keyspace with these options.
+    #[must_use]
+    pub fn nothing(options: &KeyspaceOptions, on_difference: OnDifference) -> Self {
+        if options.mode.is_ordered() {
+            return Self::Nothing(on_difference);
+        }
+        Self::NothingRead(on_difference, options.overlapping_read_quorum())
+    }
+}
+
+/// What happens to a record whose key has a different value, which the loader may not replace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnDifference {
+    /// The record counts as kept.
+    Keep,
+    /// The record is rejected as a conflict.
+    Reject,
 }
 
 /// How the loader stores records.

@@ -16,7 +16,7 @@ use crate::context::{CommandResult, Context, note, print, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::key::{key_fields, show_key};
 use crate::loader::{
-    BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, RejectedRecord, load,
+    BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, OnDifference, Overwrite, RejectedRecord, load,
 };
 use crate::outage::OUTAGE;
 use crate::records::{Format, InputFormat, LineError, ReadError, RecordReader, Unit};
@@ -62,16 +62,12 @@ impl ConflictRule {
 
     /// If the options are unknown, the writes get conditions. A leaderless keyspace rejects those.
     fn overwrite(self, target: Option<&KeyspaceInfo>) -> Overwrite {
-        let leaderless = target.map(|keyspace| &keyspace.options).filter(|options| !options.mode.is_ordered());
-        match (self, leaderless) {
-            (ConflictRule::Replace, _) => Overwrite::All,
-            (ConflictRule::Keep, None) => Overwrite::Nothing,
-            (ConflictRule::Stop, None) => Overwrite::NothingCompared,
-            (_, Some(options)) => {
-                let quorum = options.overlapping_read_quorum();
-                Overwrite::NothingRead { quorum, compares: self == ConflictRule::Stop }
-            }
-        }
+        let on_difference = match self {
+            ConflictRule::Replace => return Overwrite::All,
+            ConflictRule::Keep => OnDifference::Keep,
+            ConflictRule::Stop => OnDifference::Reject,
+        };
+        target.map_or(Overwrite::Nothing(on_difference), |target| Overwrite::nothing(&target.options, on_difference))
     }
 }
 

@@ -5,7 +5,7 @@
 //! An ordered keyspace gets puts with the condition `absent`, and only the keys that fail it are read. A leaderless
 //! keyspace has no conditions, so all keys are read first.
 
-use super::{AttemptedRecord, LoadedValues, NumberedRecord, RejectedRecord};
+use super::{AttemptedRecord, LoadedValues, NumberedRecord, OnDifference, RejectedRecord};
 use crate::key::show_key;
 use crate::records::KeyValueRecord;
 use bytes::Bytes;
@@ -50,16 +50,16 @@ pub(super) async fn compare_kept(
     attempted
 }
 
-/// Reads the keys of a leaderless keyspace from `quorum` replicas. Without `compares`, no record is a conflict.
+/// Reads the keys of a leaderless keyspace from `quorum` replicas.
 pub(super) async fn read_first(
     keyspace: &Keyspace,
     batch: Vec<NumberedRecord>,
     values: LoadedValues,
     quorum: u32,
-    compares: bool,
+    on_difference: OnDifference,
 ) -> SortedBatch {
     let stored = read(keyspace, &batch, quorum).await;
-    sort(&batch, stored, values, compares)
+    sort(&batch, stored, values, on_difference)
 }
 
 /// Returns the values of the key of each record. A `quorum` of 0 is that of the keyspace.
@@ -79,7 +79,12 @@ async fn read(keyspace: &Keyspace, records: &[NumberedRecord], quorum: u32) -> V
 }
 
 /// Sorts the records by the `stored` values of their keys, and by the earlier records of the batch.
-fn sort(batch: &[NumberedRecord], stored: Vec<StoredValues>, values: LoadedValues, compares: bool) -> SortedBatch {
+fn sort(
+    batch: &[NumberedRecord],
+    stored: Vec<StoredValues>,
+    values: LoadedValues,
+    on_difference: OnDifference,
+) -> SortedBatch {
     let mut sorted = SortedBatch::default();
     let mut planned: HashMap<&Bytes, Vec<&KeyValueRecord>> = HashMap::with_capacity(batch.len());
     let mut stored = stored.into_iter();
@@ -104,7 +109,7 @@ fn sort(batch: &[NumberedRecord], stored: Vec<StoredValues>, values: LoadedValue
             if others.is_empty() {
                 earlier.push(&numbered.record);
                 sorted.missing.push(numbered.clone());
-            } else if compares {
+            } else if on_difference == OnDifference::Reject {
                 sorted.conflicts.push(conflict(numbered));
             } else {
                 sorted.settled.push((numbered.clone(), Ok(KEPT)));
@@ -150,7 +155,7 @@ mod tests {
         let batch = Vec::from_iter(numbered);
         let stored = Vec::from_iter(stored.iter().map(|value| sibling_of(&record(&format!("k={value}")))));
         let found = batch.iter().map(|one| Ok(if one.record.key == "k" { stored.clone() } else { Vec::new() }));
-        let sorted = sort(&batch, found.collect(), values, true);
+        let sorted = sort(&batch, found.collect(), values, OnDifference::Reject);
         assert_eq!(sorted.missing.len() + sorted.settled.len() + sorted.conflicts.len(), batch.len());
         [sorted.missing.iter().map(|one| one.line).collect(), sorted.conflicts.iter().map(|one| one.line).collect()]
     }

@@ -8,7 +8,9 @@
 //! - There are no conditional writes. To keep newer values, the attempt first reads the keys and omits those records.
 
 use super::conflicts::{self, parse_counter};
-use super::{AttemptedRecord, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, RejectedRecord};
+use super::{
+    AttemptedRecord, LoadOptions, LoadResult, LoadedValues, NumberedRecord, OnDifference, Overwrite, RejectedRecord,
+};
 use crate::outage::{RETRY_PAUSE, RetryTimer};
 use bytes::Bytes;
 use fulcrum_client::{BatchWriteResult, Error, Keyspace};
@@ -68,12 +70,12 @@ async fn attempt(
     result.kept += (records - batch.len()) as u64;
 
     let mut attempted = Vec::with_capacity(batch.len());
-    let has_read = matches!(options.overwrite, Overwrite::NothingRead { .. });
-    if let Overwrite::NothingRead { quorum, compares } = options.overwrite {
+    let has_read = matches!(options.overwrite, Overwrite::NothingRead(..));
+    if let Overwrite::NothingRead(on_difference, quorum) = options.overwrite {
         if options.values == LoadedValues::Counters {
             batch = valid_counters(batch, &mut result.refused);
         }
-        let sorted = conflicts::read_first(keyspace, batch, options.values, quorum, compares).await;
+        let sorted = conflicts::read_first(keyspace, batch, options.values, quorum, on_difference).await;
         batch = sorted.missing;
         attempted = sorted.settled;
         result.refused.extend(sorted.conflicts);
@@ -82,8 +84,8 @@ async fn attempt(
     // An ordered keyspace protects them by a condition on each put.
     let replace = |record: &NumberedRecord| match options.overwrite {
         Overwrite::UpToVersion(version) => WriteOp { condition: Condition::UnchangedSince(version), ..put_of(record) },
-        Overwrite::Nothing | Overwrite::NothingCompared => WriteOp { condition: Condition::Absent, ..put_of(record) },
-        Overwrite::All | Overwrite::BeforeTime(_) | Overwrite::NothingRead { .. } => put_of(record),
+        Overwrite::Nothing(_) => WriteOp { condition: Condition::Absent, ..put_of(record) },
+        Overwrite::All | Overwrite::BeforeTime(_) | Overwrite::NothingRead(..) => put_of(record),
     };
 
     // Send the requests one after another, because the first one replaces what the later ones add to.
@@ -108,7 +110,7 @@ async fn attempt(
             Err(error) => attempted.extend(records.map(|numbered| (numbered, Err(error.clone())))),
         }
     }
-    if options.overwrite == Overwrite::NothingCompared {
+    if options.overwrite == Overwrite::Nothing(OnDifference::Reject) {
         return conflicts::compare_kept(keyspace, attempted, &mut result.refused).await;
     }
     attempted

@@ -8,22 +8,14 @@
 //! | `counter` | an increment by the saved value | adds to it |
 //! | `last_writer_wins` | a put | can be replaced, so the user must confirm the restore |
 
-use crate::loader::{LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, write_batch};
+use crate::loader::{LoadOptions, LoadResult, LoadedValues, NumberedRecord, OnDifference, Overwrite, write_batch};
 use crate::outage::OUTAGE;
 use fulcrum_client::{Keyspace, KeyspaceOptions};
-
-/// The rule of the loader that replaces no value.
-pub(super) fn overwrite_nothing(options: &KeyspaceOptions) -> Overwrite {
-    if options.mode.is_ordered() {
-        return Overwrite::Nothing;
-    }
-    Overwrite::NothingRead { quorum: options.overlapping_read_quorum(), compares: false }
-}
 
 /// Each item of `keys` has the records of one key.
 pub(super) async fn write(keyspace: &Keyspace, options: &KeyspaceOptions, keys: &[&[NumberedRecord]]) -> LoadResult {
     let values = LoadedValues::of(options);
-    let overwrite = overwrite_nothing(options);
+    let overwrite = Overwrite::nothing(options, OnDifference::Keep);
     let options = LoadOptions { parallel: 1, values, overwrite, keep_going: false, retry_for: OUTAGE };
     write_batch(keyspace, keys.concat(), options).await
 }

@@ -18,7 +18,9 @@ use crate::commands::backup::blocking;
 use crate::commands::backup::plan::Target;
 use crate::commands::backup::progress::Progress;
 use crate::exit::CliError;
-use crate::loader::{BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, load};
+use crate::loader::{
+    BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, OnDifference, Overwrite, load,
+};
 use crate::outage::OUTAGE;
 use crate::render::ProgressDisplay;
 use bytes::Bytes;
@@ -52,7 +54,7 @@ pub(super) async fn write_records(
     let overwrite = if target.options.mode.is_ordered() {
         Overwrite::UpToVersion(Version(progress.start))
     } else if progress.start == 0 {
-        super::absent::overwrite_nothing(&target.options)
+        Overwrite::nothing(&target.options, OnDifference::Keep)
     } else {
         Overwrite::BeforeTime(progress.start)
     };
