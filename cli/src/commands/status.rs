@@ -63,13 +63,7 @@ async fn show(context: &Context, keyspace: Option<&str>) -> Result<CheckResult, 
         summary::render(&status, paint)
     };
     context.show(as_json(&status), text)?;
-
-    Ok(match status.verdict.as_ref().map(|verdict| verdict.level.as_str()) {
-        Some("ok") => CheckResult::Ok,
-        Some("warning") => CheckResult::Warning,
-        Some("critical") => CheckResult::Critical,
-        _ => CheckResult::Unknown,
-    })
+    Ok(verdict::result(&status))
 }
 
 /// Formats the sections from the problems to placement.

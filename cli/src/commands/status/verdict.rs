@@ -1,6 +1,7 @@
 //! The first lines of `fulcrum status`: the headline and the problems. The router words them with the console's code.
 
 use super::{columns, omitted};
+use crate::exit::CheckResult;
 use crate::render::{Paint, visible, wrap};
 use fulcrum_client::ClusterStatus;
 use fulcrum_client::v1::status_response::Problem;
@@ -8,11 +9,28 @@ use std::collections::BTreeMap;
 
 /// Width of the longest severity, with the space after it.
 const INDENT: usize = 10;
+/// The kinds of problems that leave a group only the writes that add no data.
+const NO_SPACE: [&str; 2] = ["quota-exceeded", "disk-full"];
+
+/// Returns the severity of the worst problem.
+pub(super) fn result(status: &ClusterStatus) -> CheckResult {
+    status.verdict.as_ref().map_or(CheckResult::Unknown, |verdict| severity_from_wire(&verdict.level))
+}
+
+/// The API sends severities as text, and a newer router can know more of them.
+fn severity_from_wire(name: &str) -> CheckResult {
+    match name {
+        "ok" => CheckResult::Ok,
+        "warning" => CheckResult::Warning,
+        "critical" => CheckResult::Critical,
+        _ => CheckResult::Unknown,
+    }
+}
 
 /// Formats the headline, and at most `per_kind` problems of each kind. Many dead nodes thus hide no other problem.
 pub(super) fn render(status: &ClusterStatus, paint: Paint, per_kind: usize) -> String {
     let Some(verdict) = &status.verdict else { return String::new() };
-    let level = coloured(&verdict.level, &verdict.level.to_uppercase(), paint);
+    let level = coloured(result(status), &verdict.level.to_uppercase(), paint);
     let mut text = format!("{level}: {}\n", paint.bold(&verdict.headline));
     if !verdict.problems.is_empty() {
         text.push('\n');
@@ -32,13 +50,13 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint, per_kind: usize) -> S
 /// Whether a quota or a full disk leaves a group only the writes that add no data.
 pub(super) fn rejects_data(status: &ClusterStatus, group: u64) -> bool {
     let mut problems = status.verdict.iter().flat_map(|verdict| &verdict.problems);
-    problems.any(|problem| matches!(&*problem.id, "quota-exceeded" | "disk-full") && problem.groups.contains(&group))
+    problems.any(|problem| NO_SPACE.contains(&&*problem.id) && problem.groups.contains(&group))
 }
 
 /// Says what is wrong and what that means. The next steps follow on lines of their own.
 fn describe(problem: &Problem, paint: Paint) -> String {
     let Problem { severity, what, effect, command, runbook, .. } = problem;
-    let severity = coloured(severity, &format!("{severity:INDENT$}"), paint);
+    let severity = coloured(severity_from_wire(severity), &format!("{severity:INDENT$}"), paint);
     let next = match command.as_str() {
         "fulcrum status" => format!("See docs/runbooks/{runbook}.md"),
         command => format!("Run `{command}`\n{:INDENT$}See docs/runbooks/{runbook}.md", ""),
@@ -48,10 +66,10 @@ fn describe(problem: &Problem, paint: Paint) -> String {
     wrap(&text, columns(paint), INDENT) + "\n"
 }
 
-fn coloured(severity: &str, text: &str, paint: Paint) -> String {
+fn coloured(severity: CheckResult, text: &str, paint: Paint) -> String {
     match severity {
-        "ok" => paint.green(text),
-        "warning" => paint.yellow(text),
-        _ => paint.red(text),
+        CheckResult::Ok => paint.green(text),
+        CheckResult::Warning => paint.yellow(text),
+        CheckResult::Critical | CheckResult::Unknown => paint.red(text),
     }
 }
