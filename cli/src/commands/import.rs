@@ -459,6 +459,7 @@ fn read_records(
 
     // This sends the last batch, which need not wait for the count.
     drop(send);
+    report.warnings.extend(reader.warning());
     report.add_warnings(keys.finish(), rules.conflicts, reader.remedy_for_repeats());
     report
 }

@@ -5,7 +5,7 @@
 //! `pg_dumpall` has several databases, whose tables can have the same names.
 
 use super::csv_rows::Row;
-use super::lines::next_line;
+use super::lines::{complete, next_line};
 use super::{Input, quoted_names};
 use std::io;
 
@@ -151,11 +151,12 @@ impl CopyReader {
 
     fn next_line(&mut self) -> io::Result<Option<anyhow::Result<Vec<u8>>>> {
         self.line += 1;
-        let mut line = next_line(&mut self.input)?;
-        if let Some(Ok(text)) = &mut line {
-            text.pop_if(|last| *last == b'\r');
-        }
-        Ok(line)
+        let without_end = |mut line: Vec<u8>| {
+            let length = if line == END { END.len() } else { complete(&line)?.len() };
+            line.truncate(length);
+            Ok(line)
+        };
+        Ok(next_line(&mut self.input)?.map(|line| line.and_then(without_end)))
     }
 }
 
@@ -275,7 +276,7 @@ mod tests {
         let text = "1\t\\N\t\\\\N\t\n(2)\t\\b\\f\\n\\r\\t\\v\t\\303\\xa9\\618\\xg\\\t\t\"q\"\\Nx\r\n\\.\n\n";
         let second = r#"b"(2)" = ["(2)","\b\f\n\r\t\u000b","é18xg\t","\"q\"Nx"]"#;
         assert_eq!(describe(text, COPY, keyed("<1>")), [r#"1 = ["1",null,"\\N",""]"#, second]);
-        assert_eq!(describe("id\tv\n1\t\\N", COPY, keyed("<id>")), [r#"1 = {"id":"1","v":null}"#]);
+        assert_eq!(describe("id\tv\n1\t\\N\n", COPY, keyed("<id>")), [r#"1 = {"id":"1","v":null}"#]);
     }
 
     #[test]

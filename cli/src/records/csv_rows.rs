@@ -4,6 +4,7 @@
 //! A fault in a row of one line concerns only that row. A fault in a longer row ends the input, because the start of
 //! the next row is then unknown.
 
+use super::lines::NOT_TEXT;
 use super::{Input, MAX_LINE_BYTES, Quoting};
 use anyhow::bail;
 use std::io;
@@ -29,6 +30,8 @@ pub(super) struct Row {
     pub(super) fields: Vec<Vec<u8>>,
     /// The indexes of the fields that are NULL, in ascending order. CSV has none.
     pub(super) nulls: Vec<usize>,
+    /// Whether the input ends in this row, without a line end.
+    pub(super) lacks_line_end: bool,
     /// The first fault of its quoting or escapes.
     pub(super) fault: Option<String>,
 }
@@ -104,9 +107,9 @@ impl RowReader {
                     row.first_line = self.line;
                     State::Start
                 }
-                (_, None | Some(b'\r' | b'\n')) => {
+                (_, end @ (None | Some(b'\r' | b'\n'))) => {
                     row.fields.push(field);
-                    return Ok(Some(Row { last_line: line, ..row }));
+                    return Ok(Some(Row { last_line: line, lacks_line_end: end.is_none(), ..row }));
                 }
                 (_, Some(byte)) if byte == self.dialect.delimiter => {
                     row.fields.push(std::mem::take(&mut field));
@@ -116,6 +119,9 @@ impl RowReader {
                 (_, Some(byte)) => {
                     if row.fault.is_none() && (byte == b'"' || matches!(state, State::Closed(_))) {
                         row.fault = self.fault_in(state);
+                    }
+                    if byte == 0 {
+                        row.fault = Some(NOT_TEXT.to_owned());
                     }
                     field.push(byte);
                     State::Unquoted

@@ -89,10 +89,13 @@ impl ArrayReader {
         }
     }
 
-    /// Returns the next byte that is not white space, and whether white space precedes it.
+    /// Outside strings, returns the next byte that is not white space, and whether white space precedes it.
     fn next_visible(&mut self) -> io::Result<Option<(u8, bool)>> {
         let mut follows_space = false;
         while let Some(byte) = self.input.next().transpose()? {
+            if b"/#".contains(&byte) {
+                return Err(self.error("JSON has no comments; one begins"));
+            }
             if !byte.is_ascii_whitespace() {
                 return Ok(Some((byte, follows_space)));
             }

@@ -20,6 +20,7 @@ use std::fmt;
 
 /// An error names at most so many fields.
 const LISTED_FIELDS: usize = 100;
+const NO_COMMENTS: &str = "JSON has no comments; remove them";
 
 /// The fields of a line. Duplicate and unknown fields are errors.
 #[derive(Deserialize)]
@@ -107,14 +108,24 @@ impl<'a> Fields<'a> {
     }
 }
 
+fn is_comment(text: &[u8]) -> bool {
+    matches!(text, [b'#', ..] | [b'/', b'/' | b'*', ..])
+}
+
 fn parse_object<'a, T: Deserialize<'a>>(line: &'a [u8]) -> anyhow::Result<T> {
     let text = std::str::from_utf8(line).map_err(|error| anyhow!("not UTF-8 at byte {}", error.valid_up_to()))?;
     // Reject anything but a JSON object here, because serde would also accept an array of the field values.
     if !text.trim_start().starts_with('{') {
+        if is_comment(line.trim_ascii_start()) {
+            bail!(NO_COMMENTS);
+        }
         bail!("not a JSON object; the file must have one object per line, or be one array of objects");
     }
 
     serde_json::from_str(text).map_err(|error| {
+        if error.is_syntax() && line.get(error.column().saturating_sub(1)..).is_some_and(is_comment) {
+            return anyhow!(NO_COMMENTS);
+        }
         let why = error.to_string().replace(" at line 1 column ", " at byte ");
         let remedy = if error.is_data() {
             "name the key's fields with --key"

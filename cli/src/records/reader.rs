@@ -1,23 +1,18 @@
 //! Reads records from a file or from standard input with limited memory. Decompresses gzip.
 //!
-//! The input passes through these layers: a buffer, gzip if the first bytes show it, the decoding of text, the split
-//! into lines, rows or elements, and the parser of the format. A malformed line is reported, and reading continues with
-//! the next one.
+//! The input passes through these layers: gzip and the decoding of text, the split into lines, rows or elements, and
+//! the parser of the format. A malformed line is reported, and reading continues with the next one.
 
 use super::json_array::ArrayReader;
-use super::lines::{NOT_TEXT, START_BYTES, next_line};
+use super::lines::{self, JOINED, MARK, Source, next_line, with_line_end};
 use super::table::TableReader;
 use super::{Input, InputFormat, KeyTemplate, KeyValueRecord, Layout, LineError, ParsedRecord};
 use super::{copy_rows, csv_file, json_lines, tsv};
-use crate::text_input;
-use anyhow::anyhow;
-use flate2::read::MultiGzDecoder;
+use anyhow::{anyhow, bail};
+use encoding_rs::Encoding;
 use std::fmt;
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::io::{self, Read};
 use thiserror::Error;
-
-const BUFFER_BYTES: usize = 64 * 1024;
-const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
 /// What the numbers of the records count. All elements of an array can be on one line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,6 +50,10 @@ fn unread_part(unit: Unit, line: u64) -> String {
 pub struct RecordReader {
     parser: Parser,
     layout: Layout,
+    /// Whether the file has a byte order mark.
+    is_marked: bool,
+    /// The first line whose key has kept a byte order mark.
+    marked_key: Option<u64>,
     /// Number of the line on which the last record began, or of its element.
     line: u64,
     /// Whether a read has failed. The iterator then ends.
@@ -77,34 +76,27 @@ impl RecordReader {
         layout: Layout,
     ) -> Result<Self, ReadError> {
         let read_error = |source| ReadError { unit: Unit::Line, line: 0, source };
-        let raw = BufReader::with_capacity(BUFFER_BYTES, input);
-        let (magic, raw) = peek(raw, GZIP_MAGIC.len()).map_err(read_error)?;
-        let bytes: Box<dyn Read + Send> = if magic == GZIP_MAGIC { Box::new(MultiGzDecoder::new(raw)) } else { raw };
-        let text = BufReader::with_capacity(BUFFER_BYTES, text_input::decode(bytes));
-        let (start, input) = peek(text, START_BYTES).map_err(read_error)?;
-        if start.contains(&0) {
-            return Err(read_error(io::Error::other(NOT_TEXT)));
-        }
-
-        let format = layout.format.or(format).unwrap_or_else(|| detect_format(&start, &layout));
+        let source = Source::open(input).map_err(read_error)?;
+        let is_marked = source.mark.is_some();
+        let format = layout.format.or(format).unwrap_or_else(|| detect_format(&source.start, &layout));
         let is_tabular = matches!(format, InputFormat::Tsv | InputFormat::Copy);
-        let is_dump = layout.table.is_some() || (is_tabular && copy_rows::is_dump(&start));
+        let is_dump = layout.table.is_some() || (is_tabular && copy_rows::is_dump(&source.start));
         let parser = match if is_dump { InputFormat::Copy } else { format } {
-            InputFormat::Json if start.trim_ascii_start().starts_with(b"[") => {
-                Parser::JsonArray(ArrayReader::new(input))
+            InputFormat::Json if source.start.trim_ascii_start().starts_with(b"[") => {
+                Parser::JsonArray(ArrayReader::new(source.input))
             }
-            InputFormat::Json => Parser::JsonLines(input),
-            InputFormat::TsvExport if layout.key().is_none() => Parser::Tsv(input),
+            InputFormat::Json => Parser::JsonLines(source.input),
+            InputFormat::TsvExport if layout.key().is_none() => Parser::Tsv(source.input),
             InputFormat::Tsv if layout.key().is_none() => {
-                tsv::check_start(&start).map_err(io::Error::other).map_err(read_error)?;
-                Parser::Tsv(input)
+                tsv::check_start(&source.start).map_err(io::Error::other).map_err(read_error)?;
+                Parser::Tsv(source.input)
             }
             format => {
-                let table = TableReader::open(input, &start, format, is_dump, layout.clone()).map_err(read_error)?;
+                let table = TableReader::open(source, format, is_dump, layout.clone()).map_err(read_error)?;
                 Parser::Table(Box::new(table))
             }
         };
-        Ok(RecordReader { parser, layout, line: 0, failed: false })
+        Ok(RecordReader { parser, layout, is_marked, marked_key: None, line: 0, failed: false })
     }
 
     /// Returns the number of the line on which the last record began, or of its element.
@@ -125,6 +117,15 @@ impl RecordReader {
         self.layout.key().map(KeyTemplate::remedy_for_repeats)
     }
 
+    /// Returns what the records so far may lack, or contain by mistake.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        let line = self.marked_key?;
+        Some(format!(
+            "the key on line {line} begins with a byte order mark; if files were joined, import each separately"
+        ))
+    }
+
     /// Returns the next record and its number.
     fn next_record(&mut self) -> io::Result<Option<(u64, ParsedRecord)>> {
         loop {
@@ -141,44 +142,43 @@ impl RecordReader {
                     .map_err(|why| anyhow!("{why} (the element begins on line {})", reader.first_line)),
                 (Err(reason), _) => Err(reason),
                 (Ok(line), Parser::JsonLines(_)) if line.trim_ascii().is_empty() => continue,
-                (Ok(line), Parser::JsonLines(_)) => self.parse_json(&line),
+                (Ok(line), Parser::JsonLines(_)) => self.parse_json(line.strip_prefix(MARK).unwrap_or(&line)),
                 (Ok(line), _) if tsv::is_blank(&line) => continue,
-                (Ok(line), _) if self.layout.format == Some(InputFormat::TsvExport) => {
-                    tsv::parse(line.strip_suffix(b"\r").unwrap_or(&line))
-                }
                 (Ok(line), _) => {
-                    tsv::check_line_ends(&line).map_err(io::Error::other)?;
-                    tsv::parse(&line)
+                    if self.layout.format != Some(InputFormat::TsvExport) {
+                        tsv::check_line_ends(&line).map_err(io::Error::other)?;
+                    }
+                    self.parse_pair(&line).map_err(|why| with_line_end(why, &line))
                 }
             };
             return Ok(Some((self.line, parsed)));
         }
     }
 
+    fn parse_pair(&mut self, line: &[u8]) -> ParsedRecord {
+        if line.starts_with(MARK) {
+            if self.is_marked {
+                bail!(JOINED);
+            }
+            // An export can have such a key.
+            self.marked_key.get_or_insert(self.line);
+        }
+        tsv::parse(lines::complete(line)?)
+    }
+
     fn parse_json(&self, text: &[u8]) -> ParsedRecord {
-        match self.layout.key() {
+        let text = text.trim_ascii_end();
+        let parsed = match self.layout.key() {
             Some(key) => json_lines::parse_by_name(text, key, self.layout.value_column.as_deref()),
             None => json_lines::parse(text),
-        }
+        };
+        parsed.map_err(|why| with_line_end(why, text))
     }
-}
-
-/// Returns the first `count` bytes of the input, or all if it is shorter, and a reader of the whole input.
-fn peek(mut input: impl BufRead + Send + 'static, count: usize) -> io::Result<(Vec<u8>, Input)> {
-    let mut start = Vec::new();
-    input.by_ref().take(count as u64).read_to_end(&mut start)?;
-
-    // A terminal reports the end of its input only once, so it must not be read again.
-    let replay = Cursor::new(start.clone());
-    let whole: Input = if start.len() < count { Box::new(replay) } else { Box::new(replay.chain(input)) };
-    Ok((start, whole))
 }
 
 /// Returns whether `RecordReader` would accept input that starts with this line as tab-separated records.
 pub(super) fn is_plain_tsv(start: &[u8]) -> bool {
-    let mut decoded = Vec::new();
-    let is_unmarked = text_input::decode(start).read_to_end(&mut decoded).is_ok() && decoded == start;
-    is_unmarked && tsv::check_start(start).is_ok() && detect_format(start, &Layout::default()) == InputFormat::Tsv
+    Encoding::for_bom(start).is_none() && detect_format(start, &Layout::default()) == InputFormat::Tsv
 }
 
 /// Detects the format from the first characters that are not white space. JSON starts with `{"`, `{}` or `[{`, which is
@@ -224,10 +224,12 @@ impl Iterator for RecordReader {
 mod tests {
     use super::*;
     use crate::records::MAX_LINE_BYTES;
+    use crate::records::lines::{CUT_OFF, START_BYTES};
+    use crate::records::tests::{describe, keyed};
     use bytes::Bytes;
     use fastrand::Rng;
     use flate2::{Compression, write::GzEncoder};
-    use std::io::Write;
+    use std::io::{Cursor, Write};
 
     fn read(bytes: Vec<u8>, format: Option<InputFormat>) -> Vec<Result<KeyValueRecord, LineError>> {
         let reader = RecordReader::open(Cursor::new(bytes), format, Layout::default()).unwrap();
@@ -242,7 +244,7 @@ mod tests {
 
     #[test]
     fn malformed_lines_are_reported_by_number_and_skipped() {
-        let lines = read(b"a\t1\nbroken\n\nb\t2\n\t\n \nc\t3".to_vec(), None);
+        let lines = read(b"a\t1\nbroken\n\nb\t2\n\t\n \nc\t3\n".to_vec(), None);
         let numbers: Vec<u64> = lines.iter().filter_map(|l| l.as_ref().err().map(|e| e.line)).collect();
         assert_eq!(numbers, [2]);
         let values: Vec<Bytes> = lines.into_iter().flatten().map(|record| record.value).collect();
@@ -281,6 +283,72 @@ mod tests {
     fn appended_utf_16_is_malformed() {
         let bytes = [&b"k\tv\n".repeat(START_BYTES)[..], b"k\0\t\0v\0\n\0"].concat();
         assert_eq!(read(bytes, None).iter().flatten().count(), START_BYTES);
+    }
+
+    #[test]
+    fn only_a_table_or_json_can_lack_its_last_line_end() {
+        let copy = Layout { format: Some(InputFormat::Copy), ..keyed("<1>") };
+        for (text, layout) in [
+            ("a\t1\nb\t12", Layout::default()),
+            ("a\t1\nb\t12", Layout { format: Some(InputFormat::TsvExport), ..Layout::default() }),
+            ("a\t1\nb\t12", copy),
+            ("key,value,value_base64,expires_at_ms\nb,12,,", Layout::default()),
+        ] {
+            assert_eq!(describe(text, None, layout).last(), Some(&format!("line 2: {CUT_OFF}")), "{text}");
+        }
+        for text in ["id\n7", "{\"id\":\"7\"}"] {
+            assert_eq!(describe(text, None, keyed("<id>")), [r#"7 = {"id":"7"}"#]);
+        }
+    }
+
+    #[test]
+    fn a_table_with_appended_text_of_the_other_encoding_is_malformed() {
+        let wide = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+        for (bytes, why) in [
+            ([wide("\u{feff}id\r\nA1\r\n"), b"B2\r\n".to_vec()].concat(), CUT_OFF),
+            ([b"id\n".to_vec(), b"A1\n".repeat(START_BYTES), wide("B2")].concat(), lines::NOT_TEXT),
+        ] {
+            let last = RecordReader::open(Cursor::new(bytes), None, keyed("<id>")).unwrap().last();
+            assert_eq!(last.unwrap().unwrap().unwrap_err().reason, why);
+        }
+    }
+
+    #[test]
+    fn the_byte_order_mark_of_a_joined_file_enters_no_key() {
+        for (text, layout) in [
+            ("id,v\n\u{feff}2,b\n", keyed("<id>")),
+            ("id,v\n\u{feff}\"2\",b\n", keyed("<id>")),
+            ("\u{feff}1\ta\n\u{feff}2\tb\n", Layout { format: Some(InputFormat::Copy), ..keyed("<1>") }),
+            ("\u{feff}1\ta\n\u{feff}2\tb\n", Layout::default()),
+        ] {
+            assert_eq!(describe(text, None, layout).last(), Some(&format!("line 2: {JOINED}")), "{text}");
+        }
+        assert_eq!(describe("{\"id\":1}\n\u{feff}{\"id\":2}\n", None, keyed("<id>"))[1], r#"2 = {"id":2}"#);
+    }
+
+    #[test]
+    fn an_exported_key_keeps_its_byte_order_mark_with_a_warning() {
+        let mut reader = RecordReader::open("a\t1\n\u{feff}b\t2\n".as_bytes(), None, Layout::default()).unwrap();
+        assert_eq!(reader.nth(1).unwrap().unwrap().unwrap().key, "\u{feff}b");
+        assert!(reader.warning().unwrap().contains("line 2 begins with a byte order mark"));
+    }
+
+    #[test]
+    fn an_unreadable_line_end_or_a_comment_is_named() {
+        for (text, format, layout, cause) in [
+            ("{\"id\":1}\r{\"id\":2}\r", InputFormat::Json, keyed("<id>"), "CR is no line end"),
+            ("id\tv\r1\ta\r", InputFormat::Copy, keyed("<id>"), "CR is no line end"),
+            ("id,v\u{2028}1,a\u{2028}2,b\n", InputFormat::Csv, keyed("<id>"), "U+2028 is no line end"),
+            ("1\ta\u{85}2\tb\u{85}", InputFormat::Tsv, Layout::default(), "U+0085 is no line end"),
+            ("// users\n[{\"id\":1}]", InputFormat::Json, keyed("<id>"), "no comments"),
+            ("{\"id\":1} # first\n", InputFormat::Json, keyed("<id>"), "no comments"),
+            ("{\"id\":1,\"a\":[/* none */]}\n", InputFormat::Json, keyed("<id>"), "no comments"),
+            ("[\n// a \"user, \n{\"id\":1}]", InputFormat::Json, keyed("<id>"), "no comments; one begins on line 2"),
+        ] {
+            let rows = describe(text, Some(format), layout);
+            assert!(rows[0].contains(cause), "{rows:?}");
+        }
+        assert_eq!(describe("a\t1\u{2028}2\n", None, Layout::default()), ["a = 1\u{2028}2"]);
     }
 
     #[test]

@@ -7,10 +7,12 @@ use super::copy_rows::{self, CopyReader, USE_COPY};
 use super::csv_file::{HEADER, parse_exported};
 use super::csv_rows::{Dialect, Row, RowReader};
 use super::dialect::is_same_name;
-use super::{Input, InputFormat, KeyTemplate, KeyValueRecord, Layout, ParsedRecord, Quoting, quoted_names};
+use super::lines::{CUT_OFF, JOINED, MARK, Source, other_line_end};
+use super::{InputFormat, KeyTemplate, KeyValueRecord, Layout, ParsedRecord, Quoting, quoted_names};
 use crate::key::parse_key;
-use crate::value::Encoding;
+use crate::value;
 use anyhow::{Context, anyhow, bail};
+use encoding_rs::{Encoding, UTF_8};
 use serde::Serializer;
 use std::collections::BTreeSet;
 use std::io;
@@ -27,6 +29,8 @@ pub(super) struct TableReader {
     rows: Rows,
     layout: Layout,
     format: InputFormat,
+    /// The encoding of the file's byte order mark.
+    mark: Option<&'static Encoding>,
     /// The names of the columns, or else their numbers.
     names: Vec<String>,
     has_names: bool,
@@ -36,14 +40,17 @@ pub(super) struct TableReader {
 }
 
 impl TableReader {
-    /// Reads the first row, and finds the columns of the layout. `start` has the first bytes of the input.
-    pub(super) fn open(
-        input: Input,
-        start: &[u8],
-        format: InputFormat,
-        is_dump: bool,
-        layout: Layout,
-    ) -> io::Result<Self> {
+    /// Reads the first row, and finds the columns of the layout.
+    pub(super) fn open(source: Source, format: InputFormat, is_dump: bool, layout: Layout) -> io::Result<Self> {
+        let Source { input, start, mark } = source;
+        // With another line end, the whole table would be one row.
+        let ends_line = |byte: &u8| *byte == b'\n' || (*byte == b'\r' && format != InputFormat::Copy);
+        if !start.trim_ascii_end().iter().any(ends_line)
+            && let Some(cause) = other_line_end(&start)
+        {
+            return Err(io::Error::other(cause));
+        }
+
         let mut names = layout.columns.clone();
         let mut has_header = names.is_empty() && !layout.no_header && !is_dump;
         let rows = if format == InputFormat::Copy {
@@ -57,12 +64,12 @@ impl TableReader {
         } else {
             // The values of an export can contain any text.
             let quoting = if layout.key().is_some() { layout.quoting } else { Some(Quoting::Multiline) };
-            let dialect = Dialect::detect(start, format, &layout).map_err(io::Error::other)?;
+            let dialect = Dialect::detect(&start, format, &layout).map_err(io::Error::other)?;
             Rows::Csv(RowReader::new(input, dialect, quoting))
         };
 
         let has_names = has_header || !names.is_empty();
-        let mut reader = TableReader { rows, layout, format, names, has_names, has_header, first_row: None };
+        let mut reader = TableReader { rows, layout, format, mark, names, has_names, has_header, first_row: None };
         if let Some(row) = reader.next_row()? {
             reader.name_columns(row).and_then(|()| reader.check_columns()).map_err(io::Error::other)?;
         }
@@ -153,11 +160,27 @@ impl TableReader {
     pub(super) fn next_record(&mut self) -> io::Result<Option<(u64, ParsedRecord)>> {
         let Some(row) = self.next_row()? else { return Ok(None) };
         let Row { first_line, last_line, .. } = row;
-        let mut record = self.check_backslashes(&row).and_then(|()| self.record_of(&text_of(row)?));
+        let checked = self.check_damage(&row).and_then(|()| self.check_backslashes(&row));
+        let mut record = checked.and_then(|()| self.record_of(&text_of(row)?));
         if first_line != last_line {
             record = record.map_err(|why| anyhow!("{why} (quotes extend this row to line {last_line})"));
         }
         Ok(Some((first_line, record)))
+    }
+
+    /// Detects a row of a file that was cut off, or joined from several files.
+    fn check_damage(&self, row: &Row) -> anyhow::Result<()> {
+        let is_export = self.layout.key().is_none();
+        // Appended lines in UTF-8 can be valid UTF-16, which then has no line end.
+        if row.lacks_line_end && (is_export || self.mark.is_some_and(|encoding| encoding != UTF_8)) {
+            bail!(CUT_OFF);
+        }
+        // An export and `COPY` write no mark of their own, but their data can contain one.
+        let may_be_data = self.mark.is_none() && (is_export || self.format == InputFormat::Copy);
+        if !may_be_data && row.fields.first().is_some_and(|field| field.starts_with(MARK)) {
+            bail!(JOINED);
+        }
+        Ok(())
     }
 
     /// Detects rows of `COPY` in another format, whose NULLs and escape sequences would be stored as text.
@@ -229,7 +252,7 @@ impl TableReader {
 }
 
 fn readable_key(text: &str) -> anyhow::Result<Vec<u8>> {
-    parse_key(text, Encoding::Text).map(Vec::from).map_err(|why| anyhow!("the key is {why}"))
+    parse_key(text, value::Encoding::Text).map(Vec::from).map_err(|why| anyhow!("the key is {why}"))
 }
 
 /// Returns the fields of a row. `None` is NULL.
@@ -296,7 +319,7 @@ mod tests {
             ("Id,ID\n1,2\n", keyed("<id>"), r#"no column "id" among "Id", "ID""#),
             ("id,,\n1,a,b\n", keyed("<id>"), "without a name"),
             ("id,v\nid,v\n", keyed("<id>"), "repeats the header"),
-            ("id,v\n\u{feff}ID,v\n", keyed("<id>"), "repeats the header"),
+            ("id,v\nID,v\n", keyed("<id>"), "repeats the header"),
             ("ID, Name\n1,Ada\n", named("<id>"), "omit --columns"),
             ("1,Ada\n", numbered("<0>"), r#"no column "0" among "1", "2""#),
             ("1,Ada\n", named("<3>"), r#"no column "3" among "id", "name""#),

@@ -72,7 +72,9 @@ impl Declaration {
 /// Reads a file, or standard input if `path` is `-`.
 pub(crate) fn read(path: &Path) -> Result<Vec<Declaration>, CliError> {
     let (name, text) = match path.to_str() {
-        Some("-") => ("standard input".to_owned(), std::io::read_to_string(text_input::decode(std::io::stdin()))),
+        Some("-") => {
+            ("standard input".to_owned(), text_input::decode(std::io::stdin()).and_then(std::io::read_to_string))
+        }
         _ => (path.display().to_string(), text_input::read(path)),
     };
     let text = text.or_fail(format!("cannot read {name}"))?;

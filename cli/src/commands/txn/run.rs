@@ -77,7 +77,8 @@ fn read_script(args: &TxnRunArgs) -> Result<Vec<u8>, CliError> {
     };
 
     // One byte beyond the limit shows that the script is too large.
-    crate::text_input::decode(input).take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut source).or_fail(&what)?;
+    let text = crate::text_input::decode(input).or_fail(&what)?;
+    text.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut source).or_fail(&what)?;
     if source.len() as u64 > MAX_SCRIPT_BYTES {
         return Err(CliError::usage(what, format!("the script is larger than {MAX_SCRIPT_BYTES} bytes")));
     }
