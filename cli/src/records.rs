@@ -161,7 +161,7 @@ impl From<Format> for InputFormat {
 /// Where a file has its keys and values. The default describes an export.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Layout {
-    /// File format: tsv, tsv-export (even if the file resembles a table), csv (backslashes are text), json (lines or
+    /// File format: tsv, tsv-export (`key<TAB>value` without a header), csv (backslashes are text), json (lines or
     /// one array) or copy (of PostgreSQL) [default: detected from the file name, else from the first bytes]
     #[arg(long, hide_possible_values = true)]
     pub format: Option<InputFormat>,

@@ -19,7 +19,7 @@ use crate::loader::{
     BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, OnDifference, Overwrite, RejectedRecord, load,
 };
 use crate::outage::OUTAGE;
-use crate::records::{Format, InputFormat, LineError, ReadError, RecordReader, Unit};
+use crate::records::{Format, InputFormat, KeyValueRecord, LineError, ReadError, RecordReader, Unit};
 use crate::render::{ProgressDisplay, Table, count, number_of, rate, shorten, span, visible};
 use fulcrum_client::{Client, Error, KeyspaceInfo};
 use fulcrum_os::{Clock, SystemClock};
@@ -78,6 +78,15 @@ struct ReadRules {
     conflicts: ConflictRule,
     /// Whether consecutive records with the same key are siblings, and do not count as repeated.
     has_siblings: bool,
+    /// Whether the input is a named file. A pipe usually comes from a program, which writes no header.
+    is_file: bool,
+}
+
+impl ReadRules {
+    fn of(args: &ImportArgs, has_siblings: bool) -> Self {
+        let is_file = args.file != Path::new("-");
+        ReadRules { keep_going: args.keep_going, conflicts: ConflictRule::of(args), has_siblings, is_file }
+    }
 }
 
 /// What the input contained.
@@ -98,7 +107,7 @@ struct InputReport {
     expired: u64,
     /// `None` if the keys could not be counted.
     keys: Option<KeyCounts>,
-    /// Reasons why the keyspace may get fewer keys than the input has records.
+    /// Reasons why the keyspace may get other keys than the user expects.
     warnings: Vec<String>,
     /// The error that has ended the input early.
     failed: Option<ReadError>,
@@ -135,7 +144,7 @@ pub(crate) async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     // Another thread parses the input, while this task writes its batches.
     let (mut sender, source) = BatchSender::new(records_per_batch(args, &target), values);
     let keep_going = args.keep_going;
-    let rules = ReadRules { keep_going, conflicts: rule, has_siblings: values == LoadedValues::Siblings };
+    let rules = ReadRules::of(args, values == LoadedValues::Siblings);
     let reading =
         tokio::task::spawn_blocking(move || read_records(reader, rules, now_ms, move |record| sender.send(record)));
     let options = LoadOptions {
@@ -181,8 +190,7 @@ fn dry_run(context: &Context, args: &ImportArgs, input: ImportInput) -> CommandR
         }
         true
     };
-    let rules =
-        ReadRules { keep_going: true, conflicts: ConflictRule::of(args), has_siblings: may_have_siblings(args) };
+    let rules = ReadRules { keep_going: true, ..ReadRules::of(args, may_have_siblings(args)) };
     let mut report = read_records(reader, rules, || now_ms, inspect);
     progress.display.finish();
     if report.siblings > 0 && !args.siblings {
@@ -429,7 +437,13 @@ fn read_records(
     let mut report = InputReport { unit: reader.unit(), ..InputReport::default() };
     let mut keys = KeyCounter::default();
     let mut previous_key = None;
-    while let Some(item) = reader.next() {
+    let mut next = reader.next();
+    match &next {
+        None => report.warnings.push("found no record".to_owned()),
+        Some(Ok(Ok(first))) if rules.is_file && reader.may_read_header() => report.warnings.push(header_warning(first)),
+        Some(_) => {}
+    }
+    while let Some(item) = next.take().or_else(|| reader.next()) {
         match item {
             Ok(Ok(record)) if record.has_expired(now_ms()) => report.expired += 1,
             Ok(Ok(record)) => {
@@ -464,10 +478,18 @@ fn read_records(
     report
 }
 
+fn header_warning(first: &KeyValueRecord) -> String {
+    let [key, value] = [show_key(&first.key), visible(&first.value)].map(|text| shorten(&text, SHOWN_COLUMNS));
+    format!(
+        "the first record has the key '{key}' and the value '{value}'; if that is a header, import with `--key-column \
+         NAME --value-column NAME`, and delete that key if it was written; otherwise add `--format tsv-export`"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::records::Layout;
+    use crate::records::{KeyTemplate, Layout};
 
     fn reader(text: &'static str) -> RecordReader {
         RecordReader::open(text.as_bytes(), None, Layout::default()).unwrap()
@@ -476,7 +498,7 @@ mod tests {
     fn read_all(text: &'static str, keep_going: bool) -> (Vec<u64>, InputReport) {
         let (mut sender, mut source) = BatchSender::new(100, LoadedValues::Single);
         let send = move |record| sender.send(record);
-        let rules = ReadRules { keep_going, conflicts: ConflictRule::Stop, has_siblings: false };
+        let rules = ReadRules { keep_going, conflicts: ConflictRule::Stop, has_siblings: false, is_file: false };
         let report = read_records(reader(text), rules, || 1_766_000_000_000, send);
         (source.blocking_recv().unwrap().iter().map(|numbered| numbered.line).collect(), report)
     }
@@ -488,9 +510,39 @@ mod tests {
             (ConflictRule::Keep, false, "line 2 repeats the key of line 1; the first record"),
             (ConflictRule::Stop, true, "line 4 repeats the key of line 1 with a different value"),
         ] {
-            let rules = ReadRules { keep_going: false, conflicts, has_siblings };
+            let rules = ReadRules { keep_going: false, conflicts, has_siblings, is_file: false };
             let report = read_records(reader("a\t1\na\t2\nb\t3\na\t4\n"), rules, || 0, |_| true);
             assert!(report.warnings[0].contains(warning), "{:?}", report.warnings);
+        }
+    }
+
+    fn warnings(text: &'static str, layout: Layout, is_file: bool) -> Vec<String> {
+        let rules = ReadRules { keep_going: false, conflicts: ConflictRule::Stop, has_siblings: false, is_file };
+        read_records(RecordReader::open(text.as_bytes(), None, layout).unwrap(), rules, || 0, |_| true).warnings
+    }
+
+    fn by_id() -> Layout {
+        Layout { key_column: Some(KeyTemplate::of_field("id")), ..Layout::default() }
+    }
+
+    #[test]
+    fn one_warning_quotes_the_first_record_of_a_file_of_pairs_until_an_option_settles_it() {
+        let text = "id\tprice (EUR)\nx\t3\n";
+        let [warning] = &warnings(text, Layout::default(), true)[..] else { panic!("expected one warning") };
+        for part in ["'id'", "'price (EUR)'", "--key-column", "--format tsv-export"] {
+            assert!(warning.contains(part), "{warning}");
+        }
+        let export = Layout { format: Some(InputFormat::TsvExport), ..Layout::default() };
+        for (layout, is_file) in [(export, true), (by_id(), true), (Layout::default(), false)] {
+            assert_eq!(warnings(text, layout, is_file), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn an_input_without_a_record_gets_a_warning() {
+        for (text, layout) in [("", Layout::default()), ("\n", Layout::default()), ("id,v\n", by_id()), ("[]", by_id())]
+        {
+            assert_eq!(warnings(text, layout, true), ["found no record"]);
         }
     }
 

@@ -56,8 +56,8 @@ pub struct RecordReader {
     marked_key: Option<u64>,
     /// Number of the line on which the last record began, or of its element.
     line: u64,
-    /// Whether a read has failed. The iterator then ends.
-    failed: bool,
+    /// Whether the input has ended, or a read has failed.
+    has_ended: bool,
 }
 
 enum Parser {
@@ -96,7 +96,7 @@ impl RecordReader {
                 Parser::Table(Box::new(table))
             }
         };
-        Ok(RecordReader { parser, layout, is_marked, marked_key: None, line: 0, failed: false })
+        Ok(RecordReader { parser, layout, is_marked, marked_key: None, line: 0, has_ended: false })
     }
 
     /// Returns the number of the line on which the last record began, or of its element.
@@ -115,6 +115,12 @@ impl RecordReader {
     #[must_use]
     pub fn remedy_for_repeats(&self) -> Option<&'static str> {
         self.layout.key().map(KeyTemplate::remedy_for_repeats)
+    }
+
+    /// Returns whether the input has keys and values in TSV, and no option says whether it begins with a header.
+    #[must_use]
+    pub fn may_read_header(&self) -> bool {
+        matches!(self.parser, Parser::Tsv(_)) && self.layout.format != Some(InputFormat::TsvExport)
     }
 
     /// Returns what the records so far may lack, or contain by mistake.
@@ -203,19 +209,18 @@ impl Iterator for RecordReader {
     type Item = Result<Result<KeyValueRecord, LineError>, ReadError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.failed {
+        if self.has_ended {
             return None;
         }
 
-        match self.next_record().transpose()? {
+        let next = self.next_record();
+        self.has_ended = !matches!(next, Ok(Some(_)));
+        match next.transpose()? {
             Ok((line, parsed)) => {
                 self.line = line;
                 Some(Ok(parsed.map_err(|reason| LineError { line, reason: reason.to_string() })))
             }
-            Err(source) => {
-                self.failed = true;
-                Some(Err(ReadError { unit: self.unit(), line: self.line, source }))
-            }
+            Err(source) => Some(Err(ReadError { unit: self.unit(), line: self.line, source })),
         }
     }
 }

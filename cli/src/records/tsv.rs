@@ -5,8 +5,8 @@
 //!
 //! A tuple key has its readable form, without further escapes. A plain key that resembles one begins with `\x28`.
 //!
-//! A table of two columns resembles this format, but its header is no record and its backslashes are text. An export
-//! has no CR and is sorted by key, which reveals most tables.
+//! A table of two columns resembles this format, but its backslashes are text. An export has no CR and is sorted by
+//! key, which reveals most tables. No rule can tell a header from the first record of an export.
 
 use super::KeyValueRecord;
 use super::copy_rows::{USE_COPY, is_marker};
@@ -65,17 +65,6 @@ pub(super) fn check_start(start: &[u8]) -> anyhow::Result<()> {
     let rows = Vec::from_iter(lines.map(|line| Vec::from_iter(fields(line))).filter(|row| row.len() > 1));
     let keys = Vec::from_iter(rows.iter().filter_map(|row| parse_key(row[0]).ok()));
 
-    if let Some([key, value]) = rows.first().map(Vec::as_slice) {
-        let is_named = |field: &[u8], name: &[u8]| field.trim_ascii().eq_ignore_ascii_case(name);
-        let has_names = is_name(key) && is_name(value);
-        if (is_named(key, b"key") && is_named(value, b"value")) || (has_names && !keys.is_sorted()) {
-            return Err(not_an_export("its first line resembles a header"));
-        }
-        if value.is_empty() && rows.len() > 1 && start.split(|byte| *byte == b'\n').nth(1).is_some_and(is_blank) {
-            return Err(not_an_export("its first line resembles a title"));
-        }
-    }
-
     // The last line can end inside an escape sequence.
     let whole_rows = &rows[..rows.len().saturating_sub(usize::from(start.len() >= START_BYTES))];
     let mut escaped = whole_rows.iter().map(|row| row[1]).filter(|value| value.contains(&b'\\') && !is_marker(value));
@@ -91,12 +80,6 @@ pub(super) fn check_start(start: &[u8]) -> anyhow::Result<()> {
 /// Fails if the text has a CR, which an export escapes.
 pub(super) fn check_line_ends(text: &[u8]) -> anyhow::Result<()> {
     if text.contains(&b'\r') { Err(not_an_export("it has CRLF or CR as a line end")) } else { Ok(()) }
-}
-
-/// Returns whether a field resembles the name of a column.
-fn is_name(field: &[u8]) -> bool {
-    let is_part = |letter: char| letter.is_alphabetic() || " _-\"".contains(letter);
-    str::from_utf8(field).is_ok_and(|text| text.len() > 1 && text.chars().all(is_part))
 }
 
 fn not_an_export(why: &str) -> anyhow::Error {
@@ -182,10 +165,6 @@ mod tests {
         for (text, why) in [
             ("a\t1\r\n", "CRLF"),
             ("a\t1\rb\t2\r", "CR as a line end"),
-            ("Key\tValue\nz\t1\n", "header"),
-            ("\u{feff}id\tfull name\n1\tAda\n", "header"),
-            ("id\tname\nu2\tBob\nu1\tAda\n", "header"),
-            ("Prices\t\n\t\nid\tname\n", "title"),
             ("2\tC:\\temp\n1\tD:\n", "not sorted"),
             ("code\tfolder\nde\tC:\\Users", "no escape sequence"),
         ] {
@@ -196,6 +175,11 @@ mod tests {
         let export = Layout { format: Some(InputFormat::TsvExport), ..Layout::default() };
         assert_eq!(describe("key\tvalue\r\na\t\\x41\r\n", None, export), ["key = value", "a = A"]);
         assert_eq!(describe(" \t\nid\tname\nz\t\\x41\n", None, Layout::default()), ["b\" \" = ", "id = name", "z = A"]);
+    }
+
+    #[test]
+    fn a_first_record_can_resemble_a_header() {
+        assert_eq!(describe("key\tvalue\nz\t1\n", None, Layout::default()), ["key = value", "z = 1"]);
     }
 
     #[test]
