@@ -267,7 +267,7 @@ impl InputReport {
                 let (line, earlier) = first_conflict.unwrap_or(*first_repeat);
                 let outcome = match rule {
                     _ if first_conflict.is_none() => " with the same value",
-                    ConflictRule::Stop => " with a different value",
+                    ConflictRule::Stop => " with a different value or expiry",
                     ConflictRule::Replace => "; the last record of a key wins",
                     ConflictRule::Keep => "; the first record of a key wins",
                 };
@@ -370,7 +370,10 @@ fn exit_of_import(
 
     if let Some(refused) = refused {
         if refused.is_conflict {
-            return Err(conflict_error(what, "a key has a different value than its record; no value was replaced"));
+            return Err(conflict_error(
+                what,
+                "a key has a different value or expiry than its record; no value was replaced",
+            ));
         }
         return Err(CliError::client(what, &refused.error));
     }
@@ -452,7 +455,7 @@ fn read_records(
                 if is_sibling {
                     report.siblings += 1;
                 } else {
-                    keys.add(&record.key, &record.value, reader.line());
+                    keys.add(&record, reader.line());
                 }
                 if !send(NumberedRecord { line: reader.line(), record }) {
                     break;
@@ -536,6 +539,12 @@ mod tests {
         for (layout, is_file) in [(export, true), (by_id(), true), (Layout::default(), false)] {
             assert_eq!(warnings(text, layout, is_file), [""; 0]);
         }
+    }
+
+    #[test]
+    fn a_repeated_key_with_a_later_expiry_is_reported_as_different() {
+        let text = "a\t1\texpires_at_ms=1766000000000\na\t1\texpires_at_ms=1766000000001\n";
+        assert!(warnings(text, Layout::default(), false)[0].ends_with("with a different value or expiry"));
     }
 
     #[test]

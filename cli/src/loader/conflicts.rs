@@ -98,11 +98,13 @@ fn sort(
         };
         let earlier = planned.entry(&siblings[0].record.key).or_default();
         others.extend(earlier.iter().copied().map(sibling_of));
+        // A record takes the earliest expiry that fits, which leaves the later ones for its siblings.
+        others.sort_by_key(|value| value.expires_at_ms);
 
         // Each value matches one record. An interrupted load leaves only such values, so the others can follow.
         let (equal, missing): (Vec<_>, Vec<_>) = siblings.iter().partition(|numbered| {
             let position = others.iter().position(|value| is_equal(&numbered.record, value, values));
-            position.map(|position| others.swap_remove(position)).is_some()
+            position.map(|position| others.remove(position)).is_some()
         });
         sorted.settled.extend(equal.into_iter().map(|numbered| (numbered.clone(), Ok(KEPT))));
         for numbered in missing {
@@ -123,12 +125,13 @@ fn sibling_of(record: &KeyValueRecord) -> Sibling {
     Sibling { value: record.value.clone(), written_at_ms: 0, expires_at_ms: record.expires_at_ms }
 }
 
-/// A value that expires differs from one that does not. The times need not agree, because clients renew them.
+/// A value that expires differs from one that does not. It may outlive the record, because clients renew expiry times.
 fn is_equal(record: &KeyValueRecord, stored: &Sibling, values: LoadedValues) -> bool {
     if values == LoadedValues::Counters {
         return parse_counter(&record.value) == parse_counter(&stored.value);
     }
-    record.value == stored.value && (record.expires_at_ms == 0) == (stored.expires_at_ms == 0)
+    let expires_alike = (record.expires_at_ms == 0) == (stored.expires_at_ms == 0);
+    record.value == stored.value && expires_alike && record.expires_at_ms <= stored.expires_at_ms
 }
 
 pub(super) fn parse_counter(value: &[u8]) -> Option<i64> {
@@ -145,10 +148,11 @@ mod tests {
     use super::*;
 
     /// Sorts records such as `k=v`, whose key `k` has the `stored` values. Returns the missing and conflicting lines.
+    /// The number of `!` in a value is its expiry time.
     fn sorted(records: &str, stored: &[&str], values: LoadedValues) -> [Vec<u64>; 2] {
         let record = |text: &str| {
             let (key, value) = text.split_once('=').unwrap();
-            let expires_at_ms = u64::from(value.ends_with('!'));
+            let expires_at_ms = value.matches('!').count() as u64;
             KeyValueRecord { key: key.to_owned().into(), value: value.replace('!', "").into(), expires_at_ms }
         };
         let numbered = (1..).zip(records.split(' ')).map(|(line, text)| NumberedRecord { line, record: record(text) });
@@ -164,6 +168,12 @@ mod tests {
     fn only_a_different_value_is_a_conflict() {
         assert_eq!(sorted("k=a k=b k=a! l=c l=c l=d", &["a"], LoadedValues::Single), [vec![4], vec![2, 3, 6]]);
         assert_eq!(sorted("k=007 k=8", &["7"], LoadedValues::Counters), [vec![], vec![2]]);
+    }
+
+    #[test]
+    fn a_later_expiry_of_an_equal_value_is_a_conflict() {
+        assert_eq!(sorted("k=a! k=a!! k=a!!! k=a", &["a!!"], LoadedValues::Single), [vec![], vec![3, 4]]);
+        assert_eq!(sorted("k=a! k=a!!", &["a!!", "a!"], LoadedValues::Siblings), [Vec::<u64>::new(), vec![]]);
     }
 
     #[test]

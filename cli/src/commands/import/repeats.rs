@@ -3,19 +3,21 @@
 //! The sort needs 16 MiB of memory, and 4 KiB more for each million records. Beyond the first million, it writes
 //! 16 bytes per record to an unnamed temporary file.
 
+use crate::records::KeyValueRecord;
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 /// Entries per sorted run.
 const RUN_ENTRIES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 /// Entries that the merge reads from a run at once.
 const BLOCK_ENTRIES: usize = 256;
-/// The low bits of an entry are a hash of its value. They miss one difference in 65,536; only a dry run needs them.
+/// The low bits of an entry are a hash of its value and expiry. They miss one difference in 65,536. Only a dry run
+/// needs them.
 const VALUE_BITS: u32 = 16;
 /// The next bits hold its line.
 const LINE_BITS: u32 = 36;
@@ -49,8 +51,9 @@ pub(super) struct KeyCounter {
 }
 
 impl KeyCounter {
-    pub(super) fn add(&mut self, key: &[u8], value: &[u8], line: u64) {
-        let entry = xxh3_128(key) << KEY_SHIFT | u128::from(line) << VALUE_BITS | u128::from(xxh3_64(value) as u16);
+    pub(super) fn add(&mut self, record: &KeyValueRecord, line: u64) {
+        let value = xxh3_64_with_seed(&record.value, record.expires_at_ms) as u16;
+        let entry = xxh3_128(&record.key) << KEY_SHIFT | u128::from(line) << VALUE_BITS | u128::from(value);
         self.open_run.push(entry.to_ne_bytes());
         if self.open_run.len() == RUN_ENTRIES {
             self.error = self.error.take().or_else(|| self.write_run().err());
@@ -129,7 +132,9 @@ mod tests {
         for (distinct, repeated) in [(0, 0), (1, 1574), (3 * run, 0), (5 * run + 7, 1), (run - 1, 3 * run)] {
             let mut counter = KeyCounter::default();
             for line in 1..=distinct + repeated {
-                counter.add(&(line % distinct).to_le_bytes(), &[u8::from(line > distinct + 1)], line);
+                let key = (line % distinct).to_string().into();
+                let value = vec![u8::from(line > distinct + 1)].into();
+                counter.add(&KeyValueRecord { key, value, expires_at_ms: 0 }, line);
             }
             assert!(counter.open_run.capacity() <= RUN_ENTRIES);
             let first_repeat = (repeated > 0).then_some((distinct + 1, 1));
