@@ -17,6 +17,7 @@ mod copy_rows;
 mod csv_file;
 mod csv_rows;
 mod dialect;
+mod dump;
 mod json_array;
 mod json_lines;
 mod key_template;
@@ -182,7 +183,8 @@ pub struct Layout {
     /// The first row is data, and the columns have these names, such as `id,name`
     #[arg(long, value_name = "NAMES", requires = "keys", value_delimiter = ',')]
     pub columns: Vec<String>,
-    /// Import this table from a dump of pg_dump. For pg_dumpall, write `database.table`
+    /// Import this table from a dump of pg_dump, with its partitions and the tables that inherit from it. For
+    /// pg_dumpall, write `database.table`
     #[arg(long, value_name = "NAME", conflicts_with = "columns")]
     pub table: Option<String>,
     /// The character between columns, such as `;` or `\t` [default: a comma, semicolon or tab, as detected]

@@ -1,29 +1,17 @@
 //! Splits the text format of PostgreSQL's `COPY` into rows and fields.
 //!
-//! Each line is a row. `\N` is NULL, a backslash begins an escape sequence, and the line `\.` ends the rows. In a
-//! dump of `pg_dump`, the rows of each table follow a statement `COPY table (columns) FROM stdin;`. A dump of
-//! `pg_dumpall` has several databases, whose tables can have the same names.
+//! Each line is a row. `\N` is NULL, a backslash begins an escape sequence, and the line `\.` ends the rows.
 
+use super::Input;
 use super::csv_rows::Row;
+use super::dump::{Dump, Next};
 use super::lines::{complete, next_line};
-use super::{Input, quoted_names};
 use std::io;
 
 /// The remedy for such rows in another format.
 pub(super) const USE_COPY: &str = "if the file is from PostgreSQL's COPY, add `--format copy`";
 const NULL: &[u8] = br"\N";
 const END: &[u8] = br"\.";
-/// An error names at most so many tables.
-const LISTED_TABLES: usize = 100;
-
-/// A statement `COPY table (columns) FROM stdin;`.
-#[derive(PartialEq)]
-struct Statement {
-    /// The name in the last `\connect`, or empty.
-    database: String,
-    table: String,
-    columns: Vec<String>,
-}
 
 /// Reads all rows of the input, or those of one table in a dump.
 pub(super) struct CopyReader {
@@ -31,64 +19,40 @@ pub(super) struct CopyReader {
     delimiter: u8,
     /// Number of the last line that was read.
     line: u64,
-    /// The statement of the selected table. `None` if the input has only rows.
-    statement: Option<Statement>,
-    /// The name in the last `\connect`, or empty.
-    database: String,
-    /// Whether the input is from `pg_dumpall`.
-    has_databases: bool,
-    /// Whether another dump or database has begun since the selected statement.
-    has_left_dump: bool,
+    /// `None` if the input has only rows.
+    dump: Option<Dump>,
+    /// The columns of the last statement, until the caller takes them. Each child of a table has its own.
+    pub(super) new_columns: Option<Vec<String>>,
 }
 
 impl CopyReader {
-    pub(super) fn new(input: Input, delimiter: u8) -> Self {
-        CopyReader {
-            input,
-            delimiter,
-            line: 0,
-            statement: None,
-            database: String::new(),
-            has_databases: false,
-            has_left_dump: false,
+    /// In a dump, skips to the first rows of the selected table.
+    pub(super) fn open(input: Input, delimiter: u8, dump: Option<Dump>) -> io::Result<Self> {
+        let mut reader = CopyReader { input, delimiter, line: 0, dump, new_columns: None };
+        if reader.dump.is_some()
+            && !reader.find_rows()?
+            && let Some(dump) = &reader.dump
+        {
+            return Err(io::Error::other(dump.why_no_rows()));
         }
+        Ok(reader)
     }
 
-    /// Skips to the rows of a table in a dump, and returns the names of its columns.
-    ///
-    /// Even a dump of one table needs the name. A second table would appear only after the first was imported.
-    /// For the same reason, a table of `pg_dumpall` needs the name of its database.
-    pub(super) fn select_table(&mut self, wanted: Option<&str>) -> io::Result<Vec<String>> {
-        let mut others = Vec::new();
-        while let Some(statement) = self.next_statement()? {
-            let database = if self.has_databases { format!("{}.", statement.database) } else { String::new() };
-            let name = wanted.and_then(|name| name.strip_prefix(&database));
-            if name.is_some_and(|name| statement.table == name || statement.table == format!("public.{name}")) {
-                self.has_left_dump = false;
-                return Ok(self.statement.insert(statement).columns.clone());
-            }
-            if others.len() < LISTED_TABLES {
-                others.push(database + &statement.table);
-            }
-            self.skip_rows()?;
-        }
-        Err(io::Error::other(if others.is_empty() {
-            "the input has no statement `COPY ... FROM stdin;`; dump the data with pg_dump, without --inserts".into()
-        } else {
-            format!("it is a dump of PostgreSQL; set --table to one of {}", quoted_names(&others))
-        }))
+    /// Returns what the rows may lack, after the end of the input.
+    pub(super) fn warning(&self) -> Option<String> {
+        self.dump.as_ref()?.warning()
     }
 
     pub(super) fn next_row(&mut self) -> io::Result<Option<Row>> {
         let mut line = self.next_line()?;
         while matches!(&line, Some(Ok(text)) if text == END) {
-            if !self.continues_after_end()? {
+            if !self.find_rows()? {
                 return Ok(None);
             }
             line = self.next_line()?;
         }
         // The last line of a truncated dump can be part of a row.
-        if self.statement.is_some() && (line.is_none() || self.input.fill_buf()?.is_empty()) {
+        if self.dump.is_some() && (line.is_none() || self.input.fill_buf()?.is_empty()) {
             return Err(io::Error::other(r"the dump is truncated: the rows of the table lack their last line, \."));
         }
 
@@ -98,49 +62,26 @@ impl CopyReader {
         Ok(Some(row))
     }
 
-    /// Skips to further rows of the table. A dump has one statement for each partition that it loads through the table.
-    fn continues_after_end(&mut self) -> io::Result<bool> {
-        let Some(selected) = self.statement.take() else {
-            while let Some(line) = self.next_line()? {
-                if !line.is_ok_and(|line| line.is_empty()) {
-                    return Err(io::Error::other(format!(r"line {} follows the end marker \.", self.line)));
+    /// Skips to the next rows of the selected table. Returns false at the end of the input.
+    fn find_rows(&mut self) -> io::Result<bool> {
+        while let Some(line) = self.next_line()? {
+            let number = self.line;
+            let next = match (&mut self.dump, line) {
+                (Some(dump), Ok(line)) => dump.read(&line),
+                (Some(_), Err(_)) => continue,
+                (None, Ok(line)) if line.is_empty() => continue,
+                (None, _) => return Err(io::Error::other(format!(r"line {number} follows the end marker \."))),
+            };
+            match next.map_err(|why| io::Error::other(format!("on line {number}, {why}")))? {
+                Next::Statements => {}
+                Next::OtherRows => self.skip_rows()?,
+                Next::SelectedRows(columns) => {
+                    self.new_columns = Some(columns);
+                    return Ok(true);
                 }
             }
-            return Ok(false);
-        };
-        while let Some(statement) = self.next_statement()? {
-            if statement.table != selected.table || (self.has_databases && statement.database != selected.database) {
-                self.skip_rows()?;
-                continue;
-            }
-            let line = self.line;
-            if self.has_left_dump {
-                let why = format!("on line {line}, another database has a table of this name; dump only one database");
-                return Err(io::Error::other(why));
-            }
-            if statement != selected {
-                return Err(io::Error::other(format!("on line {line}, the table continues with other columns")));
-            }
-            self.statement = Some(selected);
-            return Ok(true);
         }
         Ok(false)
-    }
-
-    fn next_statement(&mut self) -> io::Result<Option<Statement>> {
-        while let Some(line) = self.next_line()? {
-            let Ok(line) = line else { continue };
-            if let Some(statement) = parse_statement(&line) {
-                return Ok(Some(Statement { database: self.database.clone(), ..statement }));
-            }
-            if let Some(database) = parse_connect(&line) {
-                self.has_left_dump |= database != self.database;
-                self.database = database;
-            }
-            self.has_left_dump |= line == b"-- PostgreSQL database dump";
-            self.has_databases |= line == b"-- PostgreSQL database cluster dump";
-        }
-        Ok(None)
     }
 
     /// Skips the rows of another table, because one of them could resemble a statement.
@@ -158,12 +99,6 @@ impl CopyReader {
         };
         Ok(next_line(&mut self.input)?.map(|line| line.and_then(without_end)))
     }
-}
-
-/// Returns whether the first bytes of the input show a dump. Its comment or statement precedes every tab.
-pub(super) fn is_dump(start: &[u8]) -> bool {
-    let mut lines = start.split(|byte| *byte == b'\n').take_while(|line| !line.contains(&b'\t'));
-    lines.any(|line| line.starts_with(b"-- PostgreSQL database") || parse_statement(line.trim_ascii()).is_some())
 }
 
 /// Returns whether a field is NULL or the end marker in the format of `COPY`.
@@ -184,31 +119,6 @@ pub(super) fn has_escapes(field: &[u8]) -> bool {
         }
     }
     field.contains(&b'\\')
-}
-
-/// Parses a statement, and removes the quotes from its names.
-fn parse_statement(line: &[u8]) -> Option<Statement> {
-    let text = String::from_utf8_lossy(line.strip_prefix(b"COPY ")?);
-    let text = text.strip_suffix(" FROM stdin;").or(text.strip_suffix(" FROM STDIN;"))?;
-    let mut names = vec![String::new()];
-    let mut is_quoted = false;
-    let mut letters = text.chars().peekable();
-    while let Some(letter) = letters.next() {
-        match letter {
-            '"' if !is_quoted || letters.next_if_eq(&'"').is_none() => is_quoted = !is_quoted,
-            '(' | ',' if !is_quoted => names.push(String::new()),
-            ')' | ' ' if !is_quoted => {}
-            _ => names.last_mut()?.push(letter),
-        }
-    }
-    Some(Statement { database: String::new(), table: names.remove(0), columns: names })
-}
-
-/// Returns the database of a line `\connect name`. An unusual name has the form `-reuse-previous=on "dbname='name'"`.
-fn parse_connect(line: &[u8]) -> Option<String> {
-    let text = String::from_utf8_lossy(line.strip_prefix(br"\connect ")?);
-    let name = text.split_once("dbname=").map_or(&*text, |(_, name)| name);
-    Some(name.trim_matches(['"', '\'']).to_owned())
 }
 
 /// Adds the fields of a line to `row`.
@@ -302,7 +212,7 @@ mod tests {
         const ALL: &str = "-- PostgreSQL database cluster dump\n\
                            \\connect shop\nCOPY public.t (id) FROM stdin;\n1\n\\.\n\
                            \\connect -reuse-previous=on \"dbname='a-b'\"\nCOPY public.t (id) FROM stdin;\n2\n\\.\n";
-        assert!(describe(ALL, None, table("t"))[0].ends_with(r#"one of "shop.public.t", "a-b.public.t""#));
+        assert!(describe(ALL, None, table("t"))[0].ends_with(r#"one of "a-b.public.t", "shop.public.t""#));
         assert_eq!(describe(ALL, None, table("shop.t")), [r#"1 = {"id":"1"}"#]);
         assert_eq!(describe(ALL, None, table("a-b.public.t")), [r#"2 = {"id":"2"}"#]);
 
@@ -316,7 +226,7 @@ mod tests {
     #[test]
     fn a_dump_needs_a_table_that_is_whole() {
         for (text, layout, why) in [
-            (DUMP, Layout::default(), r#"set --table to one of "public.notes", "public.users", "old.users""#),
+            (DUMP, Layout::default(), r#"set --table to one of "old.users", "public.notes", "public.users""#),
             (DUMP, table("user"), "set --table"),
             (DUMP, Layout { key: None, ..table("notes") }, r#"the columns are "text""#),
             ("-- PostgreSQL database dump\nINSERT INTO t VALUES (1);\n", table("t"), "without --inserts"),

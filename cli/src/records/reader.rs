@@ -7,7 +7,7 @@ use super::json_array::ArrayReader;
 use super::lines::{self, JOINED, MARK, Source, next_line, with_line_end};
 use super::table::TableReader;
 use super::{Input, InputFormat, KeyTemplate, KeyValueRecord, Layout, LineError, ParsedRecord};
-use super::{copy_rows, csv_file, json_lines, tsv};
+use super::{csv_file, dump, json_lines, tsv};
 use anyhow::{anyhow, bail};
 use encoding_rs::Encoding;
 use std::fmt;
@@ -80,7 +80,7 @@ impl RecordReader {
         let is_marked = source.mark.is_some();
         let format = layout.format.or(format).unwrap_or_else(|| detect_format(&source.start, &layout));
         let is_tabular = matches!(format, InputFormat::Tsv | InputFormat::Copy);
-        let is_dump = layout.table.is_some() || (is_tabular && copy_rows::is_dump(&source.start));
+        let is_dump = layout.table.is_some() || (is_tabular && dump::is_dump(&source.start));
         let parser = match if is_dump { InputFormat::Copy } else { format } {
             InputFormat::Json if source.start.trim_ascii_start().starts_with(b"[") => {
                 Parser::JsonArray(ArrayReader::new(source.input))
@@ -123,9 +123,12 @@ impl RecordReader {
         matches!(self.parser, Parser::Tsv(_)) && self.layout.format != Some(InputFormat::TsvExport)
     }
 
-    /// Returns what the records so far may lack, or contain by mistake.
+    /// Returns what the records may lack, or contain by mistake.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
+        if let Parser::Table(table) = &self.parser {
+            return if self.has_ended { table.warning() } else { None };
+        }
         let line = self.marked_key?;
         Some(format!(
             "the key on line {line} begins with a byte order mark; if files were joined, import each separately"
@@ -197,7 +200,7 @@ fn detect_format(start: &[u8], layout: &Layout) -> InputFormat {
     match (visible.next(), visible.next(), visible.next()) {
         (Some(b'{'), Some(b'"' | b'}'), _) | (Some(b'['), Some(b'{'), _) => InputFormat::Json,
         (Some(b'['), Some(b']'), None) => InputFormat::Json,
-        _ if copy_rows::is_dump(start) => InputFormat::Copy,
+        _ if dump::is_dump(start) => InputFormat::Copy,
         _ if start.starts_with(csv_file::HEADER.as_bytes()) => InputFormat::Csv,
         _ if layout.key().is_some() && !has_tabs => InputFormat::Csv,
         _ => InputFormat::Tsv,

@@ -7,6 +7,7 @@ use super::copy_rows::{self, CopyReader, USE_COPY};
 use super::csv_file::{HEADER, parse_exported};
 use super::csv_rows::{Dialect, Row, RowReader};
 use super::dialect::is_same_name;
+use super::dump::Dump;
 use super::lines::{CUT_OFF, JOINED, MARK, Source, other_line_end};
 use super::{InputFormat, KeyTemplate, KeyValueRecord, Layout, ParsedRecord, Quoting, quoted_names};
 use crate::key::parse_key;
@@ -21,7 +22,7 @@ const NO_HEADER: &str = "if the first row is data, add --no-header, and number t
 
 enum Rows {
     Csv(RowReader),
-    Copy(CopyReader),
+    Copy(Box<CopyReader>),
 }
 
 /// Reads the rows of a table as records.
@@ -54,13 +55,12 @@ impl TableReader {
         let mut names = layout.columns.clone();
         let mut has_header = names.is_empty() && !layout.no_header && !is_dump;
         let rows = if format == InputFormat::Copy {
-            let mut rows = CopyReader::new(input, layout.delimiter.unwrap_or(b'\t'));
-            if is_dump {
-                names = rows.select_table(layout.table.as_deref())?;
-            }
+            let dump = is_dump.then(|| Dump::new(layout.table.clone()));
+            let mut rows = CopyReader::open(input, layout.delimiter.unwrap_or(b'\t'), dump)?;
+            names = rows.new_columns.take().unwrap_or(names);
             // `COPY` writes a header only on request.
             has_header &= layout.key().is_none_or(|key| key.position().is_none());
-            Rows::Copy(rows)
+            Rows::Copy(Box::new(rows))
         } else {
             // The values of an export can contain any text.
             let quoting = if layout.key().is_some() { layout.quoting } else { Some(Quoting::Multiline) };
@@ -152,8 +152,33 @@ impl TableReader {
                     return Ok(Some(row));
                 }
             },
-            (None, Rows::Copy(rows)) => rows.next_row(),
+            (None, Rows::Copy(rows)) => {
+                let Some(row) = rows.next_row()? else { return Ok(None) };
+                if let Some(names) = rows.new_columns.take().filter(|names| !names.is_empty()) {
+                    self.change_columns(names, row.first_line).map_err(io::Error::other)?;
+                }
+                Ok(Some(row))
+            }
         }
+    }
+
+    /// A child of a table can have more columns, or another order. A number must still select the same column.
+    fn change_columns(&mut self, names: Vec<String>, line: u64) -> anyhow::Result<()> {
+        let selected = |table: &Self| {
+            let name = |wanted| table.column(wanted).map(|index| table.names[index].clone());
+            Vec::from_iter(table.layout.selected_names().into_iter().map(name))
+        };
+        let before = selected(self);
+        self.names = names;
+        if selected(self) != before {
+            bail!("on line {line}, the table continues with other columns: {}", quoted_names(&self.names));
+        }
+        Ok(())
+    }
+
+    /// Returns what the rows may lack, after the end of the input.
+    pub(super) fn warning(&self) -> Option<String> {
+        if let Rows::Copy(rows) = &self.rows { rows.warning() } else { None }
     }
 
     /// Returns the next record and the number of its first line.
