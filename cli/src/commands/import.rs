@@ -23,6 +23,7 @@ use crate::records::{Format, InputFormat, KeyValueRecord, LineError, ReadError, 
 use crate::render::{ProgressDisplay, Table, count, number_of, rate, shorten, span, visible};
 use fulcrum_client::{Client, Error, KeyspaceInfo};
 use fulcrum_os::{Clock, SystemClock};
+use fulcrum_types::{RequestError, Right};
 use repeats::{KeyCounter, KeyCounts};
 use serde_json::{Value, json};
 use std::fs::File;
@@ -42,6 +43,7 @@ const FALLBACK_BATCH: usize = 256;
 /// Batches queue behind each other, so their deadline grows with `--parallel`: one `--deadline` per this many batches.
 const BATCHES_PER_DEADLINE: u64 = 8;
 const CONFLICT_REMEDY: &str = "add --replace to replace the values, or --if-absent to keep them";
+const WITHOUT_READ: &str = "add --replace, which overwrites the values";
 
 /// What happens to a record whose key has a different value, in the keyspace or in an earlier record.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -143,7 +145,6 @@ pub(crate) async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
 
     // Another thread parses the input, while this task writes its batches.
     let (mut sender, source) = BatchSender::new(records_per_batch(args, &target), values);
-    let keep_going = args.keep_going;
     let rules = ReadRules::of(args, values == LoadedValues::Siblings);
     let reading =
         tokio::task::spawn_blocking(move || read_records(reader, rules, now_ms, move |record| sender.send(record)));
@@ -151,7 +152,7 @@ pub(crate) async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
         parallel: usize::try_from(args.parallel).unwrap_or(1),
         values,
         overwrite: rule.overwrite(target.as_ref().ok()),
-        keep_going,
+        keep_going: args.keep_going,
         retry_for,
     };
     let loaded = load(&keyspace, source, options, |records, _| progress.add(records)).await;
@@ -169,7 +170,7 @@ pub(crate) async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     }
     let totals = json!({"imported": loaded.written, "kept": loaded.kept, "seconds": took.as_secs_f64()});
     report.print(context, &name, &summary, totals)?;
-    exit_of_import(&name, keep_going, report.failed, loaded.refused.first(), report.malformed + report.refused)
+    exit_of_import(&name, options, report.failed, loaded.refused.first(), report.malformed + report.refused)
 }
 
 /// Checks the whole input, and shows its first records.
@@ -353,7 +354,7 @@ fn loaded_values(target: &Result<KeyspaceInfo, Error>, args: &ImportArgs) -> Res
 /// record, and `bad` counts the malformed and rejected records.
 fn exit_of_import(
     name: &str,
-    keep_going: bool,
+    options: LoadOptions,
     failed: Option<ReadError>,
     refused: Option<&RejectedRecord>,
     bad: u64,
@@ -364,7 +365,7 @@ fn exit_of_import(
     }
 
     // With `--keep-going`, bad records only change the exit code. Without it, the first one is the error.
-    if keep_going {
+    if options.keep_going {
         return Ok(if bad == 0 { Exit::Ok } else { Exit::Partial });
     }
 
@@ -375,7 +376,20 @@ fn exit_of_import(
                 "a key has a different value or expiry than its record; no value was replaced",
             ));
         }
-        return Err(CliError::client(what, &refused.error));
+        let failure = CliError::client(what, &refused.error);
+        return Err(match (options.overwrite, refused.error.request_error()) {
+            (
+                Overwrite::Nothing(_) | Overwrite::NothingRead(..),
+                Some(RequestError::Denied { right: Right::Read, .. }),
+            ) => failure
+                .remedy(format!("the import reads the keys to protect their values; grant `read`, or {WITHOUT_READ}")),
+            (Overwrite::NothingRead(_, quorum), Some(RequestError::NotEnoughReplicas { .. })) => {
+                failure.remedy(format!(
+                    "the import first reads each key from {quorum} replicas; start the missing ones, or {WITHOUT_READ}"
+                ))
+            }
+            _ => failure,
+        });
     }
     match bad {
         0 => Ok(Exit::Ok),
@@ -573,13 +587,32 @@ mod tests {
         assert_eq!((lines, errors.expired), (vec![2, 3], 1));
     }
 
+    fn options(keep_going: bool) -> LoadOptions {
+        let overwrite = Overwrite::NothingRead(OnDifference::Reject, 3);
+        LoadOptions { parallel: 1, values: LoadedValues::Single, overwrite, keep_going, retry_for: Duration::ZERO }
+    }
+
+    #[test]
+    fn a_failed_read_of_the_keys_names_the_option_that_omits_it() {
+        let denied = |right| RequestError::Denied { scope: "k".into(), right };
+        for (error, helps) in [
+            (denied(Right::Read), true),
+            (RequestError::NotEnoughReplicas { have: 2, need: 3 }, true),
+            (denied(Right::Write), false),
+        ] {
+            let refused = RejectedRecord { line: 1, error: Error::Request(error), is_conflict: false };
+            let failure = exit_of_import("f", options(false), None, Some(&refused), 1).unwrap_err();
+            assert_eq!(failure.remedy.is_some_and(|remedy| remedy.contains("--replace")), helps);
+        }
+    }
+
     #[test]
     fn the_exit_code_shows_how_the_import_ended() {
-        assert_eq!(exit_of_import("f", true, None, None, 0), Ok(Exit::Ok));
-        assert_eq!(exit_of_import("f", true, None, None, 3), Ok(Exit::Partial));
-        assert_eq!(exit_of_import("f", false, None, None, 1).unwrap_err().code, "MALFORMED");
+        assert_eq!(exit_of_import("f", options(true), None, None, 0), Ok(Exit::Ok));
+        assert_eq!(exit_of_import("f", options(true), None, None, 3), Ok(Exit::Partial));
+        assert_eq!(exit_of_import("f", options(false), None, None, 1).unwrap_err().code, "MALFORMED");
         let gone =
             RejectedRecord { line: 1, error: Error::Unreachable { reason: "refused".into() }, is_conflict: false };
-        assert_eq!(exit_of_import("f", false, None, Some(&gone), 1).unwrap_err().exit, Exit::Unreachable);
+        assert_eq!(exit_of_import("f", options(false), None, Some(&gone), 1).unwrap_err().exit, Exit::Unreachable);
     }
 }

@@ -85,7 +85,16 @@ fn by_rows(start: &[u8], candidates: &[Dialect], layout: &Layout) -> anyhow::Res
         let like_first = widths.iter().filter(|width| **width > 1 && **width == widths[0]).count();
         2 * like_first > widths.len()
     };
-    match Vec::from_iter(candidates.iter().filter(fits))[..] {
+    let mut fitting = Vec::from_iter(candidates.iter().filter(fits));
+
+    // The number of names in `--columns` can rule out a delimiter that occurs in the cells.
+    let fits_names = |dialect: &&Dialect| {
+        dialect.rows(start, layout.quoting).next().is_some_and(|row| row.fields.len() == layout.columns.len())
+    };
+    if fitting.iter().any(fits_names) {
+        fitting.retain(fits_names);
+    }
+    match fitting[..] {
         // Files with semicolons often have decimal commas.
         [first, second, ..] if [first.delimiter, second.delimiter] == *b",;" => {
             bail!("commas or semicolons can separate the columns; add `--delimiter ,` or `--delimiter ';'`")
@@ -120,6 +129,14 @@ mod tests {
             }
         }
         assert_eq!(describe("id,v\n1, a\n", None, keyed("<id>")), [r#"1 = {"id":"1","v":" a"}"#]);
+    }
+
+    #[test]
+    fn the_number_of_names_selects_the_delimiter() {
+        let named = || Layout { columns: ["id", "name", "roles"].map(String::from).into(), ..keyed("<id>") };
+        assert_eq!(describe("1,Ada,a;b\n", None, named()), [r#"1 = {"id":"1","name":"Ada","roles":"a;b"}"#]);
+        assert_eq!(describe("1;Ada;a,b\n", None, named()), [r#"1 = {"id":"1","name":"Ada","roles":"a,b"}"#]);
+        assert!(describe("1;Ada,Bob;a,b\n", None, named())[0].contains("commas or semicolons"));
     }
 
     #[test]
