@@ -11,7 +11,7 @@ use crate::exit::{CliError, Exit, OrFail};
 use crate::key::shell_word;
 use crate::output_file::OutputFile;
 use crate::records::{Format, KeyValueRecord, RecordWriter};
-use crate::render::{ProgressDisplay, number_of, span, visible_lines};
+use crate::render::{ProgressDisplay, number_of, span, visible, visible_lines};
 use crate::stop_signals::StopSignals;
 use fulcrum_client::{Row, Scan};
 use futures::TryStreamExt;
@@ -39,7 +39,7 @@ pub(crate) async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
         written = copy(scan, &mut writer, &args.keyspace, &progress) => written,
         () = interrupted => Err(CliError::interrupted(
             format!("cannot export '{}'", args.keyspace),
-            format!("the command was interrupted; {} was not written", args.file.display()),
+            format!("the command was interrupted; {} was not written", writer.name),
         )),
     };
     let took = progress.finish();
@@ -167,7 +167,7 @@ impl ExportWriter {
             });
         }
 
-        let name = path.display().to_string();
+        let name = visible(path.as_os_str().as_encoded_bytes());
         let what = format!("cannot write {name}");
         let file = OutputFile::create(path, Some(FILE_MODE)).or_fail(&what)?;
         let output = file.writer().or_fail(what)?;

@@ -427,7 +427,7 @@ impl ImportInput {
         let (bytes, name, file): (Box<dyn io::Read + Send>, _, _) = if args.file == Path::new("-") {
             (Box::new(io::stdin()), "standard input".to_owned(), None)
         } else {
-            let name = args.file.display().to_string();
+            let name = visible(args.file.as_os_str().as_encoded_bytes());
             let file = File::open(&args.file).or_fail(format!("cannot open {name}"))?;
             let second = file.try_clone().ok();
             (Box::new(file), name, second)

@@ -60,6 +60,15 @@ fn a_script_can_have_a_byte_order_mark_and_crlf() {
 }
 
 #[test]
+fn the_name_of_a_file_reaches_the_terminal_without_control_codes() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("a\x1b]0;title\x07\n.tsv");
+    fs::write(&file, "id\tname\n").unwrap();
+    let checked = fulcrum("127.0.0.1:1", &["import", "users", file.to_str().unwrap(), "--dry-run"], b"");
+    assert!(text(&checked.stderr).contains(r"a\x1b]0;title\x07\n.tsv: the first record"), "{checked:?}");
+}
+
+#[test]
 fn a_dry_run_checks_the_whole_input_without_a_cluster() {
     let arguments = ["import", "users", "-", "--key-column", "id", "--dry-run"];
     let checked = fulcrum("127.0.0.1:1", &arguments, b"{\"id\":\"ada\"}\n\n{}\n{\"id\":\"ada\"}\n{\"id\":null}\n");
@@ -132,6 +141,9 @@ fn values_are_imported_unchanged(dev: &DevProcess) {
     assert!(expired.status.success() && text(&expired.stderr).contains("1 expired record"), "{expired:?}");
     assert!(!import("n\tgone\texpires_at_ms=4000000000\n").status.success(), "this expiry is in seconds");
     assert_eq!(dev.ok(&["get", "to", "n"]), "12345678901234567890.10\n");
+
+    assert!(import("session\tv\texpires_at_ms=4102444800000\n").status.success());
+    assert_eq!(import("session\tv\texpires_at_ms=4102444800001\n").status.code(), Some(4), "the expiry is later");
 
     let lines: String = (0..500).map(|n| format!("same\t{n}\nother{n}\t{n}\n")).collect();
     assert_eq!(import(&lines).status.code(), Some(4));
