@@ -539,7 +539,7 @@ mod tests {
     }
 
     fn by_id() -> Layout {
-        Layout { key_column: Some(KeyTemplate::of_field("id")), ..Layout::default() }
+        Layout { key: Some(KeyTemplate::parse("<id>").unwrap()), ..Layout::default() }
     }
 
     #[test]

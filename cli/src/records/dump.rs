@@ -164,8 +164,8 @@ impl Dump {
         // A partitioned table has rows only if the dump loads its partitions through it.
         let parents = BTreeSet::from_iter(self.parents.values().flatten());
         let has_rows =
-            |child| self.copied.contains_key(child) || (own_columns.is_some() && self.partitions.contains(child));
-        let is_missing = |child: &&String| !parents.contains(child) && !has_rows(*child) && self.is_selected(child);
+            |child: &str| self.copied.contains_key(child) || (own_columns.is_some() && self.partitions.contains(child));
+        let is_missing = |child: &&String| !parents.contains(child) && !has_rows(child) && self.is_selected(child);
         let tables = listed(self.parents.keys().filter(is_missing));
         (!tables.is_empty()).then(|| format!("the dump lacks the rows of {tables}, which belong to the table"))
     }

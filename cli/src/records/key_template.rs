@@ -36,7 +36,7 @@ struct KeyField {
 
 impl KeyTemplate {
     /// Parses a template. `<<` stands for `<`, and a name can be a JSON string.
-    pub(super) fn parse(template: &str) -> anyhow::Result<Self> {
+    pub(crate) fn parse(template: &str) -> anyhow::Result<Self> {
         let is_tuple = template.trim_start().starts_with('(');
         let mut rest = if is_tuple { template.trim() } else { template };
         let mut fields = Vec::new();
