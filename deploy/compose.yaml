@@ -37,7 +37,7 @@ x-fulcrum: &fulcrum
 
 services:
   etcd:
-    image: ${ETCD_IMAGE:-quay.io/coreos/etcd:v3.5.21}
+    image: ${ETCD_IMAGE:-quay.io/coreos/etcd:v3.5.37}
     restart: unless-stopped
     command:
       - etcd

@@ -200,7 +200,7 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
       - name: etcd
-        image: quay.io/coreos/etcd:v3.5.21
+        image: quay.io/coreos/etcd:v3.5.37
         imagePullPolicy: IfNotPresent
         command:
         - etcd

@@ -283,10 +283,10 @@ etcd:
   # -- How long a member must be ready before the next one restarts, in seconds. DNS can return its old address for 30 s
   minReadySeconds: 30
   image:
-    # -- Image of etcd 3.5 or later, without its tag
+    # -- Image of etcd 3.5 to 3.7, without its tag
     repository: quay.io/coreos/etcd
-    # -- Tag of the image
-    tag: v3.5.21
+    # -- Tag of the image. Its version selects etcd's settings, also beside a digest. Upgrade by one minor version at a time
+    tag: v3.5.37
     # -- Digest of the image. Takes precedence over the tag
     digest: ""
     # -- Pull policy of the image

@@ -1,7 +1,7 @@
 # Runs the commands of the chart's README and of the guide's section on Kubernetes, as they are written.
 
 # The documents use the default images, and write files to the current folder.
-tests/k8s/image.sh quay.io/coreos/etcd:v3.5.21 "$(type -P "${FULCRUM_ETCD:-etcd}")" >"$K8S_RUN/image.tar"
+tests/k8s/image.sh quay.io/coreos/etcd:v3.5.37 "$(type -P "${FULCRUM_ETCD:-etcd}")" >"$K8S_RUN/image.tar"
 machine load "$K8S_RUN/image.tar"
 tests/k8s/image.sh fulcrum:0.3.0 "$PROGRAMS"/fulcrum{,-shard-node,-router,-coordinator} >"$K8S_RUN/image.tar"
 machine load "$K8S_RUN/image.tar"

@@ -93,7 +93,12 @@ spec:
               valueFrom: {configMapKeyRef: {name: {{ $name }}-join, key: state, optional: true}}
             {{- if $tls }}
             # etcd would look up a peer's address in DNS, which lags behind a restart. The authority alone suffices.
+            {{- /* 3.5 knows only the old name, 3.7 only the new one, and 3.6 does not start with both. */}}
+            {{- if regexMatch `^v?3\.([6-9]|\d\d)` .Values.etcd.image.tag }}
+            - {name: ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
+            {{- else }}
             - {name: ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
+            {{- end }}
             - {name: ETCDCTL_ENDPOINTS, value: "https://localhost:2383"}
             - {name: ETCDCTL_CACERT, value: /etc/fulcrum/etcd/ca.crt}
             - {name: ETCDCTL_CERT, value: /etc/fulcrum/etcd/tls.crt}
