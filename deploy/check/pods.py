@@ -1,4 +1,4 @@
-"""Checks what the chart's pods may reach and must trust, and when Kubernetes restarts etcd."""
+"""Checks what the chart's pods may reach and must trust, and how they run etcd."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -57,3 +57,34 @@ def access_to_secrets() -> Iterator[str]:
             yield f"{component} mounts {sorted(mounted)}"
         if (pod["serviceAccountName"] == "fulcrum-setup") != (component == "setup"):
             yield f"{component} has the account {pod['serviceAccountName']}"
+
+
+def settings_of_etcd_versions() -> Iterator[str]:
+    """etcd 3.5 knows only the old name of this setting, 3.7 only the new one, and 3.6 does not start with both."""
+    new = "ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION"
+    old = "ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION"
+    for tag, expected in {"v3.5.37": old, "v3.6.18": new, "3.7.5-0": new}.items():
+        objects = chart.render([], f"--set=etcd.image.tag={tag}", "--show-only=templates/etcd.yaml")
+        (members,) = (thing for thing in objects if thing["kind"] == "StatefulSet")
+        names = {variable["name"] for variable in members["spec"]["template"]["spec"]["containers"][0]["env"]}
+        if names & {old, new} != {expected}:
+            yield f"etcd {tag} must get only {expected}"
+
+
+def other_etcd_in_compose() -> Iterator[str]:
+    """Compose must follow the chart, so that one change of the version reaches both."""
+    image = dict(_pods())["etcd"]["containers"][0]["image"]
+    if f"${{ETCD_IMAGE:-{image}}}" not in (chart.DEPLOY / "compose.yaml").read_text():
+        yield f"compose.yaml does not run {image}"
+
+
+def stages_without_right_to_delete() -> Iterator[str]:
+    """A stage changes the owners of its Secrets. On OpenShift, that needs the right to delete them."""
+    (role,) = (thing for thing in chart.render([]) if thing["kind"] == "Role")
+    may = {
+        verb: {name for rule in role["rules"] if verb in rule["verbs"] for name in rule["resourceNames"]}
+        for verb in ("patch", "delete")
+    }
+    stages = {name for name in may["patch"] if name.startswith("fulcrum-setup-stage")}
+    for name in sorted(stages ^ may["delete"]):
+        yield f"the Role must delete exactly the Secrets of the stages, but differs in {name}"

@@ -38,18 +38,19 @@ rules:
   - fulcrum-setup-authorities
   - fulcrum-setup-service
   - fulcrum-setup-etcd
-  - fulcrum-setup-stage
-  - fulcrum-setup-stage-accept
-  - fulcrum-setup-stage-connect
-  - fulcrum-setup-stage-closed
 - apiGroups:
   - ''
   resources:
   - secrets
   verbs:
+  - get
+  - create
+  - patch
   - delete
   resourceNames:
+  - fulcrum-setup-stage
   - fulcrum-setup-stage-accept
+  - fulcrum-setup-stage-connect
   - fulcrum-setup-stage-closed
 - apiGroups:
   - ''

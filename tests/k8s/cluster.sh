@@ -67,7 +67,9 @@ contexts: [{name: local, context: {cluster: local, user: admin, namespace: fulcr
 END
     chmod 600 kubeconfig
     "${FULCRUM_ETCD:-etcd}" --data-dir memory/etcd >etcd.log 2>&1 &
+    # OpenShift has this admission plugin.
     supervise kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address 172.30.0.1 --cert-dir certs \
+        --enable-admission-plugins OwnerReferencesPermissionEnforcement \
         --token-auth-file tokens.csv --authorization-mode RBAC --service-cluster-ip-range 10.96.0.0/16 \
         --kubelet-preferred-address-types InternalIP --service-account-{key,signing-key}-file=accounts.key --service-account-issuer local
     wait_for kubectl get --raw /readyz

@@ -136,6 +136,10 @@ http://{{ .host }}:{{ ternary 2379 2380 (eq .port "client") }}
 {{- $next := get (dict "open" "accept" "accept" "connect" "connect" "closed") $stage -}}
 {{- fail (printf "%s accepts connections without a certificate; nothing was changed. Choose:\n  --set security=%s takes the next step to close it, without an outage\n  --set security=%s leaves it as it is\n%s" (ternary "the etcd of this release" "this release" (not $security.stagedPorts)) $next $stage $guide) -}}
 {{- end -}}
+{{- /* Without a choice, pods follow the record, which would open them again. */ -}}
+{{- if and (not $security.choice) (has $recorded (list "accept" "connect")) -}}
+{{- fail (printf "%s-setup has not recorded the stage closed; nothing was changed; upgrade with --set security=closed" $name) -}}
+{{- end -}}
 {{- if or (gt $step 1) (lt $step -1) -}}
 {{- fail (printf "security cannot go from %s to %s; nothing was changed; upgrade once for each of open, accept, connect and closed in between. %s" $stage $wanted $guide) -}}
 {{- end -}}

@@ -8,7 +8,6 @@ applied again with another image, and because kustomize has no hooks.
 {{- $values := pick .Values.router "nodeSelector" "tolerations" "priorityClassName" "podLabels" "podSecurityContext" "securityContext" -}}
 {{- $own := dict "root" $ "component" "setup" "values" (set $values "podAnnotations" dict) "account" (print $name "-setup") "hasApiToken" true -}}
 {{- $claims := list (printf "data-%s-shard-node-0" $name) (printf "data-%s-etcd-0" $name) -}}
-{{- $stages := list (print $name "-setup-stage-accept") (print $name "-setup-stage-closed") -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -26,10 +25,17 @@ rules:
     verbs: [get, create, patch]
     resourceNames:
       - {{ $name }}-client
-      {{- range list "authorities" "service" "etcd" "stage" "stage-accept" "stage-connect" "stage-closed" }}
+      {{- range list "authorities" "service" "etcd" }}
       - {{ $name }}-setup-{{ . }}
       {{- end }}
-  - {apiGroups: [""], resources: [secrets], verbs: [delete], resourceNames: {{ toJson $stages }}}
+  # A stage changes the owners of its Secrets. OpenShift allows that only with the right to delete them.
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [get, create, patch, delete]
+    resourceNames:
+      {{- range list "" "-accept" "-connect" "-closed" }}
+      - {{ $name }}-setup-stage{{ . }}
+      {{- end }}
   # The ages of these objects show whether the release is new.
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get], resourceNames: {{ toJson $claims }}}
   - {apiGroups: [apps], resources: [statefulsets], verbs: [get], resourceNames: [{{ $name }}-shard-node]}
