@@ -1,4 +1,4 @@
-# Upgrades open releases of 0.1.0 with kustomize and with `helm template`. They must keep serving. It also runs on kind.
+# Upgrades open installations of the previous release with kustomize and `helm template`, without an outage. It also runs on kind.
 # shellcheck shell=bash
 
 connect() {
@@ -12,7 +12,7 @@ connect() {
 apply() { "$@" && settled; }
 
 step "kustomize: the previous release, and then this one without a choice"
-IMAGE_TAG=previous apply_kustomize "$PREVIOUS/source/k8s"
+IMAGE_TAG=previous apply_kustomize "$PREVIOUS/source/k8s" open
 connect
 under_load apply apply_kustomize k8s
 equal accept "$(recorded_stage)"
@@ -43,7 +43,7 @@ apply_template() {
     helm template fulcrum "$@" --no-hooks --values tests/k8s/values.yaml --set coordinator.enabled=false |
         kubectl apply --server-side --filename - >/dev/null
 }
-apply_template "$PREVIOUS/source/$CHART" --set image.tag=previous
+apply_template "$PREVIOUS/source/$CHART" --set image.tag=previous,security=open
 connect
 under_load apply apply_template "$CHART" --set etcd.minReadySeconds=5
 equal accept "$(recorded_stage)"

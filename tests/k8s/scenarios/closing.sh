@@ -1,4 +1,4 @@
-# Closes an open release of 0.1.0 with Helm, by the guide's steps. No request may fail. It also runs on kind.
+# Closes an open installation of the previous release with Helm, by the guide's steps. No request may fail. It also runs on kind.
 # shellcheck shell=bash
 
 upgrade() { helm upgrade fulcrum "$CHART" --reset-then-reuse-values --set image.tag=local --timeout 10m "$@" >/dev/null; }
@@ -10,21 +10,19 @@ enter() {
 
 step "install the chart and the programs of the previous release"
 CHART=$PREVIOUS/source/$CHART install_release --set image.tag=previous,router.service.type=NodePort \
-    --set shardNode.minReadySeconds=0,coordinator.replicas=1
+    --set security=open,shardNode.minReadySeconds=0,coordinator.replicas=1
 create_marked_keyspaces
 mark installed
 
-step "an upgrade changes nothing until the operator has chosen"
+step "an upgrade changes nothing unless it chooses the next stage"
 before=$(pod_ids)
-refused "--set security=accept" upgrade
-refused "--set security=accept" upgrade_release --set image.tag=local
+refused "--set security=accept" upgrade --set security=
 refused "cannot go from open to closed" upgrade --set security=closed
 refused "tls.transition" upgrade --values deploy/helm/ci/tls-values.yaml --set security=accept
 equal "$before 1" "$(pod_ids) $(helm history fulcrum --output json | jq length)"
 
-step "accept, and finalize"
+step "accept"
 under_load enter accept
-client upgrade finalize >/dev/null
 mark accept
 eventually 60 reports_plain_text
 refused "adds no LoadBalancer" upgrade --set router.service.type=LoadBalancer

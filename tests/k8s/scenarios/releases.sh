@@ -7,7 +7,7 @@ version=$("$PROGRAMS/fulcrum" --version | cut -d ' ' -f 2)
 cluster_version() { client status -o json | jq .cluster_version; }
 runs_only() { equal "$1" "$(client status -o json | jq -r '[(.nodes[], .processes[]).release.name] | unique | join(" ")')"; }
 upgrade() {
-    helm upgrade fulcrum "$CHART" --reset-then-reuse-values --set image.tag=local,security=accept,etcd.minReadySeconds=5 \
+    helm upgrade fulcrum "$CHART" --reset-then-reuse-values --set image.tag=local,etcd.minReadySeconds=5 \
         --timeout 10m >/dev/null
     settled
     eventually 60 runs_only "$version"

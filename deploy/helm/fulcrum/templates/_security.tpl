@@ -18,7 +18,7 @@ What the values mean for encryption, as JSON:
 {{- $tls := or $own $closes -}}
 {{- $metrics := ternary .Values.tls.metrics $own (kindIs "bool" .Values.tls.metrics) -}}
 {{- $etcd := and $closes .Values.etcd.enabled -}}
-{{- $ports := and $closes (or (not $own) (dig "transition" false .Values.tls)) -}}
+{{- $ports := and $closes (or (not $own) .Values.tls.transition) -}}
 {{- $client := and $tls (not (and $ports (eq $choice "accept"))) -}}
 {{- toJson (dict "choice" $choice "generated" (and $closes (not $own)) "tls" $tls "metricsTls" (and $tls $metrics) "etcdTls" $etcd "stagedPorts" $ports "staged" (or $ports $etcd) "clientTls" $client) -}}
 {{- end -}}
@@ -111,7 +111,7 @@ http://{{ .host }}:{{ ternary 2379 2380 (eq .port "client") }}
 {{- fail (printf "tls.enabled would lock out the clients that use plain text; nothing was changed; set tls.transition=true, and begin with security=accept. %s" $guide) -}}
 {{- end -}}
 {{- $wasGenerated := toJson $running.spec.template.spec.volumes | contains (print $name "-setup-service") -}}
-{{- if and $env.FULCRUM__TLS__CERT $security.tls (ne $wasGenerated $security.generated) (not (include "fulcrum.hasTrustBundle" .)) -}}
+{{- if and $env.FULCRUM__TLS__CERT $security.tls (ne $wasGenerated $security.generated) (not .Values.tls.trustBundle.configMap) -}}
 {{- fail "changing tls.enabled would replace the authority, and lock out all clients; nothing was changed; keep the release's values for tls, or first set tls.trustBundle to both authorities" -}}
 {{- end -}}
 {{- else if lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-shard-node-0" $name) -}}

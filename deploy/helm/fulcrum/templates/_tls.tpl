@@ -8,7 +8,7 @@
 {{- if and (not .enabled) (or .existingSecret .certManager.enabled) -}}
 {{- fail "tls.enabled is false, but certificates are configured; set tls.enabled, or remove tls.existingSecret and tls.certManager.enabled" -}}
 {{- end -}}
-{{- if and (include "fulcrum.hasTrustBundle" $) (not (include "fulcrum.security" $ | fromJson).tls) -}}
+{{- if and .trustBundle.configMap (not (include "fulcrum.security" $ | fromJson).tls) -}}
 {{- fail "tls.trustBundle.configMap has no effect with security=open; remove one of them" -}}
 {{- end -}}
 {{- if and .existingSecret .certManager.enabled -}}
@@ -38,17 +38,13 @@
 {{- end -}}
 {{- end -}}
 
-{{- define "fulcrum.hasTrustBundle" -}}
-{{- if dig "trustBundle" "configMap" "" .Values.tls }}yes{{ end -}}
-{{- end -}}
-
 {{/*
 The volume with ca.crt, tls.crt and tls.key. Takes a dict with root, secret and hasCertificate. A client without a
 certificate needs the authority, but must not receive the key of the processes.
 */}}
 {{- define "fulcrum.tlsVolume" -}}
 - name: tls
-  {{- if include "fulcrum.hasTrustBundle" .root }}
+  {{- if .root.Values.tls.trustBundle.configMap }}
   projected:
     defaultMode: 0440
     sources:

@@ -1,7 +1,7 @@
 {{/* The backup has an account of its own, so that no other pod gets its role in the cloud. Empty: that of all pods. */}}
 {{- define "fulcrum.backupAccount" -}}
 {{- $created := ternary (print (include "fulcrum.fullname" .) "-backup") "" .Values.serviceAccount.create -}}
-{{- dig "serviceAccount" "name" "" .Values.backup | default $created -}}
+{{- .Values.backup.serviceAccount.name | default $created -}}
 {{- end -}}
 
 {{/* The pod of the Deployment or the CronJob. */}}
@@ -50,7 +50,7 @@ spec:
 {{- if .target }}
 {{- $own := dict "root" $ "component" "backup" }}
 {{- if $.Values.serviceAccount.create }}
-{{- $annotations := dig "serviceAccount" "annotations" dict . }}
+{{- $annotations := .serviceAccount.annotations }}
 {{- if and (hasKey $.Values.serviceAccount.annotations "eks.amazonaws.com/role-arn") (not $annotations) (not .existingSecret) }}
 {{- fail "the backup does not get the role in serviceAccount.annotations; move it to backup.serviceAccount.annotations, and let the role trust that account" }}
 {{- end }}

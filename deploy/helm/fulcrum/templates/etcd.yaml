@@ -41,7 +41,7 @@ spec:
   replicas: {{ .Values.etcd.replicas }}
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
-  minReadySeconds: {{ dig "minReadySeconds" 30 .Values.etcd }}
+  minReadySeconds: {{ .Values.etcd.minReadySeconds }}
   selector:
     matchLabels:
       {{- include "fulcrum.selectorLabels" $own | nindent 6 }}

@@ -108,7 +108,7 @@ env:
   {{- $service := dict "root" $root "name" (printf "%s-%s" (include "fulcrum.fullname" $root) .) "namespace" "$(POD_NAMESPACE)" }}
   {{- $names = include "fulcrum.serviceNames" $service | fromYamlArray | concat $names }}
   {{- end }}
-  - {name: SETUP_SERVICE_NAMES, value: {{ dig "dnsNames" list $root.Values.tls | concat $names | join "," | quote }}}
+  - {name: SETUP_SERVICE_NAMES, value: {{ concat $names $root.Values.tls.dnsNames | join "," | quote }}}
   {{- end }}
   {{- if $security.etcdTls }}
   - {name: SETUP_ETCD_NAMES, value: "*.{{ include "fulcrum.podDomain" (dict "root" $root "component" "etcd") }}"}
