@@ -1,6 +1,9 @@
 # Writes the value of the LABEL of this MACHINE to /zone/name.
-machine=$(curl --fail --silent --show-error --max-time 10 --cacert /api/ca.crt \
-  --header "Authorization: Bearer $(cat /api/token)" "https://kubernetes.default.svc/api/v1/nodes/$MACHINE?pretty=false")
+# Kubernetes promises a certificate of its API only for this host.
+host=$KUBERNETES_SERVICE_HOST
+case $host in *:*) host="[$host]" ;; esac
+machine=$(curl --fail --silent --show-error --globoff --max-time 10 --cacert /api/ca.crt \
+  --header "Authorization: Bearer $(cat /api/token)" "https://$host:$KUBERNETES_SERVICE_PORT/api/v1/nodes/$MACHINE?pretty=false")
 # The names and values of labels contain neither quotes nor braces.
 labels=${machine#*'"labels":{'}
 labels=${labels%%'}'*}

@@ -38,6 +38,8 @@ pub(super) struct Object {
 /// The objects of one release. Methods take the part of a name that follows `RELEASE-`.
 pub(super) struct Api {
     pub http: Client,
+    /// The URL of the API, without a path.
+    origin: String,
     namespace: String,
     token: String,
     release: String,
@@ -50,13 +52,16 @@ impl Api {
         let read = |name| text_input::read(&account.join(name)).or_fail(WHAT);
         let token = read("token").map_err(|error| error.remedy("run this command in the pod RELEASE-setup"))?;
         let namespace = read("namespace")?;
+        let variable = |name| std::env::var(name).map_err(|error| failure(format!("cannot read {name}"), error));
+        let origin = origin(&variable("KUBERNETES_SERVICE_HOST")?, &variable("KUBERNETES_SERVICE_PORT")?);
 
         let tls = Contents::read(&account.join("ca.crt"), None).and_then(|contents| material::client(&contents));
         let mut tls = tls.map_err(|error| failure(WHAT, error))?.as_ref().clone();
         // This client speaks only HTTP/1.1.
         tls.alpn_protocols.clear();
         let http = Client::builder().tls_backend_preconfigured(tls).no_proxy().timeout(TIMEOUT).build();
-        Ok(Self { http: http.map_err(|error| failure(WHAT, error))?, namespace, token, release: release.into() })
+        let http = http.map_err(|error| failure(WHAT, error))?;
+        Ok(Self { http, origin, namespace, token, release: release.into() })
     }
 
     pub(super) fn name(&self, suffix: &str) -> String {
@@ -112,8 +117,7 @@ impl Api {
         let what = format!("the request {method} {resource}/{name} failed");
         let query = if applied.is_some() { "?fieldManager=fulcrum&force=true" } else { "" };
         let group = if resource == "statefulsets" { "apis/apps/v1" } else { "api/v1" };
-        let url =
-            format!("https://kubernetes.default.svc/{group}/namespaces/{}/{resource}/{name}{query}", self.namespace);
+        let url = format!("{}/{group}/namespaces/{}/{resource}/{name}{query}", self.origin, self.namespace);
         let mut request = self.http.request(method, url).bearer_auth(&self.token);
         if let Some(object) = applied {
             request = request.header("content-type", "application/apply-patch+yaml").body(object.to_string());
@@ -123,6 +127,12 @@ impl Api {
                 .remedy("check this pod's Role and its route to the Kubernetes API; the command can be repeated")
         })
     }
+}
+
+/// Kubernetes promises a certificate of its API only for this host, and not for `kubernetes.default.svc`.
+fn origin(host: &str, port: &str) -> String {
+    let is_ipv6 = host.contains(':');
+    if is_ipv6 { format!("https://[{host}]:{port}") } else { format!("https://{host}:{port}") }
 }
 
 /// Sends a request, and returns the JSON of its response. `None` stands for the status 404.
@@ -147,4 +157,16 @@ fn decode(object: &Value) -> anyhow::Result<Secret> {
     }
     let annotations = texts(&object["metadata"]["annotations"])?.unwrap_or_default();
     Ok(Secret { annotations, data, ..Secret::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::origin;
+
+    #[test]
+    fn the_api_can_have_a_name_or_an_address_of_either_family() {
+        assert_eq!(origin("10.96.0.1", "443"), "https://10.96.0.1:443");
+        assert_eq!(origin("fd00:10:96::1", "443"), "https://[fd00:10:96::1]:443");
+        assert_eq!(origin("api.example.com", "6443"), "https://api.example.com:6443");
+    }
 }
