@@ -26,7 +26,7 @@ spec:
       scheme: https
       tlsConfig:
         serverName: {{ include "fulcrum.role" $ }}
-        {{- if include "fulcrum.hasTrustBundle" $ }}
+        {{- if $.Values.tls.trustBundle.configMap }}
         ca: {configMap: {name: {{ $.Values.tls.trustBundle.configMap }}, key: {{ $.Values.tls.trustBundle.key }}}}
         {{- else }}
         ca: {secret: {name: {{ include "fulcrum.tlsSecret" (dict "root" $ "component" "router") }}, key: ca.crt}}
