@@ -2,6 +2,7 @@
 //!
 //! The engine uses them only through this module, so that the module `simulated` can replace them in tests.
 
+mod allocation;
 #[cfg(any(test, feature = "simulation"))]
 #[cfg_attr(not(test), allow(dead_code, reason = "only the scenarios of this crate inject most faults"))]
 pub(crate) mod simulated;
@@ -105,6 +106,11 @@ pub(crate) trait OpenFile: Send + Sync {
     /// Extends the file from its end at `offset`, and reserves the disk space for that.
     fn allocate(&self, offset: u64, length: u64) -> io::Result<()> {
         self.write_all_at(&vec![0; length as usize], offset)
+    }
+
+    /// Whether the file occupies less disk space than its size.
+    fn is_sparse(&self) -> io::Result<bool> {
+        Ok(false)
     }
 
     /// Fills `bytes` from the page cache. Returns false if that would wait for the disk.
@@ -221,9 +227,12 @@ impl OpenFile for RealFile {
         Ok(rustix::fs::fsync(&self.0)?)
     }
 
-    #[cfg(any(target_os = "linux", target_os = "macos"))]
     fn allocate(&self, offset: u64, length: u64) -> io::Result<()> {
-        Ok(rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), offset, length)?)
+        allocation::extend(&self.0, offset, length, allocation::fallocate)
+    }
+
+    fn is_sparse(&self) -> io::Result<bool> {
+        allocation::is_sparse(&self.0)
     }
 
     #[cfg(target_os = "linux")]

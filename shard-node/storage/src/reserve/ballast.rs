@@ -21,10 +21,10 @@ pub(super) struct Ballast {
 }
 
 impl Ballast {
-    /// Opens the file, or creates an empty one.
+    /// Opens the file, or creates an empty one. It empties a sparse file, whose size would count as available space.
     pub(super) fn open(path: PathBuf) -> Self {
         let ballast = Self { path, bytes: AtomicU64::default(), changing: Mutex::default() };
-        ballast.change(|_, _| Ok(()));
+        ballast.change(|file, _| if file.is_sparse()? { file.set_len(0) } else { Ok(()) });
         ballast
     }
 
@@ -72,5 +72,21 @@ impl Ballast {
                 None => os().sleep(POLL_EVERY),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sparse_file_does_not_count_as_held_space() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(1024 * 1024).unwrap();
+        let ballast = Ballast::open(file.path().to_owned());
+        assert_eq!(ballast.bytes(), 0);
+
+        ballast.grow(64 * 1024);
+        assert_eq!(Ballast::open(file.path().to_owned()).bytes(), 64 * 1024);
     }
 }
