@@ -33,7 +33,7 @@ pub struct ShardNodeArguments {
     /// Failure zone of this node; the replicas of a group are placed in different zones
     #[arg(long, value_name = "NAME")]
     pub zone: Option<String>,
-    /// Machine of this node; the replicas of a group are placed on different machines
+    /// Machine of this node; the replicas of a group are placed on different machines [default: the advertised host]
     #[arg(long, value_name = "NAME")]
     pub machine: Option<String>,
     /// Position among the nodes that share a settings file, from 0; selects the node number, ports and data directory
@@ -116,8 +116,8 @@ impl ShardNodeSettings {
         }
 
         // Placement must know which nodes share a machine.
-        if config.nodes_per_machine > 1 && config.machine.is_none() {
-            config.machine = Some(host_name()?);
+        if config.machine.is_none() {
+            config.machine = if config.nodes_per_machine > 1 { Some(host_name()?) } else { advertised_host(&config) };
         }
 
         let reason = "cannot be applied; use lower ports, a port in advertise, and a data_dir that ends with a name";
@@ -128,6 +128,20 @@ impl ShardNodeSettings {
 fn host_name() -> Result<String, ConfigError> {
     fulcrum_os::machine::host_name()
         .map_err(|error| invalid("shard_node.machine", format!("cannot read the host name ({error}); set a name")))
+}
+
+/// Returns the host at which other processes reach the node. `None` on loopback, where all nodes of a trial run.
+fn advertised_host(config: &ShardNodeConfig) -> Option<String> {
+    let address = config.advertise.clone().unwrap_or_else(|| config.listen.to_string());
+    if let Ok(address) = address.parse::<SocketAddr>() {
+        let ip = address.ip().to_canonical();
+        return (!ip.is_loopback()).then(|| ip.to_string());
+    }
+
+    let (name, _port) = address.rsplit_once(':')?;
+    let name = name.trim_end_matches('.').to_ascii_lowercase();
+    let is_loopback = name == "localhost" || name.ends_with(".localhost");
+    (!is_loopback).then_some(name)
 }
 
 /// Gives a node its own number, ports and data directory. The first node keeps the configured ones, so that more nodes
@@ -249,6 +263,22 @@ mod tests {
 
         let machine = |file| node(file, &[], &["--node", "1"]).ok()?.shard_node().unwrap().machine;
         assert_eq!(machine(file), host_name().ok());
-        assert_eq!(machine(""), None);
+    }
+
+    #[test]
+    fn the_machine_defaults_to_the_advertised_host_except_on_loopback() {
+        for (flags, expected) in [
+            ("--listen 10.0.0.7:7402", Some("10.0.0.7")),
+            ("--listen [fd00:0::7]:0", Some("fd00::7")),
+            ("--listen 0.0.0.0:7401 --advertise DB1.example.com.:7401", Some("db1.example.com")),
+            ("--listen 127.0.0.1:7401 --advertise [::ffff:10.0.0.7]:7401", Some("10.0.0.7")),
+            ("--listen 10.0.0.7:7401 --machine m", Some("m")),
+            ("--listen 127.0.0.2:7401", None),
+            ("--listen [::1]:7401", None),
+            ("--listen 0.0.0.0:7401 --advertise localhost:7401", None),
+        ] {
+            let all: Vec<_> = ["--node", "1", "--insecure-listen"].into_iter().chain(flags.split(' ')).collect();
+            assert_eq!(node("", &[], &all).unwrap().shard_node().unwrap().machine.as_deref(), expected, "{flags}");
+        }
     }
 }

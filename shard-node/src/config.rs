@@ -46,7 +46,8 @@ fulcrum_api::declare_section! {
         /// Failure zone of the node. Replicas of one group are placed in different zones.
         pub zone: Option<String>,
         /// Name of the machine. Placement keeps the replicas of a group on different machines. Default: the host name
-        /// if `nodes_per_machine` is above 1. Otherwise the node counts as a machine of its own.
+        /// if `nodes_per_machine` is above 1, and otherwise the host of `advertise`. With a loopback address there, the
+        /// node counts as a machine of its own.
         pub machine: Option<String>,
         /// Number of nodes that run on this machine with these settings, each with its own `index`.
         pub nodes_per_machine: u16,
