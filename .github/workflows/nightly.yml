@@ -28,6 +28,26 @@ jobs:
           cache-dependency-path: "**/go.sum"
       - run: cargo xtask nightly
 
+  newest-etcd:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+        with:
+          tools: micromamba
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.27"
+          cache-dependency-path: "**/go.sum"
+      # The other jobs run the etcd of the distribution.
+      - run: |
+          FULCRUM_ETCD=$(tests/support/build-etcd.sh 3.7.5)
+          export FULCRUM_ETCD
+          cargo xtask test
+
   simulation:
     runs-on: ubuntu-24.04
     timeout-minutes: 180

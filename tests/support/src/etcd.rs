@@ -130,7 +130,7 @@ impl Etcd {
     /// Saves a snapshot, as an operator would. Returns its path for [`Etcd::restore`].
     pub fn save_snapshot(&mut self, name: &str) -> PathBuf {
         let snapshot = self.directory.path().join(name);
-        if let Some(mut etcdctl) = self.etcdctl() {
+        if let Some(mut etcdctl) = self.tool("etcdctl") {
             run(etcdctl.args(["--endpoints", &self.endpoint(), "snapshot", "save"]).arg(&snapshot));
             return snapshot;
         }
@@ -144,21 +144,22 @@ impl Etcd {
     /// Kills the process and restarts it from a snapshot, on the same ports.
     pub fn restore(&mut self, snapshot: &Path) {
         self.lose_data();
-        match self.etcdctl() {
-            Some(mut etcdctl) => {
+        // From etcd 3.6 on, only `etcdutl` restores.
+        match self.tool("etcdutl").or_else(|| self.tool("etcdctl")) {
+            Some(mut tool) => {
                 let peers = self.peer_url();
-                etcdctl.args(["snapshot", "restore"]).arg(snapshot);
-                etcdctl.args(["--name", "test", "--initial-advertise-peer-urls", &peers]);
-                run(etcdctl.args(["--initial-cluster", &format!("test={peers}"), "--data-dir"]).arg(self.data()));
+                tool.args(["snapshot", "restore"]).arg(snapshot);
+                tool.args(["--name", "test", "--initial-advertise-peer-urls", &peers]);
+                run(tool.args(["--initial-cluster", &format!("test={peers}"), "--data-dir"]).arg(self.data()));
             }
             None => copy(snapshot, &self.data()),
         }
         self.start_again();
     }
 
-    /// Returns a command for the `etcdctl` next to the etcd program, if there is one.
-    fn etcdctl(&self) -> Option<Command> {
-        let beside = self.program.with_file_name("etcdctl");
+    /// Returns a command for a tool next to the etcd program, if it is there.
+    fn tool(&self, name: &str) -> Option<Command> {
+        let beside = self.program.with_file_name(name);
         let mut command = Command::new(Some(beside).filter(|program| program.is_file())?);
         command.env("ETCDCTL_API", "3");
         Some(command)
