@@ -97,8 +97,8 @@ impl Traces {
             None => self.transaction_of(operation).and_then(|id| self.context_of(id)),
         };
 
-        let span = trace::follow(SpanSide::Client, operation.name(), parent);
-        span.set_rpc("fulcrum.internal.v1.Shard", "Exchange");
+        let mut span = trace::follow(SpanSide::Client, operation.name(), parent);
+        span.set_rpc("fulcrum.internal.v1.Shard/Exchange");
         span.set_number("fulcrum.group", to.group.number());
         span
     }

@@ -9,13 +9,36 @@
 //!
 //! `tracestate` and baggage are not supported. Nothing needs them, and their length is not limited.
 
+use crate::wire::status;
 use fulcrum_types::{RequestError, TraceContext};
 use std::borrow::Cow;
 use std::sync::OnceLock;
+use tonic::Code;
 use tracing::field::Empty;
 
 /// The `tracing` target of all spans and their events. It separates them from log lines.
 pub const TARGET: &str = "fulcrum::span";
+
+/// The names of gRPC's status codes, by their numbers.
+const STATUS_NAMES: [&str; 17] = [
+    "OK",
+    "CANCELLED",
+    "UNKNOWN",
+    "INVALID_ARGUMENT",
+    "DEADLINE_EXCEEDED",
+    "NOT_FOUND",
+    "ALREADY_EXISTS",
+    "PERMISSION_DENIED",
+    "RESOURCE_EXHAUSTED",
+    "FAILED_PRECONDITION",
+    "ABORTED",
+    "OUT_OF_RANGE",
+    "UNIMPLEMENTED",
+    "INTERNAL",
+    "UNAVAILABLE",
+    "DATA_LOSS",
+    "UNAUTHENTICATED",
+];
 
 static BRIDGE: OnceLock<&'static dyn Bridge> = OnceLock::new();
 
@@ -71,7 +94,7 @@ pub struct SpanError {
 }
 
 /// An open span, or an empty one for a request that is not traced. A span that is dropped before its end counts as
-/// cancelled.
+/// cancelled. A span with a name of the form `SERVICE/METHOD` describes a gRPC call.
 #[derive(Debug, Default)]
 pub struct Span(Option<Box<OpenSpan>>);
 
@@ -80,6 +103,8 @@ struct OpenSpan {
     /// Disabled if this process records nothing.
     inner: tracing::Span,
     parent: Option<TraceContext>,
+    /// Whether the span describes a gRPC call, and so ends with a status code.
+    is_rpc: bool,
 }
 
 impl Span {
@@ -91,7 +116,7 @@ impl Span {
 
     fn open(side: SpanSide, name: &'static str, parent: Option<TraceContext>) -> Self {
         let Some(bridge) = BRIDGE.get() else {
-            return Self(Some(Box::new(OpenSpan { inner: tracing::Span::none(), parent })));
+            return Self(Some(Box::new(OpenSpan { inner: tracing::Span::none(), parent, is_rpc: false })));
         };
 
         let kind = match side {
@@ -108,11 +133,27 @@ impl Span {
             otel.status_description = Empty,
             fulcrum.outcome = Empty,
             "error.type" = Empty,
+            rpc.system.name = Empty,
+            rpc.method = Empty,
+            rpc.status_code = Empty,
         );
         if let Some(parent) = parent {
             bridge.set_parent(&inner, parent, side == SpanSide::Server);
         }
-        Self(Some(Box::new(OpenSpan { inner, parent })))
+
+        let mut span = Self(Some(Box::new(OpenSpan { inner, parent, is_rpc: false })));
+        if name.contains('/') {
+            span.set_rpc(name);
+        }
+        span
+    }
+
+    /// Marks the span as a call of `SERVICE/METHOD`. The attributes follow OpenTelemetry's conventions 1.45.
+    pub fn set_rpc(&mut self, method: &'static str) {
+        if let Some(open) = &mut self.0 {
+            open.is_rpc = true;
+            open.inner.record("rpc.system.name", "grpc").record("rpc.method", method);
+        }
     }
 
     /// Context for requests that are sent on behalf of this span.
@@ -142,15 +183,15 @@ impl Span {
     pub fn end(mut self, error: Option<&RequestError>) {
         let Some(open) = self.0.take() else { return };
         match error {
-            Some(error) => open.fail(error.code(), &error.to_string()),
-            None => open.end_now("ok"),
+            Some(error) => open.fail(error.code(), &error.to_string(), status::code(error)),
+            None => open.end_now("ok", Code::Ok),
         }
     }
 
-    /// Ends the span with an error that is not a [`RequestError`].
+    /// Ends the span with an error that is not a [`RequestError`]. A call then has received no response.
     pub fn end_with_error(mut self, error: SpanError) {
         if let Some(open) = self.0.take() {
-            open.fail(error.code, &error.reason);
+            open.fail(error.code, &error.reason, Code::Unavailable);
         }
     }
 
@@ -176,7 +217,7 @@ impl Drop for Span {
     #[inline]
     fn drop(&mut self) {
         if let Some(open) = &self.0 {
-            open.end_now("cancelled");
+            open.end_now("cancelled", Code::Cancelled);
         }
     }
 }
@@ -189,14 +230,17 @@ impl OpenSpan {
         }
     }
 
-    fn end_now(&self, outcome: &'static str) {
+    fn end_now(&self, outcome: &'static str, status: Code) {
         let _entered = self.inner.enter();
         self.inner.record("fulcrum.outcome", outcome);
+        if self.is_rpc {
+            self.inner.record("rpc.status_code", STATUS_NAMES[status as usize]);
+        }
     }
 
-    fn fail(&self, code: &'static str, reason: &str) {
+    fn fail(&self, code: &'static str, reason: &str, status: Code) {
         self.inner.record("error.type", code).record("otel.status_description", reason);
-        self.end_now(code);
+        self.end_now(code, status);
     }
 }
 

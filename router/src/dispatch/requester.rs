@@ -62,7 +62,8 @@ impl<D: RequestCallback> Requester<D> {
         callback: D,
     ) -> Self {
         let key_guard = permit.dispatch.key_issuer.add_missing_key(&mut request.operation);
-        let span = trace::follow(trace::SpanSide::Client, "forward", parent);
+        let mut span = trace::follow(trace::SpanSide::Client, "forward", parent);
+        span.set_rpc("fulcrum.internal.v1.Shard/Exchange");
         request.trace = span.context();
 
         Self {
@@ -190,7 +191,6 @@ impl<D: RequestCallback> Requester<D> {
     fn return_to_caller(self, mut request: RoutedRequest, result: Result<Reply, RequestError>, attempts: &Attempts) {
         let Self { permit, span, callback, .. } = self;
         if span.recorded().is_some() {
-            span.set_rpc("fulcrum.internal.v1.Shard", "Exchange");
             span.set("db.operation.name", request.purpose.name());
             span.set("fulcrum.keyspace", request.keyspace.name.clone());
             span.set_number("fulcrum.group", request.group.number());

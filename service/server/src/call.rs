@@ -1,7 +1,7 @@
 //! The span and the response of a call to a public service.
 
-use crate::telemetry::{self, SpanAttributes};
-use fulcrum_api::trace::{self, Span, SpanSide};
+use crate::telemetry;
+use fulcrum_api::trace::Span;
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_api::wire::trace::{add_to_response, from_metadata};
 use fulcrum_types::{RequestError, TraceContext};
@@ -11,21 +11,7 @@ use tonic::{Request, Response, Status};
 /// client sent no trace context, the span may start a new trace.
 #[must_use]
 pub fn begin(name: &'static str, parent: Option<TraceContext>) -> Span {
-    begin_at_ratio(telemetry::trace_ratio(), name, parent)
-}
-
-pub(crate) fn begin_at_ratio(ratio: f64, name: &'static str, parent: Option<TraceContext>) -> Span {
-    // Decide before a span exists. A sampler of OpenTelemetry would decide only after `tracing` has allocated one.
-    let span = match parent {
-        None if ratio > 0.0 && fastrand::f64() < ratio => trace::root(SpanSide::Server, name),
-        parent => trace::follow(SpanSide::Server, name, parent),
-    };
-    if span.recorded().is_some()
-        && let Some((service, method)) = name.split_once('/')
-    {
-        span.set_rpc(service, method);
-    }
-    span
+    telemetry::sampler().begin(name, parent)
 }
 
 /// Like [`begin`], with the trace context in the headers of a request. The further log lines of the call carry

@@ -5,7 +5,9 @@
 
 mod export;
 mod log_lines;
+mod sampler;
 mod spans;
+mod variables;
 
 pub(crate) use log_lines::replace_current_trace;
 pub use log_lines::{WithTrace, current_trace, in_trace, with_trace};
@@ -17,7 +19,9 @@ use fulcrum_metadata::error::StartError;
 use fulcrum_os::entropy::random_u64;
 use opentelemetry::KeyValue;
 use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::resource::EnvResourceDetector;
 use opentelemetry_sdk::trace::SdkTracerProvider;
+use sampler::Sampler;
 use serde::{Deserialize, Serialize};
 use std::io::IsTerminal;
 use std::sync::OnceLock;
@@ -25,12 +29,12 @@ use std::time::Duration;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+use variables::Variables;
 
-/// Default sampling ratio for traces that start in this process.
-const DEFAULT_TRACE_RATIO: f64 = 0.01;
+const DEFAULT_SAMPLER: Sampler = Sampler::ParentBased(0.01);
 
-/// The sampling ratio of this process. Unset without a collector.
-static TRACE_RATIO: OnceLock<f64> = OnceLock::new();
+/// The sampler of this process. Unset without a collector.
+static SAMPLER: OnceLock<Sampler> = OnceLock::new();
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,12 +56,13 @@ fulcrum_api::declare_section! {
         pub filter: String,
         /// The format of log lines: `human` or `json`.
         pub format: LogFormat,
-        /// The OTLP endpoint for traces (gRPC), for example `http://127.0.0.1:4317`. If unset, no traces are sent.
-        /// With `https`, the process trusts the authorities of the system, or those in the variable `SSL_CERT_FILE`.
+        /// The OTLP endpoint for traces (gRPC), for example `http://127.0.0.1:4317`. Default: the variable
+        /// `OTEL_EXPORTER_OTLP_ENDPOINT`. Without either, no traces are sent. With `https`, the process trusts the
+        /// authorities of the system, or those in the variable `SSL_CERT_FILE`.
         pub otlp_endpoint: Option<String>,
         /// The sampling ratio for traces that start in this process, from 0 to 1. A request that already belongs to a
-        /// trace keeps its sender's sampling decision.
-        pub trace_ratio: f64,
+        /// trace keeps its sender's sampling decision. Default: the variable `OTEL_TRACES_SAMPLER`, or else 0.01.
+        pub trace_ratio: Option<f64>,
         /// The name of this process in traces (`service.instance.id`). The default is the node's name on a shard-node,
         /// and a random name elsewhere.
         pub instance: Option<String>,
@@ -70,7 +75,7 @@ impl Default for TelemetryConfig {
             filter: "info".to_owned(),
             format: LogFormat::Human,
             otlp_endpoint: None,
-            trace_ratio: DEFAULT_TRACE_RATIO,
+            trace_ratio: None,
             instance: None,
         }
     }
@@ -80,6 +85,14 @@ impl TelemetryConfig {
     fn targets(&self) -> Result<Targets, ConfigError> {
         self.filter.parse::<Targets>().map_err(|error| invalid("telemetry.filter", error.to_string()))
     }
+
+    fn endpoint(&self, variables: &mut Variables) -> Option<String> {
+        self.otlp_endpoint.clone().or_else(|| variables.endpoint())
+    }
+
+    fn sampler(&self, variables: &mut Variables) -> Sampler {
+        self.trace_ratio.map(Sampler::ParentBased).or_else(|| variables.sampler()).unwrap_or(DEFAULT_SAMPLER)
+    }
 }
 
 impl Validate for TelemetryConfig {
@@ -88,8 +101,10 @@ impl Validate for TelemetryConfig {
         if let Some(endpoint) = &self.otlp_endpoint {
             collector(endpoint)?;
         }
-        if !(0.0..=1.0).contains(&self.trace_ratio) {
-            return Err(invalid("telemetry.trace_ratio", format!("{} is out of range; use 0 to 1", self.trace_ratio)));
+        if let Some(ratio) = self.trace_ratio
+            && !(0.0..=1.0).contains(&ratio)
+        {
+            return Err(invalid("telemetry.trace_ratio", format!("{ratio} is out of range; use 0 to 1")));
         }
         Ok(())
     }
@@ -124,8 +139,7 @@ impl Drop for TelemetryGuard {
     }
 }
 
-/// Initialises logs and traces for this process. Call it only once. With an OTLP endpoint, call it within a Tokio
-/// runtime.
+/// Initialises logs and traces for this process. Call it only once, within a Tokio runtime.
 ///
 /// # Errors
 /// The configuration is invalid, or telemetry is already initialised.
@@ -135,8 +149,9 @@ pub fn init(service: &'static str, config: &TelemetryConfig) -> Result<Telemetry
     let mut layers = vec![log_lines::layer(config.format, config.targets()?, std::io::stderr, has_colours)];
 
     let mut guard = TelemetryGuard { provider: None };
-    if let Some(endpoint) = &config.otlp_endpoint {
-        let (layer, provider) = span_layer(exporter(endpoint)?, resource(service, config));
+    let mut variables = Variables::of_process();
+    if let Some(endpoint) = config.endpoint(&mut variables) {
+        let (layer, provider) = span_layer(exporter(&endpoint)?, resource(service, config, &variables));
         layers.push(layer);
         guard.provider = Some(provider);
     }
@@ -144,22 +159,30 @@ pub fn init(service: &'static str, config: &TelemetryConfig) -> Result<Telemetry
     let installed = tracing_subscriber::registry().with(layers).try_init();
     installed.map_err(|error| StartError::Config(format!("telemetry is already initialised: {error}")))?;
     if guard.provider.is_some() {
-        TRACE_RATIO.get_or_init(|| config.trace_ratio);
+        SAMPLER.get_or_init(|| config.sampler(&mut variables));
+    }
+    for warning in variables.warnings {
+        tracing::warn!("{warning}");
     }
     Ok(guard)
 }
 
-/// The share of requests without a trace context that start a trace.
-pub(crate) fn trace_ratio() -> f64 {
-    TRACE_RATIO.get().copied().unwrap_or(0.0)
+/// The sampler of this process. Without a collector, it starts no trace, and passes contexts on.
+pub(crate) fn sampler() -> Sampler {
+    SAMPLER.get().copied().unwrap_or(Sampler::ParentBased(0.0))
 }
 
-/// Tells the collector which process the spans come from.
-fn resource(service: &'static str, config: &TelemetryConfig) -> Resource {
-    let instance = config.instance.clone().unwrap_or_else(|| format!("{:016x}", random_u64()));
-    let attributes =
-        [KeyValue::new("service.instance.id", instance), KeyValue::new("service.version", env!("CARGO_PKG_VERSION"))];
-    Resource::builder().with_service_name(service).with_attributes(attributes).build()
+/// Tells the collector which process the spans come from. Later attributes replace earlier ones.
+fn resource(service: &'static str, config: &TelemetryConfig, variables: &Variables) -> Resource {
+    let instance = |name| KeyValue::new("service.instance.id", name);
+    Resource::builder()
+        .with_service_name(service)
+        .with_attribute(instance(format!("{:016x}", random_u64())))
+        .with_detector(Box::new(EnvResourceDetector::new()))
+        .with_attributes(variables.service_name().map(|name| KeyValue::new("service.name", name)))
+        .with_attributes(config.instance.clone().map(instance))
+        .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
+        .build()
 }
 
 #[cfg(test)]

@@ -71,7 +71,7 @@ impl SpanExporter for LoggingExporter {
         self.inner.export(batch).await.inspect_err(|error| {
             let (may_log, suppressed) = self.limiter.lock().one_more(SystemClock.now().mono);
             if may_log {
-                tracing::warn!(%error, spans, suppressed, "cannot send spans; they are lost; check {SETTING}");
+                tracing::warn!(%error, spans, suppressed, "cannot send spans; they are lost; check {SETTING} or OTEL_EXPORTER_OTLP_ENDPOINT");
             }
         })
     }

@@ -68,13 +68,6 @@ pub trait SpanAttributes {
     fn set_number(&self, name: &'static str, number: u64) {
         self.set(name, i64::try_from(number).unwrap_or(i64::MAX));
     }
-
-    /// Sets the attributes of a gRPC call.
-    fn set_rpc(&self, service: &'static str, method: &'static str) {
-        self.set("rpc.system", "grpc");
-        self.set("rpc.service", service);
-        self.set("rpc.method", method);
-    }
 }
 
 impl SpanAttributes for Span {

@@ -1,7 +1,6 @@
 //! Tests of the settings, the exported spans, sampling and log lines.
 
 use super::*;
-use crate::call;
 use fulcrum_api::trace::{self, SpanSide};
 use fulcrum_types::{RequestError, TraceContext};
 use opentelemetry::trace::{SpanId, SpanKind, Status};
@@ -76,8 +75,8 @@ fn errors_about_invalid_settings_name_the_key() {
     refused(|c| c.filter = "fulcrum=loudly".to_owned(), "telemetry.filter");
     refused(|c| c.otlp_endpoint = Some("nowhere".to_owned()), "telemetry.otlp_endpoint");
     refused(|c| c.otlp_endpoint = Some("ftp://collector".to_owned()), "telemetry.otlp_endpoint");
-    refused(|c| c.trace_ratio = 1.5, "telemetry.trace_ratio");
-    refused(|c| c.trace_ratio = f64::NAN, "telemetry.trace_ratio");
+    refused(|c| c.trace_ratio = Some(1.5), "telemetry.trace_ratio");
+    refused(|c| c.trace_ratio = Some(f64::NAN), "telemetry.trace_ratio");
 }
 
 /// Only this test may call `init`, because `init` succeeds only once per process.
@@ -85,7 +84,7 @@ fn errors_about_invalid_settings_name_the_key() {
 async fn a_missing_collector_does_not_block_the_service() {
     let otlp_endpoint = Some("http://127.0.0.1:9".to_owned());
     // Telemetry is global. It must not log or trace the calls of other tests.
-    let config = TelemetryConfig { otlp_endpoint, filter: "off".into(), trace_ratio: 0.0, ..Default::default() };
+    let config = TelemetryConfig { otlp_endpoint, filter: "off".into(), trace_ratio: Some(0.0), ..Default::default() };
     let guard = init("test", &config).unwrap();
     let span = trace::root(SpanSide::Client, "span without a collector");
     assert!(span.context().is_some());
@@ -146,7 +145,7 @@ fn a_span_ends_at_its_last_event_only_on_request() {
 fn the_ratio_determines_how_many_traces_start() {
     let recording = Recording::start();
     for (ratio, least, most) in [(0.0, 0, 0), (0.1, 700, 1300), (1.0, 10_000, 10_000)] {
-        (0..10_000).for_each(|_| drop(call::begin_at_ratio(ratio, "one", None)));
+        (0..10_000).for_each(|_| drop(Sampler::ParentBased(ratio).begin("one", None)));
         let begun = recording.spans();
         assert!((least..=most).contains(&begun.len()), "{ratio}: {}", begun.len());
         let ids: BTreeSet<_> = begun.iter().map(|span| span.span_context.trace_id().to_bytes()).collect();
@@ -157,10 +156,43 @@ fn the_ratio_determines_how_many_traces_start() {
 #[test]
 fn the_decision_of_the_parent_overrides_the_ratio() {
     let recording = Recording::start();
-    call::begin_at_ratio(1.0, "unsampled", Some(TraceContext { sampled: false, ..PARENT })).end(None);
-    call::begin_at_ratio(0.0, "sampled", Some(PARENT)).end(None);
+    Sampler::ParentBased(1.0).begin("unsampled", Some(TraceContext { sampled: false, ..PARENT })).end(None);
+    Sampler::ParentBased(0.0).begin("sampled", Some(PARENT)).end(None);
     let [span] = <[SpanData; 1]>::try_from(recording.spans()).unwrap();
     assert_eq!((&*span.name, span.parent_span_is_remote), ("sampled", true));
+}
+
+#[test]
+fn a_sampler_by_trace_id_overrides_the_decision_of_the_parent() {
+    let recording = Recording::start();
+    Sampler::ByTraceId(0.5).begin("low id", Some(TraceContext { sampled: false, ..PARENT })).end(None);
+    Sampler::ByTraceId(0.5).begin("high id", Some(TraceContext { trace: u128::MAX, ..PARENT })).end(None);
+    Sampler::ByTraceId(0.0).begin("always off", Some(PARENT)).end(None);
+    Sampler::ByTraceId(1.0)
+        .begin("always on", Some(TraceContext { trace: u128::MAX, span: 6, sampled: false }))
+        .end(None);
+    let names: Vec<_> = recording.spans().into_iter().map(|span| span.name).collect();
+    assert_eq!(names, ["low id", "always on"]);
+}
+
+#[test]
+fn the_span_of_a_call_has_the_system_the_full_method_and_the_status_code() {
+    const METHOD: &str = "fulcrum.v1.Kv/Get";
+    let recording = Recording::start();
+    let call = |side| trace::follow(side, METHOD, Some(PARENT));
+    call(SpanSide::Server).end(None);
+    call(SpanSide::Server).end(Some(&RequestError::Overloaded));
+    call(SpanSide::Server).end(Some(&RequestError::Unauthenticated));
+    call(SpanSide::Client).end_with_error(trace::SpanError { code: "UNREACHABLE", reason: String::new() });
+    drop(call(SpanSide::Client));
+
+    let of_rpc = |span: SpanData| span.attributes.into_iter().filter(|one| one.key.as_str().starts_with("rpc."));
+    let found: Vec<Vec<_>> = recording.spans().into_iter().map(|span| of_rpc(span).collect()).collect();
+    let expected = ["OK", "RESOURCE_EXHAUSTED", "UNAUTHENTICATED", "UNAVAILABLE", "CANCELLED"].map(|status| {
+        [("rpc.system.name", "grpc"), ("rpc.method", METHOD), ("rpc.status_code", status)]
+            .map(|(name, value)| KeyValue::new(name, value))
+    });
+    assert_eq!(found, expected);
 }
 
 /// Logs one line in a trace and one outside, while a span with an event is open.

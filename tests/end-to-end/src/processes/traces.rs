@@ -62,7 +62,7 @@ async fn a_traced_request_creates_one_trace_and_others_create_none() {
         otlp_endpoint: Some(endpoint.clone()),
         // Telemetry is global. It must not log or trace the clusters that other tests run in this process.
         filter: "off".into(),
-        trace_ratio: 0.0,
+        trace_ratio: Some(0.0),
         instance: Some("the test".into()),
         ..TelemetryConfig::default()
     };
@@ -319,7 +319,8 @@ async fn a_pipelined_get(client: &Client, collector: &Collector) -> u128 {
 
     let spans = seen(collector, id, &read_spans("fulcrum.v1.Kv/Get", "read", 1)).await;
     let served = one(&spans, ROUTER, "fulcrum.v1.Kv/Get");
-    assert_eq!(served.attribute("rpc.method").as_deref(), Some("Get"));
+    assert_eq!(served.attribute("rpc.method").as_deref(), Some("fulcrum.v1.Kv/Get"));
+    assert_eq!(served.attribute("rpc.status_code").as_deref(), Some("OK"));
     assert_eq!(served.attribute("db.operation.name").as_deref(), Some("get"));
     id
 }
