@@ -208,6 +208,7 @@ fn invalid(reason: String) -> RequestError {
 mod tests {
     use super::*;
     use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
+    use fulcrum_placement::AddKeyspace;
     use fulcrum_types::{Mode, NodeId};
 
     #[test]

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use fulcrum_api::task;
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
 use fulcrum_os::{Clock, SystemClock};
+use fulcrum_placement::AddKeyspace;
 use fulcrum_routing::{GroupClient, RoutingTable};
 use fulcrum_server::auth::Caller;
 use fulcrum_server::metrics::Metrics as Registry;

@@ -2,9 +2,9 @@
 //!
 //! The ring shows either the real split of a scenario, or a preview on a copy of the cluster map.
 
-use fulcrum_cluster::ring::{ring_position, split_slots};
 use fulcrum_cluster::{ClusterMap, Keyspace, MapError, SlotTable};
 use fulcrum_keys::text::show_key;
+use fulcrum_placement::ring::{ring_position, split_slots};
 use fulcrum_types::{Epoch, GroupId, SLOTS, Slot};
 use serde::Serialize;
 
@@ -100,6 +100,7 @@ fn owners_by_modulo(table: &SlotTable) -> Vec<GroupId> {
 mod tests {
     use super::*;
     use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
+    use fulcrum_placement::AddKeyspace;
     use fulcrum_types::{Mode, NodeId};
 
     /// The old and the new group of each slot that changes its group.

@@ -1,6 +1,6 @@
 //! The timers of a shard-node's process that depend on each other, and assertions of their relations.
 
-use fulcrum_cluster::placement::{STALLED_AFTER, SURVEY_INTERVAL_MAX};
+use fulcrum_placement::{STALLED_AFTER, SURVEY_INTERVAL_MAX};
 use fulcrum_routing::timers::ISOLATION_TIMEOUT;
 use std::time::Duration;
 

@@ -13,8 +13,14 @@ use crate::tools::CARGO_DENY;
 use crate::workspace::root;
 
 /// The folders of the crates that use no runtime, transport, clock, randomness or I/O.
-pub(crate) const PURE_CRATES: [&str; 5] =
-    ["common/types", "common/cluster", "control/advice", "shard-node/replication", "coordinator/two-phase"];
+pub(crate) const PURE_CRATES: [&str; 6] = [
+    "common/types",
+    "common/cluster",
+    "control/placement",
+    "control/advice",
+    "shard-node/replication",
+    "coordinator/two-phase",
+];
 
 /// Checks licences, sources, banned crates, layers and purity.
 pub(crate) fn check() -> Result<u8> {

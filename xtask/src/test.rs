@@ -24,7 +24,7 @@ const SIMULATIONS: [&str; 4] = [
     "--package=fulcrum-sim-cluster",
 ];
 /// The unit tests that also need that build.
-const SEARCHING_UNITS: [&str; 3] = ["--lib", "--package=fulcrum-checker", "--package=fulcrum-cluster"];
+const SEARCHING_UNITS: [&str; 3] = ["--lib", "--package=fulcrum-checker", "--package=fulcrum-placement"];
 
 #[derive(Args)]
 pub(crate) struct TestArgs {

@@ -9,7 +9,6 @@
 //! - [`leaderless`] - siblings, clocks and quorums.
 //! - [`kv`] - requests and responses of the public key-value API.
 //! - [`map`] - cluster map and keyspaces.
-//! - [`placement`] - the measurements of placement.
 //! - [`shard`] - requests and responses between routers and shard-nodes.
 //! - [`watch`] - watches.
 //! - [`transactions`] - transaction types that all services share.
@@ -29,7 +28,6 @@ mod group_state;
 pub mod kv;
 pub mod leaderless;
 pub mod map;
-pub mod placement;
 pub mod shard;
 pub mod staleness;
 pub mod status;

@@ -12,7 +12,7 @@ mod error;
 mod removed;
 mod scaling;
 
-pub use create::{NodeSurvey, UnsuitableNodes};
+pub use create::{Layout, count_machines};
 pub use error::MapError;
 pub use removed::UnreadableKeyspace;
 

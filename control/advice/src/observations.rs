@@ -1,7 +1,7 @@
 //! The input of the model: distances, disks, the places of the replicas, and the recent traffic of one keyspace.
 
 use fulcrum_cluster::KeyspaceOptions;
-use fulcrum_cluster::placement::Load;
+use fulcrum_placement::Load;
 use fulcrum_types::{KeyspaceId, Level, Mode, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,8 +3,8 @@
 //! A group **survives** the loss of a zone if its live members outside that zone can acknowledge writes, at the latest
 //! after a failover. Learners and rebuilds do not count, because they can take minutes.
 
-use fulcrum_cluster::placement::{Load, place, zone_counts};
 use fulcrum_cluster::{ClusterMap, Keyspace, KeyspaceOptions};
+use fulcrum_placement::{Load, place, zone_counts};
 use fulcrum_types::{GroupId, Mode, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -159,6 +159,7 @@ mod tests {
     use super::*;
     use Mode::{Async, Leaderless, Raft, Sync};
     use fulcrum_cluster::{ClusterId, NodeInfo};
+    use fulcrum_placement::AddKeyspace;
 
     type Change = fn(&mut Keyspace);
 

@@ -3,8 +3,8 @@
 use crate::Request::{BatchGet, Bounded, CrossGroupCommit, Eventual, Linearizable, Scan, Session, Write};
 use crate::Writes::{Continue, FailOver, Stop};
 use crate::*;
-use fulcrum_cluster::placement::Load;
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, SlotTable};
+use fulcrum_placement::Load;
 use fulcrum_types::Mode::{self, Async, Leaderless, Paxos, Raft, Sync};
 use fulcrum_types::{Conflicts, Fsync, GroupId, KeyspaceId, NodeId, SLOTS};
 

@@ -24,7 +24,8 @@ use crate::{LossStore, Repair, StoreMember, StoreSpace, TokenStore, TokenTable, 
 use fulcrum_api::recipient::ClusterCredentials;
 use fulcrum_api::secret::Internal;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
-use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo, NodeSurvey};
+use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo};
+use fulcrum_placement::{AddKeyspace, UnsuitableNodes};
 use fulcrum_types::{
     ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId, Release, UnsupportedVersion,
 };
@@ -295,16 +296,17 @@ impl ClusterStore {
 
     /// Like [`Self::create_keyspace_at`], for a name that no keyspace had before, and without a survey.
     pub async fn create_keyspace(&self, name: &str, options: KeyspaceOptions) -> CreatedKeyspace {
-        self.create_keyspace_at(name, options, 0, &NodeSurvey::default()).await
+        self.create_keyspace_at(name, options, 0, &UnsuitableNodes::default()).await
     }
 
     /// Creates a keyspace with all its groups at the groups' time `now_ms`. Returns its id and the new map.
+    /// Avoids the nodes in `survey`, and those that the store shows as drained or without a lease.
     pub async fn create_keyspace_at(
         &self,
         name: &str,
         options: KeyspaceOptions,
         now_ms: u64,
-        survey: &NodeSurvey,
+        survey: &UnsuitableNodes,
     ) -> CreatedKeyspace {
         let (live, drained) = self.live_and_drained().await?;
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
@@ -312,7 +314,9 @@ impl ClusterStore {
             if let Some(random) = self.id_randomness() {
                 map.randomize_ids(random);
             }
-            let unsuitable = map.unsuitable(&live, &drained, survey);
+            let mut unsuitable = survey.clone();
+            unsuitable.drained.extend(&drained);
+            unsuitable.dead.extend(map.nodes().keys().filter(|node| !live.contains(node)));
             let id = map.add_keyspace_beside(name, options.clone(), &unsuitable)?;
             map.continue_versions(id, now_ms);
             for group in map.groups_of(id) {

@@ -82,7 +82,7 @@ mod tests {
     use crate::TokenRecord;
     use crate::stored_map::Part;
     use fulcrum_api::secret::TokenId;
-    use fulcrum_cluster::placement::PlacementTimeouts;
+    use fulcrum_placement::PlacementTimeouts;
     use fulcrum_types::{Epoch, ModeChange};
     use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
 //! Converts the reports of shard-nodes to the input of placement.
 
-use super::internal::NodeStatusResponse;
-use super::v1::status_response::Group;
-use fulcrum_cluster::placement::{Contents, DiskReport, Measurements, StoredHistory, StoredReplica};
+use fulcrum_api::wire::internal::NodeStatusResponse;
+use fulcrum_api::wire::v1::status_response::Group;
+use fulcrum_placement::{Contents, DiskReport, Measurements, StoredHistory, StoredReplica};
 use fulcrum_types::{GroupId, NodeId, Traffic};
 use std::collections::BTreeMap;
 
@@ -86,9 +86,9 @@ fn add_contents(contents: &mut Contents, group: &Group, report: &NodeStatusRespo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::internal::node_status_response::Disk;
-    use crate::wire::v1::DiskSpace;
-    use crate::wire::v1::status_response::{Node, Replica};
+    use fulcrum_api::wire::internal::node_status_response::Disk;
+    use fulcrum_api::wire::v1::DiskSpace;
+    use fulcrum_api::wire::v1::status_response::{Node, Replica};
 
     /// Nodes 1 to 3 report the same disk id and a group with 30 live bytes. Node 3 is a learner.
     fn measure(stored_bytes: [u64; 3], free_bytes: u64) -> Measurements {

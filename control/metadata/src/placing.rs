@@ -20,7 +20,7 @@ use super::stored_map::{MapReader, changes};
 use super::{Compare, KeyValue, Op, Revision, TxnOutcome};
 use bytes::Bytes;
 use fulcrum_cluster::map::{ClusterMap, MapError};
-use fulcrum_cluster::placement::{ClusterState, GroupEntry, KeyspaceEntry, NodeEntry, PlacementTimeouts};
+use fulcrum_placement::{ClusterState, GroupEntry, KeyspaceEntry, NodeEntry, PlacementTimeouts};
 use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -7,8 +7,8 @@ use super::format::encode;
 use super::{ClusterStore, Leader, Op, StoreError};
 use crate::cluster_store::{MAP_ATTEMPTS, map_is_busy};
 use fulcrum_cluster::map::{ClusterMap, MapError};
-use fulcrum_cluster::placement::{SplitProposal, SplitReason};
 use fulcrum_os::entropy::random_u64;
+use fulcrum_placement::{SplitProposal, SplitReason};
 use fulcrum_types::{GroupConfiguration, GroupId};
 use std::sync::Arc;
 

@@ -2,13 +2,13 @@
 //!
 //! Placement replaces a replica by a **rebuild**: it adds a learner first, so the group briefly has a surplus replica.
 
-use crate::placement::choose::zone_counts;
-use crate::placement::cluster_state::{ClusterState, GroupEntry};
-use crate::placement::members::{learners, living_members};
-use crate::placement::moves::{MoveStatus, moves};
-use crate::placement::shortage::DiskShortage;
-use crate::placement::splits::{ScaleStatus, running_scales};
-use crate::placement::stalls::Rebuild;
+use crate::choose::zone_counts;
+use crate::cluster_state::{ClusterState, GroupEntry};
+use crate::members::{learners, living_members};
+use crate::moves::{MoveStatus, moves};
+use crate::shortage::DiskShortage;
+use crate::splits::{ScaleStatus, running_scales};
+use crate::stalls::Rebuild;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -12,13 +12,13 @@
 
 mod search;
 
-use crate::placement::cluster_state::{ClusterState, GroupEntry};
-use crate::placement::disks::Disks;
-use crate::placement::effect::{Effect, Reason, Shift};
-use crate::placement::members::{electable_members, living_members};
-use crate::placement::stalls::Rebuild;
-use crate::placement::turn::Turn;
-use crate::placement::weights::{Totals, Weight, Weights};
+use crate::cluster_state::{ClusterState, GroupEntry};
+use crate::disks::Disks;
+use crate::effect::{Effect, Reason, Shift};
+use crate::members::{electable_members, living_members};
+use crate::stalls::Rebuild;
+use crate::turn::Turn;
+use crate::weights::{Totals, Weight, Weights};
 use fulcrum_types::{GroupId, KeyspaceId, Mono, NodeId};
 use search::Search;
 use std::cmp::Reverse;

@@ -11,7 +11,7 @@
 
 use crate::ring::StableHasher;
 use fulcrum_types::{GroupId, NodeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::hash::Hasher;
 
 /// The load of a node: its numbers of replicas and primaries, its zone and its health.
@@ -158,12 +158,6 @@ impl<'a> Neighbours<'a> {
 /// Whether `node` runs on the machine of one of the nodes in `beside`.
 pub(crate) fn shares_machine(loads: &BTreeMap<NodeId, Load>, beside: &[NodeId], node: NodeId) -> bool {
     loads.get(&node).is_some_and(|load| Neighbours::new(None, loads, beside).share_machine_with(load))
-}
-
-/// Counts the distinct machines of some nodes. A node that names no machine has one of its own.
-pub fn count_machines<'a>(machines: impl IntoIterator<Item = Option<&'a str>>) -> usize {
-    let mut seen = BTreeSet::new();
-    machines.into_iter().filter(|machine| machine.is_none_or(|name| seen.insert(name))).count()
 }
 
 /// Number of occurrences of each zone.

@@ -8,8 +8,9 @@
 //! | `configuration.replicas` | The nodes that should take part in replication. |
 //! | `configuration.in_sync` | The replicas that have caught up. |
 
-use crate::keyspace::ZoneList;
-use crate::placement::choose::{Load, count_machines};
+use crate::choose::Load;
+use fulcrum_cluster::keyspace::ZoneList;
+use fulcrum_cluster::map::count_machines;
 use fulcrum_types::codec::millis;
 use fulcrum_types::{GroupConfiguration, GroupId, InvalidInput, KeyspaceId, NodeId, Rate, SlotSet, Traffic};
 use serde::{Deserialize, Serialize};

@@ -3,8 +3,8 @@
 //! The nodes of a machine share its network and often its disk. The cluster has no limit of its own, so more machines
 //! recover faster.
 
-use crate::placement::cluster_state::ClusterState;
-use crate::placement::members::living_members;
+use crate::cluster_state::ClusterState;
+use crate::members::living_members;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 

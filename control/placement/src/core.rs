@@ -10,15 +10,15 @@
 //!
 //! `Turn` chooses the repairs, and `Balancer` the changes for balance. This file decides when they may start.
 
-use crate::placement::assessment::rebuilds_of;
-use crate::placement::balance::Balancer;
-use crate::placement::cluster_state::ClusterState;
-use crate::placement::disks::Disks;
-use crate::placement::effect::{Effect, RebuildBlocked, Shift};
-use crate::placement::moves::forget_former_nodes;
-use crate::placement::splits::Splitter;
-use crate::placement::stalls::{Rebuild, Stalls};
-use crate::placement::turn::Turn;
+use crate::assessment::rebuilds_of;
+use crate::balance::Balancer;
+use crate::cluster_state::ClusterState;
+use crate::disks::Disks;
+use crate::effect::{Effect, RebuildBlocked, Shift};
+use crate::moves::forget_former_nodes;
+use crate::splits::Splitter;
+use crate::stalls::{Rebuild, Stalls};
+use crate::turn::Turn;
 use fulcrum_types::{Epoch, GroupId, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -4,8 +4,8 @@
 //! reserve and the files of other programs. The **used share** is the part of the capacity that replicas take. Nodes on
 //! one disk count together, and a node without a report has unlimited room.
 
-use crate::placement::choose::Load;
-use crate::placement::cluster_state::{ClusterState, Measurements};
+use crate::choose::Load;
+use crate::cluster_state::{ClusterState, Measurements};
 use crate::space::Fit;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;

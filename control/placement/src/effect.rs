@@ -1,7 +1,7 @@
 //! The results of a step of placement.
 
-use crate::limits::MAX_CLUSTER_GROUPS;
-use crate::placement::cluster_state::ClusterState;
+use crate::cluster_state::ClusterState;
+use fulcrum_cluster::limits::MAX_CLUSTER_GROUPS;
 use fulcrum_types::{ConfigVersion, GroupId, KeyspaceId, NodeId, SlotSet};
 use std::collections::BTreeSet;
 use thiserror::Error;

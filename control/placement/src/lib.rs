@@ -68,7 +68,8 @@
 //! `choose` selects their nodes. `balance` decides relocations and transfers with the help of `weights`. `disks`
 //! accounts for space, `stalls` finds learners that lack it, and `shortage` tells when the whole cluster does.
 //! `overheads` measures what else takes space, `copies` limits the work of each machine, and `splits` plans splits.
-//! `moves` reports the data outside the zones of each keyspace.
+//! `moves` reports the data outside the zones of each keyspace. `create` lays out a new keyspace, and [`ring`] assigns
+//! slots to groups.
 //!
 //! # Limitations
 //! - All nodes count as equally powerful. The load of a group counts for each of its replicas, even if it is only reads.
@@ -81,12 +82,15 @@ mod choose;
 mod cluster_state;
 mod copies;
 mod core;
+mod create;
 mod disks;
 mod effect;
 mod members;
 mod moves;
 mod overheads;
+pub mod ring;
 mod shortage;
+pub mod space;
 mod splits;
 mod stalls;
 #[cfg(test)]
@@ -95,16 +99,20 @@ mod turn;
 mod weights;
 
 pub use assessment::{Assessment, Draining, assess};
-pub(crate) use choose::count_replicas;
-pub use choose::{Load, count_machines, place, zone_counts};
+pub use choose::{Load, place, zone_counts};
 pub use cluster_state::{
     ClusterState, Contents, DiskReport, GroupEntry, KeyspaceEntry, Measurements, NodeEntry, PlacementTimeouts,
     SURVEY_INTERVAL_MAX, StoredHistory, StoredReplica, Usage,
 };
 pub use core::Placement;
-pub(crate) use disks::Disks;
+pub use create::{AddKeyspace, UnsuitableNodes};
 pub use effect::{Effect, Reason, RebuildBlocked, SplitObstacle, SplitProposal, SplitReason};
 pub use moves::{MoveObstacle, MoveStatus, ZoneShortage};
 pub use shortage::DiskShortage;
 pub use splits::ScaleStatus;
 pub use stalls::{Rebuild, STALLED_AFTER};
+
+/// The searches spend a fifth of their time in the allocator of the system.
+#[cfg(test)]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -2,7 +2,7 @@
 //!
 //! A **member** is a replica in the in-sync set, and a **learner** is one that still catches up.
 
-use crate::placement::cluster_state::{ClusterState, GroupEntry};
+use crate::cluster_state::{ClusterState, GroupEntry};
 use fulcrum_types::NodeId;
 
 /// In-sync replicas on nodes with a valid lease.

@@ -4,11 +4,11 @@
 //! a node that is down. The cluster map therefore remembers the **former nodes** of a keyspace, until they report that
 //! they have none of its data.
 
-use crate::keyspace::ZoneList;
-use crate::placement::cluster_state::{ClusterState, GroupEntry, KeyspaceEntry};
-use crate::placement::effect::{Effect, RebuildBlocked};
-use crate::placement::members::living_members;
-use crate::placement::shortage::DiskShortage;
+use crate::cluster_state::{ClusterState, GroupEntry, KeyspaceEntry};
+use crate::effect::{Effect, RebuildBlocked};
+use crate::members::living_members;
+use crate::shortage::DiskShortage;
+use fulcrum_cluster::keyspace::ZoneList;
 use fulcrum_types::{GroupId, KeyspaceId, NodeId};
 use std::collections::BTreeSet;
 use thiserror::Error;

@@ -3,8 +3,8 @@
 //! The journal and the ballast do not grow with the disk, and the logs depend on the history of each replica. Small
 //! disks with equal shares of data can therefore differ widely in their use.
 
-use crate::placement::cluster_state::ClusterState;
-use crate::placement::disks::Disks;
+use crate::cluster_state::ClusterState;
+use crate::disks::Disks;
 use fulcrum_types::{Mono, NodeId};
 use std::collections::{BTreeMap, VecDeque};
 

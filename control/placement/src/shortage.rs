@@ -1,9 +1,9 @@
 //! Finds the lack of space that no relocation can resolve. The cluster then needs more or larger disks.
 
-use crate::placement::choose::{Load, Neighbours};
-use crate::placement::cluster_state::{ClusterState, GroupEntry};
-use crate::placement::disks::Disks;
-use crate::placement::members::learners;
+use crate::choose::{Load, Neighbours};
+use crate::cluster_state::{ClusterState, GroupEntry};
+use crate::disks::Disks;
+use crate::members::learners;
 use crate::space::Fit;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;

@@ -10,10 +10,10 @@ mod rules;
 pub use obstacles::ScaleStatus;
 pub(crate) use obstacles::running_scales;
 
-use crate::placement::cluster_state::ClusterState;
-use crate::placement::effect::{Effect, SplitObstacle, SplitProposal, SplitReason};
-use crate::placement::turn::Turn;
+use crate::cluster_state::ClusterState;
+use crate::effect::{Effect, SplitObstacle, SplitProposal, SplitReason};
 use crate::ring::split_slots;
+use crate::turn::Turn;
 use bookkeeping::{CopiedBookkeeping, inherited_for};
 use fulcrum_types::{GroupId, Mono};
 use rules::KeyspaceGroups;

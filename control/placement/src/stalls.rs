@@ -3,9 +3,9 @@
 //! A lack of room alone proves nothing: the sizes are estimates, and a node frees its garbage when a copy waits. A
 //! learner is therefore **stalled** only if it has also stopped growing.
 
-use crate::placement::cluster_state::ClusterState;
-use crate::placement::disks::Disks;
-use crate::placement::members::learners;
+use crate::cluster_state::ClusterState;
+use crate::disks::Disks;
+use crate::members::learners;
 use crate::space::Fit;
 use fulcrum_types::{GroupId, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,7 @@
 //! Scenarios in which nodes die, return and drain, one per test. One more test runs random scenarios.
 
 mod balancing;
+mod create;
 mod disks;
 mod leaderless;
 mod machines;
@@ -9,7 +10,7 @@ mod primary_zone;
 mod splits;
 mod world;
 
-use crate::placement::{Effect, Reason, RebuildBlocked, StoredHistory, StoredReplica, assess};
+use crate::{Effect, Reason, RebuildBlocked, StoredHistory, StoredReplica, assess};
 use fastrand::Rng;
 use fulcrum_types::{GroupId, Mode, NodeId};
 use std::collections::BTreeSet;

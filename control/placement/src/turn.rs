@@ -14,14 +14,14 @@
 
 mod removal;
 
-use crate::placement::choose::{Load, Neighbours, best_node};
-use crate::placement::cluster_state::{ClusterState, GroupEntry};
-use crate::placement::copies::Copies;
-use crate::placement::disks::Disks;
-use crate::placement::effect::{Effect, Reason, RebuildBlocked, Shift};
-use crate::placement::members::{electable_members, learners, living_members};
-use crate::placement::stalls::Rebuild;
+use crate::choose::{Load, Neighbours, best_node};
+use crate::cluster_state::{ClusterState, GroupEntry};
+use crate::copies::Copies;
+use crate::disks::Disks;
+use crate::effect::{Effect, Reason, RebuildBlocked, Shift};
+use crate::members::{electable_members, learners, living_members};
 use crate::space::Fit;
+use crate::stalls::Rebuild;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -12,9 +12,9 @@
 //! Every shift that [`Weight::gain`] accepts lowers the sum of `total² / capacity` over all nodes and both parts. With
 //! constant weights, balancing therefore ends and never returns to an earlier state.
 
-use crate::placement::cluster_state::{ClusterState, Usage};
-use crate::placement::disks::{Disks, LARGE_FACTOR, counted_capacities};
-use crate::placement::overheads::Overheads;
+use crate::cluster_state::{ClusterState, Usage};
+use crate::disks::{Disks, LARGE_FACTOR, counted_capacities};
+use crate::overheads::Overheads;
 use fulcrum_types::{GroupId, Mono, NodeId, Rate};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -368,6 +368,7 @@ mod tests {
     use super::*;
     use crate::Shape;
     use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
+    use fulcrum_placement::AddKeyspace;
     use fulcrum_test_support::encodings::Encodings;
     use fulcrum_types::{ErrorAction, GroupId, KeyRange, Mode, NodeId, RangeToken, TransactionId, Version};
 

@@ -6,8 +6,8 @@
 use crate::lab::{CHECK_EVERY, KEYSPACES, Lab, LabError, spec};
 use crate::local_cluster::Zone;
 use fulcrum_client::{Admin, Client, Config, KeyspaceSpec, PlacementChange};
-use fulcrum_cluster::placement::PlacementTimeouts;
 use fulcrum_cluster::{ClusterMap, KeyspaceOptions};
+use fulcrum_placement::PlacementTimeouts;
 use fulcrum_types::{Mode, NodeId};
 use std::collections::BTreeSet;
 use std::time::Duration;

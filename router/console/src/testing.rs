@@ -6,6 +6,7 @@ use crate::poll::history::History;
 use fulcrum_api::wire::v1::failover_report_response::Certificate;
 use fulcrum_api::wire::v1::{self, status_response as wire};
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
+use fulcrum_placement::AddKeyspace;
 use fulcrum_types::{GroupId, Mode, NodeId};
 
 /// The inputs of a poll.

@@ -8,13 +8,13 @@ use crate::admin::{AdminService, invalid, store_error};
 use fulcrum_api::error::Unreachable;
 use fulcrum_api::task;
 use fulcrum_api::wire::NodeAnswers;
-use fulcrum_api::wire::placement::measurements;
 use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::status_response::{MetadataMember, Node, Placement, Process, placement};
-use fulcrum_cluster::map::NodeSurvey;
-use fulcrum_cluster::placement::{ClusterState, GroupEntry, KeyspaceEntry, Measurements, PlacementTimeouts, assess};
-use fulcrum_metadata::{PlacementView, Revision, StoreError};
+use fulcrum_metadata::{PlacementView, Revision, StoreError, measurements};
+use fulcrum_placement::{
+    ClusterState, GroupEntry, KeyspaceEntry, Measurements, PlacementTimeouts, UnsuitableNodes, assess,
+};
 use fulcrum_routing::timers::ISOLATION_TIMEOUT;
 use fulcrum_routing::{IsolatedNodes, RoutingView, isolated_nodes};
 use fulcrum_types::NodeId;
@@ -48,13 +48,14 @@ impl AdminService {
     }
 
     /// Checks the connections and disks of the nodes for new groups. Leaves time for the change itself.
-    pub(super) async fn survey_before(&self, until: Instant) -> Result<NodeSurvey, StoreError> {
+    pub(super) async fn survey_before(&self, until: Instant) -> Result<UnsuitableNodes, StoreError> {
         let live = self.store.live_nodes().await?;
         let time_limit = ISOLATION_TIMEOUT.min(until.saturating_duration_since(Instant::now()) / 3);
         let view = self.dispatch.table.view();
         let (isolated, answers) =
             tokio::join!(self.isolated_among(&live, time_limit), self.node_statuses(&view, &live, time_limit));
-        Ok(NodeSurvey { isolated: isolated.into_keys().collect(), measured: measurements_in(&answers) })
+        let dead = isolated.into_keys().collect();
+        Ok(UnsuitableNodes { dead, measured: measurements_in(&answers), ..UnsuitableNodes::default() })
     }
 
     /// Asks these nodes for their status, all at once.

@@ -6,6 +6,7 @@ use fulcrum_cluster::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
 use fulcrum_os::SystemClock;
+use fulcrum_placement::AddKeyspace;
 use fulcrum_routing::{AttemptError, RequestOwner};
 use fulcrum_types::{
     Condition, GroupId, KeyRange, KeyspaceId, Level, LogPosition, MapVersion, Mode, Mutation, NodeId, Operation, Query,

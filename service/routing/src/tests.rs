@@ -2,6 +2,7 @@
 
 use crate::{AttemptError, Attempts, Next, Primary, RequestKind, RoutingTable};
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
+use fulcrum_placement::AddKeyspace;
 use fulcrum_types::{Epoch, GroupConfiguration, GroupId, Level, MapVersion, Mode, NodeId, RequestError};
 use std::sync::Arc;
 use std::time::Duration;

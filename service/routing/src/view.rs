@@ -367,6 +367,7 @@ mod tests {
     use fulcrum_api::wire::v1;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
+    use fulcrum_placement::AddKeyspace;
     use fulcrum_types::{Epoch, Mode};
 
     const GROUP: GroupId = GroupId(4);

@@ -53,6 +53,7 @@ mod tests {
     use crate::Primary;
     use fulcrum_cluster::KeyspaceOptions;
     use fulcrum_cluster::map::{ClusterId, ClusterMap};
+    use fulcrum_placement::AddKeyspace;
     use fulcrum_types::{Epoch, Mode};
 
     #[test]

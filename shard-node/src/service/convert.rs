@@ -81,6 +81,7 @@ impl RequestConverter {
 mod tests {
     use super::*;
     use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
+    use fulcrum_placement::AddKeyspace;
     use fulcrum_types::{MapVersion, Mode, NodeId};
 
     fn map() -> ClusterMap {

@@ -1,50 +1,32 @@
 //! Adds keyspaces and groups to the cluster map.
 //!
-//! A new keyspace gets unused ids, a slot table from the [ring](crate::ring), and replicas from
-//! [placement](crate::placement).
+//! The map checks a new keyspace and gives it unused ids. The crate `fulcrum_placement` chooses its [`Layout`].
 
 use super::{ClusterMap, MapError, ShardGroup};
 use crate::keyspace::{Keyspace, KeyspaceOptions, MAX_INITIAL_GROUPS, QUOTED_CHARS_MAX, Scaling, validate_name};
 use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES};
-use crate::placement::{Disks, Load, Measurements, count_machines, count_replicas, place};
-use crate::ring::propose_slots;
 use crate::slot_table::SlotTable;
 use fulcrum_types::{ClusterVersion, GroupConfiguration, GroupId, KeyspaceId, NodeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-/// Nodes that should get no replicas of new groups.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UnsuitableNodes {
-    /// Nodes that have no lease, or are isolated. They get replicas only if there are too few other nodes.
-    pub dead: BTreeSet<NodeId>,
-    /// Nodes that are being drained. They get no replicas.
-    pub drained: BTreeSet<NodeId>,
-    /// The disks. A node with a full one counts like a dead node, and one with a small disk gets fewer replicas.
-    pub measured: Measurements,
-}
-
-/// What a router learns from the nodes themselves before it adds groups.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeSurvey {
-    /// The nodes that have a lease, but no working connections with their peers.
-    pub isolated: BTreeSet<NodeId>,
-    /// The reports of the nodes that have answered.
-    pub measured: Measurements,
+/// Where the data of a new keyspace goes.
+#[derive(Clone, Debug)]
+pub struct Layout {
+    /// The group of each slot.
+    pub slots: SlotTable,
+    /// The nodes of each group, in the order of the groups.
+    pub replicas: Vec<Vec<NodeId>>,
 }
 
 impl ClusterMap {
-    /// Adds a keyspace: allocates unused ids, assigns slots and places replicas. A scale adds the groups beyond
-    /// [`MAX_INITIAL_GROUPS`].
-    pub fn add_keyspace(&mut self, name: &str, options: KeyspaceOptions) -> Result<KeyspaceId, MapError> {
-        self.add_keyspace_beside(name, options, &UnsuitableNodes::default())
-    }
-
-    /// Like [`Self::add_keyspace`], but avoids the nodes in `unsuitable`.
-    pub fn add_keyspace_beside(
+    /// Adds a keyspace with the layout that `lay_out` returns for the ids of its groups. A scale adds the groups beyond
+    /// [`MAX_INITIAL_GROUPS`]. After an error, the map is unchanged.
+    pub fn add_keyspace_with(
         &mut self,
         name: &str,
         mut options: KeyspaceOptions,
-        unsuitable: &UnsuitableNodes,
+        drained: &BTreeSet<NodeId>,
+        lay_out: impl FnOnce(&[GroupId]) -> Result<Layout, MapError>,
     ) -> Result<KeyspaceId, MapError> {
         validate_name(name)?;
         options.validate()?;
@@ -58,17 +40,21 @@ impl ClusterMap {
             return Err(MapError::Dropping(name.to_owned()));
         }
         self.check_room(options.groups as usize)?;
-        self.check_nodes_for(&options, None, &unsuitable.drained)?;
+        self.check_nodes_for(&options, None, drained)?;
 
         let target = (options.groups > MAX_INITIAL_GROUPS).then_some(options.groups);
         options.groups = options.groups.min(MAX_INITIAL_GROUPS);
 
-        // Placing the groups is the first change of the map.
-        let keyspace = self.next_keyspace;
-        let groups = self.add_groups(keyspace, options.groups as usize, &options, unsuitable)?;
-        let slots = propose_slots(&groups).and_then(SlotTable::new);
-        let slots = slots.ok_or_else(|| MapError::Placement("a keyspace needs at least one group".to_owned()))?;
+        let count = u64::from(options.groups);
+        let groups = Vec::from_iter((0..count).map(|offset| self.next_group.advanced_by(offset)));
+        let Layout { slots, replicas } = lay_out(&groups)?;
+        assert_eq!(replicas.len(), groups.len(), "a layout must place every group");
 
+        let keyspace = self.next_keyspace;
+        for (group, replicas) in groups.into_iter().zip(replicas) {
+            self.groups.insert(group, ShardGroup { keyspace, replicas });
+        }
+        self.next_group = self.next_group.advanced_by(count);
         self.next_keyspace = keyspace.next();
         self.insert_keyspace(Keyspace {
             id: keyspace,
@@ -85,33 +71,6 @@ impl ClusterMap {
         Ok(keyspace)
     }
 
-    /// Adds `count` groups with unused ids and places their replicas. After an error, the map is unchanged.
-    fn add_groups(
-        &mut self,
-        keyspace: KeyspaceId,
-        count: usize,
-        options: &KeyspaceOptions,
-        unsuitable: &UnsuitableNodes,
-    ) -> Result<Vec<GroupId>, MapError> {
-        let replication_factor = options.replication_factor;
-        let primary_zone = options.primary_zone.as_deref();
-        let groups: Vec<GroupId> = (0..count as u64).map(|offset| self.next_group.advanced_by(offset)).collect();
-
-        // Place all groups before changing the map. Each placement raises the loads that the next one sees.
-        let mut loads = self.loads(unsuitable);
-        loads.retain(|_, load| options.zones.allows(load.zone.as_deref()));
-        let too_few = || MapError::Placement("the nodes are too few for the replicas; nothing was created".to_owned());
-        let mut placed = Vec::with_capacity(count);
-        for group in &groups {
-            let replicas = place(*group, replication_factor as usize, primary_zone, &mut loads).ok_or_else(too_few)?;
-            placed.push((*group, ShardGroup { keyspace, replicas }));
-        }
-
-        self.next_group = self.next_group.advanced_by(count as u64);
-        self.groups.extend(placed);
-        Ok(groups)
-    }
-
     /// Returns the configuration with which a new group starts. It includes the keyspace's last mode change.
     ///
     /// In a new group, the replica at [`GroupId::first_candidate`] campaigns first. The configuration lists the
@@ -125,21 +84,6 @@ impl ClusterMap {
             replicas,
             mode_change: self.keyspace_of(group).and_then(|keyspace| keyspace.alteration.mode_change),
             ..GroupConfiguration::default()
-        }
-    }
-
-    /// Returns the nodes that are drained, isolated, short of space, or not among the `live` ones.
-    pub fn unsuitable(
-        &self,
-        live: &BTreeSet<NodeId>,
-        drained: &BTreeSet<NodeId>,
-        survey: &NodeSurvey,
-    ) -> UnsuitableNodes {
-        let is_dead = |node: &NodeId| !live.contains(node) || survey.isolated.contains(node);
-        UnsuitableNodes {
-            dead: self.nodes.keys().copied().filter(is_dead).collect(),
-            drained: drained.clone(),
-            measured: survey.measured.clone(),
         }
     }
 
@@ -188,30 +132,12 @@ impl ClusterMap {
         }
         Ok(())
     }
+}
 
-    /// Returns the load of each node that may receive replicas.
-    fn loads(&self, unsuitable: &UnsuitableNodes) -> BTreeMap<NodeId, Load> {
-        let mut loads = BTreeMap::new();
-        for (id, info) in &self.nodes {
-            if unsuitable.drained.contains(id) {
-                continue;
-            }
-            let load = Load {
-                zone: info.zone.clone(),
-                machine: info.machine.clone(),
-                unsuitable: unsuitable.dead.contains(id),
-                ..Load::default()
-            };
-            loads.insert(*id, load);
-        }
-        Disks::reported(&unsuitable.measured).describe(&mut loads);
-
-        for (id, group) in &self.groups {
-            let primary_zone = self.keyspace_of(*id).and_then(|keyspace| keyspace.options.primary_zone.as_deref());
-            count_replicas(&mut loads, &group.replicas, primary_zone);
-        }
-        loads
-    }
+/// Counts the distinct machines of some nodes. A node that names no machine has one of its own.
+pub fn count_machines<'a>(machines: impl IntoIterator<Item = Option<&'a str>>) -> usize {
+    let mut seen = BTreeSet::new();
+    machines.into_iter().filter(|machine| machine.is_none_or(|name| seen.insert(name))).count()
 }
 
 fn unknown_zone(option: &'static str, zone: &str, known: BTreeSet<&str>) -> MapError {

@@ -1,9 +1,22 @@
 //! Tests of the cluster map.
 
 use super::*;
-use crate::ring::{propose_slots, split_slots};
 use crate::{KeyspaceOptions, SlotTable};
-use fulcrum_types::{Epoch, Mode};
+use fulcrum_types::{Epoch, Mode, SLOTS};
+
+impl ClusterMap {
+    /// Puts every group on the first nodes.
+    fn add_keyspace(&mut self, name: &str, options: KeyspaceOptions) -> Result<KeyspaceId, MapError> {
+        let nodes = Vec::from_iter(self.nodes.keys().copied().take(options.replication_factor as usize));
+        let lay_out =
+            |groups: &[GroupId]| Ok(Layout { slots: alternating(groups), replicas: vec![nodes; groups.len()] });
+        self.add_keyspace_with(name, options, &BTreeSet::new(), lay_out)
+    }
+}
+
+fn alternating(groups: &[GroupId]) -> SlotTable {
+    SlotTable::new(groups.iter().copied().cycle().take(usize::from(SLOTS)).collect()).unwrap()
+}
 
 fn map(nodes: u64) -> ClusterMap {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
@@ -26,7 +39,7 @@ fn a_change_of_replicas_aborts_a_split() {
 }
 
 fn plan_split(map: &mut ClusterMap, parent: GroupId) -> GroupId {
-    let slots = split_slots(&map.keyspace_of(parent).unwrap().slots.set_of(parent));
+    let slots = map.keyspace_of(parent).unwrap().slots.slots_of(parent).step_by(2).collect();
     map.plan_split(parent, slots).unwrap()
 }
 
@@ -66,25 +79,6 @@ fn a_restored_map_reuses_the_names_of_groups_but_not_their_ids() {
     assert_eq!(map.drained.len(), 1);
     assert!(groups.iter().all(|group| map.is_drained(*group)));
     assert!(!map.is_drained(lost[0]) && !map.is_drained(groups[1].advanced_by(1)));
-}
-
-#[test]
-fn every_key_of_a_new_keyspace_has_a_group() {
-    let mut map = map(5);
-    let id = map.add_keyspace("users", KeyspaceOptions::default()).unwrap();
-    let keyspace = map.keyspace_by_name("users").unwrap();
-    assert_eq!(keyspace.id, id);
-    assert_eq!(map.groups_of(id).count(), 8);
-    for i in 0..1000 {
-        let key = format!("user{i}");
-        let group = map.group_of(id, key.as_bytes()).unwrap();
-        assert_eq!(map.replicas(group).len(), 3);
-        assert_eq!(map.keyspace_of(group).unwrap().id, id);
-        assert!(map.replicas(group).iter().all(|n| map.address(*n).is_some()));
-    }
-    assert_eq!(map.groups_on(NodeId(1)).count() + map.groups_on(NodeId(2)).count(), 10);
-    assert_eq!(map.group_of(KeyspaceId(9), b"k"), None);
-    assert_eq!(map.replicas(GroupId(999)), &[]);
 }
 
 #[test]
@@ -129,6 +123,9 @@ fn errors_leave_the_map_unchanged() {
     assert!(error.to_string().contains("replication_factor = 3"), "{error}");
     assert!(matches!(map.add_keyspace("A", KeyspaceOptions::of(Mode::Sync, 1)), Err(MapError::Options(_))));
     assert!(matches!(map.remove_keyspace("a"), Err(MapError::NoSuchKeyspace(_))));
+    let too_few = || MapError::Placement("too few".to_owned());
+    let unplaced = map.add_keyspace_with("a", KeyspaceOptions::of(Mode::Sync, 1), &BTreeSet::new(), |_| Err(too_few()));
+    assert_eq!(unplaced, Err(too_few()));
     assert_eq!(map, before);
     map.add_keyspace("a", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
     assert!(matches!(map.add_keyspace("a", KeyspaceOptions::of(Mode::Sync, 1)), Err(MapError::Exists(_))));
@@ -145,22 +142,6 @@ fn map_in(zones: &[&str]) -> ClusterMap {
 
 fn listing(zones: &str, mode: Mode) -> KeyspaceOptions {
     KeyspaceOptions { zones: zones.parse().unwrap(), ..KeyspaceOptions::of(mode, 3) }
-}
-
-#[test]
-fn a_new_keyspace_spreads_over_its_zones_even_if_only_other_nodes_are_alive() {
-    let mut map = map_in(&["eu-a", "eu-a", "eu-b", "eu-c", "us-a", "us-b"]);
-    let unsuitable = UnsuitableNodes { dead: [NodeId(4)].into(), ..UnsuitableNodes::default() };
-    for mode in [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos, Mode::Leaderless] {
-        map.add_keyspace(mode.name(), listing("eu-*", mode)).unwrap();
-    }
-    map.add_keyspace_beside("beside", listing("eu-a,eu-c", Mode::Sync), &unsuitable).unwrap();
-    for (id, group) in map.groups() {
-        let mut zones = Vec::from_iter(group.replicas.iter().filter_map(|node| map.zone(*node)));
-        zones.sort_unstable();
-        let second = if map.keyspace_of(*id).unwrap().name == "beside" { "eu-a" } else { "eu-b" };
-        assert_eq!(zones, ["eu-a", second, "eu-c"]);
-    }
 }
 
 #[test]
@@ -182,7 +163,7 @@ fn a_list_needs_a_node_for_each_entry_and_enough_machines_when_it_is_set() {
 
 #[test]
 fn slot_tables_survive_a_round_trip_as_ranges() {
-    let table = SlotTable::new(propose_slots(&[GroupId(1), GroupId(2)]).unwrap()).unwrap();
+    let table = alternating(&[GroupId(1), GroupId(2)]);
     assert_eq!(SlotTable::from_ranges(&table.ranges()), Some(table.clone()));
     assert_eq!(table.slots_of(GroupId(1)).count() + table.slots_of(GroupId(2)).count(), 1024);
     let one = SlotTable::new(vec![GroupId(7); 1024]).unwrap();

@@ -4,7 +4,7 @@ use super::*;
 use crate::conformance::taken_over;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{MapError, NodeInfo};
-use fulcrum_cluster::placement::PlacementTimeouts;
+use fulcrum_placement::PlacementTimeouts;
 use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, Mode, NodeId};
 
 const TTL: Duration = Duration::from_secs(10);

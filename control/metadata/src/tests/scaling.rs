@@ -4,8 +4,8 @@ use super::cluster::{cluster, memory, small};
 use super::*;
 use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec, MAX_GROUPS, MAX_INITIAL_GROUPS};
 use fulcrum_cluster::map::ClusterMap;
-use fulcrum_cluster::placement::{SplitProposal, SplitReason};
-use fulcrum_cluster::ring::split_slots;
+use fulcrum_placement::ring::split_slots;
+use fulcrum_placement::{SplitProposal, SplitReason};
 use fulcrum_types::{GroupConfiguration, KeyspaceId, NodeId};
 use futures::StreamExt;
 

@@ -9,13 +9,13 @@
 //!
 //! No use undoes a higher one, so relocations end. The last replica with the pin of a cut leaves only an overfull disk.
 
-use crate::placement::choose::{Load, Neighbours};
-use crate::placement::cluster_state::GroupEntry;
-use crate::placement::disks::Disk;
-use crate::placement::effect::Shift;
-use crate::placement::turn::Turn;
-use crate::placement::weights::{Total, Totals, Weight};
+use crate::choose::{Load, Neighbours};
+use crate::cluster_state::GroupEntry;
+use crate::disks::Disk;
+use crate::effect::Shift;
 use crate::space::Fit;
+use crate::turn::Turn;
+use crate::weights::{Total, Totals, Weight};
 use fulcrum_types::{GroupId, NodeId};
 use std::cmp::Reverse;
 

@@ -12,8 +12,8 @@
 //! The second limit ends with time, so a busy keyspace can double its groups once in each such period. A new
 //! placement leader restarts that period. Splits for size are exempt, because the data bounds their number.
 
-use crate::placement::cluster_state::{ClusterState, KeyspaceEntry};
-use crate::placement::effect::{SplitObstacle, SplitReason};
+use crate::cluster_state::{ClusterState, KeyspaceEntry};
+use crate::effect::{SplitObstacle, SplitReason};
 use fulcrum_types::{GroupId, KeyspaceId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;

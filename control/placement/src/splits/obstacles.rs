@@ -2,9 +2,9 @@
 
 use super::bookkeeping::CopiedBookkeeping;
 use super::rules::KeyspaceGroups;
-use crate::limits::MAX_CLUSTER_GROUPS;
-use crate::placement::cluster_state::ClusterState;
-use crate::placement::effect::{SplitObstacle, SplitReason};
+use crate::cluster_state::ClusterState;
+use crate::effect::{SplitObstacle, SplitReason};
+use fulcrum_cluster::limits::MAX_CLUSTER_GROUPS;
 use fulcrum_types::GroupId;
 
 impl SplitObstacle {

@@ -12,10 +12,10 @@
 //! and a busy one has a group for each node. Size does not count nodes, because each further group slows all scans.
 //! The upper bound of the size still spreads a large keyspace over all nodes.
 
-use crate::placement::cluster_state::{ClusterState, Contents, GroupEntry, KeyspaceEntry};
-use crate::placement::effect::SplitReason;
-use crate::placement::weights::load_of;
+use crate::cluster_state::{ClusterState, Contents, GroupEntry, KeyspaceEntry};
+use crate::effect::SplitReason;
 use crate::ring::split_slots;
+use crate::weights::load_of;
 use fulcrum_types::{GroupId, SLOTS, SlotSet, Traffic};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

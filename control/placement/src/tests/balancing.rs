@@ -2,7 +2,7 @@
 
 use super::KINDS;
 use super::world::{Layout, World};
-use crate::placement::{DiskReport, Effect, Placement, Reason, Usage, assess};
+use crate::{DiskReport, Effect, Placement, Reason, Usage, assess};
 use fulcrum_types::{GroupId, Member, NodeId, Rate, splitmix};
 use std::time::Duration;
 
@@ -181,7 +181,7 @@ fn a_repair_does_not_wait_for_slow_relocations() {
         world.run_for(29);
         assert_eq!((world.relocations, world.rebuilds), (2, 0));
         world.run_for(5);
-        let copies = crate::placement::assess(&world.cluster_state).rebuilds;
+        let copies = crate::assess(&world.cluster_state).rebuilds;
         assert!(world.relocations == 2 && world.rebuilds >= 2);
         assert_eq!(copies.len(), world.rebuilds, "only repairs may still be copying");
     }

@@ -2,10 +2,10 @@
 
 use super::KINDS;
 use super::world::{Layout, World};
-use crate::keyspace::KeyspaceOptions;
-use crate::map::{ClusterId, ClusterMap, NodeInfo, UnsuitableNodes};
-use crate::placement::{DiskReport, DiskShortage, Effect, RebuildBlocked, StoredReplica, ZoneShortage, assess};
+use crate::{DiskReport, DiskShortage, Effect, RebuildBlocked, StoredReplica, ZoneShortage, assess};
 use fastrand::Rng;
+use fulcrum_cluster::keyspace::KeyspaceOptions;
+use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
 use fulcrum_types::{GroupId, Mode, NodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::show;
 use super::world::{Layout, World};
-use crate::placement::RebuildBlocked;
+use crate::RebuildBlocked;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeSet;
 

@@ -2,7 +2,7 @@
 
 use super::world::{Layout, World};
 use super::{Create, KINDS};
-use crate::placement::{Effect, Reason, RebuildBlocked, assess};
+use crate::{Effect, Reason, RebuildBlocked, assess};
 use fastrand::Rng;
 use fulcrum_types::NodeId;
 

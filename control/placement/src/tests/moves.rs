@@ -2,7 +2,7 @@
 
 use super::world::{Layout, World};
 use super::{Create, KINDS, show};
-use crate::placement::{MoveObstacle, MoveStatus, Placement, SplitObstacle, StoredReplica, ZoneShortage, assess};
+use crate::{MoveObstacle, MoveStatus, Placement, SplitObstacle, StoredReplica, ZoneShortage, assess};
 use fulcrum_types::{GroupId, NodeId};
 use std::time::Duration;
 

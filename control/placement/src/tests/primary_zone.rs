@@ -2,7 +2,7 @@
 
 use super::ORDERED_KINDS;
 use super::world::{Layout, World};
-use crate::placement::{DiskReport, Effect, Usage, assess};
+use crate::{DiskReport, Effect, Usage, assess};
 use fulcrum_types::{GroupId, KeyspaceId, NodeId, Rate};
 
 fn set_primary_zone(world: &mut World, zone: &str) {

@@ -6,7 +6,7 @@ mod used_space;
 
 use super::KINDS;
 use super::world::{Layout, World};
-use crate::placement::{
+use crate::{
     Contents, DiskReport, Effect, GroupEntry, KeyspaceEntry, Measurements, PlacementTimeouts, Reason, SplitObstacle,
     StoredReplica, Usage, assess,
 };

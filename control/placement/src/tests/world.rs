@@ -1,9 +1,7 @@
 //! A simulated cluster whose nodes fail and recover. Its groups fail over, evict replicas and admit replicas as the
 //! `sync`, `raft` or `leaderless` protocol would.
 
-use crate::placement::{
-    ClusterState, Effect, GroupEntry, Load, NodeEntry, Placement, PlacementTimeouts, Rebuild, place,
-};
+use crate::{ClusterState, Effect, GroupEntry, Load, NodeEntry, Placement, PlacementTimeouts, Rebuild, place};
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, KeyspaceId, Member, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -142,7 +140,7 @@ impl World {
     }
 
     pub fn replicas_outside(&self) -> usize {
-        crate::placement::assess(&self.cluster_state).moves.iter().map(|status| status.replicas_outside).sum()
+        crate::assess(&self.cluster_state).moves.iter().map(|status| status.replicas_outside).sum()
     }
 
     pub fn now(&self) -> Mono {
@@ -331,7 +329,7 @@ impl World {
         }
 
         let state = &self.cluster_state;
-        let copies = [crate::placement::assess(state).rebuilds, started.clone()].concat();
+        let copies = [crate::assess(state).rebuilds, started.clone()].concat();
         let sender = |copy: &Rebuild| state.groups[&copy.group].configuration.primary.filter(|n| state.is_alive(*n));
         let same_machine = |a: NodeId, b: NodeId| a == b || state.machines([a, b]) == 1;
         for new in &started {
@@ -356,8 +354,8 @@ impl World {
                     c.in_sync.retain(|m| placed.contains(&m.node));
                 }
                 *c = c.clone().stored_in(c.store_version().next());
-                self.rebuilds += usize::from(*reason == crate::placement::Reason::Rebuild);
-                self.relocations += usize::from(*reason == crate::placement::Reason::Rebalance);
+                self.rebuilds += usize::from(*reason == crate::Reason::Rebuild);
+                self.relocations += usize::from(*reason == crate::Reason::Rebalance);
             }
             Effect::HandOver { group, from, to } => {
                 let c = &mut self.cluster_state.groups.get_mut(group).unwrap().configuration;
@@ -390,7 +388,7 @@ impl World {
 
     /// Whether every group has exactly the required number of live replicas.
     pub fn is_whole(&self) -> bool {
-        let assessment = crate::placement::assess(&self.cluster_state);
+        let assessment = crate::assess(&self.cluster_state);
         let exact = |g: &GroupEntry| g.configuration.replicas.len() == g.wanted && g.placed.len() == g.wanted;
         assessment.under_replicated.is_empty() && self.cluster_state.groups.values().all(exact)
     }

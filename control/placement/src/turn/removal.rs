@@ -10,11 +10,11 @@
 //! 3. **Blocking:** a lost or stalled learner, or a leaving member, takes up the place that a new replica needs.
 
 use super::{EXTRA_REPLICAS_MAX, Turn};
-use crate::placement::choose::{shares_machine, zone_counts};
-use crate::placement::cluster_state::GroupEntry;
-use crate::placement::effect::{Effect, Reason};
-use crate::placement::members::{learners, living_members};
-use crate::placement::moves::keeps_last_pin;
+use crate::choose::{shares_machine, zone_counts};
+use crate::cluster_state::GroupEntry;
+use crate::effect::{Effect, Reason};
+use crate::members::{learners, living_members};
+use crate::moves::keeps_last_pin;
 use fulcrum_types::{GroupId, NodeId};
 
 /// Orders the removable replicas of a group. The fields are compared in this order, and the highest rank goes first.

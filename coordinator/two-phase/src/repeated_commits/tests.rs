@@ -2,6 +2,7 @@
 
 use super::*;
 use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
+use fulcrum_placement::AddKeyspace;
 use fulcrum_types::{Mode, NodeId, ReadCheck};
 
 const RECREATED_MS: u64 = 10_000;

@@ -3,11 +3,11 @@
 use super::*;
 use fulcrum_api::task;
 use fulcrum_cluster::map::ClusterId;
-use fulcrum_cluster::placement::{SplitProposal, SplitReason};
-use fulcrum_cluster::ring::split_slots;
 use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
 use fulcrum_metadata::{EmbeddedMetadata, SplitEnd};
 use fulcrum_os::SystemClock;
+use fulcrum_placement::ring::split_slots;
+use fulcrum_placement::{SplitProposal, SplitReason};
 use fulcrum_server::audit::AuditConfig;
 use fulcrum_types::{
     Answer, Answered, CutAnswer, CutOperation, CutStep, CutTransaction, CutVerdict, Epoch, Fingerprint, Index, Level,

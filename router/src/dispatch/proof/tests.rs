@@ -12,6 +12,7 @@ use fulcrum_api::wire::shard::{Reply, request_from_wire, response_to_wire};
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
 use fulcrum_os::SystemClock;
+use fulcrum_placement::AddKeyspace;
 use fulcrum_routing::{Backends, RequestKind, RoutingTable};
 use fulcrum_types::{
     Answer, Answered, CutId, CutRead, Epoch, GroupCut, KeyRange, MapVersion, Mode, Mutation, Query, Receipt,

@@ -212,6 +212,7 @@ pub(super) fn split(request: RoutedRequest, recipients: Vec<Recipient>) -> Vec<(
 mod testing {
     use fulcrum_cluster::map::{ClusterId, ClusterMap};
     use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
+    use fulcrum_placement::AddKeyspace;
     use fulcrum_types::{Mode, NodeId};
     use std::sync::Arc;
 

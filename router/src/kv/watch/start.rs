@@ -293,6 +293,7 @@ mod tests {
     use fulcrum_api::task;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
+    use fulcrum_placement::AddKeyspace;
     use fulcrum_types::{Epoch, Mode, NodeId, WatchState};
 
     /// A keyspace with the groups 1 and 2. Group 3 belongs to another keyspace.

@@ -103,6 +103,7 @@ mod tests {
     use super::*;
     use fulcrum_cluster::keyspace::KeyspaceOptions;
     use fulcrum_cluster::map::{ClusterId, NodeInfo};
+    use fulcrum_placement::AddKeyspace;
     use fulcrum_types::{
         AbortCause, Close, KeyRange, Level, Mode, Mutation, NodeId, ScanQuery, TransactionId, WriteOp, WriteRequest,
     };

@@ -326,6 +326,7 @@ mod tests {
     use crate::node_table::NodeTable;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{ClusterMap, KeyspaceOptions, NodeInfo};
+    use fulcrum_placement::AddKeyspace;
     use fulcrum_types::{GroupId, Mode, Mutation, NodeId, WriteOp, WriteRequest};
 
     type Ended = Arc<Mutex<Vec<(u64, Outcome)>>>;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use fulcrum_api::task;
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
 use fulcrum_os::SystemClock;
+use fulcrum_placement::AddKeyspace;
 use fulcrum_server::tls::{Detour, Dialer};
 use fulcrum_types::{Level, MapVersion, Mode, Operation, Query, ReadRequest};
 use futures::future::{BoxFuture, pending, ready};

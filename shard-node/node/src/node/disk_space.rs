@@ -17,7 +17,7 @@ use crate::context::NodeContext;
 use crate::replicas::Replicas;
 use copies::{CopyAdmission, PendingCopy};
 use deleted_data::DeletedData;
-use fulcrum_cluster::space::Fit;
+use fulcrum_placement::space::Fit;
 use fulcrum_replication::Message;
 use fulcrum_replication::ordered::StateSize;
 use fulcrum_types::{GroupId, Mono, NodeId, Now};

@@ -317,6 +317,7 @@ mod tests {
     use crate::NodeSettings;
     use fulcrum_cluster::keyspace::KeyspaceOptions;
     use fulcrum_cluster::map::{ClusterId, NodeInfo};
+    use fulcrum_placement::AddKeyspace;
     use fulcrum_storage::{BatchDone, MemoryDisk, Store};
     use fulcrum_test_support::encodings::Encodings;
     use fulcrum_types::{BootId, DataId, LogPosition, Mode, SlotSet};

@@ -3,7 +3,7 @@
 //! A new node is excluded until it has passed a check. A node that has passed is excluded after two failed checks in a
 //! row, so that one slow response does not cancel its relocations.
 
-use fulcrum_cluster::placement::ClusterState;
+use fulcrum_placement::ClusterState;
 use fulcrum_types::{Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -67,7 +67,7 @@ impl Exclusions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_cluster::placement::GroupEntry;
+    use fulcrum_placement::GroupEntry;
     use fulcrum_types::GroupId;
 
     const NOW: Mono = Mono(0);

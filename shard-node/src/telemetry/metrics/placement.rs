@@ -1,7 +1,7 @@
 //! Prometheus metrics of placement. The gauges are zero on all nodes except the one where placement is active.
 
-use fulcrum_cluster::placement::{Assessment, Placement};
 use fulcrum_metadata::{StoreMember, StoreSpace};
+use fulcrum_placement::{Assessment, Placement};
 use fulcrum_server::metrics::{NO_LABELS, gauge};
 
 fulcrum_server::declare_metrics! {

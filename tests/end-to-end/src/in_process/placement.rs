@@ -3,8 +3,8 @@
 
 use crate::in_process::support::{connect, create};
 use fulcrum_client::{GroupStatus, Traffic};
-use fulcrum_cluster::placement::{ClusterState, PlacementTimeouts, assess};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_placement::{ClusterState, PlacementTimeouts, assess};
 use fulcrum_shard_node::config::TimesConfig;
 use fulcrum_test_support::eventually;
 use fulcrum_types::NodeId;

@@ -10,8 +10,8 @@ use fulcrum_client::{
     IdempotencyKey, Level, Mode, Mutation, Outcome, Range, Row, Session, UnfinishedWrite, WriteOp, WriteOutcome,
 };
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
-use fulcrum_cluster::placement::PlacementTimeouts;
 use fulcrum_os::entropy::random_u64;
+use fulcrum_placement::PlacementTimeouts;
 use fulcrum_test_support::eventually;
 use fulcrum_types::{ClientId, CommitOutcome, CommitRequest, OutcomeRequest, Sequence, TransactionOutcome};
 use futures::TryStreamExt;

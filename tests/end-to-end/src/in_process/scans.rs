@@ -8,7 +8,7 @@ use fulcrum_client::{
     Client, DeleteProgress, Keyspace, KeyspaceSpec, Level, Mode, Mutation, Range, Row, Scan, Session, WatchEvent,
     WatchEvents, WriteOp,
 };
-use fulcrum_cluster::placement::PlacementTimeouts;
+use fulcrum_placement::PlacementTimeouts;
 use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
 use std::pin::pin;

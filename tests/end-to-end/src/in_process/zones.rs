@@ -3,8 +3,8 @@
 
 use crate::in_process::support::{TIMEOUT, connect, create, scrape, start};
 use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Level, Session};
-use fulcrum_cluster::placement::PlacementTimeouts;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts, Topology, Zone};
+use fulcrum_placement::PlacementTimeouts;
 use fulcrum_test_support::eventually;
 use fulcrum_types::{NodeId, Receipt};
 use std::net::SocketAddr;

@@ -5,8 +5,8 @@
 
 use crate::processes::support::{ROUTER, TIMEOUT, World, announced, probe};
 use fulcrum_client::{Client, Config, Error, Lease, Lock};
-use fulcrum_cluster::ring::split_slots;
 use fulcrum_cluster::{KeyspaceOptions, slot_of};
+use fulcrum_placement::ring::split_slots;
 use fulcrum_test_support::wait::{self, until};
 use fulcrum_types::{Mode, SlotSet};
 use std::sync::Mutex;

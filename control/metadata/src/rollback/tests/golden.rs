@@ -4,7 +4,7 @@ use super::*;
 use crate::{TokenRecord, cluster_name};
 use fulcrum_api::secret::{SecretHash, TokenId};
 use fulcrum_api::wire::internal::GroupLosses;
-use fulcrum_cluster::placement::PlacementTimeouts;
+use fulcrum_placement::PlacementTimeouts;
 use fulcrum_test_support::encodings::Encodings;
 
 const TTL: Duration = Duration::from_secs(10);

@@ -1,7 +1,7 @@
 //! Splits of groups with many records of retries and transactions.
 
 use super::*;
-use crate::placement::tests::world::Layout;
+use crate::tests::world::Layout;
 
 fn model(bookkeeping_bytes: u64) -> Model {
     let mut model = Model::new(World::new(Layout { nodes: 3, zones: 0, groups: 2, replicas: 3 }));

@@ -1,8 +1,8 @@
 //! Tests of splits with several nodes on each machine.
 
 use super::{GIB, MIB, Model};
-use crate::placement::tests::machines::set_machines;
-use crate::placement::tests::world::{Layout, World};
+use crate::tests::machines::set_machines;
+use crate::tests::world::{Layout, World};
 
 /// Returns one group on three machines with 14 nodes each.
 fn large_machines() -> Model {

@@ -1,8 +1,8 @@
 //! The data grows while 9 nodes join 3. The disks also hold journals, ballast, logs and removed replicas.
 
 use super::{KINDS, MIB, Model};
-use crate::placement::tests::world::Layout;
-use crate::placement::{DiskReport, Measurements};
+use crate::tests::world::Layout;
+use crate::{DiskReport, Measurements};
 use fastrand::Rng;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;

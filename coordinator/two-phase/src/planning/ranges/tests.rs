@@ -3,6 +3,7 @@
 use super::*;
 use crate::{Plan, plan};
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
+use fulcrum_placement::AddKeyspace;
 use fulcrum_test_support::encodings::Encodings;
 use fulcrum_types::{
     CommitRequest, CutId, GroupCut, InKeyspace, KeyWrite, LogPosition, MapVersion, Mode, Mutation, NodeId,

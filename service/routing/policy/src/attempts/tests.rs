@@ -4,6 +4,7 @@ use super::*;
 use crate::{Primary, StaticView};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
+use fulcrum_placement::AddKeyspace;
 use fulcrum_types::{Epoch, Index, LogPosition, MapVersion, Mode};
 use std::sync::Arc;
 

@@ -3,6 +3,7 @@
 use super::*;
 use fulcrum_cluster::map::{ClusterId, NodeInfo};
 use fulcrum_cluster::{KeyspaceOptions, SlotTable};
+use fulcrum_placement::AddKeyspace;
 use fulcrum_types::Mode;
 
 const GROUP: GroupId = GroupId(1);

@@ -2,7 +2,7 @@
 
 use crate::context::NodeContext;
 use crate::event::Observation;
-use fulcrum_cluster::placement::STALLED_AFTER;
+use fulcrum_placement::STALLED_AFTER;
 use fulcrum_types::{GroupId, Mono};
 use std::time::Duration;
 

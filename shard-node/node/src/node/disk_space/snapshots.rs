@@ -19,7 +19,7 @@ use super::shortage::{ADMIT_TIGHT_AFTER, SHORTAGE_LIFETIME, ShortageTimer};
 use crate::context::NodeContext;
 use crate::event::Observation;
 use crate::replicas::Replicas;
-use fulcrum_cluster::space::Fit;
+use fulcrum_placement::space::Fit;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Input, Message, TransferId};
 use fulcrum_storage::{Fullness, StagingProgress, Store};

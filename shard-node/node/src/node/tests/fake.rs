@@ -6,6 +6,7 @@ use crate::settings::NodeSettings;
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
+use fulcrum_placement::AddKeyspace;
 use fulcrum_replication::{BrokenInvariant, Effect, Input, LogChange, Replica, RestoredState, Status};
 use fulcrum_storage::{BatchDone, MemoryDisk, Store};
 use fulcrum_types::*;

@@ -2,6 +2,7 @@
 
 use super::fake::*;
 use crate::event::{Event, Output, RequestId};
+use fulcrum_placement::AddKeyspace;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Effect, Header, Input, LogChange, Message, Proposal, ProposalError};
 use fulcrum_types::*;

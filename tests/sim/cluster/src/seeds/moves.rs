@@ -5,9 +5,9 @@
 use crate::site::{Site, ms};
 use fulcrum_api::task;
 use fulcrum_client::{Admin, KeyspaceSpec, NodeId};
-use fulcrum_cluster::placement::ClusterState;
 use fulcrum_lab::checked_load::judge::Check;
 use fulcrum_metadata::ClusterStore;
+use fulcrum_placement::ClusterState;
 use fulcrum_sim_hosts::elapsed;
 use std::sync::Arc;
 use std::time::Duration;

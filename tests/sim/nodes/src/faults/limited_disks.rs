@@ -9,7 +9,7 @@ use crate::environment::time::{MS, SEC, Time};
 use crate::plan::features::Feature;
 use crate::plan::{GroupPlan, Plan, Profile};
 use crate::world::{SimulationEvent, World};
-use fulcrum_cluster::placement::{ClusterState, DiskReport, GroupEntry, NodeEntry, SplitObstacle, StoredReplica};
+use fulcrum_placement::{ClusterState, DiskReport, GroupEntry, NodeEntry, SplitObstacle, StoredReplica};
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use fulcrum_cluster::keyspace::{KeyspaceOptions, RATE_DRIFT_PPM, Timing};
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
+use fulcrum_placement::AddKeyspace;
 use fulcrum_replication::Options;
 use fulcrum_types::{Fsync, GroupId, KeyspaceId, MapVersion, Mode, NodeId};
 use std::sync::Arc;

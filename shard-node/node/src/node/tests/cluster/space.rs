@@ -2,6 +2,7 @@
 
 use super::rebuilds::{KEYS, ORDERED, Rebuild, VALUE_BYTES};
 use super::*;
+use fulcrum_placement::AddKeyspace;
 use fulcrum_replication::{Message, SnapshotChunk, SnapshotMeta, SnapshotOffer, TransferId};
 use fulcrum_storage::{Fullness, Generation, Reader, Space, StateKind, state_key};
 

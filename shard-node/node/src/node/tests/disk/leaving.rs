@@ -1,6 +1,7 @@
 //! Tests when a node deletes the data of a group that is no longer placed on it.
 
 use super::*;
+use fulcrum_placement::AddKeyspace;
 
 #[test]
 fn the_data_of_a_removed_group_is_deleted() {

@@ -7,6 +7,7 @@ use crate::simulation::{Cluster, Environment};
 use fastrand::Rng;
 use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions};
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
+use fulcrum_placement::AddKeyspace;
 use fulcrum_replication::ordered::Body;
 use fulcrum_storage::{BatchDone, MemoryDisk};
 use fulcrum_types::*;

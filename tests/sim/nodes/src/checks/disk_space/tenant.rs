@@ -8,6 +8,7 @@ use crate::world::{RunFailure, World};
 use bytes::Bytes;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
+use fulcrum_placement::AddKeyspace;
 use fulcrum_types::{
     Answer, ConfigVersion, Conflicts, GroupConfiguration, GroupId, KeyRange, KeyspaceId, Level, Mutation, NodeId,
     Operation, Query, ReadRequest, RequestError, ScanQuery, WriteOp, WriteRequest,

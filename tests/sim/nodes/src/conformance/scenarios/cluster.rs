@@ -7,6 +7,7 @@ use crate::environment::time::Time;
 use crate::plan::{GroupPlan, Load, Plan, PlanOptions, Workload};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
+use fulcrum_placement::AddKeyspace;
 use fulcrum_replication::Options;
 use fulcrum_types::{Conflicts, Fsync, GroupId, KeyspaceId, MapVersion, Mode, NodeId};
 use std::sync::Arc;

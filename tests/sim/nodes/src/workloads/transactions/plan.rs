@@ -6,6 +6,7 @@ use crate::plan::features::Feature;
 use crate::plan::{Plan, Profile, Selection, parameters};
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_cluster::map::ClusterMap;
+use fulcrum_placement::AddKeyspace;
 use fulcrum_two_phase::Options;
 use fulcrum_types::{KeyspaceId, MapVersion, Mode};
 use std::sync::Arc;
