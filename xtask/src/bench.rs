@@ -43,6 +43,8 @@ pub(crate) fn cost(flags: &[String]) -> Result<u8> {
 /// Builds programs with the features of the whole workspace, so that the dependencies compile only once.
 fn build(programs: &[&str]) -> Result<u8> {
     let mut build = cargo(&["build", "--locked", "--release", "--workspace"]);
+    // These would enable the storage's feature `simulation` in the programs.
+    build.args(["--exclude=fulcrum-sim-hosts", "--exclude=fulcrum-cost"]);
     process::run(build.args(programs.iter().flat_map(|program| ["--bin", program])))
 }
 

@@ -50,7 +50,8 @@ pub(crate) fn verify() -> Result<u8> {
     report.step("format", || process::run(&mut cargo(&["fmt", "--all", "--check"])))?;
     report.step("clippy", || process::run(&mut with_clippy(&["check", "--all-targets"])))?;
     report.step("rustdoc", || {
-        let mut doc = with_clippy(&["doc", "--no-deps", "--document-private-items"]);
+        let mut doc =
+            with_clippy(&["doc", "--no-deps", "--document-private-items", "--features=fulcrum-sim-nodes/simulation"]);
         process::run(doc.env("RUSTDOCFLAGS", "-D warnings"))
     })?;
     report.step("generated code", generate::check)?;

@@ -35,8 +35,8 @@
 //! damage ([`StorageError::CorruptStore`]), which needs a [`salvage()`]. Parity repairs the tables. Damage beyond that
 //! concerns one replica ([`StorageError::Unreadable`]).
 //!
-//! **Backends.** [`DiskBackend`] writes to disk. [`MemoryDisk`] gives the same guarantees in tests and simulation,
-//! where the caller triggers crashes, stalls and corruption.
+//! **Backends.** [`DiskBackend`] writes to disk. With the feature `simulation`, `MemoryDisk` gives the same guarantees
+//! in memory, and its caller triggers crashes, stalls and corruption.
 //!
 //! **Out of scope.** The node's state machine defines what commands mean. The replication core decides when a write may
 //! be acknowledged.
@@ -70,6 +70,7 @@ mod keys;
 mod layers;
 mod log;
 mod maintenance;
+#[cfg(any(test, feature = "simulation"))]
 mod memory;
 mod os;
 mod pace;
@@ -118,6 +119,7 @@ pub use keys::{
 };
 pub use layers::StoreSnapshot;
 pub use log::LogBase;
+#[cfg(any(test, feature = "simulation"))]
 pub use memory::{MemoryBackend, MemoryDisk, VolumeUsage};
 pub use os::DiskSpace;
 pub use pins::{HeldSpace, PinCosts, PinId, PinRoom};

@@ -15,6 +15,9 @@
 //!
 //! The simulation omits sockets, the wire format, threads and real disks. The end-to-end tests cover them.
 
+#![cfg_attr(not(feature = "simulation"), allow(rustdoc::broken_intra_doc_links, reason = "the crate is empty"))]
+#![cfg(feature = "simulation")]
+
 pub mod checks;
 pub mod conformance;
 pub mod environment;
