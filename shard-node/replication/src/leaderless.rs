@@ -73,4 +73,4 @@ pub use contract::*;
 pub use memory::MemoryStore;
 pub use object::{Object, VisibleValue};
 pub use outline::{Outline, Purpose};
-pub use state::{ClearedState, STATE_KEY, is_state};
+pub use state::ClearedState;

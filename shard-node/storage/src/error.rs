@@ -34,15 +34,17 @@ pub enum StorageError {
     },
     /// A build from before the first release wrote the directory.
     #[error(
-        "data directory {path} has the format of a build before release 0.1.0 ({evidence}); it is not damaged, and \
-         nothing was changed; run that build again, make a backup with its `fulcrum backup create`, and restore the \
-         backup into a new cluster; see docs/guides/upgrades.md"
+        "data directory {path} has the format of a build before release 0.1.0 (format {found}, not {supported}); it is not \
+         damaged, and nothing was changed; run that build again, make a backup with its `fulcrum backup create`, and \
+         restore the backup into a new cluster; see docs/guides/upgrades.md"
     )]
     OlderFormat {
         /// The directory.
         path: String,
-        /// What shows the format.
-        evidence: String,
+        /// The format of the stored data.
+        found: u64,
+        /// The format that this program reads.
+        supported: u64,
     },
     /// The journal or the manifest has valid checksums, but cannot be decoded. A salvage would discard intact data.
     #[error(

@@ -168,19 +168,18 @@ impl Journal {
         Ok(Recovery { changes, earlier, has_dropped_tail, journal })
     }
 
-    /// Returns the changes of the readable batches after batch `checkpointed`. Writes nothing, and leaves damage to
+    /// Checks that the readable batches after batch `checkpointed` decode. Writes nothing, and leaves damage to
     /// [`Journal::recover`].
-    pub(super) fn inspect(directory: &Directory, checkpointed: u64) -> Result<Batch, StorageError> {
+    pub(super) fn inspect(directory: &Directory, checkpointed: u64) -> Result<(), StorageError> {
         let mut unread = FILES.map(|name| Bytes::from(os().read(&directory.file(name)).unwrap_or_default()));
-        let mut changes = Batch::default();
         let mut last = checkpointed;
         for file in READ_ORDER {
             while let Some(payload) = take_frame(&mut unread[file], last + 1, directory.tag()) {
-                decode(payload, &mut changes).map_err(|_| directory.undecodable(FILES[file]))?;
+                decode(payload, &mut Batch::default()).map_err(|_| directory.undecodable(FILES[file]))?;
                 last += 1;
             }
         }
-        Ok(changes)
+        Ok(())
     }
 
     /// Moves everything after the last readable batch into `folder`, and appends `record` as the next batch.

@@ -31,13 +31,7 @@ use std::collections::VecDeque;
 use std::ops::Deref;
 
 /// The key of a replica's state in [`Table::Clock`].
-pub const STATE_KEY: &[u8] = b"s";
-
-/// Whether the record under [`STATE_KEY`] can be decoded.
-#[must_use]
-pub fn is_state(record: &[u8]) -> bool {
-    codec::decode::<State>(record).is_ok()
-}
+const STATE_KEY: &[u8] = b"s";
 
 /// The main record in [`Table::Clock`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -125,7 +125,7 @@ impl Directory {
             return Err(StorageError::NewerFormat { path, found, supported: FORMAT });
         }
         if found < FORMAT {
-            return Err(StorageError::OlderFormat { path, evidence: format!("format {found}, not {FORMAT}") });
+            return Err(StorageError::OlderFormat { path, found, supported: FORMAT });
         }
         Ok(())
     }

@@ -16,9 +16,6 @@ use tempfile::TempDir;
 
 type Stored = (Space, Bytes, Bytes);
 
-/// The applied position, as `e08c9a96` wrote it.
-const OLD_APPLIED: &[u8] = &[1, 2, 3, 4, 5];
-
 fn applied(group: u64, record: &[u8]) -> Stored {
     (Space::State, state_key(GroupId(group), Generation(0), StateKind::Applied, &[]), Bytes::copy_from_slice(record))
 }
@@ -70,25 +67,9 @@ fn refusal(path: &Path) -> StorageError {
 }
 
 #[test]
-fn the_records_of_the_build_before_the_first_release_are_refused() {
-    // Each field of this state is zero or empty.
-    let length = (1..200).find(|length| fulcrum_replication::leaderless::is_state(&vec![0; *length])).unwrap();
-    let state =
-        (Space::State, state_key(GroupId(1), Generation(0), StateKind::Clock, b"s"), vec![0; length - 2].into());
-    let old_command = entry(Bytes::from_static(&[codec::FORMAT, 4, 1]));
-
-    let cases =
-        [(applied(1, OLD_APPLIED), true), (applied(1, OLD_APPLIED), false), (state, true), (old_command, false)];
-    for (record, is_clean) in cases {
-        let error = refusal(directory_with(&[record], is_clean).path()).to_string();
-        assert!(error.contains("e08c9a96") && error.contains("make a backup"), "{error}");
-    }
-}
-
-#[test]
 fn one_bad_record_does_not_stop_the_node() {
     for records in [
-        vec![applied(1, OLD_APPLIED), present(2)],
+        vec![applied(1, &[1, 2, 3, 4, 5]), present(2)],
         vec![entry(Bytes::from_static(b"unknown")), present(2)],
         vec![entry(Command::Forget(Vec::new()).encode()), applied(2, &[0xff])],
     ] {
