@@ -5,7 +5,7 @@ use super::*;
 use fulcrum_replication::contract::{HardState, LogChange};
 use fulcrum_storage::{DataDirectoryOwner, DiskBackend, DiskOptions, Durability, SnapshotSource, put_disk_version};
 use fulcrum_test_support::encodings::Encodings;
-use fulcrum_types::NodeId;
+use fulcrum_types::{NodeId, codec};
 use std::fs;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
@@ -84,11 +84,37 @@ fn a_data_directory_keeps_its_bytes() {
     store.close().unwrap();
     let tables =
         fs::read_dir(path.join("tables")).unwrap().map(|file| Path::new("tables").join(file.unwrap().file_name()));
-    for name in tables.chain(["checkpoint", "synced"].map(Into::into)) {
+    for name in tables.chain(["synced".into()]) {
         golden = golden.with_bytes(&name.to_string_lossy(), &fs::read(path.join(&name)).unwrap());
     }
-    golden.assert_golden(env!("CARGO_MANIFEST_DIR"), "data-directory");
+    let released = released_checkpoint();
+    golden.with_bytes("checkpoint", &released).assert_golden(env!("CARGO_MANIFEST_DIR"), "data-directory");
+
+    // Each version of the compressor has its own output, so only the content of a checkpoint must stay.
+    assert_eq!(decompressed(&fs::read(path.join("checkpoint")).unwrap()), decompressed(&released));
+    fs::write(path.join("checkpoint"), released).unwrap();
     assert_eq!(records(&open(path).0), written);
+}
+
+/// Returns the file `checkpoint` as release 0.1.0 wrote it.
+fn released_checkpoint() -> Vec<u8> {
+    let golden = include_str!("../../../../tests/data-directory.txt");
+    hex::decode(golden.lines().find_map(|line| line.strip_prefix("checkpoint: ")).unwrap()).unwrap()
+}
+
+/// Returns the format of a checkpoint, its description of the manifest's log, and its deltas.
+fn decompressed(checkpoint: &[u8]) -> (u8, (bool, usize, u32), Vec<Vec<u8>>) {
+    let (root, copy) = checkpoint.split_at(checkpoint.len() / 2);
+    assert_eq!(root, copy);
+    let ([format, checksum @ ..], content) = root.split_first_chunk::<5>().unwrap();
+    assert_eq!(*checksum, crc32fast::hash(content).to_be_bytes());
+
+    let (log, mut rest): (_, Bytes) = codec::decode(content).unwrap();
+    let mut deltas = Vec::new();
+    while !rest.is_empty() {
+        deltas.push(lz4_flex::block::decompress_size_prepended(&codec::take_bytes(&mut rest).unwrap()).unwrap());
+    }
+    (*format, log, deltas)
 }
 
 /// The size of a journal file is not part of its format.
