@@ -6,10 +6,10 @@
 use crate::coordinator::Coordinator;
 use crate::in_doubt::{CONCURRENT_GROUPS, pending_in};
 use fulcrum_api::task;
+use fulcrum_two_phase::ForcedDecision;
 use fulcrum_types::{
-    AbortCause, Answer, Answered, Decision, Operation, OutcomeResponse, Participant, Pending, RequestError, Resolution,
-    ResolveRequest, TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation, TransactionOutcome,
-    TransactionState,
+    Answer, Answered, Operation, OutcomeResponse, Participant, Pending, RequestError, Resolution, ResolveRequest,
+    TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation, TransactionState,
 };
 use futures::StreamExt;
 use std::time::Duration;
@@ -56,19 +56,25 @@ impl Coordinator {
         };
 
         // A participant that is no longer in doubt may know the outcome. Without a list, any group may be one.
-        let is_listed = !info.participants.is_empty();
-        let mut others =
-            if is_listed { info.participants.clone() } else { self.map().transactional_groups().collect() };
+        let forced = ForcedDecision::new(info, commit);
+        let mut others = info.participants.clone();
+        if others.is_empty() {
+            others.extend(self.map().transactional_groups());
+        }
         others
             .retain(|other| in_doubt.iter().all(|(group, _)| group != other) && self.participant(other.group).is_ok());
         for batch in others.chunks(CONCURRENT_GROUPS) {
-            let checks = batch.iter().map(|other| self.reject_opposite_outcome(id, *other, is_listed, commit));
-            task::try_join_all(checks).await?;
+            let lookups = batch.iter().map(|other| async {
+                match self.ask_group(*other, TransactionOperation::LookUp(id)).await?.answer {
+                    Answer::Transaction(TransactionAnswer::State(state)) => forced.check(other.group, &state.into()),
+                    _ => Ok(()),
+                }
+            });
+            task::try_join_all(lookups).await?;
         }
 
         // Send the operator's decision to each of them.
-        let decision =
-            if commit { Decision::recorded_commit(info.fingerprint) } else { Decision::Aborted(AbortCause::Operator) };
+        let decision = forced.decision;
         let mut receipt = None;
         for (group, _) in &in_doubt {
             let resolve = TransactionOperation::Resolve(vec![Resolution::new(id, decision.clone())]);
@@ -116,38 +122,5 @@ impl Coordinator {
         // The others follow the home group, even if the command is interrupted after it.
         found.sort_by_key(|(group, info)| *group != info.home);
         Ok(found)
-    }
-
-    /// Rejects the operator's decision if `participant` has recorded the opposite outcome. Call this only for a
-    /// group in which the transaction is not in doubt. A missing record counts only if a prepare has listed the group.
-    async fn reject_opposite_outcome(
-        &self,
-        id: TransactionId,
-        participant: Participant,
-        is_listed: bool,
-        commit: bool,
-    ) -> Result<(), RequestError> {
-        let answered = self.ask_group(participant, TransactionOperation::LookUp(id)).await?;
-        let has_committed = match answered.answer {
-            Answer::Transaction(TransactionAnswer::State(state)) => match state.into() {
-                TransactionOutcome::Committed(_) => Some(true),
-                TransactionOutcome::Aborted(_) => Some(false),
-                TransactionOutcome::NotSeen if is_listed => Some(false),
-                TransactionOutcome::NotSeen | TransactionOutcome::Undecided | TransactionOutcome::Expired => None,
-            },
-            _ => None,
-        };
-
-        // A participant whose record has expired contradicts neither decision.
-        let outcome = match has_committed {
-            Some(true) if !commit => "committed",
-            Some(false) if commit => "aborted or never prepared",
-            _ => return Ok(()),
-        };
-        let option = if commit { "--abort" } else { "--commit" };
-        let group = participant.group;
-        Err(invalid(format!(
-            "group {group} reports that transaction {id} was {outcome}; nothing was changed; use {option}"
-        )))
     }
 }

@@ -21,7 +21,7 @@
 //! participants. `reads` handles read-only transactions, and `look_up` finds the outcome of earlier ones. All share the
 //! `context`, with its `timers` and its `outbox`. `cut` makes the consistent cuts. `internal_attempts` repeats commits
 //! of increments. `planning` has [`plan()`], which splits a client's request by group. `repeated_commits` has the rules
-//! for a commit that is rejected.
+//! for a commit that is rejected, and `forced_decision` those for the decision of an operator.
 //! `key_queues` lets the requests on busy keys take turns before they reach the core, and selects each schedule.
 //!
 //! **Out of scope.** The plan names the group of each key, and the caller's routing finds the group's primary. The core
@@ -31,6 +31,7 @@ mod context;
 pub mod contract;
 mod core;
 pub mod cut;
+mod forced_decision;
 mod internal_attempts;
 mod key_queues;
 mod look_up;
@@ -45,6 +46,7 @@ mod transaction;
 
 pub use contract::*;
 pub use core::TwoPhase;
+pub use forced_decision::ForcedDecision;
 pub use internal_attempts::{AfterAttempt, InternalAttempts, unknown_outcome};
 pub use key_queues::{HashedKey, KeyQueues, QueuedCommit, Ticket};
 pub use planning::{keyspace_of, place, plan, plan_range, range_rows, session_position};

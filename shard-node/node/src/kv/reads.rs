@@ -164,27 +164,16 @@ impl ReadPath<'_> {
         // `release_reads` checks the lease again and sends the answer.
         let role = self.replica.log.last_status().role;
         let last_transaction = answer.as_ref().ok().and_then(|answer| self.replica.last_transaction(&read, answer));
-        let evaluated = EvaluatedRead {
-            id,
-            read,
-            permit,
-            answer,
-            position,
-            role,
-            intents,
-            last_transaction,
-            is_lease_checked: false,
-            _share: share,
-        };
+        let evaluated =
+            EvaluatedRead { id, read, permit, answer, position, role, intents, last_transaction, _share: share };
         self.reads.push_evaluated(evaluated);
     }
 
     /// Answers one evaluated read, unless its lease has expired or it must wait for the decisions of intents.
     pub(super) fn release_read(&mut self, node: &mut NodeContext, now: Now, mut evaluated: EvaluatedRead) {
-        // The permit proves nothing if its lease may have ended during the evaluation.
-        let permit = &evaluated.permit;
-        let has_lapsed = !evaluated.is_lease_checked && permit.recheck_before.is_some_and(|before| now.mono >= before);
-        if has_lapsed {
+        // The permit proves nothing if its lease may have ended during the evaluation. One check settles that, however
+        // long the read then waits for decisions.
+        if evaluated.permit.recheck_before.take().is_some_and(|before| now.mono >= before) {
             return self.retry_read(node, evaluated.id, evaluated.read, &ReadError::Fenced);
         }
 

@@ -4,7 +4,8 @@ mod read_table;
 mod write_table;
 
 pub(super) use read_table::{
-    EvaluatedRead, FoundIntent, IntentTarget, PermittedRead, Read, ReadKind, ReadResult, Reads, TransactionRead,
+    EvaluatedRead, FoundIntent, IntentRule, IntentTarget, PermittedRead, Read, ReadKind, ReadResult, Reads,
+    TransactionRead,
 };
 pub(super) use write_table::{Acknowledgement, CompleteWrite, PendingWrite, Writes};
 

@@ -68,9 +68,7 @@ pub(crate) struct Read {
     /// The slots that the sender expects the group to serve.
     pub(crate) slots: Option<Box<SlotSet>>,
     pub(crate) kind: ReadKind,
-    /// Whether the read ignores intents. Set once this group has resolved all committed transactions that the read must
-    /// see.
-    pub(crate) past_intents: bool,
+    pub(crate) intents: IntentRule,
     /// Number of evaluations during which the lease expired or the staleness bound was exceeded.
     pub(crate) tries: u32,
     /// Number of message rounds that the read has needed so far.
@@ -91,13 +89,22 @@ impl Read {
             seen: None,
             slots: None,
             kind,
-            past_intents: false,
+            intents: IntentRule::LookUp,
             tries: 0,
             rounds: 0,
             permit: None,
             fetch: Fetch::default(),
         }
     }
+}
+
+/// What the next evaluation of a read does about the intents on its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IntentRule {
+    /// It asks for their decisions, if its level requires that.
+    LookUp,
+    /// This group has resolved all committed transactions that the read must see.
+    Ignore,
 }
 
 /// The part of a read's result that an intent can change.
@@ -140,9 +147,6 @@ pub(crate) struct EvaluatedRead {
     pub(crate) intents: Vec<FoundIntent>,
     /// For the receipt.
     pub(crate) last_transaction: Option<LastTransaction>,
-    /// Whether the lease check for this read has already passed. The check is not repeated after the read has waited
-    /// for transaction decisions.
-    pub(crate) is_lease_checked: bool,
     /// Counts a large answer against the node's limit.
     pub(crate) _share: Option<Share>,
 }

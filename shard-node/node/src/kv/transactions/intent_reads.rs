@@ -31,7 +31,9 @@ use super::pending_reads::PendingRead;
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::replica::LocalReplica;
-use crate::kv::requests::{EvaluatedRead, FoundIntent, IntentTarget, Read, ReadKind, Reads, TransactionRead};
+use crate::kv::requests::{
+    EvaluatedRead, FoundIntent, IntentRule, IntentTarget, Read, ReadKind, Reads, TransactionRead,
+};
 use bytes::Bytes;
 use fulcrum_types::{
     AbortCause, Answer, Decision, LastTransaction, Query, ScanQuery, Tally, TransactionAnswer, TransactionId,
@@ -102,32 +104,15 @@ impl IntentReads<'_> {
     /// Replaces the old values in an answer by committed intents. Returns `None` if the read must be evaluated again.
     fn apply_decisions(&mut self, pending: PendingRead) -> Option<EvaluatedRead> {
         let PendingRead { mut evaluated, decisions, .. } = pending;
-
-        // An expired transaction without a record may have committed, and have been resolved and forgotten since the
-        // evaluation. Only this group's log tells that from an abort.
-        let expiry = Decision::Aborted(AbortCause::Expired);
-        let expired: BTreeSet<_> =
-            decisions.iter().filter(|(_, decision)| **decision == expiry).map(|(id, _)| *id).collect();
-        if !expired.is_empty() {
-            self.wait_until_resolved(evaluated.id, evaluated.read, expired);
-            return None;
-        }
-
-        let saw_all_intents = evaluated.intents.len() < INTENTS_PER_SCAN;
-        let mut committed = std::mem::take(&mut evaluated.intents);
-        committed.retain(|FoundIntent { intent, .. }| {
-            let decision = decisions.get(&intent.id);
-            matches!(decision, Some(Decision::Committed { fingerprint, .. }) if *fingerprint == intent.fingerprint)
-        });
-
-        if needs_one_index(&evaluated.read.kind) && !committed.is_empty() {
-            // If the read has seen all intents, the second evaluation may ignore those that remain or are new. Their
-            // transactions had not committed when the read began.
-            evaluated.read.past_intents = saw_all_intents;
-            let transactions = committed.iter().map(|found| found.intent.id).collect();
-            self.wait_until_resolved(evaluated.id, evaluated.read, transactions);
-            return None;
-        }
+        let intents = std::mem::take(&mut evaluated.intents);
+        let committed = match next_step(&evaluated.read.kind, intents, &decisions) {
+            NextStep::Merge(committed) => committed,
+            NextStep::Reevaluate { after, intents } => {
+                evaluated.read.intents = intents;
+                self.wait_until_resolved(evaluated.id, evaluated.read, after);
+                return None;
+            }
+        };
 
         // The other transactions had not committed when the read began, so a whole read must lack them.
         if !committed.is_empty() && evaluated.last_transaction.is_some() {
@@ -136,7 +121,6 @@ impl IntentReads<'_> {
         if let Ok(answer) = &mut evaluated.answer {
             merge_intents(answer, &evaluated.read.kind, committed);
         }
-        evaluated.is_lease_checked = true;
         Some(evaluated)
     }
 
@@ -149,6 +133,36 @@ impl IntentReads<'_> {
             self.transactions.pending_reads.await_resolution(id, read, awaited);
         }
     }
+}
+
+/// What a read does once its lookups have ended.
+enum NextStep {
+    /// These committed intents replace the old values in its answer.
+    Merge(Vec<FoundIntent>),
+    /// It is evaluated again after this group has resolved some transactions.
+    Reevaluate { after: BTreeSet<TransactionId>, intents: IntentRule },
+}
+
+fn next_step(kind: &ReadKind, mut found: Vec<FoundIntent>, decisions: &BTreeMap<TransactionId, Decision>) -> NextStep {
+    // An expired transaction without a record may have committed, and have been resolved and forgotten since the
+    // evaluation. Only this group's log tells that from an abort.
+    let expiry = Decision::Aborted(AbortCause::Expired);
+    let after = BTreeSet::from_iter(decisions.keys().copied().filter(|id| decisions[id] == expiry));
+    if !after.is_empty() {
+        return NextStep::Reevaluate { after, intents: IntentRule::LookUp };
+    }
+
+    // If the read has seen all intents, a second evaluation may ignore those that remain or are new. Their
+    // transactions had not committed when the read began.
+    let intents = if found.len() < INTENTS_PER_SCAN { IntentRule::Ignore } else { IntentRule::LookUp };
+    found.retain(|FoundIntent { intent, .. }| {
+        let decision = decisions.get(&intent.id);
+        matches!(decision, Some(Decision::Committed { fingerprint, .. }) if *fingerprint == intent.fingerprint)
+    });
+    if needs_one_index(kind) && !found.is_empty() {
+        return NextStep::Reevaluate { after: found.iter().map(|found| found.intent.id).collect(), intents };
+    }
+    NextStep::Merge(found)
 }
 
 /// Whether a read must show the state at a single log index, so that intents must not replace its values.

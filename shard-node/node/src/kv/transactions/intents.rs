@@ -4,7 +4,7 @@
 //! read that ignored the intent could miss an acknowledged write. Eventual reads accept that.
 
 use crate::kv::replica::LocalReplica;
-use crate::kv::requests::{FoundIntent, IntentTarget, Read, ReadKind, TransactionRead};
+use crate::kv::requests::{FoundIntent, IntentRule, IntentTarget, Read, ReadKind, TransactionRead};
 use crate::kv::state_machine::Intent;
 use bytes::Bytes;
 use fulcrum_storage::{StorageError, Store};
@@ -22,7 +22,8 @@ impl LocalReplica {
         read: &Read,
         answer: &mut Answer,
     ) -> Result<Vec<FoundIntent>, StorageError> {
-        if !self.machine.transactions().holds_locks() || read.past_intents || read.level == Level::Eventual {
+        let ignores_intents = read.intents == IntentRule::Ignore || read.level == Level::Eventual;
+        if !self.machine.transactions().holds_locks() || ignores_intents {
             return Ok(Vec::new());
         }
 
