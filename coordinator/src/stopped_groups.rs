@@ -6,6 +6,7 @@
 
 use crate::coordinator::Coordinator;
 use crate::timers::STOPPED_GROUP_WAIT_MAX;
+use backon::{BackoffBuilder, ExponentialBuilder};
 use fulcrum_routing::RoutingView;
 use fulcrum_two_phase::{Ending, InternalAttempts, Observation, Plan, PlannedRead, Reply, Shape};
 use fulcrum_types::{AbortCause, GroupId, Priority, RequestError, TraceContext};
@@ -14,8 +15,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The pause between two looks at the groups doubles from the first value to the second.
-const PAUSE_FIRST: Duration = Duration::from_millis(2);
+/// The pauses between two looks at the groups.
+const BACKOFF: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(PAUSE_MIN).with_max_delay(PAUSE_MAX).without_max_times();
+const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(16);
 /// Most time before the deadline that is reserved for the abort.
 const ABORT_RESERVE: Duration = Duration::from_millis(500);
@@ -73,14 +76,14 @@ impl Coordinator {
         let longest = if self.blocked().may_hold_locks(plan) { WAIT_WITH_READ_LOCKS } else { STOPPED_GROUP_WAIT_MAX };
         let limit = longest.min(time_left - ABORT_RESERVE.min(time_left / 2));
 
-        let mut pause = PAUSE_FIRST;
+        // The pauses have no jitter. Without a seed, the builder would still draw a random number.
+        let mut pauses = BACKOFF.with_jitter_seed(0).build();
         while let Some(group) = self.stopped_group(plan) {
             if began.elapsed() >= limit {
                 self.blocked().insert(plan.priority, group);
                 return Err(group);
             }
-            sleep(pause).await;
-            pause = PAUSE_MAX.min(pause * 2);
+            sleep(pauses.next().unwrap_or(PAUSE_MAX)).await;
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use super::Network;
 use crate::rollback::CopySource;
 use crate::timers::{ROUND_EVERY, TRUST_RETRY};
 use crate::{GuardedMetadata, Metadata, MetadataError};
+use backon::{BackoffBuilder, ExponentialBuilder};
 use fulcrum_api::task;
 use fulcrum_api::wire::internal::{DescribeRequest, DescribeResponse};
 use fulcrum_types::{NodeId, RequestError};
@@ -18,6 +19,10 @@ use std::collections::BTreeMap;
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::sleep;
+
+/// The pauses between two rounds.
+const BACKOFF: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(TRUST_RETRY).with_max_delay(ROUND_EVERY).without_max_times();
 
 /// Whether a process trusts its metadata. Only this module sets it.
 #[derive(Default)]
@@ -54,10 +59,10 @@ impl GuardedMetadata {
             sleep(TRUST_RETRY).await;
         }
 
-        let mut pause = TRUST_RETRY;
+        // The pauses have no jitter. Without a seed, the builder would still draw a random number.
+        let mut pauses = BACKOFF.with_jitter_seed(0).build();
         while !self.has_enough_vouchers(network).await {
-            sleep(pause).await;
-            pause = (2 * pause).min(ROUND_EVERY);
+            sleep(pauses.next().unwrap_or(ROUND_EVERY)).await;
         }
         tracing::info!("the shard-nodes have vouched for the metadata");
         self.relay().trust.0.send_replace(true);
