@@ -6,6 +6,7 @@
 //! A consistent read normally takes no locks: it reads, and then validates that nothing has changed. A read *starves*
 //! if writers make that validation fail repeatedly. It then takes read locks, and tries again.
 
+use crate::blocked::BlockedTransactions;
 use crate::contents::{Contents, knows_groups, split_read};
 use crate::effects::Effects;
 use crate::event::{ClientOperation, ClientRequest, Event};
@@ -17,7 +18,6 @@ use crate::lock_rights::{LockRights, is_limited, limited_priority};
 use crate::memory::CallMemory;
 use crate::metrics::Metrics;
 use crate::read_locks::ReadLocks;
-use crate::stopped_groups::BlockedTransactions;
 use crate::timers::COUNTER_WAIT_MAX;
 use fulcrum_api::task;
 use fulcrum_cluster::ClusterMap;

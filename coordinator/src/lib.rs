@@ -19,6 +19,7 @@
 //! an abort. If a commit stays unresolved, the home group notifies the participants. A client can retry a request with
 //! the same transaction id at any coordinator. The retry returns the outcome or completes the transaction.
 
+mod blocked;
 mod contents;
 mod coordinator;
 mod effects;
@@ -34,6 +35,7 @@ mod look_up;
 mod lost_home;
 mod memory;
 mod metrics;
+mod range_probe;
 mod read_locks;
 mod server;
 mod service;

@@ -5,12 +5,8 @@
 //! locks. The coordinator then releases them, and tries a larger extent. The last one is the whole range, so no rate of
 //! deletes can starve the read.
 
-use crate::coordinator::{Coordinator, unexpected_reply};
-use crate::event::ClientOperation;
-use fulcrum_two_phase::{PlannedRange, PlannedRead, Reply};
-use fulcrum_types::{Observations, RequestError, TransactionId};
-use std::collections::BTreeMap;
-use tokio::time::Instant;
+use fulcrum_two_phase::{PlannedRange, PlannedRead};
+use fulcrum_types::{Observations, TransactionId};
 
 /// The rows beyond the limit that the locks cover, for each extent but the last.
 const EXTRA_ROWS: [u32; 3] = [0, 32, 1_024];
@@ -47,7 +43,7 @@ impl LockExtent {
     }
 }
 
-fn has_limit(range: &PlannedRange) -> bool {
+pub(crate) fn has_limit(range: &PlannedRange) -> bool {
     range.query.limit < u32::MAX
 }
 
@@ -55,43 +51,4 @@ fn has_limit(range: &PlannedRange) -> bool {
 pub(crate) fn covers(locked: &[PlannedRead], result: &[Observations]) -> bool {
     let mut ranges = locked.iter().zip(result).flat_map(|(part, found)| part.ranges.iter().zip(&found.ranges));
     ranges.all(|(locked, found)| locked.query.range.clone().intersect(found.covered.clone()) == found.covered)
-}
-
-impl Coordinator {
-    /// Ends each range with a limit `extra_rows` after its present last row.
-    ///
-    /// # Errors
-    /// The rows could not be read. The ranges stay whole.
-    pub(crate) async fn narrow_ranges(
-        &self,
-        id: TransactionId,
-        parts: &mut [PlannedRead],
-        extra_rows: u32,
-        until: Instant,
-    ) -> Result<(), RequestError> {
-        let mut probes = Vec::new();
-        for part in parts.iter().filter(|part| part.ranges.iter().any(has_limit)) {
-            let mut probe = PlannedRead { keys: Vec::new(), reservation: None, ..part.clone() };
-            probe.ranges.retain(has_limit);
-            for PlannedRange { query, .. } in &mut probe.ranges {
-                query.limit = query.limit.saturating_add(extra_rows);
-                query.keys_only = true;
-            }
-            probes.push(probe);
-        }
-
-        let numbers = Vec::from_iter(probes.iter().flat_map(|part| &part.ranges).map(|range| range.number));
-        let read = ClientOperation::Read { id, parts: probes, consistent: false };
-        let Reply::Values { parts: found, .. } = self.ask(read, until, None).await? else {
-            return Err(unexpected_reply());
-        };
-        let covered = found.into_iter().flat_map(|part| part.ranges).map(|range| range.covered);
-        let covered = BTreeMap::from_iter(numbers.into_iter().zip(covered));
-        for range in parts.iter_mut().flat_map(|part| &mut part.ranges) {
-            if let Some(covered) = covered.get(&range.number) {
-                range.query.range = covered.clone();
-            }
-        }
-        Ok(())
-    }
 }

@@ -1,17 +1,16 @@
 //! Keeps the outage of a group from locking the keys of other groups (rule "stopped groups").
 //!
-//! A commit across groups sends no prepare while one of them is [stopped](RoutingView::is_stopped). It waits without
-//! locks instead. That is only a hint, on which no outcome depends: a commit that has waited in vain still asks its
-//! home group for the abort, because an earlier request may have committed the same id.
+//! A commit across groups sends no prepare while one of them is [stopped]. It waits without locks instead. That is
+//! only a hint, on which no outcome depends: a commit that has waited in vain still asks its home group for the abort,
+//! because an earlier request may have committed the same id.
+//!
+//! [stopped]: fulcrum_routing::RoutingView::is_stopped
 
 use crate::coordinator::Coordinator;
 use crate::timers::STOPPED_GROUP_WAIT_MAX;
 use backon::{BackoffBuilder, ExponentialBuilder};
-use fulcrum_routing::RoutingView;
-use fulcrum_two_phase::{Ending, InternalAttempts, Observation, Plan, PlannedRead, Reply, Shape};
-use fulcrum_types::{AbortCause, GroupId, Priority, RequestError, TraceContext};
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use fulcrum_two_phase::{Ending, InternalAttempts, Observation, Plan, Reply, Shape};
+use fulcrum_types::{AbortCause, GroupId, RequestError, TraceContext};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -24,36 +23,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(16);
 const ABORT_RESERVE: Duration = Duration::from_millis(500);
 /// Longest wait of a commit whose client may hold read locks. It still lets the probes correct a wrong hint.
 const WAIT_WITH_READ_LOCKS: Duration = Duration::from_millis(250);
-/// Maximum number of [`BlockedTransactions`].
-const BLOCKED_MAX: usize = 4_096;
-
-/// The youngest transactions that have waited in vain, each with its stopped group.
-///
-/// A client takes read locks after two aborts. Its reads need not name the stopped group, which it may only write.
-#[derive(Default)]
-pub(crate) struct BlockedTransactions(Mutex<BTreeMap<Priority, GroupId>>);
-
-impl BlockedTransactions {
-    fn insert(&self, transaction: Priority, group: GroupId) {
-        let mut blocked = self.0.lock();
-        blocked.insert(transaction, group);
-        if blocked.len() > BLOCKED_MAX {
-            blocked.pop_first();
-        }
-    }
-
-    /// Whether a commit is a later attempt with reads, which this coordinator may have granted read locks. Its earlier
-    /// attempts can have met the stopped group at another one.
-    fn may_hold_locks(&self, plan: &Plan) -> bool {
-        plan.may_hold_read_locks() && !self.0.lock().contains_key(&plan.priority)
-    }
-
-    /// Whether a read may take read locks. They would block writers in vain if its transaction needs a stopped group.
-    pub(crate) fn may_lock(&self, view: &RoutingView, transaction: Priority, parts: &[PlannedRead]) -> bool {
-        let blocked_by = self.0.lock().get(&transaction).copied();
-        !parts.iter().map(|part| part.participant.group).chain(blocked_by).any(|group| view.is_stopped(group))
-    }
-}
 
 impl Coordinator {
     /// Returns a stopped group of a commit that would hold locks in other groups.

@@ -13,8 +13,7 @@ mod removed;
 mod scaling;
 
 pub use create::{Layout, count_machines};
-pub use error::MapError;
-pub use removed::UnreadableKeyspace;
+pub use error::{MapError, UnreadableKeyspace};
 
 use crate::keyspace::{Keyspace, OptionsError, validate_name};
 use crate::limits::{MAX_LOCATION_BYTES, MAX_NODES};

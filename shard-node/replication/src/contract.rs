@@ -21,13 +21,12 @@ pub use input::{CasId, CasOutcome, Input, Proposal, ProposalId, ReadId, ReadWant
 pub use invariant::BrokenInvariant;
 pub(crate) use invariant::ensure;
 pub use message::{Header, Message};
-pub use options::{Options, RETAIN_BYTES, SlowLimits};
+pub use options::{Options, RETAIN_BYTES, SlowLimits, StallAllowance};
 pub(crate) use probation::Lapse;
 pub use probation::{Probation, ProbationCause, Probations};
 pub use quiescence::{Contact, Idle, IdleState, ListedGroup, NodeHeartbeat};
 pub use rooms::{Room, Rooms};
 pub use snapshot::{SnapshotChunk, SnapshotMeta, SnapshotOffer, TransferId};
-pub use stalls::StallAllowance;
 pub use status::{HardState, PeerStatus, ReportedLog, Status};
 
 use fulcrum_types::{Mono, NodeId, Now, ReplicatedTime};

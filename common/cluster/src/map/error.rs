@@ -1,9 +1,23 @@
 //! The reasons for which a change of the cluster map is rejected. Operators see these messages unchanged.
 
-use super::UnreadableKeyspace;
 use crate::keyspace::{COPY_INSTEAD, OptionsError, ZoneList};
-use fulcrum_types::{ClusterVersion, NodeId};
+use fulcrum_types::{ClusterVersion, GroupId, NodeId};
 use thiserror::Error;
+
+/// A keyspace whose part of the stored map cannot be decoded. It serves nothing, but nodes keep its data.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error(
+    "keyspace '{name}' is unreadable: {reason}; the request was not applied; repair that key, or run \
+     `fulcrum keyspace drop {name}`"
+)]
+pub struct UnreadableKeyspace {
+    /// The name. `unreadable-ID` if the part does not reveal it.
+    pub name: String,
+    /// Why the part cannot be decoded.
+    pub reason: String,
+    /// The groups that the part seems to list. The list may be incomplete.
+    pub groups: Vec<GroupId>,
+}
 
 /// Why a change of the map was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

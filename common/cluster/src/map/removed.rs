@@ -6,30 +6,14 @@
 //!   awaits its decision was therefore not committed. A removal by force allows no such conclusion.
 //! - The **names** of dropped keyspaces are kept, so that a new keyspace of the same name reuses no versions.
 
-use super::{ClusterMap, MapError};
+use super::{ClusterMap, MapError, UnreadableKeyspace};
 use fulcrum_types::{GroupId, KeyspaceId, RequestError, Version};
 use std::sync::Arc;
-use thiserror::Error;
 
 /// Maximum number of names of dropped keyspaces in the map. From this number on, every name counts as used.
 const DROPPED_NAMES_MAX: usize = 256;
 /// Maximum number of ranges of drained groups. A drop can add one for each split, and one metadata value lists them all.
 const DRAINED_MAX: usize = 4_096;
-
-/// A keyspace whose part of the stored map cannot be decoded. It serves nothing, but nodes keep its data.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error(
-    "keyspace '{name}' is unreadable: {reason}; the request was not applied; repair that key, or run \
-     `fulcrum keyspace drop {name}`"
-)]
-pub struct UnreadableKeyspace {
-    /// The name. `unreadable-ID` if the part does not reveal it.
-    pub name: String,
-    /// Why the part cannot be decoded.
-    pub reason: String,
-    /// The groups that the part seems to list. The list may be incomplete.
-    pub groups: Vec<GroupId>,
-}
 
 impl ClusterMap {
     /// Lists an unreadable keyspace, in place of its last readable version.

@@ -1,7 +1,6 @@
 //! Options of a core: the part of the configuration that replication needs.
 
 use super::invariant::{BrokenInvariant, ensure};
-use super::stalls::StallAllowance;
 use fulcrum_types::{GroupId, Mode, ModeChange, NodeId};
 use std::time::Duration;
 
@@ -31,6 +30,15 @@ impl Default for SlowLimits {
             return_after: Duration::from_secs(30),
         }
     }
+}
+
+/// What a core allows for the stalls of its group. Both times are zero unless the group is starved.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StallAllowance {
+    /// By how much stalls can delay a response. It is at most one `lease`.
+    pub(crate) margin: Duration,
+    /// The primary adds this to its heartbeat interval. Heartbeats would otherwise use up the time between the stalls.
+    pub(crate) heartbeat_delay: Duration,
 }
 
 /// Options of a core. While it runs, only the inputs `Alter`, `Retain` and `Stall` change them.

@@ -5,7 +5,7 @@
 //!
 //! No timeout here affects safety. `lease` and `grace` stay the same, and a backup states the length of each promise.
 
-use super::Options;
+use super::{Options, StallAllowance};
 use std::time::Duration;
 
 /// A round trip can meet this many stalls: one at each end.
@@ -14,15 +14,6 @@ const STALLS_PER_ROUND_TRIP: u32 = 2;
 const AFFORDABLE_REPLICAS: u32 = 16;
 /// Each further replica of the node postpones the heartbeats by this time.
 const DELAY_PER_REPLICA: Duration = Duration::from_millis(4);
-
-/// What a core allows for the stalls of its group. Both times are zero unless the group is starved.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StallAllowance {
-    /// By how much stalls can delay a response. It is at most one `lease`.
-    pub(crate) margin: Duration,
-    /// The primary adds this to its heartbeat interval. Heartbeats would otherwise use up the time between the stalls.
-    pub(crate) heartbeat_delay: Duration,
-}
 
 impl Options {
     /// See [`super::Input::Stall`].
