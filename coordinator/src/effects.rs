@@ -5,7 +5,7 @@
 
 use crate::event::{ClientRequest, Event};
 use crate::load::{Load, Work};
-use crate::metrics::{Metrics, outcome_label};
+use crate::metrics::Metrics;
 use crate::traces::Traces;
 use foldhash::fast::FixedState;
 use fulcrum_api::trace::Span;
@@ -163,12 +163,12 @@ impl Effects {
 fn log(observation: &Observation) {
     match observation {
         Observation::Ended { id, how: how @ (Ending::Unknown | Ending::Refused | Ending::Cancelled), .. } => {
-            tracing::info!(%id, outcome = outcome_label(how), "commit request failed or was cancelled")
+            tracing::info!(%id, outcome = how.name(), "commit request failed or was cancelled")
         }
         Observation::Ended { id, how, took, .. } => {
             let cause = if let Ending::Aborted(cause) = how { Some(cause.name()) } else { None };
             let took_us = took.as_micros() as u64;
-            tracing::debug!(%id, outcome = outcome_label(how), cause, took_us, "transaction ended");
+            tracing::debug!(%id, outcome = how.name(), cause, took_us, "transaction ended");
         }
         Observation::TransactionAbandoned { id, unresolved } => {
             tracing::warn!(%id, unresolved, "abandoned a transaction because participants are not responding; they must resolve it themselves");

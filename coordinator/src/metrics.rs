@@ -52,7 +52,7 @@ impl Metrics {
                 self.phase_seconds.with_label_values(&[phase.name()]).observe(took.as_secs_f64());
             }
             Observation::Ended { how, participants, rounds, .. } => {
-                self.transactions_total.with_label_values(&[outcome_label(how)]).inc();
+                self.transactions_total.with_label_values(&[how.name()]).inc();
                 self.transaction_groups.observe(*participants as f64);
                 match how {
                     Ending::Committed => self.commit_rounds.observe(f64::from(*rounds)),
@@ -75,15 +75,5 @@ impl Metrics {
         }
         self.calls_in_flight.set(gauge(calls));
         self.undecided_oldest_seconds.set(status.oldest_undecided.as_secs_f64());
-    }
-}
-
-pub(crate) fn outcome_label(how: &Ending) -> &'static str {
-    match how {
-        Ending::Committed => "committed",
-        Ending::Aborted(_) => "aborted",
-        Ending::Unknown => "unknown",
-        Ending::Refused => "refused",
-        Ending::Cancelled => "cancelled",
     }
 }

@@ -12,7 +12,6 @@ use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::cell::RefCell;
 use std::convert::Infallible;
-use std::fmt;
 
 /// For `#[serde(with)]`: encodes a number with all its bytes. A random number is shorter that way.
 pub use postcard::fixint::be as fixed;
@@ -37,33 +36,24 @@ thread_local! {
 }
 
 /// Why bytes cannot be decoded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     /// The data ends too early.
+    #[error("too short")]
     TooShort,
     /// Data is left over at the end.
+    #[error("too long")]
     TooLong,
     /// The checksum does not match.
+    #[error("checksum mismatch")]
     Checksum,
     /// The data has this version instead of [`FORMAT`].
+    #[error("format {0} is unknown; this release reads format {FORMAT}")]
     Format(u8),
     /// A value is out of range, or a variant is unknown.
+    #[error("a value is out of range, or only a newer release knows it")]
     Invalid,
 }
-
-impl fmt::Display for Malformed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Malformed::TooShort => f.write_str("too short"),
-            Malformed::TooLong => f.write_str("too long"),
-            Malformed::Checksum => f.write_str("checksum mismatch"),
-            Malformed::Format(found) => write!(f, "format {found} is unknown; this release reads format {FORMAT}"),
-            Malformed::Invalid => f.write_str("a value is out of range, or only a newer release knows it"),
-        }
-    }
-}
-
-impl std::error::Error for Malformed {}
 
 /// Lets `postcard` write to a buffer.
 struct Sink<'a, B>(&'a mut B);

@@ -1,9 +1,8 @@
 //! The error of parsers and of checks of settings.
 
-use std::fmt;
-
 /// Input from a user or a peer is invalid. The message says what is wrong, and what is valid.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct InvalidInput(pub String);
 
 impl InvalidInput {
@@ -12,14 +11,6 @@ impl InvalidInput {
         Self(message.into())
     }
 }
-
-impl fmt::Display for InvalidInput {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for InvalidInput {}
 
 impl From<InvalidInput> for String {
     fn from(error: InvalidInput) -> Self {

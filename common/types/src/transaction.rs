@@ -235,21 +235,24 @@ impl PrepareRequest {
 }
 
 /// Why a transaction was aborted. Nothing of it was applied in any group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, thiserror::Error)]
 #[derive(strum::IntoStaticStr, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum AbortCause {
     /// The transaction requested a lock that an older transaction holds (wait-die).
+    #[error("it conflicts with the older transaction {with}")]
     Conflict {
         /// The transaction that holds the lock, or an older one that waits for it.
         with: TransactionId,
     },
     /// The transaction waited for a lock until the time limit.
+    #[error("it timed out waiting for a lock held by transaction {by}")]
     LockTimeout {
         /// The transaction that held the lock.
         by: TransactionId,
     },
     /// A key or a range that the transaction read has changed.
+    #[error("a value that it read in group {group} has changed")]
     ReadInvalidated {
         /// The group that detected the change.
         group: GroupId,
@@ -258,6 +261,7 @@ pub enum AbortCause {
     },
     /// A condition did not hold. The client receives this as an outcome, not as an error, because a retry alone does
     /// not change it.
+    #[error("a condition did not hold in group {group}")]
     ConditionFailed {
         /// The group that evaluated the condition.
         group: GroupId,
@@ -268,21 +272,28 @@ pub enum AbortCause {
         current: Option<Version>,
     },
     /// A participant was unreachable or refused to prepare.
+    #[error("group {group} did not prepare it")]
     NotPrepared {
         /// The participant's group.
         group: GroupId,
     },
     /// The deadline passed before the decision.
+    #[error("its deadline passed")]
     OutOfTime,
     /// Before the decision, a participant stopped receiving the coordinator's heartbeats, and closed the missing votes.
+    #[error("its coordinator sent no more heartbeats")]
     Abandoned,
     /// The client disconnected before the decision, or asked to abort the transaction if it was still undecided.
+    #[error("its client cancelled it")]
     Client,
     /// An operator aborted it.
+    #[error("an operator aborted it")]
     Operator,
     /// The transaction exceeded the maximum transaction age before the decision.
+    #[error("it exceeded the maximum transaction age")]
     Expired,
     /// An increment was impossible. The client receives [`NotIncremented`](crate::RequestError::NotIncremented).
+    #[error("an increment overflowed or found no counter")]
     NotIncremented {
         /// Whether the result would overflow. Otherwise the key's value is not a counter.
         overflow: bool,
@@ -310,24 +321,6 @@ impl AbortCause {
     #[must_use]
     pub const fn is_caused_by_values(self) -> bool {
         matches!(self, AbortCause::ConditionFailed { .. } | AbortCause::NotIncremented { .. })
-    }
-}
-
-impl fmt::Display for AbortCause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            AbortCause::Conflict { with } => write!(f, "it conflicts with the older transaction {with}"),
-            AbortCause::LockTimeout { by } => write!(f, "it timed out waiting for a lock held by transaction {by}"),
-            AbortCause::ReadInvalidated { group, .. } => write!(f, "a value that it read in group {group} has changed"),
-            AbortCause::ConditionFailed { group, .. } => write!(f, "a condition did not hold in group {group}"),
-            AbortCause::NotPrepared { group } => write!(f, "group {group} did not prepare it"),
-            AbortCause::OutOfTime => write!(f, "its deadline passed"),
-            AbortCause::Abandoned => write!(f, "its coordinator sent no more heartbeats"),
-            AbortCause::Client => write!(f, "its client cancelled it"),
-            AbortCause::Operator => write!(f, "an operator aborted it"),
-            AbortCause::Expired => write!(f, "it exceeded the maximum transaction age"),
-            AbortCause::NotIncremented { .. } => write!(f, "an increment overflowed or found no counter"),
-        }
     }
 }
 

@@ -1,20 +1,24 @@
 //! The ordered maps of a node.
 
 use serde::{Deserialize, Serialize};
-use std::fmt;
 
 /// One of a node's ordered maps. All groups share them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
 pub enum Space {
     /// Metadata of a group: hard state, generation, and the extent of its log.
+    #[strum(to_string = "metadata")]
     Meta,
     /// Log entries.
+    #[strum(to_string = "log")]
     Log,
     /// State produced by applying log entries.
+    #[strum(to_string = "state")]
     State,
     /// Entries that a failover lost.
+    #[strum(to_string = "loss certificates")]
     Certificates,
     /// Annotations of log entries.
+    #[strum(to_string = "log annotations")]
     Annotations,
 }
 
@@ -26,17 +30,5 @@ impl Space {
 
     pub(super) fn is_sequential(self) -> bool {
         Self::SEQUENTIAL.contains(&self)
-    }
-}
-
-impl fmt::Display for Space {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Space::Meta => "metadata",
-            Space::Log => "log",
-            Space::State => "state",
-            Space::Certificates => "loss certificates",
-            Space::Annotations => "log annotations",
-        })
     }
 }

@@ -105,7 +105,8 @@ impl Phase {
 }
 
 /// The class of a commit's response, for metrics and logs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Ending {
     /// Committed.
     Committed,
@@ -120,6 +121,12 @@ pub enum Ending {
 }
 
 impl Ending {
+    /// The label in metrics and logs.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+
     /// Classifies the response to a commit.
     #[must_use]
     pub fn of(response: &Result<Reply, RequestError>) -> Self {

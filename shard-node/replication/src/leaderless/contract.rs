@@ -12,7 +12,6 @@ use fulcrum_types::{
     Mono, NodeId, QuorumReceipt, ReadRequest, RequestError, Slot, SlotSet, StalenessBasis, WriteId, WriteRequest,
 };
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::time::Duration;
 
 /// Options of a core. Only [`Input::Alter`] changes them while the core runs.
@@ -141,24 +140,15 @@ pub enum BackgroundRead {
 }
 
 /// The core cannot continue. The runner must stop the replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     /// The store could not read. The runner knows the cause.
+    #[error("cannot read from the store")]
     Unreadable,
     /// A record of this table cannot be decoded.
+    #[error("cannot decode a record of the table {0:?}")]
     Damaged(Table),
 }
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Fault::Unreadable => f.write_str("cannot read from the store"),
-            Fault::Damaged(table) => write!(f, "cannot decode a record of the table {table:?}"),
-        }
-    }
-}
-
-impl std::error::Error for Fault {}
 
 /// Receives the records of a scan. It returns whether the scan continues.
 pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], Option<Bytes>) -> bool;

@@ -25,23 +25,13 @@ use std::collections::BTreeMap;
 const GET_BYTES: usize = 8 * 1024 * 1024;
 
 /// Why a read cannot continue.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
 enum ReadError {
     /// The client gets this error.
-    Rejection(RequestError),
+    Rejection(#[from] RequestError),
     /// The replica must stop.
-    Fault(Fault),
-}
-
-impl From<RequestError> for ReadError {
-    fn from(error: RequestError) -> Self {
-        Self::Rejection(error)
-    }
-}
-
-impl From<Fault> for ReadError {
-    fn from(fault: Fault) -> Self {
-        Self::Fault(fault)
-    }
+    Fault(#[from] Fault),
 }
 
 /// The reads that wait for peers or for the disk.
