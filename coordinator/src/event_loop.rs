@@ -5,7 +5,7 @@ use crate::event::Event;
 use crate::key_queues::SharedKeyQueues;
 use crate::timers::TICK;
 use fulcrum_os::Clock;
-use fulcrum_two_phase::{Coordinate, Effect, Input, KeyQueues, TwoPhase};
+use fulcrum_two_phase::{Effect, Input, KeyQueues, TwoPhase};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;

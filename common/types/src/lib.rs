@@ -46,6 +46,7 @@ pub mod error;
 pub mod heavy_hitters;
 pub mod in_doubt;
 mod invalid_input;
+mod invariant;
 pub mod mode;
 pub mod operation;
 pub mod query;
@@ -84,6 +85,7 @@ pub use entry::{Entry, LogPosition, Payload};
 pub use error::{ErrorAction, RequestError};
 pub use ids::*;
 pub use invalid_input::InvalidInput;
+pub use invariant::BrokenInvariant;
 pub use mode::{Conflicts, Feature, Fsync, Level, Mode};
 pub use operation::node_scan::{GroupPage, NodeScan, ScanSource, ScannedGroup};
 pub use operation::{

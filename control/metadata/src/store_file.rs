@@ -98,27 +98,17 @@ fn encode(cluster_id: &ClusterId, snapshot: &MetadataSnapshot) -> Vec<u8> {
 
 fn decode(path: &Path, content: &[u8]) -> Result<(ClusterId, MetadataSnapshot), StartError> {
     let invalid = || corrupt(path, "this release cannot decode it");
-    let FileContent { format, cluster_id, snapshot } = split(content).ok_or_else(invalid)?;
+    let end = content.iter().position(|byte| *byte == b'\n').ok_or_else(invalid)?;
+    let header = str::from_utf8(&content[..end]).map_err(|_| invalid())?;
+    let (format, cluster_id) = header.split_once(' ').ok_or_else(invalid)?;
+    let format: u32 = format.parse().map_err(|_| invalid())?;
     if format > FORMAT {
         return Err(StartError::NewerFormat { path: path.to_owned(), found: format, supported: FORMAT });
     }
 
     let cluster_id = ClusterId::new(cluster_id).map_err(|error| corrupt(path, error))?;
-    let snapshot = MetadataSnapshot::decode(snapshot).ok_or_else(invalid)?;
+    let snapshot = MetadataSnapshot::decode(&content[end + 1..]).ok_or_else(invalid)?;
     Ok((cluster_id, snapshot))
-}
-
-/// The fields of the file, before they are validated.
-struct FileContent<'a> {
-    format: u32,
-    cluster_id: &'a str,
-    snapshot: &'a [u8],
-}
-
-fn split(content: &[u8]) -> Option<FileContent<'_>> {
-    let end = content.iter().position(|byte| *byte == b'\n')?;
-    let (format, cluster_id) = std::str::from_utf8(&content[..end]).ok()?.split_once(' ')?;
-    Some(FileContent { format: format.parse().ok()?, cluster_id, snapshot: &content[end + 1..] })
 }
 
 fn corrupt(path: &Path, detail: impl ToString) -> StartError {

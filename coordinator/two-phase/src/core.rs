@@ -12,9 +12,7 @@
 mod invariants;
 
 use crate::context::{Context, Request, Subject};
-use crate::contract::{
-    BrokenInvariant, CallId, Coordinate, Effect, Input, Options, Plan, RequestId, Status, TransactionKey,
-};
+use crate::contract::{BrokenInvariant, CallId, Effect, Input, Options, Plan, RequestId, Status, TransactionKey};
 use crate::look_up::{Conclusion, PendingLookUp};
 use crate::outbox::PendingCall;
 use crate::reads::{MultiGroupRead, Reader};
@@ -269,8 +267,9 @@ impl TwoPhase {
     }
 }
 
-impl Coordinate for TwoPhase {
-    fn step(&mut self, now: Mono, input: Input, effects: &mut Vec<Effect>) {
+impl TwoPhase {
+    /// Handles one input and appends the resulting effects in order. `now` must never decrease.
+    pub fn step(&mut self, now: Mono, input: Input, effects: &mut Vec<Effect>) {
         debug_assert!(now >= self.context.now, "the clock moved back from {} to {now}", self.context.now);
         self.context.now = self.context.now.max(now);
         self.handle(input);
@@ -278,7 +277,9 @@ impl Coordinate for TwoPhase {
         self.context.outbox.drain_into(effects);
     }
 
-    fn status(&self) -> Status {
+    /// Returns what is in flight, for metrics.
+    #[must_use]
+    pub fn status(&self) -> Status {
         let mut status = Status { reading: self.reads.len() + self.look_ups.len(), ..Status::default() };
         for Transaction { attempt, stage } in self.transactions.values() {
             match stage {
@@ -293,7 +294,17 @@ impl Coordinate for TwoPhase {
         status
     }
 
-    fn check_invariants(&self) -> Result<(), BrokenInvariant> {
+    /// Checks every invariant that one coordinator can verify:
+    /// - Every open request belongs to exactly one transaction, read or lookup, and vice versa.
+    /// - Every open call belongs to a transaction, read or lookup. Every waiting operation has a call or a timer that
+    ///   advances it.
+    /// - The core requests a commit only after every other participant voted yes for the plan's fingerprint.
+    /// - Participants and clients receive an abort only if there is proof that the attempt cannot commit.
+    /// - No request is answered twice.
+    ///
+    /// # Errors
+    /// The description of the broken invariant.
+    pub fn check_invariants(&self) -> Result<(), BrokenInvariant> {
         invariants::check(self)
     }
 }

@@ -4,7 +4,7 @@
 //! "aborted" only if this attempt can never commit, because a participant has durably voted no. In all other cases the
 //! client receives `UNKNOWN`. If the coordinator crashes, the groups finish its transactions.
 //!
-//! **Protocol.** [`Coordinate::step`]`(now, input) -> effects` is the core's only entry point. For a [`Plan`] with
+//! **Protocol.** [`TwoPhase::step`]`(now, input) -> effects` is the core's only entry point. For a [`Plan`] with
 //! several parts, the core asks all participants to prepare, in the order of its [`Schedule`]. The transaction commits
 //! with the last yes. The core then answers the client and notifies the participants. A plan with one part takes a
 //! single call. A plan without writes and conditions is only validated. Every call can be repeated, because groups

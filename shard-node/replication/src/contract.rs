@@ -5,7 +5,6 @@
 pub(crate) mod body;
 mod effect;
 mod input;
-mod invariant;
 mod message;
 mod options;
 mod probation;
@@ -17,9 +16,9 @@ mod status;
 
 pub use body::Seal;
 pub use effect::{Divergence, Effect, LogChange, ProposalError, ReadAnswer, ReadError, ReadPermit};
+pub use fulcrum_types::BrokenInvariant;
+pub(crate) use fulcrum_types::ensure;
 pub use input::{CasId, CasOutcome, Input, Proposal, ProposalId, ReadId, ReadWanted, RestoredState};
-pub use invariant::BrokenInvariant;
-pub(crate) use invariant::ensure;
 pub use message::{Header, Message};
 pub use options::{Options, RETAIN_BYTES, SlowLimits, StallAllowance};
 pub(crate) use probation::Lapse;

@@ -127,15 +127,13 @@ impl Journal {
         let mut earlier = None;
         let mut last = checkpointed;
         let mut newest_file = 0;
-        for file in READ_ORDER {
-            while let Some(payload) = take_frame(&mut unread[file], last + 1, tag) {
-                if file != newest_file && last > checkpointed {
-                    earlier = Some((std::mem::take(&mut changes), last));
-                }
-                decode(payload, &mut changes).map_err(|_| directory.undecodable(FILES[file]))?;
-                last += 1;
-                newest_file = file;
+        for (file, payload) in take_frames(&mut unread, checkpointed, tag) {
+            if file != newest_file && last > checkpointed {
+                earlier = Some((std::mem::take(&mut changes), last));
             }
+            decode(payload, &mut changes).map_err(|_| directory.undecodable(FILES[file]))?;
+            last += 1;
+            newest_file = file;
         }
 
         // The watermark or a later header can prove that an unreadable batch was acknowledged.
@@ -172,12 +170,8 @@ impl Journal {
     /// [`Journal::recover`].
     pub(super) fn inspect(directory: &Directory, checkpointed: u64) -> Result<(), StorageError> {
         let mut unread = FILES.map(|name| Bytes::from(os().read(&directory.file(name)).unwrap_or_default()));
-        let mut last = checkpointed;
-        for file in READ_ORDER {
-            while let Some(payload) = take_frame(&mut unread[file], last + 1, directory.tag()) {
-                decode(payload, &mut Batch::default()).map_err(|_| directory.undecodable(FILES[file]))?;
-                last += 1;
-            }
+        for (file, payload) in take_frames(&mut unread, checkpointed, directory.tag()) {
+            decode(payload, &mut Batch::default()).map_err(|_| directory.undecodable(FILES[file]))?;
         }
         Ok(())
     }
@@ -199,14 +193,9 @@ impl Journal {
         let (second, second_bytes) = JournalFile::read(directory, FILES[1]).map_err(failed)?;
         let mut files = [first, second];
         let mut unread = [first_bytes, second_bytes];
-        let mut last = checkpointed;
-        let mut newest_file = 0;
-        for file in READ_ORDER {
-            while take_frame(&mut unread[file], last + 1, tag).is_some() {
-                last += 1;
-                newest_file = file;
-            }
-        }
+        let frames = take_frames(&mut unread, checkpointed, tag);
+        let last = checkpointed + frames.len() as u64;
+        let newest_file = frames.last().map_or(0, |(file, _)| *file);
 
         // Keep the unreadable rest of both files for the operator.
         for ((file, rest), name) in files.iter_mut().zip(&unread).zip(FILES) {
@@ -467,6 +456,17 @@ fn take_frame(bytes: &mut Bytes, number: u64, tag: u64) -> Option<Bytes> {
         return None;
     }
     Some(bytes.split_to(end).slice(HEADER_BYTES..))
+}
+
+/// Takes the readable batches after batch `checkpointed` from both files. Returns their files and payloads, in order.
+fn take_frames(unread: &mut [Bytes; 2], checkpointed: u64, tag: u64) -> Vec<(usize, Bytes)> {
+    let mut frames = Vec::new();
+    for file in READ_ORDER {
+        while let Some(payload) = take_frame(&mut unread[file], checkpointed + 1 + frames.len() as u64, tag) {
+            frames.push((file, payload));
+        }
+    }
+    frames
 }
 
 /// Whether the unread `rest` of a file holds no trace of a batch after batch `last`. It then begins with an end marker

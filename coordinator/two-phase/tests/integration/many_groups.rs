@@ -3,7 +3,7 @@
 use crate::world::receipt;
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
 use fulcrum_placement::AddKeyspace;
-use fulcrum_two_phase::{Coordinate, Effect, Input, Options, Reply, RequestId, TwoPhase, plan};
+use fulcrum_two_phase::{Effect, Input, Options, Reply, RequestId, TwoPhase, plan};
 use fulcrum_types::*;
 use std::time::Duration;
 

@@ -54,7 +54,7 @@ use crate::world::{Flight, Request, Source, World, show};
 use bytes::Bytes;
 use fulcrum_node::state_machine::TransactionRecord;
 use fulcrum_test_support::golden;
-use fulcrum_two_phase::{Coordinate, Input, Plan, PlannedPart, PlannedRange, PlannedRead, RequestId, Schedule};
+use fulcrum_two_phase::{Input, Plan, PlannedPart, PlannedRange, PlannedRead, RequestId, Schedule};
 use fulcrum_types::{
     AbortCause, ClusterVersion, Condition, Direction, Fingerprint, KeyCondition, KeyRange, KeyWrite, MapVersion,
     Mutation, Part, Priority, RangeQuery, ReadCheck, RequestError, Slot, SlotSet, TransactionId, Version,

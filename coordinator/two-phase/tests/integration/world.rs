@@ -11,7 +11,7 @@ pub mod whole_read;
 
 use cut::{CutOutput, RunningCut};
 use fulcrum_two_phase::cut::CutAttempt;
-use fulcrum_two_phase::{CallId, Coordinate, Effect, Input, Observation, Options, Reply, RequestId, TwoPhase};
+use fulcrum_two_phase::{CallId, Effect, Input, Observation, Options, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
     Answered, ClusterVersion, Epoch, Index, Level, MapVersion, Mode, Mono, NodeId, Receipt, RequestError, Role,
     StalenessBasis, TransactionId, TransactionOperation,

@@ -1,6 +1,6 @@
 //! Options of a core: the part of the configuration that replication needs.
 
-use super::invariant::{BrokenInvariant, ensure};
+use super::{BrokenInvariant, ensure};
 use fulcrum_types::{GroupId, Mode, ModeChange, NodeId};
 use std::time::Duration;
 

@@ -9,7 +9,7 @@ use fulcrum_node::NodeSettings;
 use fulcrum_node::event::{Event, Output, RequestId};
 use fulcrum_node::simulation::{Cluster, Environment};
 use fulcrum_placement::AddKeyspace;
-use fulcrum_two_phase::{CallId, Coordinate, Effect, Input, Options, Reply, TwoPhase};
+use fulcrum_two_phase::{CallId, Effect, Input, Options, Reply, TwoPhase};
 use fulcrum_types::{
     Answer, ConfigVersion, GroupConfiguration, GroupId, GroupRequest, MapVersion, Mode, Mono, NodeId, Now, Operation,
     codec,

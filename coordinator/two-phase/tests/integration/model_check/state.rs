@@ -13,7 +13,7 @@ use crate::world::shared::hash;
 use crate::world::{Flight, Request, Source, World, show};
 use fulcrum_test_support::golden::Script as _;
 use fulcrum_test_support::search::Model;
-use fulcrum_two_phase::{Coordinate, Input, Reply, Status};
+use fulcrum_two_phase::{Input, Reply, Status};
 use fulcrum_types::{Answer, RequestError, TransactionAnswer, TransactionId, TransactionOperation, TransactionState};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;

@@ -6,7 +6,7 @@ mod ranges;
 
 use super::{ClientResult, Request, World};
 use bytes::Bytes;
-use fulcrum_two_phase::{Coordinate, Input, Plan, Reply, Status};
+use fulcrum_two_phase::{Input, Plan, Reply, Status};
 use fulcrum_types::{
     CommittedPart, Condition, Fingerprint, Participant, Receipt, RequestError, TransactionId, Version, VersionedValue,
 };

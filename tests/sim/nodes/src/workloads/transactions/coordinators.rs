@@ -16,8 +16,8 @@ use crate::world::{SimulationEvent, World};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_routing_policy::local_reads::transaction_allows;
 use fulcrum_two_phase::{
-    Coordinate, Effect, HashedKey, Input, InternalAttempts, KeyQueues, Observation, Options, Reply, RequestId,
-    Schedule, Status, Ticket, TwoPhase, plan,
+    Effect, HashedKey, Input, InternalAttempts, KeyQueues, Observation, Options, Reply, RequestId, Schedule, Status,
+    Ticket, TwoPhase, plan,
 };
 use fulcrum_types::{ClusterVersion, CommitRequest, Mono, Operation, RequestError, TransactionId};
 use std::collections::BTreeMap;
@@ -91,7 +91,7 @@ impl Coordinator {
 
     /// Returns the work in flight, if the coordinator is running.
     pub(super) fn status(&self) -> Option<Status> {
-        self.core.as_ref().map(Coordinate::status)
+        self.core.as_ref().map(TwoPhase::status)
     }
 
     /// Returns whether the coordinator is running and has no work in flight.

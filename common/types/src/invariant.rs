@@ -3,14 +3,14 @@
 /// Describes an invariant that does not hold.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct BrokenInvariant(pub(crate) String);
+pub struct BrokenInvariant(pub String);
 
 /// Returns a [`BrokenInvariant`] with this message unless the condition holds.
+#[macro_export]
 macro_rules! ensure {
     ($holds:expr, $($message:tt)+) => {
         if !$holds {
-            return Err($crate::contract::BrokenInvariant(format!($($message)+)));
+            return Err($crate::BrokenInvariant(format!($($message)+)));
         }
     };
 }
-pub(crate) use ensure;
