@@ -105,8 +105,8 @@ pub use time::{Mono, Now, ReplicatedTime};
 pub use trace::TraceContext;
 pub use traffic::{Rate, Traffic};
 pub use transaction::{
-    AbortCause, Close, CommittedPart, Decision, Fingerprint, IntentSeen, KeyCondition, KeyWrite, Observations,
-    Observed, Part, Participant, Pending, PlanDigest, PlanOutline, PrepareRequest, Priority, Purpose, ReadCheck,
+    AbortCause, Close, CommittedPart, Decision, Fingerprint, IntentSeen, KeyCondition, KeyWrite, LockPurpose,
+    Observations, Observed, Part, Participant, Pending, PlanDigest, PlanOutline, PrepareRequest, Priority, ReadCheck,
     Reservation, Resolution, Resolved, Tally, Transact, TransactionAnswer, TransactionId, TransactionInfo,
     TransactionOperation, TransactionState, Validation, Vote,
 };

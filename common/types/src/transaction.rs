@@ -7,6 +7,17 @@
 //! A transaction with several parts uses two-phase commit. Each group receives a [`PrepareRequest`] and returns a
 //! [`Vote`]. The last yes vote is the commit point. Afterwards each participant receives a [`Resolution`]. Without the
 //! coordinator, a [`Tally`] finds the decision. `docs/design/transactions.md` lists the effects of each command.
+//!
+//! These types name how a transaction ends. Each has cases that the others cannot express:
+//!
+//! | type | says | unlike the others |
+//! | --- | --- | --- |
+//! | [`Decision`] | what all votes have decided | is final, and stored in logs |
+//! | [`TransactionState`] | what one group knows | can be undecided, with the plan and the version of its vote |
+//! | [`CutVerdict`](crate::CutVerdict) | how one group had voted before its pause | counts a later commit as none |
+//! | [`TransactionOutcome`](crate::TransactionOutcome) | what a client's lookup finds | has no plans or fingerprints |
+//! | [`CommitOutcome`](crate::CommitOutcome) | what a commit returns | names keys. An abort is an error instead |
+//! | `Ending` of the coordinator | how one commit request ended, for metrics | can be unknown, refused or cancelled |
 
 mod decision;
 mod internal_attempt;
@@ -16,7 +27,7 @@ mod reservation;
 mod tally;
 
 pub use decision::{Decision, Resolution};
-pub use purpose::{PlanDigest, Purpose};
+pub use purpose::{LockPurpose, PlanDigest};
 pub use reservation::Reservation;
 pub use tally::{PlanOutline, Tally};
 
@@ -211,7 +222,7 @@ pub struct PrepareRequest {
     pub home: Participant,
     /// Whether it asks for a vote or for read locks.
     #[serde(rename = "participants")]
-    pub purpose: Purpose,
+    pub purpose: LockPurpose,
     /// The newest position of this group that the client has seen.
     pub seen: Option<LogPosition>,
     /// Yes votes of all other participants, in participant order. Empty unless the recipient is the home group and

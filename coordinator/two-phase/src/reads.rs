@@ -36,7 +36,7 @@ const FAILED_VALIDATIONS_MAX: u32 = 4;
 #[derive(Clone, Debug)]
 pub(crate) struct MultiGroupRead {
     id: TransactionId,
-    purpose: Purpose,
+    purpose: ReadGoal,
     pub(crate) parts: Vec<ReadPart>,
     /// The ranges whose first round is incomplete, by their numbers.
     ranges: BTreeMap<usize, RangeMerge>,
@@ -51,7 +51,7 @@ pub(crate) struct MultiGroupRead {
 
 /// What the client wants to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum ReadGoal {
     /// Values. With `consistent`, they must come from one consistent snapshot.
     Values { consistent: bool },
     /// Whether the client's earlier reads form one consistent snapshot.
@@ -131,12 +131,12 @@ impl MultiGroupRead {
             ..ReadPart::default()
         };
         let parts = parts.into_iter().map(part).collect();
-        Self::new(id, Purpose::Values { consistent }, parts, now)
+        Self::new(id, ReadGoal::Values { consistent }, parts, now)
     }
 
     pub(crate) fn of_commit(plan: Plan, now: Mono) -> Self {
         let parts = plan.parts.into_iter().map(ReadPart::validating).collect();
-        Self::new(plan.id, Purpose::Validity, parts, now)
+        Self::new(plan.id, ReadGoal::Validity, parts, now)
     }
 
     /// Creates the validation of a transaction's reads after its condition failed in another group. Versions never
@@ -149,11 +149,11 @@ impl MultiGroupRead {
         now: Mono,
     ) -> Self {
         let parts = reads.into_iter().map(ReadPart::validating).collect();
-        let read = Self::new(id, Purpose::FailedCondition(Box::new(failed)), parts, now);
+        let read = Self::new(id, ReadGoal::FailedCondition(Box::new(failed)), parts, now);
         Self { began, ..read }
     }
 
-    fn new(id: TransactionId, purpose: Purpose, parts: Vec<ReadPart>, now: Mono) -> Self {
+    fn new(id: TransactionId, purpose: ReadGoal, parts: Vec<ReadPart>, now: Mono) -> Self {
         Self {
             id,
             purpose,
@@ -191,12 +191,12 @@ impl MultiGroupRead {
     fn take_response(&mut self) -> Result<Reply, RequestError> {
         let receipts = self.parts.iter_mut().filter_map(|part| part.receipt.take()).collect();
         match &self.purpose {
-            Purpose::Values { .. } => {
+            ReadGoal::Values { .. } => {
                 let parts = self.parts.iter_mut().map(|part| std::mem::take(&mut part.values)).collect();
                 Ok(Reply::Values { parts, receipts })
             }
-            Purpose::Validity => Ok(Reply::Committed { parts: Vec::new(), receipts, rounds: 0 }),
-            Purpose::FailedCondition(failed) => failed.reply.clone(),
+            ReadGoal::Validity => Ok(Reply::Committed { parts: Vec::new(), receipts, rounds: 0 }),
+            ReadGoal::FailedCondition(failed) => failed.reply.clone(),
         }
     }
 
@@ -214,8 +214,8 @@ impl MultiGroupRead {
     /// group answered in one response, without finding intents.
     fn needs_one_round(&self) -> bool {
         match (&self.purpose, self.parts.as_slice()) {
-            (Purpose::Values { consistent: false }, _) => true,
-            (Purpose::Values { .. }, [only]) => !only.values.met_intents && only.responses == 1,
+            (ReadGoal::Values { consistent: false }, _) => true,
+            (ReadGoal::Values { .. }, [only]) => !only.values.met_intents && only.responses == 1,
             _ => false,
         }
     }
@@ -304,7 +304,7 @@ pub(crate) struct Reader<'a> {
 
 impl Reader<'_> {
     pub(crate) fn begin_read(&mut self, request: RequestId, mut read: MultiGroupRead) {
-        if matches!(read.purpose, Purpose::Values { .. }) {
+        if matches!(read.purpose, ReadGoal::Values { .. }) {
             read.begin_round(Round::Read, self.context.options.read_bytes_max);
         }
         self.reads.insert(request, read);
@@ -430,7 +430,7 @@ impl Reader<'_> {
     /// Handles a failed validation: a value has changed, so the reads do not form a consistent snapshot.
     fn on_invalidated(&mut self, request: RequestId, index: usize, cause: AbortCause) {
         let Some(read) = self.reads.get_mut(&request) else { return };
-        let can_restart = matches!(read.purpose, Purpose::Values { .. });
+        let can_restart = matches!(read.purpose, ReadGoal::Values { .. });
         if !can_restart || read.is_starving(index) {
             return self.abort_read(request, cause);
         }
@@ -463,10 +463,10 @@ impl Reader<'_> {
         let id = read.id;
         let took = self.context.now.since(read.began);
         match &read.purpose {
-            Purpose::Values { .. } => {}
+            ReadGoal::Values { .. } => {}
             // The caller plans the commit again, so it has not ended.
-            Purpose::Validity if matches!(result, Err(RequestError::WrongGroup { .. })) => {}
-            Purpose::Validity => {
+            ReadGoal::Validity if matches!(result, Err(RequestError::WrongGroup { .. })) => {}
+            ReadGoal::Validity => {
                 self.context.outbox.observe(Observation::Ended {
                     id,
                     how: Ending::of(&result),
@@ -475,7 +475,7 @@ impl Reader<'_> {
                     took,
                 });
             }
-            Purpose::FailedCondition(failed) => {
+            ReadGoal::FailedCondition(failed) => {
                 result = end_of_failed_condition(id, result, read.refused_by);
                 self.context.outbox.observe(Observation::Ended {
                     id,

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use fulcrum_keys::text::show_key;
 use fulcrum_node::ReplicaView;
 use fulcrum_replication::Message;
-use fulcrum_replication::leaderless::{self, Outline, Purpose, VisibleValue};
+use fulcrum_replication::leaderless::{self, BodyKind, Outline, VisibleValue};
 use fulcrum_replication::ordered::Body;
 use fulcrum_types::{
     Answer, Answered, Command, Decision, Entry, Epoch, GroupConfiguration, KeyWrite, LogPosition, Mutation, Operation,
@@ -188,13 +188,13 @@ fn outline(body: &Outline) -> Content {
     // A request and its response have the same id, by which the recorder pairs them.
     let awaits = body.id.map_or(Pairing::None, Pairing::Awaits);
     let answers = body.id.map_or(Pairing::None, Pairing::Answers);
-    let (kind, pairing) = match body.purpose {
-        Purpose::Store => (Kind::Store, awaits),
-        Purpose::Stored => (Kind::Acknowledge, answers),
-        Purpose::Get => (Kind::Read, awaits),
-        Purpose::Got => (Kind::Reply, answers),
-        Purpose::Repair => (Kind::Repair, Pairing::None),
-        Purpose::Compare => return heartbeat(),
+    let (kind, pairing) = match body.kind {
+        BodyKind::Store => (Kind::Store, awaits),
+        BodyKind::Stored => (Kind::Acknowledge, answers),
+        BodyKind::Get => (Kind::Read, awaits),
+        BodyKind::Got => (Kind::Reply, answers),
+        BodyKind::Repair => (Kind::Repair, Pairing::None),
+        BodyKind::Compare => return heartbeat(),
     };
 
     // A body without keys counts as background traffic.
@@ -206,7 +206,7 @@ fn outline(body: &Outline) -> Content {
     Content {
         traffic: if body.keys.is_empty() { Traffic::Workload } else { described.traffic },
         values: dotted_values(&body.keys),
-        is_read: matches!(body.purpose, Purpose::Get | Purpose::Got),
+        is_read: matches!(body.kind, BodyKind::Get | BodyKind::Got),
         pairing,
         ..described
     }

@@ -72,5 +72,5 @@ pub use context::context_entries;
 pub use contract::*;
 pub use memory::MemoryStore;
 pub use object::{Object, VisibleValue};
-pub use outline::{Outline, Purpose};
+pub use outline::{BodyKind, Outline};
 pub use state::ClearedState;

@@ -72,7 +72,7 @@ fn prepare() -> TransactionOperation {
         priority: Priority(id),
         fingerprint: Fingerprint(7),
         home,
-        purpose: Purpose::Vote(vec![Participant::new(KeyspaceId(1), GroupId(1)), home]),
+        purpose: LockPurpose::Vote(vec![Participant::new(KeyspaceId(1), GroupId(1)), home]),
         seen: None,
         votes: vec![],
         is_limited: false,

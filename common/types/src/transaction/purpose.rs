@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 /// Its format is a list of groups, whose length selects the variant. A digest follows an empty list, which cluster
 /// version 1 never writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum LockPurpose {
     /// Read locks in this group. The group checks no reads, and the locks always end with an abort. No result depends
     /// on them, so the group can release them without a coordinator.
     ReadLocks(Participant),
@@ -34,7 +34,7 @@ impl PlanDigest {
     }
 }
 
-impl Purpose {
+impl LockPurpose {
     /// Whether the locks are read locks.
     #[must_use]
     pub const fn is_read_locks(&self) -> bool {
@@ -63,7 +63,7 @@ impl Purpose {
     }
 }
 
-impl Serialize for Purpose {
+impl Serialize for LockPurpose {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::VoteByDigest(digest) => (self.participants(), digest).serialize(to),
@@ -72,27 +72,27 @@ impl Serialize for Purpose {
     }
 }
 
-impl<'de> Deserialize<'de> for Purpose {
+impl<'de> Deserialize<'de> for LockPurpose {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_tuple(2, PurposeVisitor)
+        from.deserialize_tuple(2, LockPurposeVisitor)
     }
 }
 
-struct PurposeVisitor;
+struct LockPurposeVisitor;
 
-impl<'de> Visitor<'de> for PurposeVisitor {
-    type Value = Purpose;
+impl<'de> Visitor<'de> for LockPurposeVisitor {
+    type Value = LockPurpose;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a list of groups, or an empty list and a digest")
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<Purpose, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<LockPurpose, A::Error> {
         let groups: Vec<Participant> = fields.next_element()?.ok_or_else(|| Error::invalid_length(0, &self))?;
         match groups[..] {
-            [] => fields.next_element()?.map(Purpose::VoteByDigest).ok_or_else(|| Error::invalid_length(1, &self)),
-            [group] => Ok(Purpose::ReadLocks(group)),
-            _ => Ok(Purpose::Vote(groups)),
+            [] => fields.next_element()?.map(LockPurpose::VoteByDigest).ok_or_else(|| Error::invalid_length(1, &self)),
+            [group] => Ok(LockPurpose::ReadLocks(group)),
+            _ => Ok(LockPurpose::Vote(groups)),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Coordinators, participants in doubt, reads and lookups all count votes in this way. They ask the home group first.
 //! Its state is the result, unless it is prepared. The votes of the other participants then decide.
 
-use super::{AbortCause, CommittedPart, Decision, Fingerprint, Participant, Purpose, TransactionState};
+use super::{AbortCause, CommittedPart, Decision, Fingerprint, LockPurpose, Participant, TransactionState};
 use crate::Version;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ pub struct PlanOutline {
     pub home: Participant,
     /// Names the participants. Together with the contents, they determine the keys of each one.
     #[serde(rename = "participants")]
-    pub purpose: Purpose,
+    pub purpose: LockPurpose,
 }
 
 impl PlanOutline {
@@ -123,7 +123,7 @@ impl Tally {
         }
 
         // Without a list of participants, the home group has voted for another transaction or another plan.
-        let listed = self.plan.as_ref().filter(|plan| !matches!(plan.purpose, Purpose::VoteByDigest(_)));
+        let listed = self.plan.as_ref().filter(|plan| !matches!(plan.purpose, LockPurpose::VoteByDigest(_)));
         let Some(plan) = listed else { return Some(abort_by(self.home, at_home)) };
 
         // Read locks never commit.

@@ -25,7 +25,7 @@ fn decisions_are_served_below_min_in_sync_and_commits_are_not() {
         priority: Priority(id),
         fingerprint: Fingerprint(1),
         home,
-        purpose: Purpose::Vote(vec![home, Participant::new(1, 2)]),
+        purpose: LockPurpose::Vote(vec![home, Participant::new(1, 2)]),
         seen: None,
         votes: Vec::new(),
         part: Part::default(),

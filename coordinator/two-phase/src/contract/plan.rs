@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Decision, Fingerprint, LogPosition, Mutation, Observed, Part, Participant, PrepareRequest, Priority,
-    Purpose, RangeCheck, RangeQuery, Reservation, Resolution, Slot, TransactionId, TransactionOperation,
+    AbortCause, Decision, Fingerprint, LockPurpose, LogPosition, Mutation, Observed, Part, Participant, PrepareRequest,
+    Priority, RangeCheck, RangeQuery, Reservation, Resolution, Slot, TransactionId, TransactionOperation,
 };
 
 /// A transaction to commit.
@@ -116,7 +116,7 @@ impl PlannedRead {
             priority,
             fingerprint: Fingerprint::READ_LOCKS,
             home: self.participant,
-            purpose: Purpose::ReadLocks(self.participant),
+            purpose: LockPurpose::ReadLocks(self.participant),
             seen: None,
             votes: Vec::new(),
             part,

@@ -21,7 +21,7 @@ use crate::reads::{FailedCondition, MultiGroupRead, Reader};
 use crate::responses::{GroupResponse, is_final, record_retry_reason, unexpected_response};
 use crate::timers::{Timer, Wait};
 use fulcrum_types::{
-    AbortCause, CommittedPart, GroupId, Mono, PlanDigest, PlanOutline, PrepareRequest, Priority, Purpose, Receipt,
+    AbortCause, CommittedPart, GroupId, LockPurpose, Mono, PlanDigest, PlanOutline, PrepareRequest, Priority, Receipt,
     RequestError, Tally, Transact, TransactionAnswer, TransactionOperation, TransactionState, Version, Vote,
 };
 
@@ -30,7 +30,7 @@ use fulcrum_types::{
 pub(crate) struct Voting {
     priority: Priority,
     /// How the first prepares name the participants. A home group that votes last always gets their list.
-    purpose: Purpose,
+    purpose: LockPurpose,
     pub(crate) voters: Vec<Voter>,
     /// The part of the home group, if it votes after the others.
     pub(crate) last_part: Option<usize>,
@@ -74,8 +74,8 @@ impl Voting {
         let last_part = plan.parts.iter().position(|planned| home_votes_last && planned.participant == plan.home);
         let voters = plan.parts.into_iter().map(Voter::new).collect();
         let purpose = match step.attempt.schedule {
-            Schedule::HomeLastByDigest => Purpose::VoteByDigest(PlanDigest::of(&step.attempt.participants)),
-            Schedule::HomeLast | Schedule::Parallel => Purpose::Vote(step.attempt.participants.clone()),
+            Schedule::HomeLastByDigest => LockPurpose::VoteByDigest(PlanDigest::of(&step.attempt.participants)),
+            Schedule::HomeLast | Schedule::Parallel => LockPurpose::Vote(step.attempt.participants.clone()),
         };
         let mut voting = Self { priority: plan.priority, purpose, voters, last_part, deciding_since: None, until };
         for part in (0..voting.voters.len()).filter(|part| last_part != Some(*part)) {
@@ -109,7 +109,7 @@ impl Voting {
     fn operation(&self, attempt: &Attempt, part: usize) -> TransactionOperation {
         // The last request carries the other votes, so that its own vote is the decision.
         let (purpose, votes) = if self.last_part == Some(part) {
-            (Purpose::Vote(attempt.participants.clone()), self.yes_votes().collect())
+            (LockPurpose::Vote(attempt.participants.clone()), self.yes_votes().collect())
         } else {
             (self.purpose.clone(), Vec::new())
         };

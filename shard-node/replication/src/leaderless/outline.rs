@@ -8,7 +8,7 @@ use fulcrum_types::{Conflicts, codec};
 
 /// What one body of a message does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum BodyKind {
     /// Passes new writes to a peer.
     Store,
     /// Acknowledges them.
@@ -27,7 +27,7 @@ pub enum Purpose {
 #[derive(Clone, Debug)]
 pub struct Outline {
     /// What the body does.
-    pub purpose: Purpose,
+    pub kind: BodyKind,
     /// The number that a request and its response share.
     pub id: Option<u64>,
     /// The keys that the body names, with the values that it carries.
@@ -55,22 +55,22 @@ fn outline(body: Body) -> Outline {
     match body {
         // A `Store` without an id expects no response, so it is a repair.
         Body::Store { id: None, objects } | Body::Pulled { objects, .. } => {
-            Outline { purpose: Purpose::Repair, id: None, keys: values(objects) }
+            Outline { kind: BodyKind::Repair, id: None, keys: values(objects) }
         }
-        Body::Store { id, objects } => Outline { purpose: Purpose::Store, id, keys: values(objects) },
-        Body::Stored { id, .. } => Outline { purpose: Purpose::Stored, id: Some(id), keys: Vec::new() },
+        Body::Store { id, objects } => Outline { kind: BodyKind::Store, id, keys: values(objects) },
+        Body::Stored { id, .. } => Outline { kind: BodyKind::Stored, id: Some(id), keys: Vec::new() },
         Body::Get { id, keys, .. } => {
             let keys = keys.into_iter().map(|(key, _)| (key, Vec::new())).collect();
-            Outline { purpose: Purpose::Get, id: Some(id), keys }
+            Outline { kind: BodyKind::Get, id: Some(id), keys }
         }
-        Body::Got(page) => Outline { purpose: Purpose::Got, id: Some(page.id), keys: values(page.objects) },
-        Body::Fetched(page) => Outline { purpose: Purpose::Repair, id: None, keys: values(page.objects) },
+        Body::Got(page) => Outline { kind: BodyKind::Got, id: Some(page.id), keys: values(page.objects) },
+        Body::Fetched(page) => Outline { kind: BodyKind::Repair, id: None, keys: values(page.objects) },
         Body::Fetch(_)
         | Body::Probe(_)
         | Body::Report(_)
         | Body::Pull { .. }
         | Body::Inquire { .. }
-        | Body::Known(_) => Outline { purpose: Purpose::Compare, id: None, keys: Vec::new() },
+        | Body::Known(_) => Outline { kind: BodyKind::Compare, id: None, keys: Vec::new() },
     }
 }
 

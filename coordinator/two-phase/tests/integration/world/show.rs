@@ -4,8 +4,9 @@ use super::replica::Operation;
 use super::{ClientResult, Output, Source};
 use fulcrum_two_phase::{Observation, Reply};
 use fulcrum_types::{
-    AbortCause, Answer, CommittedPart, CutAnswer, CutStep, CutVerdict, Decision, Observations, Purpose, RequestError,
-    Resolution, Resolved, TransactionAnswer, TransactionId, TransactionOperation, TransactionState, Validation, Vote,
+    AbortCause, Answer, CommittedPart, CutAnswer, CutStep, CutVerdict, Decision, LockPurpose, Observations,
+    RequestError, Resolution, Resolved, TransactionAnswer, TransactionId, TransactionOperation, TransactionState,
+    Validation, Vote,
 };
 
 pub fn group(number: u64) -> String {
@@ -82,7 +83,7 @@ fn transaction_operation(operation: &TransactionOperation) -> String {
         TransactionOperation::Prepare(prepare) if prepare.decides() => {
             format!("commit {} with {}", id(prepare.id), parts(&prepare.votes))
         }
-        TransactionOperation::Prepare(prepare) if matches!(prepare.purpose, Purpose::VoteByDigest(_)) => {
+        TransactionOperation::Prepare(prepare) if matches!(prepare.purpose, LockPurpose::VoteByDigest(_)) => {
             format!("prepare {} by digest", id(prepare.id))
         }
         TransactionOperation::Prepare(prepare) => format!("prepare {}", id(prepare.id)),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fulcrum_cluster::key::{validate_key, validate_range, validate_range_count, validate_range_rows, validate_value};
 use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
 use fulcrum_types::{
-    Close, ClusterVersion, Condition, KeyRange, Mutation, Now, Part, PrepareRequest, Purpose, RangeCheck,
+    Close, ClusterVersion, Condition, KeyRange, LockPurpose, Mutation, Now, Part, PrepareRequest, RangeCheck,
     ReplicatedTime, RequestError, SlotSet, TransactionId, TransactionOperation,
 };
 use std::collections::BTreeSet;
@@ -158,8 +158,8 @@ impl LocalReplica {
     /// Checks the participants, the votes and this group's part.
     fn check_prepare(&self, node: &NodeContext, request: &PrepareRequest) -> Result<(), RequestError> {
         match request.purpose {
-            Purpose::VoteByDigest(_) => self.check_digest(node, request)?,
-            Purpose::ReadLocks(_) | Purpose::Vote(_) => self.check_participants(request)?,
+            LockPurpose::VoteByDigest(_) => self.check_digest(node, request)?,
+            LockPurpose::ReadLocks(_) | LockPurpose::Vote(_) => self.check_participants(request)?,
         }
         self.check_votes(request)?;
         self.check_part(node, &request.part)?;
@@ -203,11 +203,13 @@ impl LocalReplica {
         let here = self.as_participant();
         let voters = request.votes.iter().map(|vote| vote.participant);
         let has_expected_votes = match &request.purpose {
-            Purpose::ReadLocks(_) => !request.decides() && request.part.writes.is_empty(),
-            Purpose::VoteByDigest(_) => !request.decides(),
-            Purpose::Vote(_) if request.home != here => !request.decides(),
-            Purpose::Vote(all) if request.decides() => voters.eq(all.iter().copied().filter(|other| *other != here)),
-            Purpose::Vote(all) => (2..=PrepareRequest::PARALLEL_MAX).contains(&all.len()),
+            LockPurpose::ReadLocks(_) => !request.decides() && request.part.writes.is_empty(),
+            LockPurpose::VoteByDigest(_) => !request.decides(),
+            LockPurpose::Vote(_) if request.home != here => !request.decides(),
+            LockPurpose::Vote(all) if request.decides() => {
+                voters.eq(all.iter().copied().filter(|other| *other != here))
+            }
+            LockPurpose::Vote(all) => (2..=PrepareRequest::PARALLEL_MAX).contains(&all.len()),
         };
         if has_expected_votes {
             return Ok(());

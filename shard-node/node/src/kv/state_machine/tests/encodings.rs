@@ -13,7 +13,9 @@ use fulcrum_replication::Message;
 use fulcrum_replication::contract::{Divergence, HardState};
 use fulcrum_storage::{Applied, EpochNeverLed, LogBase, Opening};
 use fulcrum_test_support::encodings::{Encodings, check_decoder};
-use fulcrum_types::{Answered, Command, GroupRequest, Participant, PlanDigest, Purpose, RequestError, Version, codec};
+use fulcrum_types::{
+    Answered, Command, GroupRequest, LockPurpose, Participant, PlanDigest, RequestError, Version, codec,
+};
 
 #[test]
 fn encodings_match_the_golden_file() {
@@ -46,17 +48,17 @@ fn encodings_match_the_golden_file() {
 #[test]
 fn each_purpose_of_a_prepare_keeps_its_bytes() {
     let groups = [Participant::new(1, 2), Participant::new(3, 4)];
-    let digest = Purpose::VoteByDigest(PlanDigest::of(&groups));
-    assert_eq!(codec::encode(&Purpose::ReadLocks(groups[0])), &[1, 1, 2][..]);
-    assert_eq!(codec::encode(&Purpose::Vote(groups.into())), &[2, 1, 2, 3, 4][..]);
+    let digest = LockPurpose::VoteByDigest(PlanDigest::of(&groups));
+    assert_eq!(codec::encode(&LockPurpose::ReadLocks(groups[0])), &[1, 1, 2][..]);
+    assert_eq!(codec::encode(&LockPurpose::Vote(groups.into())), &[2, 1, 2, 3, 4][..]);
     Encodings::default()
         .with_bytes("Purpose::VoteByDigest", &codec::encode(&digest))
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "plan_digest");
 
-    for purpose in [Purpose::ReadLocks(groups[0]), Purpose::Vote(groups.into()), digest] {
+    for purpose in [LockPurpose::ReadLocks(groups[0]), LockPurpose::Vote(groups.into()), digest] {
         let bytes = codec::encode(&purpose);
         assert_eq!(codec::decode(&bytes), Ok(purpose));
-        check_decoder(&bytes, |bytes| codec::decode::<Purpose>(bytes).is_ok());
+        check_decoder(&bytes, |bytes| codec::decode::<LockPurpose>(bytes).is_ok());
     }
 }
 

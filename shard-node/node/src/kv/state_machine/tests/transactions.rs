@@ -13,8 +13,8 @@ mod records;
 use super::*;
 use crate::kv::state_machine::{Command, TransactionEvent};
 use fulcrum_types::{
-    AbortCause, Close, CommittedPart, Decision, Fingerprint, KeyCondition, KeyWrite, Part, Participant, PlanOutline,
-    PrepareRequest, Priority, Purpose, ReadCheck, Resolution, Resolved, Transact, TransactionAnswer, TransactionId,
+    AbortCause, Close, CommittedPart, Decision, Fingerprint, KeyCondition, KeyWrite, LockPurpose, Part, Participant,
+    PlanOutline, PrepareRequest, Priority, ReadCheck, Resolution, Resolved, Transact, TransactionAnswer, TransactionId,
     TransactionState, Vote,
 };
 
@@ -87,7 +87,7 @@ pub(super) fn prepare_at(id: TransactionId, home: Participant, wanted: Wanted) -
         priority: Priority(id),
         fingerprint: fingerprint(id),
         home,
-        purpose: Purpose::Vote(vec![here(), elsewhere()]),
+        purpose: LockPurpose::Vote(vec![here(), elsewhere()]),
         seen: None,
         votes: if home == here() { vec![yes(elsewhere(), 5)] } else { Vec::new() },
         part: wanted.0,
@@ -212,7 +212,7 @@ fn reported_state(state: TransactionState) -> ApplyOutcome {
 }
 
 fn outline(id: TransactionId, home: Participant) -> PlanOutline {
-    PlanOutline { fingerprint: fingerprint(id), home, purpose: Purpose::Vote(vec![here(), elsewhere()]) }
+    PlanOutline { fingerprint: fingerprint(id), home, purpose: LockPurpose::Vote(vec![here(), elsewhere()]) }
 }
 
 fn in_doubt(id: TransactionId, home: Participant, version: u64) -> TransactionState {

@@ -4,7 +4,7 @@
 //! one-group transactions hold no locks, so they always wait.
 //!
 //! *Read locks* are a special case. A transaction that aborts repeatedly can lock keys before it reads them. These
-//! locks are stored as a prepared transaction that never commits (`Purpose::ReadLocks`). The reads are still validated, so an
+//! locks are stored as a prepared transaction that never commits (`LockPurpose::ReadLocks`). The reads are still validated, so an
 //! older transaction may safely break the locks.
 
 use super::locks::LockMode;

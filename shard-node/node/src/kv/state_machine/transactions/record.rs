@@ -6,7 +6,7 @@ use crate::kv::state_machine::read_decoded;
 use bytes::Bytes;
 use fulcrum_storage::{Reader, StateKind, StorageError};
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decision, Fingerprint, KeyRange, Participant, PlanOutline, Priority, Purpose,
+    AbortCause, CommittedPart, Decision, Fingerprint, KeyRange, LockPurpose, Participant, PlanOutline, Priority,
     TransactionId, TransactionState, Version, codec,
 };
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,7 @@ pub struct PreparedTransaction {
     pub home: Participant,
     /// Whether the record is a vote, or holds read locks.
     #[serde(rename = "participants")]
-    pub purpose: Purpose,
+    pub purpose: LockPurpose,
     /// Replicated time of the prepare, in milliseconds.
     pub at_ms: u64,
     /// Size of its writes, in bytes.

@@ -89,7 +89,7 @@ fn prepare_among(id: TransactionId, home: Participant, participants: &[Participa
         priority: Priority(id),
         fingerprint: fingerprint(id),
         home,
-        purpose: Purpose::Vote(participants.to_vec()),
+        purpose: LockPurpose::Vote(participants.to_vec()),
         seen: None,
         votes: Vec::new(),
         part,
@@ -150,7 +150,7 @@ fn decided(decision: Decision) -> TransactionAnswer {
 /// The yes vote of a group for the plan with these participants.
 fn in_doubt(id: TransactionId, home: Participant, participants: &[Participant], version: u64) -> TransactionAnswer {
     let plan =
-        Box::new(PlanOutline { fingerprint: fingerprint(id), home, purpose: Purpose::Vote(participants.to_vec()) });
+        Box::new(PlanOutline { fingerprint: fingerprint(id), home, purpose: LockPurpose::Vote(participants.to_vec()) });
     TransactionAnswer::State(TransactionState::Prepared { plan, version: Version(version) })
 }
 

@@ -74,7 +74,7 @@ impl Scene {
                 priority: Priority(id),
                 fingerprint: Fingerprint(1),
                 home,
-                purpose: Purpose::Vote(vec![participant, home]),
+                purpose: LockPurpose::Vote(vec![participant, home]),
                 seen: None,
                 votes,
                 part: Part { writes: vec![KeyWrite::new(key.to_owned(), Mutation::put("new"))], ..Part::default() },

@@ -13,7 +13,7 @@ use crate::world::World;
 use crate::world::group_calls::Owner;
 use fulcrum_two_phase::{Plan, PlannedRead};
 use fulcrum_types::{
-    AbortCause, Decision, Epoch, Fingerprint, GroupId, Mutation, NodeId, Operation, Participant, Priority, Purpose,
+    AbortCause, Decision, Epoch, Fingerprint, GroupId, LockPurpose, Mutation, NodeId, Operation, Participant, Priority,
     RequestError, Resolution, TransactionId, TransactionOperation, WriteOp, WriteRequest,
 };
 use std::collections::VecDeque;
@@ -149,7 +149,7 @@ impl World {
             request.home = home;
             let mut participants = vec![target.participant, home];
             participants.sort_by_key(|participant| participant.group);
-            request.purpose = Purpose::Vote(participants);
+            request.purpose = LockPurpose::Vote(participants);
         }
         self.send_detached(target.participant, prepare);
 

@@ -9,7 +9,7 @@ fn with_list(id: TransactionId, participants: &[Participant]) -> Operation {
 }
 
 fn with_digest(id: TransactionId, participants: &[Participant]) -> Operation {
-    let purpose = Purpose::VoteByDigest(PlanDigest::of(participants));
+    let purpose = LockPurpose::VoteByDigest(PlanDigest::of(participants));
     changed(with_list(id, participants), |request| request.purpose = purpose)
 }
 

@@ -240,7 +240,7 @@ fn read_lock(id: TransactionId, first_attempt: TransactionId, keys: &[&'static s
     changed(prepare(id, part(keys, &[])), |request| {
         request.priority = Priority(first_attempt);
         request.home = here();
-        request.purpose = Purpose::ReadLocks(here());
+        request.purpose = LockPurpose::ReadLocks(here());
     })
 }
 
@@ -252,7 +252,7 @@ fn increments_and_read_locks_queue_by_age_and_are_not_overtaken() {
     let queued = [increment(ids[1], &["a", "b"]), read_lock(ids[2], ids[2], &["b", "c"]), increment(ids[3], &["c"])];
     let queued = queued.map(|operation| world.begin(primary, operation));
     let may_hold_locks = changed(increment(ids[4], &["a"]), |request| {
-        request.purpose = Purpose::Vote(vec![here(), elsewhere(), Participant::new(KEYSPACE, 78)])
+        request.purpose = LockPurpose::Vote(vec![here(), elsewhere(), Participant::new(KEYSPACE, 78)])
     });
     assert!(!is_prepared(world.ask(primary, may_hold_locks)), "this wait could close a cycle");
     for (next, release) in [commit(ids[0]), commit(ids[1]), abort(ids[2])].into_iter().enumerate() {
