@@ -14,7 +14,7 @@ use foldhash::HashMap;
 use fulcrum_advice::{Access, ByZone, Clients, Demand, KeySample, Path, Request, UsedFeature, median};
 use fulcrum_cluster::keyspace::{Timing, ZoneList};
 use fulcrum_cluster::{ClusterMap, Keyspace, KeyspaceOptions};
-use fulcrum_routing::{Purpose, RoutedRequest, RoutingView};
+use fulcrum_routing::{RequestPurpose, RoutedRequest, RoutingView};
 use fulcrum_types::{
     Condition, GroupId, KeyspaceId, Level, Mode, Mutation, Operation, Query, READ_LEASE_DEMAND_HEARTBEATS, ReadRequest,
     WriteOp, splitmix,
@@ -211,7 +211,7 @@ impl KeyspaceUsage {
     }
 
     fn add(&mut self, request: &RoutedRequest, took: Option<Duration>) {
-        if request.purpose == Purpose::Watch {
+        if request.purpose == RequestPurpose::Watch {
             return self.uses(UsedFeature::Watches);
         }
         if matches!(request.operation, Operation::Outcome { .. }) {
@@ -225,7 +225,7 @@ impl KeyspaceUsage {
         let count = request.operation.requests() as u64;
         let level = request.kind.read_level();
         // Batches and scans record the whole request instead of its parts.
-        if request.is_one_key || request.purpose == Purpose::AwaitLock {
+        if request.is_one_key || request.purpose == RequestPurpose::AwaitLock {
             let mut call = call_of(request);
             self.demand_read_lease(&mut call);
             self.add_requests(Request::at(level), count, || Sample { rounds: vec![vec![call]], keys: 1, took });

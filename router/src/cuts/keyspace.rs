@@ -8,7 +8,7 @@ use crate::calls::charge_call;
 use crate::dispatch::{Dispatch, RoutedRequest};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
-use fulcrum_routing::{Purpose, RequestKind};
+use fulcrum_routing::{RequestKind, RequestPurpose};
 use fulcrum_types::{GroupId, Operation, Query, RequestError, SlotSet, SnapshotToken};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ pub(crate) fn owners_at(
 /// Returns a client's read of a result of [`owner_at`].
 pub(crate) fn request_at(
     token: &SnapshotToken,
-    purpose: Purpose,
+    purpose: RequestPurpose,
     keyspace: Arc<Keyspace>,
     owner: GroupId,
     query: Query,

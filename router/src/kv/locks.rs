@@ -31,7 +31,7 @@ use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::validate_key;
 use fulcrum_cluster::locks::{self, ENTRY_TTL};
-use fulcrum_routing::{Purpose, RequestKind};
+use fulcrum_routing::{RequestKind, RequestPurpose};
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::pools::{Account, Charge, Pool};
 use fulcrum_types::{
@@ -333,5 +333,8 @@ fn read_at_primary(keyspace: &Arc<Keyspace>, group: GroupId, read: ReadRequest, 
 }
 
 fn request_to_group(keyspace: &Arc<Keyspace>, group: GroupId, operation: Operation, until: Instant) -> RoutedRequest {
-    RoutedRequest { purpose: Purpose::AwaitLock, ..RoutedRequest::write(keyspace.clone(), group, operation, until) }
+    RoutedRequest {
+        purpose: RequestPurpose::AwaitLock,
+        ..RoutedRequest::write(keyspace.clone(), group, operation, until)
+    }
 }

@@ -10,7 +10,7 @@ use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::validate_key;
-use fulcrum_routing::Purpose;
+use fulcrum_routing::RequestPurpose;
 use fulcrum_server::batch_get::BatchGetCollector;
 use fulcrum_types::{Answer, GroupId, Query, RequestError, SnapshotToken, TraceContext};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -27,7 +27,8 @@ pub(super) async fn get(
 ) -> Result<v1::GetResponse, RequestError> {
     validate_key(&request.key)?;
     let token = decode_with_map(dispatch, &request.options.unwrap_or_default().snapshot, until).await?;
-    let mut reads = plan(&token, Purpose::Get, &dispatch.keyspace(&request.keyspace)?, &[request.key], &[0], until)?;
+    let mut reads =
+        plan(&token, RequestPurpose::Get, &dispatch.keyspace(&request.keyspace)?, &[request.key], &[0], until)?;
     drop(token);
     let (_, read) = reads.pop().expect("one key needs one read");
 
@@ -50,7 +51,7 @@ pub(super) async fn batch_get(
     let token = decode_with_map(dispatch, &request.options.unwrap_or_default().snapshot, until).await?;
     let positions = Vec::from_iter(0..request.keys.len());
     let keyspace = dispatch.keyspace(&request.keyspace)?;
-    let reads = plan(&token, Purpose::BatchGet, &keyspace, &request.keys, &positions, until)?;
+    let reads = plan(&token, RequestPurpose::BatchGet, &keyspace, &request.keys, &positions, until)?;
     drop(token);
 
     let mut values = BatchGetCollector::new(request.keys.len());
@@ -87,7 +88,7 @@ pub(super) async fn collect(
 /// new as the token.
 pub(super) fn plan(
     token: &SnapshotToken,
-    purpose: Purpose,
+    purpose: RequestPurpose,
     keyspace: &Arc<Keyspace>,
     keys: &[Bytes],
     positions: &[usize],

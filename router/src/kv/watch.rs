@@ -42,7 +42,7 @@ use bounded::WatchEnd;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_key};
-use fulcrum_routing::{Purpose, RequestKind};
+use fulcrum_routing::{RequestKind, RequestPurpose};
 use fulcrum_server::listener::{Retirement, StreamEnd};
 use fulcrum_server::metrics::cause;
 use fulcrum_server::pools::{Account, Charge};
@@ -188,7 +188,7 @@ fn memory_of(change: &Change) -> usize {
 /// Creates a read for a watch. It goes to the primary first, whatever its level.
 fn request(keyspace: &Arc<Keyspace>, group: GroupId, read: ReadRequest, until: Instant) -> RoutedRequest {
     let kind = RequestKind::ReadAtPrimary(Level::Linearizable);
-    RoutedRequest::new(Purpose::Watch, kind, keyspace.clone(), group, Operation::Read(read), until)
+    RoutedRequest::new(RequestPurpose::Watch, kind, keyspace.clone(), group, Operation::Read(read), until)
 }
 
 /// After `Reconnect`, a client with a list of routers would resume at this one, and might stay silent.

@@ -54,6 +54,6 @@ pub use node_clock::NodeClock;
 pub(crate) use prober::Prober;
 pub use read_options::{Fallback, ReadConsistency};
 pub use relay::{Relay, RelayService};
-pub use request::{FailedAttempt, Purpose, RoutedRequest, find_keyspace, validate_bound};
+pub use request::{FailedAttempt, RequestPurpose, RoutedRequest, find_keyspace, validate_bound};
 pub use streamed::{RequestOwner, StreamedGroupClient};
 pub use view::{RoutingTable, RoutingView, other_history};

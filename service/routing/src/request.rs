@@ -34,7 +34,7 @@ pub struct RoutedRequest {
     /// Set if the request repeats its part of a node scan.
     pub failed_attempt: Option<Box<FailedAttempt>>,
     /// What the request is for.
-    pub purpose: Purpose,
+    pub purpose: RequestPurpose,
     /// The deadline.
     pub until: Instant,
     /// Whether this is a client's get, put, delete or increment, or several coalesced ones. A part of a batch is not.
@@ -59,7 +59,7 @@ pub struct RoutedRequest {
 
 /// What a request to a group is for. Its [`Operation`] does not tell, because a watch or a lock also sends reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum RequestPurpose {
     /// A client's get, or several coalesced ones.
     Get,
     /// One group's part of a batch of gets.
@@ -78,7 +78,7 @@ pub enum Purpose {
     Call,
 }
 
-impl Purpose {
+impl RequestPurpose {
     /// The name of the operation in metrics, spans and logs.
     #[must_use]
     #[inline]
@@ -107,7 +107,7 @@ impl RoutedRequest {
     /// Creates a request without a session or a trace.
     #[must_use]
     pub fn new(
-        purpose: Purpose,
+        purpose: RequestPurpose,
         kind: RequestKind,
         keyspace: Arc<Keyspace>,
         group: GroupId,
@@ -138,7 +138,7 @@ impl RoutedRequest {
     /// [`Self::adapt_to_mode`] makes the exceptions for `leaderless` groups.
     #[must_use]
     pub fn write(keyspace: Arc<Keyspace>, group: GroupId, operation: Operation, until: Instant) -> Self {
-        Self::new(Purpose::Write, RequestKind::Write { idempotent: true }, keyspace, group, operation, until)
+        Self::new(RequestPurpose::Write, RequestKind::Write { idempotent: true }, keyspace, group, operation, until)
     }
 
     /// Creates the request of a put, delete or increment.
@@ -182,7 +182,7 @@ impl RoutedRequest {
             may_be_local: consistency.may_be_local(group),
             session: consistency.session.map(Arc::new),
             fallback: consistency.fallback,
-            ..Self::new(Purpose::Get, kind, keyspace.clone(), group, operation, until)
+            ..Self::new(RequestPurpose::Get, kind, keyspace.clone(), group, operation, until)
         })
     }
 
@@ -199,7 +199,14 @@ impl RoutedRequest {
 
         let kind = RequestKind::ReadAtPrimary(Level::Linearizable);
         let operation = Operation::Outcome { key: key.try_into()?, slot: keyspace.slot_of(&request.key) };
-        Ok(Self::new(Purpose::GetOutcome, kind, keyspace.clone(), keyspace.group_of(&request.key), operation, until))
+        Ok(Self::new(
+            RequestPurpose::GetOutcome,
+            kind,
+            keyspace.clone(),
+            keyspace.group_of(&request.key),
+            operation,
+            until,
+        ))
     }
 
     /// Rejects a request that exceeds a size limit. Every group would reject it, so it is not sent.

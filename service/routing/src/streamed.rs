@@ -9,7 +9,7 @@ mod local_reads;
 pub use in_flight::RequestOwner;
 
 use crate::{
-    Attempts, Backends, GroupCall, GroupClient, Prober, Purpose, RequestKind, ResponseCallback, RoutedRequest,
+    Attempts, Backends, GroupCall, GroupClient, Prober, RequestKind, RequestPurpose, ResponseCallback, RoutedRequest,
     RoutingTable, home_slot,
 };
 use async_trait::async_trait;
@@ -136,7 +136,7 @@ fn route(keyspace: Arc<Keyspace>, mut call: GroupCall, started: Instant) -> Rout
 
     let kind = RequestKind::of(&call.operation);
     let until = started + call.deadline;
-    let request = RoutedRequest::new(Purpose::Call, kind, keyspace, call.to.group, call.operation, until);
+    let request = RoutedRequest::new(RequestPurpose::Call, kind, keyspace, call.to.group, call.operation, until);
     RoutedRequest { trace: call.trace, may_be_local, ..request }
 }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::validate_batch;
-use fulcrum_routing::{Purpose, ReadConsistency, RequestKind, other_history};
+use fulcrum_routing::{ReadConsistency, RequestKind, RequestPurpose, other_history};
 use fulcrum_server::batch_get::BatchGetCollector;
 use fulcrum_types::{Answered, GroupId, Query, ReadMoment, RequestError, SlotSet, TraceContext, WholeRead};
 use std::collections::BTreeMap;
@@ -203,7 +203,7 @@ impl Batch<'_> {
                 session: session.clone(),
                 may_be_local: consistency.may_be_local(group),
                 fallback: consistency.fallback.clone(),
-                ..RoutedRequest::new(Purpose::BatchGet, kind, keyspace.clone(), group, operation, *until)
+                ..RoutedRequest::new(RequestPurpose::BatchGet, kind, keyspace.clone(), group, operation, *until)
             }
         };
 
@@ -266,7 +266,7 @@ impl Batch<'_> {
         let dispatch = &self.reads.dispatch;
         let parts = snapshot_gets::plan(
             &reader.token,
-            Purpose::BatchGet,
+            RequestPurpose::BatchGet,
             &self.keyspace,
             &self.keys,
             &self.positions,

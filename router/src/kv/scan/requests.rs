@@ -7,7 +7,7 @@ use super::merge::{READ_BYTES, Read};
 use super::{PageContent, Scan, ScanRound};
 use crate::dispatch::RoutedRequest;
 use fulcrum_cluster::Keyspace;
-use fulcrum_routing::{Fallback, Purpose, RequestKind};
+use fulcrum_routing::{Fallback, RequestKind, RequestPurpose};
 use fulcrum_types::{GroupId, Level, NodeId, NodeScan, Operation, Receipt, ScanQuery, ScanSource, ScannedGroup};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(super) type ScanRequest<'a> = (RoutedRequest, Vec<&'a Read>);
 impl ScanRound {
     fn request(&self, group: GroupId, operation: Operation) -> RoutedRequest {
         let kind = RequestKind::of(&operation);
-        RoutedRequest::new(Purpose::Scan, kind, self.keyspace.clone(), group, operation, self.until)
+        RoutedRequest::new(RequestPurpose::Scan, kind, self.keyspace.clone(), group, operation, self.until)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::backends::Attempt;
-use crate::{AttemptError, Attempts, Purpose, RequestKind, RoutedRequest};
+use crate::{AttemptError, Attempts, RequestKind, RequestPurpose, RoutedRequest};
 use bytes::Bytes;
 use fulcrum_api::task;
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
@@ -133,7 +133,7 @@ impl Process {
         let get = Operation::Read(ReadRequest::new(Level::Eventual, Query::get(vec![Bytes::from_static(b"k")])));
 
         let began = Instant::now();
-        let request = RoutedRequest::new(Purpose::Get, kind, keyspace, group, get, began + ms(5_000));
+        let request = RoutedRequest::new(RequestPurpose::Get, kind, keyspace, group, get, began + ms(5_000));
         let attempt = Attempt::new(&request, &Attempts::new(group, request.kind, 0), &view.map, began);
         let outcome = self.backends.call(&view, N1, &request, attempt, None).await;
         (outcome.err().unwrap(), began.elapsed())

@@ -5,7 +5,7 @@ use crate::dispatch::RoutedRequest;
 use bytes::Bytes;
 use foldhash::fast::FixedState;
 use fulcrum_cluster::Keyspace;
-use fulcrum_routing::{Fallback, Purpose, ReadConsistency, RequestKind};
+use fulcrum_routing::{Fallback, ReadConsistency, RequestKind, RequestPurpose};
 use fulcrum_types::{GroupId, Level, LogPosition, Operation, Query, ReadRequest, VersionVector};
 use indexmap::IndexMap;
 use indexmap::map::Entry;
@@ -44,7 +44,7 @@ impl GetBuffer {
         let request = RoutedRequest {
             fallback,
             may_be_local,
-            ..RoutedRequest::new(Purpose::Get, kind, self.keyspace, group, operation, until)
+            ..RoutedRequest::new(RequestPurpose::Get, kind, self.keyspace, group, operation, until)
         };
         CoalescedRequest::new(request, self.recipients)
     }
