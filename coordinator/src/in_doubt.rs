@@ -4,10 +4,10 @@ use crate::coordinator::Coordinator;
 use fulcrum_routing::GroupClient;
 use fulcrum_server::auth::Caller;
 use fulcrum_types::{
-    Answer, Answered, GroupId, InDoubt, ListInDoubt, Operation, Participant, Pending, RequestError, TransactionAnswer,
+    Answer, Answered, InDoubt, ListInDoubt, Operation, Participant, Pending, RequestError, TransactionAnswer,
     TransactionInfo, TransactionOperation,
 };
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const LISTED_MAX: u32 = 1_000;
 pub(crate) const CONCURRENT_GROUPS: usize = 32;
 /// Time limit for one group to answer. A group that exceeds it is listed in the result's `silent` field. The result
 /// still contains the answers of the other groups.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Coordinator {
     /// Lists unfinished transactions of all groups in keyspaces that the caller can see, oldest first.
@@ -33,16 +33,14 @@ impl Coordinator {
 
         // Silent groups must leave time for the response.
         let half = until.saturating_duration_since(Instant::now()) / 2;
-        let timeout = half.min(ANSWER_TIMEOUT);
-        let answers = groups.into_iter().map(|to| pending_in(self.groups(), to, timeout));
-        let mut answers = futures::stream::iter(answers).buffer_unordered(CONCURRENT_GROUPS);
+        let mut answers = self.pending_in_each(groups, half.min(ANSWER_TIMEOUT));
 
         // Merge the answers as they arrive.
         let limit = if request.limit == 0 { LISTED_MAX } else { request.limit };
         let limit = limit.min(LISTED_MAX) as usize;
         let is_requested = |info: &TransactionInfo| request.unresolved || info.pending == Pending::InDoubt;
         let mut list = InDoubt::default();
-        while let Some((group, answer)) = answers.next().await {
+        while let Some((Participant { group, .. }, answer)) = answers.next().await {
             let Some(found) = answer else {
                 list.silent.push(group);
                 continue;
@@ -57,6 +55,12 @@ impl Coordinator {
 
         list.silent.sort_unstable();
         Ok(list)
+    }
+
+    /// Applies [`pending_in`] to [`CONCURRENT_GROUPS`] groups at a time, and yields the answers as they arrive.
+    pub(crate) fn pending_in_each(&self, groups: Vec<Participant>, timeout: Duration) -> impl Stream<Item = Listed> {
+        let answers = groups.into_iter().map(move |to| pending_in(self.groups(), to, timeout));
+        futures::stream::iter(answers).buffer_unordered(CONCURRENT_GROUPS)
     }
 
     /// Returns the groups of `keyspace`. Without one, returns the groups of all keyspaces that the caller can see.
@@ -78,12 +82,11 @@ impl Coordinator {
     }
 }
 
-/// Returns the unfinished transactions of a group, or `None` if the group does not answer in time.
-pub(crate) async fn pending_in(
-    client: Arc<dyn GroupClient>,
-    to: Participant,
-    timeout: Duration,
-) -> (GroupId, Option<Vec<TransactionInfo>>) {
+/// A group with its unfinished transactions, or with `None` if it has not answered in time.
+type Listed = (Participant, Option<Vec<TransactionInfo>>);
+
+/// Asks a group for its unfinished transactions.
+pub(crate) async fn pending_in(client: Arc<dyn GroupClient>, to: Participant, timeout: Duration) -> Listed {
     // Set no limit in the request. The group itself caps the list at `MAX_TRANSACTION_KEYS` entries and lists in-doubt
     // transactions first.
     let operation = Operation::Transaction(TransactionOperation::List { limit: u32::MAX });
@@ -97,5 +100,5 @@ pub(crate) async fn pending_in(
         }
         Ok(Ok(_)) | Err(_) => None,
     };
-    (to.group, found)
+    (to, found)
 }

@@ -4,7 +4,7 @@
 //! operator decides. The command is rejected if a participant knows the opposite outcome.
 
 use crate::coordinator::Coordinator;
-use crate::in_doubt::{CONCURRENT_GROUPS, pending_in};
+use crate::in_doubt::{ANSWER_TIMEOUT, CONCURRENT_GROUPS, pending_in};
 use fulcrum_api::task;
 use fulcrum_two_phase::ForcedDecision;
 use fulcrum_types::{
@@ -12,11 +12,7 @@ use fulcrum_types::{
     TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation, TransactionState,
 };
 use futures::StreamExt;
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// Time limit for a group to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn invalid(reason: String) -> RequestError {
     RequestError::Invalid { reason }
@@ -89,8 +85,7 @@ impl Coordinator {
     }
 
     async fn ask_group(&self, to: Participant, operation: TransactionOperation) -> Result<Answered, RequestError> {
-        let groups = self.groups();
-        groups.ask(to, Operation::Transaction(operation), ANSWER_TIMEOUT).await
+        self.groups().ask(to, Operation::Transaction(operation), ANSWER_TIMEOUT).await
     }
 
     /// Returns the groups that have prepared the transaction and lack its decision. Fails unless all groups answer.
@@ -99,12 +94,7 @@ impl Coordinator {
         id: TransactionId,
     ) -> Result<Vec<(Participant, TransactionInfo)>, RequestError> {
         // Ask all groups, because only the transaction's own records name its participants.
-        let groups: Vec<Participant> = self.map().transactional_groups().collect();
-        let lists = groups.into_iter().map(|group| {
-            let listed = pending_in(self.groups(), group, ANSWER_TIMEOUT);
-            async move { (group, listed.await.1) }
-        });
-        let mut lists = futures::stream::iter(lists).buffer_unordered(CONCURRENT_GROUPS);
+        let mut lists = self.pending_in_each(self.map().transactional_groups().collect(), ANSWER_TIMEOUT);
 
         // A group that does not answer may be a participant, so the result would be incomplete.
         let mut found = Vec::new();

@@ -40,3 +40,34 @@ impl<'a> ForcedDecision<'a> {
         Err(RequestError::Invalid { reason })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_types::{Fingerprint, Participant, Pending, TransactionId};
+
+    #[test]
+    fn only_a_known_outcome_or_the_missing_vote_of_a_participant_contradicts_the_operator() {
+        let home = Participant::new(1, GroupId(1));
+        // Returns whether the report allows a commit, and whether it allows an abort.
+        let allows = |participants: &[Participant], reported| {
+            let transaction = TransactionInfo {
+                id: TransactionId::default(),
+                pending: Pending::InDoubt,
+                fingerprint: Fingerprint(7),
+                home,
+                participants: participants.to_vec(),
+                age: Default::default(),
+                silent: None,
+                keys: 1,
+            };
+            [true, false].map(|commit| ForcedDecision::new(&transaction, commit).check(home.group, &reported).is_ok())
+        };
+        assert_eq!(allows(&[], TransactionOutcome::Committed(Vec::new())), [true, false]);
+        assert_eq!(allows(&[], TransactionOutcome::Aborted(AbortCause::Client)), [false, true]);
+        assert_eq!(allows(&[home], TransactionOutcome::NotSeen), [false, true]);
+        assert_eq!(allows(&[], TransactionOutcome::NotSeen), [true, true]);
+        assert_eq!(allows(&[home], TransactionOutcome::Undecided), [true, true]);
+        assert_eq!(allows(&[home], TransactionOutcome::Expired), [true, true]);
+    }
+}

@@ -13,25 +13,14 @@ use super::store::Store;
 use bytes::Bytes;
 use fulcrum_types::codec::Malformed;
 use fulcrum_types::{Direction, GroupId, Index};
-use std::collections::BTreeMap;
 
 /// Stages the annotation of an entry.
 pub fn put_annotation(store: &mut Store, group: GroupId, index: Index, content: &[u8]) {
     store.put_annotation(log_key(group, index), add_checksum(content));
 }
 
-/// Returns the annotations of the entries from `first` through `last`.
+/// Returns the annotations of the entries from `first` through `last`. Reads them as the iterator advances.
 pub fn annotations(
-    store: &Store,
-    group: GroupId,
-    first: Index,
-    last: Index,
-) -> Result<BTreeMap<Index, Bytes>, StorageError> {
-    walk(store, group, first, last, Direction::Forward).collect()
-}
-
-/// Like [`annotations`], but reads the records as the iterator advances.
-pub(super) fn walk(
     store: &Store,
     group: GroupId,
     first: Index,

@@ -34,9 +34,9 @@ pub enum StorageError {
     },
     /// A build from before the first release wrote the directory.
     #[error(
-        "data directory {path} has the format of a build before release 0.1.0 (format {found}, not {supported}); it is not \
-         damaged, and nothing was changed; run that build again, make a backup with its `fulcrum backup create`, and \
-         restore the backup into a new cluster; see docs/guides/upgrades.md"
+        "data directory {path} has the format of a build before release 0.1.0 (format {found}, not {supported}); it \
+         is not damaged, and nothing was changed; run that build again, make a backup with its `fulcrum backup \
+         create`, and restore the backup into a new cluster; see docs/guides/upgrades.md"
     )]
     OlderFormat {
         /// The directory.

@@ -226,7 +226,7 @@ impl GroupStore {
     /// Reads about `bytes` of the entries after `after`, backwards from `last`. That entry must be applied.
     pub fn read_page(&self, store: &Store, after: Index, last: Index, bytes: u64) -> Result<HistoryPage, StorageError> {
         let first = after.max(self.backlog.kept_after(last)).min(last).next();
-        let annotations = annotations::walk(store, self.group(), first, last, Direction::Reverse);
+        let annotations = annotations::annotations(store, self.group(), first, last, Direction::Reverse);
         let mut stored = annotate(self.log.entries_back_from(store, last), annotations);
 
         let mut entries = Vec::new();
@@ -279,7 +279,7 @@ impl GroupStore {
         first: Index,
         last: Index,
     ) -> Result<impl Iterator<Item = Result<AnnotatedEntry, StorageError>> + use<'a>, StorageError> {
-        let annotations = annotations::walk(store, self.group(), first, last, Direction::Forward);
+        let annotations = annotations::annotations(store, self.group(), first, last, Direction::Forward);
         Ok(annotate(self.log.entries(store, first, last)?, annotations))
     }
 }

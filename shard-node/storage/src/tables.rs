@@ -25,7 +25,7 @@ pub(super) use file::{FileSummary, FileWriter};
 pub(super) use files::{Access, TableFiles};
 pub(super) use manifest::{Manifest, ManifestWriter};
 pub(super) use table::{BlockCursor, Lookup, ReceivedBlock, Table, TablePiece, TableWriter};
-pub(super) use tree::{Run, Tree, find, walk_runs};
+pub(super) use tree::{Run, Tree, walk_runs};
 
 use super::batch::Batch;
 use super::error::StorageError;

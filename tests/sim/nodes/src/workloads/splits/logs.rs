@@ -15,8 +15,8 @@ use fulcrum_storage::{
     AnnotatedEntry, Generation, MemoryDisk, Reader, Space, StateKind, Store, annotations, group_range, state_range,
 };
 use fulcrum_types::{
-    Change, DataSize, Entry, GroupId, Index, KeyspaceId, LogPosition, Mono, Now, Payload, ReplicatedTime, SlotSet,
-    Split, VersionedValue,
+    Change, DataSize, Direction, Entry, GroupId, Index, KeyspaceId, LogPosition, Mono, Now, Payload, ReplicatedTime,
+    SlotSet, Split, VersionedValue,
 };
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -182,7 +182,8 @@ impl Replay {
                 .insert(index, store.range(Space::State, &all.start, &all.end).collect::<Result<_, _>>()?);
         }
 
-        let annotation = annotations(store, self.group, index, index)?.remove(&index);
+        let stored = annotations(store, self.group, index, index, Direction::Forward).next().transpose()?;
+        let annotation = stored.map(|(_, annotation)| annotation);
         let noted = AnnotatedEntry { entry, annotation };
         if resets_slots(&noted)? {
             return Err(format!("entry {index} resets the slots without a forced start").into());
