@@ -324,14 +324,3 @@ fn run_length(entries: &[Entry]) -> usize {
     }
     entries.len()
 }
-
-/// Returns the key of the record that holds a log entry, among all records of [`Space::Log`].
-pub(super) fn record_of(
-    records: &std::collections::BTreeMap<Bytes, Bytes>,
-    group: GroupId,
-    index: Index,
-) -> Option<Bytes> {
-    let from = log_key(group, Index::ZERO);
-    let found = records.range(from..=log_key(group, index)).next_back();
-    found.map(|(key, _)| key.clone())
-}

@@ -22,8 +22,7 @@ use super::error::StorageError;
 use super::fetch::{FileOffset, PendingRead};
 use super::health::{DiskLimits, Fullness};
 use super::kept_slots::KeptSlots;
-use super::keys::{group_of, group_range};
-use super::log::record_of;
+use super::keys::{group_of, group_range, log_key};
 use super::pins::{PinCosts, PinId};
 use super::reader::{Reader, Record, RecordIter};
 use super::space::Space;
@@ -287,6 +286,13 @@ impl MemoryDisk {
     pub fn dump(&self, space: Space) -> Vec<(Bytes, Bytes)> {
         self.lock().spaces[space as usize].iter().map(|(key, value)| (key.clone(), value.clone())).collect()
     }
+}
+
+/// Returns the key of the record that holds a log entry, among all records of [`Space::Log`].
+fn record_of(records: &BTreeMap<Bytes, Bytes>, group: GroupId, index: Index) -> Option<Bytes> {
+    let from = log_key(group, Index::ZERO);
+    let found = records.range(from..=log_key(group, index)).next_back();
+    found.map(|(key, _)| key.clone())
 }
 
 impl Default for MemoryDisk {

@@ -13,7 +13,7 @@
 //! [snapshots]: super::snapshots
 
 use crate::replicas::{HostedReplica, Replicas};
-use fulcrum_cluster::space;
+use fulcrum_placement::space;
 use fulcrum_types::GroupId;
 
 /// The space for the copies of this node.
