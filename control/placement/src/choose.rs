@@ -181,6 +181,7 @@ fn rendezvous_hash(group: GroupId, node: NodeId) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeSet;
 
     fn nodes(n: u64, zones: u64) -> BTreeMap<NodeId, Load> {
         (1..=n)

@@ -2,7 +2,6 @@
 
 use super::read_locks::WriterOf;
 use super::*;
-use fulcrum_placement::AddKeyspace;
 use fulcrum_server::pools::{Account, Pools};
 
 /// A read of ranges that have a part in each of the 4 groups of `orders`.

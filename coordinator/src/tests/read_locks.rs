@@ -3,7 +3,6 @@
 use super::*;
 use crate::LockRights;
 use crate::read_locks::ReadLocks;
-use fulcrum_placement::AddKeyspace;
 use fulcrum_two_phase::PlannedRead;
 use tokio::sync::Semaphore;
 

@@ -1,7 +1,6 @@
 //! Tests of requests that meet a split.
 
 use super::*;
-use fulcrum_placement::AddKeyspace;
 use fulcrum_routing::has_moved;
 use fulcrum_types::Epoch;
 

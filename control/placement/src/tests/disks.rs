@@ -2,6 +2,7 @@
 
 use super::KINDS;
 use super::world::{Layout, World};
+use crate::{AddKeyspace, UnsuitableNodes};
 use crate::{DiskReport, DiskShortage, Effect, RebuildBlocked, StoredReplica, ZoneShortage, assess};
 use fastrand::Rng;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
