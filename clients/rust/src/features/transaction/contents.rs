@@ -15,7 +15,7 @@
 
 use super::increment;
 use super::reader::ReadSet;
-use super::scanned::ScannedRows;
+use super::scanned::{Rows, ScannedRows};
 use crate::values::error::Error;
 use crate::values::ttl::{check_ttl, check_ttl_of};
 use bytes::Bytes;
@@ -25,9 +25,6 @@ use fulcrum_types::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-
-/// Keys with their values.
-pub(super) type Rows = Vec<(Bytes, VersionedValue)>;
 
 /// The reads, conditions and writes of one attempt.
 #[derive(Default)]

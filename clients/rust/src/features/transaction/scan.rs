@@ -3,9 +3,10 @@
 
 use super::answer::TransactionSnapshot;
 use super::attempt::Attempt;
-use super::contents::{AttemptContents, Rows};
+use super::contents::AttemptContents;
 use super::handle::Transaction;
 use super::reader::ReadSet;
+use super::scanned::Rows;
 use crate::requests::scan::{Range, bounds_after};
 use crate::values::error::Error;
 use bytes::Bytes;

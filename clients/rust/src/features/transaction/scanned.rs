@@ -3,10 +3,12 @@
 //! A scan asks the servers only for keys that no earlier scan has covered. Reading a range again thus costs nothing,
 //! and counts towards no limit.
 
-use super::contents::Rows;
 use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange, VersionedValue};
 use std::collections::BTreeMap;
+
+/// Keys with their values.
+pub(super) type Rows = Vec<(Bytes, VersionedValue)>;
 
 /// What the scans of a keyspace have covered.
 pub(super) struct ScannedRows {
