@@ -104,9 +104,9 @@ pub struct BenchArgs {
     /// Do not load records, because they exist already
     #[arg(long)]
     pub skip_load: bool,
-    /// Replication mode of the keyspace, if the command creates it
-    #[arg(long, default_value = "sync")]
-    pub mode: Mode,
+    /// Replication mode of a new keyspace. An existing one must not be weaker [default: sync, for a new one]
+    #[arg(long)]
+    pub mode: Option<Mode>,
     /// Random seed of the load
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,

@@ -16,7 +16,7 @@ use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::{BatchSender, LoadOptions, LoadedValues, NumberedRecord, Overwrite, load};
 use crate::records::KeyValueRecord;
 use crate::render::{ProgressDisplay, number_of, rate, span};
-use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Level, RequestError, Session};
+use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Level, Mode, RequestError, Session};
 use fulcrum_lab::ycsb::{Histogram, Schedule, Workload, WorkloadOptions, drive, key_name, random_stream, random_text};
 use report::{BenchReport, Measurements};
 use std::time::Duration;
@@ -51,12 +51,13 @@ pub(crate) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
 /// Creates the keyspace if it is missing. Returns its default consistency level.
 async fn prepare(client: &Client, args: &BenchArgs) -> Result<Level, CliError> {
     let admin = client.admin();
+    let spec = KeyspaceSpec { mode: args.mode.map(|mode| mode.to_string()), ..KeyspaceSpec::default() };
     let info = match admin.show_keyspace(&args.keyspace).await {
         Err(Error::Request(RequestError::UnknownKeyspace { .. })) if !args.skip_load => {
-            note(format!("creating keyspace '{}' ({})", args.keyspace, args.mode));
-            let spec = KeyspaceSpec { mode: Some(args.mode.name().to_owned()), ..KeyspaceSpec::default() };
+            note(format!("creating keyspace '{}' ({})", args.keyspace, args.mode.unwrap_or(Mode::Sync)));
             admin.create_keyspace(&args.keyspace, spec).await
         }
+        Ok(_) => admin.ensure_keyspace(&args.keyspace, spec).await,
         other => other,
     };
 

@@ -15,6 +15,7 @@ mod alter;
 mod leaderless;
 mod option_list;
 mod options;
+mod required;
 mod scale;
 mod zones;
 

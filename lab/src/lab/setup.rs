@@ -90,7 +90,10 @@ impl Lab {
 /// Creates a keyspace, or starts to change its options back.
 async fn set_up_keyspace(admin: &Admin, name: &str, mode: Mode, groups: u32) -> Result<(), LabError> {
     let wanted = spec(mode, groups).resolve().map_err(|error| LabError(error.to_string()))?;
-    let found = admin.ensure_keyspace(name, spec(mode, groups)).await?;
+    let found = match admin.show_keyspace(name).await {
+        Ok(found) => found,
+        Err(_) => admin.ensure_keyspace(name, spec(mode, groups)).await?,
+    };
     let found = found.becoming.unwrap_or(found.options);
 
     let fixed =

@@ -28,12 +28,16 @@ use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 /// How long before the client's deadline the router stops waiting for a keyspace drop and responds. The client then
 /// learns why the drop is incomplete, instead of timing out.
 const REPLY_MARGIN: Duration = Duration::from_millis(300);
+
+/// How long the router waits for the newest cluster map before it reports a required keyspace as missing or weaker.
+const REFRESH_WITHIN: Duration = Duration::from_millis(500);
 
 /// Memory that a call reserves for the reports of the nodes. A larger reservation would wait behind slow reads.
 const REPORT_BYTES: usize = 3 * 1024 * 1024;
@@ -139,8 +143,20 @@ impl v1::admin_server::Admin for AdminService {
             visible::require_read(&caller, &request.get_ref().name)?;
         }
 
-        let (view, keyspace) = self.keyspace(&request.into_inner().name)?;
-        Ok(Response::new(map::keyspace_to_wire(&keyspace, view.map.groups_of(keyspace.id))))
+        let v1::GetKeyspaceRequest { name, required } = request.into_inner();
+        let Some(required) = required.map(KeyspaceSpec::from) else {
+            return self.describe_keyspace(&name, &KeyspaceSpec::default());
+        };
+        if let Ok(found) = self.describe_keyspace(&name, &required) {
+            return Ok(found);
+        }
+
+        // Another router may have just created or strengthened the keyspace. Without the store, the known map decides.
+        let until = Instant::now() + REFRESH_WITHIN;
+        if let Ok(Ok(stored)) = tokio::time::timeout_at(until, self.store.load_map()).await {
+            self.wait_for_map(stored.version(), until).await;
+        }
+        self.describe_keyspace(&name, &required)
     }
 
     async fn drop_keyspace(
@@ -429,6 +445,13 @@ impl AdminService {
             require_cluster_admin(&caller)?;
         }
         Ok(())
+    }
+
+    /// Describes a keyspace of the current map, unless it is weaker than `required`.
+    fn describe_keyspace(&self, name: &str, required: &KeyspaceSpec) -> Result<Response<v1::Keyspace>, Status> {
+        let (view, keyspace) = self.keyspace(name)?;
+        keyspace.check_required(required).map_err(|error| status::error_to_status(&error))?;
+        Ok(Response::new(map::keyspace_to_wire(&keyspace, view.map.groups_of(keyspace.id))))
     }
 
     /// Like [`Self::audited`], for a change that no recovery needs. See [`if_trusted`].

@@ -266,7 +266,10 @@ async fn at_the_router_only(calls: &TokenClients, read: Option<&str>, write: Opt
     assert_eq!(needs(kv.get_lock(lock).await).as_deref(), read);
     let locks = v1::ListLocksRequest { keyspace: "a".into(), ..Default::default() };
     assert_eq!(needs(kv.list_locks(locks).await).as_deref(), read);
-    assert_eq!(needs(calls.admin.clone().get_keyspace(v1::GetKeyspaceRequest { name: "a".into() }).await), None);
+    assert_eq!(
+        needs(calls.admin.clone().get_keyspace(v1::GetKeyspaceRequest { name: "a".into(), required: None }).await),
+        None
+    );
     assert_eq!(pipelined(calls, Op::Get(get("a"))).await.as_deref(), read);
     assert_eq!(pipelined(calls, Op::Put(put("a"))).await.as_deref(), write);
     let keys = v1::TransactionReadRequest {
@@ -309,7 +312,7 @@ async fn a_keyspace_without_a_right_looks_like_a_missing_one() {
         assert_eq!(needs(transactions.commit(reads_other).await).unwrap(), format!("{keyspace}:read"));
         let advise = v1::AdviseRequest { keyspace: keyspace.into(), within_us: None };
         assert_eq!(needs(calls.admin.clone().advise(advise).await).unwrap(), format!("{keyspace}:read"));
-        let name = v1::GetKeyspaceRequest { name: keyspace.into() };
+        let name = v1::GetKeyspaceRequest { name: keyspace.into(), required: None };
         assert_eq!(needs(calls.admin.clone().get_keyspace(name).await).unwrap(), format!("{keyspace}:read"));
         let only = v1::StatusRequest { keyspace: keyspace.into(), with_verdict: true };
         assert_eq!(needs(calls.admin.clone().status(only).await).unwrap(), format!("{keyspace}:read"));

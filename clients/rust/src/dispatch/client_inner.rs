@@ -157,7 +157,7 @@ impl ClientInner {
 
     async fn fetch_repeat_rules(&self, keyspace: &str, until: Instant) -> Option<RepeatRules> {
         let asked_at = Instant::now();
-        let request = v1::GetKeyspaceRequest { name: keyspace.to_owned() };
+        let request = v1::GetKeyspaceRequest { name: keyspace.to_owned(), required: None };
         let keyspace = self.call(&request, until).await.ok()?;
         Some(RepeatRules::of(&keyspace, asked_at))
     }

@@ -18,7 +18,7 @@ use fulcrum_api::wire::{Malformed, v1};
 use fulcrum_cluster::keyspace::{KeyspaceOptions, KeyspaceSpec};
 use fulcrum_types::{
     Epoch, GroupId, IdempotencyKey, InDoubt, KeyspaceId, ListInDoubt, LogPosition, NodeId, OutcomeResponse,
-    ResolveRequest, TransactionId, TransactionOutcome, WriteOp,
+    RequestError, ResolveRequest, TransactionId, TransactionOutcome, WriteOp,
 };
 use serde::Serialize;
 use std::time::Duration;
@@ -144,14 +144,28 @@ impl Admin {
         KeyspaceInfo::from_wire(self.call(request).await?)
     }
 
-    /// Creates a keyspace unless it exists. An existing keyspace keeps its options, even if they differ from `spec`.
+    /// Creates a keyspace unless it exists. An existing keyspace keeps its options, and may be stronger than `spec`.
     ///
     /// # Errors
-    /// As for [`Admin::create_keyspace`], except that the name may be taken.
+    /// [`RequestError::Invalid`] if the existing keyspace can lose what an option of `spec` would keep. Otherwise as
+    /// for [`Admin::create_keyspace`], except that the name may be taken.
     pub async fn ensure_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceInfo, Error> {
-        match self.create_keyspace(name, spec).await {
-            Err(error) => self.show_keyspace(name).await.map_err(|_| error),
-            created => created,
+        let request = v1::GetKeyspaceRequest { name: name.to_owned(), required: Some(spec.clone().into()) };
+        match self.call(request.clone()).await {
+            Err(Error::Request(RequestError::UnknownKeyspace { .. })) => {}
+            found => return KeyspaceInfo::from_wire(found?),
+        }
+
+        let failure = match self.create_keyspace(name, spec).await {
+            Ok(created) => return Ok(created),
+            Err(failure) => failure,
+        };
+
+        // Another client may have created it meanwhile, with any options.
+        match self.call(request).await {
+            Ok(found) => KeyspaceInfo::from_wire(found),
+            Err(weaker @ Error::Request(RequestError::Invalid { .. })) => Err(weaker),
+            Err(_) => Err(failure),
         }
     }
 
@@ -189,7 +203,7 @@ impl Admin {
     /// # Errors
     /// No keyspace has this name.
     pub async fn show_keyspace(&self, name: &str) -> Result<KeyspaceInfo, Error> {
-        let request = v1::GetKeyspaceRequest { name: name.to_owned() };
+        let request = v1::GetKeyspaceRequest { name: name.to_owned(), required: None };
         KeyspaceInfo::from_wire(self.call(request).await?)
     }
 

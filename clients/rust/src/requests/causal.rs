@@ -71,7 +71,7 @@ impl Keyspace {
 
     /// Asks a router for the keyspace's mode. Returns `None` if the client cannot decode the options.
     async fn fetch_mode(&self, until: Instant) -> Result<Option<Mode>, FinalError> {
-        let request = v1::GetKeyspaceRequest { name: self.name.clone() };
+        let request = v1::GetKeyspaceRequest { name: self.name.clone(), required: None };
         let keyspace = self.client.inner.call(&request, until).await?;
         let options = keyspace.options.and_then(|options| KeyspaceOptions::try_from(options).ok());
         Ok(options.map(|options| options.mode))

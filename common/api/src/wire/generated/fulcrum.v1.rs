@@ -3627,6 +3627,10 @@ pub struct ListKeyspacesResponse {
 pub struct GetKeyspaceRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// The call fails with `INVALID` if the keyspace can lose what one of these options would keep. Absent options are not
+    /// compared.
+    #[prost(message, optional, tag = "2")]
+    pub required: ::core::option::Option<KeyspaceSpec>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
