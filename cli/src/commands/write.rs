@@ -7,7 +7,7 @@ use crate::context::{CommandResult, Context, SessionFile, note, print, value_fro
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{number_of, receipt_json, span};
 use crate::value::Encoding;
-use fulcrum_client::{Error, WriteResult};
+use fulcrum_client::{Error, Write, WriteResult};
 use fulcrum_types::{Condition, Version, WriteOutcome};
 use serde_json::{Value, json};
 
@@ -54,7 +54,7 @@ pub(crate) async fn cas(context: &Context, args: &CasArgs) -> CommandResult {
     let value = value_from(&args.value, args.encoding.encoding())?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
 
-    let mut put = keyspace.put(&key, value).only_if(condition);
+    let mut put = Write::from(keyspace.put(&key, value).only_if(condition));
     if let Some(ttl) = args.ttl {
         put = put.expires_in(ttl);
     }
@@ -86,7 +86,7 @@ pub(crate) async fn delete(context: &Context, args: &DeleteArgs) -> CommandResul
 
     let mut delete = args.causal.apply(keyspace.delete(&key));
     if let Some(version) = args.if_version {
-        delete = delete.only_if(Condition::VersionIs(Version(version)));
+        delete = delete.only_if(Condition::VersionIs(Version(version))).into();
     }
     show(context, &session, Verb::Delete, &args.key.describe(), delete.await)
 }
@@ -101,7 +101,7 @@ pub(crate) async fn increment(context: &Context, args: &IncrementArgs) -> Comman
         increment = increment.expires_in(ttl);
     }
     if let Some(bound) = args.at_least {
-        increment = increment.at_least(bound);
+        increment = increment.at_least(bound).into();
     }
     if let Some(quorum) = args.write_quorum {
         increment = increment.quorum(quorum);

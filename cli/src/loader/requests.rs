@@ -96,8 +96,10 @@ async fn attempt(
         let answer = match kind {
             // These keys had no other value. A write that replaces nothing keeps what has arrived since the read.
             WriteKind::Replace if has_read => add_siblings(keyspace, &records).await,
-            WriteKind::SetCounters if has_read => keyspace.batch_write(records.iter().map(increment_of)).await,
-            WriteKind::Replace => keyspace.batch_write(records.iter().map(replace)).await,
+            WriteKind::SetCounters if has_read => {
+                keyspace.batch_write(records.iter().map(increment_of)).outcomes().await
+            }
+            WriteKind::Replace => keyspace.batch_write(records.iter().map(replace)).outcomes().await,
             WriteKind::AddSiblings => add_siblings(keyspace, &records).await,
             WriteKind::SetCounters => set_counters(keyspace, &records).await,
         };
@@ -211,13 +213,13 @@ async fn set_counters(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<B
         let by = wanted.wrapping_sub(before);
         increments.push(WriteOp::new(record.key.clone(), Mutation::increment(by)));
     }
-    keyspace.batch_write(increments).await
+    keyspace.batch_write(increments).outcomes().await
 }
 
 /// Adds each record as a sibling. After a network partition, a key can have more siblings than a normal write may
 /// create. Records that exceed this limit are sent again with a restore context, which lifts it.
 async fn add_siblings(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<BatchWriteResult, Error> {
-    let mut written = keyspace.batch_write(batch.iter().map(put_of)).blind().await?;
+    let mut written = keyspace.batch_write(batch.iter().map(put_of)).blind().outcomes().await?;
     let over_limit: Vec<_> =
         batch.iter().zip(&mut written.items).filter(|(_, item)| **item == Err(RequestError::TooManySiblings)).collect();
     if over_limit.is_empty() {
@@ -227,7 +229,7 @@ async fn add_siblings(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<B
     // Replace the rejections with the results of the second request.
     let context = WriteOp::restore_context(Version(0));
     let puts = over_limit.iter().map(|(record, _)| put_of(record).with_context(context.clone()));
-    let retried = keyspace.batch_write(puts).await;
+    let retried = keyspace.batch_write(puts).outcomes().await;
     for (index, (_, item)) in over_limit.into_iter().enumerate() {
         *item = match &retried {
             Ok(retried) => retried.items[index].clone(),

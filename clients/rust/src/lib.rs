@@ -89,8 +89,11 @@ pub use requests::get::{BatchGet, BatchGetSiblings, Get, GetSiblings};
 pub use requests::outside::outside_transaction;
 pub use requests::pipeline::{PendingResponse, Pipeline};
 pub use requests::scan::{Page, Range, Row, Scan};
-pub use requests::write::Write;
-pub use values::answer::{BatchGetResult, BatchSiblingsResult, BatchWriteResult, GetResult, Outcome, WriteResult};
+pub use requests::write::{ConditionalWrite, Write};
+pub use values::answer::{
+    BatchGetResult, BatchSiblingsResult, ConditionalWriteResult, GetResult, Outcome, WriteResult,
+};
+pub use values::batch_outcomes::BatchWriteResult;
 pub use values::codec::{Codec, CodecError, Json, Text};
 pub use values::error::Error;
 pub use values::session::Session;

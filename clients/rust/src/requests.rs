@@ -16,7 +16,7 @@ use fulcrum_keys::IntoBytes;
 use fulcrum_types::{Condition, Mutation, Version, WriteOp};
 use get::{BatchGet, Get};
 use scan::{Range, Scan};
-use write::Write;
+use write::{ConditionalWrite, Write};
 
 impl Keyspace {
     /// Reads a key. [`Get::siblings`] returns all values of a leaderless key.
@@ -72,7 +72,12 @@ impl Keyspace {
     ///
     /// # Errors
     /// See [`Write::send`].
-    pub fn compare_and_set(&self, key: impl IntoBytes, expected: Version, value: impl IntoBytes) -> Write<'_> {
+    pub fn compare_and_set(
+        &self,
+        key: impl IntoBytes,
+        expected: Version,
+        value: impl IntoBytes,
+    ) -> ConditionalWrite<'_> {
         self.put(key, value).only_if(Condition::VersionIs(expected))
     }
 
@@ -85,14 +90,14 @@ impl Keyspace {
     /// # Errors
     /// As for [`Get::send`]. The failure of a single key is in its item.
     pub fn batch_get<K: IntoBytes>(&self, keys: impl IntoIterator<Item = K>) -> BatchGet<'_> {
-        BatchGet::new(self, keys.into_iter().map(IntoBytes::into_bytes).collect())
+        BatchGet::new(self, self.options.clone(), keys.into_iter().map(IntoBytes::into_bytes).collect())
     }
 
     /// Writes any number of keys. Each write has its own condition. In a batch of up to 1,024 writes and 8 MiB, all
     /// writes of one ordered group form one log entry.
     ///
     /// # Errors
-    /// As for [`Write::send`]. The failure of a single write is in its item.
+    /// [`Error::Batch`](crate::Error::Batch) unless every write was applied. Otherwise as for [`Write::send`].
     pub fn batch_write(&self, ops: impl IntoIterator<Item = WriteOp>) -> BatchWrite<'_> {
         BatchWrite::new(self, ops.into_iter().collect())
     }

@@ -166,7 +166,7 @@ impl RecordingClient {
         };
 
         let began = now();
-        let response = request.send().await;
+        let response = request.send().await.map(|written| written.0);
         self.record_write(target, Call::CompareAndSet { condition, value: Some(value_id) }, began, response)
     }
 

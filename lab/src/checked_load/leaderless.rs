@@ -121,7 +121,7 @@ impl LeaderlessClient {
             Some(value) => self.keyspace.put(self.key(place), value.to_string()),
             None => self.keyspace.delete(self.key(place)),
         };
-        let written = write.replacing(&read).await;
+        let written = write.replacing(&read).await.map(|written| written.0);
         let fate = self.fate(written);
         self.values[place].wrote(&seen, value, fate);
     }

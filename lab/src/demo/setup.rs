@@ -96,7 +96,7 @@ impl Demo<'_> {
     async fn write_batch(&self, keyspace: &Keyspace, batch: Vec<Record>, log: &mut ClientLog) -> Result<Vec<Record>> {
         let puts = batch.iter().map(|(key, value)| WriteOp::new(key.clone(), Mutation::put(value.clone())));
         let began = now();
-        let written = self.client.keyspace(&keyspace.name).batch_write(puts).await?;
+        let written = self.client.keyspace(&keyspace.name).batch_write(puts).outcomes().await?;
         let ended = now();
 
         let mut failed = Vec::new();

@@ -69,7 +69,7 @@ async fn write_all(keyspace: &Keyspace, numbers: Range<u64>, batch: u64, write: 
 async fn write_batch(keyspace: &Keyspace, ops: Vec<WriteOp>) -> Result<()> {
     let mut attempts = 0;
     loop {
-        let written = keyspace.batch_write(ops.clone()).await?;
+        let written = keyspace.batch_write(ops.clone()).outcomes().await?;
         let Some(error) = written.items.into_iter().find_map(Result::err) else {
             return Ok(());
         };

@@ -105,7 +105,7 @@ async fn both_sides_of_a_partition_take_writes_and_a_merge_replaces_their_siblin
     until_values(minority, 1, &["eggs", "milk"]).await;
     until_values(majority, 1, &["eggs", "milk"]).await;
     let both = until_values(majority, 3, &["eggs", "milk"]).await;
-    majority.put("cart", "eggs and milk").replacing(&both).await.unwrap();
+    assert!(majority.put("cart", "eggs and milk").replacing(&both).await.unwrap().applied());
     until_values(minority, 3, &["eggs and milk"]).await;
     cluster.backend.end().await.unwrap();
 }

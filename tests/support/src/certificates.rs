@@ -37,6 +37,15 @@ pub enum Holds {
 impl Authority {
     /// Creates a certificate authority named after `folder`, and writes its files there.
     pub fn new(folder: &Path) -> Self {
+        Self::create(folder, None)
+    }
+
+    /// Creates an intermediate authority below this one. Its file lacks the certificate of this one.
+    pub fn intermediate(&self, folder: &Path) -> Self {
+        Self::create(folder, Some(self))
+    }
+
+    fn create(folder: &Path, parent: Option<&Self>) -> Self {
         std::fs::create_dir_all(folder).unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -44,7 +53,10 @@ impl Authority {
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
         params.distinguished_name.push(DnType::CommonName, name.as_ref());
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
-        let certificate = params.self_signed(&key).unwrap();
+        let certificate = match parent {
+            Some(parent) => params.signed_by(&key, &parent.issuer).unwrap(),
+            None => params.self_signed(&key).unwrap(),
+        };
         std::fs::write(folder.join("authority.pem"), certificate.pem()).unwrap();
         Self { issuer: Issuer::new(params, key), folder: folder.to_owned() }
     }

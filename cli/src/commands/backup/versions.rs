@@ -42,7 +42,7 @@ async fn write_to_each_slot(keyspace: &Keyspace, partitioning: Partitioning, flo
     let delete = |key| WriteOp::new(key, Mutation::Delete).with_context(context.clone());
 
     let mut highest = Version(0);
-    for outcome in keyspace.batch_write(key_of_each_slot(partitioning).map(delete)).await?.items {
+    for outcome in keyspace.batch_write(key_of_each_slot(partitioning).map(delete)).outcomes().await?.items {
         if let WriteOutcome::Applied { version, .. } = outcome.map_err(Error::Request)? {
             highest = highest.max(version);
         }

@@ -84,7 +84,7 @@ impl Store for KeyspaceStore {
     async fn read_modify_write(&mut self, record: u64, value: Bytes) -> Result<(), StoreError> {
         let key = key_name(record);
         let current = self.get(key.clone()).await?;
-        let written = self.send(self.keyspace.put(key, value).replacing(&current)).await?;
+        let written = self.send(self.keyspace.put(key, value).replacing(&current).into()).await?;
 
         if !written.applied() || written.siblings() > Some(1) {
             self.stats.conflicts += 1;

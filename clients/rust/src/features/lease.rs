@@ -13,8 +13,9 @@ use crate::dispatch::backoff;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::Observers;
 use crate::requests::outside::outside_transaction;
+use crate::requests::write::Write;
 use crate::timers;
-use crate::values::answer::WriteResult;
+use crate::values::answer::{ConditionalWriteResult, WriteResult};
 use crate::values::client_id::now;
 use crate::values::error::Error;
 use bytes::Bytes;
@@ -130,7 +131,7 @@ impl Lease {
     /// Sets the value of a key, and adds the key to the lease. A lease has at most 1,024 keys.
     ///
     /// # Errors
-    /// As for [`Write::send`](crate::Write::send). The lease no longer renews the key after an error, or if this call
+    /// As for [`Write::send`]. The lease no longer renews the key after an error, or if this call
     /// is cancelled. [`Error::Config`] if the lease is lost or full.
     pub async fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<WriteResult, Error> {
         self.add(key.into_bytes(), value.into_bytes(), ALWAYS).await
@@ -140,8 +141,12 @@ impl Lease {
     ///
     /// # Errors
     /// As for [`Lease::put`].
-    pub async fn put_if_absent(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<WriteResult, Error> {
-        self.add(key.into_bytes(), value.into_bytes(), Condition::Absent).await
+    pub async fn put_if_absent(
+        &self,
+        key: impl IntoBytes,
+        value: impl IntoBytes,
+    ) -> Result<ConditionalWriteResult, Error> {
+        self.add(key.into_bytes(), value.into_bytes(), Condition::Absent).await.map(ConditionalWriteResult)
     }
 
     /// Acquires a lock if it is free, and starts to renew it.
@@ -155,7 +160,7 @@ impl Lease {
     async fn add(&self, key: Bytes, value: Bytes, condition: Condition) -> Result<WriteResult, Error> {
         let state = &self.state;
         state.prepare_put(&key, &condition)?;
-        let put = state.keyspace.put(&key, value).only_if(condition).expires_in(state.ttl);
+        let put = Write::from(state.keyspace.put(&key, value).only_if(condition)).expires_in(state.ttl);
         self.renew_after(key, outside_transaction(put.send())).await
     }
 
@@ -199,7 +204,7 @@ impl Lease {
     /// Deletes the keys that no other client has written since. Returns whether all keys were still unchanged.
     ///
     /// # Errors
-    /// As for [`Write::send`](crate::Write::send). Keys that remain expire after the time to live.
+    /// As for [`Write::send`]. Keys that remain expire after the time to live.
     pub async fn release(self) -> Result<bool, Error> {
         self.state.delete_keys().await
     }
@@ -348,7 +353,7 @@ impl LeaseState {
         if let Some(deadline) = deadline {
             request = request.within(deadline);
         }
-        Ok(outside_transaction(request).await?.items)
+        Ok(outside_transaction(request.outcomes()).await?.items)
     }
 
     async fn write_lock(&self, name: &Bytes, action: Action, deadline: Option<Duration>) -> Result<WriteResult, Error> {

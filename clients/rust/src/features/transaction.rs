@@ -40,7 +40,7 @@ pub use scan::TransactionScan;
 pub use typed::TypedTransaction;
 
 use crate::handles::client::Client;
-use crate::requests::outside::check_outside_transaction;
+use crate::requests::outside::{check_outside_transaction, note_plain_read};
 use crate::values::error::Error;
 use crate::values::session::Session;
 use attempt::FinishedAttempt;
@@ -162,6 +162,9 @@ impl Transactions {
     /// tells whether the conditions held and the writes were committed. Other writes inside the closure fail with
     /// [`RequestError::Invalid`], except in [`outside_transaction`](crate::outside_transaction).
     ///
+    /// The transaction also fails with that error if it writes a key that the closure's task has read only outside
+    /// it, for example through a [`Keyspace`](crate::Keyspace). A condition or a bound on that key permits the write.
+    ///
     /// # Errors
     /// Returns the error of the closure. [`Error::GaveUp`] means that every attempt was aborted. After
     /// [`Error::UnknownTransaction`], the transaction may have committed: ask with [`Client::transaction_outcome`]. For
@@ -260,6 +263,8 @@ impl Transactions {
         if let Some(outer) = Scope::current(&self.client) {
             return Box::pin(outer.transaction().snapshot(wanted)).await;
         }
+
+        note_plain_read(|enclosing| wanted.add_to(enclosing));
 
         // A snapshot has no commit. It only repeats its reads after an abort.
         let mut controller = self.controller();

@@ -11,7 +11,7 @@ use crate::handles::keyspace::Keyspace;
 use crate::requests::batch_write::BatchWrite;
 use crate::requests::get::{BatchGet, Get};
 use crate::requests::scan::{Range, Scan};
-use crate::requests::write::Write;
+use crate::requests::write::{ConditionalWrite, Write};
 use crate::values::answer::WriteResult;
 use crate::values::codec::{Codec, CodecError, Json, Text};
 use crate::values::error::Error;
@@ -192,7 +192,7 @@ impl<C: Codec> TypedKeyspace<C> {
     ///
     /// # Errors
     /// As for [`TypedKeyspace::put`].
-    pub fn compare_and_set(&self, key: impl IntoBytes, expected: Version, value: &C::Input) -> Write<'_> {
+    pub fn compare_and_set(&self, key: impl IntoBytes, expected: Version, value: &C::Input) -> ConditionalWrite<'_> {
         self.put(key, value).only_if(Condition::VersionIs(expected))
     }
 

@@ -85,7 +85,7 @@ impl Keyspace {
 
             let written = put.send().await?;
             if written.applied() {
-                return Ok(written);
+                return Ok(written.0);
             }
 
             if read.receipt.mode.is_strict() && attempts.conflicts + 1 >= COMPARE_AND_SET_ATTEMPTS {

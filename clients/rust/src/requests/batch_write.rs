@@ -11,22 +11,25 @@
 
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::{RequestOptions, deadline_method, into_future, write_quorum_method};
-use crate::requests::causal::{check_ordered, context_read_options};
+use crate::requests::causal::{check_ordered, weaker_context_levels};
+use crate::requests::get::BatchGet;
 use crate::requests::outside::check_outside_transaction;
-use crate::values::answer::{BatchSiblingsResult, BatchWriteResult};
+use crate::values::batch_outcomes::BatchWriteResult;
 use crate::values::error::Error;
 use crate::values::ttl::check_ttl_of;
 use crate::values::unfinished::UnfinishedWrite;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::key::{bytes_of, validate_batch};
-use fulcrum_types::{Condition, Mutation, RequestError, WriteOp, WriteOutcome};
+use fulcrum_types::{Condition, Level, Mutation, RequestError, WriteOp, WriteOutcome};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// A batch of writes. Await it to send it.
+///
+/// It is not atomic. Unless every write is applied, it fails with [`Error::Batch`], which has the outcome of each.
 ///
 /// In a leaderless keyspace, the client first reads the contexts of all puts and deletes that have none. If several of
 /// these writes have the same key, it sends only the last one, and reports its result for all of them.
@@ -41,7 +44,7 @@ use tokio::time::Instant;
 /// use fulcrum_client::{Mutation, WriteOp};
 ///
 /// let deletes = ["order:1", "order:2"].map(|key| WriteOp::new(key, Mutation::Delete));
-/// let failed = orders.batch_write(deletes).await?.items.iter().filter(|item| item.is_err()).count();
+/// orders.batch_write(deletes).await?;
 /// # Ok(()) }
 /// ```
 #[must_use = "a request is sent when awaited"]
@@ -77,8 +80,19 @@ impl<'a> BatchWrite<'a> {
         self
     }
 
-    /// Sends the batch in as many requests as it needs.
     async fn send(self) -> Result<BatchWriteResult, Error> {
+        let written = self.outcomes().await?;
+        if written.failures().next().is_some() {
+            return Err(Error::Batch(Box::new(written)));
+        }
+        Ok(written)
+    }
+
+    /// Sends the batch, and returns the outcome of each write even if some have failed. The caller must check them.
+    ///
+    /// # Errors
+    /// As for [`Write::send`](crate::Write::send), if the batch has failed as a whole.
+    pub async fn outcomes(self) -> Result<BatchWriteResult, Error> {
         check_outside_transaction()?;
         self.ops.iter().try_for_each(|op| check_ttl_of(&op.mutation))?;
         let until = self.keyspace.client.inner.until(self.options.deadline);
@@ -132,7 +146,8 @@ impl<'a> BatchWrite<'a> {
             }
         }
         let keys: Vec<Bytes> = last_positions.keys().copied().cloned().collect();
-        let read = self.read_contexts(&keys, until).await?;
+        let has_delete = last_positions.values().any(|position| ops[*position].mutation == Mutation::Delete);
+        let read = self.context_read(keys.clone(), has_delete).read_siblings(until).await?;
         let mut reads_by_key: BTreeMap<&Bytes, _> = keys.iter().zip(read.items).collect();
 
         // The read can reveal that the keyspace was created again as ordered. No write is skipped then, because each
@@ -169,20 +184,16 @@ impl<'a> BatchWrite<'a> {
         Ok(BatchWriteResult { items, ..sent })
     }
 
-    /// Reads the siblings and the causal context of each key.
-    async fn read_contexts(&self, keys: &[Bytes], until: Instant) -> Result<BatchSiblingsResult, Error> {
-        if keys.is_empty() {
-            return Ok(BatchSiblingsResult::default());
-        }
-
-        let request = v1::BatchGetRequest {
-            keyspace: self.keyspace.name.clone(),
-            keys: keys.to_vec(),
-            options: Some(context_read_options(self.options.session_token())),
-            ..v1::BatchGetRequest::default()
+    /// Returns the read of the causal contexts. The handle's options for reads do not apply to it.
+    fn context_read(&self, keys: Vec<Bytes>, has_delete: bool) -> BatchGet<'_> {
+        let options = RequestOptions {
+            level: Some(Level::Session),
+            acceptable: weaker_context_levels(has_delete),
+            latency_target: None,
+            read_quorum: 0,
+            ..self.options.clone()
         };
-        let answer = self.keyspace.client.inner.call(&request, until).await?;
-        BatchSiblingsResult::from_wire(answer, keys.len())
+        BatchGet::new(self.keyspace, options, keys)
     }
 
     /// Sends writes as one request under a new idempotency key, and records the receipts in the session.

@@ -3,8 +3,9 @@
 //! A **causal context** names the values of a leaderless key that a client has seen. A write replaces exactly these
 //! values. All others remain beside the new value, as **siblings**.
 //!
-//! Before its first write to a keyspace, the client asks whether the keyspace is leaderless. If so, a write carries the
-//! last context that the client has seen for its key. Without a known context, the client reads the key first.
+//! Before its first write to a keyspace, the client asks whether the keyspace is leaderless. If so, a put carries the
+//! last context that the client has seen for its key. Without a known context, the client reads the key first. A delete
+//! always reads first, because it must also remove values that this client has not seen.
 //!
 //! A keyspace of the other kind can replace a dropped one under the same name. The next receipt reveals that.
 
@@ -25,9 +26,9 @@ pub(crate) enum ContextPlan {
     Unneeded,
     /// The keyspace was ordered in the last response, so the write has no context. Its receipt must confirm the mode.
     AssumeOrdered,
-    /// The keyspace is leaderless, and the write has the last context that the client has seen.
+    /// The keyspace is leaderless, and the put has the last context that the client has seen.
     Cached,
-    /// The keyspace is leaderless, and the client knows no context of the key.
+    /// The keyspace is leaderless, and the write is a delete, or the client knows no context of the key.
     ReadFirst,
 }
 
@@ -78,15 +79,12 @@ impl Keyspace {
     }
 }
 
-/// Options of the read that precedes a write. It accepts `eventual`, because a write may need fewer replicas than a
-/// `session` read.
-pub(crate) fn context_read_options(session: Option<v1::SessionToken>) -> v1::ReadOptions {
-    v1::ReadOptions {
-        consistency: Some(Level::Session.into()),
-        acceptable: vec![Level::Eventual.into()],
-        session,
-        ..v1::ReadOptions::default()
-    }
+/// Returns the levels below `session` that the read before a write accepts.
+///
+/// A put accepts `eventual`, because it may need fewer replicas than that read, and an old context only leaves a
+/// sibling. A delete with an old context would succeed and leave the key.
+pub(crate) fn weaker_context_levels(is_delete: bool) -> Vec<Level> {
+    if is_delete { Vec::new() } else { vec![Level::Eventual] }
 }
 
 impl ClientInner {
@@ -131,17 +129,20 @@ impl ClientInner {
         mut op: Op,
         until: Instant,
     ) -> Result<v1::WriteResponse, FinalError> {
+        let acceptable = weaker_context_levels(matches!(op, Op::Delete(_)));
         let (keyspace, key, session, context) = match &mut op {
             Op::Put(put) => (&put.keyspace, &put.key, &put.session, &mut put.context),
             Op::Delete(delete) => (&delete.keyspace, &delete.key, &delete.session, &mut delete.context),
             _ => return self.call_write(&op, until).await,
         };
 
-        let get = v1::GetRequest {
-            keyspace: keyspace.clone(),
-            key: key.clone(),
-            options: Some(context_read_options(session.clone())),
+        let options = v1::ReadOptions {
+            consistency: Some(Level::Session.into()),
+            acceptable: acceptable.into_iter().map(Into::into).collect(),
+            session: session.clone(),
+            ..v1::ReadOptions::default()
         };
+        let get = v1::GetRequest { keyspace: keyspace.clone(), key: key.clone(), options: Some(options) };
         *context = self.call(&get, until).await?.context;
         self.call_write(&op, until).await
     }

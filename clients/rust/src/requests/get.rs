@@ -6,6 +6,7 @@ use crate::handles::keyspace::Keyspace;
 use crate::handles::options::{
     Observers, RequestOptions, allow_torn_method, deadline_method, into_future, level_methods,
 };
+use crate::requests::outside::note_plain_read;
 use crate::requests::pipeline::{BuildResult, KeyResult, PendingResponse, Pipeline, Reservation, SentRequest};
 use crate::values::answer::{BatchGetResult, BatchSiblingsResult, GetResult, receipt};
 use crate::values::error::Error;
@@ -53,6 +54,7 @@ impl<'a> Get<'a> {
 
     /// Moves the key into the request. The first clone of a key would allocate.
     fn take_request(&mut self) -> v1::GetRequest {
+        note_plain_read(|reads| reads.add_keys(&self.keyspace.name, std::slice::from_ref(&self.key)));
         v1::GetRequest {
             keyspace: self.keyspace.name.clone(),
             key: std::mem::take(&mut self.key),
@@ -104,7 +106,7 @@ into_future!(Get -> GetResult);
 /// ```no_run
 /// # async fn example(carts: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
 /// let read = carts.get("alice").siblings().await?;
-/// carts.put("alice", "apples, pears").replacing(&read).await?;
+/// let replaced = carts.put("alice", "apples, pears").replacing(&read).await?.applied();
 /// # Ok(()) }
 /// ```
 #[must_use = "a request is sent when awaited"]
@@ -153,8 +155,8 @@ impl<'a> BatchGet<'a> {
     deadline_method!();
     allow_torn_method!();
 
-    pub(crate) fn new(keyspace: &'a Keyspace, keys: Vec<Bytes>) -> Self {
-        Self { keyspace, options: keyspace.options.clone(), keys }
+    pub(crate) fn new(keyspace: &'a Keyspace, options: RequestOptions, keys: Vec<Bytes>) -> Self {
+        Self { keyspace, options, keys }
     }
 
     pub(crate) fn keys(&self) -> &[Bytes] {
@@ -167,15 +169,7 @@ impl<'a> BatchGet<'a> {
     }
 
     async fn send(self) -> Result<BatchGetResult, Error> {
-        let until = self.until();
-        let mut moment = Bytes::new();
-        let mut answer = self.fetch_all(&mut moment, until).await;
-        // A keyspace's first transaction ends a moment without a snapshot. The next attempt gets a snapshot.
-        if !moment.is_empty() && matches!(answer, Err(Error::Request(RequestError::NotWhole { .. }))) {
-            answer = self.fetch_all(&mut Bytes::new(), until).await;
-        }
-        let result = BatchGetResult::from_wire(answer?, &self.keys);
-
+        let result = BatchGetResult::from_wire(self.read(self.until()).await?, &self.keys);
         match &result {
             Ok(batch) => self.options.observe_all(&batch.receipts),
             Err(Error::Conflict(conflict)) => self.options.observe(&conflict.receipt),
@@ -186,6 +180,26 @@ impl<'a> BatchGet<'a> {
 
     fn until(&self) -> Instant {
         self.keyspace.client.inner.until(self.options.deadline)
+    }
+
+    /// Returns one item for each key.
+    async fn read(&self, until: Instant) -> Result<v1::BatchGetResponse, Error> {
+        note_plain_read(|reads| reads.add_keys(&self.keyspace.name, &self.keys));
+        let mut moment = Bytes::new();
+        match self.fetch_all(&mut moment, until).await {
+            // A keyspace's first transaction ends a moment without a snapshot. The next attempt gets a snapshot.
+            Err(Error::Request(RequestError::NotWhole { .. })) if !moment.is_empty() => {
+                self.fetch_all(&mut Bytes::new(), until).await
+            }
+            answer => answer,
+        }
+    }
+
+    /// Returns the siblings and the causal context of each key.
+    pub(super) async fn read_siblings(self, until: Instant) -> Result<BatchSiblingsResult, Error> {
+        let result = BatchSiblingsResult::from_wire(self.read(until).await?, self.keys.len())?;
+        self.options.observe_all(&result.receipts);
+        Ok(result)
     }
 
     /// Asks again for the values that did not fit into a response, as long as that makes progress.
@@ -258,19 +272,14 @@ fn is_omitted(item: &Item) -> bool {
     matches!(&item.result, Some(ItemResult::Error(error)) if error.code == "INVALID")
 }
 
-/// A batch of gets that returns all values of each key. Await it to send it.
-///
-/// Each response has at most 16 MiB, and 8 MiB from one group. Keys whose values do not fit fail on their own, so read
-/// them in another batch.
+/// A batch of gets that returns all values of each key. Await it to send it. See [`BatchGet`].
 #[must_use = "a request is sent when awaited"]
 pub struct BatchGetSiblings<'a>(BatchGet<'a>);
 
 impl BatchGetSiblings<'_> {
     async fn send(self) -> Result<BatchSiblingsResult, Error> {
-        let answer = self.0.fetch(&self.0.keys, &mut Bytes::new(), self.0.until(), &CallHistory::new()).await?;
-        let result = BatchSiblingsResult::from_wire(answer, self.0.keys.len())?;
-        self.0.options.observe_all(&result.receipts);
-        Ok(result)
+        let until = self.0.until();
+        self.0.read_siblings(until).await
     }
 }
 into_future!(BatchGetSiblings -> BatchSiblingsResult);

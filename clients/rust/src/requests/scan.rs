@@ -10,6 +10,7 @@ use crate::connection::rpc::{self, Telemetry};
 use crate::dispatch::pages::Pages;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::{RequestOptions, allow_torn_method, deadline_method, level_methods};
+use crate::requests::outside::{is_in_transaction, note_plain_read};
 use crate::values::answer::receipts;
 use crate::values::error::Error;
 use bytes::Bytes;
@@ -272,7 +273,17 @@ impl Scan {
     /// # Errors
     /// As for [`Scan::pages`].
     pub fn rows(self) -> impl Stream<Item = Result<Row, Error>> + Send + 'static {
-        self.pages().map_ok(|page| stream::iter(page.rows.into_iter().map(Ok))).try_flatten()
+        let rows_of = |(page, coverage): (Page, Option<Coverage>)| {
+            let mut rows = page.rows.into_iter();
+            stream::iter(std::iter::from_fn(move || {
+                let row = rows.next();
+                if let Some(coverage) = &coverage {
+                    coverage.note(row.as_ref());
+                }
+                row.map(Ok)
+            }))
+        };
+        self.covered_pages().map_ok(rows_of).try_flatten()
     }
 
     /// Returns the pages, with their receipts and resume tokens. The deadline applies to each page, not to the whole
@@ -282,6 +293,17 @@ impl Scan {
     /// As for [`Scan::count`]. [`RequestError::HistoryLost`](crate::RequestError::HistoryLost) if the resume token
     /// belongs to another cluster or keyspace. An error ends the stream.
     pub fn pages(self) -> impl Stream<Item = Result<Page, Error>> + Send + 'static {
+        self.covered_pages().map_ok(|(page, coverage)| {
+            if let Some(coverage) = coverage {
+                coverage.note(page.rows.last());
+                coverage.note(None);
+            }
+            page
+        })
+    }
+
+    /// Returns the pages. Inside the closure of a transaction, each has its coverage.
+    fn covered_pages(self) -> impl Stream<Item = Result<(Page, Option<Coverage>), Error>> + Send + 'static {
         let inner = &self.keyspace.client.inner;
         let span = match self.limit {
             Some(0) => Span::none(),
@@ -296,9 +318,30 @@ impl Scan {
         };
 
         stream::try_unfold(cursor, |mut cursor| async move {
-            let page = cursor.next().await?;
-            Ok(page.map(|page| (page, cursor)))
+            let Some(page) = cursor.next().await? else { return Ok(None) };
+            let coverage = if is_in_transaction() { Some(cursor.coverage(&page)?) } else { None };
+            Ok(Some(((page, coverage), cursor)))
         })
+    }
+}
+
+/// Tells the transaction in whose closure a page is read how far the scan has come.
+struct Coverage {
+    keyspace: String,
+    range: KeyRange,
+    direction: Direction,
+    /// Whether the page also tells about the keys after its last row.
+    reaches_end: bool,
+}
+
+impl Coverage {
+    /// Notes the range through a row that the caller receives. `None` is the end of the page.
+    fn note(&self, row: Option<&Row>) {
+        if row.is_none() && !self.reaches_end {
+            return;
+        }
+        let next_key = row.map(|row| self.direction.after(&row.key));
+        note_plain_read(|reads| reads.add_range(&self.keyspace, self.range.covered(self.direction, next_key.as_ref())));
     }
 }
 
@@ -339,6 +382,17 @@ impl ScanCursor {
         };
         let wire = self.pages.next(&scan.keyspace.client.inner, open).await?;
         self.advance(wire).map(Some)
+    }
+
+    fn coverage(&self, page: &Page) -> Result<Coverage, Error> {
+        let scan = &self.scan;
+        Ok(Coverage {
+            keyspace: scan.keyspace.name.clone(),
+            range: KeyRange::prefix(&scan.range.prefix).intersect(scan.bounds()?),
+            direction: Direction::reverse_if(scan.reverse),
+            // A count has no rows that show where it has stopped.
+            reaches_end: scan.count_only || (page.resume.is_none() && self.keys_left != Some(0)),
+        })
     }
 
     /// The request for all remaining rows.

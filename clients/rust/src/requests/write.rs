@@ -7,13 +7,16 @@
 //! 3. The client sends the write, with one idempotency key for all attempts. [`wire`] builds the message.
 //! 4. A [`SentWrite`] converts the response, and records it in the session and the known contexts.
 
+mod conditional;
 mod wire;
+
+pub use conditional::ConditionalWrite;
 
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::{RequestOptions, deadline_method, into_future, write_quorum_method};
 use crate::requests::causal::ContextPlan;
 use crate::requests::outside::check_outside_transaction;
-use crate::requests::pipeline::{PendingResponse, Pipeline, SentRequest};
+use crate::requests::pipeline::{BuildResult, PendingResponse, Pipeline, SentRequest};
 use crate::requests::sent_write::SentWrite;
 use crate::values::answer::WriteResult;
 use crate::values::error::Error;
@@ -27,10 +30,10 @@ use tokio::time::Instant;
 
 /// A put, delete or increment. Await it to send it.
 ///
-/// In a leaderless keyspace, a put or delete replaces the values that its causal context covers. By default, that is
-/// the last context that this client has seen for the key. If the client knows none, it reads the key first, which
-/// needs the read right. Such a write can replace a value that the caller has never seen. [`Keyspace::update`] and
-/// [`Write::context`] never do that.
+/// In a leaderless keyspace, a put or delete replaces the values that its causal context covers. By default, a put has
+/// the last context that this client has seen for the key. Without one, and before each delete, the client reads the
+/// key, which needs the read right. Such a write can replace a value that the caller has never seen.
+/// [`Keyspace::update`] and [`Write::context`] never do that.
 ///
 /// ```no_run
 /// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
@@ -68,9 +71,9 @@ impl<'a> Write<'a> {
 
     /// Applies the write only if the condition holds. [`WriteResult::applied`] tells whether the write was applied.
     /// Leaderless keyspaces have no conditions, and increments have only [`Write::at_least`].
-    pub fn only_if(mut self, condition: Condition) -> Self {
+    pub fn only_if(mut self, condition: Condition) -> ConditionalWrite<'a> {
         self.op.condition = condition;
-        self
+        ConditionalWrite(self)
     }
 
     /// Replaces only the values that this causal context covers. Other values of the leaderless key remain as siblings.
@@ -88,9 +91,9 @@ impl<'a> Write<'a> {
 
     /// Replaces the values of an earlier read, and no others. A leaderless keyspace keeps newer values as siblings. An
     /// ordered keyspace does not apply the write if the key has changed.
-    pub fn replacing(self, read: &SiblingsResult) -> Self {
+    pub fn replacing(self, read: &SiblingsResult) -> ConditionalWrite<'a> {
         if !read.receipt.mode.is_ordered() {
-            return self.context(read.context.clone());
+            return ConditionalWrite(self.context(read.context.clone()));
         }
         match read.version {
             Some(version) => self.only_if(Condition::VersionIs(version)),
@@ -113,13 +116,13 @@ impl<'a> Write<'a> {
 
     /// Applies an increment only if the counter then has at least this value. [`WriteResult::applied`] tells whether it
     /// was applied. The keyspace must be ordered. A put or delete with a bound is invalid.
-    pub fn at_least(mut self, bound: i64) -> Self {
+    pub fn at_least(mut self, bound: i64) -> ConditionalWrite<'a> {
         let Mutation::Increment { at_least, .. } = &mut self.op.mutation else {
             let reason = "only an increment has `at_least`; nothing was written; use `only_if`";
-            return self.failing_with(Error::invalid(reason));
+            return ConditionalWrite(self.failing_with(Error::invalid(reason)));
         };
         *at_least = Some(bound);
-        self
+        ConditionalWrite(self)
     }
 
     /// Lets the value expire at this replicated time, in milliseconds since the Unix epoch. 0 means never, as in the
@@ -172,7 +175,12 @@ impl<'a> Write<'a> {
     ///
     /// # Errors
     /// The pipeline stays full until the deadline, or no router issues a client id.
-    pub async fn submit(mut self, pipeline: &Pipeline) -> Result<PendingResponse<WriteResult>, Error> {
+    pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<WriteResult>, Error> {
+        self.submit_as(pipeline, |result, _| Ok(result.into_written())).await
+    }
+
+    /// Submits the request. `build` gives the result its type.
+    async fn submit_as<T>(mut self, pipeline: &Pipeline, build: BuildResult<T>) -> Result<PendingResponse<T>, Error> {
         self.check_options()?;
         let client = &self.keyspace.client.inner;
         let until = client.until(self.options.deadline);
@@ -182,7 +190,7 @@ impl<'a> Write<'a> {
         let reservation = pipeline.reserve(self.payload_bytes(), until).await?;
         let op = self.to_wire(key_guard.key.into());
         let sent = SentRequest::Write(SentWrite::new(self.options, &self.op, plan), key_guard);
-        Ok(reservation.submit(&self.op.key, &op, sent, |result, _| Ok(result.into_written())))
+        Ok(reservation.submit(&self.op.key, &op, sent, build))
     }
 
     /// Rejects options that do not fit the write, and a write inside a transaction's closure.
@@ -226,7 +234,9 @@ impl<'a> Write<'a> {
             return Ok(ContextPlan::Unneeded);
         }
 
-        if let Some(context) = known_context {
+        if let Some(context) = known_context
+            && self.op.mutation != Mutation::Delete
+        {
             self.op.context = context;
             return Ok(ContextPlan::Cached);
         }

@@ -1,5 +1,6 @@
 //! Responses: the value or outcome of a request, and the receipts that prove it.
 
+use crate::values::batch_outcomes::{BatchWriteResult, is_applied};
 use crate::values::client_id::IdempotencyKeyGuard;
 use crate::values::error::Error;
 use crate::values::siblings::SiblingsResult;
@@ -96,10 +97,7 @@ impl WriteResult {
     /// Whether the write was applied.
     #[must_use]
     pub fn applied(&self) -> bool {
-        matches!(
-            self.outcome,
-            WriteOutcome::Applied { .. } | WriteOutcome::Stored { .. } | WriteOutcome::Incremented { .. }
-        )
+        is_applied(&self.outcome)
     }
 
     /// The current version of the key. If the write was applied, this is the new version. Otherwise it is the version
@@ -144,8 +142,22 @@ impl WriteResult {
     }
 }
 
+/// Response to a write with a condition or a bound. It dereferences to its [`WriteResult`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "nothing was written if the condition has failed; check `applied`"]
+pub struct ConditionalWriteResult(pub WriteResult);
+
+impl std::ops::Deref for ConditionalWriteResult {
+    type Target = WriteResult;
+
+    fn deref(&self) -> &WriteResult {
+        &self.0
+    }
+}
+
 /// Response to a batch of gets. Each key succeeds or fails on its own.
 #[derive(Clone, Debug)]
+#[must_use = "each key can have failed; check `items`"]
 pub struct BatchGetResult {
     /// One item per requested key, in the same order: its value, `None`, or why the key could not be read.
     pub items: Vec<Result<Option<VersionedValue>, RequestError>>,
@@ -177,6 +189,7 @@ impl BatchGetResult {
 
 /// Response to a batch of gets that return all values. Each key succeeds or fails on its own.
 #[derive(Clone, Debug, Default)]
+#[must_use = "each key can have failed; check `items`"]
 pub struct BatchSiblingsResult {
     /// One item per requested key, in the same order: its values and context, or why the key could not be read.
     pub items: Vec<Result<Siblings, RequestError>>,
@@ -199,17 +212,6 @@ impl BatchSiblingsResult {
         }
         Ok(Self { items, receipts: receipts(wire.receipts)? })
     }
-}
-
-/// Response to a batch of writes. Each write succeeds or fails on its own.
-#[derive(Clone, Debug, Default)]
-pub struct BatchWriteResult {
-    /// One item per requested write, in the same order: its outcome, or why it failed.
-    pub items: Vec<Result<WriteOutcome, RequestError>>,
-    /// One receipt per group and request.
-    pub receipts: Vec<Receipt>,
-    /// Writes that failed with [`RequestError::Unknown`]. Look up their outcome with [`crate::Client::outcome`].
-    pub unfinished: Vec<UnfinishedWrite>,
 }
 
 impl BatchWriteResult {
@@ -250,6 +252,7 @@ impl BatchWriteResult {
 
 /// What the servers know about an earlier write.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
 pub enum Outcome {
     /// The group executed the request. Contains one outcome (applied or condition failed) for each write that the
     /// request sent to this group.

@@ -1,5 +1,6 @@
 //! Client errors, and what the caller should do about them.
 
+use crate::values::batch_outcomes::BatchWriteResult;
 use crate::values::siblings::SiblingsResult;
 use crate::values::unfinished::{UnfinishedTransaction, UnfinishedWrite};
 use bytes::Bytes;
@@ -33,6 +34,9 @@ pub enum Error {
     /// A get found siblings: several values that were written concurrently to a key of a leaderless keyspace.
     #[error("the key has {} siblings; merge them with `update`, or write one value with their context", .0.values.len())]
     Conflict(Box<SiblingsResult>),
+    /// Writes of a batch have failed, or their conditions did not hold. Its other writes were applied.
+    #[error("{}; any other writes of the batch were applied; the error's `items` have each outcome", .0.describe_failures())]
+    Batch(Box<BatchWriteResult>),
     /// The outcome of a write is unknown. Look it up with [`crate::Client::outcome`], or read the key if the keyspace
     /// is leaderless.
     #[error("the write may have been applied ({reason}); {} before you retry it", .write.advice())]
@@ -122,6 +126,7 @@ impl Error {
     pub fn action(&self) -> ErrorAction {
         match self {
             Error::Request(error) => error.action(),
+            Error::Batch(written) => written.action(),
             Error::Unknown { .. } | Error::UnknownTransaction { .. } => ErrorAction::CheckOutcome,
             Error::GaveUp { .. } => ErrorAction::RestartTransaction,
             Error::Unreachable { .. } | Error::LockTimeout { .. } => ErrorAction::Retry,
@@ -139,6 +144,7 @@ impl Error {
             Error::Unreachable { .. } => "UNREACHABLE",
             Error::LockTimeout { .. } => "LOCK_TIMEOUT",
             Error::Conflict(_) => "CONFLICT",
+            Error::Batch(_) => "BATCH",
             Error::Config { .. } => "CONFIG",
             Error::Codec { .. } => "CODEC",
             Error::Answer(_) => "ANSWER",
@@ -158,7 +164,7 @@ impl Error {
     #[must_use]
     pub fn nothing_applied(&self) -> bool {
         match self {
-            Error::Request(error) => error.action() != ErrorAction::CheckOutcome,
+            Error::Request(_) | Error::Batch(_) => self.action() != ErrorAction::CheckOutcome,
             Error::Unknown { .. } | Error::UnknownTransaction { .. } | Error::Answer(_) => false,
             Error::GaveUp { .. }
             | Error::Unreachable { .. }

@@ -34,8 +34,8 @@ async fn explicit_writes_outlast_a_failed_transaction() {
     let (fake, client) = connected().await;
     let outer = client.transaction(async |_| -> Result<(), Error> {
         assert!(outside_transaction(client.keyspace("accounts").put("anne", "1")).await?.applied());
-        outside_transaction(client.commit().put("accounts", "bert", "2")).await?;
-        client.commit().put("accounts", "carl", "3").await?;
+        assert!(outside_transaction(client.commit().put("accounts", "bert", "2")).await?.committed());
+        assert!(client.commit().put("accounts", "carl", "3").await?.committed());
         Err(Error::Config { reason: "sold out".into() })
     });
     assert_eq!(outer.await.unwrap_err().to_string(), "sold out");

@@ -167,7 +167,9 @@ async fn a_failed_item_of_a_batch_is_in_doubt_after_a_lost_response() {
     for (reaction, code) in [(Reaction::Answer, "UNREACHABLE"), (Reaction::Lose, "UNKNOWN")] {
         fake.react([reaction]);
         let delete = fulcrum_types::WriteOp::new(bytes::Bytes::from("a"), fulcrum_types::Mutation::Delete);
-        let written = client.keyspace("k").batch_write([delete]).await.unwrap();
+        let error = client.keyspace("k").batch_write([delete]).await.unwrap_err();
+        assert_eq!((error.code(), error.nothing_applied()), ("BATCH", code == "UNREACHABLE"), "{error}");
+        let fulcrum_client::Error::Batch(written) = error else { panic!("{error}") };
         assert_eq!(written.items[0].as_ref().unwrap_err().code(), code);
     }
 }

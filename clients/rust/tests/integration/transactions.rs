@@ -285,7 +285,7 @@ async fn concurrent_callers_share_a_stream_and_get_their_own_responses() {
         let client = client.clone();
         async move {
             let key = format!("account-{caller}");
-            client.commit().put("accounts", key.clone(), key.clone()).await.unwrap();
+            assert!(client.commit().put("accounts", key.clone(), key.clone()).await.unwrap().committed());
             let read = client.transaction(async |t| t.get("accounts", key.clone()).await);
             assert_eq!(read.await.unwrap().outcome.unwrap().unwrap(), key);
         }
@@ -316,7 +316,7 @@ fn the_stream_is_reopened_after_its_runtime_has_stopped() {
     let (fake, client) = serving.block_on(connected());
     for round in 1..=3 {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async { client.transaction(write_anne).await }).unwrap();
+        assert!(runtime.block_on(async { client.transaction(write_anne).await }).unwrap().committed());
         assert_eq!(fake.with(|state| state.transactions.version), 2 + round);
     }
 }
@@ -415,20 +415,20 @@ async fn a_session_is_sent_and_observes_all_receipts() {
     let (fake, client) = connected().await;
     let session = Session::new();
     let transactions = client.transactions().in_session(&session);
-    transactions
+    assert!(transactions
         .run(async |t| -> Result<_, Error> {
             t.get("accounts", "anne").await?;
             t.put("accounts", "anne", "3");
             Ok(())
         })
         .await
-        .unwrap();
+        .unwrap().committed());
     assert_eq!(session.token().groups[&fulcrum_types::GroupId(1)].index.0, 3);
     fake.with(|state| {
         let seen = &state.transactions.commits[0].session.groups[&GroupId(1)];
         assert_eq!(seen.index.0, 2, "the commit carries the position that the read observed");
     });
-    client.commit().put("accounts", "anne", "4").in_session(&session).await.unwrap();
+    assert!(client.commit().put("accounts", "anne", "4").in_session(&session).await.unwrap().committed());
     assert_eq!(session.token().groups[&fulcrum_types::GroupId(1)].index.0, 4);
 }
 
@@ -535,8 +535,9 @@ async fn inner_calls_join_the_outer_transaction() {
         })
     };
     let outer = client.transaction(async |_| -> Result<_, Error> {
-        tokio::try_join!(charge(), charge())?;
-        client.commit().put("savings", "bert", "2").await?;
+        let (first, second) = tokio::try_join!(charge(), charge())?;
+        assert!(first.committed() && second.committed());
+        assert!(client.commit().put("savings", "bert", "2").await?.committed());
         client.transactions().snapshot([("accounts", "anne")]).await
     });
     let snapshot = outer.await.unwrap().outcome.unwrap();

@@ -95,6 +95,10 @@ impl Runner<'_> {
         let keyspace = &self.clients[usize::from(step["client"] == 2)].keyspace(keyspace_of(step));
         let (key, name) = (text(step, "key"), text(step, "name"));
         match text(step, "do") {
+            "ensure_keyspace" => {
+                let spec: v1::KeyspaceSpec = serde_json::from_value(step["options"].clone()).unwrap();
+                self.clients[0].admin().ensure_keyspace(keyspace.name(), spec.into()).await.map(|_| json!({}))
+            }
             "get" => get(keyspace.get(key), step).await,
             "put" => write(keyspace.put(key, text(step, "value")), step).await,
             "delete" => write(keyspace.delete(key), step).await,
@@ -204,7 +208,9 @@ impl Runner<'_> {
         let meanwhile = &Cell::new(list(&step["meanwhile"]));
         let attempt = |t: Transaction| async move {
             for inner in list(&step["steps"]) {
-                self.check(inner, self.call_in(&t, inner).await?);
+                let result =
+                    if inner["plain"] == true { self.call(inner).await } else { self.call_in(&t, inner).await };
+                self.check(inner, result?);
             }
             for outer in meanwhile.take() {
                 self.check(outer, outcome(outside_transaction(self.call(outer)).await));
@@ -231,6 +237,9 @@ impl Runner<'_> {
                 return Ok(rows(&if step["reverse"] == true { scan.reverse() } else { scan }.await?));
             }
             "put" => {
+                if step["if"] == "exists" {
+                    t.if_exists(keyspace, key);
+                }
                 let put = t.put(keyspace, key, text(step, "value"));
                 if let Some(ttl) = ttl(step) {
                     put.expires_in(ttl);
@@ -269,7 +278,7 @@ async fn call_in_snapshot(snapshot: &Snapshot, step: &Value) -> Result<Value, Er
 
 async fn get_many(batch: BatchGet<'_>, step: &Value) -> Result<Value, Error> {
     let found = if step["allow_torn"] == true { batch.allow_torn() } else { batch }.await?;
-    let values = found.items.into_iter().map(|item| item.unwrap().map(|found| utf8(&found.value)));
+    let values = found.items.into_iter().map(|item| item.unwrap().map(|found| unpadded(&found.value, step)));
     Ok(json!({"values": values.collect::<Vec<_>>(), "whole": found.receipts.iter().all(|receipt| receipt.is_whole)}))
 }
 
@@ -300,9 +309,9 @@ async fn get(mut get: Get<'_>, step: &Value) -> Result<Value, Error> {
 
 async fn write(mut write: Write<'_>, step: &Value) -> Result<Value, Error> {
     write = match (text(step, "if"), step["if"].as_u64()) {
-        ("absent", _) => write.only_if(Condition::Absent),
-        ("exists", _) => write.only_if(Condition::Exists),
-        (_, Some(version)) => write.only_if(Condition::VersionIs(Version(version))),
+        ("absent", _) => write.only_if(Condition::Absent).into(),
+        ("exists", _) => write.only_if(Condition::Exists).into(),
+        (_, Some(version)) => write.only_if(Condition::VersionIs(Version(version))).into(),
         _ => write,
     };
     if let Some(ttl) = ttl(step) {
@@ -312,7 +321,7 @@ async fn write(mut write: Write<'_>, step: &Value) -> Result<Value, Error> {
         write = write.keep_expiry();
     }
     if let Some(bound) = step["at_least"].as_i64() {
-        write = write.at_least(bound);
+        write = write.at_least(bound).into();
     }
     let written = if step["blind"] == true { write.blind() } else { write }.await?;
     Ok(json!({
@@ -328,14 +337,26 @@ async fn write(mut write: Write<'_>, step: &Value) -> Result<Value, Error> {
 
 async fn write_many(keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
     let puts = step["values"].as_object().into_iter().flatten().map(|(key, value)| {
-        WriteOp::new(key.clone(), Mutation::Put { value: value.as_str().unwrap().to_owned().into(), ttl: ttl(step) })
+        WriteOp::new(key.clone(), Mutation::Put { value: padded(value.as_str().unwrap(), step), ttl: ttl(step) })
     });
     let deletes =
         list(&step["keys"]).iter().map(|key| WriteOp::new(key.as_str().unwrap().to_owned(), Mutation::Delete));
     let batch = keyspace.batch_write(puts.chain(deletes));
-    let written = if step["keep_expiry"] == true { batch.keep_expiry() } else { batch }.await?;
-    assert!(written.items.iter().all(Result::is_ok), "{written:?}");
+    if step["keep_expiry"] == true { batch.keep_expiry() } else { batch }.await?;
     Ok(json!({}))
+}
+
+/// Fills a value with dots up to the step's `size`.
+fn padded(value: &str, step: &Value) -> Bytes {
+    let size = step["size"].as_u64().map_or(value.len(), |size| size as usize);
+    (value.to_owned() + &".".repeat(size - value.len())).into()
+}
+
+/// Checks that a value is whole, and returns it without its padding.
+fn unpadded(value: &[u8], step: &Value) -> String {
+    let text = utf8(value.split(|byte| step["size"].is_u64() && *byte == b'.').next().unwrap());
+    assert!(padded(&text, step) == value, "the value '{text}' has {} bytes, or another padding", value.len());
+    text
 }
 
 async fn scan(mut scan: Scan, step: &Value) -> Result<Value, Error> {

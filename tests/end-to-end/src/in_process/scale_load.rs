@@ -229,7 +229,7 @@ async fn write(client: Client, name: &str, style: Style, context: Arc<LoadContex
         let ops: Vec<WriteOp> = ops.collect();
         let outcomes = match style {
             Style::Batch => {
-                let items = keyspace.batch_write(ops.clone()).await.unwrap().items;
+                let items = keyspace.batch_write(ops.clone()).outcomes().await.unwrap().items;
                 items.into_iter().map(Result::unwrap).collect()
             }
             Style::Single => vec![request(&keyspace, &ops[0]).await.unwrap().outcome],
@@ -278,7 +278,7 @@ fn request<'a>(keyspace: &'a Keyspace, op: &WriteOp) -> fulcrum_client::Write<'a
         Some(value) => keyspace.put(&op.key, value),
         None => keyspace.delete(&op.key),
     };
-    write.only_if(op.condition.clone())
+    write.only_if(op.condition.clone()).into()
 }
 
 /// Omits the causal contexts, which contain the changing clock of a `leaderless` replica.

@@ -63,11 +63,10 @@ async fn scan_and_delete(client: &Client, mode: Mode) {
     fill(&keyspace, &["k", "k0"].map(String::from)).await;
     // A group returns a row of this size only to a read that begins at its key.
     keyspace.put(&all[700], vec![7; 1 << 20]).await.unwrap();
-    // A group returns 8 MiB for a batch. Only the keys after that fail.
-    let batch = keyspace.batch_get(vec![all[700].clone(); 10]).siblings().await.unwrap();
-    let errors: Vec<_> = batch.items.iter().map(|item| item.as_ref().err().map(|error| error.code())).collect();
-    assert_eq!(errors, [&[None; 8][..], &[Some("INVALID"); 2]].concat(), "{mode}");
-    // Without `siblings`, the client asks for those keys again.
+    // A group returns 8 MiB for a batch. The client asks again for the keys after that.
+    let batch = keyspace.batch_get(vec![all[700].clone(); 10]).within(TIMEOUT).siblings().await.unwrap();
+    let sizes = batch.items.into_iter().map(|item| item.unwrap().values[0].value.len());
+    assert_eq!(Vec::from_iter(sizes), [1 << 20; 10], "{mode}");
     let batch = keyspace.batch_get(vec![all[700].clone(); 10]).within(TIMEOUT).await.unwrap();
     assert_eq!(batch.items.iter().flatten().flatten().count(), 10, "{mode}");
     all.reverse();

@@ -7,6 +7,7 @@ use fulcrum_client::{
 use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_test_support::eventually;
 use std::collections::BTreeSet;
+use std::time::Duration;
 use tokio_stream::StreamExt;
 
 /// Returns a handle of a new client, which knows neither the mode nor any context.
@@ -60,7 +61,7 @@ async fn concurrent_writes_become_siblings_until_a_write_covers_them() {
     carts.put("a", "0").await.unwrap();
     let read = carts.get("a").siblings().await.unwrap();
     for value in ["1", "2"] {
-        carts.put("a", value).replacing(&read).await.unwrap();
+        assert!(carts.put("a", value).replacing(&read).await.unwrap().applied());
     }
     let Err(Error::Conflict(conflict)) = carts.get("a").await else {
         panic!("the key has two values");
@@ -162,6 +163,32 @@ async fn requests_use_the_other_replicas_while_one_is_down() {
     assert!(cluster.crash_node(preferred).await);
     assert_ne!(carts.put("a", "2").await.unwrap().receipt.replica, preferred);
     assert_eq!(values(&carts, "a").await, ["2"]);
+    cluster.stop().await;
+}
+
+#[fulcrum_sim_hosts::test]
+async fn a_delete_fails_without_its_read_quorum_and_a_put_does_not() {
+    let mut cluster = start(2).await;
+    let client = connect(&cluster).await;
+    let spec = KeyspaceSpec {
+        mode: Some("leaderless".into()),
+        groups: Some(1),
+        replication_factor: Some(2),
+        write_quorum: Some(1),
+        ..KeyspaceSpec::default()
+    };
+    client.admin().create_keyspace("carts", spec).await.unwrap();
+    let preferred = client.keyspace("carts").put("a", "1").quorum(2).await.unwrap().receipt.replica;
+    assert!(cluster.crash_node(preferred).await);
+
+    let carts = client.keyspace("carts").within(Duration::from_secs(2));
+    assert!(carts.delete("a").await.unwrap_err().nothing_applied());
+    assert!(carts.batch_write([WriteOp::new("a", Mutation::Delete)]).await.unwrap_err().nothing_applied());
+    assert_eq!(values(&carts.at(Level::Eventual), "a").await, ["1"]);
+
+    let carts = client.keyspace("carts");
+    carts.batch_write([put("a", "2")]).await.unwrap();
+    assert_eq!(values(&carts.at(Level::Eventual), "a").await, ["2"]);
     cluster.stop().await;
 }
 

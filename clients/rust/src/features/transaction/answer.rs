@@ -7,6 +7,7 @@ use std::time::Duration;
 
 /// A finished transaction with its statistics. Aborts are reported as errors instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "nothing was written if a condition, bound or fence has failed; check `outcome` or `committed`"]
 pub struct TransactionResult<T> {
     /// The return value of the closure if the transaction committed, otherwise the condition that did not hold. After a
     /// failed condition, nothing was written, and a retry fails too unless the key changes.

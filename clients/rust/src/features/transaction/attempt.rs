@@ -3,6 +3,7 @@
 use super::commit::CommitError;
 use super::contents::AttemptContents;
 use super::reader::{ReadSet, Reader};
+use crate::requests::outside::{SharedPlainReads, current_plain_reads, note_plain_read};
 use crate::values::error::Error;
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_types::{
@@ -23,11 +24,17 @@ pub(super) struct Attempt {
     reader: Reader,
     started_at: Instant,
     contents: Mutex<AttemptContents>,
+    /// Inside the closure of another client's transaction, these are the plain reads of that closure.
+    plain_reads: SharedPlainReads,
 }
 
 impl Attempt {
     pub(super) fn new(reader: Reader, started_at: Instant) -> Self {
-        Self { reader, started_at, contents: Mutex::default() }
+        Self { reader, started_at, contents: Mutex::default(), plain_reads: current_plain_reads().unwrap_or_default() }
+    }
+
+    pub(super) fn plain_reads(&self) -> SharedPlainReads {
+        self.plain_reads.clone()
     }
 
     pub(super) fn reader(&self) -> &Reader {
@@ -62,7 +69,7 @@ impl Attempt {
     /// # Errors
     /// A handle of the transaction outlived the closure. Later writes through that handle would be lost.
     pub(super) fn finish(self: Arc<Self>) -> Result<(FinishedAttempt, Reader), Error> {
-        let Some(Self { reader, started_at, contents }) = Arc::into_inner(self) else {
+        let Some(Self { reader, started_at, contents, plain_reads }) = Arc::into_inner(self) else {
             let reason = "the transaction was not committed: its handle outlived the closure; drop the handle before \
                           the closure returns";
             return Err(Error::Config { reason: reason.into() });
@@ -70,6 +77,9 @@ impl Attempt {
 
         let mut contents = contents.into_inner();
         contents.fail_if_inner_call_is_incomplete();
+        contents.fail_if_write_relies_on(&plain_reads.lock());
+        // The commit of another client's enclosing transaction does not validate these reads.
+        note_plain_read(|enclosing| contents.read_set().add_to(enclosing));
         let finished = FinishedAttempt {
             id: reader.id(),
             started_at,
@@ -97,7 +107,7 @@ impl FinishedAttempt {
     }
 
     pub(super) fn into_read_set(self) -> ReadSet {
-        self.contents.into_read_set()
+        self.contents.read_set()
     }
 
     /// Returns the read error that calls for a new attempt, if there is one.

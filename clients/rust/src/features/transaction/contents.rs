@@ -16,6 +16,7 @@
 use super::increment;
 use super::reader::ReadSet;
 use super::scanned::{Rows, ScannedRows};
+use crate::requests::outside::PlainReads;
 use crate::values::error::Error;
 use crate::values::ttl::{check_ttl, check_ttl_of};
 use bytes::Bytes;
@@ -263,6 +264,31 @@ impl AttemptContents {
             self.fail(&Error::Config { reason: reason.into() });
         }
     }
+
+    /// Fails the attempt if it writes a key that its closure has read only outside the transaction. The commit could
+    /// overwrite a change that followed that read.
+    pub(super) fn fail_if_write_relies_on(&mut self, plain_reads: &PlainReads) {
+        let mut written = self.writes.positions.keys();
+        let Some(key) = written.find(|key| plain_reads.contains(key) && !self.commit_checks(key)) else { return };
+
+        let keyspace = &key.keyspace;
+        let reason = format!(
+            "the transaction writes a key of '{keyspace}' that its closure has read outside it, so it could lose an \
+             update; nothing was applied; read through the transaction, as in `t.get(keyspace, key)` or \
+             `t.scan(keyspace, range)`, or use `outside_transaction`"
+        );
+        self.fail(&Error::invalid(&reason));
+    }
+
+    /// Whether the commit tests the stored state of a key: by a read, a range, a condition or a bound.
+    fn commit_checks(&self, key: &NamedKey) -> bool {
+        self.reads.contains_key(key)
+            || self.scanned.get(&key.keyspace).is_some_and(|scanned| scanned.covers(&key.what))
+            || self.conditions.iter().any(|InKeyspace { keyspace, what }| {
+                *keyspace == key.keyspace && what.key == key.what && what.condition != Condition::None
+            })
+            || self.writes.get(key).is_some_and(|mutation| mutation.at_least().is_some())
+    }
 }
 
 /// The end of the attempt.
@@ -298,9 +324,9 @@ impl AttemptContents {
         }
     }
 
-    /// Returns what the next attempt will probably read again.
-    pub(super) fn into_read_set(self) -> ReadSet {
-        ReadSet { keys: self.reads.into_keys().collect(), ranges: self.range_reads }
+    /// Returns what the attempt has read. The next attempt will probably read it again.
+    pub(super) fn read_set(&self) -> ReadSet {
+        ReadSet { keys: self.reads.keys().cloned().collect(), ranges: self.range_reads.clone() }
     }
 }
 

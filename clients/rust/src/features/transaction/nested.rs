@@ -5,7 +5,7 @@ use super::answer::{PhaseTimes, TransactionResult};
 use super::attempt::Attempt;
 use super::handle::Transaction;
 use crate::handles::client::Client;
-use crate::requests::outside::{inside_transaction, is_in_transaction};
+use crate::requests::outside::{SharedPlainReads, inside_transaction, is_in_transaction};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -42,9 +42,9 @@ impl Scope {
     pub(super) fn enter<F: Future>(
         attempt: &Arc<Attempt>,
         closure: F,
-    ) -> TaskLocalFuture<Arc<Self>, TaskLocalFuture<bool, F>> {
+    ) -> TaskLocalFuture<Arc<Self>, TaskLocalFuture<Option<SharedPlainReads>, F>> {
         let scope = Self { attempt: attempt.clone(), inner_call: Mutex::new(()), outer: Self::innermost() };
-        CURRENT.scope(Arc::new(scope), inside_transaction(closure))
+        CURRENT.scope(Arc::new(scope), inside_transaction(attempt.plain_reads(), closure))
     }
 
     pub(super) fn transaction(&self) -> Transaction {

@@ -9,6 +9,7 @@
 use crate::dispatch::history::CallHistory;
 use crate::dispatch::retry::Retries;
 use crate::handles::client::Client;
+use crate::requests::outside::PlainReads;
 use crate::values::answer::check_count;
 use crate::values::error::Error;
 use crate::values::session::Session;
@@ -33,6 +34,17 @@ const RELEASE_WITHIN: Duration = Duration::from_secs(1);
 pub(super) struct ReadSet {
     pub(super) keys: Vec<NamedKey>,
     pub(super) ranges: Vec<InKeyspace<RangeRead>>,
+}
+
+impl ReadSet {
+    pub(super) fn add_to(&self, plain_reads: &mut PlainReads) {
+        for key in &self.keys {
+            plain_reads.add_keys(&key.keyspace, std::slice::from_ref(&key.what));
+        }
+        for range in &self.ranges {
+            plain_reads.add_range(&range.keyspace, range.what.range());
+        }
+    }
 }
 
 /// Sends the reads of an attempt. Dropping it releases its read locks.

@@ -30,6 +30,10 @@ impl ScannedRows {
         parts.find(|part| !part.is_empty())
     }
 
+    pub(super) fn covers(&self, key: &[u8]) -> bool {
+        !self.unread.iter().any(|unread| unread.contains(key))
+    }
+
     /// Adds all rows that a range has.
     pub(super) fn add(&mut self, covered: &KeyRange, rows: Rows) {
         for (key, row) in rows {

@@ -21,7 +21,7 @@ fn keyspace(options: &str) -> Keyspace {
         id: KeyspaceId(1),
         name: "k".into(),
         options: spec(options).resolve().unwrap(),
-        slots: SlotTable::new(vec![GroupId(1); SLOTS]).unwrap(),
+        slots: SlotTable::new(vec![GroupId(1); SLOTS.into()]).unwrap(),
         dropping: false,
         alteration: Alteration::default(),
         scaling: Scaling::default(),

@@ -106,7 +106,7 @@ impl Writer<'_> {
 
     async fn send(&self, ops: Vec<WriteOp>) -> Vec<Option<WriteOutcome>> {
         if self.style == Style::Batch {
-            let batch = self.keyspace.batch_write(ops).await;
+            let batch = self.keyspace.batch_write(ops).outcomes().await;
             return batch.into_iter().flat_map(|batch| batch.items).map(Result::ok).collect();
         }
 
@@ -114,7 +114,7 @@ impl Writer<'_> {
         let send = |op: WriteOp| async move {
             let put = self.keyspace.put(&op.key, op.mutation.value()?).only_if(op.condition);
             let written = if self.style == Style::Calls { put.await } else { put.submit(pipeline).await.ok()?.await };
-            Some(written.ok()?.outcome)
+            Some(written.ok()?.0.outcome)
         };
         task::join_all(ops.into_iter().map(send)).await
     }

@@ -96,12 +96,12 @@ async fn call(client: &Client, keyspace: &Keyspace, kind: &str) -> Result<(), Er
         "update" => drop(keyspace.update(key, |_| "1").await?),
         "touch" => drop(keyspace.touch(key, ms(60_000)).await?),
         "batch_get" => check_items(keyspace.batch_get(keys.clone()).await?.items)?,
-        "batch_put" => check_items(batch(Mutation::put("1")).await?.items)?,
-        "batch_delete" => check_items(batch(Mutation::Delete).await?.items)?,
+        "batch_put" => check_items(batch(Mutation::put("1")).outcomes().await?.items)?,
+        "batch_delete" => check_items(batch(Mutation::Delete).outcomes().await?.items)?,
         "count" => drop(keyspace.scan(Range::all()).count().await?),
         "delete_range" => drop(keyspace.delete_prefix("delete_range/").await?),
         "increment" => drop(keyspace.increment(key, 1).await?),
-        "batch_increment" => check_items(batch(Mutation::increment(1)).await?.items)?,
+        "batch_increment" => check_items(batch(Mutation::increment(1)).outcomes().await?.items)?,
         "transaction" | "blind_transaction" => {
             let transaction = client.transaction(async |t| {
                 if kind == "transaction" {
