@@ -3,6 +3,7 @@
 //! `runner` runs the command once. `cause` explains a failure, and `weaken` finds the weakest levels.
 
 mod cause;
+mod events;
 mod runner;
 mod weaken;
 

@@ -1,14 +1,12 @@
 //! Finds the kind of event and the keyspace that make the command fail, by runs with fewer events.
 
+use super::events::{last, last_events};
 use super::runner::{Run, Runner};
 use crate::exit::CliError;
 use fulcrum_lab::trial::{Event, EventKind, Keyspaces};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::fmt;
-
-/// The explanation shows this many events.
-const EVENTS_SHOWN: usize = 5;
 
 /// Why the command has failed.
 #[derive(Serialize)]
@@ -105,16 +103,6 @@ pub(super) fn label(keyspaces: &Keyspaces) -> &str {
         Keyspaces::Named(name) => name,
         Keyspaces::Except(_) => "(changing names)",
     }
-}
-
-fn last(events: &[Event]) -> &[Event] {
-    &events[events.len().saturating_sub(EVENTS_SHOWN)..]
-}
-
-/// Lists the last events, each on a line.
-pub(super) fn last_events(events: &[Event]) -> String {
-    let add = |list, event: &Event| format!("{list}\n  {}: {}", event.keyspace, event.text);
-    last(events).iter().fold("The last events:".to_owned(), add)
 }
 
 /// What a program can do about a kind of event.

@@ -1,6 +1,6 @@
 //! Runs the command of `fulcrum try`, each time against a new cluster.
 
-use super::cause::last_events;
+use super::events::last_events;
 use crate::args::TryArgs;
 use crate::child::{Child, hangups};
 use crate::commands::apply::file::{self, Declaration};
