@@ -7,7 +7,7 @@
 mod coordinator;
 mod state;
 
-pub(crate) use state::links_of;
+pub(crate) use state::{Part, links_of};
 
 use crate::fault::{Fault, ZoneFault};
 use crate::lab::{Lab, LabError};
@@ -22,34 +22,6 @@ use state::{FaultHistory, FaultState, Link, all_links, set_membership};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-
-/// The target of a fault in the lab.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
-    Node(NodeId),
-    /// All nodes.
-    Nodes,
-    Zone(Zone),
-    /// The metadata store.
-    Etcd,
-}
-
-impl Part {
-    fn contains(self, node: NodeId) -> bool {
-        match self {
-            Self::Node(target) => target == node,
-            Self::Nodes => true,
-            Self::Zone(zone) => zone == Zone::of(node),
-            Self::Etcd => false,
-        }
-    }
-}
-
-impl From<NodeId> for Part {
-    fn from(node: NodeId) -> Self {
-        Self::Node(node)
-    }
-}
 
 /// The faults, and the parts of the cluster that simulate them.
 pub(crate) struct Faults {

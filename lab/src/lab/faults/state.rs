@@ -1,6 +1,5 @@
 //! The faults that are in effect, their labels, and the history of the labels for the console's time line.
 
-use super::Part;
 use crate::fault::{Direction, Fault, Peers, ZoneFault};
 use crate::local_cluster::Zone;
 use crate::message_recorder::{self, Party};
@@ -16,6 +15,34 @@ const SECONDS_PER_HOUR: i64 = 3600;
 const SPANS_MAX: usize = 64;
 /// More single links than this share one label.
 const LINK_LABELS_MAX: usize = 2;
+
+/// The target of a fault in the lab.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Part {
+    Node(NodeId),
+    /// All nodes.
+    Nodes,
+    Zone(Zone),
+    /// The metadata store.
+    Etcd,
+}
+
+impl Part {
+    fn contains(self, node: NodeId) -> bool {
+        match self {
+            Self::Node(target) => target == node,
+            Self::Nodes => true,
+            Self::Zone(zone) => zone == Zone::of(node),
+            Self::Etcd => false,
+        }
+    }
+}
+
+impl From<NodeId> for Part {
+    fn from(node: NodeId) -> Self {
+        Self::Node(node)
+    }
+}
 
 /// State of a link that is not open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
