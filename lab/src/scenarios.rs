@@ -46,9 +46,9 @@ mod write_skew;
 
 pub use report::{Curve, Outcome, Point, Report, StepReport, Verdict};
 
-use futures::future::BoxFuture;
+use crate::lab::Lab;
 use serde::{Serialize, Serializer};
-use stage::{Failure, Stage};
+use stage::{Script, Stage};
 
 static ALL: [Scenario; 24] = [
     add_a_group::SCENARIO,
@@ -108,9 +108,18 @@ pub struct Scenario {
     pub expected: &'static str,
     /// Minimum number of nodes.
     pub nodes: usize,
-    /// Performs the steps. Returns the effect with its measured values.
     #[serde(skip)]
-    script: for<'a> fn(&'a Stage<'a>) -> BoxFuture<'a, Result<String, Failure>>,
+    script: Script,
+}
+
+impl Scenario {
+    /// Heals the lab, restores the options of its keyspaces, plays the scenario, and heals the lab again, whatever the
+    /// outcome. `observer` receives the report after each change.
+    ///
+    /// If the caller drops the future, the script's keyspaces stay, and its faults stay until [`Lab::heal`].
+    pub async fn play(&self, lab: &Lab, observer: impl Fn(&Report) + Send + Sync) -> Report {
+        Stage::new(lab, self.id, self.steps, &observer).play(self.script, self.nodes).await
+    }
 }
 
 /// A topic of the course. Most are from *Distributed systems for fun and profit* by Mikito Takada.

@@ -6,7 +6,7 @@
 //! - The space-time diagrams of the page, with one line per node or router. `draw` selects their groups, `mark` and
 //!   `conclude` label a line, and `open_diagram_here` selects the time that the page shows first.
 
-use super::{Curve, Outcome, Report, Scenario, StepReport, Verdict};
+use super::report::{Curve, Outcome, Report, StepReport, Verdict};
 use crate::lab::{Lab, LabError};
 use crate::local_cluster::Zone;
 use crate::message_recorder::{Message, Party};
@@ -14,6 +14,7 @@ use crate::mutex::lock;
 use fulcrum_client::{Client, KeyspaceSpec};
 use fulcrum_cluster::Keyspace;
 use fulcrum_types::GroupId;
+use futures::future::BoxFuture;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -88,57 +89,57 @@ pub(super) struct Caller {
     pub(super) party: Party,
 }
 
+/// Performs the steps of a scenario. Returns the effect with its measured values.
+pub(super) type Script = for<'a> fn(&'a Stage<'a>) -> BoxFuture<'a, Result<String, Failure>>;
+
 /// What a script works with: the lab, and the report of the run.
 pub(super) struct Stage<'a> {
     pub(super) lab: &'a Lab,
     /// When the run began.
     pub(super) began: Instant,
-    scenario: &'a Scenario,
+    steps: &'static [&'static str],
     report: Mutex<Report>,
     /// The keyspaces that the script has created.
     created: Mutex<Vec<&'static str>>,
     observer: &'a (dyn Fn(&Report) + Send + Sync),
 }
 
-impl Scenario {
-    /// Heals the lab, restores the options of its keyspaces, plays the scenario, and heals the lab again, whatever the
-    /// outcome. `observer` receives the report after each change.
-    ///
-    /// If the caller drops the future, the script's keyspaces stay, and its faults stay until [`Lab::heal`].
-    pub async fn play(&self, lab: &Lab, observer: impl Fn(&Report) + Send + Sync) -> Report {
-        let stage = Stage {
-            lab,
-            began: Instant::now(),
-            scenario: self,
-            report: Mutex::new(Report { id: self.id, steps: Vec::new(), outcome: None, took_ms: 0 }),
-            created: Mutex::default(),
-            observer: &observer,
-        };
+impl<'a> Stage<'a> {
+    pub(super) fn new(
+        lab: &'a Lab,
+        id: &'static str,
+        steps: &'static [&'static str],
+        observer: &'a (dyn Fn(&Report) + Send + Sync),
+    ) -> Self {
+        let report = Mutex::new(Report { id, steps: Vec::new(), outcome: None, took_ms: 0 });
+        Self { lab, began: Instant::now(), steps, report, created: Mutex::default(), observer }
+    }
+
+    /// Runs a script that needs this many nodes, between two recoveries of the cluster.
+    pub(super) async fn play(self, script: Script, nodes: usize) -> Report {
         // Show the observer that the run has begun.
-        stage.update_report(|_| {});
+        self.update_report(|_| {});
 
         // A script may change the topology, and healing does not restore it.
-        let topology = lab.topology();
-        let played = stage.run_script().await;
-        lab.set_topology(topology);
-        lab.recorder().finish();
-        let recovered = stage.clean_up().await;
+        let topology = self.lab.topology();
+        let played = self.run_script(script, nodes).await;
+        self.lab.set_topology(topology);
+        self.lab.recorder().finish();
+        let recovered = self.clean_up().await;
 
         // A failure of the script takes precedence over a failed recovery.
         let outcome = match played.and_then(|text| recovered.map(|()| text)) {
             Ok(text) => Outcome { verdict: Verdict::Shown, text },
             Err(Failure(outcome)) => outcome,
         };
-        stage.update_report(|report| report.outcome = Some(outcome));
-        stage.report.into_inner().unwrap_or_else(PoisonError::into_inner)
+        self.update_report(|report| report.outcome = Some(outcome));
+        self.report.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-impl Stage<'_> {
     /// Begins the next step of the scenario.
     pub(super) fn next_step(&self) {
         self.update_report(|report| {
-            let text = self.scenario.steps[report.steps.len()];
+            let text = self.steps[report.steps.len()];
             // The page shows the time of a step beside the diagram, so both must have the same.
             let at_ms = self.lab.recorder().mark_step(text).map_or(report.took_ms, |stamp| stamp.at_us / 1000);
             report.steps.push(StepReport { text, at_ms, notes: Vec::new(), curves: Vec::new() });
@@ -271,8 +272,7 @@ impl Stage<'_> {
         self.recover().await
     }
 
-    async fn run_script(&self) -> Result<String, Failure> {
-        let needed = self.scenario.nodes;
+    async fn run_script(&self, script: Script, needed: usize) -> Result<String, Failure> {
         let nodes = self.lab.nodes().len();
         if nodes < needed {
             return Err(Failure::not_shown(format!(
@@ -283,7 +283,7 @@ impl Stage<'_> {
         self.recover().await?;
         self.lab.set_up().await?;
         self.lab.recorder().begin(self.began);
-        let played = timeout(SCRIPT_WITHIN, (self.scenario.script)(self)).await;
+        let played = timeout(SCRIPT_WITHIN, script(self)).await;
         let seconds = SCRIPT_WITHIN.as_secs();
         played.map_err(|_| Failure::not_shown(format!("the steps did not end within {seconds} s")))?
     }

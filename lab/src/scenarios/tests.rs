@@ -1,6 +1,7 @@
 //! Plays every scenario in three zones, and the long search in all topologies. A scenario mostly waits, so a few labs
 //! share the work.
 
+use super::stage::Failure;
 use super::*;
 use crate::fault::{Direction, Fault, Peers, ZoneFault};
 use crate::lab::faults::Part;
