@@ -2,12 +2,13 @@
 //!
 //! The services run unchanged. The proxy causes **events**, each of which a real cluster can cause too.
 //!
-//! - `proxy` serves gRPC, and passes on the calls that no event concerns.
+//! - `proxy` serves gRPC, and passes on the calls that no event concerns. `call` sends requests to the router.
 //! - `choices` selects the calls that get an event, and `report` records them.
 //! - `reads` answers weak reads as a lagging replica would. It takes old values from `history` or `leaderless`.
 //! - `writes` loses responses, first attempts and locks. `failover` loses writes.
 //! - `savings` predicts what a weaker level saves.
 
+mod call;
 mod choices;
 mod failover;
 mod history;

@@ -1,6 +1,6 @@
 //! Loses an acknowledged write of an `async` keyspace in a real failover.
 
-use super::proxy::Call;
+use super::call::Call;
 use super::writes::Write;
 use super::{EventKind, State};
 use fulcrum_api::wire::v1;

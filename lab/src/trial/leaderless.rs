@@ -4,7 +4,7 @@
 //! that have not acknowledged the write. The proxy never adds a sibling. It only delays writes, so that others overlap.
 
 use super::EventKind;
-use super::proxy::Call;
+use super::call::Call;
 use super::reads::{Anomaly, WeakRead};
 use super::writes::Write;
 use crate::mutex::lock;

@@ -3,12 +3,13 @@
 //! It decodes the calls that can get an event, and passes all others on unchanged. Each operation of a pipeline becomes
 //! a call of its own at the router, so both forms of a request take one path.
 
+use super::call::{Call, RawCodec, decode, encode};
 use super::{EventKind, State};
 use crate::mutex::lock;
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use fulcrum_api::platform::Listener;
 use fulcrum_api::wire::batch::{Batch, BatchBuilder};
-use fulcrum_api::wire::status::{error_from_status, error_to_status, error_to_wire};
+use fulcrum_api::wire::status::{error_to_status, error_to_wire};
 use fulcrum_api::wire::v1::pipeline_answer::Answer;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_api::wire::v1::{transaction_answer, transaction_call};
@@ -20,7 +21,6 @@ use fulcrum_types::RequestError;
 use futures::future::{BoxFuture, ready};
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt, TryStreamExt};
-use http::uri::PathAndQuery;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -31,7 +31,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::body::Body;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::Service;
 use tonic::server::StreamingService;
 use tonic::transport::Channel;
@@ -44,15 +43,6 @@ const INTERCEPTED: &str = "Kv/Get Kv/Put Kv/Delete Kv/Increment Kv/BatchGet Kv/B
                            Kv/Watch Kv/Pipeline Transactions/Commit Transactions/GetOutcome Transactions/Pipeline";
 
 type Messages = BoxStream<'static, Result<Bytes, Status>>;
-
-/// One call of the program, with its way to the router.
-#[derive(Clone)]
-pub(super) struct Call {
-    pub(super) state: Arc<State>,
-    /// Each connection of the program has its own, so the router's limits per connection apply as usual.
-    channel: Channel,
-    timeout: Option<Duration>,
-}
 
 /// Accepts connections forever.
 pub(super) async fn serve(listener: Box<dyn Listener>, state: Arc<State>) {
@@ -209,53 +199,6 @@ impl Call {
         };
         Ok(messages.map(pass).boxed())
     }
-
-    /// This call with the deadline of an operation of a pipeline.
-    fn within(&self, deadline_ms: u32) -> Self {
-        Self { timeout: (deadline_ms > 0).then(|| Duration::from_millis(deadline_ms.into())), ..self.clone() }
-    }
-
-    /// Whether the deadline of the call is at least `time`. The default deadline is enough for every event.
-    pub(super) fn has_time(&self, time: Duration) -> bool {
-        self.timeout.is_none_or(|timeout| timeout >= time)
-    }
-
-    /// Calls a method of the router that has one response.
-    pub(super) async fn send<A: Message + Default>(
-        &self,
-        method: &str,
-        request: &impl Message,
-    ) -> Result<A, RequestError> {
-        let (mut client, request, path) = self.prepare(method, request.encode_to_vec()).await?;
-        let response = client.unary(request, path, RawCodec).await;
-        response.and_then(|response| decode(response.into_inner())).map_err(|status| error_from_status(&status))
-    }
-
-    /// Returns the router's first page of a scan.
-    pub(super) async fn first_page(&self, request: &v1::ScanRequest) -> Result<v1::ScanPage, RequestError> {
-        let page = async { decode(self.open("Kv/Scan", request).await?.message().await?.unwrap_or_default()) };
-        page.await.map_err(|status| error_from_status(&status))
-    }
-
-    async fn open(&self, method: &str, request: &impl Message) -> Result<Streaming<Bytes>, Status> {
-        let prepared = self.prepare(method, request.encode_to_vec()).await;
-        let (mut client, request, path) = prepared.map_err(|error| error_to_status(&error))?;
-        Ok(client.server_streaming(request, path, RawCodec).await?.into_inner())
-    }
-
-    async fn prepare(
-        &self,
-        method: &str,
-        message: Vec<u8>,
-    ) -> Result<(tonic::client::Grpc<Channel>, Request<Bytes>, PathAndQuery), RequestError> {
-        let mut client = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-        client.ready().await.map_err(|error| RequestError::Unreachable { reason: error.to_string() })?;
-        let mut request = Request::new(message.into());
-        if let Some(timeout) = self.timeout {
-            request.set_timeout(timeout);
-        }
-        Ok((client, request, format!("/fulcrum.v1.{method}").parse().expect("a method is a valid path")))
-    }
 }
 
 /// Runs the work of all messages concurrently, and returns each response when it is ready.
@@ -271,14 +214,6 @@ fn pipeline<M: Message + Default + 'static>(
     work.try_flatten().map_ok(|response| response.map(Ok)).try_buffer_unordered(MAX_BATCH_OPS).boxed()
 }
 
-fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
-    M::decode(message).map_err(|error| Status::internal(error.to_string()))
-}
-
-fn encode(message: impl Message) -> Bytes {
-    message.encode_to_vec().into()
-}
-
 /// Serves one method. On the network, a call with one request or response is a stream with one message.
 struct Handler {
     call: Call,
@@ -292,42 +227,5 @@ impl StreamingService<Bytes> for Handler {
 
     fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
         self.call.clone().handle(self.method, request.into_inner()).map(|messages| messages.map(Response::new)).boxed()
-    }
-}
-
-/// Leaves messages encoded, so that tonic's code is compiled once for all methods.
-struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put_slice(&message);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
     }
 }

@@ -5,8 +5,8 @@
 //! the receipt. The other groups stay current, which shows half of a transaction across groups. In any doubt, the
 //! router gets the program's own request.
 
+use super::call::Call;
 use super::history::{History, Phase, Revision, Rows, Selection, has_expired};
-use super::proxy::Call;
 use super::{EventKind, State, weaker_levels};
 use crate::mutex::lock;
 use bytes::Bytes;

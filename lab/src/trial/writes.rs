@@ -1,8 +1,8 @@
 //! Events of writes, commits and locks.
 
 use super::EventKind;
+use super::call::Call;
 use super::choices::{REMEMBERED_MAX, fingerprint};
-use super::proxy::Call;
 use crate::mutex::lock;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
