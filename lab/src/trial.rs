@@ -37,7 +37,7 @@ use fulcrum_server::http_server;
 use fulcrum_types::Level;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// What a trial does to its program.
@@ -64,14 +64,14 @@ pub struct Trial {
 
 /// What all calls of a trial share.
 struct State {
-    options: TrialOptions,
+    default_levels: Vec<(Keyspaces, Level)>,
     /// `None` after the end of the trial.
     cluster: tokio::sync::Mutex<Option<LocalCluster>>,
     router: RouterInspector,
     router_address: SocketAddr,
     /// A client that bypasses the proxy.
     client: Client,
-    choices: Mutex<choices::Choices>,
+    choices: choices::Choices,
     report: Mutex<TrialReport>,
     histories: Mutex<history::Histories>,
     replaced: Mutex<leaderless::ReplacedValues>,
@@ -94,12 +94,12 @@ impl Trial {
 
         let stop = CancellationToken::new();
         let state = Arc::new(State {
-            options,
+            default_levels: options.default_levels,
             router: cluster.router().services().clone(),
             router_address,
             client: client.map_err(|error| StartError::Config(error.to_string()))?,
             cluster: Some(cluster).into(),
-            choices: Mutex::default(),
+            choices: choices::Choices::new(options.seed, options.kinds, options.keyspaces),
             report: Mutex::default(),
             histories: Mutex::default(),
             replaced: Mutex::default(),
@@ -126,12 +126,12 @@ impl Trial {
     pub async fn finish(self) -> TrialReport {
         self.state.stop.cancel();
         for keyspace in self.state.map().keyspaces().values() {
-            lock(&self.state.report).usage(keyspace);
+            self.state.report().usage(keyspace);
         }
         if let Some(cluster) = self.state.cluster.lock().await.take() {
             cluster.crash().await;
         }
-        std::mem::take(&mut lock(&self.state.report))
+        std::mem::take(&mut self.state.report())
     }
 }
 
@@ -144,6 +144,10 @@ impl State {
         task::spawn(self.stop.clone().run_until_cancelled_owned(work))
     }
 
+    fn report(&self) -> MutexGuard<'_, TrialReport> {
+        lock(&self.report)
+    }
+
     fn map(&self) -> Arc<ClusterMap> {
         self.router.view().map.clone()
     }
@@ -151,7 +155,7 @@ impl State {
     /// Finds a keyspace, and records that the program has used it.
     fn keyspace(&self, name: &str) -> Option<Arc<Keyspace>> {
         let keyspace = self.map().keyspace_by_name(name)?.clone();
-        lock(&self.report).usage(&keyspace);
+        self.report().usage(&keyspace);
         Some(keyspace)
     }
 }

@@ -3,13 +3,13 @@
 //! A choice depends only on the seed and on the number of earlier calls of the same sort. It therefore stays the same
 //! when a later run has fewer kinds of events, or other names of keyspaces.
 
-use super::State;
 use crate::mutex::lock;
 use fulcrum_cluster::Keyspace;
 use fulcrum_types::Level;
 use serde::Serialize;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Mutex;
 use std::time::Duration;
 use strum::{Display, EnumString};
 use tokio::time::Instant;
@@ -94,13 +94,15 @@ pub fn weaker_levels(level: Level) -> &'static [Level] {
     }
 }
 
-/// The calls so far.
-#[derive(Default)]
+/// Chooses the calls that get an event.
 pub(super) struct Choices {
+    seed: u64,
+    kinds: BTreeSet<EventKind>,
+    keyspaces: Keyspaces,
     /// The number of calls, by the fingerprint of their keyspace and sort.
-    counts: HashMap<u64, u64>,
+    counts: Mutex<HashMap<u64, u64>>,
     /// The keys whose last call got an event. The next call gets none, so that a retry of the program succeeds.
-    spared: HashSet<u64>,
+    spared: Mutex<HashSet<u64>>,
 }
 
 /// A hash that is the same in each run.
@@ -110,18 +112,22 @@ pub(super) fn fingerprint(value: impl Hash) -> u64 {
     hasher.finish()
 }
 
-impl State {
+impl Choices {
+    pub(super) fn new(seed: u64, kinds: BTreeSet<EventKind>, keyspaces: Keyspaces) -> Self {
+        Self { seed, kinds, keyspaces, counts: Mutex::default(), spared: Mutex::default() }
+    }
+
     pub(super) fn causes(&self, kind: EventKind, keyspace: &Keyspace) -> bool {
-        self.options.kinds.contains(&kind) && self.options.keyspaces.contains(&keyspace.name)
+        self.kinds.contains(&kind) && self.keyspaces.contains(&keyspace.name)
     }
 
     /// Counts a call. Returns the number of earlier calls of its sort, and a random number.
     pub(super) fn draw(&self, keyspace: &Keyspace, sort: impl Hash) -> (u64, u64) {
         let sort = fingerprint(sort);
-        let mut choices = lock(&self.choices);
-        let count = choices.counts.entry(fingerprint((keyspace.id, sort))).or_default();
+        let mut counts = lock(&self.counts);
+        let count = counts.entry(fingerprint((keyspace.id, sort))).or_default();
         *count += 1;
-        (*count - 1, fingerprint((self.options.seed, sort, *count)))
+        (*count - 1, fingerprint((self.seed, sort, *count)))
     }
 
     /// Whether a call gets an event. The first word of `key` is part of its sort, so that a busy part of the program
@@ -131,7 +137,7 @@ impl State {
             return false;
         }
         let word = key.split(|byte| !byte.is_ascii_alphabetic()).find(|word| !word.is_empty());
-        let word = if lock(&self.choices).counts.len() < SORTS_MAX { word } else { None };
+        let word = if lock(&self.counts).len() < SORTS_MAX { word } else { None };
         let (earlier, random) = self.draw(keyspace, (kind, operation, word));
         random.is_multiple_of(RAREST.min(earlier / CERTAIN_CALLS + 1))
     }
@@ -147,7 +153,7 @@ impl State {
         if self.take_spared(kind, keyspace, key) || !chooses() {
             return false;
         }
-        let spared = &mut lock(&self.choices).spared;
+        let mut spared = lock(&self.spared);
         if spared.len() >= REMEMBERED_MAX {
             spared.clear();
         }
@@ -157,7 +163,7 @@ impl State {
 
     /// Whether the last call of this key got the event. The key can then get it again.
     pub(super) fn take_spared(&self, kind: EventKind, keyspace: &Keyspace, key: &[u8]) -> bool {
-        lock(&self.choices).spared.remove(&fingerprint((kind, keyspace.id, key)))
+        lock(&self.spared).remove(&fingerprint((kind, keyspace.id, key)))
     }
 
     /// [`Self::selects`], but never twice in a row for one key.

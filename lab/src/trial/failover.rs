@@ -24,10 +24,10 @@ impl Call {
     /// Passes on the write of one key in an `async` keyspace.
     pub(super) async fn async_write(&self, write: &Write, send: BoxFuture<'static, Written>) -> Written {
         let Write { keyspace, key, operation, .. } = write;
-        if self.state.count(EventKind::LostWrites) >= FAILOVERS_MAX
+        if self.state.report().count(EventKind::LostWrites) >= FAILOVERS_MAX
             || keyspace.options.replication_factor < 2
             || !self.has_time(DEADLINE_MIN)
-            || !self.state.selects_once(EventKind::LostWrites, keyspace, operation, key)
+            || !self.state.choices.selects_once(EventKind::LostWrites, keyspace, operation, key)
         {
             return send.await;
         }
@@ -44,7 +44,7 @@ impl Call {
                 "a failover lost your acknowledged {operation} of `{}`; `async` allows that; `sync` would not",
                 show_key(key)
             );
-            self.state.record(EventKind::LostWrites, keyspace, text);
+            self.state.report().record(EventKind::LostWrites, keyspace, text);
         }
         written
     }

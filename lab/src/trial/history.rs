@@ -135,7 +135,7 @@ impl State {
     /// Returns the history of a keyspace that can get stale reads. Each write must call this first, so that the watch
     /// reports the value that it replaces.
     pub(super) async fn history(self: &Arc<Self>, keyspace: &Arc<Keyspace>) -> Option<watch::Sender<History>> {
-        if !keyspace.options.mode.is_ordered() || !self.causes(EventKind::StaleReads, keyspace) {
+        if !keyspace.options.mode.is_ordered() || !self.choices.causes(EventKind::StaleReads, keyspace) {
             return None;
         }
         let start = || {
@@ -166,7 +166,7 @@ impl State {
                 WatchEvent::Progress(_) => {}
             }
             if history.borrow().bytes > HISTORY_BYTES_MAX {
-                lock(&self.report).usage(&keyspace).is_too_large = true;
+                self.report().usage(&keyspace).is_too_large = true;
                 break;
             }
         }

@@ -52,16 +52,16 @@ impl Call {
     ) -> Result<v1::WriteResponse, RequestError> {
         let Write { keyspace, key, operation, .. } = write;
         if keyspace.options.conflicts != Conflicts::Counter
-            && self.state.selects(EventKind::ConcurrentWrites, keyspace, operation, b"")
+            && self.state.choices.selects(EventKind::ConcurrentWrites, keyspace, operation, b"")
         {
-            let delay = DELAY_MAX.div_f64((self.state.count(EventKind::ConcurrentWrites) + 1) as f64);
+            let delay = DELAY_MAX.div_f64((self.state.report().count(EventKind::ConcurrentWrites) + 1) as f64);
             let delay = if self.has_time(4 * DELAY_MAX) { delay.max(DELAY_MIN) } else { DELAY_MIN };
             let text =
                 format!("a {operation} of `{}` took {}, so other writes could overlap it", show_key(key), span(delay));
-            self.state.record(EventKind::ConcurrentWrites, keyspace, text);
+            self.state.report().record(EventKind::ConcurrentWrites, keyspace, text);
             tokio::time::sleep(delay).await;
         }
-        if !self.state.causes(EventKind::StaleReads, keyspace) {
+        if !self.state.choices.causes(EventKind::StaleReads, keyspace) {
             return send.await;
         }
 
@@ -110,7 +110,7 @@ impl Call {
         let age = replaced.read_at.elapsed();
         if !has_session
             || !read.allows_staleness(Some(micros(age)))
-            || !self.state.misses(&read.keyspace, &mut replaced.first_missed)
+            || !self.state.choices.misses(&read.keyspace, &mut replaced.first_missed)
         {
             return None;
         }
@@ -129,12 +129,12 @@ impl Call {
     pub(super) fn record_siblings(&self, request: &v1::GetRequest, response: &v1::GetResponse) {
         if !response.siblings.is_empty()
             && let Some(keyspace) = self.state.keyspace(&request.keyspace)
-            && self.state.causes(EventKind::ConcurrentWrites, &keyspace)
+            && self.state.choices.causes(EventKind::ConcurrentWrites, &keyspace)
         {
             let count = response.siblings.len();
             let text =
                 format!("a get of `{}` returned {count} siblings from concurrent writes", show_key(&request.key));
-            self.state.record(EventKind::ConcurrentWrites, &keyspace, text);
+            self.state.report().record(EventKind::ConcurrentWrites, &keyspace, text);
         }
     }
 }

@@ -5,7 +5,6 @@
 
 use super::call::{Call, RawCodec, decode, encode};
 use super::{EventKind, State};
-use crate::mutex::lock;
 use bytes::Bytes;
 use fulcrum_api::platform::Listener;
 use fulcrum_api::wire::batch::{Batch, BatchBuilder};
@@ -62,7 +61,7 @@ pub(super) async fn serve(listener: Box<dyn Listener>, state: Arc<State>) {
 impl Call {
     async fn respond(mut self, request: http::Request<Incoming>) -> http::Response<Body> {
         let method = request.uri().path().strip_prefix("/fulcrum.v1.");
-        lock(&self.state.report).calls += u64::from(method.is_some());
+        self.state.report().calls += u64::from(method.is_some());
         let Some(method) = INTERCEPTED.split(' ').find(|name| Some(*name) == method) else {
             let passed = async {
                 std::future::poll_fn(|context| self.channel.poll_ready(context)).await?;
@@ -185,16 +184,17 @@ impl Call {
         let state = self.state;
         let Some(keyspace) = state.keyspace(&request.keyspace) else { return Ok(messages.boxed()) };
         // The watch that follows a break delivers one message first, so that it makes progress.
-        let mut may_break = !state.take_spared(EventKind::BrokenWatches, &keyspace, b"") && request.from.is_none();
+        let mut may_break =
+            !state.choices.take_spared(EventKind::BrokenWatches, &keyspace, b"") && request.from.is_none();
         let pass = move |message: Result<Bytes, Status>| {
             let message = message?;
             let Some(change) = decode::<v1::WatchResponse>(message.clone())?.changes.pop() else { return Ok(message) };
             let is_eligible = std::mem::replace(&mut may_break, true);
-            if !is_eligible || !state.selects_once(EventKind::BrokenWatches, &keyspace, "watch", b"") {
+            if !is_eligible || !state.choices.selects_once(EventKind::BrokenWatches, &keyspace, "watch", b"") {
                 return Ok(message);
             }
             let text = format!("a watch lost its connection just before a change of `{}`", show_key(&change.key));
-            state.record(EventKind::BrokenWatches, &keyspace, text);
+            state.report().record(EventKind::BrokenWatches, &keyspace, text);
             Err(Status::unavailable("the connection was lost; resume the watch from its token"))
         };
         Ok(messages.map(pass).boxed())

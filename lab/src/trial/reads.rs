@@ -8,7 +8,6 @@
 use super::call::Call;
 use super::history::{History, Phase, Revision, Rows, Selection, has_expired};
 use super::{EventKind, State, weaker_levels};
-use crate::mutex::lock;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::batch_get_response::{Item, Missing, item};
@@ -114,9 +113,9 @@ impl WeakRead {
         let subject = if operation == "get" { "a get of".to_owned() } else { format!("in a {operation},") };
         let text = format!("{subject} {}; `{}` allows that{rule}", anomaly.text, self.level);
         if self.has_default_level {
-            lock(&state.report).usage(&self.keyspace).stale_default_read = Some(text.clone());
+            state.report().usage(&self.keyspace).stale_default_read = Some(text.clone());
         }
-        state.record(EventKind::StaleReads, &self.keyspace, text);
+        state.report().record(EventKind::StaleReads, &self.keyspace, text);
     }
 }
 
@@ -134,7 +133,7 @@ impl Call {
         let options = options.get_or_insert_default();
         let default_level = keyspace.options.default_level;
         let has_default_level = options.consistency.is_none();
-        let mut lowered = self.state.options.default_levels.iter();
+        let mut lowered = self.state.default_levels.iter();
         if let Some((_, level)) = lowered.find(|(keyspaces, _)| keyspaces.contains(name))
             && has_default_level
             && weaker_levels(default_level).contains(level)
@@ -326,7 +325,7 @@ impl Call {
         candidates.retain(|(key, revision)| {
             let may_miss = revision.epoch == positions[&revision.group].0 && read.may_miss(revision, now_ms);
             let stored = history.revision_mut(key, revision.index);
-            may_miss && stored.is_some_and(|stored| self.state.misses(&read.keyspace, &mut stored.first_missed))
+            may_miss && stored.is_some_and(|stored| self.state.choices.misses(&read.keyspace, &mut stored.first_missed))
         });
 
         // Half a transaction is worse than an old value.
@@ -337,7 +336,7 @@ impl Call {
         if candidates.iter().any(|(_, revision)| other_half(revision).is_some()) {
             candidates.retain(|(_, revision)| other_half(revision).is_some());
         }
-        let (_, random) = self.state.draw(&read.keyspace, "group");
+        let (_, random) = self.state.choices.draw(&read.keyspace, "group");
         let (key, missed) = *candidates.get((random as usize).checked_rem(candidates.len())?)?;
 
         let mut old_rows = Vec::new();

@@ -1,7 +1,6 @@
 //! The record of what a trial has done to its program.
 
-use super::{EventKind, State};
-use crate::mutex::lock;
+use super::choices::EventKind;
 use fulcrum_cluster::Keyspace;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -52,23 +51,20 @@ impl TrialReport {
         usage.keyspace = keyspace.clone();
         usage
     }
-}
 
-impl State {
     /// The number of events of this kind so far.
     pub(super) fn count(&self, kind: EventKind) -> u64 {
-        lock(&self.report).counts.get(&kind).copied().unwrap_or(0)
+        self.counts.get(&kind).copied().unwrap_or(0)
     }
 
-    pub(super) fn record(&self, kind: EventKind, keyspace: &Keyspace, text: String) {
-        let mut report = lock(&self.report);
-        *report.counts.entry(kind).or_default() += 1;
+    pub(super) fn record(&mut self, kind: EventKind, keyspace: &Keyspace, text: String) {
+        *self.counts.entry(kind).or_default() += 1;
 
-        let similar = report.events.iter().enumerate().rev();
+        let similar = self.events.iter().enumerate().rev();
         let mut similar = similar.filter(|(_, event)| event.kind == kind && event.keyspace == keyspace.name);
         if let Some((oldest, _)) = similar.nth(EVENTS_KEPT - 1) {
-            report.events.remove(oldest);
+            self.events.remove(oldest);
         }
-        report.events.push(Event { kind, keyspace: keyspace.name.clone(), text });
+        self.events.push(Event { kind, keyspace: keyspace.name.clone(), text });
     }
 }

@@ -157,14 +157,14 @@ impl Call {
         if let Some(Write { keyspace, key, .. }) = &write
             && let Some(Action::Acquire(_)) = request.action
             && let Some(v1::WriteOutcome { outcome: Some(Outcome::Applied(applied)) }) = &response.outcome
-            && self.state.selects_once(EventKind::LostLocks, keyspace, "acquire", key)
+            && self.state.choices.selects_once(EventKind::LostLocks, keyspace, "acquire", key)
         {
             let action = Some(Action::Release(Release { token: applied.version }));
             let release = v1::WriteLockRequest { action, idempotency: None, ..request };
             if self.send::<v1::WriteResponse>("Kv/WriteLock", &release).await.is_ok() {
                 let text =
                     format!("the lock `{}` ended while the holder of token {} worked", show_key(key), applied.version);
-                self.state.record(EventKind::LostLocks, keyspace, text);
+                self.state.report().record(EventKind::LostLocks, keyspace, text);
             }
         }
         Ok(response)
@@ -195,15 +195,15 @@ impl Call {
         let Some((name, key)) = first_read.or(first_range) else { return Ok(()) };
         let Some(keyspace) = self.state.keyspace(name) else { return Ok(()) };
         if request.first_attempt.is_some_and(|first| TransactionId::from(first) != id) {
-            self.state.take_spared(kind, &keyspace, &key);
+            self.state.choices.take_spared(kind, &keyspace, &key);
             return Ok(());
         }
 
         // A repeated commit must get its first outcome. A program with its own loop sends only first attempts.
         let identity = fingerprint((kind, id));
         let is_repeated = lock(&self.state.retries).attempt(identity)?;
-        let chooses = || self.state.causes(kind, &keyspace) && self.has_time(DEADLINE_MIN);
-        if is_repeated || !self.state.unless_spared(kind, &keyspace, &key, chooses) {
+        let chooses = || self.state.choices.causes(kind, &keyspace) && self.has_time(DEADLINE_MIN);
+        if is_repeated || !self.state.choices.unless_spared(kind, &keyspace, &key, chooses) {
             lock(&self.state.retries).plan(identity, Retry::Passes);
             return Ok(());
         }
@@ -214,7 +214,7 @@ impl Call {
             None => "read a range".to_owned(),
         };
         let text = format!("a transaction that {access} lost its first attempt, and had to run again");
-        self.state.record(kind, &keyspace, text);
+        self.state.report().record(kind, &keyspace, text);
         let error = RequestError::Aborted { id, cause: AbortCause::NotPrepared { group: keyspace.group_of(&key) } };
         lock(&self.state.retries).plan(identity, Retry::Fails(error.clone(), u32::MAX));
         Err(error)
@@ -245,9 +245,9 @@ impl Call {
             return send(false).await;
         }
 
-        if state.selects_once(EventKind::UnknownOutcomes, keyspace, operation, key) {
+        if state.choices.selects_once(EventKind::UnknownOutcomes, keyspace, operation, key) {
             // Alternate, so that a program meets both outcomes early.
-            let (earlier, _) = state.draw(keyspace, ("outcome", operation));
+            let (earlier, _) = state.choices.draw(keyspace, ("outcome", operation));
             let mut truth = "it never arrived";
             if earlier.is_multiple_of(2) {
                 send(false).await?;
@@ -257,7 +257,7 @@ impl Call {
                 lock(&state.retries).plan(identity, write.outage());
             }
             let text = format!("{} ended with an unknown outcome; {truth}", write.describe());
-            state.record(EventKind::UnknownOutcomes, keyspace, text);
+            state.report().record(EventKind::UnknownOutcomes, keyspace, text);
             return Err(lost_response());
         }
 
@@ -266,13 +266,13 @@ impl Call {
         let options = &keyspace.options;
         let may_repeat =
             options.recognises_late_attempts() && (!write.has_increment || options.may_repeat_increments());
-        if !may_repeat || !state.selects(EventKind::LostResponses, keyspace, operation, key) {
+        if !may_repeat || !state.choices.selects(EventKind::LostResponses, keyspace, operation, key) {
             return Ok(response);
         }
         lock(&state.retries).plan(identity, Retry::Passes);
         let hazard = if write.identity.is_some() { "" } else { "; it had no idempotency key" };
         let text = format!("{} was executed, but its response was lost{hazard}", write.describe());
-        state.record(EventKind::LostResponses, keyspace, text);
+        state.report().record(EventKind::LostResponses, keyspace, text);
         Err(lost_response())
     }
 }
