@@ -246,11 +246,12 @@ pub enum Command {
     /// and sends no load.
     #[command(after_help = "Examples:\n  fulcrum advise orders --within 50ms\n  fulcrum advise orders -v")]
     Advise(AdviseArgs),
-    /// Test a program against the worst that its guarantees allow
+    /// Test a program against stale reads, repeated transactions and lost responses
     ///
     /// The command runs against an empty cluster at FULCRUM_ROUTER. Weak reads are stale, transactions repeat,
-    /// responses get lost and watches break. If the command fails, further runs find the cause. The exit code is that
-    /// of its first run, or 1 if it has passed without calling the cluster.
+    /// responses get lost and watches break. No second writer comes between a read and a write, so only your own
+    /// concurrent tests find a lost update. If the command fails, further runs find the cause. The exit code is that
+    /// of its first run, or 1 if it has passed without any event.
     #[command(after_help = "Examples:\n  fulcrum try -- pytest\n  fulcrum try --weaken -- npm test\n  \
                             fulcrum try --with lost-locks --apply keyspaces.toml -- go test -count=1 ./...")]
     Try(TryArgs),

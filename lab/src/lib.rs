@@ -5,7 +5,7 @@
 //! - [`Lab`] is that cluster with its keyspaces, its faults and a workload.
 //! - [`scenarios`] are guided sequences of faults with an expected result.
 //! - [`tradeoff`] measures what each mode costs and gives up.
-//! - [`trial`] gives a program the worst responses that its guarantees allow, for `fulcrum try`.
+//! - [`trial`] gives a program bad responses that its guarantees allow, for `fulcrum try`.
 //! - [`demo`] shows that matrix, runs a load with crashes, and checks every guarantee.
 //! - [`checked_load`] has the recording clients and the checks that the demo shares with the chaos tool.
 //! - [`message_recorder`] records the messages of chosen groups for the page's diagram.

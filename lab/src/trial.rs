@@ -1,4 +1,4 @@
-//! A trial: a fresh cluster behind a proxy, which gives a program the worst responses that its guarantees allow.
+//! A trial: a fresh cluster behind a proxy, which gives a program bad responses that its guarantees allow.
 //!
 //! The services run unchanged. The proxy causes **events**, each of which a real cluster can cause too.
 //!
@@ -6,6 +6,7 @@
 //! - `choices` selects the calls that get an event, and `report` records them.
 //! - `reads` answers weak reads as a lagging replica would. It takes old values from `history` or `leaderless`.
 //! - `writes` loses responses, first attempts and locks. `failover` loses writes.
+//! - `setup` keeps the set-up of tests out of all this.
 //! - `savings` predicts what a weaker level saves.
 
 mod call;
@@ -17,16 +18,18 @@ mod proxy;
 mod reads;
 mod report;
 mod savings;
+mod setup;
 #[cfg(test)]
 mod tests;
 mod writes;
 
 pub use choices::{EventKind, Keyspaces, weaker_levels};
-pub use report::{Event, TrialReport, Usage};
+pub use report::{Event, Gap, TrialReport, Usage};
 pub use savings::{Savings, savings};
 
 use crate::local_cluster::{LocalCluster, LocalClusterOptions};
 use crate::mutex::lock;
+use call::Caller;
 use fulcrum_api::task;
 use fulcrum_client::{Client, Config};
 use fulcrum_cluster::{ClusterMap, Keyspace};
@@ -58,6 +61,7 @@ pub struct TrialOptions {
 /// A running trial. Dropping it crashes the cluster.
 pub struct Trial {
     address: SocketAddr,
+    setup_address: SocketAddr,
     state: Arc<State>,
     _stop: DropGuard,
 }
@@ -76,6 +80,7 @@ struct State {
     histories: Mutex<history::Histories>,
     replaced: Mutex<leaderless::ReplacedValues>,
     retries: Mutex<writes::PlannedRetries>,
+    setup_writes: setup::SetupWrites,
     stop: CancellationToken,
 }
 
@@ -88,6 +93,7 @@ impl Trial {
         // With random ids, the cluster recognises a token that the program has kept from an earlier run.
         let cluster = LocalClusterOptions { nodes: options.nodes, random_ids: true, ..LocalClusterOptions::default() };
         let (listener, address) = http_server::bind("the proxy", cluster.listen)?;
+        let (setup_listener, setup_address) = http_server::bind("the proxy", cluster.listen)?;
         let cluster = LocalCluster::start(cluster).await?;
         let router_address = cluster.router_address();
         let client = Client::new(Config::new(router_address.to_string()));
@@ -104,16 +110,24 @@ impl Trial {
             histories: Mutex::default(),
             replaced: Mutex::default(),
             retries: Mutex::default(),
+            setup_writes: setup::SetupWrites::default(),
             stop: stop.clone(),
         });
-        state.spawn(proxy::serve(listener, state.clone()));
-        Ok(Self { address, state, _stop: stop.drop_guard() })
+        state.spawn(proxy::serve(listener, state.clone(), Caller::Program));
+        state.spawn(proxy::serve(setup_listener, state.clone(), Caller::Setup));
+        Ok(Self { address, setup_address, state, _stop: stop.drop_guard() })
     }
 
     /// The address that the program must use as its router.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// The address for the set-up of tests. Its calls get no events, and no read misses its writes.
+    #[must_use]
+    pub fn setup_address(&self) -> SocketAddr {
+        self.setup_address
     }
 
     /// A client whose calls get no events, and do not count as calls of the program.

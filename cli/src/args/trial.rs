@@ -11,11 +11,11 @@ use std::time::Duration;
 /// Arguments of `fulcrum try`.
 #[derive(Debug, Args)]
 pub struct TryArgs {
-    /// Find the weakest default level of each keyspace with which the command passes
+    /// Find the weakest default level of each keyspace with which the command passes despite stale reads
     #[arg(long)]
     pub weaken: bool,
     /// Also cause events that the program must handle itself, separated by commas: unknown-outcomes, lost-locks,
-    /// lost-writes
+    /// lost-writes. Each must happen at least once
     #[arg(long, value_name = "EVENTS", value_delimiter = ',', value_parser = optional_kind)]
     pub with: Vec<EventKind>,
     /// Create the keyspaces of this file before each run, as `fulcrum apply` does

@@ -1,16 +1,19 @@
-//! `fulcrum try`: runs a command against the worst that its guarantees allow.
+//! `fulcrum try`: runs a command against bad responses that its guarantees allow.
 //!
 //! `runner` runs the command once. `cause` explains a failure, and `weaken` finds the weakest levels.
+//! `coverage` keeps a run from passing for what it has not tested.
 
 mod cause;
+mod coverage;
 mod events;
+mod output;
 mod runner;
 mod weaken;
 
 use crate::args::TryArgs;
 use crate::context::{CommandResult, Context, note};
-use crate::exit::{CliError, Exit};
-use crate::render::{count, number_of};
+use crate::exit::Exit;
+use crate::render::count;
 use fulcrum_lab::trial::TrialReport;
 use runner::Runner;
 use serde_json::json;
@@ -20,19 +23,14 @@ pub(crate) async fn run(context: &Context, args: &TryArgs) -> CommandResult {
     let mut runner = Runner::new(context, args)?;
     let first = runner.first().await?;
     let seed = runner.options.seed;
-    if first.report.calls == 0 {
-        let exit = if first.has_passed() { Exit::Failed } else { Exit::Command(first.code) };
-        let why = format!("the command ended with code {}, and no call of it reached the cluster", first.code);
-        return Err(CliError::new(exit, "NO_CALLS", "nothing was tested", why)
-            .remedy("let the program connect to the address in FULCRUM_ROUTER, and turn off caches of test results"));
-    }
+    let untested = coverage::untested(&first.report);
+    untested.iter().for_each(note);
+    coverage::check(args, &first)?;
 
-    let mut result = json!({"seed": seed, "exit_code": first.code, "events": first.report.counts});
+    let mut result =
+        json!({"seed": seed, "exit_code": first.code, "events": first.report.counts, "untested": untested});
     let verb = if first.has_passed() { "passed".to_owned() } else { format!("failed with code {}", first.code) };
     note(format!("\nThe command {verb} (--seed {seed}). Events: {}.", counts(&first.report)));
-    for (name, _) in first.report.keyspaces.iter().filter(|(_, usage)| usage.is_too_large) {
-        note(format!("warning: the writes to `{name}` exceeded 256 MiB, so its later reads were never stale"));
-    }
 
     let mut text = String::new();
     if !first.has_passed() {
@@ -55,7 +53,7 @@ pub(crate) async fn run(context: &Context, args: &TryArgs) -> CommandResult {
 /// Lists the number of events of each kind.
 fn counts(report: &TrialReport) -> String {
     if report.counts.is_empty() {
-        return format!("none in {}", number_of(report.calls, "call"));
+        return "none".to_owned();
     }
     Vec::from_iter(report.counts.iter().map(|(kind, number)| format!("{kind} {}", count(*number)))).join(", ")
 }

@@ -1,9 +1,10 @@
 //! One call of the program, and the requests that the proxy sends to the router for it.
 
-use super::State;
+use super::{EventKind, Gap, State};
 use bytes::{Buf, BufMut, Bytes};
 use fulcrum_api::wire::status::{error_from_status, error_to_status};
 use fulcrum_api::wire::v1;
+use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_types::RequestError;
 use http::uri::PathAndQuery;
@@ -14,24 +15,56 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
+/// The origin of a call. Each has its own address.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Caller {
+    Program,
+    /// The set-up of tests, which gets no events.
+    Setup,
+}
+
 /// One call of the program, with its way to the router.
 #[derive(Clone)]
 pub(super) struct Call {
     pub(super) state: Arc<State>,
+    pub(super) caller: Caller,
     /// Each connection of the program has its own, so the router's limits per connection apply as usual.
     pub(super) channel: Channel,
     pub(super) timeout: Option<Duration>,
 }
 
 impl Call {
+    /// Finds the keyspace of a call that can get an event. Every event begins here.
+    pub(super) fn keyspace(&self, name: &str) -> Option<Arc<Keyspace>> {
+        if self.caller == Caller::Setup {
+            return None;
+        }
+        self.state.report().is_reached = true;
+        self.state.keyspace(name)
+    }
+
+    /// Records that a real cluster could give this call an event, and that the proxy cannot.
+    pub(super) fn record_gap(&self, kind: EventKind, keyspace: &Arc<Keyspace>, calls: &'static str) {
+        if self.state.choices.causes(kind, keyspace) {
+            self.state.report().usage(keyspace).gaps.insert(Gap { kind, calls });
+        }
+    }
+
+    /// Each write must pass its receipts to this method before its response leaves.
+    pub(super) fn record_write(&self, receipts: &[v1::Receipt]) {
+        if self.caller == Caller::Setup {
+            receipts.iter().for_each(|receipt| self.state.setup_writes.record(receipt));
+        }
+    }
+
     /// This call with the deadline of an operation of a pipeline.
     pub(super) fn within(&self, deadline_ms: u32) -> Self {
         Self { timeout: (deadline_ms > 0).then(|| Duration::from_millis(deadline_ms.into())), ..self.clone() }
     }
 
-    /// Whether the deadline of the call is at least `time`. The default deadline is enough for every event.
-    pub(super) fn has_time(&self, time: Duration) -> bool {
-        self.timeout.is_none_or(|timeout| timeout >= time)
+    /// Shortens a wait of the proxy, so that the call keeps most of its time.
+    pub(super) fn shorten(&self, wait: Duration) -> Duration {
+        self.timeout.map_or(wait, |timeout| wait.min(timeout / 3))
     }
 
     /// Calls a method of the router that has one response.

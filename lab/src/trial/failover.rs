@@ -24,9 +24,12 @@ impl Call {
     /// Passes on the write of one key in an `async` keyspace.
     pub(super) async fn async_write(&self, write: &Write, send: BoxFuture<'static, Written>) -> Written {
         let Write { keyspace, key, operation, .. } = write;
+        if self.timeout.is_some_and(|timeout| timeout < DEADLINE_MIN) {
+            self.record_gap(EventKind::LostWrites, keyspace, "writes with a deadline below 4 s");
+            return send.await;
+        }
         if self.state.report().count(EventKind::LostWrites) >= FAILOVERS_MAX
             || keyspace.options.replication_factor < 2
-            || !self.has_time(DEADLINE_MIN)
             || !self.state.choices.selects_once(EventKind::LostWrites, keyspace, operation, key)
         {
             return send.await;

@@ -166,7 +166,6 @@ impl State {
                 WatchEvent::Progress(_) => {}
             }
             if history.borrow().bytes > HISTORY_BYTES_MAX {
-                self.report().usage(&keyspace).is_too_large = true;
                 break;
             }
         }

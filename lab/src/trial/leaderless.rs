@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 /// The delay of the first slow write of a trial. The n-th takes 1/n of it, so that a long program stays fast.
 const DELAY_MAX: Duration = Duration::from_millis(600);
-/// The delay of later writes, and of those with a short deadline.
+/// The delay of later writes.
 const DELAY_MIN: Duration = Duration::from_millis(60);
 /// Above this size, the replaced values are forgotten.
 const REPLACED_BYTES_MAX: usize = 64 << 20;
@@ -55,7 +55,7 @@ impl Call {
             && self.state.choices.selects(EventKind::ConcurrentWrites, keyspace, operation, b"")
         {
             let delay = DELAY_MAX.div_f64((self.state.report().count(EventKind::ConcurrentWrites) + 1) as f64);
-            let delay = if self.has_time(4 * DELAY_MAX) { delay.max(DELAY_MIN) } else { DELAY_MIN };
+            let delay = self.shorten(delay.max(DELAY_MIN));
             let text =
                 format!("a {operation} of `{}` took {}, so other writes could overlap it", show_key(key), span(delay));
             self.state.report().record(EventKind::ConcurrentWrites, keyspace, text);
@@ -98,6 +98,9 @@ impl Call {
         let replaced = all.keys.get_mut(&(read.keyspace.id, key.clone()))?;
         let mut response = replaced.response.clone();
         let receipt = response.receipt.as_mut()?;
+        if self.state.setup_writes.last(receipt.group).is_some_and(|write| write.at >= replaced.read_at) {
+            return None;
+        }
         let quorum = receipt.quorum.as_mut()?;
 
         let least = if read.level == Level::Session { read.keyspace.options.read_quorum } else { 1 };
@@ -128,7 +131,7 @@ impl Call {
 
     pub(super) fn record_siblings(&self, request: &v1::GetRequest, response: &v1::GetResponse) {
         if !response.siblings.is_empty()
-            && let Some(keyspace) = self.state.keyspace(&request.keyspace)
+            && let Some(keyspace) = self.keyspace(&request.keyspace)
             && self.state.choices.causes(EventKind::ConcurrentWrites, &keyspace)
         {
             let count = response.siblings.len();

@@ -3,7 +3,7 @@
 //! It decodes the calls that can get an event, and passes all others on unchanged. Each operation of a pipeline becomes
 //! a call of its own at the router, so both forms of a request take one path.
 
-use super::call::{Call, RawCodec, decode, encode};
+use super::call::{Call, Caller, RawCodec, decode, encode};
 use super::{EventKind, State};
 use bytes::Bytes;
 use fulcrum_api::platform::Listener;
@@ -37,21 +37,22 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// Pause after a failed accept, for example while the process has no free file descriptor.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);
-/// The methods that can get an event, without their package.
+/// The methods that the proxy decodes, without their package. It never touches the calls that manage keyspaces.
 const INTERCEPTED: &str = "Kv/Get Kv/Put Kv/Delete Kv/Increment Kv/BatchGet Kv/BatchWrite Kv/WriteLock Kv/Scan \
-                           Kv/Watch Kv/Pipeline Transactions/Commit Transactions/GetOutcome Transactions/Pipeline";
+                           Kv/DeleteRange Kv/Watch Kv/Pipeline Transactions/Commit Transactions/GetOutcome \
+                           Transactions/Pipeline";
 
 type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
 /// Accepts connections forever.
-pub(super) async fn serve(listener: Box<dyn Listener>, state: Arc<State>) {
+pub(super) async fn serve(listener: Box<dyn Listener>, state: Arc<State>, caller: Caller) {
     let router = Channel::from_shared(format!("http://{}", state.router_address)).expect("an address is a valid URL");
     loop {
         let Ok(socket) = listener.accept().await.and_then(|accepted| (accepted.open)()) else {
             tokio::time::sleep(PAUSE_AFTER_ERROR).await;
             continue;
         };
-        let call = Call { state: state.clone(), channel: Dialer::default().lazy(&router), timeout: None };
+        let call = Call { state: state.clone(), caller, channel: Dialer::default().lazy(&router), timeout: None };
         let service = service_fn(move |request| call.clone().respond(request).map(Ok::<_, Infallible>).boxed());
         let mut server = http2::Builder::new(TokioExecutor::new());
         state.spawn(server.max_concurrent_streams(None).serve_connection(TokioIo::new(socket), service));
@@ -61,7 +62,6 @@ pub(super) async fn serve(listener: Box<dyn Listener>, state: Arc<State>) {
 impl Call {
     async fn respond(mut self, request: http::Request<Incoming>) -> http::Response<Body> {
         let method = request.uri().path().strip_prefix("/fulcrum.v1.");
-        self.state.report().calls += u64::from(method.is_some());
         let Some(method) = INTERCEPTED.split(' ').find(|name| Some(*name) == method) else {
             let passed = async {
                 std::future::poll_fn(|context| self.channel.poll_ready(context)).await?;
@@ -85,6 +85,7 @@ impl Call {
         let request = requests.message().await?.ok_or_else(|| Status::internal("the call has no request"))?;
         let response = match method {
             "Kv/Scan" => return self.scan(decode(request)?).await,
+            "Kv/DeleteRange" => return self.delete_range(decode(request)?).await,
             "Kv/Watch" => return self.watch(decode(request)?).await,
             "Kv/Get" => self.get(decode(request)?).await.map(encode),
             "Kv/BatchGet" => self.batch_get(decode(request)?).await.map(encode),
@@ -159,8 +160,7 @@ impl Call {
     /// Serves a weak scan page by page, so that each page can be stale.
     async fn scan(self, mut request: v1::ScanRequest) -> Result<Messages, Status> {
         let options = request.options.clone();
-        let read = self.weak_read(&request.keyspace, &mut request.options);
-        if !read.is_some_and(|read| read.may_rewind_many_keys()) {
+        if self.weak_read_of_many(&request.keyspace, &mut request.options).is_none() {
             return Ok(self.open("Kv/Scan", &request).await?.boxed());
         }
         // The limit 0 means none. Each page applies a lowered default level again.
@@ -178,11 +178,20 @@ impl Call {
         Ok(pages.boxed())
     }
 
+    async fn delete_range(self, request: v1::DeleteRangeRequest) -> Result<Messages, Status> {
+        let pages = self.open("Kv/DeleteRange", &request).await?;
+        let pass = move |page: Bytes| {
+            self.record_write(&decode::<v1::DeleteRangeProgress>(page.clone())?.receipts);
+            Ok(page)
+        };
+        Ok(pages.map(move |page| page.and_then(&pass)).boxed())
+    }
+
     /// Breaks a watch just before a change. A program that resumes without its token misses that change.
     async fn watch(self, request: v1::WatchRequest) -> Result<Messages, Status> {
         let messages = self.open("Kv/Watch", &request).await?;
+        let Some(keyspace) = self.keyspace(&request.keyspace) else { return Ok(messages.boxed()) };
         let state = self.state;
-        let Some(keyspace) = state.keyspace(&request.keyspace) else { return Ok(messages.boxed()) };
         // The watch that follows a break delivers one message first, so that it makes progress.
         let mut may_break =
             !state.choices.take_spared(EventKind::BrokenWatches, &keyspace, b"") && request.from.is_none();

@@ -21,8 +21,9 @@ use fulcrum_types::{Direction, GroupId, KeyRange, Level, RequestError};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
-/// A read waits this long for the history to reach it. Otherwise it stays current.
+/// A read waits at most this long for the history to reach it. Otherwise it stays current.
 const CATCH_UP_WITHIN: Duration = Duration::from_millis(500);
 /// Staleness bounds add this to the age of the missed write, which compares replicated time with a wall clock.
 const CLOCK_MARGIN: Duration = Duration::from_millis(10);
@@ -88,11 +89,6 @@ impl WeakRead {
         self.asked != self.level
     }
 
-    /// Whether a batch or scan can be stale. Only the router lowers one, because a whole read can span several calls.
-    pub(super) fn may_rewind_many_keys(&self) -> bool {
-        self.keyspace.options.mode.is_ordered() && !self.is_lowered()
-    }
-
     /// States the levels of this read in a receipt.
     pub(super) fn label(&self, receipt: &mut v1::Receipt) {
         receipt.asked = Some(self.asked.into());
@@ -112,7 +108,7 @@ impl WeakRead {
         // A batch or a scan has further keys than those of the anomaly.
         let subject = if operation == "get" { "a get of".to_owned() } else { format!("in a {operation},") };
         let text = format!("{subject} {}; `{}` allows that{rule}", anomaly.text, self.level);
-        if self.has_default_level {
+        if self.has_default_level && !self.is_lowered() {
             state.report().usage(&self.keyspace).stale_default_read = Some(text.clone());
         }
         state.report().record(EventKind::StaleReads, &self.keyspace, text);
@@ -129,7 +125,7 @@ fn staleness_us(revision: &Revision, now_ms: u64) -> u64 {
 impl Call {
     /// Applies a lowered default level to `options`. Returns `None` if the read cannot be stale.
     pub(super) fn weak_read(&self, name: &str, options: &mut Option<v1::ReadOptions>) -> Option<WeakRead> {
-        let keyspace = self.state.keyspace(name)?;
+        let keyspace = self.keyspace(name)?;
         let options = options.get_or_insert_default();
         let default_level = keyspace.options.default_level;
         let has_default_level = options.consistency.is_none();
@@ -145,6 +141,16 @@ impl Call {
         let level = options.acceptable.last().map_or(Ok(asked), |level| Level::try_from(*level)).ok()?;
         let is_weak = options.snapshot.is_empty() && !matches!(level, Level::Linearizable | Level::Snapshot);
         is_weak.then(|| WeakRead { keyspace, options: options.clone(), asked, level, has_default_level })
+    }
+
+    /// Like [`Self::weak_read`], for a batch or scan. Only the router lowers one, because it can span several calls.
+    pub(super) fn weak_read_of_many(&self, name: &str, options: &mut Option<v1::ReadOptions>) -> Option<WeakRead> {
+        let read = self.weak_read(name, options)?;
+        if read.keyspace.options.mode.is_ordered() && !read.is_lowered() {
+            return Some(read);
+        }
+        self.record_gap(EventKind::StaleReads, &read.keyspace, "batches and scans in `leaderless` or with `accept`");
+        None
     }
 
     pub(super) async fn get(&self, mut request: v1::GetRequest) -> Result<v1::GetResponse, RequestError> {
@@ -175,8 +181,7 @@ impl Call {
         &self,
         mut request: v1::BatchGetRequest,
     ) -> Result<v1::BatchGetResponse, RequestError> {
-        if let Some(read) = self.weak_read(&request.keyspace, &mut request.options)
-            && read.may_rewind_many_keys()
+        if let Some(read) = self.weak_read_of_many(&request.keyspace, &mut request.options)
             && let Some(response) = self.weak_batch_get(&read, &request).await
         {
             return Ok(response);
@@ -203,8 +208,7 @@ impl Call {
     }
 
     pub(super) async fn scan_page(&self, mut request: v1::ScanRequest) -> Result<v1::ScanPage, RequestError> {
-        if let Some(read) = self.weak_read(&request.keyspace, &mut request.options)
-            && read.may_rewind_many_keys()
+        if let Some(read) = self.weak_read_of_many(&request.keyspace, &mut request.options)
             && let Some(page) = self.weak_page(&read, &request).await
         {
             return Ok(page);
@@ -273,22 +277,15 @@ impl Call {
             read.label(receipt);
         }
 
-        // A split separates versions from log indices.
         let mut stale = None;
-        if read.keyspace.scaling.parents.is_empty()
-            && self.has_time(2 * CATCH_UP_WITHIN)
-            && let Some(history) = self.state.history(&read.keyspace).await
-        {
-            let indices = HashMap::from_iter(receipts.iter().map(|receipt| (receipt.group, receipt.index)));
-            let is_ready = |history: &History| {
-                history.phase == Phase::Ended || history.covers(selection, rows, &indices, SystemClock.now().wall_ms)
-            };
-            if tokio::time::timeout(CATCH_UP_WITHIN, history.subscribe().wait_for(is_ready)).await.is_ok() {
+        match self.covering_history(read, selection, rows, receipts).await {
+            Ok(history) => {
                 history.send_if_modified(|history| {
                     stale = self.miss_a_write(read, history, selection, rows, receipts);
                     false
                 });
             }
+            Err(calls) => self.record_gap(EventKind::StaleReads, &read.keyspace, calls),
         }
 
         match stale {
@@ -297,6 +294,36 @@ impl Call {
             None => {}
         }
         Some(())
+    }
+
+    /// Waits until the history has every change that the read has seen. The error describes a [gap](super::Gap).
+    async fn covering_history(
+        &self,
+        read: &WeakRead,
+        selection: &Selection<'_>,
+        rows: &Rows,
+        receipts: &[v1::Receipt],
+    ) -> Result<watch::Sender<History>, &'static str> {
+        // A split separates versions from log indices.
+        if !read.keyspace.scaling.parents.is_empty() {
+            return Err("reads after a split");
+        }
+        let indices = HashMap::from_iter(receipts.iter().map(|receipt| (receipt.group, receipt.index)));
+        let is_ready = |history: &History| {
+            history.phase == Phase::Ended || history.covers(selection, rows, &indices, SystemClock.now().wall_ms)
+        };
+        let catch_up = async {
+            let history = self.state.history(&read.keyspace).await?;
+            history.subscribe().wait_for(is_ready).await.ok()?;
+            Some(history)
+        };
+        let Ok(Some(history)) = tokio::time::timeout(self.shorten(CATCH_UP_WITHIN), catch_up).await else {
+            return Err("reads whose deadline was too short for this machine");
+        };
+        if history.borrow().phase == Phase::Ended {
+            return Err("reads after a lost write or 256 MiB of writes");
+        }
+        Ok(history)
     }
 
     /// Rewinds one group, if the level allows that. Returns what the read then shows.
@@ -322,6 +349,9 @@ impl Call {
         current.sort_by_key(|(_, revision)| revision.index);
         let newest = BTreeMap::from_iter(current.iter().map(|written| (written.1.group, written)));
         let mut candidates = Vec::from_iter(newest.into_values());
+        candidates.retain(|(_, revision)| {
+            self.state.setup_writes.last(revision.group).is_none_or(|write| write.index < revision.index)
+        });
         candidates.retain(|(key, revision)| {
             let may_miss = revision.epoch == positions[&revision.group].0 && read.may_miss(revision, now_ms);
             let stored = history.revision_mut(key, revision.index);

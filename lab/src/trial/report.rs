@@ -3,7 +3,7 @@
 use super::choices::EventKind;
 use fulcrum_cluster::Keyspace;
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The report keeps this many events of each kind and keyspace.
@@ -12,8 +12,8 @@ const EVENTS_KEPT: usize = 5;
 /// What has happened in a trial.
 #[derive(Clone, Debug, Default)]
 pub struct TrialReport {
-    /// Number of gRPC calls to Fulcrum's services.
-    pub calls: u64,
+    /// Whether the program has made a call of a sort that can get an event. The set-up does not count.
+    pub is_reached: bool,
     /// Number of events of each kind.
     pub counts: BTreeMap<EventKind, u64>,
     /// The last events of each kind and keyspace, oldest first.
@@ -38,15 +38,24 @@ pub struct Event {
 pub struct Usage {
     /// The keyspace at its last use.
     pub keyspace: Arc<Keyspace>,
-    /// The text of the last stale read that had no level of its own.
+    /// The text of the last read that its default level has made stale.
     pub stale_default_read: Option<String>,
-    /// Whether its history has outgrown the memory of the trial. Its later reads were never stale.
-    pub is_too_large: bool,
+    /// The events that the trial could not cause in it.
+    pub gaps: BTreeSet<Gap>,
+}
+
+/// An event that a real cluster can give some calls of the program, and that the trial cannot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Gap {
+    /// The kind of the event.
+    pub kind: EventKind,
+    /// Describes these calls.
+    pub calls: &'static str,
 }
 
 impl TrialReport {
     pub(super) fn usage(&mut self, keyspace: &Arc<Keyspace>) -> &mut Usage {
-        let unused = || Usage { keyspace: keyspace.clone(), stale_default_read: None, is_too_large: false };
+        let unused = || Usage { keyspace: keyspace.clone(), stale_default_read: None, gaps: BTreeSet::new() };
         let usage = self.keyspaces.entry(keyspace.name.clone()).or_insert_with(unused);
         usage.keyspace = keyspace.clone();
         usage

@@ -322,6 +322,106 @@ async fn a_package_hides_the_default_events_and_applies_each_write_once() {
 }
 
 #[fulcrum_sim_hosts::test]
+async fn calls_with_a_short_deadline_get_the_default_events() {
+    let (trial, patient) = start(&EventKind::DEFAULT).await;
+    create(&patient, "shop", "sync").await;
+    let client = Client::new(Config::new(trial.address().to_string()).deadline(Duration::from_millis(300))).unwrap();
+    let shop = client.keyspace("shop");
+    shop.put("stock", "9").await.unwrap();
+    assert_eq!(read(&shop, "stock", Level::Eventual).await, None);
+
+    let sell = async |t: fulcrum_client::Transaction| {
+        t.get("shop", "stock").await?;
+        t.put("shop", "stock", "8");
+        Ok::<_, Error>(())
+    };
+    assert_eq!(client.transaction(sell).await.unwrap().attempts, 2);
+    let kinds = Vec::from_iter(trial.finish().await.counts.into_keys());
+    assert_eq!(kinds, [EventKind::StaleReads, EventKind::RepeatedTransactions, EventKind::LostResponses]);
+}
+
+#[fulcrum_sim_hosts::test]
+async fn a_transaction_that_only_writes_runs_again() {
+    let (_trial, client) = start(&[EventKind::RepeatedTransactions]).await;
+    let shop = create(&client, "shop", "sync").await;
+    let sell = async |t: fulcrum_client::Transaction| {
+        t.increment("shop", "sold", 1);
+        Ok::<_, Error>(())
+    };
+    for _ in 0..2 {
+        assert_eq!(client.transaction(sell).await.unwrap().attempts, 2);
+    }
+    assert_eq!(read(&shop, "sold", Level::Linearizable).await.unwrap(), "2");
+}
+
+#[fulcrum_sim_hosts::test]
+async fn the_set_up_and_the_management_of_keyspaces_get_no_events_and_do_not_count() {
+    let kinds = [&EventKind::DEFAULT[..], &[EventKind::UnknownOutcomes]].concat();
+    let (trial, client) = start(&kinds).await;
+    create(&client, "shop", "sync").await;
+    let setup = Client::new(Config::new(trial.setup_address().to_string())).unwrap();
+    setup.keyspace("shop").put("stock", "9").await.unwrap();
+    let fill = async |t: fulcrum_client::Transaction| {
+        t.get("shop", "stock").await?;
+        t.put("shop", "sold", "0");
+        Ok::<_, Error>(())
+    };
+    assert_eq!(setup.transaction(fill).await.unwrap().attempts, 1);
+    client.admin().drop_keyspace("shop").await.unwrap();
+
+    let report = trial.finish().await;
+    assert!(!report.is_reached && report.counts.is_empty(), "{report:?}");
+}
+
+#[fulcrum_sim_hosts::test]
+async fn no_read_misses_a_write_of_the_set_up() {
+    let (trial, client) = start(&[EventKind::StaleReads]).await;
+    let setup = Client::new(Config::new(trial.setup_address().to_string())).unwrap();
+    for mode in ["sync", "leaderless"] {
+        let keyspace = create(&client, mode, mode).await;
+        keyspace.put("k", "earlier test").await.unwrap();
+        setup.keyspace(mode).put("k", "set-up").await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+        assert_eq!(read(&keyspace, "k", Level::Eventual).await.unwrap(), "set-up", "{mode}");
+    }
+
+    let shop = client.keyspace("sync");
+    setup.keyspace("sync").delete_range(Range::prefix("k")).await.unwrap();
+    assert_eq!(read(&shop, "k", Level::Eventual).await, None);
+    let fill = async |t: fulcrum_client::Transaction| {
+        t.put("sync", "k", "set-up");
+        Ok::<_, Error>(())
+    };
+    setup.transaction(fill).await.unwrap();
+    assert_eq!(read(&shop, "k", Level::Eventual).await.unwrap(), "set-up");
+
+    shop.put("k", "test").await.unwrap();
+    assert_eq!(read(&shop, "k", Level::Eventual).await.unwrap(), "set-up");
+}
+
+#[fulcrum_sim_hosts::test]
+async fn the_report_tells_what_was_not_tested() {
+    let (trial, client) = start(&[EventKind::StaleReads, EventKind::LostWrites]).await;
+    let carts = create(&client, "carts", "leaderless").await;
+    carts.batch_get(["alice"]).at(Level::Eventual).await.unwrap();
+    create(&client, "feed", "async").await;
+    let hurried = Client::new(Config::new(trial.address().to_string()).deadline(Duration::from_secs(2))).unwrap();
+    hurried.keyspace("feed").put("post", "1").await.unwrap();
+
+    // `accept` has made this read stale, so it says nothing about the default level.
+    let shop = create(&client, "shop", "sync").await;
+    shop.put("stock", "9").await.unwrap();
+    assert_eq!(shop.get("stock").or_at(Level::Eventual).await.unwrap().value, None);
+
+    let keyspaces = trial.finish().await.keyspaces;
+    let gaps = |name: &str| Vec::from_iter(keyspaces[name].gaps.iter().map(|gap| gap.kind));
+    assert_eq!(gaps("carts"), [EventKind::StaleReads]);
+    assert_eq!(gaps("feed"), [EventKind::LostWrites]);
+    assert_eq!(gaps("shop"), []);
+    assert_eq!(keyspaces["shop"].stale_default_read, None);
+}
+
+#[fulcrum_sim_hosts::test]
 async fn the_optional_events_reach_the_program_and_are_true() {
     let (trial, client) = start(&[EventKind::UnknownOutcomes]).await;
     let shop = create(&client, "shop", "sync").await;

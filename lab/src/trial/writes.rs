@@ -15,10 +15,7 @@ use fulcrum_types::{AbortCause, Mode, RequestError, TransactionId};
 use futures::FutureExt;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-/// A write with a shorter deadline gets no event, because its retry could miss the deadline.
-const DEADLINE_MIN: Duration = Duration::from_secs(1);
 /// This many retries outlast the default deadline of a package.
 const RETRIES_UNTIL_DEADLINE: u32 = 100;
 
@@ -102,7 +99,7 @@ impl Call {
         id: Option<v1::IdempotencyKey>,
     ) -> Option<Write> {
         let identity = id.map(|id| fingerprint((id.client, id.sequence)));
-        let keyspace = self.state.keyspace(name)?;
+        let keyspace = self.keyspace(name)?;
         Some(Write { keyspace, key: key.clone(), operation, identity, has_increment: operation == "increment" })
     }
 
@@ -129,7 +126,9 @@ impl Call {
     ) -> Result<v1::WriteResponse, RequestError> {
         let call = self.clone();
         let send = async move { call.send(method, &request).await }.boxed();
-        let Some(write) = write else { return send.await };
+        let Some(write) = write else {
+            return send.await.inspect(|response: &v1::WriteResponse| self.record_write(response.receipt.as_slice()));
+        };
         let pass_on = |is_first| match write.keyspace.options.mode {
             Mode::Leaderless if is_first => self.leaderless_write(&write, send).boxed(),
             Mode::Async if is_first => self.async_write(&write, send).boxed(),
@@ -147,7 +146,17 @@ impl Call {
             first.and_then(|first| self.write_of(&request.keyspace, &first.key, "batch write", request.idempotency));
         let has_increment = request.writes.iter().any(|write| matches!(write.mutation, Some(Mutation::Increment(_))));
         let write = write.map(|write| Write { has_increment, ..write });
-        self.write(write.as_ref(), |_| self.send("Kv/BatchWrite", &request)).await
+        if let Some(Write { keyspace, .. }) = &write {
+            match keyspace.options.mode {
+                Mode::Leaderless => self.record_gap(EventKind::StaleReads, keyspace, "reads after a batch write"),
+                Mode::Async => self.record_gap(EventKind::LostWrites, keyspace, "batch writes"),
+                _ => {}
+            }
+        }
+        let response: v1::BatchWriteResponse =
+            self.write(write.as_ref(), |_| self.send("Kv/BatchWrite", &request)).await?;
+        self.record_write(&response.receipts);
+        Ok(response)
     }
 
     /// Releases some locks as soon as they are acquired. To its holder, that looks like an expiry during a long pause.
@@ -176,24 +185,28 @@ impl Call {
         self.abort_first_attempt(id, &request)?;
 
         for write in &request.writes {
-            if let Some(keyspace) = self.state.keyspace(&write.keyspace) {
+            if let Some(keyspace) = self.keyspace(&write.keyspace) {
                 self.state.history(&keyspace).await;
             }
         }
         let first = request.writes.first();
         let write = first.and_then(|first| self.write_of(&first.keyspace, &first.write.as_ref()?.key, "commit", None));
         let write = write.map(|write| Write { identity: Some(fingerprint(id)), ..write });
-        self.write(write.as_ref(), send).await
+        let response: v1::CommitResponse = self.write(write.as_ref(), send).await?;
+        self.record_write(&response.receipts);
+        Ok(response)
     }
 
-    /// Aborts the first attempt of a transaction that has read something, as if a participant had not responded. That
-    /// cause, unlike a conflict, claims nothing about other transactions.
+    /// Aborts the first attempt of a transaction, as if a participant had not responded. That cause, unlike a conflict,
+    /// claims nothing about other transactions.
     fn abort_first_attempt(&self, id: TransactionId, request: &v1::CommitRequest) -> Result<(), RequestError> {
         let kind = EventKind::RepeatedTransactions;
         let first_read = request.reads.first().map(|read| (&read.keyspace, read.key.clone()));
         let first_range = request.ranges.first().map(|range| (&range.keyspace, Bytes::new()));
-        let Some((name, key)) = first_read.or(first_range) else { return Ok(()) };
-        let Some(keyspace) = self.state.keyspace(name) else { return Ok(()) };
+        // Each attempt of a program's own loop can write a new key, so that key cannot identify the transaction.
+        let first_write = request.writes.first().map(|write| (&write.keyspace, Bytes::new()));
+        let Some((name, key)) = first_read.or(first_range).or(first_write) else { return Ok(()) };
+        let Some(keyspace) = self.keyspace(name) else { return Ok(()) };
         if request.first_attempt.is_some_and(|first| TransactionId::from(first) != id) {
             self.state.choices.take_spared(kind, &keyspace, &key);
             return Ok(());
@@ -202,20 +215,21 @@ impl Call {
         // A repeated commit must get its first outcome. A program with its own loop sends only first attempts.
         let identity = fingerprint((kind, id));
         let is_repeated = lock(&self.state.retries).attempt(identity)?;
-        let chooses = || self.state.choices.causes(kind, &keyspace) && self.has_time(DEADLINE_MIN);
+        let chooses = || self.state.choices.causes(kind, &keyspace);
         if is_repeated || !self.state.choices.unless_spared(kind, &keyspace, &key, chooses) {
             lock(&self.state.retries).plan(identity, Retry::Passes);
             return Ok(());
         }
 
-        let access = match request.writes.first().and_then(|first| first.write.as_ref()) {
-            _ if !key.is_empty() => format!("read `{}`", show_key(&key)),
-            Some(write) => format!("read a range and wrote `{}`", show_key(&write.key)),
-            None => "read a range".to_owned(),
+        let (access, involved) = match request.writes.first().and_then(|first| first.write.as_ref()) {
+            _ if !request.reads.is_empty() => (format!("read `{}`", show_key(&key)), &key),
+            Some(write) if request.ranges.is_empty() => (format!("wrote `{}`", show_key(&write.key)), &write.key),
+            Some(write) => (format!("read a range and wrote `{}`", show_key(&write.key)), &key),
+            None => ("read a range".to_owned(), &key),
         };
         let text = format!("a transaction that {access} lost its first attempt, and had to run again");
         self.state.report().record(kind, &keyspace, text);
-        let error = RequestError::Aborted { id, cause: AbortCause::NotPrepared { group: keyspace.group_of(&key) } };
+        let error = RequestError::Aborted { id, cause: AbortCause::NotPrepared { group: keyspace.group_of(involved) } };
         lock(&self.state.retries).plan(identity, Retry::Fails(error.clone(), u32::MAX));
         Err(error)
     }
@@ -241,7 +255,7 @@ impl Call {
         let state = &self.state;
         state.history(keyspace).await;
         let identity = write.identity.unwrap_or_else(|| fingerprint((keyspace.id, key)));
-        if lock(&state.retries).attempt(identity)? || !self.has_time(DEADLINE_MIN) {
+        if lock(&state.retries).attempt(identity)? {
             return send(false).await;
         }
 

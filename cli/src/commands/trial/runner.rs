@@ -1,6 +1,7 @@
 //! Runs the command of `fulcrum try`, each time against a new cluster.
 
 use super::events::last_events;
+use super::output::{Capture, Output};
 use crate::args::TryArgs;
 use crate::child::{Child, hangups};
 use crate::commands::apply::file::{self, Declaration};
@@ -10,6 +11,7 @@ use crate::render::span;
 use crate::stop_signals::StopSignals;
 use fulcrum_client::KeyspaceSpec;
 use fulcrum_lab::trial::{EventKind, Keyspaces, Trial, TrialOptions, TrialReport};
+use std::fs::File;
 use std::io;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -30,11 +32,18 @@ const TIMED_OUT: u8 = 124;
 pub(super) struct Run {
     pub code: u8,
     pub report: TrialReport,
+    number: u64,
+    /// `None` if the user has seen the output.
+    capture: Option<Capture>,
 }
 
 impl Run {
     pub fn has_passed(&self) -> bool {
         self.code == 0
+    }
+
+    pub fn keep_output(self) -> Result<Output, CliError> {
+        Output::keep(self.number, self.capture)
     }
 }
 
@@ -85,8 +94,8 @@ impl<'a> Runner<'a> {
         change(&mut options);
         let began = Instant::now();
         let run = self.run(options).await?;
-        if run.has_passed() && run.report.calls == 0 {
-            let why = format!("run {} passed, but no call of it reached the cluster", self.runs);
+        if run.has_passed() && !run.report.is_reached {
+            let why = format!("run {} passed, but it neither read nor wrote a key", self.runs);
             return Err(CliError::usage("cannot repeat the command", why).remedy("turn off caches of test results"));
         }
         let verb = if run.has_passed() { "passed" } else { "failed" };
@@ -96,18 +105,22 @@ impl<'a> Runner<'a> {
 
     async fn run(&mut self, options: TrialOptions) -> Result<Run, CliError> {
         self.runs += 1;
+        let is_shown = self.runs == 1 || self.context.global.verbose > 0;
+        let capture = if is_shown { None } else { Some(Capture::new()?) };
+        let streams = capture.as_ref().map(Capture::streams).transpose()?;
+
         let trial = Trial::start(options).await.map_err(|error| CliError::start("cannot start the cluster", &error))?;
-        let code = self.supervise(&trial).await;
+        let code = self.supervise(&trial, streams).await;
         let report = trial.finish().await;
         // A program can wait forever because of an event, and the first run has no time limit.
         if code.is_err() && self.runs == 1 && !report.events.is_empty() && !self.context.json() {
             note(format!("\n{}", last_events(&report.events)));
         }
-        Ok(Run { code: code?, report })
+        Ok(Run { code: code?, report, number: self.runs, capture })
     }
 
     /// Creates the keyspaces, runs the command, and ends all processes that it has started.
-    async fn supervise(&mut self, trial: &Trial) -> Result<u8, CliError> {
+    async fn supervise(&mut self, trial: &Trial, streams: Option<[File; 2]>) -> Result<u8, CliError> {
         for Declaration { name, spec, .. } in &self.declarations {
             // The file may be that of a production cluster, and this one has no zones.
             let spec = KeyspaceSpec { zones: None, primary_zone: None, ..spec.clone() };
@@ -116,7 +129,7 @@ impl<'a> Runner<'a> {
         }
 
         let began = Instant::now();
-        let mut child = Child::start(&self.args.command, |command| self.prepare(command, trial))?;
+        let mut child = Child::start(&self.args.command, |command| self.prepare(command, trial, streams))?;
         let code = tokio::select! {
             // Ctrl-C reaches the command too. Its end must not count as a failure.
             biased;
@@ -133,18 +146,19 @@ impl<'a> Runner<'a> {
         code.ok_or_else(|| CliError::interrupted(format!("stopped by a signal (--seed {})", self.options.seed), why))
     }
 
-    fn prepare<'c>(&self, command: &'c mut Command, trial: &Trial) -> &'c mut Command {
+    fn prepare<'c>(&self, command: &'c mut Command, trial: &Trial, streams: Option<[File; 2]>) -> &'c mut Command {
         for name in CLEARED {
             command.env_remove(format!("FULCRUM_{name}"));
         }
         // The packages' helpers for tests start a cluster of their own unless they find `FULCRUM_TRY`.
         command.envs(["FULCRUM_ROUTER", "FULCRUM_TRY"].map(|name| (name, trial.address().to_string())));
+        command.env("FULCRUM_TRY_SETUP", trial.setup_address().to_string());
 
         if self.runs > 1 {
             command.stdin(Stdio::null());
         }
-        if self.runs > 1 && self.context.global.verbose == 0 {
-            command.stdout(Stdio::null()).stderr(Stdio::null());
+        if let Some([stdout, stderr]) = streams {
+            command.stdout(stdout).stderr(stderr);
         } else if self.context.json() {
             command.stdout(io::stderr());
         }

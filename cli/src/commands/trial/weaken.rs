@@ -1,14 +1,16 @@
 //! `fulcrum try --weaken`: finds the weakest default level of each keyspace with which the command passes.
 
 use super::cause::{label, selection};
+use super::output::Output;
 use super::runner::{Run, Runner};
 use crate::exit::CliError;
 use crate::render::{Paint, Table, span};
-use fulcrum_lab::trial::{Keyspaces, Savings, savings, weaker_levels};
+use fulcrum_lab::trial::{EventKind, Keyspaces, Savings, Usage, savings, weaker_levels};
 use fulcrum_lab::{Topology, Zone};
 use fulcrum_types::Level;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 const CAVEAT: &str = "A pass is only as good as the tests. One client object always reads its own writes at `session`, \
@@ -18,8 +20,10 @@ const CAVEAT: &str = "A pass is only as good as the tests. One client object alw
 #[derive(Serialize)]
 pub(super) struct Levels {
     keyspaces: Vec<Row>,
-    /// Whether all lowered levels have passed together. `None` if no run was left.
+    /// Whether all lowered levels have passed together. `None` if that was not tested.
     pass_together: Option<bool>,
+    /// The output of the run in which they have failed together.
+    output: Option<Output>,
     /// The commands that apply the lowered levels.
     commands: Vec<String>,
     #[serde(skip)]
@@ -34,13 +38,15 @@ struct Row {
     keyspace: String,
     #[serde(serialize_with = "as_text")]
     present: Level,
-    /// The weakest level that has passed.
+    /// The weakest level that has passed with stale reads.
     #[serde(serialize_with = "as_text")]
     passed: Level,
     /// The strongest level that has failed.
     failed: Option<String>,
     /// The last stale read at that level.
     why: Option<String>,
+    /// The output of the run at that level.
+    output: Option<Output>,
     /// What limits the result.
     note: Option<String>,
     saves: Option<Savings>,
@@ -63,9 +69,7 @@ pub(super) async fn search(runner: &mut Runner<'_>, first: &Run) -> Result<Level
     let mut rows = Vec::new();
     for (selection, usage) in BTreeMap::from_iter(selections) {
         let present = usage.keyspace.options.default_level;
-        let keyspace = label(&selection).to_owned();
-        let mut row =
-            Row { selection, keyspace, present, passed: present, failed: None, why: None, note: None, saves: None };
+        let mut row = Row::new(selection, present);
         row.lower(runner).await?;
         if row.passed != present {
             row.saves = savings(&usage.keyspace, row.passed, round_trips);
@@ -76,49 +80,101 @@ pub(super) async fn search(runner: &mut Runner<'_>, first: &Run) -> Result<Level
     let lowered = rows.iter().filter(|row| row.passed != row.present);
     let lowered = Vec::from_iter(lowered.map(|row| (row.selection.clone(), row.passed)));
     let mut pass_together = Some(true);
+    let mut output = None;
     if lowered.len() > 1 {
         let run = runner.again("with all lowered levels", |options| options.default_levels = lowered.clone()).await?;
-        pass_together = run.map(|run| run.has_passed());
+        match run {
+            Some(run) if !run.has_passed() => {
+                pass_together = Some(false);
+                output = Some(run.keep_output()?);
+            }
+            Some(run) if lowered.iter().all(|(keyspaces, _)| stale_read(&run, keyspaces).is_some()) => {}
+            _ => pass_together = None,
+        }
     }
     let command = |(keyspaces, level): &(Keyspaces, Level)| {
         let name = if let Keyspaces::Named(name) = keyspaces { name } else { "NAME" };
         format!("fulcrum keyspace alter {name} --default-level {level}")
     };
-    Ok(Levels { keyspaces: rows, pass_together, commands: lowered.iter().map(command).collect(), round_trips })
+    Ok(Levels { keyspaces: rows, pass_together, output, commands: lowered.iter().map(command).collect(), round_trips })
+}
+
+fn usages<'a>(run: &'a Run, keyspaces: &Keyspaces) -> Vec<&'a Usage> {
+    run.report.keyspaces.values().filter(|usage| keyspaces.contains(&usage.keyspace.name)).collect()
+}
+
+/// A read that the default level of these keyspaces has made stale.
+fn stale_read(run: &Run, keyspaces: &Keyspaces) -> Option<String> {
+    usages(run, keyspaces).into_iter().find_map(|usage| usage.stale_default_read.clone())
 }
 
 impl Row {
-    /// Tries the weaker levels, weakest first, until one passes.
+    fn new(selection: Keyspaces, present: Level) -> Self {
+        Self {
+            keyspace: label(&selection).to_owned(),
+            selection,
+            present,
+            passed: present,
+            failed: None,
+            why: None,
+            output: None,
+            note: None,
+            saves: None,
+        }
+    }
+
+    /// Tries the weaker levels, weakest first, until one passes with stale reads.
     async fn lower(&mut self, runner: &mut Runner<'_>) -> Result<(), CliError> {
+        let mut last_failed = None;
         for &level in weaker_levels(self.present) {
             let how = format!("with {} at {level}", self.keyspace);
             let run = runner.again(&how, |options| options.default_levels = vec![(self.selection.clone(), level)]);
             let Some(run) = run.await? else {
-                self.note = Some(format!("no run was left for `{level}`; raise --runs"));
-                return Ok(());
+                self.add_note(&format!("no run was left for `{level}`; raise --runs"));
+                break;
             };
-            let mut usages = run.report.keyspaces.iter().filter(|(name, _)| self.selection.contains(name));
-            let stale_read = usages.find_map(|(_, usage)| usage.stale_default_read.clone());
             if !run.has_passed() {
+                let flaky = || "no read was stale, so the command may be flaky".to_owned();
                 self.failed = Some(level.to_string());
-                self.why =
-                    Some(stale_read.unwrap_or_else(|| "no read was stale, so the command may be flaky".to_owned()));
-                continue;
+                self.why = Some(stale_read(&run, &self.selection).unwrap_or_else(flaky));
+                last_failed = Some(run);
+            } else if self.judge_pass(&run, level).is_break() {
+                break;
             }
-
-            if stale_read.is_none() && level == Level::Eventual {
-                self.note =
-                    Some("it had no reads at its default level that could be stale, so nothing was tested".to_owned());
-                return Ok(());
-            }
-            if stale_read.is_none() {
-                self.note =
-                    Some(format!("it had no reads that could be stale at `{level}`; add a test with two clients"));
-            }
-            self.passed = level;
-            return Ok(());
         }
+        self.output = last_failed.map(Run::keep_output).transpose()?;
         Ok(())
+    }
+
+    /// Accepts a level if its run has tested it. Continues if only the run of a stronger level can tell more.
+    fn judge_pass(&mut self, run: &Run, level: Level) -> ControlFlow<()> {
+        let usages = usages(run, &self.selection);
+        let mut gaps = usages.iter().flat_map(|usage| &usage.gaps);
+        if let Some(gap) = gaps.find(|gap| gap.kind == EventKind::StaleReads) {
+            self.add_note(&format!("`{level}` was not tested for {}", gap.calls));
+            return ControlFlow::Break(());
+        }
+
+        let tested = Vec::from_iter(usages.iter().filter(|usage| usage.stale_default_read.is_some()));
+        let Some(example) = tested.first() else {
+            if level == Level::Eventual {
+                self.add_note("it had no reads at its default level that could be stale, so nothing was tested");
+                return ControlFlow::Break(());
+            }
+            let test = if level == Level::Session { "with two clients" } else { "that reads just after a write" };
+            self.add_note(&format!("`{level}` was not tested, because no read could be stale; add a test {test}"));
+            return ControlFlow::Continue(());
+        };
+        if tested.len() < usages.len() {
+            let share = format!("{} of these {} keyspaces", tested.len(), usages.len());
+            self.add_note(&format!("`{level}` was tested in only {share}, such as `{}`", example.keyspace.name));
+        }
+        self.passed = level;
+        ControlFlow::Break(())
+    }
+
+    fn add_note(&mut self, text: &str) {
+        self.note = Some(self.note.take().map_or_else(|| text.to_owned(), |earlier| format!("{earlier}. {text}")));
     }
 }
 
@@ -127,13 +183,17 @@ impl Levels {
         let mut table = Table::new(&[]).whole("keyspace").left(&["now", "weakest passed", "failed"]);
         table = table.right(&["get saves, ms", "scan saves, ms"]);
         let mut details = String::new();
-        for Row { keyspace, present, passed, failed, why, note, saves, .. } in &self.keyspaces {
+        for Row { keyspace, present, passed, failed, why, output, note, saves, .. } in &self.keyspaces {
             let by_zone = |[a, b, c]: [u64; 3]| format!("{a} / {b} / {c}");
             let saved = [saves.map(|saves| by_zone(saves.get_ms)), saves.map(|saves| by_zone(saves.scan_ms))];
             let cells = [Some(keyspace.clone()), Some(present.to_string()), Some(passed.to_string()), failed.clone()];
             table.row(cells.into_iter().chain(saved).map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
             details.extend(why.iter().chain(note).map(|text| format!("{keyspace}: {text}\n")));
+            if let (Some(level), Some(output)) = (failed, output) {
+                details += &format!("{keyspace}: `{level}` failed; {output}");
+            }
         }
+        details.extend(self.output.iter().map(|output| format!("All lowered levels together failed; {output}")));
 
         let mut text = format!("\n{}\n{details}", table.render(paint));
         if self.commands.is_empty() {
@@ -147,7 +207,7 @@ impl Levels {
         text += match self.pass_together {
             Some(true) => "To apply these levels:\n",
             Some(false) => "These levels failed together, so apply only one of them:\n",
-            None => "No run was left to try these levels together, so apply only one of them:\n",
+            None => "These levels were not tested together, so apply only one of them:\n",
         };
         self.commands.iter().fold(text, |text, command| text + &format!("  {}\n", paint.cyan(command)))
     }
