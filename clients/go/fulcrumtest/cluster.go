@@ -21,6 +21,7 @@ import (
 const (
 	startTimeout = time.Minute
 	stopTimeout  = 20 * time.Second
+	setupTimeout = 30 * time.Second
 )
 
 // Cluster is a running `fulcrum dev`.
@@ -89,4 +90,21 @@ func New(t testing.TB, args ...string) *fulcrum.Client {
 	}
 	t.Cleanup(func() { _ = client.Close() })
 	return client
+}
+
+// Exempt runs the set-up or clean-up of a test, and returns its error. Use the client that work receives, and its
+// keyspaces, only inside work. Under `fulcrum try`, its calls get no events and do not count as tested. Otherwise it
+// is db.
+func Exempt(db *fulcrum.Client, work func(setup *fulcrum.Client) error) error {
+	router := os.Getenv("FULCRUM_TRY_SETUP")
+	if router == "" {
+		return work(db)
+	}
+
+	setup, err := fulcrum.New(fulcrum.Config{Routers: []string{router}, Timeout: setupTimeout})
+	if err != nil {
+		return err
+	}
+	defer setup.Close()
+	return work(setup)
 }

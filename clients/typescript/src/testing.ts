@@ -8,6 +8,7 @@ import { once } from 'node:events';
 import type { Socket } from 'node:net';
 import { createInterface } from 'node:readline';
 import * as check from './arguments.js';
+import { type Client, connect } from './client.js';
 
 /** The error of a failed start shows this many characters from the end of the log. */
 const LOG_TAIL_LENGTH = 4096;
@@ -72,4 +73,22 @@ export async function startDevCluster(options: DevClusterOptions = {}): Promise<
     return ended;
   };
   return { router, stop, [Symbol.asyncDispose]: stop };
+}
+
+/**
+ * Runs the set-up or clean-up of a test. Use the client that `work` receives, and its keyspaces, only inside `work`.
+ * Under `fulcrum try`, its calls get no events and do not count as tested. Otherwise it is `db`.
+ * @example
+ * await exempt(db, (setup) => setup.keyspace('shop').put('stock', '10'));
+ */
+export async function exempt<T>(db: Client, work: (setup: Client) => T | PromiseLike<T>): Promise<T> {
+  const router = process.env['FULCRUM_TRY_SETUP'];
+  if (!router) return work(db);
+
+  const setup = connect(router, { timeoutMs: 30_000 });
+  try {
+    return await work(setup);
+  } finally {
+    await setup.close();
+  }
 }

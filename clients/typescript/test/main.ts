@@ -2,6 +2,7 @@
 
 import './arguments.test.js';
 import './connection.test.js';
+import './testing.test.js';
 import './links.test.js';
 import './history.test.js';
 import './scenarios.test.js';

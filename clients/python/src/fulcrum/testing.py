@@ -39,6 +39,19 @@ def dev_cluster(*arguments: str, program: str = "fulcrum") -> Iterator[str]:
             process.kill()
 
 
+@contextlib.contextmanager
+def exempt(db: fulcrum.Client) -> Iterator[fulcrum.Client]:
+    """Yields a client for the set-up or clean-up of a test. Use it and its keyspaces only inside the block.
+
+    Under `fulcrum try`, its calls get no events and do not count as tested. Otherwise it is `db`.
+    """
+    if router := os.environ.get("FULCRUM_TRY_SETUP"):
+        with fulcrum.connect(router, timeout=30) as setup:
+            yield setup
+    else:
+        yield db
+
+
 @pytest.fixture(scope="session")
 def fulcrum_router() -> Iterator[str]:
     """The address of a cluster that all tests share. It is also in `FULCRUM_ROUTER`, so `connect()` finds it."""

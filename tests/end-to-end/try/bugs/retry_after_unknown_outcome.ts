@@ -2,9 +2,11 @@
 
 import assert from 'node:assert/strict';
 import { ConditionFailedError, connect, json, UnknownOutcomeError } from 'fulcrum-client';
+import { exempt } from 'fulcrum-client/testing';
 
 const db = connect();
 const shop = await db.createKeyspace('shop', { groups: 2, codec: json<number>() });
+await exempt(db, (setup) => setup.keyspace('shop').put(['sold', 'tea'], '10'));
 
 async function place(order: number): Promise<void> {
   try {
@@ -20,4 +22,4 @@ async function place(order: number): Promise<void> {
 }
 
 for (const order of [1001, 1002, 1003]) await place(order);
-assert.equal((await shop.get(['sold', 'tea']))?.value, 3);
+assert.equal((await shop.get(['sold', 'tea']))?.value, 13);
