@@ -73,11 +73,12 @@ def _complete(work: Any) -> Any:
 class Proxy:
     """Forwards connections to a router, and injects faults."""
 
-    def __init__(self, router: str) -> None:
+    def __init__(self, router: str, family: socket.AddressFamily = socket.AF_INET) -> None:
         host, port = router.rsplit(":", 1)
         self._router = (host, int(port))
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        loopback = "[::1]" if family == socket.AF_INET6 else "127.0.0.1"
+        self._listener = socket.create_server((loopback.strip("[]"), 0), family=family)
+        self.address = f"{loopback}:{self._listener.getsockname()[1]}"
         self._sockets: list[socket.socket] = []
         self.requests = bytearray()
         self.is_frozen = False

@@ -207,9 +207,11 @@ def test_a_new_token_gets_a_new_stream(
 
 
 def test_tls_uses_the_current_certificates(tmp_path: Path, changes: ThreadChanges) -> None:
+    """Both connections go to an IPv6 address, and trust only an intermediate authority."""
     own, other = tmp_path / "own", tmp_path / "other"
     for folder in own, other:
-        subprocess.run(["fulcrum", "cert", "dev", "--dir", str(folder)], check=True)
+        folder.mkdir()
+        subprocess.run([Path(__file__).parents[2] / "certificates.sh", folder], check=True)
     used = Path(shutil.copytree(own, tmp_path / "used"))
     tls = fulcrum.Tls(used / "ca.pem", used / "client.pem", used / "client.key")
 
@@ -218,7 +220,11 @@ def test_tls_uses_the_current_certificates(tmp_path: Path, changes: ThreadChange
         tls_ca.unlink()
         shutil.copy(source / "ca.pem", tls_ca)
 
-    with dev_cluster("--tls", str(own), "--nodes", "1") as router, fulcrum.connect(router, tls=tls, timeout=30) as db:
+    with (
+        dev_cluster("--tls", str(own), "--nodes", "1") as router,
+        contextlib.closing(Proxy(router, socket.AF_INET6)) as proxy,
+        fulcrum.connect(proxy.address, tls=tls, timeout=30) as db,
+    ):
         secret = db.create_keyspace("secret", replication_factor=1, groups=1)
         replace_authority(other)
         secret.put("key", bytes(200_000))

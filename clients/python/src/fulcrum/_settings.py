@@ -106,6 +106,8 @@ class Credentials:
 def _load(tls: Tls) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols(["h2"])
+    # As in the servers, a trusted intermediate authority needs no root.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.load_verify_locations(tls.ca)
     if tls.cert:
         context.load_cert_chain(tls.cert, tls.key)
