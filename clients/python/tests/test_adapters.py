@@ -84,3 +84,30 @@ def test_the_adapters_write_inside_a_transaction(fulcrum_router: str, fulcrum_db
 
     fulcrum_db.transact(work, timeout=60)
     assert fulcrum_keyspace.count() == 0
+
+
+@pytest.mark.parametrize("has_counters", [True, False])
+def test_prune_keeps_the_writes_of_a_former_delta_channel(
+    fulcrum_db: Any, fulcrum_keyspace: Any, has_counters: bool
+) -> None:
+    checkpointer = Checkpointer(fulcrum_db, fulcrum_keyspace.name)
+    config = {"configurable": {"thread_id": "t"}}
+
+    def step(versions: dict[str, int], values: dict[str, Any], metadata: dict[str, Any]) -> Any:
+        checkpoint = {**empty_checkpoint(), "channel_versions": versions, "channel_values": values}
+        return checkpointer.put(config, checkpoint, metadata, versions)
+
+    # `start` is an ephemeral channel. It has no value either, and needs no ancestor.
+    config = step({"start": 1}, {"start": "input"}, {})
+    config = step({"start": 2, "log": 2}, {"log": ["seed"]}, {})
+    checkpointer.put_writes(config, [("log", ["write"])], "task")
+    config = step(
+        {"start": 2, "log": 3}, {}, {"counters_since_delta_snapshot": {"log": (1, 1)}} if has_counters else {}
+    )
+    config = step({"start": 2, "log": 3}, {}, {})
+
+    for _ in range(2):
+        checkpointer.prune(["t"])
+        history = checkpointer.get_delta_channel_history(config=config, channels=["log"])
+        assert history == {"log": {"seed": ["seed"], "writes": [("task", "log", ["write"])]}}
+    assert len(list(checkpointer.list(None))) == 3

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import secrets
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from langgraph.checkpoint.base import WRITES_IDX_MAP, BaseCheckpointSaver, CheckpointTuple, get_checkpoint_metadata
@@ -74,6 +74,10 @@ class Checkpointer(BaseCheckpointSaver[str]):
 
     def _load_writes(self, row: fulcrum.Row | None) -> Sequence[_Write]:
         return [_Write(*fields) for fields in self._load(row) or []]
+
+    def _writes(self, thread: str, namespace: str, checkpoint_id: str) -> Iterator[_Write]:
+        for task in self._keyspace.scan(_key("write", thread, namespace, checkpoint_id)):
+            yield from self._load_writes(task)
 
     def get_next_version(self, current: str | None, channel: None) -> str:
         # Two forks of a checkpoint must not store different values under one version.
@@ -159,9 +163,7 @@ class Checkpointer(BaseCheckpointSaver[str]):
         checkpoint["channel_values"] = {row.parts[-2]: self._load(row) for row in rows if row}
 
         # The writes are stored by task and index. LangGraph applies them by path first.
-        tasks = self._keyspace.scan(_key("write", thread, namespace, checkpoint_id))
-        writes = [write for task in tasks for write in self._load_writes(task)]
-        writes.sort(key=lambda write: write.task_path)
+        writes = sorted(self._writes(thread, namespace, checkpoint_id), key=lambda write: write.task_path)
         pending = [(write.task_id, write.channel, write.value) for write in writes]
 
         # A checkpoint is deleted before its values and writes. If it still exists, none of them was missing.
@@ -177,8 +179,8 @@ class Checkpointer(BaseCheckpointSaver[str]):
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """Deletes all but the latest checkpoint of each graph and subgraph, or with the strategy `delete` everything.
 
-        The ancestors that a `DeltaChannel` needs also stay. Finished calls of subgraphs keep nothing. A thread may run
-        meanwhile, unless it starts from an older checkpoint. After an interruption, repeat the call.
+        The ancestors that a current or former `DeltaChannel` needs also stay. Finished calls of subgraphs keep nothing.
+        A thread may run meanwhile, unless it starts from an older checkpoint. After an interruption, repeat the call.
         """
         if isinstance(thread_ids, str):
             raise TypeError(f"expected a list of thread ids; nothing was deleted; write [{thread_ids!r}]")
@@ -215,7 +217,7 @@ class Checkpointer(BaseCheckpointSaver[str]):
 
     def _prune_before(self, thread: str, namespace: str, latest_id: str) -> None:
         latest = self._keyspace.get(_key("checkpoint", thread, namespace, latest_id))
-        kept = dict(self._needed_checkpoints(thread, namespace, latest_id))
+        kept = self._needed_checkpoints(thread, namespace, latest_id)
         if not (latest and kept):
             return
 
@@ -236,20 +238,35 @@ class Checkpointer(BaseCheckpointSaver[str]):
         values = self._keyspace.scan(_key("value", thread, namespace), allow_torn=True)
         self._store.delete_rows(filter(is_obsolete, values))
 
-    def _needed_checkpoints(self, thread: str, namespace: str, checkpoint_id: str) -> Iterator[tuple[str, Checkpoint]]:
-        """Yields a checkpoint, and its ancestors back to the last stored value of each `DeltaChannel`."""
-        deltas: Iterable[str] | None = None
-        while record := self._load_record(self._keyspace.get(_key("checkpoint", thread, namespace, checkpoint_id))):
-            checkpoint, metadata, parent = record
-            yield checkpoint_id, checkpoint
+    def _needed_checkpoints(self, thread: str, namespace: str, checkpoint_id: str | None) -> dict[str, Checkpoint]:
+        """Returns a checkpoint, and its ancestors back to the last stored value of each `DeltaChannel`.
 
-            keys = _value_keys(thread, namespace, checkpoint)
-            if deltas is None:
-                deltas = metadata.get("counters_since_delta_snapshot") or []
-            deltas = [name for name in deltas if name in keys and not self._keyspace.get(keys[name])]
-            if not (deltas and parent):
-                return
-            checkpoint_id = parent
+        LangGraph also replays a channel that was one in an earlier version of the graph, and only the ancestors show
+        that. Other channels without a value are empty.
+        """
+        walked: dict[str, Checkpoint] = {}
+        needed = 1
+        deltas: set[str] = set()
+        # The channels that have a value in none of the walked checkpoints, with their keys in the last one.
+        empty: dict[str, TupleKey] = {}
+        while checkpoint_id and (empty or not walked):
+            row = self._keyspace.get(_key("checkpoint", thread, namespace, checkpoint_id))
+            if not (record := self._load_record(row)):
+                break
+            keys = _value_keys(thread, namespace, record.checkpoint)
+            deltas.update(record.metadata.get("counters_since_delta_snapshot") or [])
+            # Not every checkpoint has these counters. A write that has left no value shows such a channel too.
+            if changed := {name for name, key in empty.items() if key != keys.get(name)} - deltas:
+                deltas |= changed & {write.channel for write in self._writes(thread, namespace, checkpoint_id)}
+
+            names = [name for name in keys if name in empty or not walked]
+            walked[checkpoint_id] = record.checkpoint
+            if deltas & empty.keys():
+                needed = len(walked)
+            rows = self._keyspace.get_many([keys[name] for name in names])
+            empty = {name: keys[name] for name, row in zip(names, rows, strict=True) if not row}
+            checkpoint_id = record.parent_id
+        return dict(itertools.islice(walked.items(), needed))
 
     async def aput(self, *arguments: Any, **options: Any) -> RunnableConfig:
         return await asyncio.to_thread(self.put, *arguments, **options)

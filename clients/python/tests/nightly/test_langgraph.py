@@ -115,3 +115,18 @@ def test_pruning_keeps_the_state_of_a_running_thread(fulcrum_db, fulcrum_keyspac
         graph.checkpointer.prune(["t"])
         assert graph.get_state(THREAD).values["steps"] == ["ask", "reply", "edit"] * turn
     assert len(list(graph.get_state_history(THREAD))) < 12
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+def test_pruning_keeps_a_list_that_was_a_delta_channel(fulcrum_db, fulcrum_keyspace, durability):
+    chat(fulcrum_db, fulcrum_keyspace, DeltaState).invoke({"steps": ["ask"]}, THREAD, durability=durability)
+    builder = StateGraph(State).add_node("idle", lambda _: None).add_edge(START, "idle")
+    graph = builder.compile(Checkpointer(fulcrum_db, fulcrum_keyspace.name))
+    for _ in range(2):
+        graph.invoke({}, THREAD, durability=durability)
+        graph.checkpointer.prune(["t"])
+        assert graph.get_state(THREAD).values["steps"] == ["ask", "reply"]
+
+    graph.invoke({"steps": ["again"]}, THREAD, durability=durability)
+    graph.checkpointer.prune(["t"])
+    assert [state.values["steps"] for state in graph.get_state_history(THREAD)] == [["ask", "reply", "again"]]
