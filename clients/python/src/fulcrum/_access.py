@@ -47,8 +47,9 @@ class Access:
         """The session of a handle from `with_session`. Other handles share the session of the client."""
         self.session = own_session or core.sessions[name]
 
-    async def describe(self, deadline: float) -> admin.Keyspace:
-        found = await self.core.call(wire.GET_KEYSPACE, admin.GetKeyspaceRequest(name=self.name), Retries(deadline))
+    async def describe(self, deadline: float, required: admin.KeyspaceSpec | None = None) -> admin.Keyspace:
+        request = admin.GetKeyspaceRequest(name=self.name, required=required)
+        found = await self.core.call(wire.GET_KEYSPACE, request, Retries(deadline))
         self.session.mode = found.options.mode
         self.core.sessions[self.name].mode = found.options.mode
         return found

@@ -1,7 +1,6 @@
 """The client. `_sync` derives the synchronous client from it."""
 
 import asyncio
-import contextlib
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Generator, Sequence
@@ -60,8 +59,8 @@ class Client:
     ) -> Keyspace[Any]:
         """Creates a keyspace. `options` are the fields of `KeyspaceSpec`, such as `mode="raft"` and `groups=4`.
 
-        With `exist_ok`, an existing keyspace is returned with the options that it has. Otherwise the call raises
-        `InvalidError` for it. After the timeout, it raises `UnavailableError` or `UnknownOutcomeError`.
+        Raises `InvalidError` if the keyspace exists. With `exist_ok`, it does so only if that keyspace can lose what
+        one of `options` would keep. After the timeout, raises `UnavailableError` or `UnknownOutcomeError`.
         """
         wire.flag("exist_ok", exist_ok)
         wire.check_names(options, frozenset(admin.KeyspaceSpec.DESCRIPTOR.fields_by_name))
@@ -69,9 +68,12 @@ class Client:
         request = admin.CreateKeyspaceRequest(name=name, spec=options)
 
         async def may_use_existing() -> bool:
-            with contextlib.suppress(InvalidError):
-                return exist_ok and not (await keyspace._access.describe(self._core.deadline())).dropping
-            return False
+            try:
+                return exist_ok and not (await keyspace._access.describe(self._core.deadline(), request.spec)).dropping
+            except InvalidError as error:
+                if error.code != "UNKNOWN_KEYSPACE":
+                    raise
+                return False
 
         if await may_use_existing():
             return keyspace
